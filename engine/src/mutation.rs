@@ -1,4 +1,4 @@
-//! Mutations: deliberate faults, one for each rule [R1] to [R27] left out and some that a hasty change
+//! Mutations: deliberate faults, one for each rule [R1] to [R28] left out and some that a hasty change
 //! could bring, so that tests and simulator can show that they would find them.
 //!
 //! A point in the code asks [`mutated`] at the very place that enforces a rule. Without the feature
@@ -96,6 +96,8 @@ mutations! {
     R26 = "r26",
     /// R27: the time given with a completion was read before it was reaped (the driver's clock).
     R27 = "r27",
+    /// R28: a run lapses before its node has had the time to end it (`Placer::decide`).
+    R28 = "r28",
     /// A write is acknowledged before the secondaries have committed it (`part_progress`).
     AckBeforeSecondary = "ack-before-secondary",
     /// A member leaves the ack set when its removal is proposed, not when it commits (`refresh_acks`).
@@ -136,6 +138,10 @@ mutations! {
     JoinerFounds = "joiner-founds",
     /// A replica that its primary takes out leaves the in-sync set and stays in the config (`apply::volumes::propose`).
     DropKeepsReplica = "drop-keeps-replica",
+    /// A node gets a lease while a run of it is about to lapse (`Placer::grant`).
+    LeaseRevivesRun = "lease-revives-run",
+    /// A run leaves the state when it is told to stop, not when it has stopped (`apply::services::settle`).
+    StartBeforeStop = "start-before-stop",
 }
 
 impl Mutation {

@@ -16,6 +16,7 @@ use crate::types::{
 use super::codec;
 use super::level::Level;
 use super::rpc::COMMAND_BYTES_MAX;
+use super::service::ServiceOp;
 use super::state::{Attachment, Duty, NodeAddrs, NodeKind, NodeRecord, StoreId};
 
 /// Names one request for good: who asks, in which run, and a number that it never uses twice. Requests of
@@ -313,6 +314,8 @@ pub enum ClusterOp {
         /// Its name from then on.
         to: String,
     },
+    /// A change of services.
+    Service(#[serde(with = "codec::later::variant")] ServiceOp),
 }
 
 impl ClusterOp {
@@ -324,6 +327,7 @@ impl ClusterOp {
             }
             Self::CreateVolume { home: Some(_), .. } => Level::REPLACING,
             Self::Propose(Proposal { kind: ProposalKind::Drop(_), .. }) => Level::REPLACING,
+            Self::Service(_) => Level::SERVICES,
             _ => Level::FIRST,
         }
     }

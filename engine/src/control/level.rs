@@ -31,8 +31,10 @@ impl Level {
     /// Nodes join by invitation and are replaced, an odd number of nodes votes, and there may be more than 16. Replicas
     /// are taken out by their primary; their slots are given out again.
     pub const REPLACING: Self = Self(2);
+    /// The cluster runs services, and sends notifications.
+    pub const SERVICES: Self = Self(3);
     /// The highest that this release knows.
-    pub const NEWEST: Self = Self::REPLACING;
+    pub const NEWEST: Self = Self::SERVICES;
 }
 
 impl From<Level> for u32 {

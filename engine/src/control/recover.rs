@@ -19,6 +19,7 @@ use super::environment::{Environment, System};
 use super::error::ControlError;
 use super::level::Level;
 use super::raft::{LogId, RaftNode, StoredMembership, Vote};
+use super::service::Service;
 use super::state::{ClusterState, StoreId, VolumeRecord};
 use super::store::{self, DbError, Machine, apply_offline};
 
@@ -145,6 +146,13 @@ fn rewrite(
     state.nodes = mine;
     state.duties.retain(|node, _| *node == me);
     state.invitations.clear();
+    // No lease of this cluster keeps the old one from running them: only an operator can know that it does not [R28].
+    state.services.hosts.retain(|node| *node == me);
+    for service in state.services.by_name.values_mut() {
+        let Service { spec, history, shared, .. } = std::mem::take(service);
+        state.volumes.values_mut().filter(|v| shared.contains(&v.id)).for_each(|v| v.shared = false);
+        *service = Service { spec, history, ..Service::default() };
+    }
     report.nodes_lost = lost.into_iter().map(|(id, node)| (id, node.name)).collect();
     if let Some(node) = state.nodes.get_mut(&me) {
         node.store = store;

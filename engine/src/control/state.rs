@@ -21,6 +21,7 @@ use crate::types::{
 use super::codec;
 use super::command::{Applied, RequestId};
 use super::level::Level;
+use super::service::Services;
 
 /// Most nodes of a cluster.
 pub const NODES_MAX: usize = 64;
@@ -411,6 +412,9 @@ pub struct ClusterState {
     pub duties: BTreeMap<NodeId, Duty>,
     /// Volumes.
     pub volumes: BTreeMap<VolumeId, VolumeRecord>,
+    /// Services.
+    #[serde(default, with = "codec::later")]
+    pub services: Services,
     /// Index of the last entry applied, of any kind.
     pub applied: LogIndex,
     /// Results of recent requests by origin, oldest first: at most [`REQUESTS_REMEMBERED_MAX`] of a node,
@@ -433,6 +437,7 @@ impl Default for ClusterState {
             invitations: BTreeMap::new(),
             duties: BTreeMap::new(),
             volumes: BTreeMap::new(),
+            services: Services::default(),
             applied: LogIndex(0),
             recent: BTreeMap::new(),
         }
@@ -578,6 +583,12 @@ impl ClusterState {
         }
         if let Some(id) = self.invitations.keys().find(|id| self.nodes.contains_key(id)) {
             return Err(format!("{id} is invited, and a node"));
+        }
+        for (name, service) in &self.services.by_name {
+            service.spec.validate().map_err(|what| format!("service {name}: {what}"))?;
+            if service.runs().any(|run| !self.nodes.contains_key(&run.node)) {
+                return Err(format!("service {name} runs on a node that does not exist"));
+            }
         }
         let mut homes = BTreeSet::new();
         if let Some(twin) = self.volumes.values().find(|volume| !homes.insert(volume.home())) {

@@ -12,6 +12,7 @@ mod level;
 mod nodes;
 #[cfg(test)]
 mod refusal_tests;
+mod services;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -120,6 +121,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, op: ClusterOp) -> Effect 
         ClusterOp::Evict { volume, client } => clients::evict(state, volume, client),
         ClusterOp::Share { volume, shared } => clients::share(state, volume, shared),
         ClusterOp::RaiseLevel(level) => level::raise(state, index, level),
+        ClusterOp::Service(op) => services::apply(state, index, op),
         op => volumes::apply(state, index, op),
     }
 }

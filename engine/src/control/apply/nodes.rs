@@ -150,6 +150,10 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
     if state.nodes.len() == 1 {
         return Err(format!("{node} is the last node of the cluster"));
     }
+    if let Some((name, ..)) = state.services.runs_on(node).next() {
+        return Err(format!("{} runs service {name}; move or stop it first", state.node_label(node)));
+    }
+    state.services.forget(node);
     let removed = state.nodes.remove(&node);
     state.recent.remove(&node);
     state.duties.remove(&node);

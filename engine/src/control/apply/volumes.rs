@@ -23,6 +23,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         }
         ClusterOp::DeleteVolume { volume, expected_epoch } => {
             let record = expect(state, volume, expected_epoch)?;
+            state.services.refusal(&record.name).map_or(Ok(()), Err)?;
             if let Some(client) = record.holder().filter(|_| state.level >= Level::REPLACING) {
                 return Err(format!("volume {} is in use by {client}; end that first", record.name));
             }
@@ -68,6 +69,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Invite { .. }
         | ClusterOp::Admit { .. }
         | ClusterOp::SetDuty { .. }
+        | ClusterOp::Service(_)
         | ClusterOp::RaiseLevel(_) => unreachable!("not a command about a volume's config"),
     }
 }
@@ -203,6 +205,7 @@ fn rename(state: &mut ClusterState, volume: VolumeId, from: &str, to: String) ->
         return Err(NOT_YET.into());
     }
     check_name("volume", &to)?;
+    state.services.refusal(from).map_or(Ok(()), Err)?;
     if state.volume_by_name(&to).is_some() {
         return Err(format!("a volume named {to} exists; choose another name"));
     }
@@ -230,7 +233,7 @@ fn check_data_node(state: &ClusterState, node: NodeId) -> Result<(), Refusal> {
 }
 
 /// [R2, R10]: only the newest registered run of a node may enter a config.
-fn check_newest(state: &ClusterState, member: Member) -> Result<(), Refusal> {
+pub(super) fn check_newest(state: &ClusterState, member: Member) -> Result<(), Refusal> {
     match state.newest(member.node) {
         Some(newest) if newest == member.incarnation || mutated(Mutation::R2) => Ok(()),
         Some(newest) => Err(format!(

@@ -21,6 +21,7 @@ use super::super::lock;
 use super::super::raft::{Response, Vote};
 use super::super::rpc::{HEALTH_TEXT_MAX, Renewal, ReplyBody};
 use super::super::runtime::{Instant, Ticker, sleep, timeout};
+use super::super::service::{Placer, ServiceOp};
 use super::super::state::ClusterState;
 use super::elections::STALLED;
 use super::inner::Inner;
@@ -47,6 +48,9 @@ pub(super) struct Lead {
     pub(super) reports: Reports,
     pub(super) blocked: BTreeMap<VolumeId, String>,
     failover: Failover,
+    placer: Placer,
+    /// What the placer has proposed, until its result is known.
+    placing: Vec<ServiceOp>,
     /// Changes that the failover controller has proposed and whose fate is not known.
     under_way: BTreeMap<VolumeId, Epoch>,
     /// Changes of primary that are written again until their fate is known.
@@ -120,12 +124,13 @@ pub(super) async fn watch_raft(inner: Arc<Inner>) {
     }
 }
 
-/// The leader's clockwork: fails over.
+/// The leader's clockwork: fails volumes over, and places services.
 pub(super) async fn lead(inner: Arc<Inner>) {
     let mut tick = Ticker::new(TICK);
     loop {
         tick.tick().await;
         inner.fail_over();
+        inner.place_services();
     }
 }
 
@@ -245,7 +250,10 @@ impl Inner {
             }
             lead.reports.insert(member.node, NodeReport { member, volumes: said });
         }
-        match lead.table.grant(&state, leadership, read, member, nonce, self.env.now()) {
+        let (Lead { table, placer, .. }, now) = (&mut *lead, self.env.now());
+        match placer
+            .grant(&state, member.node, now, || table.grant(&state, leadership, read, member, nonce, now))
+        {
             Ok(grant) => ReplyBody::Grant(grant),
             Err(why) => ReplyBody::Declined(why),
         }
@@ -257,6 +265,9 @@ impl Inner {
         let command = Command { only_under: None, ..command };
         if let Some(why) = command.unfit(self.current().level) {
             return ReplyBody::Declined(why);
+        }
+        if matches!(command.op, ClusterOp::Service(ServiceOp::Lapse { .. })) {
+            return ReplyBody::Declined("only the leader's own judgement lets a run lapse".into());
         }
         let Some((volume, epoch)) = command.op.changes_primary() else {
             return self.write(command).await.1;
@@ -441,6 +452,32 @@ impl Inner {
                 if lead.under_way.get(&volume) == Some(&epoch) {
                     lead.under_way.remove(&volume);
                 }
+            });
+        }
+    }
+
+    /// One look of the placer. It judges under the lock under which leases are granted [R28].
+    fn place_services(self: &Arc<Self>) {
+        let mut guard = lock(&self.lead);
+        let lead = &mut *guard;
+        let only_under = lead.table.leadership();
+        let mut ops = lead.placer.decide(&self.current(), &lead.table, self.env.now());
+        ops.retain(|op| !lead.placing.contains(op));
+        lead.placing.extend_from_slice(&ops);
+        drop(guard);
+        for op in ops {
+            let command =
+                Command { request: self.next_request(), only_under, op: ClusterOp::Service(op.clone()) };
+            let this = Arc::clone(self);
+            self.spawn(async move {
+                // A leader without a quorum would only fill its log.
+                if this.confirm().await.is_ok() {
+                    let (_, reply) = this.write(command).await;
+                    tracing::debug!(?op, ?reply, "placed a service");
+                } else {
+                    sleep(TICK * 4).await;
+                }
+                lock(&this.lead).placing.retain(|other| *other != op);
             });
         }
     }
