@@ -16,6 +16,7 @@ use crate::map::{self, MapArgs, MappedArgs, UnmapArgs};
 use crate::node::setup::DIR_DEFAULT;
 use crate::process::args::{parse_size_up_to, path};
 use crate::process::size::parse_volume_size;
+use crate::service::ServiceCommand;
 
 /// Done.
 pub const EXIT_DONE: u8 = 0;
@@ -76,6 +77,15 @@ pub enum Command {
     /// List, add, remove, replace and drain nodes.
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Run databases, addresses and virtual machines on one node at a time.
+    #[command(subcommand)]
+    Service(ServiceCommand),
+    /// Supervise the services of a node. The node starts this itself.
+    #[command(hide = true)]
+    Supervise {
+        /// Where the node puts its orders.
+        dir: PathBuf,
+    },
     /// Show the events of the asked node.
     Events(EventsArgs),
     /// Repair a cluster that lost its quorum for good.

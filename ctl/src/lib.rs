@@ -9,10 +9,10 @@
 //! A folder may use those to its right, never those to its left; `cli` and `run` use all of them:
 //!
 //! ```text
-//! dev -> node -> map -> config, admin -> process
+//! dev -> node, service -> supervise -> map -> config, admin -> process
 //! ```
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod admin;
 pub mod bench;
@@ -23,3 +23,5 @@ pub mod map;
 pub mod node;
 pub mod process;
 pub mod run;
+pub mod service;
+pub mod supervise;

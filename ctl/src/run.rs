@@ -20,7 +20,7 @@ use crate::admin::{
     Adoption, Done, Invited, Refusal, RefusalKind, Reply, Request, SettingsChange, StatusView, VolumeView,
 };
 use crate::cli::{
-    Cli, ClusterCommand, Command, EXIT_DONE, EXIT_FAILED, EventsArgs, NodeCommand, VolumeCommand,
+    Cli, ClusterCommand, Command, EXIT_DONE, EXIT_FAILED, EventsArgs, InitArgs, NodeCommand, VolumeCommand,
 };
 use crate::dev::demo;
 use crate::map::MappedArgs;
@@ -29,7 +29,7 @@ use crate::node::passed::Passed;
 use crate::node::setup::{self, Site};
 use crate::node::target;
 use crate::process::errors::chain;
-use crate::{bench, config, dev, map, node};
+use crate::{bench, config, dev, map, node, service, supervise};
 
 /// Between two steps of a change: at first, and in the end.
 const STEP_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -62,26 +62,7 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             set_up_log("info");
             node::run(config::load(&args.config)?, passed.map_err(anyhow::Error::msg)?)
         }
-        Command::Init(args) => {
-            let file = args.config.as_deref().unwrap_or(Path::new(map::CONFIG_DEFAULT));
-            if let Some(listen) = &args.listen {
-                let site = Site { listen, config: file, dir: &args.dir };
-                let made = setup::alone(&site, args.name.as_deref())?;
-                return print(cli, &made, || made.text.clone());
-            }
-            let config = config::load(file)?;
-            anyhow::ensure!(
-                config.has_list,
-                "{} has no [[cluster]] list: its node was set up by `init --listen` or `join`. If its store is lost, \
-                 let the machine join again as a new node, and type `blkrepl node replace {} --by NEW --lost` on \
-                 another one",
-                file.display(),
-                config.name
-            );
-            let store = init::create(&config)?;
-            let text = format!("initialised {} in {}", config.name, config.dir.display());
-            print(cli, &json!({"node": config.name, "dir": config.dir, "store": store}), || text)
-        }
+        Command::Init(args) => init_node(cli, args),
         Command::Join(args) => {
             set_up_log("warn");
             let site = Site { listen: &args.listen, config: &args.config, dir: &args.dir };
@@ -138,6 +119,14 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             print(cli, &all, || map::table(&all))
         }
         Command::Node(command) => node_command(cli, command),
+        Command::Service(command) => {
+            let (value, text) = service::run(&cli.admin_socket(), command)?;
+            print(cli, &value, || text)
+        }
+        Command::Supervise { dir } => {
+            set_up_log("info");
+            supervise::run(dir)
+        }
         Command::Events(args) => events(cli, args),
         Command::Cluster(ClusterCommand::Recover(args)) => {
             set_up_log("warn");
@@ -145,6 +134,27 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             print(cli, &report, || report.text.clone())
         }
     }
+}
+
+fn init_node(cli: &Cli, args: &InitArgs) -> anyhow::Result<()> {
+    let file = args.config.as_deref().unwrap_or(Path::new(map::CONFIG_DEFAULT));
+    if let Some(listen) = &args.listen {
+        let site = Site { listen, config: file, dir: &args.dir };
+        let made = setup::alone(&site, args.name.as_deref())?;
+        return print(cli, &made, || made.text.clone());
+    }
+    let config = config::load(file)?;
+    anyhow::ensure!(
+        config.has_list,
+        "{} has no [[cluster]] list: its node was set up by `init --listen` or `join`. If its store is lost, \
+                 let the machine join again as a new node, and type `blkrepl node replace {} --by NEW --lost` on \
+                 another one",
+        file.display(),
+        config.name
+    );
+    let store = init::create(&config)?;
+    let text = format!("initialised {} in {}", config.name, config.dir.display());
+    print(cli, &json!({"node": config.name, "dir": config.dir, "store": store}), || text)
 }
 
 fn node_command(cli: &Cli, command: &NodeCommand) -> anyhow::Result<()> {

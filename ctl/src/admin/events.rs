@@ -85,7 +85,7 @@ impl EventLog {
     pub fn record(&self, volume: Option<&str>, happening: NewEvent) {
         let NewEvent { kind, text, data } = happening;
         match kind {
-            "failed" | "metadata_damaged" | "volume_failed" => {
+            "failed" | "metadata_damaged" | "volume_failed" | "service_failed" => {
                 tracing::error!(volume = volume.unwrap_or("-"), kind, "{text}");
             }
             "refused" | "removing" | "discarding" => {

@@ -9,6 +9,7 @@ pub mod events;
 pub mod refusal;
 pub mod render;
 pub mod server;
+pub mod services;
 pub mod settings;
 
 use std::collections::BTreeMap;
@@ -32,6 +33,15 @@ pub const SLOW_FLUSH_MS: u64 = 100;
 pub enum Request {
     /// Everything: [`StatusView`].
     Status {},
+    /// All services. Answer: a list of [`services::ServiceView`].
+    Services {},
+    /// Change a service. The answer does not wait for a start or stop.
+    Service {
+        /// Its name.
+        name: String,
+        /// What to do.
+        action: services::ServiceAction,
+    },
     /// Events above `after`; with `follow` as they happen.
     Events {
         /// Sequence number to start after.
@@ -407,6 +417,9 @@ pub struct StatusView {
     pub nodes: Vec<NodeView>,
     /// Volumes by name.
     pub volumes: Vec<VolumeView>,
+    /// Services, by name.
+    #[serde(default)]
+    pub services: Vec<services::ServiceView>,
     /// While the cluster is not formed: founders that the asked node does not find.
     #[serde(default)]
     pub missing: Vec<MissingView>,

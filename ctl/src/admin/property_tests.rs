@@ -213,7 +213,7 @@ prop_compose! {
         volumes in vec(volume(), 0..2),
         missing in vec(missing(), 0..2),
     ) -> StatusView {
-        StatusView { cluster, asked, leader, feature_level, nodes, volumes, missing }
+        StatusView { cluster, asked, leader, feature_level, nodes, volumes, services: Vec::new(), missing }
     }
 }
 

@@ -28,6 +28,10 @@ pub fn status(view: &StatusView) -> String {
     if view.volumes.is_empty() && view.cluster.is_some() {
         out.push_str("\nNo volumes. Make one with: blkrepl volume create NAME --size SIZE\n");
     }
+    if !view.services.is_empty() {
+        out.push('\n');
+        out.push_str(&super::services::list(&view.services));
+    }
     out
 }
 

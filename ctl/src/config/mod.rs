@@ -7,6 +7,7 @@
 //! a cluster of its own, or joins one.
 
 pub mod address;
+pub mod services;
 pub mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +23,8 @@ use thiserror::Error;
 use toml::Spanned;
 
 use crate::config::address::Address;
-use crate::config::text::{decode, look_alike};
+use crate::config::services::ServicesConfig;
+use crate::config::text::{decode, from_toml};
 
 /// Lease length of a new cluster, in milliseconds.
 pub const LEASE_MS_DEFAULT: u64 = 1500;
@@ -153,6 +155,10 @@ pub struct NodeConfig {
     pub nbd_unix: PathBuf,
     /// Admin socket.
     pub admin: PathBuf,
+    /// The look-up of services over HTTP; `None`: not served.
+    pub http: Option<Address>,
+    /// `None`: this node runs no programs that cluster state names.
+    pub services: Option<ServicesConfig>,
     /// Times.
     pub timing: Timing,
     /// Limits on NBD clients.
@@ -170,6 +176,7 @@ pub struct NodeConfig {
 struct RawConfig {
     node: RawNode,
     listen: RawListen,
+    services: Option<ServicesConfig>,
     #[serde(default)]
     timing: RawTiming,
     #[serde(default)]
@@ -204,6 +211,7 @@ struct RawListen {
     nbd_tcp: Option<Spanned<String>>,
     nbd_unix: Option<Spanned<PathBuf>>,
     admin: Option<Spanned<PathBuf>>,
+    http: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -253,13 +261,8 @@ pub fn load(path: &Path) -> Result<NodeConfig, ConfigError> {
 /// # Errors
 /// [`ConfigError`] for the first problem found.
 pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
-    let raw: RawConfig = toml::from_str(text).map_err(|error| ConfigError::Parse {
-        path: path.to_path_buf(),
-        message: match look_alike(text) {
-            Some(found) => format!("{}\n{found}", error.to_string().trim_end()),
-            None => error.to_string().trim_end().to_string(),
-        },
-    })?;
+    let raw: RawConfig =
+        from_toml(text).map_err(|message| ConfigError::Parse { path: path.to_path_buf(), message })?;
     let at = Checker { path, text };
     let base = path.parent().unwrap_or(Path::new("/"));
     let id = at.node_id("node.id", &raw.node.id)?;
@@ -311,6 +314,8 @@ pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
         nbd_tcp: raw.listen.nbd_tcp.as_ref().map(|a| at.addr("listen.nbd_tcp", a)).transpose()?,
         nbd_unix: socket(&raw.listen.nbd_unix, "listen.nbd_unix", "nbd.sock")?,
         admin: socket(&raw.listen.admin, "listen.admin", "admin.sock")?,
+        http: raw.listen.http.as_ref().map(|a| at.addr("listen.http", a)).transpose()?,
+        services: raw.services,
         timing: at.timing(&raw.timing)?,
         nbd: at.nbd(&raw.nbd)?,
         founders,

@@ -101,6 +101,8 @@ fn config() -> impl Strategy<Value = NodeConfig> {
                 nbd_tcp,
                 nbd_unix,
                 admin,
+                http: None,
+                services: None,
                 timing,
                 nbd,
                 founders,

@@ -33,6 +33,17 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<_, _>>().map_err(|_| cut())
 }
 
+/// Reads TOML.
+///
+/// # Errors
+/// The line, what is wrong there, and any character that only looks right.
+pub fn from_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
+    toml::from_str(text).map_err(|error| match look_alike(text) {
+        Some(found) => format!("{}\n{found}", error.to_string().trim_end()),
+        None => error.to_string().trim_end().to_string(),
+    })
+}
+
 /// A character that looks like another one and is not taken for it, as word processors and web pages leave them: its
 /// line, and what to type. For a text that could not be parsed.
 #[must_use]

@@ -2,8 +2,8 @@
 //!
 //! Order at the start: lock the directory (a second daemon is locked out), bind every socket (a port in
 //! use is found before anything has happened), start the control plane (this run gets its incarnation),
-//! follow cluster state. At the stop: no new clients, every volume flushed and marked clean, then the
-//! control plane. Threads: one for tokio, one for the control plane's store, one per volume, and those of
+//! follow cluster state. At the stop: services handed over, no new clients, every volume flushed and marked clean,
+//! then the control plane. Threads: one for tokio, one for the control plane's store, one per volume, and those of
 //! tokio's pool while files are opened or made.
 
 pub mod attachments;
@@ -16,12 +16,14 @@ pub mod exports;
 pub mod file_users;
 pub mod files;
 pub mod hashes;
+pub mod http;
 pub mod init;
 pub mod measure;
 pub mod operate;
 pub mod orphan_files;
 pub mod passed;
 pub mod peers;
+pub mod services;
 pub mod sessions;
 pub mod setup;
 pub mod signature;
@@ -130,6 +132,11 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     tasks.spawn(attachments::sweep(Arc::clone(&node)));
     tasks.spawn(slow_disk::watch(Arc::clone(&node)));
     tasks.spawn(client_host::follow_names(Arc::clone(&node)));
+    if let Some(listener) = sockets.http {
+        tasks.spawn(http::serve(listener, Arc::clone(&node)));
+    }
+    let leaving = tokio::sync::watch::Sender::new(false);
+    tasks.spawn(services::follow(Arc::clone(&node), leaving.subscribe()));
     let failure = tokio::select! {
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
@@ -137,6 +144,10 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
         Ok(reason) = failed.wait_for(Option::is_some) => reason.clone(),
     };
     events.record(None, NewEvent::new("stopping", format!("{} stops", node.config.name)));
+    leaving.send_replace(true);
+    if failure.is_none() {
+        services::hand_over(&node).await;
+    }
     let late = node.stop_volumes(STOP_TIMEOUT).await;
     if let Some(nbd) = sockets.nbd {
         nbd.stop().await;
@@ -163,6 +174,7 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
 struct Sockets {
     peers: Option<TcpListener>,
     nbd: Option<Server>,
+    http: Option<TcpListener>,
     admin: tokio::net::UnixListener,
 }
 
@@ -173,9 +185,17 @@ impl Sockets {
         passed: Vec<Passed>,
     ) -> anyhow::Result<Self> {
         let admin = admin::listen(&config.admin)?;
+        let mut http = None;
+        if let Some(address) = &config.http {
+            let bound = TcpListener::bind(local_address("listen.http", address, config).await?).await;
+            let file = config.file.display();
+            http = Some(
+                bound.with_context(|| format!("cannot listen on {address}; change listen.http in {file}"))?,
+            );
+        }
         if config.kind == NodeKind::Witness {
             anyhow::ensure!(passed.is_empty(), "a witness serves no clients; let no socket unit start it");
-            return Ok(Self { peers: None, nbd: None, admin });
+            return Ok(Self { peers: None, nbd: None, http, admin });
         }
         let address = local_address("listen.peer", &config.peer, config).await?;
         let peers = TcpListener::bind(address).await.with_context(|| {
@@ -198,7 +218,7 @@ impl Sockets {
         };
         let (sockets, listen) = passed::for_nbd(passed, listen)?;
         let nbd = Server::start_on(sockets, &listen, exports, options).await?;
-        Ok(Self { peers: Some(peers), nbd: Some(nbd), admin })
+        Ok(Self { peers: Some(peers), nbd: Some(nbd), http, admin })
     }
 }
 

@@ -14,11 +14,13 @@ mod release;
 mod rename;
 mod replicas;
 mod resize;
+mod services;
 mod settings;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use blkrepl_engine::control::service::ServiceOp;
 use blkrepl_engine::control::{
     Applied, ClusterOp, ClusterState, Level, NodeAddrs, StoreId, SubmitError, VolumeRecord,
 };
@@ -162,6 +164,11 @@ impl AdminApi for Ops {
         Box::pin(async move {
             let result = match request {
                 Request::Status {} => return to_reply(&status(&node).await),
+                Request::Services {} => match services::list(&node).await {
+                    Ok(all) => return to_reply(&all),
+                    Err(refusal) => Err(refusal),
+                },
+                Request::Service { name, action } => services::change(&node, &name, action).await,
                 Request::Events { .. } => Err("events are answered by the admin server".into()),
                 Request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite } => {
                     let (name, replicas, overwrite) = (&volume, &replicas, &overwrite);
@@ -332,16 +339,15 @@ async fn call(node: &Arc<Node>, to: NodeId, call: NodeCall, limit: Duration) -> 
     }
 }
 
-/// Fails if not all nodes know what this release has brought.
-fn check_level(state: &ClusterState, what: &str) -> Result<(), Refusal> {
-    if state.level >= Level::REPLACING {
+/// Fails if not all nodes know what `level` has brought.
+fn check_level(state: &ClusterState, level: Level, what: &str) -> Result<(), Refusal> {
+    if state.level >= level {
         return Ok(());
     }
     Err(RefusalKind::Unsupported.with(format!(
         "some nodes of this cluster run an earlier release, which cannot {what}. Install this release on every node, \
-         and try again (feature level {} of {})",
-        state.level,
-        Level::REPLACING
+         and try again (feature level {} of {level})",
+        state.level
     )))
 }
 
@@ -404,6 +410,10 @@ fn kind_of_refused(op: &ClusterOp, state: &ClusterState) -> RefusalKind {
         ClusterOp::Invite { name, .. } if state.node_by_name(name).is_some() => RefusalKind::Exists,
         ClusterOp::RenameVolume { to, .. } if state.volume_by_name(to).is_some() => RefusalKind::Exists,
         ClusterOp::RenameVolume { volume, .. } if is_attached(volume) => RefusalKind::InUse,
+        ClusterOp::Service(ServiceOp::Create { name, .. }) if state.services.by_name.contains_key(name) => {
+            RefusalKind::Exists
+        }
+        ClusterOp::Service(ServiceOp::Delete { .. }) => RefusalKind::InUse,
         ClusterOp::Evict { .. } => RefusalKind::NotFound,
         ClusterOp::SetLease { .. } => RefusalKind::Invalid,
         _ => RefusalKind::Failed,
@@ -486,7 +496,7 @@ async fn demote(node: &Arc<Node>, name: &str) -> Result<Done, Refusal> {
     Ok(done(node, id, text))
 }
 
-async fn move_to(node: &Arc<Node>, name: &str, to: &str) -> Result<Done, Refusal> {
+pub(super) async fn move_to(node: &Arc<Node>, name: &str, to: &str) -> Result<Done, Refusal> {
     let state = node.state();
     let to = find_node(&state, to)?;
     let record = find(&state, name)?;

@@ -10,6 +10,7 @@ use blkrepl_engine::control::{ClusterState, Duty, NodeRecord, VolumeRecord};
 use blkrepl_engine::types::{Durability, Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::admin::services::ServiceView;
 use crate::admin::{
     DurabilityWord, GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView,
     VolumeView,
@@ -79,6 +80,7 @@ impl Gathered<'_> {
             feature_level: self.state.level.into(),
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),
             volumes,
+            services: ServiceView::all(self.state),
             missing: Vec::new(),
         }
     }

@@ -1,4 +1,4 @@
-//! Programs of the system that a node asks about a disk. Each is a process of its own, so that nothing is linked, and
+//! Programs of the system that a node asks. Each is a process of its own, so that nothing is linked, and
 //! one that hangs is left behind.
 
 use std::ffi::OsStr;
@@ -26,7 +26,7 @@ pub struct Said {
 pub fn ask(tool: &str, args: &[&OsStr], limit: Duration) -> io::Result<Said> {
     let mut command = Command::new(tool);
     command
-        .env("PATH", search_path(std::env::var("PATH").ok().as_deref()))
+        .env("PATH", path())
         .env("LC_ALL", "C")
         .args(args)
         .stdin(Stdio::null())
@@ -53,6 +53,11 @@ pub fn ask(tool: &str, args: &[&OsStr], limit: Duration) -> io::Result<Said> {
         read(child.stderr.as_mut().map(|err| err as &mut dyn Read))?
     };
     Ok(Said { status, out, err })
+}
+
+/// The PATH of tools.
+pub fn path() -> String {
+    search_path(std::env::var("PATH").ok().as_deref())
 }
 
 /// Where the tool is looked for: users have no sbin in their path, and services may have none at all. An empty part

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 
 use crate::admin::{MissingView, StatusView};
 use crate::node::daemon::Node;
+use crate::node::services::has_lease;
 use crate::node::status::{Gathered, OwnReplicas, node_name};
 
 use super::{NodeAnswer, NodeCall, STATUS_CALL_TIMEOUT, call};
@@ -43,6 +44,10 @@ pub async fn status(node: &Arc<Node>) -> StatusView {
     for node in view.nodes.iter_mut().filter(|node| silent.contains(&node.id)) {
         // It answered another one.
         node.reachable = false;
+    }
+    if !has_lease(node) {
+        let why = format!("this is out of date: {my_name} has no lease, and runs no service");
+        view.services.iter_mut().for_each(|service| service.reason = Some(why.clone()));
     }
     if view.volumes.iter().any(|v| !v.serving && !v.demoted)
         && let Some(why) = missing_quorum(node).await

@@ -159,6 +159,9 @@ async fn leave(node: &Arc<Node>, state: &ClusterState, id: NodeId, name: &str) -
         submit(node, ClusterOp::SetDuty { node: id, duty: Some(Duty::Leaving) }).await?;
         return Ok(Done::of_cluster(format!("{name} is being taken out")).going());
     }
+    if let Some(step) = super::services::move_off(node, id).await? {
+        return Ok(step);
+    }
     if node.control.voters().contains(&id) {
         return Ok(Done::of_cluster(format!("{name} hands its vote over")).going());
     }
@@ -207,6 +210,9 @@ pub(super) async fn drain(node: &Arc<Node>, name: &str) -> Result<Done, Refusal>
         submit(node, ClusterOp::SetDuty { node: id, duty: Some(Duty::Drained) }).await?;
         node.events.record(None, NewEvent::new("node_drained", format!("{name} is drained")));
         return Ok(Done::of_cluster(format!("{name} moves its volumes to other nodes")).going());
+    }
+    if let Some(step) = super::services::move_off(node, id).await? {
+        return Ok(step);
     }
     let here = || state.volumes.values().filter(|v| v.primary.is_some_and(|primary| primary.node == id));
     for record in here() {

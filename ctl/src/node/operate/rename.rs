@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blkrepl_engine::control::{ClusterOp, ClusterState, VolumeRecord};
+use blkrepl_engine::control::{ClusterOp, ClusterState, Level, VolumeRecord};
 
 use super::{check_level, done, find, no_quorum, release, submit};
 use crate::admin::events::NewEvent;
@@ -37,7 +37,7 @@ pub(super) async fn rename(node: &Arc<Node>, volume: &str, to: &str) -> Result<D
     if state.volume_by_name(to).is_some() {
         return Err(RefusalKind::Exists.with(format!("a volume named '{to}' exists; choose another name")));
     }
-    check_level(&state, "rename a volume")?;
+    check_level(&state, Level::REPLACING, "rename a volume")?;
     if let Some(why) = no_quorum(node).await {
         return Err(RefusalKind::NoQuorum.with(why));
     }

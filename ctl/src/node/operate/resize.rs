@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blkrepl_engine::control::{ClusterOp, Prepared, VolumeRecord};
+use blkrepl_engine::control::{ClusterOp, Level, Prepared, VolumeRecord};
 use blkrepl_engine::meta::{Area, Growth as MetaGrowth, SUPERBLOCKS_END};
 use blkrepl_engine::reactor;
 use blkrepl_engine::types::{Epoch, Geometry, Growth, Member, NodeId, ReplicaSlot, VolumeId};
@@ -81,7 +81,7 @@ pub(super) async fn resize(node: &Arc<Node>, name: &str, size: u64) -> Result<Do
     let state = node.state();
     let record = find(&state, name)?;
     let (id, old) = (record.id, record.geometry.size());
-    check_level(&state, "grow a volume")?;
+    check_level(&state, Level::REPLACING, "grow a volume")?;
     record.geometry.of_size(size).map_err(|error| RefusalKind::Invalid.with(error.to_string()))?;
     if size < old {
         return Err(RefusalKind::Invalid.with(format!(

@@ -1,0 +1,115 @@
+//! What operators ask for about services.
+
+use std::sync::Arc;
+
+use blkrepl_engine::control::service::ServiceOp;
+use blkrepl_engine::control::{ClusterOp, ClusterState, Level};
+use blkrepl_engine::types::NodeId;
+
+use super::{CALL_TIMEOUT, NodeCall, call, check_level, find, find_node, no_quorum, status, submit};
+use crate::admin::events::NewEvent;
+use crate::admin::services::{ServiceAction, ServiceView, not_found};
+use crate::admin::{Done, Refusal, RefusalKind};
+use crate::config::check_name;
+use crate::node::daemon::Node;
+use crate::node::services::has_lease;
+
+/// The services, unless this node is cut off: then what it knows of them is wrong.
+pub(super) async fn list(node: &Node) -> Result<Vec<ServiceView>, Refusal> {
+    if !has_lease(node)
+        && let Some(why) = no_quorum(node).await
+    {
+        let name = &node.config.name;
+        return Err(
+            RefusalKind::NoQuorum.with(format!("{name} runs no service, and cannot know who does: {why}"))
+        );
+    }
+    Ok(ServiceView::all(&node.state()))
+}
+
+pub(super) async fn change(node: &Arc<Node>, service: &str, action: ServiceAction) -> Result<Done, Refusal> {
+    let state = node.state();
+    check(&state, service, &action)?;
+    let name = service.to_owned();
+    let (op, what) = match action {
+        ServiceAction::Create { spec, stopped } => {
+            (ServiceOp::Create { name, spec, enabled: !stopped }, "is created")
+        }
+        ServiceAction::Update(spec) => (ServiceOp::Update { name, spec }, "is updated"),
+        ServiceAction::Delete => (ServiceOp::Delete { name }, "is deleted"),
+        ServiceAction::Start => (ServiceOp::Enable { name, enabled: true }, "is to run"),
+        ServiceAction::Stop => (ServiceOp::Enable { name, enabled: false }, "is to stop"),
+        ServiceAction::Pause => (ServiceOp::Pause { name, paused: true }, "is paused"),
+        ServiceAction::Resume => (ServiceOp::Pause { name, paused: false }, "is supervised again"),
+        ServiceAction::Reset => (ServiceOp::Reset { name }, "has no failures on record"),
+        ServiceAction::Move(to) => {
+            let to = find_node(&state, &to)?;
+            // It is not stopped for a node that cannot take it.
+            call(node, to, NodeCall::Replicas, CALL_TIMEOUT).await?;
+            (ServiceOp::Move { name, to }, "is to move")
+        }
+    };
+    submit(node, ClusterOp::Service(op)).await?;
+    let text = format!("service {service} {what}");
+    node.events.record(None, NewEvent::new("service_changed", text.clone()));
+    Ok(Done::of_cluster(text))
+}
+
+/// The refusals that have a kind.
+fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(), Refusal> {
+    check_level(state, Level::SERVICES, "run services")?;
+    let services = &state.services.by_name;
+    if !matches!(action, ServiceAction::Create { .. }) && !services.contains_key(name) {
+        return Err(not_found(name, services.keys()));
+    }
+    if let ServiceAction::Create { spec, .. } | ServiceAction::Update(spec) = action {
+        check_name(name).and_then(|()| spec.validate()).map_err(|why| RefusalKind::Invalid.with(why))?;
+        spec.volumes.iter().try_for_each(|used| find(state, &used.name).map(drop))?;
+        spec.nodes.iter().try_for_each(|node| find_node(state, node).map(drop))?;
+    }
+    Ok(())
+}
+
+/// One step of moving the services off a node. `None` when it runs none.
+pub(super) async fn move_off(node: &Arc<Node>, from: NodeId) -> Result<Option<Done>, Refusal> {
+    let state = node.state();
+    let label = state.node_label(from);
+    let mut stuck = Vec::new();
+    for (name, service, run) in state.services.runs_on(from) {
+        let going = Done::of_cluster(format!("service {name} leaves {label}")).going();
+        if !service.paused && (run.ending.is_some() || service.incoming.is_some()) {
+            return Ok(Some(going));
+        }
+        let nodes = status(node).await.nodes;
+        let can_take = |to: &NodeId| {
+            // A live migration that failed would fail again, for ever.
+            let has_failed = service.spec.migrate.is_some()
+                && service.history.front().is_some_and(|past| {
+                    past.started.is_none() && past.ended >= run.started && past.node == state.node_label(*to)
+                });
+            *to != from
+                && state.does_full_part(*to)
+                && !has_failed
+                && nodes.iter().any(|n| n.id == to.0 && n.reachable)
+        };
+        let merit = |to: &NodeId| {
+            let copies = state.volumes_of(service).filter(|volume| volume.member(*to).is_some()).count();
+            (copies, std::cmp::Reverse(state.services.runs_on(*to).count()))
+        };
+        match state.hosts_of_group(name).into_iter().filter(can_take).max_by_key(merit) {
+            Some(to) => {
+                submit(node, ClusterOp::Service(ServiceOp::Move { name: name.clone(), to })).await?;
+                return Ok(Some(going));
+            }
+            None => stuck.push(name.as_str()),
+        }
+    }
+    if stuck.is_empty() {
+        return Ok(None);
+    }
+    Err(RefusalKind::InUse.with(format!(
+        "no other node can take over {} from {label}. See `blkrepl service show`, move or stop what is left, and \
+         repeat the command",
+        stuck.join(", ")
+    )))
+}

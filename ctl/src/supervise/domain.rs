@@ -1,0 +1,124 @@
+//! A libvirt domain of qemu as part of a service. Each function does nothing for a service without one.
+//!
+//! The guest's process is libvirt's child, not ours. It is watched and killed by its pid file, so that a libvirt that
+//! restarts or hangs neither ends a guest nor keeps one alive.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_engine::control::service::ServiceSpec;
+use blkrepl_engine::control::state::TIMEOUT_MAX;
+use blkrepl_engine::types::LogIndex;
+use rustix::process::Signal;
+
+use super::job::{Job, Limit, TOOLS, ask};
+use crate::process::node_dir::signal;
+
+const CONNECT: &str = "--connect=qemu:///system";
+
+/// The process of a domain that runs.
+fn process(domain: &str) -> Option<u32> {
+    let pid = fs::read_to_string(format!("/run/libvirt/qemu/{domain}.pid")).ok()?.trim().parse().ok()?;
+    // The file may be older than the process with this id.
+    let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let named = format!("guest={},", domain.replace(',', ",,"));
+    line.split(|byte| *byte == 0).any(|word| word.starts_with(named.as_bytes())).then_some(pid)
+}
+
+/// Its state with the reason, such as `paused (I/O error)`.
+fn state(domain: &str) -> Result<String> {
+    Ok(ask("virsh", &[CONNECT, "domstate", "--reason", domain])?.trim().into())
+}
+
+pub(super) fn check_free(spec: &ServiceSpec) -> Result<()> {
+    let Some(domain) = &spec.domain else { return Ok(()) };
+    // By a UUID or a number libvirt would find it, and the fence would not.
+    let names = ask("virsh", &[CONNECT, "list", "--all", "--name"])?;
+    ensure!(
+        names.lines().any(|name| name == domain),
+        "no domain is named {domain} here; define it on every node"
+    );
+    ensure!(
+        process(domain).is_none(),
+        "domain {domain} runs already; shut it down, and disable its autostart"
+    );
+    Ok(())
+}
+
+pub(super) fn start(job: &Job, limit: Limit) -> Result<()> {
+    let Some(domain) = &job.spec().domain else { return Ok(()) };
+    if process(domain).is_some() {
+        // It came by migration, or a part of it did.
+        if state(domain)?.starts_with("running") {
+            return Ok(());
+        }
+        clear(job.spec());
+    }
+    // libvirt finishes a start whose caller was killed: paused, that guest does nothing. Memory that was saved at a
+    // shut-down does not fit a disk that another node has used since.
+    job.tool(limit, &["virsh", CONNECT, "start", "--paused", "--force-boot", domain])?;
+    process(domain).with_context(|| format!("the process of domain {domain} cannot be found"))?;
+    job.tool(limit, &["virsh", CONNECT, "resume", domain])
+}
+
+pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
+    let Some(domain) = &spec.domain else { return Ok(()) };
+    ensure!(process(domain).is_some(), "domain {domain} has ended");
+    let state = state(domain).unwrap_or_default();
+    ensure!(
+        !["crashed", "I/O error", "watchdog"].iter().any(|bad| state.contains(bad)),
+        "domain {domain} is {state}"
+    );
+    Ok(())
+}
+
+/// Migrates the domain to the run `to` on `node`, as long as the cluster wants that.
+pub(super) fn migrate(job: &Job, to: LogIndex, node: &str) -> Result<()> {
+    let (domain, uri) =
+        job.spec().domain.as_ref().zip(job.spec().migrate.as_ref()).context("it has no domain")?;
+    let uri = uri.replace("{node}", node);
+    // libvirt takes a device that it does not know to be shared for a local one, and calls that unsafe.
+    let words =
+        ["virsh", CONNECT, "migrate", "--live", "--auto-converge", "--unsafe", "--desturi", &uri, domain];
+    let mut virsh = job.spawn(TOOLS, &words)?;
+    job.wait(Limit::unless_stopped(TIMEOUT_MAX.as_secs() * 1000), || {
+        let is_wanted = job.order(|order| order.migrate_to.as_ref().is_some_and(|(run, _)| *run == to));
+        ensure!(is_wanted, "{node} waits for it no longer");
+        virsh.succeeded()
+    })
+    .inspect_err(|_| {
+        let _over = (ask("virsh", &[CONNECT, "domjobabort", domain]), job.cgroup.child(TOOLS).kill());
+    })
+}
+
+/// Shuts the guest down. One that cannot hear that, or takes too long, is switched off.
+pub(super) fn stop(job: &Job, limit: Limit) -> Result<()> {
+    let Some(domain) = job.spec().domain.as_ref().filter(|domain| process(domain).is_some()) else {
+        return Ok(());
+    };
+    if state(domain).is_ok_and(|state| state.starts_with("running")) {
+        let asked = job.tool(limit, &["virsh", CONNECT, "shutdown", domain]);
+        if let Err(error) =
+            asked.and_then(|()| job.wait(limit, || Ok(process(domain).is_none().then_some(()))))
+        {
+            tracing::warn!(
+                service = job.name(),
+                "domain {domain} did not shut down, and is switched off: {error:#}"
+            );
+        }
+    }
+    job.unless_aborted(|| Ok(()))?;
+    kill(job.spec()).map(|()| clear(job.spec()))
+}
+
+pub(super) fn kill(spec: &ServiceSpec) -> Result<()> {
+    let Some(domain) = &spec.domain else { return Ok(()) };
+    let killed = process(domain).is_none_or(|pid| signal(pid, Signal::KILL));
+    ensure!(killed || process(domain).is_none(), "the process of domain {domain} cannot be killed");
+    Ok(())
+}
+
+/// Has libvirt forget the guest, and end one whose start it was still working on.
+pub(super) fn clear(spec: &ServiceSpec) {
+    let _not_running = spec.domain.as_ref().map(|domain| ask("virsh", &[CONNECT, "destroy", domain]));
+}

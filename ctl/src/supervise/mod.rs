@@ -1,0 +1,217 @@
+//! `blkrepl supervise`: runs the services of one node, and ends them when their lease does [R28].
+//!
+//! It is a process of its own, so that services outlive a restart of the node and end when the node stays away. The
+//! node starts it when there is a run, and it exits with the last one.
+//!
+//! ```text
+//! exchange   the two files through which node and supervisor talk
+//! job        one run: what its threads share, and the only way to start a program for it
+//! runner     a thread that starts, watches and stops a run in order
+//! fence      a thread that ends a run by force
+//! volumes, relay, address, domain, steps, unit   the parts of a service
+//! cgroup, watchdog, kernel                       what the kernel does for all this
+//! ```
+//!
+//! The loop here only compares times and feeds the watchdog. It waits for no program, no disk and no log.
+
+mod address;
+mod cgroup;
+mod domain;
+pub mod exchange;
+mod fence;
+mod job;
+#[allow(unsafe_code, reason = "calls of the kernel that rustix has no safe form of")]
+mod kernel;
+mod relay;
+mod runner;
+mod steps;
+mod unit;
+mod volumes;
+mod watchdog;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use blkrepl_engine::control::boot_time;
+use blkrepl_engine::control::service::{FENCE_TIME, Phase, Progress};
+use blkrepl_engine::types::{LogIndex, Nanos};
+
+use crate::process::memory;
+use crate::process::node_dir::DirLock;
+use cgroup::Cgroup;
+use exchange::{Exchange, LOCK_FILE, Order, Orders, Record};
+use job::Job;
+use watchdog::Watchdog;
+
+/// How often orders and times are looked at.
+pub const TICK: Duration = Duration::from_millis(50);
+/// How long a forced end may take while the lease would allow more. Then the watchdog ends it.
+const FORCE_LIMIT: Duration = Duration::from_secs(30);
+
+/// Supervises the runs that a node orders in `dir`, until none is left.
+///
+/// # Errors
+/// Another process does so, or the files cannot be read.
+pub fn run(dir: &Path) -> Result<()> {
+    let _lock = DirLock::take(dir, LOCK_FILE, "supervisor")?;
+    memory::hold_for_block_io();
+    // Programs would inherit it. Who may not clear it has not got it either.
+    let _unset = rustix::process::configure_io_flusher_behavior(false);
+    let exchange = Exchange::at(dir);
+    let orders = exchange.orders()?.context("there are no orders; only a node starts this command")?;
+    let saved = exchange.records()?;
+    let cgroups = cgroup::leave_node().map_err(|error| format!("{error:#}"));
+    let mut supervisor =
+        Supervisor { exchange, orders, cgroups, runs: BTreeMap::new(), saved, watchdog: None };
+    supervisor.adopt();
+    while supervisor.turn() {
+        std::thread::sleep(TICK);
+    }
+    Ok(())
+}
+
+struct Supervisor {
+    exchange: Exchange,
+    orders: Orders,
+    /// Where the control groups of runs are, or why there are none.
+    cgroups: Result<PathBuf, String>,
+    runs: BTreeMap<LogIndex, Supervised>,
+    /// The records as the node sees them.
+    saved: Vec<Record>,
+    /// Armed while a run may do harm.
+    watchdog: Option<Watchdog>,
+}
+
+struct Supervised {
+    job: Arc<Job>,
+    /// The end of its service lease.
+    until: Nanos,
+    /// When its forced end began.
+    forced: Option<Nanos>,
+}
+
+impl Supervised {
+    /// By then it is harmless, or the machine is reset.
+    fn deadline(&self) -> Nanos {
+        let deadline = self.until.after(FENCE_TIME);
+        self.forced.map_or(deadline, |since| deadline.min(since.after(FORCE_LIMIT)))
+    }
+}
+
+impl Supervisor {
+    /// Takes over the records of an earlier supervisor. Nobody knows how far it got with a run, so each is ended.
+    fn adopt(&mut self) {
+        for record in self.saved.clone() {
+            let job = self.add(record);
+            if !job.has_ended() {
+                // Without a watchdog it has to end all the same.
+                let _unarmed = self.arm();
+                let reason = "its supervisor died";
+                job.report(Progress::Failed(reason.into()));
+                job.abort(reason);
+            }
+        }
+    }
+
+    fn add(&mut self, record: Record) -> Arc<Job> {
+        let Order { run, service, .. } = &record.order;
+        let (run, name) = (*run, format!("{}-{service}-{run}", self.exchange.name()));
+        // Without control groups no run starts, and nothing is found at this path.
+        let base = self.cgroups.as_deref().unwrap_or(self.exchange.dir());
+        let job = Arc::new(Job::new(record, self.orders.site.clone(), Cgroup::at(base.join(name))));
+        self.runs.insert(run, Supervised { job: Arc::clone(&job), until: self.orders.until, forced: None });
+        job
+    }
+
+    fn arm(&mut self) -> Result<(), String> {
+        if let (None, Some(path)) = (&self.watchdog, &self.orders.site.watchdog) {
+            self.watchdog = Some(Watchdog::arm(path).map_err(|error| format!("{error:#}"))?);
+        }
+        Ok(())
+    }
+
+    /// One look at everything. False when nothing is left to do.
+    fn turn(&mut self) -> bool {
+        // Orders that cannot be read extend no lease.
+        if let Ok(Some(orders)) = self.exchange.orders() {
+            self.orders = orders;
+        }
+        self.enforce();
+        let new: Vec<_> =
+            self.orders.runs.iter().filter(|o| !self.runs.contains_key(&o.run)).cloned().collect();
+        new.into_iter().for_each(|order| self.begin(order));
+        let is_busy = self.runs.values().any(|run| !run.job.has_ended());
+        match self.runs.values().filter(|run| !run.job.is_harmless()).map(Supervised::deadline).min() {
+            Some(deadline) => self.watchdog.iter().for_each(|watchdog| watchdog.feed(deadline)),
+            None => self.watchdog.take().into_iter().for_each(Watchdog::disarm),
+        }
+        self.save().is_err() && self.exchange.dir().exists() || is_busy
+    }
+
+    /// Passes orders on, and ends by force what has no lease.
+    fn enforce(&mut self) {
+        let (orders, now) = (&self.orders, boot_time());
+        self.runs.retain(|id, run| {
+            let order = orders.runs.iter().find(|order| order.run == *id);
+            if run.job.has_ended() {
+                // It is remembered until the cluster knows: a run never starts twice.
+                return order.is_some();
+            }
+            match order {
+                Some(order) => {
+                    run.until = run.until.max(orders.until);
+                    run.job.follow(order);
+                }
+                None => run.job.abort("the cluster has taken it away"),
+            }
+            if now >= run.until {
+                run.job.abort("its node lost the lease");
+            }
+            if run.job.aborted().is_some() && run.forced.is_none() {
+                let job = Arc::clone(&run.job);
+                run.forced = std::thread::Builder::new().spawn(move || fence::end(&job)).ok().map(|_| now);
+            }
+            true
+        });
+    }
+
+    fn begin(&mut self, order: Order) {
+        let (id, phase) = (order.run, order.phase);
+        if phase == Phase::Starting && !has_time_to_start(self.orders.until) {
+            return;
+        }
+        let job = self.add(Record { order, progress: Vec::new() });
+        if phase != Phase::Starting {
+            return job.report(Progress::Aborted("its machine restarted".into()));
+        }
+        // The record comes first: a successor has to know what to end.
+        if self.save().is_err() {
+            return drop(self.runs.remove(&id));
+        }
+        let runner = Arc::clone(&job);
+        let begun = self.cgroups.clone().and_then(|_| self.arm()).and_then(|()| {
+            std::thread::Builder::new().spawn(move || runner::run(&runner)).map_err(|error| error.to_string())
+        });
+        if let Err(why) = begun {
+            job.refuse(why);
+        }
+    }
+
+    fn save(&mut self) -> Result<()> {
+        let records: Vec<_> = self.runs.values().map(|run| run.job.record()).collect();
+        if records != self.saved {
+            self.exchange.write_records(&records)?;
+            self.saved = records;
+        }
+        Ok(())
+    }
+}
+
+/// True if a watchdog that is armed now would fire in time for a service lease that ends at `until`.
+#[must_use]
+pub fn has_time_to_start(until: Nanos) -> bool {
+    watchdog::fires_by(boot_time(), until.after(FENCE_TIME))
+}
