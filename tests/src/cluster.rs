@@ -2,7 +2,7 @@
 //! with `init` and `serve` where a test needs more nodes or other paths than `dev` gives.
 //!
 //! At most one cluster runs per test process (two cores would only make tests wait for each other);
-//! it holds a slot for that. Only [`Cluster::prepare_beside`] makes one without. A node is ended by the pid that we
+//! it holds a slot for that. Tests that mostly wait make theirs without. A node is ended by the pid that we
 //! started or that `cluster.json` names, after a look at its command line. Dropping the cluster ends whatever of it
 //! still runs.
 
@@ -157,7 +157,7 @@ impl Cluster {
         Self::prepare_in(None, options, |_| Ok(()))
     }
 
-    fn prepare_in(
+    pub(crate) fn prepare_in(
         slot: Option<MutexGuard<'static, ()>>,
         options: ClusterOptions,
         wire: impl FnOnce(&mut [NodePlan]) -> Result<()>,

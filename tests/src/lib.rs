@@ -29,6 +29,7 @@ pub mod qemu;
 pub mod released;
 pub mod report;
 pub mod scenario;
+pub mod services;
 pub mod status;
 pub mod usage;
 pub mod verify;

@@ -35,7 +35,8 @@ pub fn unavailable() -> Option<String> {
 }
 
 /// Directory of the newest installed server's programs.
-fn bin_dir() -> Option<PathBuf> {
+#[must_use]
+pub fn bin_dir() -> Option<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").ok()?;
     let dirs = versions.flatten().map(|entry| entry.path().join("bin"));
     dirs.filter(|dir| dir.join("initdb").is_file()).max_by_key(|dir| {

@@ -24,7 +24,7 @@ use crate::proc::{self, Finished};
 use crate::proxy::Traffic;
 use crate::status::VolumeStatus;
 use crate::wait::wait_for;
-pub use arena::{Arena, SIZE};
+pub use arena::{Arena, SIZE, Tmpfs};
 pub use kind::{Kind, Weights};
 
 /// Longest time from the end of the faults to service, and to all replicas in sync.
@@ -318,7 +318,7 @@ impl<'a> Faults<'a> {
 
     fn well_disks(&self) {
         self.arena.devices.values().for_each(|device| device.disk().set(Sickness::default()));
-        self.arena.rooms.values().for_each(arena::Tmpfs::free);
+        self.arena.rooms.values().for_each(Tmpfs::free);
     }
 
     /// Restarts nodes whose replica says that it failed: what an operator does once the disk is well. True

@@ -1,0 +1,174 @@
+//! Services on three hosts in network namespaces: what operators do to them, and how they fail [R28].
+
+mod database;
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use blkrepl_tests::cluster::{COMMAND_LIMIT, ClusterOptions};
+use blkrepl_tests::proc::{self, refused};
+use blkrepl_tests::services::{HTTP_PORT, Hosts, SERVICE_LIMIT, with_hosts};
+use blkrepl_tests::wait::{wait_for, wait_until};
+
+/// A daemon that notes its start and its orderly stop, with a child that has left its session.
+const NOTING: &str = r#"
+start = '''daemon:
+    cd $DIR; me=$BLKREPL_SERVICE@$BLKREPL_NODE
+    exec 9>$BLKREPL_SERVICE.lock; flock -n 9 || echo twice >>notes
+    trap 'echo -$me >>notes; exit' TERM
+    echo +$me >>notes; echo $$ >$BLKREPL_SERVICE.pid
+    setsid sleep 600 & while sleep 0.1 || :; do :; done'''
+check = { exec = "cd $DIR; kill -0 $(cat $BLKREPL_SERVICE.pid) && ! cat sick 2>&-", every = "200ms", timeout = 30 }
+"#;
+
+/// The long lease keeps a busy machine from moving anything by itself.
+fn calm() -> ClusterOptions {
+    ClusterOptions { lease_ms: Some(5000), ..ClusterOptions::by_hand(16 << 20, 2) }
+}
+
+/// Waits until exactly these starts and stops have happened since the last call.
+fn noted(hosts: &Hosts<'_>, wanted: &str) -> Result<()> {
+    let file = hosts.cluster.dir().join("notes");
+    wait_for(wanted, SERVICE_LIMIT, || {
+        let notes = fs::read_to_string(&file)?.trim().replace('\n', " ");
+        ensure!(notes == wanted, "the notes are: {notes}");
+        Ok(())
+    })?;
+    Ok(fs::write(file, "")?)
+}
+
+fn get(hosts: &Hosts<'_>, host: u8, path: &str) -> Result<String> {
+    hosts.sh(
+        "n3",
+        &format!("curl -s --noproxy '*' -w '%{{http_code}}' http://10.83.0.{host}:{HTTP_PORT}{path}"),
+    )
+}
+
+#[test]
+fn a_group_moves_in_order_and_never_back() {
+    with_hosts("services_group", calm(), |hosts| {
+        hosts.create("db", NOTING)?.ok()?;
+        hosts.create("web", &format!("after = 'db'\nwith = 'db'{NOTING}"))?.ok()?;
+        noted(hosts, "+db@n1 +web@n1")?;
+        hosts.must("move web --to n2")?;
+        noted(hosts, "-web@n1 -db@n1 +db@n2 +web@n2")?;
+        for (host, path, code) in
+            [(2, "/db/here", "200"), (1, "/db/here", "503"), (1, "", "200"), (1, "/x", "404")]
+        {
+            wait_for(path, SERVICE_LIMIT, || {
+                let answer = get(hosts, host, &format!("/services{path}"))?;
+                ensure!(answer.ends_with(code) && !answer.contains("flock"), "{answer}");
+                ensure!(code == "404" || answer.contains("moved to n2 by an operator"), "{answer}");
+                Ok(())
+            })?;
+        }
+        hosts.cluster.cli("n3", &["node", "drain", "n2"])?.ok()?;
+        noted(hosts, "-web@n2 -db@n2 +db@n1 +web@n1")?;
+        refused(&hosts.cluster.cli("n3", &["node", "drain", "n1"])?, &["take over db, web"])?;
+        for node in ["n1", "n2"] {
+            hosts.cluster.cli("n3", &["node", "undrain", node])?.ok()?;
+        }
+        hosts.cluster.stop_node("n1")?;
+        noted(hosts, "-web@n1 -db@n1 +db@n2 +web@n2")?;
+        refused(&hosts.service("move db --to n1")?, &["n1"])?;
+        hosts.cluster.restart("n1")?;
+        hosts.cluster.wait_in_sync(SERVICE_LIMIT)?;
+        hosts.must("stop db")?;
+        noted(hosts, "-web@n2 -db@n2")?;
+        let status = hosts.cluster.cli("n3", &["status"])?.ok()?.stdout;
+        ensure!(status.contains("web: service db has to run first"), "{status}");
+        hosts.must("start db")?;
+        noted(hosts, "+db@n2 +web@n2")
+    });
+}
+
+#[test]
+fn a_service_outlives_its_node_but_not_its_supervisor_or_its_check() {
+    with_hosts("services_failures", calm(), |hosts| {
+        hosts.create("job", &format!("restarts = 1{NOTING}"))?.ok()?;
+        noted(hosts, "+job@n1")?;
+        hosts.cluster.kill("n1")?;
+        hosts.cluster.restart("n1")?;
+        hosts.cluster.wait_in_sync(SERVICE_LIMIT)?;
+        // Longer than the service lease of the incarnation that was killed.
+        std::thread::sleep(Duration::from_secs(7));
+        ensure!(hosts.wait_on("job", "n1")?["history"][0].is_null(), "it was restarted");
+        hosts.kill_supervisor("n1")?;
+        noted(hosts, "+job@n1")?;
+        hosts.wait("job", |job| {
+            job["state"] == "running" && job["history"][0]["reason"] == "its supervisor died"
+        })?;
+
+        hosts.must("pause job")?;
+        let (orders, sick) = (hosts.run_dir("n1").join("services"), hosts.cluster.dir().join("sick"));
+        wait_for("the pause", SERVICE_LIMIT, || {
+            hosts.sh("n1", &format!("grep -r 'paused\":true' {}", orders.display()))
+        })?;
+        fs::write(&sick, "too many clients")?;
+        std::thread::sleep(Duration::from_secs(2));
+        refused(&hosts.service("stop job")?, &["is paused"])?;
+        ensure!(hosts.show("job")?["state"] == "running", "it was checked");
+        hosts.must("resume job")?;
+        noted(hosts, "-job@n1 +job@n2")?;
+        fs::remove_file(sick)?;
+        let job = hosts.wait_on("job", "n2")?;
+        ensure!(job["history"][0]["reason"].to_string().contains("too many clients"), "{job}");
+        ensure!(job["failures"] == serde_json::json!([{"node": "n1", "count": 2, "barred": true}]), "{job}");
+        refused(&hosts.service("move job --to n1")?, &["service reset job"])?;
+        hosts.must("reset job")?;
+        hosts.must("move job --to n1")?;
+        noted(hosts, "-job@n2 +job@n1")
+    });
+}
+
+#[test]
+fn addresses_are_announced_and_what_cannot_start_says_why() {
+    with_hosts("services_parts", calm(), |hosts| {
+        let has_ipv6 = hosts.sh("n3", "ip address add fd83::3/64 dev eth0 nodad").is_ok();
+        let addresses = &["10.83.0.100", "fd83::100"][..1 + usize::from(has_ipv6)];
+        let check = format!("check.http = 'http://10.83.0.1:{HTTP_PORT}/services'");
+        hosts.create("front", &format!("address = {addresses:?}\ninterface = 'eth0'\n{check}"))?.ok()?;
+        for address in addresses {
+            hosts.sh(
+                "n3",
+                &format!("ip neigh replace {address} dev eth0 lladdr 02:00:00:00:00:01 nud stale"),
+            )?;
+        }
+        hosts.must("move front --to n2")?;
+        for address in addresses {
+            // n3 sends nothing to it, so only an announcement can tell.
+            let learnt = format!("ip neigh show {address} | grep 02:00:00:00:00:02");
+            wait_for(&format!("the announcement of {address}"), SERVICE_LIMIT, || hosts.sh("n3", &learnt))?;
+            ensure!(!hosts.sh("n1", "ip address")?.contains(address), "n1 still has {address}");
+        }
+        for (name, toml, words) in [
+            ("own", "address = '10.83.0.1/24'", "has 10.83.0.1/24 already"),
+            ("typo", "start = 'exec:/no/such/program'", "not found"),
+            ("slow", "start = 'exec:sleep 600'\nstart_timeout = 1", "not done within 1s"),
+            ("deaf", "start = 'exec:true'\nstart_timeout = 3\ncheck.tcp = '127.0.0.1:9'", "refused"),
+        ] {
+            refused(&hosts.create(name, &format!("nodes = 'n1'\nrestarts = 0\n{toml}"))?, &[words])?;
+            hosts.wait(name, |shown| shown["state"] == "failed")?;
+        }
+        ensure!(hosts.sh("n1", "ip address")?.contains("10.83.0.1/24"), "n1 has lost its own address");
+        refused(&hosts.service("move front --to n3")?, &["n3 runs no services"])?;
+        for (words, kind) in
+            [("stop x", "not_found"), ("create front --volume vol0", "exists"), ("create x", "invalid")]
+        {
+            ensure!(
+                hosts.service(&format!("{words} --json"))?.stdout.contains(kind),
+                "{words} is not {kind}"
+            );
+        }
+
+        let stubborn =
+            "start = '''exec:trap '' TERM; sleep 600 & echo $! >$DIR/pid'''\nstop = 'echo bye >$DIR/notes'";
+        hosts.create("stubborn", &format!("{stubborn}\nstop_timeout = 3"))?.ok()?;
+        let pid = fs::read_to_string(hosts.cluster.dir().join("pid"))?.trim().parse()?;
+        ensure!(proc::pid_runs(pid, "sleep"), "it does not run");
+        hosts.must("stop stubborn")?;
+        noted(hosts, "bye")?;
+        wait_until("the end of what ignores SIGTERM", COMMAND_LIMIT, || !proc::pid_runs(pid, "sleep"))
+    });
+}
