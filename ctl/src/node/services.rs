@@ -167,7 +167,8 @@ impl Agent {
             let volumes = service.spec.volumes.iter().map(|used| used.name.clone()).collect();
             tasks.fetch = Some(tokio::spawn(fetch_primaries(Arc::clone(node), volumes)));
         }
-        let target = service.incoming.as_ref().filter(|to| !incoming && to.phase == Phase::Prepared);
+        let target =
+            service.incoming.as_ref().filter(|to| run.phase == Phase::Running && to.phase == Phase::Prepared);
         let served = |volume: &VolumeRecord| {
             let primary = volume.primary.and_then(|primary| state.nodes.get(&primary.node));
             let primary = primary.map(|primary| match primary.id == node.config.id {

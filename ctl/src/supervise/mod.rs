@@ -64,8 +64,15 @@ pub fn run(dir: &Path) -> Result<()> {
     let orders = exchange.orders()?.context("there are no orders; only a node starts this command")?;
     let saved = exchange.records()?;
     let cgroups = cgroup::leave_node().map_err(|error| format!("{error:#}"));
-    let mut supervisor =
-        Supervisor { exchange, orders, cgroups, runs: BTreeMap::new(), saved, watchdog: None };
+    let mut supervisor = Supervisor {
+        exchange,
+        orders,
+        cgroups,
+        runs: BTreeMap::new(),
+        saved,
+        watchdog: None,
+        inherits: false,
+    };
     supervisor.adopt();
     while supervisor.turn() {
         std::thread::sleep(TICK);
@@ -83,6 +90,8 @@ struct Supervisor {
     saved: Vec<Record>,
     /// Armed while a run may do harm.
     watchdog: Option<Watchdog>,
+    /// An earlier supervisor may have left the watchdog armed.
+    inherits: bool,
 }
 
 struct Supervised {
@@ -107,8 +116,7 @@ impl Supervisor {
         for record in self.saved.clone() {
             let job = self.add(record);
             if !job.has_ended() {
-                // Without a watchdog it has to end all the same.
-                let _unarmed = self.arm();
+                self.inherits = true;
                 let reason = "its supervisor died";
                 job.report(Progress::Failed(reason.into()));
                 job.abort(reason);
@@ -122,7 +130,9 @@ impl Supervisor {
         // Without control groups no run starts, and nothing is found at this path.
         let base = self.cgroups.as_deref().unwrap_or(self.exchange.dir());
         let job = Arc::new(Job::new(record, self.orders.site.clone(), Cgroup::at(base.join(name))));
-        self.runs.insert(run, Supervised { job: Arc::clone(&job), until: self.orders.until, forced: None });
+        let is_ordered = self.orders.runs.iter().any(|order| order.run == run);
+        let until = if is_ordered { self.orders.until } else { Nanos(0) };
+        self.runs.insert(run, Supervised { job: Arc::clone(&job), until, forced: None });
         job
     }
 
@@ -144,7 +154,14 @@ impl Supervisor {
             self.orders.runs.iter().filter(|o| !self.runs.contains_key(&o.run)).cloned().collect();
         new.into_iter().for_each(|order| self.begin(order));
         let is_busy = self.runs.values().any(|run| !run.job.has_ended());
-        match self.runs.values().filter(|run| !run.job.is_harmless()).map(Supervised::deadline).min() {
+        let deadline =
+            self.runs.values().filter(|run| !run.job.is_harmless()).map(Supervised::deadline).min();
+        // Opening it feeds it, so that waits while it would put off a reset that is due.
+        if self.inherits && deadline.is_none_or(|deadline| watchdog::fires_by(boot_time(), deadline)) {
+            self.inherits = false;
+            let _never_armed = self.arm();
+        }
+        match deadline {
             Some(deadline) => self.watchdog.iter().for_each(|watchdog| watchdog.feed(deadline)),
             None => self.watchdog.take().into_iter().for_each(Watchdog::disarm),
         }
@@ -180,7 +197,7 @@ impl Supervisor {
 
     fn begin(&mut self, order: Order) {
         let (id, phase) = (order.run, order.phase);
-        if phase == Phase::Starting && !has_time_to_start(self.orders.until) {
+        if phase == Phase::Starting && (self.inherits || !has_time_to_start(self.orders.until)) {
             return;
         }
         let job = self.add(Record { order, progress: Vec::new() });

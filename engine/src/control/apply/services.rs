@@ -37,8 +37,8 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
         }
         ServiceOp::Move { name, to } => move_group(state, index, &name, to, "by an operator")?,
         ServiceOp::Regroup { name, to } => {
-            if find(state, &name)?.run.is_some() {
-                return Err(format!("service {name} has a node by now"));
+            if !state.must_regroup(&name) {
+                return Err("the group may stay by now".into());
             }
             move_group(state, index, &name, to, &format!("with service {name}"))?;
         }

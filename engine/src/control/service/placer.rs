@@ -82,11 +82,9 @@ impl Choice<'_> {
     fn place(&mut self, name: &str, service: &Service) -> Option<ServiceOp> {
         let state = self.state;
         let common = state.hosts_of_group(name);
-        let group = state.services.group(name);
-        let mut runs = group.values().filter_map(|member| member.run.as_ref());
-        if runs.any(|run| run.ending.is_none() && !state.may_run(service, run.node)) {
+        if state.must_regroup(name) {
             // Without a live node for all, the others stay: a broken web server does not take its database down.
-            let to = self.best(service, &common, &common).filter(|_| group.values().all(|m| !m.paused))?;
+            let to = self.best(service, &common, &common)?;
             return Some(ServiceOp::Regroup { name: name.into(), to });
         }
         let is_served = |primary: Option<Member>| primary.is_some_and(|p| self.leases.is_alive(p, self.now));

@@ -72,6 +72,16 @@ impl ClusterState {
         self.services.hosts.iter().copied().filter(suits).collect()
     }
 
+    /// True if a service waits because it may not run where its group is, and nothing of that is paused.
+    pub(in super::super) fn must_regroup(&self, name: &str) -> bool {
+        let waits = |service: &&Service| service.enabled && service.run.is_none();
+        let Some(service) = self.services.by_name.get(name).filter(waits) else { return false };
+        let group = self.services.group(name);
+        let mut runs = group.values().filter_map(|member| member.run.as_ref());
+        runs.any(|run| run.ending.is_none() && !self.may_run(service, run.node))
+            && group.values().all(|member| !member.paused)
+    }
+
     /// True if a service stays down because it failed on every node that may run it.
     #[must_use]
     pub fn has_given_up(&self, service: &Service) -> bool {

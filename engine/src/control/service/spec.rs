@@ -253,6 +253,8 @@ impl ServiceSpec {
                 self.migrate.is_some() && (stays || !self.with.is_empty()),
                 "only the domain migrates; leave out `migrate`, or `mount`, `address`, `start` and `with`",
             ),
+            // The missing disk is what keeps a guest from arriving at a node whose run has ended.
+            (self.migrate.is_some() && self.volumes.is_empty(), "`migrate` needs a `volume`"),
             (self.check.tries == 0, "`check.tries` is at least 1"),
         ];
         if let Some((_, why)) = conflicts.iter().find(|(holds, _)| *holds) {
