@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use rustix::fs::StatVfsMountFlags;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -47,6 +48,12 @@ pub fn with_hosts(name: &str, options: ClusterOptions, body: impl FnOnce(&mut Ho
         return skipped(name, &reason);
     }
     let bridge = Bridge::new(3).unwrap_or_else(|reason| fail(name, None, &format!("{reason:#}")));
+    // In memory: a disk that others keep busy would cost leases, and so end services.
+    let memory = PathBuf::from("/dev/shm");
+    let runs_programs =
+        rustix::fs::statvfs(&memory).is_ok_and(|fs| !fs.f_flag.contains(StatVfsMountFlags::NOEXEC));
+    let options =
+        ClusterOptions { base: options.base.clone().or(runs_programs.then_some(memory)), ..options };
     let make = || Cluster::prepare_in(None, options, |plans| NodePlan::on_hosts(plans, &bridge));
     scenario(name, make, |cluster| {
         let mut hosts = Hosts { cluster, bridge: &bridge };

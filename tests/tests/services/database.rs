@@ -24,7 +24,9 @@ volume = "vol0"
 map = false
 address = "10.83.0.100/24"
 start = [
-    'daemon:at=$DIR/$BLKREPL_NODE.fuse; umount -lc $at; mkdir -p $at; exec nbdfuse -C 1 $at "$BLKREPL_URI"',
+    "exec:umount -lcq $DIR/$BLKREPL_NODE.fuse; mkdir -p $DIR/$BLKREPL_NODE.fuse",
+    'daemon:exec nbdfuse -C 1 $DIR/$BLKREPL_NODE.fuse "$BLKREPL_URI"',
+    "exec:until [ -e $DIR/$BLKREPL_NODE.fuse/nbd ]; do sleep 0.05; done",
     "daemon:exec unshare --mount --ipc sh $DIR/database.sh $DIR $BIN",
 ]
 check = { exec = "$BIN/pg_isready -h 10.83.0.100 -U postgres" }
@@ -44,7 +46,7 @@ enum Fault {
 
 fn client(program: &str, args: &[&str], limit: Duration) -> Result<String> {
     let mut command = Command::new(postgres::bin_dir().context("no PostgreSQL")?.join(program));
-    command.args(["-h", ADDRESS, "-U", "postgres"]).args(args);
+    command.args(["-h", ADDRESS, "-U", "postgres"]).env("PGDATABASE", "postgres").args(args);
     Ok(proc::run(&mut command, limit)?.ok()?.stdout.trim().into())
 }
 

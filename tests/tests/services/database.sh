@@ -6,7 +6,6 @@ PATH=$2:$PATH
 exec 9>instance.lock
 flock -n 9 || echo "two at once" >>starts
 disk=$BLKREPL_NODE.fuse/nbd
-until [ -e "$disk" ]; do sleep 0.05; done
 [ -s starts ] || mkfs.ext4 -q -m 0 -b 4096 "$disk"
 mount -o loop,X-mount.mkdir "$disk" srv
 as_postgres="setpriv --reuid=postgres --regid=postgres --clear-groups"

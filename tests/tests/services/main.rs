@@ -3,14 +3,18 @@
 mod database;
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use blkrepl_engine::control::service::GRACE;
 use blkrepl_tests::cluster::{COMMAND_LIMIT, ClusterOptions};
 use blkrepl_tests::proc::{self, refused};
 use blkrepl_tests::services::{HTTP_PORT, Hosts, SERVICE_LIMIT, with_hosts};
 use blkrepl_tests::wait::{wait_for, wait_until};
 
+const LEASE: Duration = Duration::from_secs(15);
 /// A daemon that notes its start and its orderly stop, with a child that has left its session.
 const NOTING: &str = r#"
 start = '''daemon:
@@ -23,8 +27,16 @@ check = { exec = "cd $DIR; kill -0 $(cat $BLKREPL_SERVICE.pid) && ! cat sick 2>&
 "#;
 
 /// The long lease keeps a busy machine from moving anything by itself.
-fn calm() -> ClusterOptions {
-    ClusterOptions { lease_ms: Some(5000), ..ClusterOptions::by_hand(16 << 20, 2) }
+fn with_calm_hosts(name: &str, body: impl FnOnce(&mut Hosts<'_>) -> Result<()>) {
+    with_hosts(name, ClusterOptions::by_hand(16 << 20, 2), |hosts| {
+        let (mut admin, mut answer) = (UnixStream::connect(hosts.cluster.node("n3")?.admin)?, String::new());
+        writeln!(admin, r#"{{"op": "set_lease", "ms": {}}}"#, LEASE.as_millis())?;
+        BufReader::new(admin).read_line(&mut answer)?;
+        ensure!(answer.starts_with(r#"{"ok""#), "{answer}");
+        // Some renewals, so that every node has it.
+        std::thread::sleep(Duration::from_secs(2));
+        body(hosts)
+    });
 }
 
 /// Waits until exactly these starts and stops have happened since the last call.
@@ -47,7 +59,7 @@ fn get(hosts: &Hosts<'_>, host: u8, path: &str) -> Result<String> {
 
 #[test]
 fn a_group_moves_in_order_and_never_back() {
-    with_hosts("services_group", calm(), |hosts| {
+    with_calm_hosts("services_group", |hosts| {
         hosts.create("db", NOTING)?.ok()?;
         hosts.create("web", &format!("after = 'db'\nwith = 'db'{NOTING}"))?.ok()?;
         noted(hosts, "+db@n1 +web@n1")?;
@@ -85,14 +97,14 @@ fn a_group_moves_in_order_and_never_back() {
 
 #[test]
 fn a_service_outlives_its_node_but_not_its_supervisor_or_its_check() {
-    with_hosts("services_failures", calm(), |hosts| {
+    with_calm_hosts("services_failures", |hosts| {
         hosts.create("job", &format!("restarts = 1{NOTING}"))?.ok()?;
         noted(hosts, "+job@n1")?;
         hosts.cluster.kill("n1")?;
         hosts.cluster.restart("n1")?;
         hosts.cluster.wait_in_sync(SERVICE_LIMIT)?;
         // Longer than the service lease of the incarnation that was killed.
-        std::thread::sleep(Duration::from_secs(7));
+        std::thread::sleep(LEASE + GRACE);
         ensure!(hosts.wait_on("job", "n1")?["history"][0].is_null(), "it was restarted");
         hosts.kill_supervisor("n1")?;
         noted(hosts, "+job@n1")?;
@@ -124,7 +136,7 @@ fn a_service_outlives_its_node_but_not_its_supervisor_or_its_check() {
 
 #[test]
 fn addresses_are_announced_and_what_cannot_start_says_why() {
-    with_hosts("services_parts", calm(), |hosts| {
+    with_calm_hosts("services_parts", |hosts| {
         let has_ipv6 = hosts.sh("n3", "ip address add fd83::3/64 dev eth0 nodad").is_ok();
         let addresses = &["10.83.0.100", "fd83::100"][..1 + usize::from(has_ipv6)];
         let check = format!("check.http = 'http://10.83.0.1:{HTTP_PORT}/services'");
