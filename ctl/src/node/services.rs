@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use blkrepl_engine::control::service::{Phase, Progress, Run, Service, ServiceOp, lease_end};
+use blkrepl_engine::control::service::{Phase, Progress, Run, Service, ServiceOp, Services, lease_end};
 use blkrepl_engine::control::{ClusterOp, ClusterState, Level, SubmitError, VolumeRecord, boot_time};
 use blkrepl_engine::types::LogIndex;
 use tokio::process::{Child, Command};
@@ -24,6 +24,8 @@ use crate::supervise::{TICK, has_time_to_start};
 
 /// How long a start waits for the primary of a volume to move here. The service works with any primary.
 const MOVE_LIMIT: Duration = Duration::from_secs(5);
+/// How long a node that stops waits to hear whether those with services stop as well.
+const OTHERS_PATIENCE: Duration = Duration::from_secs(2);
 /// Least time between two starts of a supervisor.
 const SPAWN_PAUSE: Duration = Duration::from_millis(250);
 
@@ -53,11 +55,17 @@ pub async fn follow(node: Arc<Node>, mut leaving: watch::Receiver<bool>) {
     }
 }
 
-/// Waits, as long as the lease lasts, until a node that is leaving has stopped its services. Paused ones stay.
+/// Waits, as long as the lease lasts, until the nodes that are leaving have stopped their services. Paused ones stay.
+///
+/// Those of other nodes count, too: when all machines shut down together, they need this node's vote and replicas.
 pub async fn hand_over(node: &Node) {
-    let is_left = |state: &ClusterState| state.services.runs_on(node.config.id).any(|(_, s, _)| !s.paused);
-    let offers = |state: &ClusterState| state.services.hosts.contains(&node.config.id);
-    while has_lease(node) && (is_left(&node.state()) || offers(&node.state())) {
+    let begun = Instant::now();
+    let must_stay = |services: &Services| {
+        let may_stop = |run: &Run| begun.elapsed() < OTHERS_PATIENCE || !services.hosts.contains(&run.node);
+        services.hosts.contains(&node.config.id)
+            || services.runs().any(|(_, s, run)| !s.paused && may_stop(run))
+    };
+    while has_lease(node) && must_stay(&node.state().services) {
         tokio::time::sleep(TICK).await;
     }
 }
@@ -149,7 +157,7 @@ impl Agent {
                 self.exchange.write_orders(&orders)?;
                 self.written = Some(orders);
             }
-            records.iter().for_each(|record| self.report(record));
+            records.iter().for_each(|record| self.report(&state, record));
         }
         let is_alive =
             self.supervisor.as_mut().is_some_and(|(child, _)| matches!(child.try_wait(), Ok(None)));
@@ -193,13 +201,18 @@ impl Agent {
     }
 
     /// Reports the next entry of a record, once the one before it is committed.
-    fn report(&mut self, record: &Record) {
+    fn report(&mut self, state: &ClusterState, record: &Record) {
         let (name, run) = (&record.order.service, record.order.run);
         let Some(tasks) = self.tasks.get_mut(&run).filter(|tasks| is_free(tasks.report.as_ref())) else {
             return;
         };
         let Some(progress) = record.progress.get(tasks.reported).cloned() else { return };
         tasks.reported += 1;
+        let is_running = state.services.runs().any(|(_, _, r)| r.id == run && r.phase >= Phase::Running);
+        if is_running && matches!(progress, Progress::Prepared | Progress::Started) {
+            // An earlier incarnation has said so.
+            return;
+        }
         self.node.events.record(None, event(name, &progress));
         let op = ServiceOp::Report {
             name: name.clone(),
@@ -253,7 +266,7 @@ fn event(name: &str, progress: &Progress) -> NewEvent {
         Progress::Migrated => ("service_migration", "has migrated to another node".into()),
         Progress::Started => ("service_started", "runs here".into()),
         Progress::Failed(why) => ("service_failed", format!("has failed: {why}")),
-        Progress::Stopped => ("service_stopped", "has stopped".into()),
+        Progress::Stopped | Progress::Unstarted => ("service_stopped", "has stopped".into()),
         Progress::Aborted(why) => ("service_stopped", format!("was ended: {why}")),
     };
     let mut event = NewEvent::new(kind, format!("service {name} {what}"));

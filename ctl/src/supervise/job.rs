@@ -114,7 +114,7 @@ impl Job {
     /// Ends a run that has changed nothing, as a failure.
     pub(super) fn refuse(&self, why: String) {
         self.report(Progress::Failed(why));
-        self.report(Progress::Stopped);
+        self.report(Progress::Unstarted);
     }
 
     /// Has the run ended by force. The first reason stays.

@@ -20,7 +20,7 @@ const UNMOUNT_MS_MIN: u64 = 30_000;
 pub(super) fn run(job: &Arc<Job>) {
     let due = Instant::now() + Duration::from_millis(job.order(|order| order.pause_ms));
     if !idle(job, || Instant::now() >= due && !job.order(|order| order.held)) {
-        return job.report(Progress::Stopped);
+        return job.report(Progress::Unstarted);
     }
     // What is there already is somebody else's, and the stop would take it away.
     let free = volumes::check_free(job.spec())

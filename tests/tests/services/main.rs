@@ -91,7 +91,15 @@ fn a_group_moves_in_order_and_never_back() {
         let status = hosts.cluster.cli("n3", &["status"])?.ok()?.stdout;
         ensure!(status.contains("web: service db has to run first"), "{status}");
         hosts.must("start db")?;
-        noted(hosts, "+db@n2 +web@n2")
+        noted(hosts, "+db@n2 +web@n2")?;
+
+        hosts.create("pinned", &format!("nodes = 'n2'{NOTING}"))?.ok()?;
+        hosts.must("stop db")?;
+        noted(hosts, "+pinned@n2 -web@n2 -db@n2")?;
+        hosts.cluster.cli("n3", &["node", "replace", "n2", "--by", "n1"])?.ok()?;
+        noted(hosts, "-pinned@n2 +pinned@n1")?;
+        ensure!(hosts.show("pinned")?["spec"]["nodes"] == serde_json::json!(["n1"]), "n2 is still named");
+        hosts.cluster.wait_gone("n2")
     });
 }
 
@@ -130,7 +138,10 @@ fn a_service_outlives_its_node_but_not_its_supervisor_or_its_check() {
         refused(&hosts.service("move job --to n1")?, &["service reset job"])?;
         hosts.must("reset job")?;
         hosts.must("move job --to n1")?;
-        noted(hosts, "-job@n2 +job@n1")
+        noted(hosts, "-job@n2 +job@n1")?;
+        // All nodes at once: it still stops in order.
+        hosts.cluster.stop()?;
+        noted(hosts, "-job@n1")
     });
 }
 

@@ -191,6 +191,7 @@ pub(super) async fn replace(node: &Arc<Node>, old: &str, by: &str, lost: bool) -
         return Err(RefusalKind::Unreachable.with(text));
     }
     let Some(record) = state.volumes.values().find(|v| v.replica(id).is_some()) else {
+        super::services::pass_on(node, old, by).await?;
         return leave(node, &state, id, old).await;
     };
     let has_copy = record.member(new.id).is_some_and(|member| state.is_newest(member));

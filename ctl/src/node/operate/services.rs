@@ -70,6 +70,19 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
     Ok(())
 }
 
+/// Lets a new node run the services that name the node which it replaces.
+pub(super) async fn pass_on(node: &Node, old: &str, new: &str) -> Result<(), Refusal> {
+    for (name, service) in &node.state().services.by_name {
+        let names = |wanted: &str| service.spec.nodes.iter().any(|name| name == wanted);
+        if names(old) && !names(new) {
+            let mut spec = Box::new(service.spec.clone());
+            spec.nodes.push(new.into());
+            submit(node, ClusterOp::Service(ServiceOp::Update { name: name.clone(), spec })).await?;
+        }
+    }
+    Ok(())
+}
+
 /// One step of moving the services off a node. `None` when it runs none.
 pub(super) async fn move_off(node: &Arc<Node>, from: NodeId) -> Result<Option<Done>, Refusal> {
     let state = node.state();
@@ -84,8 +97,10 @@ pub(super) async fn move_off(node: &Arc<Node>, from: NodeId) -> Result<Option<Do
         let can_take = |to: &NodeId| {
             // A live migration that failed would fail again, for ever.
             let has_failed = service.spec.migrate.is_some()
-                && service.history.front().is_some_and(|past| {
-                    past.started.is_none() && past.ended >= run.started && past.node == state.node_label(*to)
+                && service.history.iter().any(|past| {
+                    past.started.is_none()
+                        && past.ended.is_none_or(|at| Some(at) >= run.started)
+                        && past.node == state.node_label(*to)
                 });
             *to != from
                 && state.does_full_part(*to)
@@ -105,7 +120,15 @@ pub(super) async fn move_off(node: &Arc<Node>, from: NodeId) -> Result<Option<Do
         }
     }
     if stuck.is_empty() {
-        return Ok(None);
+        // What cannot start elsewhere comes back, so the node is free only when all have arrived.
+        let on_its_way = state.services.by_name.iter().find(|(name, service)| {
+            !service.is_up()
+                && service.history.iter().any(|past| past.node == label)
+                && (service.run.is_some() && !service.paused || state.starts_on(name).is_ok())
+        });
+        return Ok(
+            on_its_way.map(|(name, _)| Done::of_cluster(format!("service {name} starts elsewhere")).going())
+        );
     }
     Err(RefusalKind::InUse.with(format!(
         "no other node can take over {} from {label}. See `blkrepl service show`, move or stop what is left, and \

@@ -153,7 +153,7 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
     if let Some((name, ..)) = state.services.runs_on(node).next() {
         return Err(format!("{} runs service {name}; move or stop it first", state.node_label(node)));
     }
-    state.services.forget(node);
+    state.services.forget(node, &state.node_label(node));
     let removed = state.nodes.remove(&node);
     state.recent.remove(&node);
     state.duties.remove(&node);

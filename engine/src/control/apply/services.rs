@@ -22,7 +22,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
         ServiceOp::Enable { name, enabled } => {
             let service = find(state, &name)?;
             check_not_paused(&name, service)?;
-            service.enabled = enabled;
+            (service.enabled, service.stranded) = (enabled, false);
         }
         ServiceOp::Pause { name, paused } => {
             let service = find(state, &name)?;
@@ -33,13 +33,14 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
         }
         ServiceOp::Reset { name } => {
             let service = find(state, &name)?;
-            (service.failures, service.recent, service.pause_ms) = Default::default();
+            (service.failures, service.recent, service.pause_ms, service.stranded) = Default::default();
         }
         ServiceOp::Move { name, to } => move_group(state, index, &name, to, "by an operator")?,
+        ServiceOp::Regroup { name, .. } | ServiceOp::Strand { name } if !state.must_regroup(&name) => {
+            return Err("the group may stay by now".into());
+        }
+        ServiceOp::Strand { name } => find(state, &name)?.stranded = true,
         ServiceOp::Regroup { name, to } => {
-            if !state.must_regroup(&name) {
-                return Err("the group may stay by now".into());
-            }
             move_group(state, index, &name, to, &format!("with service {name}"))?;
         }
         ServiceOp::Offer { by, offers } => {
@@ -102,7 +103,8 @@ fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(),
         ));
     }
     check_spec(state, name, &spec)?;
-    find(state, name)?.spec = spec;
+    let service = find(state, name)?;
+    (service.spec, service.stranded) = (spec, false);
     Ok(())
 }
 
@@ -161,8 +163,14 @@ fn move_group(
     to: NodeId,
     why: &str,
 ) -> Result<(), Refusal> {
-    if find(state, name)?.incoming.is_some() {
-        return Err(format!("service {name} is migrating; wait until that has ended"));
+    if let Service { run: Some(run), incoming: Some(incoming), .. } = find(state, name)? {
+        if run.node != to {
+            return Err(format!(
+                "service {name} is migrating; a move to the node that it leaves cancels that"
+            ));
+        }
+        incoming.end("the migration was cancelled");
+        return Ok(());
     }
     let label = state.node_label(to);
     if !state.services.hosts.contains(&to) {
@@ -184,7 +192,7 @@ fn move_group(
     }
     for_group(state, name, |member| {
         let stays = member.run.as_ref().is_some_and(|run| run.node == to);
-        member.target = (!stays).then_some(to);
+        (member.target, member.stranded) = ((!stays).then_some(to), false);
         member.runs_mut().filter(|_| !stays).for_each(|run| run.end(&format!("moved to {label} {why}")));
     });
     Ok(())
@@ -223,6 +231,7 @@ fn assign(state: &mut ClusterState, index: LogIndex, name: &str, node: NodeId) -
         }
     }
     let service = find(state, name)?;
+    service.stranded = false;
     let pause_ms = std::mem::take(&mut service.pause_ms);
     service.run = Some(Run::new(index, node, if service.home == Some(node) { pause_ms } else { 0 }));
     for_group(state, name, |member| (member.home, member.target) = (Some(node), None));
@@ -272,7 +281,7 @@ fn report(
             run.end("migrated live");
             find(state, name)?.incoming.iter_mut().for_each(|run| run.started = Some(time));
         }
-        Progress::Stopped => run.end("stopped"),
+        Progress::Stopped | Progress::Unstarted => run.end("stopped"),
         Progress::Aborted(why) => run.end(why),
     }
     if progress.is_end() {
@@ -283,7 +292,9 @@ fn report(
         for volume in attached_to(state, name, by.node) {
             state.volumes.entry(volume).and_modify(|volume| volume.attached = None);
         }
-        // Whoever attaches from there now is another client.
+    }
+    if matches!(progress, Progress::Stopped | Progress::Unstarted) && !is_incoming {
+        // Whoever is attached from there now is another client.
         find(state, name)?.former = None;
     }
     Ok(())

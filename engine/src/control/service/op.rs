@@ -32,6 +32,8 @@ pub enum ServiceOp {
     Assign { name: String, node: NodeId },
     /// The leader moves the group of a service that may not run where the group is.
     Regroup { name: String, to: NodeId },
+    /// The leader finds no live node for that. The group stays, also when one returns.
+    Strand { name: String },
     /// The leader ends a run whose service lease is over. Holds only under the leadership that judged so [R28].
     Lapse { name: String, run: LogIndex },
 }
@@ -51,6 +53,8 @@ pub enum Progress {
     Migrated,
     /// It was stopped in order, and nothing of it is left.
     Stopped,
+    /// It ended before it had touched anything.
+    Unstarted,
     /// It was ended by force or from outside, and nothing of it runs. That is no failure of the service.
     Aborted(String),
 }
@@ -59,6 +63,6 @@ impl Progress {
     /// The run is over with this.
     #[must_use]
     pub fn is_end(&self) -> bool {
-        matches!(self, Self::Migrated | Self::Stopped | Self::Aborted(_))
+        matches!(self, Self::Migrated | Self::Stopped | Self::Unstarted | Self::Aborted(_))
     }
 }

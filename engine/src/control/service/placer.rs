@@ -84,8 +84,10 @@ impl Choice<'_> {
         let common = state.hosts_of_group(name);
         if state.must_regroup(name) {
             // Without a live node for all, the others stay: a broken web server does not take its database down.
-            let to = self.best(service, &common, &common)?;
-            return Some(ServiceOp::Regroup { name: name.into(), to });
+            return match self.best(service, &common, &common) {
+                Some(to) => Some(ServiceOp::Regroup { name: name.into(), to }),
+                None => self.knows_all.then(|| ServiceOp::Strand { name: name.into() }),
+            };
         }
         let is_served = |primary: Option<Member>| primary.is_some_and(|p| self.leases.is_alive(p, self.now));
         if !state.volumes_of(service).all(|volume| is_served(volume.primary)) {

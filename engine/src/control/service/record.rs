@@ -47,6 +47,8 @@ pub struct Service {
     pub former: Option<NodeId>,
     /// Where an operator moves it.
     pub target: Option<NodeId>,
+    /// It may not run where its group is, and the group does not move for it.
+    pub stranded: bool,
     /// Failures since the last reset.
     pub failures: BTreeMap<NodeId, Failures>,
     /// The failures of the last hour: where and when, oldest first.
@@ -130,10 +132,14 @@ impl Services {
     }
 
     /// Forgets a node that has no run and leaves the cluster.
-    pub(in super::super) fn forget(&mut self, node: NodeId) {
+    pub(in super::super) fn forget(&mut self, node: NodeId, name: &str) {
         self.hosts.remove(&node);
         for service in self.by_name.values_mut() {
             service.failures.remove(&node);
+            // An empty list would allow all.
+            if service.spec.nodes.iter().any(|other| other != name) {
+                service.spec.nodes.retain(|other| other != name);
+            }
         }
     }
 }
@@ -161,8 +167,10 @@ impl Service {
     }
 
     pub(in super::super) fn count_failure(&mut self, node: NodeId, time: u64) {
+        // Slow starts that fail in a row are no time of health.
+        let fails_again = self.run.as_ref().is_some_and(|run| run.started.is_none() && run.pause_ms > 0);
         // Another node's clock says nothing here.
-        self.recent.retain(|(on, at)| *on != node || time.abs_diff(*at) < FAILURE_WINDOW);
+        self.recent.retain(|(on, at)| fails_again || *on != node || time.abs_diff(*at) < FAILURE_WINDOW);
         if self.recent.len() > RESTARTS_MAX as usize {
             self.recent.pop_front();
         }

@@ -74,7 +74,7 @@ impl ClusterState {
 
     /// True if a service waits because it may not run where its group is, and nothing of that is paused.
     pub(in super::super) fn must_regroup(&self, name: &str) -> bool {
-        let waits = |service: &&Service| service.enabled && service.run.is_none();
+        let waits = |service: &&Service| service.enabled && service.run.is_none() && !service.stranded;
         let Some(service) = self.services.by_name.get(name).filter(waits) else { return false };
         let group = self.services.group(name);
         let mut runs = group.values().filter_map(|member| member.run.as_ref());
@@ -82,13 +82,13 @@ impl ClusterState {
             && group.values().all(|member| !member.paused)
     }
 
-    /// True if a service stays down because it failed on every node that may run it.
+    /// True if a service stays down because it failed on every node that may run it with its group.
     #[must_use]
     pub fn has_given_up(&self, service: &Service) -> bool {
         service.enabled
             && service.run.is_none()
             && service.failures.values().any(|failures| failures.barred)
-            && !self.services.hosts.iter().any(|node| self.may_run(service, *node))
+            && (service.stranded || !self.services.hosts.iter().any(|node| self.may_run(service, *node)))
     }
 
     /// The nodes on which a service can start now, if they are alive.
@@ -104,13 +104,14 @@ impl ClusterState {
         if service.paused {
             return Err(format!("it is paused; `blkrepl service resume {name}` ends that"));
         }
-        if self.has_given_up(service) {
+        let mut nodes: Vec<_> =
+            services.hosts.iter().copied().filter(|node| self.may_run(service, *node)).collect();
+        if nodes.is_empty() && self.has_given_up(service) {
             return Err(format!(
                 "it failed too often on every node; mend the cause, then `blkrepl service reset {name}`"
             ));
         }
-        let mut nodes: Vec<_> =
-            services.hosts.iter().copied().filter(|node| self.may_run(service, *node)).collect();
+
         if nodes.is_empty() {
             return Err("none of its nodes runs services; each needs [services] in node.toml".into());
         }
@@ -123,7 +124,14 @@ impl ClusterState {
         for (other, run) in services.group(name).iter().filter_map(|(n, s)| Some((n, s.run.as_ref()?))) {
             nodes.retain(|node| *node == run.node && run.ending.is_none());
             if nodes.is_empty() {
-                return Err(format!("service {other} has to leave {} first", self.node_label(run.node)));
+                let node = self.node_label(run.node);
+                return Err(if service.stranded {
+                    format!(
+                        "it may not run on {node}, where {other} is; `blkrepl service reset {name}` tries again"
+                    )
+                } else {
+                    format!("service {other} has to leave {node} first")
+                });
             }
         }
         for used in &service.spec.volumes {

@@ -250,8 +250,8 @@ impl ServiceSpec {
             (self.interface.is_some() && self.addresses.is_empty(), "`interface` needs an `address`"),
             (self.migrate.is_some() && self.domain.is_none(), "`migrate` needs a `domain`"),
             (
-                self.migrate.is_some() && (stays || !self.with.is_empty()),
-                "only the domain migrates; leave out `migrate`, or `mount`, `address`, `start` and `with`",
+                self.migrate.is_some() && (stays || !self.stop.is_empty() || !self.with.is_empty()),
+                "only the domain migrates; leave out `migrate`, or `mount`, `address`, `start`, `stop` and `with`",
             ),
             // The missing disk is what keeps a guest from arriving at a node whose run has ended.
             (self.migrate.is_some() && self.volumes.is_empty(), "`migrate` needs a `volume`"),

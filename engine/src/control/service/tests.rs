@@ -233,6 +233,32 @@ fn a_group_does_not_leave_for_a_dead_node() {
     rig.settle();
     assert_eq!(rig.fail("web"), "-web@1");
     assert_eq!(rig.fail("db"), "-db@1 +db@1");
+    rig.alive.insert(2);
+    assert_eq!(rig.settle(), "", "nor for one that returns");
+    assert!(rig.c.state.has_given_up(rig.service("web")));
+    assert_eq!(rig.after(move_to("db", 2)), "-db@1 +db@2 +web@2");
+}
+
+#[test]
+fn starts_that_hang_for_an_hour_each_bar_the_node() {
+    let mut rig = Rig::with(&[("db", "{}")]);
+    for _ in 0..4 {
+        rig.report("db", Progress::Failed("too slow".into()));
+        rig.report("db", Progress::Stopped);
+        rig.now = rig.now.after(Duration::from_secs(3600));
+        let (_, assign) = rig.next_op();
+        rig.must(assign);
+    }
+    assert_eq!(rig.run("db").node, NodeId(2));
+}
+
+#[test]
+fn a_run_that_found_the_volume_in_use_leaves_it_to_that_client() {
+    let mut rig = Rig::with(&[("db", r#"{"volumes": [{"name": "vol0"}], "restarts": 0}"#)]);
+    rig.attach("n1");
+    rig.report("db", Progress::Failed("it is mapped here already".into()));
+    rig.report("db", Progress::Unstarted);
+    assert_eq!((rig.settle().as_str(), rig.c.vol().holder()), ("", Some("n1")));
 }
 
 #[test]
@@ -272,14 +298,18 @@ fn a_lost_node_loses_the_volume_and_another_client_keeps_it() {
 
 #[test]
 fn a_live_migration_shares_the_volume_until_it_ends_in_any_way() {
-    for (end, then, node) in
-        [("done", "+vm@2", 2), ("fails", "-vm@2", 1), ("source", "+vm@2 -app@2 +app@2", 2)]
-    {
+    for (end, then, node) in [
+        ("done", "+vm@2", 2),
+        ("fails", "-vm@2", 1),
+        ("cancelled", "-vm@2", 1),
+        ("source", "+vm@2 -app@2 +app@2", 2),
+    ] {
         let mut rig = Rig::with(&[("vm", DOMAIN), ("app", r#"{"after": ["vm"]}"#)]);
         assert_eq!(rig.after(move_to("vm", 2)), "~vm@2");
         assert!(rig.c.vol().shared);
         let incoming = rig.service("vm").incoming.as_ref().unwrap().id;
         match end {
+            "cancelled" => rig.must(move_to("vm", 1)),
             "done" => rig.report("vm", Progress::Migrated),
             "fails" => rig.report("vm", Progress::NotMigrated(incoming, "no route".into())),
             _ => drop(rig.alive.remove(&1)),
