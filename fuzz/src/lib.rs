@@ -19,6 +19,7 @@ pub mod mutate;
 mod nbd;
 mod node_config;
 pub mod seeds;
+mod service_file;
 mod wire;
 
 pub use control::control_codec;
@@ -26,6 +27,7 @@ pub use drbd::drbd_superblock;
 pub use meta::{metadata_pages, superblock_pair};
 pub use nbd::{nbd_negotiation, nbd_requests};
 pub use node_config::config;
+pub use service_file::service_file;
 pub use wire::{hello, peer_frame};
 
 /// What the code under test made of an input. Fuzzers may ignore it; the tests of the seeds do not.
@@ -47,7 +49,7 @@ impl Verdict {
 pub type Target = fn(&[u8]) -> Verdict;
 
 /// Every target with its name, which is that of its program and of its corpus directory.
-pub const TARGETS: [(&str, Target); 9] = [
+pub const TARGETS: [(&str, Target); 10] = [
     ("nbd_negotiation", nbd_negotiation),
     ("nbd_requests", nbd_requests),
     ("peer_frame", peer_frame),
@@ -56,5 +58,6 @@ pub const TARGETS: [(&str, Target); 9] = [
     ("metadata_pages", metadata_pages),
     ("control_codec", control_codec),
     ("config", config),
+    ("service_file", service_file),
     ("drbd_superblock", drbd_superblock),
 ];

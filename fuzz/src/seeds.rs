@@ -45,6 +45,7 @@ pub fn of(target: &str) -> Vec<Seed> {
         "metadata_pages" => bitmaps(),
         "control_codec" => control_values(),
         "config" => configs(),
+        "service_file" => service_files(),
         "drbd_superblock" => drbd_superblocks(),
         other => panic!("no target {other}"),
     }
@@ -424,6 +425,19 @@ fn configs() -> Vec<Seed> {
         ("refused-unknown-key.toml", bytes(&[NODE, FIRST, "[volume.vol0]\nsize = 1\n"])),
         ("refused-timing.toml", bytes(&[NODE, FIRST, "[timing]\nrenew_ms = 2000\n"])),
         ("refused-no-founder.toml", bytes(&[NODE, WITNESS])),
+    ]
+}
+
+fn service_files() -> Vec<Seed> {
+    const DATABASE: &str = "volume = 'db'\nmount = '/srv/db'\naddress = ['10.0.0.100/24', 'fd00::100']\n\
+        start = ['postgresql@15-main', 'exec:warm-up', 'daemon:watch it']\n\
+        check = { tcp = 'localhost:5432', every = '1m 5s', timeout = 2.5 }\n";
+    const DOMAIN: &str =
+        "volumes = ['a', { name = 'b' }]\ndomain = 'vm'\nmigrate = 'qemu+ssh://{node}/system'\n";
+    vec![
+        ("database.toml", DATABASE.into()),
+        ("domain.toml", DOMAIN.into()),
+        ("refused-step.toml", "start = '/bin/true'\n".into()),
     ]
 }
 

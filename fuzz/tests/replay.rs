@@ -123,6 +123,11 @@ fn config() {
 }
 
 #[test]
+fn service_file() {
+    run("service_file");
+}
+
+#[test]
 fn drbd_superblock() {
     run("drbd_superblock");
 }
