@@ -1,9 +1,12 @@
 //! Inputs for the plain tests: seeds with random changes, and random bytes. Deterministic: one number gives
 //! one sequence of inputs. No coverage is looked at; that is what libFuzzer is for.
 
-/// A small generator of random numbers (SplitMix64).
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+/// A small generator of random numbers.
 #[derive(Clone, Debug)]
-pub struct Rng(u64);
+pub struct Rng(SplitMix64);
 
 /// Numbers at which lengths, offsets and counts go wrong.
 const EDGES: [u64; 16] = [
@@ -29,15 +32,11 @@ impl Rng {
     /// The generator that `seed` names.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(SplitMix64::seed_from_u64(seed))
     }
 
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
     /// Below `bound`, which is not 0.

@@ -1,22 +1,27 @@
 //! A small repeatable random generator (splitmix64), so that a seed printed by a failed test gives
 //! the same load again on every machine. Not for secrets.
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+/// What the generator adds to its state before it scrambles the state.
+const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// The generator.
 #[derive(Clone, Debug)]
-pub struct Random(u64);
+pub struct Random(SplitMix64);
 
 impl Random {
     /// A generator whose whole sequence follows from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(SplitMix64::seed_from_u64(seed))
     }
 
     /// The next 64 bits.
     #[expect(clippy::should_implement_trait, reason = "an endless sequence is no iterator here")]
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.0)
+        self.0.next_u64()
     }
 
     /// A number below `limit`, which must not be zero.
@@ -34,9 +39,7 @@ impl Random {
 /// Scrambles 64 bits, one to one.
 #[must_use]
 pub fn mix(value: u64) -> u64 {
-    let z = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+    Random::new(value.wrapping_sub(STEP)).next()
 }
 
 /// A seed that differs from run to run, from the clock; `BLKREPL_SEED` overrides it.

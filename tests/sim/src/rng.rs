@@ -1,28 +1,27 @@
-//! The one source of chance: splitmix64, written out here so that a seed means the same run for ever,
-//! whatever a crate does. Never reads a clock or the system's randomness.
+//! The one source of chance. A test pins its numbers, so that a seed means the same run for ever.
+//! Never reads a clock or the system's randomness.
+
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 /// Numbers that follow from a seed.
 #[derive(Clone, Debug)]
-pub(crate) struct Rng(u64);
+pub(crate) struct Rng(SplitMix64);
 
 impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut rng = Self(seed ^ 0x6a09_e667_f3bc_c908);
+        let mut rng = Self(SplitMix64::seed_from_u64(seed ^ 0x6a09_e667_f3bc_c908));
         rng.next();
         rng
     }
 
     /// A stream of its own, so that one part of the simulator drawing more does not change another.
     pub(crate) fn fork(&mut self) -> Self {
-        Self(self.next())
+        Self(SplitMix64::seed_from_u64(self.next()))
     }
 
     pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
     /// Below `n`, which is not zero. The bias is of no importance here.

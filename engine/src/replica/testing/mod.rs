@@ -25,6 +25,9 @@ mod scenarios_sick;
 mod scenarios_stop;
 mod world;
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
 pub(super) use disk::TestDisk;
 pub(super) use history::History;
 pub(super) use world::{Options, World, node};
@@ -71,17 +74,17 @@ pub(super) fn until_sent(world: &mut World, kind: &str) {
     panic!("no {kind} is sent: {:#?}", world.summary());
 }
 
-/// Deterministic random numbers (splitmix64).
+/// Deterministic random numbers.
 #[derive(Debug, Clone)]
-pub(super) struct Rng(pub(super) u64);
+pub(super) struct Rng(SplitMix64);
 
 impl Rng {
+    pub(super) fn new(seed: u64) -> Self {
+        Self(SplitMix64::seed_from_u64(seed))
+    }
+
     pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
     pub(super) fn below(&mut self, n: u64) -> u64 {

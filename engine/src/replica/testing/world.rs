@@ -192,7 +192,7 @@ impl World {
             config,
             slots_used: SlotSet((1 << options.replicas) - 1),
             history: History::default(),
-            rng: Rng(options.seed),
+            rng: Rng::new(options.seed),
             now: 1_000_000_000,
             wires: BTreeMap::new(),
             sessions: BTreeMap::new(),
