@@ -1,5 +1,5 @@
 //! Writes through NBD over TCP on loopback: 4 KiB and 64 KiB at random places, 1 MiB one after the other, with 1
-//! to 128 in flight, replicated and with replication off, on real processes. Prints one table at the end.
+//! to 128 in flight, to small, large and fresh volumes on real processes. Prints one table at the end.
 //!
 //! `cargo bench -p blkrepl-benches --bench nbd`; with `-- --test` each runs once, as a smoke test.
 
@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use blkrepl_benches::{Fixture, Load, Replication, Row, table};
+use blkrepl_benches::{Fixture, Load, Row, Volume, table};
 use criterion::{BenchmarkId, Criterion, Throughput};
 
 fn main() -> ExitCode {
@@ -27,17 +27,19 @@ fn run() -> Result<()> {
         .warm_up_time(Duration::from_millis(500))
         .measurement_time(Duration::from_secs(2))
         .configure_from_args();
-    let fixture = Fixture::start()?;
+    // Criterion's own rule for running each bench once.
+    let given = |flag: &str| std::env::args().any(|arg| arg == flag);
+    let fixture = Fixture::start(!given("--bench") || given("--test") || given("--list"))?;
     let mut rows = Vec::new();
     for load in Load::ALL {
         let mut group = criterion.benchmark_group(load.name);
         group.throughput(Throughput::Bytes(u64::from(load.len)));
         for depth in Load::DEPTHS {
-            for replication in Replication::ALL {
-                let runner = fixture.runner(replication, load, depth)?;
-                let row = Row { load, depth, replication, requests: 0, time: Duration::ZERO };
+            for volume in Volume::ALL.into_iter().filter(|volume| volume.takes(load)) {
+                let runner = fixture.runner(volume, load, depth)?;
+                let row = Row { load, depth, volume, requests: 0, time: Duration::ZERO };
                 let row = RefCell::new(row);
-                let word = replication.word();
+                let word = volume.word();
                 group.bench_function(BenchmarkId::new(word, depth), |bencher| {
                     bencher.iter_custom(|count| {
                         let time = runner.run(count);

@@ -1,9 +1,9 @@
 //! What the benches share, and the programs that measure blkrepl: [`floor`], [`compare`], [`connections`],
 //! [`fair`] and [`scale`]; [`cores`] are what the bench of pieces drives.
 //!
-//! Here: a cluster of real processes with one volume on two nodes and one on a single node, the loads of the
+//! Here: a cluster of real processes with small, large and fresh volumes, the loads of the
 //! criterion benches, and the table of their results. The volume with one replica runs the same code with
-//! replication off; the difference between the two is what replication costs. Nothing here judges a number.
+//! replication off; its lead over the replicated one is what replication costs. Nothing here judges a number.
 
 pub mod compare;
 pub mod connections;
@@ -18,15 +18,17 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use blkrepl_nbd::NbdUri;
 use blkrepl_nbd::bench::{BenchOptions, Job, Pattern, TIME_MAX, run};
-use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::{Cluster, ClusterOptions};
 
-/// Bytes of each volume.
-const SIZE: u64 = 256 << 20;
-/// Bytes of it that are written, once before anything is measured so that no space is allocated later.
-const AREA: u64 = 128 << 20;
-/// Name of the volume with one replica.
-const ALONE: &str = "alone";
+use scale::bed::PRIMARY;
+
+/// Bytes of a small volume.
+const SMALL: u64 = 128 << 20;
+/// Bytes of a large volume, if there is room.
+const LARGE: u64 = 16 << 30;
+/// Bytes of every volume in a smoke test.
+const SMOKE: u64 = 32 << 20;
 /// Longest time for the operations of one sample.
 const SAMPLE_LIMIT: Duration = Duration::from_secs(600);
 
@@ -35,26 +37,38 @@ pub struct Fixture {
     cluster: Cluster,
 }
 
-/// Whether the volume has a second replica.
+/// A volume of the fixture. All but the fresh one are filled before anything is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Replication {
-    /// Two replicas.
-    On,
-    /// One.
-    Off,
+pub enum Volume {
+    /// Small, two replicas.
+    Replicated,
+    /// Small, one replica.
+    Alone,
+    /// Large, two replicas.
+    Large,
+    /// Large and sparse, two replicas.
+    Fresh,
 }
 
-impl Replication {
-    /// Both.
-    pub const ALL: [Self; 2] = [Self::On, Self::Off];
+impl Volume {
+    /// All of them.
+    pub const ALL: [Self; 4] = [Self::Replicated, Self::Alone, Self::Large, Self::Fresh];
 
-    /// For names of benches.
+    /// Its name, also in names of benches.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
-            Self::On => "replicated",
-            Self::Off => "alone",
+            Self::Replicated => "replicated",
+            Self::Alone => "alone",
+            Self::Large => "large",
+            Self::Fresh => "fresh",
         }
+    }
+
+    /// Whether the load is measured here. Large writes would fill the fresh volume within seconds.
+    #[must_use]
+    pub fn takes(self, load: Load) -> bool {
+        self != Self::Fresh || load.len == 4096
     }
 }
 
@@ -81,38 +95,41 @@ impl Load {
 }
 
 impl Fixture {
-    /// Starts the cluster, creates the second volume and writes both areas once.
+    /// Starts the cluster, creates the volumes and fills them. For a smoke test all volumes are tiny.
     ///
     /// # Errors
     /// Where the cluster does not come up.
-    pub fn start() -> Result<Self> {
-        let cluster = Cluster::start(ClusterOptions::sized(SIZE))?;
-        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
-        cluster.create_volume(ALONE, SIZE, &[&primary])?;
-        cluster.wait_volumes_in_sync(&primary, &[ALONE], SYNC_LIMIT)?;
+    pub fn start(smoke: bool) -> Result<Self> {
+        let cluster =
+            Cluster::start(ClusterOptions { create_volume: false, ..ClusterOptions::by_hand(SMALL, 2) })?;
+        // Two large volumes have four copies; a fifth of the room stays free.
+        let fits = (compare::room(cluster.dir())? / 5) >> 20 << 20;
+        let (small, large) = if smoke { (SMOKE, SMOKE) } else { (SMALL, fits.clamp(SMALL, LARGE)) };
         let fixture = Self { cluster };
-        for replication in Replication::ALL {
-            let fill = Runner { uri: fixture.uri(replication)?, load: Load::ALL[2], depth: 4 };
-            fill.run(AREA >> 20)?;
+        for volume in Volume::ALL {
+            let size = if matches!(volume, Volume::Large | Volume::Fresh) { large } else { small };
+            let replicas = if volume == Volume::Alone { &[PRIMARY][..] } else { &[PRIMARY, "n2"] };
+            println!("volume {}: {} MiB", volume.word(), size >> 20);
+            fixture.cluster.create_volume(volume.word(), size, replicas)?;
+            fixture.cluster.wait_volumes_in_sync(PRIMARY, &[volume.word()], SYNC_LIMIT)?;
+            if volume != Volume::Fresh {
+                compare::fill(&fixture.uri(volume)?, size)?;
+            }
         }
         Ok(fixture)
     }
 
-    fn uri(&self, replication: Replication) -> Result<NbdUri> {
-        let primary = self.cluster.node(&self.cluster.wait_primary(FAILOVER_LIMIT)?)?;
-        let uri: NbdUri = primary.tcp()?.parse()?;
-        Ok(match replication {
-            Replication::On => uri,
-            Replication::Off => NbdUri { export: ALONE.to_owned(), ..uri },
-        })
+    fn uri(&self, volume: Volume) -> Result<NbdUri> {
+        let uri: NbdUri = self.cluster.node(PRIMARY)?.tcp()?.parse()?;
+        Ok(NbdUri { export: volume.word().to_owned(), ..uri })
     }
 
     /// Makes `load` over TCP.
     ///
     /// # Errors
     /// If nobody serves.
-    pub fn runner(&self, replication: Replication, load: Load, depth: usize) -> Result<Runner> {
-        Ok(Runner { uri: self.uri(replication)?, load, depth })
+    pub fn runner(&self, volume: Volume, load: Load, depth: usize) -> Result<Runner> {
+        Ok(Runner { uri: self.uri(volume)?, load, depth })
     }
 
     /// Stops the cluster.
@@ -143,7 +160,8 @@ impl Runner {
             warm_up: Duration::ZERO,
             time: SAMPLE_LIMIT,
             count: Some(count),
-            area: Some(AREA),
+            // Other blocks in each sample: the same ones would be neither fresh nor a large area.
+            seed: getrandom::u64()?,
             destroys_data: true,
             ..BenchOptions::new(job, self.depth)
         };
@@ -160,8 +178,8 @@ pub struct Row {
     pub load: Load,
     /// Requests in flight.
     pub depth: usize,
-    /// With or without a second replica.
-    pub replication: Replication,
+    /// The volume.
+    pub volume: Volume,
     /// Requests made in all.
     pub requests: u64,
     /// Time they took in all.
@@ -209,7 +227,7 @@ pub fn table(rows: &[Row]) -> String {
             "{:<14} {:>5} {:<12} {:>10} {:>12.0} {:>12.1} {:>10.1}\n",
             row.load.name,
             row.depth,
-            row.replication.word(),
+            row.volume.word(),
             row.requests,
             rate,
             rate * f64::from(row.load.len) / 1e6,
@@ -236,7 +254,7 @@ mod tests {
         let row = |requests| Row {
             load: Load::ALL[0],
             depth: 1,
-            replication: Replication::On,
+            volume: Volume::Replicated,
             requests,
             time: Duration::from_secs(2),
         };

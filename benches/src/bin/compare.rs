@@ -16,7 +16,7 @@ struct Cli {
     /// Rounds of every job.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
-    /// Only servers and jobs whose name contains this; may be repeated.
+    /// Only servers and jobs whose name contains this; a server's whole name means that server alone. May be repeated.
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
     /// Measured seconds of each run.
@@ -25,6 +25,9 @@ struct Cli {
     /// MiB of each export; may be repeated [default: 256, and 16384 or what fits].
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(16..1 << 20))]
     size: Vec<u64>,
+    /// Measure first writes: files are sparse and not filled, and only jobs of random writes run.
+    #[arg(long)]
+    fresh: bool,
     /// How clients reach the servers; replicas always reach each other over TCP.
     #[arg(long, value_enum, default_value_t = TransportArg::Unix)]
     transport: TransportArg,
@@ -52,6 +55,7 @@ fn main() -> ExitCode {
         only: cli.only,
         places: cli.places.places(),
         size: 0,
+        fresh: cli.fresh,
         transport: match cli.transport {
             TransportArg::Unix => Transport::Unix,
             TransportArg::Tcp => Transport::Tcp,

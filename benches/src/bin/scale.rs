@@ -26,6 +26,9 @@ struct Cli {
     /// Where the files lie; they are sparse, but a volume of 16 TiB has over 2 GiB of metadata.
     #[arg(long, default_value = "/dev/shm")]
     dir: PathBuf,
+    /// MiB of each volume of the parts `written` and `fresh` [default: what fits, up to 65536].
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(128..1 << 20))]
+    size: Option<u64>,
     /// Also write pictures (SVG) to this directory.
     #[arg(long, value_name = "DIR")]
     pictures: Option<PathBuf>,
@@ -47,6 +50,7 @@ fn main() -> ExitCode {
         only: cli.only,
         quick: cli.quick,
         dir: cli.dir,
+        size: cli.size.map(|size| size << 20),
         pictures: cli.pictures,
         json: cli.json,
         time: cli.seconds,

@@ -1,6 +1,6 @@
 //! `compare`: blkrepl beside the floor and beside the servers that Debian packages, under the same loads.
 //!
-//! All servers of a place (disk, tmpfs) run at the same time, each on preallocated files of its own, all of one
+//! All servers of a place (disk, tmpfs) run at the same time, each on files of its own, all of one
 //! size, and are idle but for the one under load. Jobs are interleaved: job by job, all servers in turn, for
 //! several rounds, so that what else the machine does falls on all of them alike. Figures are medians of the
 //! rounds. It asserts nothing.
@@ -75,6 +75,8 @@ pub struct CompareOptions {
     pub places: Vec<(Place, PathBuf)>,
     /// Bytes of each export.
     pub size: u64,
+    /// Measure first writes to sparse files.
+    pub fresh: bool,
     /// How clients reach the servers.
     pub transport: Transport,
     /// File for the figures as JSON.
@@ -108,7 +110,8 @@ pub fn compare(options: &CompareOptions, sizes: &[u64]) -> Result<()> {
         runs.extend(sizes.into_iter().map(|size| (place, base, size)));
     }
     for (place, base, size) in runs {
-        println!("{}: exports of {} MiB", place.word(), size >> 20);
+        let state = if options.fresh { "fresh" } else { "full" };
+        println!("{}: {state} exports of {} MiB", place.word(), size >> 20);
         let options = CompareOptions { size, against: against.clone(), ..options.clone() };
         place.check(base, copies * size)?;
         let measured = measure_place(*place, base, &options);
@@ -132,23 +135,28 @@ pub fn compare(options: &CompareOptions, sizes: &[u64]) -> Result<()> {
 
 fn measure_place(place: Place, base: &Path, options: &CompareOptions) -> Result<PlaceResults> {
     let dir = tempfile::Builder::new().prefix("blkrepl-compare-").tempdir_in(base)?;
-    let jobs = chosen_jobs(&options.only);
+    let jobs = chosen_jobs(&options.only, options.fresh);
+    ensure!(!jobs.is_empty(), "--fresh measures random writes; choose such a job with --only");
     let mut subjects = start_all(&dir, options);
     ensure!(!subjects.is_empty(), "no server could be started");
-    println!("writing the area of each server once");
-    subjects.retain_mut(|subject| match fill(&subject.uri, options.size) {
-        Ok(()) => true,
-        Err(reason) => {
-            println!("SKIPPED {}: {reason:#}", subject.name);
-            false
-        }
-    });
+    if !options.fresh {
+        println!("writing the area of each server once");
+        subjects.retain_mut(|subject| match fill(&subject.uri, options.size) {
+            Ok(()) => true,
+            Err(reason) => {
+                println!("SKIPPED {}: {reason:#}", subject.name);
+                false
+            }
+        });
+    }
     let mut results = PlaceResults::new(place.word(), options.size, &subjects, &jobs);
     for round in 1..=options.rounds {
         for (row, job) in jobs.iter().enumerate() {
             println!("{}: round {round} of {}: {}", place.word(), options.rounds, job.name);
+            // Other blocks each time: the same ones would be neither fresh nor a large area.
+            let seed = (round * jobs.len() + row) as u64;
             for (column, subject) in subjects.iter().enumerate() {
-                match run_once(subject, job, options.size, options.time) {
+                match run_once(subject, job, options, seed) {
                     Ok(report) => results.add(row, column, Cell::of(&report)),
                     Err(reason) => println!("  {} failed: {reason:#}", subject.name),
                 }
@@ -176,17 +184,21 @@ fn copies(options: &CompareOptions) -> u64 {
     2 * (chosen + u64::from(options.against.is_some())) + 1
 }
 
-fn chosen_jobs(only: &[String]) -> Vec<NamedJob> {
+fn chosen_jobs(only: &[String], fresh: bool) -> Vec<NamedJob> {
     let named: Vec<NamedJob> =
         JOBS.into_iter().filter(|job| only.iter().any(|word| job.name.contains(word.as_str()))).collect();
-    if named.is_empty() { JOBS.to_vec() } else { named }
+    let mut jobs = if named.is_empty() { JOBS.to_vec() } else { named };
+    // Reads of holes reach no disk, and sequential writes would fill the files.
+    jobs.retain(|named| !fresh || (named.job.pattern == Pattern::Random && named.job.read_percent == 0));
+    jobs
 }
 
-/// Servers whose name one of the words is part of; all if the words name jobs only.
+/// Servers whose name one of the words is part of; all if the words name jobs only. A whole name means one server.
 fn is_wanted(name: &str, only: &[String]) -> bool {
     let names_servers = |word: &&String| subject::names().any(|known| known.contains(word.as_str()));
     let words: Vec<&String> = only.iter().filter(names_servers).collect();
-    crate::is_chosen(name, &words)
+    let is_whole = |word: &str| subject::names().any(|known| known == word);
+    words.is_empty() || words.iter().any(|word| name == *word || (!is_whole(word) && name.contains(*word)))
 }
 
 fn start_all(dir: &TempDir, options: &CompareOptions) -> Vec<Subject> {
@@ -231,7 +243,7 @@ fn sequential(time: Duration, count: Option<u64>) -> BenchOptions {
 }
 
 /// Writes to each MiB once: a volume at work, not one that was idle for a while.
-fn touch(uri: &NbdUri, size: u64) -> Result<()> {
+pub(crate) fn touch(uri: &NbdUri, size: u64) -> Result<()> {
     let spread = Spread { piece: 4096, distance: 1 << 20 };
     let count = size / spread.distance;
     let job = Job { pattern: Pattern::Sequential, read_percent: 0, ..Job::default() };
@@ -248,16 +260,36 @@ fn touch(uri: &NbdUri, size: u64) -> Result<()> {
     Ok(())
 }
 
-fn run_once(subject: &Subject, job: &NamedJob, size: u64, time: Duration) -> Result<BenchReport> {
+fn run_once(subject: &Subject, job: &NamedJob, options: &CompareOptions, seed: u64) -> Result<BenchReport> {
     if job.job.writes() {
-        touch(&subject.uri, size)?;
+        touch(&subject.uri, options.size)?;
     }
     let options = BenchOptions {
         warm_up: WARM_UP,
-        time,
+        time: options.time,
+        seed,
         pids: subject.pids.clone(),
         destroys_data: true,
         ..BenchOptions::new(job.job, job.depth)
     };
     Ok(run(&subject.uri, &options)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_whole_name_chooses_one_server_and_a_part_chooses_several() {
+        let only = ["floor", "quorum", "randread"].map(String::from);
+        let chosen: Vec<_> = subject::names().filter(|name| is_wanted(name, &only)).collect();
+        assert_eq!(chosen, ["floor", "qemu-quorum", "qemu-quorum-unix"]);
+    }
+
+    #[test]
+    fn fresh_files_get_random_writes_only() {
+        let chosen: Vec<_> =
+            chosen_jobs(&["d32".into(), "seq".into()], true).iter().map(|job| job.name).collect();
+        assert_eq!(chosen, ["randwrite-4k-d32"]);
+    }
 }

@@ -17,7 +17,7 @@ use blkrepl_tests::proc::{self, Proc};
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions};
 
-use super::subject::{Address, Subject, allocated};
+use super::subject::{Address, Subject, data_file};
 use super::{CompareOptions, Transport};
 
 /// The floor and its variants.
@@ -65,8 +65,8 @@ pub(super) fn start_floor(name: &'static str, dir: &Path, options: &CompareOptio
     let mut procs = Vec::new();
     match name {
         "floor" => {
-            allocated(&data, options.size)?;
-            allocated(&peer_data, options.size)?;
+            data_file(&data, options)?;
+            data_file(&peer_data, options)?;
             let listen = format!("127.0.0.1:{}", free_ports(1)?[0]);
             let mut peer = Command::new(binary);
             peer.arg("peer").args(["--listen", &listen]).arg("--data").arg(&peer_data);
@@ -78,7 +78,7 @@ pub(super) fn start_floor(name: &'static str, dir: &Path, options: &CompareOptio
             server.arg("--data").arg(&data).args(["--peer", &listen]);
         }
         "floor-local" => {
-            allocated(&data, options.size)?;
+            data_file(&data, options)?;
             server.arg("--data").arg(&data).arg("--local-only");
         }
         _ => {

@@ -15,7 +15,7 @@ use blkrepl_tests::proc::{Proc, missing, run};
 use blkrepl_tests::wait::wait_for;
 use serde_json::{Value, json};
 
-use super::subject::{Address, Daemon, EXPORT, Subject, allocated};
+use super::subject::{Address, Daemon, EXPORT, Subject, data_file};
 use super::{CompareOptions, Transport};
 
 /// Unreplicated first, then those that replicate.
@@ -42,7 +42,7 @@ pub(super) fn start(name: &'static str, dir: &Path, options: &CompareOptions) ->
         bail!("{reason}");
     }
     let data = dir.join(format!("{name}.data"));
-    allocated(&data, options.size)?;
+    data_file(&data, options)?;
     let address = Address::new(name, dir, options.transport)?;
     let log = dir.join(format!("{name}.log"));
     match name {
@@ -112,7 +112,7 @@ fn replicated(
     options: &CompareOptions,
 ) -> Result<Subject> {
     let other_data = dir.join(format!("{name}.other"));
-    allocated(&other_data, options.size)?;
+    data_file(&other_data, options)?;
     let transport = if name.ends_with("-unix") { Transport::Unix } else { Transport::Tcp };
     let behind = Address::new(&format!("{name}-other"), dir, transport)?;
     let mut other = Command::new("qemu-storage-daemon");

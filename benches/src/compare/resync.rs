@@ -72,6 +72,7 @@ pub fn resync(options: &ResyncOptions) -> Result<()> {
     println!("{}", quiet.text());
     let dir = tempfile::Builder::new().prefix("blkrepl-resync-").tempdir_in(&options.dir)?;
     let servers = CompareOptions {
+        fresh: false,
         rounds: 1,
         time: options.time,
         only: Vec::new(),

@@ -12,7 +12,7 @@ use blkrepl_tests::wait::{wait_for, wait_until};
 use rustix::fs::FallocateFlags;
 use rustix::process::Signal;
 
-use super::{Transport, own, peers};
+use super::{CompareOptions, Transport, own, peers};
 
 /// Name of the export, where a server lets one choose.
 pub(super) const EXPORT: &str = "vol0";
@@ -97,10 +97,13 @@ impl Subject {
     }
 }
 
-/// A file of `size` bytes whose space is allocated.
-pub(super) fn allocated(path: &Path, size: u64) -> Result<()> {
+/// Makes a server's file: sparse if first writes are measured, else allocated.
+pub(super) fn data_file(path: &Path, options: &CompareOptions) -> Result<()> {
     let file = File::create(path).with_context(|| format!("make {}", path.display()))?;
-    rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, size)
+    if options.fresh {
+        return file.set_len(options.size).with_context(|| format!("extend {}", path.display()));
+    }
+    rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, options.size)
         .with_context(|| format!("allocate {}", path.display()))
 }
 

@@ -198,6 +198,7 @@ pub(super) fn json(results: &[PlaceResults], quiet: &str, options: &CompareOptio
     json!({
         "rounds": options.rounds,
         "seconds": options.time.as_secs_f64(),
+        "fresh": options.fresh,
         "transport": format!("{:?}", options.transport).to_lowercase(),
         "idle_processors": quiet,
         "spread_max": SPREAD_MAX,

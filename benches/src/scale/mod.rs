@@ -14,6 +14,7 @@
 //! dirty     memory and latency against how much a missing peer lacks
 //! volumes   memory and latency against the number of volumes; 256 connections
 //! written   writes per second against the area that is written to
+//! fresh     first writes to sparse and to allocated files
 //! crash     time until served again after the death of all nodes
 //! exchange  bytes of a dirty bitmap on the wire
 //! ```
@@ -25,6 +26,7 @@ mod crash;
 mod depth;
 mod dirty;
 mod exchange;
+mod fresh;
 mod report;
 mod size;
 mod volumes;
@@ -49,6 +51,8 @@ pub struct ScaleOptions {
     pub quick: bool,
     /// Where the clusters' files lie.
     pub dir: PathBuf,
+    /// Bytes of the volumes that are filled; as many as fit if `None`.
+    pub size: Option<u64>,
     /// Directory for the pictures, which exists.
     pub pictures: Option<PathBuf>,
     /// File for the figures as JSON.
@@ -60,12 +64,13 @@ pub struct ScaleOptions {
 type Part = fn(&ScaleOptions, &mut Report) -> Result<()>;
 
 /// All parts, in the order in which they run.
-const PARTS: [(&str, Part); 7] = [
+const PARTS: [(&str, Part); 8] = [
     ("size", size::measure),
     ("depth", depth::measure),
     ("dirty", dirty::measure),
     ("volumes", volumes::measure),
     ("written", written::measure),
+    ("fresh", fresh::measure),
     ("crash", crash::measure),
     ("exchange", exchange::measure),
 ];

@@ -1,7 +1,7 @@
 //! Writes per second against the area that is written to, up to a whole volume, every block of which was written
 //! before: no load pays for space.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use blkrepl_nbd::bench::{BenchOptions, Job, run};
 use blkrepl_tests::status::numbers_named;
 
@@ -20,7 +20,7 @@ const SIZE_MAX: u64 = 64 * GIB;
 const ROUNDS: u32 = 3;
 
 /// The loads: name, job, requests in flight.
-const LOADS: [(&str, Job, usize); 4] = [
+pub(super) const LOADS: [(&str, Job, usize); 4] = [
     ("1 in flight", WRITES, 1),
     ("32 in flight", WRITES, 32),
     ("1 in flight, each flushed", Job { flush_after_write: true, ..WRITES }, 1),
@@ -28,8 +28,8 @@ const LOADS: [(&str, Job, usize); 4] = [
 ];
 
 pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()> {
-    let size = size_that_fits(options)?;
-    println!("a volume of {} GiB", size / GIB);
+    let size = size_that_fits(options, 2)?;
+    println!("a volume of {} MiB", size >> 20);
     let bed = Bed::start(&options.dir, 2)?;
     let target = bed.volume(VOLUME, size, &["n1", "n2"])?;
     fill(&target.uri, size)?;
@@ -67,13 +67,17 @@ pub(super) fn measure(options: &ScaleOptions, report: &mut Report) -> Result<()>
     bed.stop()
 }
 
-/// The largest power of two of which two copies fit, with some room to spare.
-fn size_that_fits(options: &ScaleOptions) -> Result<u64> {
-    if options.quick {
-        return Ok(GIB);
+/// The size that was asked for, or the largest power of two of which so many copies fit, with some room to spare.
+pub(super) fn size_that_fits(options: &ScaleOptions, copies: u64) -> Result<u64> {
+    let room = room(&options.dir)? / 5 * 4 / copies;
+    if let Some(size) = options.size.or(options.quick.then_some(GIB)) {
+        ensure!(size <= room, "no room for {copies} copies of {} MiB; lower --size", size >> 20);
+        return Ok(size);
     }
-    let room = room(&options.dir)? / 5 * 2;
     let fits = |size: &u64| *size <= room;
     let sizes = std::iter::successors(Some(SIZE_MAX), |size| Some(size / 2));
-    sizes.take_while(|size| *size >= AREA_MIN).find(fits).context("no room for two copies of 128 MiB")
+    sizes
+        .take_while(|size| *size >= AREA_MIN)
+        .find(fits)
+        .with_context(|| format!("no room for {copies} copies of 128 MiB"))
 }
