@@ -35,6 +35,17 @@ busybox busybox-static
 strip binutils
 mmdebstrap mmdebstrap
 xz xz-utils
+nft nftables
+arping iputils-arping
+curl curl
+jq jq
+xmllint libxml2-utils
+corosync corosync
+pacemakerd pacemaker
+crm_resource pacemaker-cli-utils
+ocf-tester resource-agents
+crm crmsh
+pcs pcs
 LIST
 }
 
