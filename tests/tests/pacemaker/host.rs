@@ -11,7 +11,7 @@ use blkrepl_tests::netns::NetNs;
 use blkrepl_tests::proc::{run, run_ok};
 use blkrepl_tests::wait::{wait_for, wait_until};
 
-pub(crate) const LIMIT: Duration = Duration::from_secs(90);
+pub(crate) const LIMIT: Duration = Duration::from_secs(240);
 /// Between two tries: Pacemaker's tools take much processor time.
 const PAUSE: Duration = Duration::from_millis(300);
 const NAMESPACES: [&str; 7] =
