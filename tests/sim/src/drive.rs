@@ -310,6 +310,9 @@ impl World {
             }
             return;
         }
+        if let Some(services) = &mut self.services {
+            services.crash(id, power);
+        }
         let was_up = self.node_ref(id).is_up();
         if was_up {
             self.note(id, format_args!("{}", if power { "loses power" } else { "dies" }));

@@ -132,6 +132,13 @@ impl World {
         }
     }
 
+    pub(crate) fn isolate(&mut self, id: NodeId, until: Time) {
+        for other in (1..=self.shape.data + 1).map(NodeId).filter(|o| *o != id) {
+            self.block(id, other, until, true, true);
+            self.block(other, id, until, true, true);
+        }
+    }
+
     fn strike_link(&mut self, kind: FaultKind, rng: &mut Rng) -> bool {
         let (a, b) = self.two_nodes(rng);
         let until = self.now + rng.skewed(20 * MS, 8 * S);
@@ -166,12 +173,7 @@ impl World {
                     self.block(b, a, until, false, true);
                 }
             }
-            _ => {
-                for other in (1..=self.shape.data + 1).map(NodeId).filter(|o| *o != a) {
-                    self.block(a, other, until, true, true);
-                    self.block(other, a, until, true, true);
-                }
-            }
+            _ => self.isolate(a, until),
         }
         true
     }
@@ -370,6 +372,13 @@ impl World {
 
     // Processes.
 
+    pub(crate) fn pause(&mut self, id: NodeId, until: Time) {
+        self.control.pause(self.now, id, until);
+        if id != self.witness() {
+            self.node(id).paused_until = until;
+        }
+    }
+
     fn strike_process(&mut self, kind: FaultKind, id: NodeId, rng: &mut Rng) -> bool {
         let back = rng.skewed(10 * MS, 8 * S);
         // The witness is a process, too.
@@ -379,13 +388,7 @@ impl World {
                 self.crash(any, false);
                 self.start_later(any, back);
             }
-            FaultKind::Pause => {
-                let until = self.now + rng.skewed(50 * MS, 6 * S);
-                self.control.pause(self.now, any, until);
-                if any != self.witness() {
-                    self.node(any).paused_until = until;
-                }
-            }
+            FaultKind::Pause => self.pause(any, self.now + rng.skewed(50 * MS, 6 * S)),
             FaultKind::CleanStop => {
                 if !self.node_ref(id).is_running() {
                     return false;
@@ -458,6 +461,9 @@ impl World {
             *link = crate::net::Link::default();
         }
         self.control.heal(now);
+        if let Some(services) = &mut self.services {
+            services.heal(now);
+        }
         for id in self.ids().collect::<Vec<_>>() {
             let disk = &mut self.node(id).disk;
             disk.defects = crate::disk::Defects::default();

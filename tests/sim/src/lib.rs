@@ -36,6 +36,7 @@ mod replace;
 mod resize;
 mod rng;
 mod runner;
+mod services;
 mod stages;
 mod storage;
 mod trace;

@@ -29,6 +29,8 @@ pub struct Options {
     pub strikes_max: u32,
     /// Kinds that strike for certain, whatever the seed says; for schedules that are to be likely.
     pub always: FaultSet,
+    /// The data nodes run services.
+    pub services: bool,
     /// Keep a readable trace.
     pub trace: bool,
 }
@@ -43,6 +45,7 @@ impl Default for Options {
             skip: BTreeSet::new(),
             strikes_max: u32::MAX,
             always: FaultSet::NONE,
+            services: false,
             trace: false,
         }
     }
@@ -72,6 +75,9 @@ impl fmt::Display for Scenario {
         }
         if let Some(n) = o.blocks {
             write!(f, " blocks={n}")?;
+        }
+        if o.services {
+            f.write_str(" services=true")?;
         }
         for (name, set, unsaid) in [("faults", o.faults, FaultSet::ALL), ("always", o.always, FaultSet::NONE)]
         {
@@ -106,6 +112,7 @@ impl FromStr for Scenario {
                 "ops" => options.ops = small()?,
                 "nodes" => options.data_nodes = Some(value.parse().map_err(|e| format!("{word}: {e}"))?),
                 "blocks" => options.blocks = Some(number()?),
+                "services" => options.services = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "faults" => options.faults = set(value)?,
                 "always" => options.always = set(value)?,
                 "strikes" => options.strikes_max = small()?,
@@ -141,7 +148,7 @@ mod tests {
         for text in [
             "seed=5",
             "seed=7 ops=200 nodes=2 blocks=1024 faults=crash,move skip=3,4 strikes=9",
-            "seed=1 faults=",
+            "seed=1 services=true faults=",
         ] {
             let scenario: Scenario = text.parse().unwrap();
             assert_eq!(scenario.to_string(), text);

@@ -22,12 +22,16 @@ pub enum Invariant {
     ReplicasEqual,
     /// 7: nobody outside the in-sync set is promoted but by force.
     PromotedInSync,
-    /// 8: no rule moves the primary back.
+    /// 8: no rule moves the primary or a service back.
     NoFailback,
     /// 9: damage is never served or spread, and never shrinks a resync.
     DamageContained,
-    /// 10: the volume serves again.
+    /// 10: the volume serves again, and services run again.
     Liveness,
+    /// 11: at most one node runs a service.
+    OneServiceNode,
+    /// [R28]: a program lives only while cluster state has its run.
+    ProgramsHaveRun,
     /// [R7]: one disk write per block at a time.
     OneDiskWrite,
     /// [R16]: the superblock is durable before a reign is used.
@@ -55,6 +59,8 @@ impl fmt::Display for Invariant {
             Self::NoFailback => "8 (no fail-back)",
             Self::DamageContained => "9 (damage is contained)",
             Self::Liveness => "10 (serves again)",
+            Self::OneServiceNode => "11 (one node runs a service)",
+            Self::ProgramsHaveRun => "R28 (no program outlives its run)",
             Self::OneDiskWrite => "R7 (one disk write per block)",
             Self::SuperblockFirst => "R16 (superblock first)",
             Self::NothingLeaks => "leak",

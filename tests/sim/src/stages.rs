@@ -6,6 +6,7 @@ use blkrepl_engine::types::{Epoch, LineageId, NodeId};
 use crate::clock::{MS, S};
 use crate::fault::schedule;
 use crate::outcome::Invariant;
+use crate::services::Services;
 use crate::world::{Event, Stage, VOLUME, World};
 
 /// How often everything is looked at.
@@ -62,6 +63,7 @@ impl World {
             self.queue.push(strike.at, Event::Strike(number));
         }
         self.start_clients();
+        self.tick_services();
     }
 
     /// As `blkrepl volume create`: the first member's files are made before the volume is committed.
@@ -110,7 +112,7 @@ impl World {
             return self.broke(Invariant::Liveness, text);
         }
         let enough = self.stats.answered >= u64::from(self.options.ops);
-        if self.all_in_sync() && enough {
+        if self.all_in_sync() && enough && self.services.as_ref().is_none_or(Services::is_well) {
             self.note("END", format_args!("all replicas are in sync; the clients stop"));
             self.stage = Stage::Ending { at: self.now + QUIET, by: self.now + IN_SYNC_BY };
         } else if self.all_in_sync() && self.stats.answered > self.answered_seen {

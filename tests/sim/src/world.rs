@@ -26,6 +26,7 @@ use crate::operator::Operator;
 use crate::options::{BLOCKS_MAX, Options};
 use crate::outcome::{Invariant, Outcome, Stats, Violation};
 use crate::rng::Rng;
+use crate::services::Services;
 use crate::trace::Trace;
 
 /// The one volume.
@@ -53,6 +54,8 @@ pub(crate) enum Event {
     Resize(u64, Time),
     /// The checks of everything at once, and the next phase if it is time.
     Check,
+    /// Supervisors, their nodes and the operator of services take a turn.
+    Services,
 }
 
 /// A run of a node's process, and of the replica in it, which may be made anew while the process goes on.
@@ -138,7 +141,8 @@ impl Shape {
             resync_latency_budget: ms(rng.pick(&[1, 10, 1000])),
         };
         let clients = rng.between(1, 4);
-        let faults_for = rng.between(4, 16) * S;
+        // A run of a service takes some seconds to lapse.
+        let faults_for = (rng.between(4, 16) + if options.services { 10 } else { 0 }) * S;
         let burst_max = rng.pick(&[1_u64, 2, 6, 16]);
         let per_client = (u64::from(options.ops) / clients).max(1);
         Self {
@@ -181,6 +185,7 @@ pub(crate) struct World {
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
     pub(crate) operator: Operator,
+    pub(crate) services: Option<Services>,
     pub(crate) strikes: Vec<Strike>,
     pub(crate) struck: Vec<bool>,
     pub(crate) stats: Stats,
@@ -200,7 +205,7 @@ impl World {
         let mut rng = Rng::new(seed);
         let shape = Shape::draw(&mut rng, options);
         let control = Box::new(Model::new(rng.fork(), shape.data, shape.lease));
-        Self::around(control, rng, shape, options)
+        Self::around(control, seed, rng, shape, options)
     }
 
     /// A world around the control plane of production.
@@ -208,12 +213,13 @@ impl World {
         let mut rng = Rng::new(seed);
         let shape = Shape::draw(&mut rng, options);
         let control = Box::new(Real::new(rng.fork(), shape.data, shape.lease));
-        Self::around(control, rng, shape, options)
+        Self::around(control, seed, rng, shape, options)
     }
 
     /// A world around any control plane.
     pub(crate) fn around(
         control: Box<dyn ControlPlane>,
+        seed: u64,
         mut rng: Rng,
         shape: Shape,
         options: &Options,
@@ -254,6 +260,7 @@ impl World {
             clients,
             history: History::new(sectors),
             operator: Operator::default(),
+            services: options.services.then(|| Services::new(seed)),
             strikes: Vec::new(),
             struck: Vec::new(),
             stats: Stats::default(),
@@ -344,6 +351,7 @@ impl World {
                 self.handle(event);
             }
             self.hear_control();
+            self.hear_services();
         }
         self.stats.simulated = self.now;
         self.stats.excused_reads = self.history.excused_reads;
@@ -383,6 +391,7 @@ impl World {
             Event::Operator => self.operate(),
             Event::Resize(blocks, by) => self.resize(blocks, by),
             Event::Check => self.check(),
+            Event::Services => self.tick_services(),
         }
     }
 
@@ -411,6 +420,7 @@ impl World {
             match output {
                 ControlOutput::Update { node, state, lease } => {
                     if node != self.witness() {
+                        self.tell_services(node, &state, &lease);
                         self.post(node, Mail::Update(state, lease));
                     }
                 }
@@ -418,7 +428,12 @@ impl World {
                     self.post(node, Mail::Outcome(proposal, outcome));
                 }
                 ControlOutput::Submitted { node, ticket, result } => self.submitted(node, ticket, &result),
-                ControlOutput::Committed { state } => self.committed(state),
+                ControlOutput::Committed { state } => {
+                    if let Some(services) = &mut self.services {
+                        services.commit(self.now, &state);
+                    }
+                    self.committed(state);
+                }
                 ControlOutput::Refused { node, reason } => {
                     self.broke(
                         Invariant::Liveness,

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use blkrepl_sim::lockstep::control::{ControlStats, run};
+use blkrepl_sim::lockstep::control::{ControlStats, ControlViolation, run, run_with_services};
 use clap::Parser;
 
 /// The production control plane in simulated time, under faults.
@@ -21,12 +21,21 @@ struct Cli {
     /// The first of them.
     #[arg(long, default_value_t = 1)]
     first: u64,
+    /// The nodes run services.
+    #[arg(long)]
+    services: bool,
     /// Threads.
     #[arg(long, default_value_t = 2)]
     jobs: usize,
     /// Print the trace hash of each seed.
     #[arg(long)]
     hashes: bool,
+}
+
+impl Cli {
+    fn run(&self, seed: u64, trace: Option<&mut String>) -> Result<ControlStats, ControlViolation> {
+        if self.services { run_with_services(seed, trace) } else { run(seed, trace) }
+    }
 }
 
 #[derive(Default)]
@@ -40,7 +49,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     let Some(seed) = cli.seed else { return many(&cli) };
     let mut trace = String::new();
-    let result = run(seed, Some(&mut trace));
+    let result = cli.run(seed, Some(&mut trace));
     print!("{trace}");
     match result {
         Ok(stats) => println!("{stats:#?}"),
@@ -64,7 +73,7 @@ fn many(cli: &Cli) -> ExitCode {
                     if seed >= cli.first + cli.seeds {
                         return;
                     }
-                    let result = run(seed, None);
+                    let result = cli.run(seed, None);
                     let mut totals = totals.lock().expect("no thread panics while it holds this");
                     match result {
                         Ok(stats) => {
@@ -81,9 +90,10 @@ fn many(cli: &Cli) -> ExitCode {
         }
     });
     let totals = totals.into_inner().expect("no thread panicked");
+    let services = if cli.services { " --services" } else { "" };
     for (seed, why) in &totals.failed {
         println!("seed {seed}: VIOLATION of {why}");
-        println!("replay: cargo run --bin sim-control -- --seed {seed}");
+        println!("replay: cargo run --bin sim-control -- --seed {seed}{services}");
     }
     if cli.hashes {
         totals.hashes.iter().for_each(|(seed, hash)| println!("{seed} {hash:016x}"));

@@ -41,6 +41,9 @@ struct Cli {
     /// --minimise.
     #[arg(long, conflicts_with_all = ["kept", "minimise"])]
     lockstep: bool,
+    /// The data nodes run services.
+    #[arg(long)]
+    services: bool,
     /// Threads; one per processor unless told otherwise.
     #[arg(long)]
     jobs: Option<usize>,
@@ -73,8 +76,13 @@ struct Cli {
 fn main() -> anyhow::Result<ExitCode> {
     let cli = Cli::parse();
     let runs: Runs = if cli.lockstep { run_lockstep } else { run };
-    let mut options =
-        Options { ops: cli.ops, data_nodes: cli.nodes, blocks: cli.blocks, ..Options::default() };
+    let mut options = Options {
+        ops: cli.ops,
+        data_nodes: cli.nodes,
+        blocks: cli.blocks,
+        services: cli.services,
+        ..Options::default()
+    };
     if let Some(names) = &cli.faults {
         options.faults = kinds(names)?;
     }

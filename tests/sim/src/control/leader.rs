@@ -1,11 +1,12 @@
 //! What the leader does: confirm that it leads, grant leases, propose, fail over [R1]. Step by step as
-//! `engine::control::node::leader` does it, in the same order, with the production lease table and failover
-//! controller.
+//! `engine::control::node::leader` does it, in the same order, with the production lease table, failover
+//! controller and placer of services.
 
 use std::collections::BTreeMap;
 
 use blkrepl_engine::control::failover::eligible_restarted;
 use blkrepl_engine::control::lease::ExclusionId;
+use blkrepl_engine::control::service::{Placer, ServiceOp};
 use blkrepl_engine::control::{
     Applied, ClusterOp, ClusterState, Command, Failover, Grant, Leadership, LeaseTable, NodeReport, Reports,
     VolumeReport,
@@ -31,6 +32,9 @@ pub(super) struct Lead {
     failover: Failover,
     /// Failovers that were proposed and not answered yet.
     under_way: BTreeMap<VolumeId, Epoch>,
+    placer: Placer,
+    /// What the placer has proposed, until its result is known.
+    placing: Vec<ServiceOp>,
 }
 
 /// A renewal as it travels.
@@ -59,6 +63,8 @@ pub(super) struct Confirm {
 enum Then {
     Grant(Box<Renewal>),
     Submit((u64, u32), Box<Command>),
+    /// What the placer of this leadership decided.
+    Place(Leadership, Box<ServiceOp>),
 }
 
 /// A proposal that waits for the old primary's lease to run out.
@@ -156,12 +162,14 @@ impl Model {
         match confirm.then {
             Then::Grant(renewal) => self.grant(leader, *renewal, confirm.leadership, confirm.read),
             Then::Submit(from, command) => self.submit_confirmed(leader, from, *command, confirm.leadership),
+            Then::Place(leadership, op) => self.place(leader, leadership, *op),
         }
     }
 
     fn not_confirmed(&mut self, leader: NodeId, then: Then) {
         match then {
             Then::Grant(renewal) => self.renewal_answer(leader, &renewal, Err("not leading".into())),
+            Then::Place(_, op) => self.placed(leader, &op),
             Then::Submit(from, _) => self.answer(leader, from, Reply::NotLeader),
         }
     }
@@ -194,7 +202,8 @@ impl Model {
             }
             lead.reports.insert(member.node, NodeReport { member, volumes: said });
         }
-        let answer = lead.table.grant(&state, leadership, LogIndex(read as u64), member, nonce, now);
+        let grant = || lead.table.grant(&state, leadership, LogIndex(read as u64), member, nonce, now);
+        let answer = lead.placer.grant(&state, member.node, now, grant);
         self.renewal_answer(leader, &renewal, answer);
     }
 
@@ -209,7 +218,7 @@ impl Model {
         if self.nodes[&leader].believes.is_none() {
             return self.answer(leader, from, Reply::Failed);
         }
-        self.append(leader, command, Waits { call: Some(from), held: None });
+        self.append(leader, command, Waits { call: Some(from), held: None, placed: None });
     }
 
     fn submit_confirmed(
@@ -283,7 +292,7 @@ impl Model {
 
     fn propose_held(&mut self, leader: NodeId, waiting: Waiting) {
         let command = Command { only_under: Some(waiting.leadership), ..waiting.command };
-        let waits = Waits { call: Some(waiting.from), held: waiting.held };
+        let waits = Waits { call: Some(waiting.from), held: waiting.held, placed: None };
         if self.nodes[&leader].believes.is_none() {
             return self.written(leader, waits, None);
         }
@@ -297,6 +306,9 @@ impl Model {
         waits: Waits,
         fate_of: Option<(usize, Option<Applied>)>,
     ) {
+        if let Some(op) = &waits.placed {
+            return self.placed(leader, op);
+        }
         let run = self.me(leader).map(|m| m.incarnation);
         if let (Some(held), Some((index, _))) = (&waits.held, &fate_of)
             && Some(held.run) == run
@@ -314,12 +326,36 @@ impl Model {
         }
     }
 
+    // Services.
+
+    fn place_services(&mut self, leader: NodeId, leadership: Leadership) {
+        let (state, now) = (self.current(leader), self.local(leader));
+        let lead = self.lead(leader);
+        let mut ops = lead.placer.decide(&state, &lead.table, now);
+        ops.retain(|op| !lead.placing.contains(op));
+        lead.placing.extend_from_slice(&ops);
+        for op in ops {
+            self.confirm(leader, Then::Place(leadership, Box::new(op)));
+        }
+    }
+
+    fn place(&mut self, leader: NodeId, leadership: Leadership, op: ServiceOp) {
+        let Some(request) = self.next_request(leader) else { return };
+        let command = Command { request, only_under: Some(leadership), op: ClusterOp::Service(op.clone()) };
+        self.append(leader, command, Waits { call: None, held: None, placed: Some(op) });
+    }
+
+    fn placed(&mut self, leader: NodeId, op: &ServiceOp) {
+        self.lead(leader).placing.retain(|other| other != op);
+    }
+
     // Failover.
 
     pub(super) fn leader_tick(&mut self, node: NodeId) {
         let (state, now) = (self.current(node), self.local(node));
         let Some(leadership) = self.nodes[&node].lead.table.leadership() else { return };
         self.later(TICK, node, Step::LeaderTick);
+        self.place_services(node, leadership);
         let lead = self.lead(node);
         lead.table.lift_void(&state);
         let decisions = lead.failover.decide(&state, &lead.table, &lead.reports, now);
@@ -335,7 +371,7 @@ impl Model {
             let Some(id) = excluded else { continue };
             lead.under_way.insert(volume, epoch);
             let command = Command { request, only_under: Some(leadership), op };
-            let waits = Waits { call: None, held: Some(Held { run: request.incarnation, id }) };
+            let waits = Waits { call: None, held: Some(Held { run: request.incarnation, id }), placed: None };
             if self.nodes[&node].believes.is_none() {
                 self.written(node, waits, None);
             } else {

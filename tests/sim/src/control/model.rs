@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_engine::control::service::ServiceOp;
 use blkrepl_engine::control::{
     Applied, ClusterOp, ClusterState, Command, Leadership, LeaseSnapshot, Level, NodeAddrs, NodeKind,
     NodeLease, NodeRecord, RequestId, StoreId, VolumeReport, apply, apply_under,
@@ -82,9 +83,11 @@ pub(super) struct Entry {
 /// Who waits for an entry.
 #[derive(Debug)]
 pub(super) struct Waits {
-    /// The call and the attempt; `None` for the failover controller.
+    /// The call and the attempt; `None` for the failover controller and the placer.
     pub(super) call: Option<(u64, u32)>,
     pub(super) held: Option<Held>,
+    /// What the placer proposed with it.
+    pub(super) placed: Option<ServiceOp>,
 }
 
 /// A node's part of the control plane.

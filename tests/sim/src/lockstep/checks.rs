@@ -127,11 +127,14 @@ fn compare(old: &ClusterState, new: &ClusterState) -> Result<Vec<&'static str>, 
         if later.epoch < v.epoch || later.reign < v.reign || later.index < v.index {
             return broken("epoch", format!("{at}: volume {id} went back"));
         }
-        // A raised level gives every volume its first tenure; no config changes with it.
-        let tenure = if new.level > old.level { &later.tenure } else { &v.tenure };
+        // A raised level gives every volume its first tenure, and a live migration shares it; no config changes.
+        let is_lent = |state: &ClusterState| state.services.by_name.values().any(|s| s.shared.contains(id));
+        let migrates = is_lent(old) != is_lent(new);
+        let shared = if migrates { is_lent(new) } else { v.shared };
+        let tenure = if new.level > old.level || migrates { &later.tenure } else { &v.tenure };
         // Nor does one with a new name, under which nobody looks for files.
         let VolumeRecord { name, home, formerly, .. } = later.clone();
-        let same = VolumeRecord { tenure: tenure.clone(), name, home, formerly, ..v.clone() };
+        let same = VolumeRecord { tenure: tenure.clone(), shared, name, home, formerly, ..v.clone() };
         if later.home() != v.home() || later.epoch == v.epoch && *later != same {
             return broken("epoch", format!("{at}: volume {id} changed within an epoch"));
         }

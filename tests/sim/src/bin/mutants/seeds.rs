@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use blkrepl_engine::mutation::{Mutation, set};
 use blkrepl_sim::lockstep::control;
-use blkrepl_sim::{run, run_lockstep};
+use blkrepl_sim::{Invariant, run, run_lockstep};
 
 use super::table::{Aim, By, Row};
 
@@ -48,6 +48,12 @@ impl Simulator {
             Self::Cluster(aim) | Self::Lockstep(aim) => format!("{aim:?}"),
             Self::Control => "control".into(),
         }
+    }
+
+    /// True if this is what a mutation has to break.
+    fn looks_for(self, (what, _): &Broken) -> bool {
+        let has_services = matches!(self, Self::Cluster(aim) | Self::Lockstep(aim) if aim.services);
+        !has_services || *what == Invariant::OneServiceNode.to_string()
     }
 
     fn run(self, seed: u64) -> Option<Broken> {
@@ -113,7 +119,8 @@ fn lowest(
                     set(None);
                     let Some(broken) = broken else { continue };
                     // What the same seed shows without the mutation is not the mutation's doing.
-                    if mutation.is_some() && simulator.run(seed).is_some() {
+                    if mutation.is_some() && (!simulator.looks_for(&broken) || simulator.run(seed).is_some())
+                    {
                         continue;
                     }
                     end.fetch_min(seed, Ordering::Relaxed);

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use blkrepl_engine::mutation::Mutation;
-use blkrepl_sim::{FaultKind, FaultSet, Options};
+use blkrepl_sim::{FaultKind, FaultSet, OPS_DEFAULT, Options};
 
 /// How the simulator is aimed.
 #[derive(Clone, Copy, Debug)]
@@ -16,19 +16,34 @@ pub(crate) struct Aim {
     /// Kinds that may strike; none named: all.
     faults: &'static [FaultKind],
     nodes: Option<u8>,
+    /// Services run, and the mutation has to make one of them run twice.
+    pub(crate) services: bool,
 }
 
 impl Aim {
     /// Runs as CI has them.
-    const ANY: Self = Self { always: &[], faults: &[], nodes: None };
+    const ANY: Self = Self { always: &[], faults: &[], nodes: None, services: false };
 
     const fn at(always: &'static [FaultKind]) -> Self {
         Self { always, ..Self::ANY }
     }
 
+    const fn with_services(self) -> Self {
+        Self { services: true, ..self }
+    }
+
     pub(crate) fn options(self) -> Options {
         let faults = if self.faults.is_empty() { FaultSet::ALL } else { FaultSet::of(self.faults) };
-        Options { always: FaultSet::of(self.always), faults, data_nodes: self.nodes, ..Options::default() }
+        // Clients show nothing about services, and take time. With fewer operations they pause too long.
+        let ops = if self.services { 50 } else { OPS_DEFAULT };
+        Options {
+            ops,
+            services: self.services,
+            always: FaultSet::of(self.always),
+            faults,
+            data_nodes: self.nodes,
+            ..Options::default()
+        }
     }
 }
 
@@ -153,6 +168,8 @@ table! {
         "scenarios::r26_r27_no_answer_leaves_after_the_lease_has_run_out"];
     R27: Seeds(Aim::at(&[K::Pause])), [
         "reactor::tests::volume::r27_now_is_read_after_the_completion_was_reaped"];
+    R28: Seeds(Aim::ANY.with_services()), [
+        "control::service::tests::r28_a_run_lapses_only_when_its_node_has_had_the_time_to_end_it"];
     AckBeforeSecondary: Seeds(Aim::ANY), [
         "scenarios::a_new_volume_gets_its_second_replica_without_copying_zeroes"];
     RemoveBeforeCommit: Seeds(Aim::ANY), [
@@ -198,6 +215,10 @@ table! {
     DropKeepsReplica: Test("the simulated operator asks again, and takes out what is left"), [
         "control::apply::tests::r9_a_member_and_its_replica_leave_in_one_change_once_every_node_knows_it",
         "control::apply::tests::r12_slots_are_given_out_again_from_their_level_on_and_say_since_when"];
+    LeaseRevivesRun: Seeds(Aim { faults: &[K::Pause], ..Aim::at(&[K::SlowControl]) }.with_services()), [
+        "control::service::tests::r28_a_node_gets_no_lease_while_its_run_is_about_to_lapse"];
+    StartBeforeStop: Seeds(Aim::ANY.with_services()), [
+        "control::service::tests::r28_a_service_starts_elsewhere_only_when_its_node_has_said_that_it_stopped"];
 }
 
 #[cfg(test)]

@@ -6,24 +6,26 @@
 //! Every disk failure here is one that a node may survive or die of; what no node survives is not injected: at
 //! most one store of three is lost or rolled back.
 
+mod operator;
+mod services;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blkrepl_engine::control::{ClusterOp, ClusterState, Duty, NodeAddrs, NodeKind, SubmitError};
-use blkrepl_engine::types::{
-    Geometry, LineageId, Member, NodeId, Proposal, ProposalOutcome, VolumeId, VolumeSettings,
-};
+use blkrepl_engine::control::{ClusterOp, ClusterState, NodeKind, SubmitError};
+use blkrepl_engine::types::{Member, NodeId, Proposal, ProposalOutcome, VolumeId};
 
 use crate::clock::{Clock, DRIFT_PPM_MAX, MS, S, Time};
 use crate::rng::Rng;
+use crate::services::Services;
 
 use super::checks::{Broken, Checks};
 use super::cluster::{Cluster, POWER_CUT, Setup, Stepped};
 use super::disk::{Faults, Image};
 use super::host::{Now, lock};
-use super::net::{Link, addr_of};
+use super::net::Link;
 use super::plan::{Fault, Plan};
 use super::stub::Stub;
 
@@ -42,7 +44,7 @@ pub struct ControlStats {
     pub hash: u64,
     /// Entries applied, at the node that applied most.
     pub applied: u64,
-    /// Faults and operator's deeds by kind.
+    /// Faults, operator's deeds and what services did, by kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// Changes of the volume's config by kind.
     pub changes: BTreeMap<&'static str, u64>,
@@ -83,7 +85,18 @@ pub struct ControlViolation {
 /// # Errors
 /// The first broken promise.
 pub fn run(seed: u64, trace: Option<&mut String>) -> Result<ControlStats, ControlViolation> {
-    let mut world = World::new(seed, trace);
+    simulate(World::new(seed, trace))
+}
+
+/// As [`run`], with services on the nodes.
+///
+/// # Errors
+/// The first broken promise.
+pub fn run_with_services(seed: u64, trace: Option<&mut String>) -> Result<ControlStats, ControlViolation> {
+    simulate(World { services: Some(Services::new(seed)), ..World::new(seed, trace) })
+}
+
+fn simulate(mut world: World<'_>) -> Result<ControlStats, ControlViolation> {
     let result = world.run();
     let at = world.cluster.now.get();
     result.map_err(|Broken { what, text }| {
@@ -109,12 +122,14 @@ enum Todo {
     Resume(u64),
     Well(u64),
     Heal,
+    Services,
 }
 
 struct World<'t> {
     cluster: Cluster,
     plan: Plan,
     stubs: BTreeMap<u64, Stub>,
+    services: Option<Services>,
     checks: Checks,
     rng: Rng,
     todo: BTreeSet<(Time, u64, Todo)>,
@@ -164,6 +179,7 @@ impl<'t> World<'t> {
             cluster,
             plan,
             stubs,
+            services: None,
             checks: Checks::default(),
             rng,
             todo: BTreeSet::new(),
@@ -206,6 +222,7 @@ impl<'t> World<'t> {
         }
         self.later(S, Todo::Operate);
         self.later(2 * S, Todo::Fault);
+        self.tick_services()?;
         let end = self.plan.length;
         self.run_until(end, |_| false)?;
         self.end_faults();
@@ -270,6 +287,9 @@ impl<'t> World<'t> {
         for (id, state) in self.cluster.take_applied() {
             if Some(id) != self.outcast {
                 self.checks.applied_entry(id, &state)?;
+                if let Some(services) = &mut self.services {
+                    services.commit(self.cluster.now.get(), &state);
+                }
             }
         }
         let changed: Vec<(u64, Arc<ClusterState>)> = self
@@ -288,7 +308,8 @@ impl<'t> World<'t> {
         }
         self.take_answers();
         let serving = self.serving();
-        self.checks.serving(VOL, &serving)
+        self.checks.serving(VOL, &serving)?;
+        self.observe_services()
     }
 
     fn adopt(&mut self, id: u64, state: &Arc<ClusterState>) -> Result<(), Broken> {
@@ -352,13 +373,13 @@ impl<'t> World<'t> {
         // Told by others, or by the state that it has applied itself.
         if why.contains("was removed from the cluster") && self.is_retired(id) {
             self.removed.insert(id);
-            self.cluster.kill(id, false);
+            self.end_process(id, false);
             return Ok(());
         }
         if disk == known && !power && Some(id) != self.outcast {
             return Err(Broken { what: "R13", text: format!("node {id} ended without a cause: {why}") });
         }
-        self.cluster.kill(id, power);
+        self.end_process(id, power);
         self.restart_later(id);
         Ok(())
     }
@@ -367,12 +388,23 @@ impl<'t> World<'t> {
         self.cluster.ups().any(|(_, up)| up.state.borrow().retired.contains(&NodeId(id)))
     }
 
+    fn end_process(&mut self, id: u64, power: bool) {
+        self.cluster.kill(id, power);
+        if let Some(services) = &mut self.services {
+            services.crash(NodeId(id), power);
+        }
+    }
+
     fn restart_later(&mut self, id: u64) {
+        let delay = self.rng.skewed(5 * MS, if self.faulty { 5 * S } else { S });
+        self.restart_after(id, delay);
+    }
+
+    fn restart_after(&mut self, id: u64, delay: Time) {
         *self.runs.entry(id).or_default() += 1;
         if let Some(stub) = self.stubs.get_mut(&id) {
             stub.restart();
         }
-        let delay = self.rng.skewed(5 * MS, if self.faulty { 5 * S } else { S });
         self.later(delay, Todo::Start(id));
     }
 
@@ -398,6 +430,7 @@ impl<'t> World<'t> {
                 self.report(id);
             }
             Todo::Heal => self.heal(),
+            Todo::Services => self.tick_services()?,
             Todo::Stub(id) => self.tick_stub(id),
             Todo::Operate => self.operate(),
             Todo::Fault if self.faulty => {
@@ -441,6 +474,9 @@ impl<'t> World<'t> {
         self.say("faults end");
         self.faulty = false;
         self.plan.end();
+        if let Some(services) = &mut self.services {
+            services.heal(self.cluster.now.get());
+        }
         self.heal();
         for id in self.cluster.machines.keys().copied().collect::<Vec<_>>() {
             let machine = self.cluster.machines.get_mut(&id).expect("a machine");
@@ -468,12 +504,13 @@ impl<'t> World<'t> {
             Fault::Power => self.kill(id, true),
             Fault::PowerAll => ids.iter().for_each(|id| self.kill(*id, true)),
             Fault::Pause => {
-                let machine = self.cluster.machines.get_mut(&id).expect("a machine");
-                machine.paused = machine.run.is_some();
                 let long = self.rng.skewed(10 * MS, 4 * S);
-                self.later(long, Todo::Resume(id));
+                self.pause(id, long);
             }
-            Fault::CutOneWay | Fault::CutBoth | Fault::Isolate => self.cut(fault, id, other, &ids),
+            Fault::CutOneWay | Fault::CutBoth | Fault::Isolate => {
+                let long = self.rng.skewed(20 * MS, 6 * S);
+                self.cut(fault, id, other, long);
+            }
             Fault::Slow => {
                 let link = Link {
                     delay_max: self.rng.skewed(MS, 300 * MS),
@@ -513,22 +550,28 @@ impl<'t> World<'t> {
         }
     }
 
-    fn cut(&mut self, fault: Fault, id: u64, other: u64, ids: &[u64]) {
+    fn pause(&mut self, id: u64, long: Time) {
+        let machine = self.cluster.machines.get_mut(&id).expect("a machine");
+        machine.paused = machine.run.is_some();
+        self.later(long, Todo::Resume(id));
+    }
+
+    fn cut(&mut self, fault: Fault, id: u64, other: u64, long: Time) {
+        let ids = self.cluster.machines.keys();
         let pairs: Vec<(u64, u64)> = match fault {
             Fault::CutOneWay => vec![(id, other)],
             Fault::CutBoth => vec![(id, other), (other, id)],
-            _ => ids.iter().filter(|x| **x != id).flat_map(|x| [(id, *x), (*x, id)]).collect(),
+            _ => ids.filter(|x| **x != id).flat_map(|x| [(id, *x), (*x, id)]).collect(),
         };
         for (from, to) in pairs {
             let link = Link { cut: true, ..self.cluster.net.link(from, to) };
             self.cluster.net.set_link(from, to, link);
         }
-        let long = self.rng.skewed(20 * MS, 6 * S);
         self.later(long, Todo::Heal);
     }
 
     fn kill(&mut self, id: u64, power: bool) {
-        self.cluster.kill(id, power);
+        self.end_process(id, power);
         self.restart_later(id);
     }
 
@@ -661,186 +704,16 @@ impl<'t> World<'t> {
         }
     }
 
-    /// What the operator does next, at a node that runs.
-    fn operate(&mut self) {
-        let pause = if self.faulty { self.rng.skewed(200 * MS, 5 * S) } else { S };
-        self.later(pause, Todo::Operate);
-        let ids: Vec<u64> = self
-            .cluster
+    /// The nodes at which a command can be given.
+    fn awake(&self) -> Vec<u64> {
+        self.cluster
             .ups()
             .filter(|(m, _)| !m.paused && Some(m.id) != self.outcast)
             .map(|(m, _)| m.id)
-            .collect();
-        if ids.is_empty() {
-            return;
-        }
-        let at = self.rng.pick(&ids);
-        let Some(up) = self.cluster.up(at) else { return };
-        let state = Arc::clone(&up.state.borrow());
-        if state.nodes.is_empty() {
-            return;
-        }
-        let Some(v) = state.volumes.get(&VOL) else { return self.create(at, &state) };
-        let data: Vec<u64> = self.stubs.keys().copied().collect();
-        let node = NodeId(self.rng.pick(&data));
-        let newest = state.newest(node).map(|incarnation| Member { node, incarnation });
-        let (volume, expected_epoch) = (VOL, v.epoch);
-        // Once faults have ended the operator only gives a volume a primary that has none.
-        let choice = if self.faulty { self.rng.below(100) } else { 100 };
-        match choice {
-            0..20 => {
-                let Some(to) = v.member(node) else { return };
-                self.submit(at, "promote", ClusterOp::Promote { volume, expected_epoch, to, operator: true });
-            }
-            20..26 => {
-                let Some(to) = newest else { return };
-                let op = ClusterOp::PromoteRestarted { volume, expected_epoch, to, operator: true };
-                self.submit(at, "promote restarted", op);
-            }
-            26..32 if self.plan.has_forces() => {
-                let Some(to) = newest else { return };
-                let lineage = LineageId(u128::from(self.rng.next()));
-                let op = ClusterOp::ForcePromote { volume, expected_epoch, to, lineage, fork_epoch: v.epoch };
-                self.submit(at, "force", op);
-            }
-            32..36 => {
-                let ms = self.rng.pick(&[100, 500, 1500, 4000]);
-                let lease = Duration::from_millis(ms);
-                self.submit(at, "set lease", ClusterOp::SetLease { lease });
-            }
-            36..42 => {
-                let settings = VolumeSettings {
-                    peer_timeout: Duration::from_millis(self.rng.between(500, 9000)),
-                    ..v.settings
-                };
-                self.submit(at, "settings", ClusterOp::ChangeSettings { volume, expected_epoch, settings });
-            }
-            42..60 if self.outcast.is_some() => self.replace(at, &state),
-            60..75 => self.change_nodes(at, &state),
-            75..80 => {
-                let (from, to) = (v.name.clone(), self.rng.pick(&["vol0", "db"]).into());
-                self.submit(at, "rename", ClusterOp::RenameVolume { volume, from, to });
-            }
-            100 if self.is_hopeless(v, &state) => {
-                let Some(to) = newest else { return };
-                let lineage = LineageId(u128::from(self.rng.next()));
-                let op = ClusterOp::ForcePromote { volume, expected_epoch, to, lineage, fork_epoch: v.epoch };
-                self.submit(at, "force", op);
-            }
-            100 if v.primary.is_none() => {
-                let Some(to) = newest else { return };
-                let op = match v.member(node) {
-                    Some(named) if named == to => {
-                        ClusterOp::Promote { volume, expected_epoch, to, operator: true }
-                    }
-                    _ => ClusterOp::PromoteRestarted { volume, expected_epoch, to, operator: true },
-                };
-                self.submit(at, "promote", op);
-            }
-            100 if self.outcast.is_some() => self.replace(at, &state),
-            _ => {}
-        }
+            .collect()
     }
 
-    /// Nobody is eligible: a member is an outcast, or its superblock does not say that it is one [R6].
-    fn is_hopeless(&self, v: &blkrepl_engine::control::VolumeRecord, state: &ClusterState) -> bool {
-        let lost = |m: &Member| {
-            Some(m.node.0) == self.outcast
-                || state.retired.contains(&m.node)
-                || (state.has_restarted(*m)
-                    && self.stubs.get(&m.node.0).is_none_or(|s| {
-                        let run = s.report().1.member;
-                        !run.is_some_and(|run| run == m.incarnation || v.continued_from.contains(&run))
-                    }))
-        };
-        let idle = self.serving().is_empty();
-        let out = |m: &Member| Some(m.node.0) == self.outcast;
-        idle && (v.in_sync.iter().any(out) || v.in_sync.iter().all(lost))
-    }
-
-    fn create(&mut self, at: u64, state: &ClusterState) {
-        let replicas: Vec<NodeId> = self.stubs.keys().map(|id| NodeId(*id)).collect();
-        let node = self.rng.pick(&replicas);
-        let Some(incarnation) = state.newest(node) else { return };
-        let op = ClusterOp::CreateVolume {
-            id: VOL,
-            name: "vol0".into(),
-            geometry: Geometry::new(1 << 20, 4096, 65536).expect("a geometry that fits"),
-            settings: VolumeSettings::default(),
-            replicas,
-            first: Member { node, incarnation },
-            lineage: LineageId(1),
-            home: None,
-        };
-        self.submit(at, "create", op);
-    }
-
-    /// The outcast is removed, and a new node joins in its place [R13].
-    fn replace(&mut self, at: u64, state: &ClusterState) {
-        let Some(outcast) = self.outcast else { return };
-        let node = NodeId(outcast);
-        let Some(v) = state.volumes.get(&VOL) else { return };
-        if v.replica(node).is_some() {
-            let op = ClusterOp::RemoveReplica { volume: VOL, expected_epoch: v.epoch, node };
-            return self.submit(at, "remove replica", op);
-        }
-        if state.nodes.contains_key(&node) {
-            return self.remove(at, state, node);
-        }
-        let new = state.nodes.keys().find(|new| new.0 > 3 && v.replica(**new).is_none());
-        let Some(node) = new.copied() else { return self.invite(at, state) };
-        let op = ClusterOp::AddReplica { volume: VOL, expected_epoch: v.epoch, node };
-        self.submit(at, "add replica", op);
-    }
-
-    /// A node without replicas goes: first its vote, then what is known of it.
-    fn remove(&mut self, at: u64, state: &ClusterState, node: NodeId) {
-        if state.duties.get(&node) != Some(&Duty::Leaving) {
-            return self.submit(at, "leave", ClusterOp::SetDuty { node, duty: Some(Duty::Leaving) });
-        }
-        let votes = self.cluster.up(at).is_none_or(|up| up.control.voters().contains(&node));
-        if !votes {
-            self.submit(at, "remove node", ClusterOp::RemoveNode { node });
-        }
-    }
-
-    /// A new node gets its place, then a machine, then it is let in.
-    fn invite(&mut self, at: u64, state: &ClusterState) {
-        let (Some(cluster), key) = (state.cluster, 7) else { return };
-        let Some(id) = state.invitations.keys().next().copied() else {
-            let name = format!("late{}", state.applied);
-            let op = ClusterOp::Invite { name, kind: NodeKind::Data, key, now: 0, expires: 1 };
-            return self.submit(at, "invite", op);
-        };
-        if !self.cluster.machines.contains_key(&id.0) {
-            let clock = Clock::new(self.cluster.now.get(), S, 0);
-            self.cluster.add_joining(id.0, clock, cluster);
-            self.stubs.insert(id.0, Stub::default());
-            // Before or after it is let in.
-            let delay = self.rng.skewed(10 * MS, 5 * S);
-            self.later(delay, Todo::Start(id.0));
-            self.later(delay, Todo::Stub(id.0));
-        }
-        let addrs = NodeAddrs { control: addr_of(id.0), ..NodeAddrs::default() };
-        let store = self.cluster.machines[&id.0].store;
-        self.submit(at, "admit", ClusterOp::Admit { node: id, key, store, addrs });
-    }
-
-    /// A further node comes, one is serviced, or one without a replica goes for good.
-    fn change_nodes(&mut self, at: u64, state: &ClusterState) {
-        let Some(v) = state.volumes.get(&VOL) else { return };
-        let ids: Vec<NodeId> = state.nodes.keys().copied().collect();
-        let node = self.rng.pick(&ids);
-        let free = v.replica(node).is_none() && node.0 != at && ids.len() > 3 && self.outcast.is_none();
-        match self.rng.below(4) {
-            0 | 1 if ids.len() < 5 => self.invite(at, state),
-            2 if free => self.remove(at, state, node),
-            2 => self.submit(at, "drain", ClusterOp::SetDuty { node, duty: Some(Duty::Drained) }),
-            _ => self.submit(at, "undrain", ClusterOp::SetDuty { node, duty: None }),
-        }
-    }
-
-    /// Every node that belongs to the cluster runs, is registered and agrees; the volume is served.
+    /// Every node that belongs to the cluster runs, is registered and agrees; the volume is served; services run.
     fn is_well(&self) -> bool {
         let mut members: Vec<_> = self.cluster.ups().filter(|(m, _)| Some(m.id) != self.outcast).collect();
         let newest = members.iter().max_by_key(|(_, up)| up.state.borrow().applied);
@@ -864,6 +737,7 @@ impl<'t> World<'t> {
             })
             && self.serving().len() == 1
             && v.primary.is_some()
+            && self.services.as_ref().is_none_or(Services::is_well)
     }
 
     /// What the nodes are at, for people.
@@ -882,6 +756,7 @@ impl<'t> World<'t> {
                 m.id
             );
         }
+        out.extend(self.services.as_ref().map(Services::picture));
         out
     }
 }
