@@ -613,7 +613,8 @@ impl<'t> World<'t> {
             (_, image) => self.image = image,
         }
         if self.outcast == Some(id) {
-            self.outcast_run = Some((id, boot));
+            // A node that was down has had at most as many runs as ends.
+            self.outcast_run = Some((id, if boot == 0 { self.runs[&id] } else { boot }));
             self.stubs.remove(&id);
             self.say(&format!("n{id} is an outcast"));
         }
