@@ -12,6 +12,8 @@ use super::table::Row;
 
 /// A mutated test may wait for what never comes; then it counts as failed.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Without a mutation every test ends, though late where other work has the processors.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The engine's unit tests.
 pub(crate) struct TestBinary(PathBuf);
@@ -43,6 +45,8 @@ impl TestBinary {
                 "--lib",
                 "--no-run",
             ])
+            // The few named tests are short, and optimising all the others takes minutes.
+            .args(["--config", "profile.dev.package.blkrepl-engine.opt-level=0"])
             .args(["--message-format", "json-render-diagnostics"])
             .stderr(Stdio::inherit())
             .output()
@@ -94,7 +98,7 @@ impl TestBinary {
             .context("cannot run the unit tests")?;
         let stdout = child.stdout.take().context("the tests' output is piped")?;
         let reader = std::thread::spawn(move || std::io::read_to_string(stdout));
-        let finished = wait(&mut child)?;
+        let finished = wait(&mut child, if mutation.is_empty() { CONTROL_TIMEOUT } else { TIMEOUT })?;
         let text = match reader.join() {
             Ok(text) => text.context("cannot read what the tests say")?,
             Err(_) => bail!("the reader of the tests' output panicked"),
@@ -111,8 +115,8 @@ fn path(name: &str) -> String {
 }
 
 /// Waits for the end, or brings it about.
-fn wait(child: &mut Child) -> Result<bool> {
-    let end = Instant::now() + TIMEOUT;
+fn wait(child: &mut Child, limit: Duration) -> Result<bool> {
+    let end = Instant::now() + limit;
     while Instant::now() < end {
         if child.try_wait().context("cannot wait for the tests")?.is_some() {
             return Ok(true);
