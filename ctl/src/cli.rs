@@ -9,12 +9,12 @@ use blkrepl_engine::control::join::Token;
 use clap::{Args, Parser, Subcommand};
 
 use crate::admin::settings::parse_regions;
-use crate::admin::{DurabilityWord, NodePath, SharingWord};
+use crate::admin::{Durability, NodePath, SharingWord};
 use crate::bench::BenchArgs;
 use crate::dev::{DemoArgs, DevArgs};
 use crate::map::{self, MapArgs, MappedArgs, UnmapArgs};
 use crate::node::setup::DIR_DEFAULT;
-use crate::process::args::{parse_size_up_to, path};
+use crate::process::args::{durability, parse_size_up_to, path};
 use crate::process::size::parse_volume_size;
 use crate::service::ServiceCommand;
 
@@ -214,8 +214,8 @@ pub struct VolumeCreateArgs {
     #[arg(long, value_delimiter = ',', value_parser = parse_listed)]
     pub replicas: Vec<String>,
     /// When a write is committed.
-    #[arg(long, value_enum, default_value_t = DurabilityWord::Flush)]
-    pub durability: DurabilityWord,
+    #[arg(long, value_parser = durability(), default_value = "flush")]
+    pub durability: Durability,
     /// How many client hosts may be attached at once.
     #[arg(long, value_enum, default_value_t = SharingWord::Exclusive)]
     pub sharing: SharingWord,

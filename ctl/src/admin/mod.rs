@@ -20,6 +20,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use blkrepl_engine::types::Durability;
 pub use refusal::{Refusal, RefusalBody, RefusalKind};
 
 /// Longest request line in bytes.
@@ -62,7 +63,7 @@ pub enum Request {
         replicas: Vec<String>,
         /// `flush` or `always`.
         #[serde(default)]
-        durability: DurabilityWord,
+        durability: Durability,
         /// `exclusive` or `shared`.
         #[serde(default)]
         sharing: SharingWord,
@@ -229,7 +230,7 @@ pub struct Adoption {
     pub replicas: Vec<String>,
     /// `flush` or `always`.
     #[serde(default)]
-    pub durability: DurabilityWord,
+    pub durability: Durability,
     /// `exclusive` or `shared`.
     #[serde(default)]
     pub sharing: SharingWord,
@@ -281,17 +282,6 @@ impl From<NodePath> for String {
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
 fn is_false(value: &bool) -> bool {
     !*value
-}
-
-/// When a write counts as committed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum DurabilityWord {
-    /// Completed on every device of the ack set; flushes make it stable.
-    #[default]
-    Flush,
-    /// Every write is stable before it is acknowledged.
-    Always,
 }
 
 /// How many client hosts may be attached to a volume at once.
@@ -486,7 +476,7 @@ pub struct VolumeView {
     /// Bytes.
     pub block_size: u32,
     /// `flush` or `always`.
-    pub durability: DurabilityWord,
+    pub durability: Durability,
     /// Its settings; `null` from a node of an earlier release.
     #[serde(default)]
     pub settings: Option<SettingsView>,

@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 use super::*;
 use crate::admin::events::EventRecord;
 
-fn durability() -> impl Strategy<Value = DurabilityWord> {
-    prop_oneof![Just(DurabilityWord::Flush), Just(DurabilityWord::Always)]
+fn durability() -> impl Strategy<Value = Durability> {
+    prop_oneof![Just(Durability::Flush), Just(Durability::Always)]
 }
 
 fn sharing() -> impl Strategy<Value = SharingWord> {

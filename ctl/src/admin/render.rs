@@ -184,7 +184,7 @@ pub(crate) mod tests {
     use blkrepl_engine::types::VolumeSettings;
 
     use super::*;
-    use crate::admin::{DurabilityWord, GrowthView, MissingView, ResyncView, ResyncWaitView};
+    use crate::admin::{Durability, GrowthView, MissingView, ResyncView, ResyncWaitView};
 
     pub(crate) fn sample() -> VolumeView {
         VolumeView {
@@ -192,7 +192,7 @@ pub(crate) mod tests {
             id: "0".repeat(32),
             size: 1 << 30,
             block_size: 4096,
-            durability: DurabilityWord::Flush,
+            durability: Durability::Flush,
             settings: Some(VolumeSettings::default().into()),
             sharing: SharingWord::Exclusive,
             attached: Some("n1".into()),

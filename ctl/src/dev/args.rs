@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::admin::DurabilityWord;
-use crate::process::args::path;
+use crate::admin::Durability;
+use crate::process::args::{durability, path};
 use crate::process::size::parse_volume_size;
 
 /// Timing of the nodes that `dev` and `demo` start. What is not given follows from the lease.
@@ -38,8 +38,8 @@ pub struct DevArgs {
     #[arg(long, default_value = "vol0")]
     pub volume: String,
     /// When a write is committed, if the volume does not exist yet.
-    #[arg(long, value_enum, default_value_t = DurabilityWord::Flush)]
-    pub durability: DurabilityWord,
+    #[arg(long, value_parser = durability(), default_value = "flush")]
+    pub durability: Durability,
     /// Times.
     #[command(flatten)]
     pub timing: TimingArgs,

@@ -20,7 +20,7 @@ use anyhow::{Context, bail};
 use blkrepl_engine::durable;
 
 use crate::admin::client::{self, AskError};
-use crate::admin::{Done, DurabilityWord, Refusal, Request, SharingWord, StatusView};
+use crate::admin::{Done, Durability, Refusal, Request, SharingWord, StatusView};
 use crate::process::node_dir::DirLock;
 use crate::process::signals::Interrupt;
 use cluster_json::ClusterJson;
@@ -51,7 +51,7 @@ impl DevCluster {
         dir: &Path,
         volume: &str,
         size: u64,
-        durability: DurabilityWord,
+        durability: Durability,
         timing: &TimingArgs,
         interrupt: &Interrupt,
     ) -> anyhow::Result<Self> {
@@ -128,7 +128,7 @@ impl DevCluster {
         *told = error;
     }
 
-    fn form(&mut self, size: u64, durability: DurabilityWord, interrupt: &Interrupt) -> anyhow::Result<()> {
+    fn form(&mut self, size: u64, durability: Durability, interrupt: &Interrupt) -> anyhow::Result<()> {
         let give_up = Instant::now() + FORM_TIMEOUT;
         let mut reason = "no node has answered yet".to_string();
         while Instant::now() < give_up {
@@ -151,7 +151,7 @@ impl DevCluster {
     }
 
     /// One attempt: the size of the volume once it exists.
-    fn try_form(&self, size: u64, durability: DurabilityWord) -> anyhow::Result<u64> {
+    fn try_form(&self, size: u64, durability: Durability) -> anyhow::Result<u64> {
         let view = self.status()?;
         if view.cluster.is_none() {
             bail!("the cluster is not formed yet");

@@ -7,13 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_engine::control::{ClusterState, Duty, NodeRecord, VolumeRecord};
-use blkrepl_engine::types::{Durability, Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, VolumeId};
+use blkrepl_engine::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::admin::services::ServiceView;
 use crate::admin::{
-    DurabilityWord, GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView,
-    VolumeView,
+    GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView, VolumeView,
 };
 
 /// What one node says of its own replica of one volume.
@@ -123,7 +122,7 @@ impl Gathered<'_> {
             id: v.id.to_string(),
             size: v.geometry.size(),
             block_size: v.geometry.block_size(),
-            durability: durability_word(v.settings.durability),
+            durability: v.settings.durability,
             settings: Some(v.settings.into()),
             sharing: if v.shared { SharingWord::Shared } else { SharingWord::Exclusive },
             attached: v.holder().map(str::to_owned),
@@ -271,13 +270,6 @@ fn state_word(state: ReplicaState) -> &'static str {
         ReplicaState::Resyncing => "resyncing",
         ReplicaState::Disconnected => "disconnected",
         ReplicaState::Failed => "failed",
-    }
-}
-
-fn durability_word(d: Durability) -> DurabilityWord {
-    match d {
-        Durability::Flush => DurabilityWord::Flush,
-        Durability::Always => DurabilityWord::Always,
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::builder::{PathBufValueParser, TypedValueParser};
+use blkrepl_engine::types::Durability;
+use clap::builder::{PathBufValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
 
 use super::size::parse_size;
 
@@ -15,6 +16,15 @@ pub fn path() -> impl TypedValueParser<Value = PathBuf> {
             _ => given,
         }
     })
+}
+
+/// When a write counts as committed.
+pub fn durability() -> impl TypedValueParser<Value = Durability> {
+    PossibleValuesParser::new([
+        PossibleValue::new("flush").help("Completed on every device of the ack set; flushes make it stable"),
+        PossibleValue::new("always").help("Every write is stable before it is acknowledged"),
+    ])
+    .try_map(|word| serde_json::from_value::<Durability>(word.into()))
 }
 
 /// Reads a size in bytes, of `max` at most.

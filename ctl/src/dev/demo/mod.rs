@@ -18,7 +18,7 @@ use rustix::process::Signal;
 
 use crate::admin::client::{self, ANSWER_TIMEOUT};
 use crate::admin::events::EventRecord;
-use crate::admin::{Done, DurabilityWord, Request, VolumeView};
+use crate::admin::{Done, Durability, Request, VolumeView};
 use crate::dev::DemoArgs;
 use crate::dev::{self, DevCluster};
 use crate::process::node_dir;
@@ -60,7 +60,7 @@ pub fn run(args: &DemoArgs, json: bool) -> anyhow::Result<()> {
     let mut timeline = Timeline::new(json);
     timeline.measured().file_bytes = len;
     timeline.note(format!("writes {} ({}) in {}", path.display(), bytes(len), place.dir.display()));
-    let dev = DevCluster::start(&place.dir, VOLUME, size, DurabilityWord::Flush, &args.timing, &interrupt);
+    let dev = DevCluster::start(&place.dir, VOLUME, size, Durability::Flush, &args.timing, &interrupt);
     let mut demo = Demo { dev: dev?, file, path, len, size, interrupt, timeline };
     let outcome = demo.play();
     let outcome = match outcome {

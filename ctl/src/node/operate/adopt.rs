@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::create::{self, NewVolume};
 use super::{CALL_TIMEOUT, NodeAnswer, NodeCall, call, done, find_node};
 use crate::admin::events::NewEvent;
-use crate::admin::{Adoption, Done, DurabilityWord, NodePath, Refusal, RefusalKind};
+use crate::admin::{Adoption, Done, Durability, NodePath, Refusal, RefusalKind};
 use crate::node::daemon::Node;
 use crate::node::drbd::{self, Relation, Side};
 use crate::node::files::{self, Place, given};
@@ -326,7 +326,7 @@ impl Plan<'_> {
     async fn carry_out(
         &self,
         found: &BTreeMap<NodeId, Findings>,
-        durability: DurabilityWord,
+        durability: Durability,
     ) -> Result<(), Refusal> {
         for (&id, findings) in found {
             let given_up = self.overwrite.contains(&id);

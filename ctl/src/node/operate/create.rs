@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use blkrepl_engine::control::{ClusterOp, ClusterState, NodeKind};
 use blkrepl_engine::types::{
-    BLOCK_SIZE_DEFAULT, Durability, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, VolumeId,
-    VolumeSettings,
+    BLOCK_SIZE_DEFAULT, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, VolumeId, VolumeSettings,
 };
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +19,7 @@ use super::{
     CALL_TIMEOUT, NodeAnswer, NodeCall, call, done, find_node, no_quorum, random_id, submit, wait_served,
 };
 use crate::admin::events::NewEvent;
-use crate::admin::{Done, DurabilityWord, Refusal, RefusalKind};
+use crate::admin::{Done, Durability, Refusal, RefusalKind};
 use crate::config::check_name;
 use crate::node::daemon::{Node, Opening};
 use crate::node::status::node_name;
@@ -69,7 +68,7 @@ pub(super) struct Wanted<'a> {
     pub(super) size: u64,
     /// Names of nodes, the first member before the others; none: all data nodes.
     pub(super) replicas: &'a [String],
-    pub(super) durability: DurabilityWord,
+    pub(super) durability: Durability,
     /// Names of nodes whose content is given up.
     pub(super) overwrite: &'a [String],
 }
@@ -147,7 +146,7 @@ pub(super) async fn make(
     node: &Arc<Node>,
     new: NewVolume,
     first: NodeId,
-    durability: DurabilityWord,
+    durability: Durability,
 ) -> Result<(), Refusal> {
     let state = node.state();
     let first = match call(node, first, NodeCall::Prepare(Box::new(new.clone())), CALL_TIMEOUT).await? {
@@ -158,13 +157,7 @@ pub(super) async fn make(
         }
         other => return Err(format!("unexpected answer {other:?}").into()),
     };
-    let settings = VolumeSettings {
-        durability: match durability {
-            DurabilityWord::Flush => Durability::Flush,
-            DurabilityWord::Always => Durability::Always,
-        },
-        ..state.default_settings()
-    };
+    let settings = VolumeSettings { durability, ..state.default_settings() };
     let (id, name, geometry) = (new.id, new.name.clone(), new.geometry);
     let op = ClusterOp::CreateVolume {
         id,
