@@ -77,6 +77,6 @@ fn shows(service: &Service, run: &Run, progress: &Progress) -> bool {
         Progress::Started => run.phase >= Phase::Running,
         Progress::Failed(_) => run.ending.is_some(),
         Progress::NotMigrated(to, _) => service.runs().all(|run| run.id != *to || run.ending.is_some()),
-        Progress::Migrated | Progress::Stopped | Progress::Aborted(_) => false,
+        Progress::Migrated | Progress::Stopped | Progress::Unstarted | Progress::Aborted(_) => false,
     }
 }

@@ -77,7 +77,8 @@ impl Services {
             } else if !service.enabled {
                 Some(ServiceOp::Enable { name, enabled: true })
             } else {
-                (!has_node && !service.failures.is_empty()).then_some(ServiceOp::Reset { name })
+                (service.stranded || !has_node && !service.failures.is_empty())
+                    .then_some(ServiceOp::Reset { name })
             }
         })
     }

@@ -248,7 +248,7 @@ impl Job {
             Progress::Failed(reason) => ("service: failed", reason.as_str()),
             Progress::NotMigrated(..) => ("service: not migrated", ""),
             Progress::Migrated => ("service: migrated", ""),
-            Progress::Stopped => ("service: stopped", ""),
+            Progress::Stopped | Progress::Unstarted => ("service: stopped", ""),
             Progress::Aborted(reason) => ("service: aborted", reason.as_str()),
         };
         self.say(what, reason, env);
