@@ -15,6 +15,7 @@ use crate::types::{
 
 use super::codec;
 use super::level::Level;
+use super::notice::NoticeOp;
 use super::rpc::COMMAND_BYTES_MAX;
 use super::service::ServiceOp;
 use super::state::{Attachment, Duty, NodeAddrs, NodeKind, NodeRecord, StoreId};
@@ -316,6 +317,8 @@ pub enum ClusterOp {
     },
     /// A change of services.
     Service(#[serde(with = "codec::later::variant")] ServiceOp),
+    /// A change of notifications.
+    Notice(#[serde(with = "codec::later::variant")] NoticeOp),
 }
 
 impl ClusterOp {
@@ -327,7 +330,7 @@ impl ClusterOp {
             }
             Self::CreateVolume { home: Some(_), .. } => Level::REPLACING,
             Self::Propose(Proposal { kind: ProposalKind::Drop(_), .. }) => Level::REPLACING,
-            Self::Service(_) => Level::SERVICES,
+            Self::Service(_) | Self::Notice(_) => Level::SERVICES,
             _ => Level::FIRST,
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! - [`state`], [`command`], [`apply`]: the replicated state machine, pure;
 //! - [`lease`], [`failover`]: leases and who gets promoted, pure, time is passed in;
-//! - [`service`]: which node runs which service, pure;
+//! - [`service`]: which node runs which service, pure; [`notice`]: what somebody is told, pure;
 //! - [`codec`]: the one envelope of everything on disk and on the wire; [`level`]: what all nodes understand;
 //! - `store`: votes, log and state in redb, on a thread of its own; `rpc`, `network`: messages and who may send
 //!   them; `node`: a running node, seen from outside as [`Control`];
@@ -31,6 +31,7 @@ mod model;
 pub mod names;
 mod network;
 mod node;
+pub mod notice;
 mod raft;
 mod recover;
 mod rpc;

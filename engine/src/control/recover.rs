@@ -153,6 +153,9 @@ fn rewrite(
         state.volumes.values_mut().filter(|v| shared.contains(&v.id)).for_each(|v| v.shared = false);
         *service = Service { spec, history, ..Service::default() };
     }
+    if let Some(outbox) = &mut state.outbox {
+        outbox.forget_nodes();
+    }
     report.nodes_lost = lost.into_iter().map(|(id, node)| (id, node.name)).collect();
     if let Some(node) = state.nodes.get_mut(&me) {
         node.store = store;

@@ -21,6 +21,7 @@ use crate::types::{
 use super::codec;
 use super::command::{Applied, RequestId};
 use super::level::Level;
+use super::notice::Outbox;
 use super::service::Services;
 
 /// Most nodes of a cluster.
@@ -415,6 +416,9 @@ pub struct ClusterState {
     /// Services.
     #[serde(default, with = "codec::later")]
     pub services: Services,
+    /// Notifications; `None` while they are off.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
+    pub outbox: Option<Outbox>,
     /// Index of the last entry applied, of any kind.
     pub applied: LogIndex,
     /// Results of recent requests by origin, oldest first: at most [`REQUESTS_REMEMBERED_MAX`] of a node,
@@ -438,6 +442,7 @@ impl Default for ClusterState {
             duties: BTreeMap::new(),
             volumes: BTreeMap::new(),
             services: Services::default(),
+            outbox: None,
             applied: LogIndex(0),
             recent: BTreeMap::new(),
         }
@@ -589,6 +594,9 @@ impl ClusterState {
             if service.runs().any(|run| !self.nodes.contains_key(&run.node)) {
                 return Err(format!("service {name} runs on a node that does not exist"));
             }
+        }
+        if let Some(outbox) = &self.outbox {
+            outbox.settings.validate().map_err(|what| format!("notifications: {what}"))?;
         }
         let mut homes = BTreeSet::new();
         if let Some(twin) = self.volumes.values().find(|volume| !homes.insert(volume.home())) {

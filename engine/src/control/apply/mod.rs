@@ -22,6 +22,7 @@ use crate::types::{Epoch, LogIndex, Reign};
 
 use super::command::{Applied, ClusterOp, Command, Leadership, RequestId};
 use super::level::Level;
+use super::notice;
 use super::state::{ClusterState, Invitation, PROPOSALS_REMEMBERED_MAX, VolumeRecord};
 
 /// Reason of a refusal.
@@ -37,10 +38,14 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     if let Some((_, applied)) = known {
         return applied.clone();
     }
+    let before = notice::Before::of(state, &command.op);
     let applied = match apply_op(state, index, command.op) {
         Ok(epoch) => Applied::Done { index, epoch },
         Err(reason) => Applied::Refused(reason),
     };
+    if let Some(before) = before {
+        before.compare(state);
+    }
     debug_assert_eq!(state.check(), Ok(()), "a command broke an invariant of the cluster state");
     remember(state, command.request, applied.clone());
     applied
@@ -122,6 +127,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, op: ClusterOp) -> Effect 
         ClusterOp::Share { volume, shared } => clients::share(state, volume, shared),
         ClusterOp::RaiseLevel(level) => level::raise(state, index, level),
         ClusterOp::Service(op) => services::apply(state, index, op),
+        ClusterOp::Notice(op) => notice::apply(state, index, op).map(|()| None),
         op => volumes::apply(state, index, op),
     }
 }

@@ -70,6 +70,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Admit { .. }
         | ClusterOp::SetDuty { .. }
         | ClusterOp::Service(_)
+        | ClusterOp::Notice(_)
         | ClusterOp::RaiseLevel(_) => unreachable!("not a command about a volume's config"),
     }
 }

@@ -1,0 +1,133 @@
+//! The notices that a command causes, found by comparing the state before and after it.
+
+use std::collections::BTreeMap;
+
+use crate::types::{LogIndex, NodeId, ProposalKind};
+
+use super::super::command::ClusterOp;
+use super::super::service::{Failures, Service};
+use super::super::state::{ClusterState, VolumeRecord};
+use super::{Kind, Notice};
+
+/// What a command may change, as it was before.
+pub(in super::super) enum Before {
+    /// A volume; and why its primary changes, if nobody planned that.
+    Volume(Box<VolumeRecord>, Option<&'static str>),
+    Services(BTreeMap<String, ServiceBefore>),
+}
+
+pub(in super::super) struct ServiceBefore {
+    run: Option<LogIndex>,
+    failures: BTreeMap<NodeId, Failures>,
+    given_up: bool,
+}
+
+impl Before {
+    /// `None` if notifications are off, or the command never causes one.
+    pub(in super::super) fn of(state: &ClusterState, op: &ClusterOp) -> Option<Self> {
+        state.outbox.as_ref()?;
+        let (volume, cause) = match op {
+            ClusterOp::Promote { volume, operator, .. } => (volume, (!operator).then_some("the lease ended")),
+            ClusterOp::PromoteRestarted { volume, operator, .. } => {
+                (volume, (!operator).then_some("all replicas that were in sync restarted"))
+            }
+            ClusterOp::ForcePromote { volume, .. } => (volume, Some("an operator forced it")),
+            ClusterOp::Propose(p) => {
+                (&p.volume, matches!(p.kind, ProposalKind::HandOver(_)).then_some("the replica failed"))
+            }
+            ClusterOp::Service(_) | ClusterOp::RemoveNode { .. } => {
+                let before = |service: &Service| ServiceBefore {
+                    run: service.run.as_ref().map(|run| run.id),
+                    failures: service.failures.clone(),
+                    given_up: state.has_given_up(service),
+                };
+                let all = state.services.by_name.iter();
+                return Some(Self::Services(all.map(|(name, s)| (name.clone(), before(s))).collect()));
+            }
+            _ => return None,
+        };
+        Some(Self::Volume(Box::new(state.volumes.get(volume)?.clone()), cause))
+    }
+
+    /// Puts what has changed since into the outbox.
+    pub(in super::super) fn compare(self, state: &mut ClusterState) {
+        let mut notices = Vec::new();
+        let mut add = |noun: &str, name: &str, changes: Vec<(Kind, String)>| {
+            for (kind, text) in changes {
+                notices.push(Notice::new(kind, name, &format!("{noun} {name} {text}"), None));
+            }
+        };
+        match self {
+            Self::Volume(before, cause) => add("volume", &before.name, of_volume(state, &before, cause)),
+            Self::Services(all) => {
+                all.iter().for_each(|(name, before)| add("service", name, of_service(state, name, before)));
+            }
+        }
+        if let Some(outbox) = &mut state.outbox {
+            notices.into_iter().for_each(|notice| outbox.push(notice));
+        }
+    }
+}
+
+fn of_volume(state: &ClusterState, before: &VolumeRecord, cause: Option<&str>) -> Vec<(Kind, String)> {
+    let mut changes = Vec::new();
+    let Some(now) = state.volumes.get(&before.id) else { return changes };
+    if let (Some(cause), Some(from), Some(to)) = (cause, before.primary_last, now.primary)
+        && now.reign != before.reign
+    {
+        let (from, to) = (state.node_label(from.node), state.node_label(to.node));
+        let what = if from == to {
+            format!("is served by {to} again")
+        } else {
+            format!("failed over from {from} to {to}")
+        };
+        changes.push((Kind::Failover, format!("{what}: {cause}")));
+    }
+    let count = format!("replicas in sync: {} of {}", now.in_sync.len(), now.replicas.len());
+    // Each epoch so far has added a member: these are the first copies of a new volume.
+    let is_new = now.epoch.0 == now.in_sync.len() as u64;
+    for node in now.replicas.iter().map(|replica| replica.node) {
+        let label = state.node_label(node);
+        match (before.member(node), now.member(node)) {
+            (Some(_), None) => {
+                changes.push((Kind::Degraded, format!("is degraded: {label} is out; {count}")))
+            }
+            (None, Some(_)) if !is_new && cause.is_none() => {
+                changes.push((Kind::InSync, format!("is in sync on {label}; {count}")));
+            }
+            _ => {}
+        }
+    }
+    changes
+}
+
+fn of_service(state: &ClusterState, name: &str, before: &ServiceBefore) -> Vec<(Kind, String)> {
+    let mut changes = Vec::new();
+    let Some(now) = state.services.by_name.get(name) else { return changes };
+    let past = now.history.front();
+    if let Some(run) = &now.run {
+        let node = state.node_label(run.node);
+        if let Some(failures) = now.failures.get(&run.node)
+            && before.failures.get(&run.node) != Some(failures)
+        {
+            let next = if failures.barred { "may not run there again" } else { "is restarted" };
+            let (count, why) = (failures.count, run.ending.as_deref().unwrap_or_default());
+            changes
+                .push((Kind::ServiceFailed, format!("failed on {node} and {next} (failure {count}): {why}")));
+        }
+        if let Some(past) = past.filter(|past| before.run != Some(run.id) && past.node != node) {
+            changes
+                .push((Kind::ServiceMoved, format!("moved from {} to {node}: {}", past.node, past.reason)));
+        }
+    } else if let Some(past) = past.filter(|past| before.run.is_some() && past.ended.is_none()) {
+        // There may be no node to move it to.
+        changes.push((Kind::ServiceFailed, format!("is down: {} was lost", past.node)));
+    }
+    if !before.given_up && state.has_given_up(now) {
+        let text = format!(
+            "is given up: no node is left for it; mend the cause, then `blkrepl service reset {name}`"
+        );
+        changes.push((Kind::ServiceGivenUp, text));
+    }
+    changes
+}
