@@ -14,6 +14,7 @@ use crate::bench::BenchArgs;
 use crate::dev::{DemoArgs, DevArgs};
 use crate::map::{self, MapArgs, MappedArgs, UnmapArgs};
 use crate::node::setup::DIR_DEFAULT;
+use crate::notify::args::NotifyCommand;
 use crate::process::args::{durability, parse_size_up_to, path};
 use crate::process::size::parse_volume_size;
 use crate::service::ServiceCommand;
@@ -86,6 +87,9 @@ pub enum Command {
         /// Where the node puts its orders.
         dir: PathBuf,
     },
+    /// Tell somebody of failures, by mail, webhook or command.
+    #[command(subcommand)]
+    Notify(NotifyCommand),
     /// Show the events of the asked node.
     Events(EventsArgs),
     /// Repair a cluster that lost its quorum for good.

@@ -9,7 +9,7 @@
 //! A folder may use those to its right, never those to its left; `cli` and `run` use all of them:
 //!
 //! ```text
-//! dev -> node, service -> supervise -> map -> config, admin -> process
+//! dev -> node, service -> notify, supervise -> map -> config, admin -> process
 //! ```
 
 #![deny(unsafe_code)]
@@ -21,6 +21,7 @@ pub mod config;
 pub mod dev;
 pub mod map;
 pub mod node;
+pub mod notify;
 pub mod process;
 pub mod run;
 pub mod service;

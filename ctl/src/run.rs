@@ -28,6 +28,8 @@ use crate::node::init;
 use crate::node::passed::Passed;
 use crate::node::setup::{self, Site};
 use crate::node::target;
+use crate::notify::args::NotifyCommand;
+use crate::notify::view::{self, ChannelView};
 use crate::process::errors::chain;
 use crate::{bench, config, dev, map, node, service, supervise};
 
@@ -127,6 +129,7 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             set_up_log("info");
             supervise::run(dir)
         }
+        Command::Notify(command) => notify(cli, command),
         Command::Events(args) => events(cli, args),
         Command::Cluster(ClusterCommand::Recover(args)) => {
             set_up_log("warn");
@@ -274,6 +277,21 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
             };
             print(cli, volume, || render::volume(volume))
         }
+    }
+}
+
+fn notify(cli: &Cli, command: &NotifyCommand) -> anyhow::Result<()> {
+    match command {
+        NotifyCommand::Set(args) => {
+            let settings = args.clone().settings().map_err(|why| RefusalKind::Invalid.with(why))?;
+            change(cli, &Request::NotifySet { settings: Box::new(settings) })
+        }
+        NotifyCommand::Show => {
+            let channels: Vec<ChannelView> = ask(cli, &Request::NotifyShow {})?;
+            print(cli, &channels, || view::render(&channels))
+        }
+        NotifyCommand::Off => change(cli, &Request::NotifyOff {}),
+        NotifyCommand::Test => change(cli, &Request::NotifyTest {}),
     }
 }
 

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use blkrepl_engine::control::notice;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -43,6 +44,17 @@ pub enum Request {
         /// What to do.
         action: services::ServiceAction,
     },
+    /// Say who is told of failures.
+    NotifySet {
+        /// Replaces all earlier ones.
+        settings: Box<notice::Settings>,
+    },
+    /// The channels of notifications, without their secrets.
+    NotifyShow {},
+    /// Tell nobody.
+    NotifyOff {},
+    /// Send a message from the asked node.
+    NotifyTest {},
     /// Events above `after`; with `follow` as they happen.
     Events {
         /// Sequence number to start after.

@@ -19,6 +19,7 @@ pub mod hashes;
 pub mod http;
 pub mod init;
 pub mod measure;
+pub mod notices;
 pub mod operate;
 pub mod orphan_files;
 pub mod passed;
@@ -131,6 +132,7 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     tasks.spawn(Arc::clone(&node).await_room());
     tasks.spawn(attachments::sweep(Arc::clone(&node)));
     tasks.spawn(slow_disk::watch(Arc::clone(&node)));
+    tasks.spawn(notices::run(Arc::clone(&node)));
     tasks.spawn(client_host::follow_names(Arc::clone(&node)));
     if let Some(listener) = sockets.http {
         tasks.spawn(http::serve(listener, Arc::clone(&node)));

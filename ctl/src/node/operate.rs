@@ -32,8 +32,10 @@ use crate::admin::events::NewEvent;
 use crate::admin::server::{AdminApi, ReplyFuture, to_reply};
 use crate::admin::{Done, Refusal, RefusalBody, RefusalKind, Request, SharingWord};
 use crate::node::daemon::{Node, OldCopy, Opening};
+use crate::node::notices::requests as notify;
 use crate::node::status::{OwnReplicas, node_name};
 use crate::node::target::Findings;
+use crate::notify::view::channels;
 use crate::process::random::random_id;
 use crate::process::size;
 pub use create::NewVolume;
@@ -169,6 +171,10 @@ impl AdminApi for Ops {
                     Err(refusal) => Err(refusal),
                 },
                 Request::Service { name, action } => services::change(&node, &name, action).await,
+                Request::NotifySet { settings } => notify::set(&node, settings).await,
+                Request::NotifyShow {} => return to_reply(&channels(&node.state())),
+                Request::NotifyOff {} => notify::off(&node).await,
+                Request::NotifyTest {} => notify::test(&node).await,
                 Request::Events { .. } => Err("events are answered by the admin server".into()),
                 Request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite } => {
                     let (name, replicas, overwrite) = (&volume, &replicas, &overwrite);
@@ -340,7 +346,7 @@ async fn call(node: &Arc<Node>, to: NodeId, call: NodeCall, limit: Duration) -> 
 }
 
 /// Fails if not all nodes know what `level` has brought.
-fn check_level(state: &ClusterState, level: Level, what: &str) -> Result<(), Refusal> {
+pub(super) fn check_level(state: &ClusterState, level: Level, what: &str) -> Result<(), Refusal> {
     if state.level >= level {
         return Ok(());
     }
@@ -386,7 +392,7 @@ fn done(node: &Node, volume: VolumeId, text: String) -> Done {
 }
 
 /// Has a command applied. [`RefusalKind::Uncertain`]: nobody knows whether it was, or will be.
-async fn submit(node: &Node, op: ClusterOp) -> Result<Applied, Refusal> {
+pub(super) async fn submit(node: &Node, op: ClusterOp) -> Result<Applied, Refusal> {
     match node.control.submit(op.clone()).await {
         Ok(Applied::Refused(why)) | Err(SubmitError::Refused(why)) => {
             Err(kind_of_refused(&op, &node.state()).with(why))
