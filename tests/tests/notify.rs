@@ -15,6 +15,7 @@ use blkrepl_tests::report::skipped;
 use blkrepl_tests::scenario::scenario;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, proc, with_cluster};
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -239,7 +240,11 @@ fn the_leader_dies_with_the_primary_and_each_event_arrives_once() {
 /// Five nodes without a volume. Their `sendmail` appends to the file `mailbox`. `config` is added to their
 /// node.toml, and they run under the command `under`.
 fn five_nodes(config: &str, under: &str) -> Result<Cluster> {
-    let options = ClusterOptions { witness: false, create_volume: false, ..ClusterOptions::by_hand(0, 5) };
+    // In memory: a disk that others keep busy would cost leases, and so add events.
+    let runs_programs = statvfs("/dev/shm").is_ok_and(|fs| !fs.f_flag.contains(StatVfsMountFlags::NOEXEC));
+    let base = runs_programs.then(|| "/dev/shm".into());
+    let options =
+        ClusterOptions { base, witness: false, create_volume: false, ..ClusterOptions::by_hand(0, 5) };
     let mut cluster = Cluster::prepare(options)?;
     let (dir, program) = (cluster.dir().display().to_string(), cluster.dir().join("blkrepl"));
     script(

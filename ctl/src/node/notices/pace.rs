@@ -58,7 +58,7 @@ mod tests {
         let (mut rate, settings, start) = (Rate::default(), Settings::default(), Instant::now());
         let mut sent_at = |seconds| {
             let now = start + Duration::from_secs(seconds);
-            (0..99).filter_map(|_| rate.allows(&settings, now).then(|| rate.count(&settings, now))).count()
+            (0..99).map_while(|_| rate.allows(&settings, now).then(|| rate.count(&settings, now))).count()
         };
         assert_eq!([0, 59, 60, 119, 180, 9999].map(&mut sent_at), [10, 0, 1, 0, 2, 10]);
     }
