@@ -15,6 +15,9 @@ use super::job::{Job, Limit, TOOLS, ask};
 use crate::process::node_dir::signal;
 
 const CONNECT: &str = "--connect=qemu:///system";
+const PAUSED_BY_MIGRATION: &str = "paused (migrating)";
+/// Longest time for resuming a guest after a migration, in milliseconds.
+const RESUME_MS: u64 = 30_000;
 
 /// The process of a domain that runs.
 fn process(domain: &str) -> Option<u32> {
@@ -32,7 +35,11 @@ fn state(domain: &str) -> Result<String> {
 
 pub(super) fn check_free(spec: &ServiceSpec) -> Result<()> {
     let Some(domain) = &spec.domain else { return Ok(()) };
-    // By a UUID or a number libvirt would find it, and the fence would not.
+    ensure!(
+        domain.parse::<u32>().is_err(),
+        "virsh may take {domain} for the id of another domain; give it a name with a letter"
+    );
+    // By a UUID libvirt would find it, and the fence would not.
     let names = ask("virsh", &[CONNECT, "list", "--all", "--name"])?;
     ensure!(
         names.lines().any(|name| name == domain),
@@ -48,8 +55,8 @@ pub(super) fn check_free(spec: &ServiceSpec) -> Result<()> {
 pub(super) fn start(job: &Job, limit: Limit) -> Result<()> {
     let Some(domain) = &job.spec().domain else { return Ok(()) };
     if process(domain).is_some() {
-        // It came by migration, or a part of it did.
-        if state(domain)?.starts_with("running") {
+        // It came by migration. Unless the source has resumed it, its memory may be partial or older than the disk.
+        if job.retry(limit, || state(domain))?.starts_with("running") {
             return Ok(());
         }
         clear(job.spec());
@@ -61,42 +68,63 @@ pub(super) fn start(job: &Job, limit: Limit) -> Result<()> {
     job.tool(limit, &["virsh", CONNECT, "resume", domain])
 }
 
+/// Its process is there. This asks nobody.
+pub(super) fn runs(spec: &ServiceSpec) -> Result<()> {
+    let Some(domain) = &spec.domain else { return Ok(()) };
+    process(domain).map(drop).with_context(|| format!("domain {domain} has ended"))
+}
+
 pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     let Some(domain) = &spec.domain else { return Ok(()) };
-    ensure!(process(domain).is_some(), "domain {domain} has ended");
+    runs(spec)?;
     let state = state(domain).unwrap_or_default();
     ensure!(
-        !["crashed", "I/O error", "watchdog"].iter().any(|bad| state.contains(bad)),
+        !["crashed", "I/O error", "watchdog", PAUSED_BY_MIGRATION].iter().any(|bad| state.contains(bad)),
         "domain {domain} is {state}"
     );
     Ok(())
 }
 
 /// Migrates the domain to the run `to` on `node`, as long as the cluster wants that.
+///
+/// If the target's last answer is lost, libvirt resumes the guest here, whatever it does there. So the guest arrives
+/// paused, and is resumed only when its process here has ended [R28].
 pub(super) fn migrate(job: &Job, to: LogIndex, node: &str) -> Result<()> {
     let (domain, uri) =
         job.spec().domain.as_ref().zip(job.spec().migrate.as_ref()).context("it has no domain")?;
     let uri = uri.replace("{node}", node);
-    // libvirt takes a device that it does not know to be shared for a local one, and calls that unsafe.
     let words =
-        ["virsh", CONNECT, "migrate", "--live", "--auto-converge", "--unsafe", "--desturi", &uri, domain];
+        ["virsh", CONNECT, "migrate", "--live", "--auto-converge", "--suspend", "--desturi", &uri, domain];
     let mut virsh = job.spawn(TOOLS, &words)?;
     job.wait(Limit::unless_stopped(TIMEOUT_MAX.as_secs() * 1000), || {
         let is_wanted = job.order(|order| order.migrate_to.as_ref().is_some_and(|(run, _)| *run == to));
         ensure!(is_wanted, "{node} waits for it no longer");
         virsh.succeeded()
     })
-    .inspect_err(|_| {
-        let _over = (ask("virsh", &[CONNECT, "domjobabort", domain]), job.cgroup.child(TOOLS).kill());
-    })
+    .inspect_err(|_| take_back(job, domain))?;
+    kill(job.spec())?;
+    if let Err(error) = job.tool(Limit::firm(RESUME_MS), &["virsh", "--connect", &uri, "resume", domain]) {
+        tracing::warn!(service = job.name(), "domain {domain} may have to boot on {node}: {error:#}");
+    }
+    Ok(())
+}
+
+/// Ends a migration. libvirt leaves a guest paused if all of it was sent and virsh is gone.
+fn take_back(job: &Job, domain: &str) {
+    let _over = (job.cgroup.child(TOOLS).kill(), ask("virsh", &[CONNECT, "domjobabort", domain]));
+    let limit = Limit::firm(RESUME_MS);
+    let _left_to_the_check = job.retry(limit, || {
+        if process(domain).is_some() && state(domain)? == PAUSED_BY_MIGRATION {
+            job.tool(limit, &["virsh", CONNECT, "resume", domain])?;
+        }
+        Ok(())
+    });
 }
 
 /// Shuts the guest down. One that cannot hear that, or takes too long, is switched off.
 pub(super) fn stop(job: &Job, limit: Limit) -> Result<()> {
-    let Some(domain) = job.spec().domain.as_ref().filter(|domain| process(domain).is_some()) else {
-        return Ok(());
-    };
-    if state(domain).is_ok_and(|state| state.starts_with("running")) {
+    let Some(domain) = &job.spec().domain else { return Ok(()) };
+    if process(domain).is_some() && state(domain).is_ok_and(|state| state.starts_with("running")) {
         let asked = job.tool(limit, &["virsh", CONNECT, "shutdown", domain]);
         if let Err(error) =
             asked.and_then(|()| job.wait(limit, || Ok(process(domain).is_none().then_some(()))))
@@ -108,6 +136,7 @@ pub(super) fn stop(job: &Job, limit: Limit) -> Result<()> {
         }
     }
     job.unless_aborted(|| Ok(()))?;
+    // Also without a process: libvirt may still work on a start that this stop has interrupted.
     kill(job.spec()).map(|()| clear(job.spec()))
 }
 
