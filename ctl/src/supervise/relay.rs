@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use blkrepl_nbd::{ClientOptions, NbdUri, Target, connect_raw};
+use blkrepl_nbd::{ClientOptions, NbdUri, Target, connect_raw, keepalive};
 use tokio::io::copy_bidirectional_with_sizes as copy;
 use tokio::net::{TcpStream, UnixListener, UnixSocket, UnixStream};
 use tokio::task::JoinSet;
@@ -120,6 +120,8 @@ async fn pass(mut client: UnixStream, target: Target) -> std::io::Result<(u64, u
         Target::Tcp { host, port } => {
             let mut server = TcpStream::connect((host, port)).await?;
             server.set_nodelay(true)?;
+            // A client that only waits for an answer would never learn that the other end has given the connection up.
+            keepalive::watch(&server, keepalive::CLIENTS)?;
             // What is unsent when the run ends must not arrive later.
             rustix::net::sockopt::set_socket_linger(&server, Some(Duration::ZERO))?;
             copy(&mut client, &mut server, BUFFER, BUFFER).await
