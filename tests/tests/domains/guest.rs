@@ -1,0 +1,84 @@
+//! The guest of guest.s: its disk, and what it reports.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_tests::client::{Link, Request};
+use blkrepl_tests::cluster::{COMMAND_LIMIT, Cluster};
+use blkrepl_tests::proc;
+use blkrepl_tests::services::SERVICE_LIMIT;
+use blkrepl_tests::wait::wait_for;
+
+pub(crate) const DISK_BYTES: u64 = 32 << 20;
+
+/// A write that the guest has seen acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct Record {
+    count: u16,
+    boot: u16,
+}
+
+/// A guest that is killed may leave half a line.
+fn reported(dir: &Path) -> Result<Vec<Record>> {
+    let record = |line: &str| {
+        let number = |at| u16::from_str_radix(line.get(at..at + 4)?, 16).ok();
+        Some(Record { count: number(0)?, boot: number(5)? })
+    };
+    Ok(fs::read_to_string(dir.join("serial"))?.lines().filter_map(record).collect())
+}
+
+/// Connects to the volume from a host that is no node.
+fn open_disk(cluster: &Cluster) -> Result<Link> {
+    wait_for("the volume", SERVICE_LIMIT, || {
+        let targets = cluster.tcp_targets()?;
+        targets.iter().find_map(|uri| Link::connect(uri, COMMAND_LIMIT).ok()).context("no node serves it")
+    })
+}
+
+pub(crate) fn check_others_cannot_write(cluster: &Cluster) -> Result<()> {
+    for uri in cluster.tcp_targets()? {
+        let write = |mut disk: Link| disk.write(DISK_BYTES - 4096, &[1; 4096]).is_ok();
+        ensure!(!Link::connect(&uri, COMMAND_LIMIT).is_ok_and(write), "another host could write to {uri}");
+    }
+    Ok(())
+}
+
+pub(crate) fn install(cluster: &Cluster) -> Result<()> {
+    let dir = cluster.dir();
+    fs::write(dir.join("guest.s"), include_str!("guest.s"))?;
+    let build = "cd \"$0\" && as --32 -o guest.o guest.s && objcopy -O binary -j .text guest.o guest";
+    proc::run_ok("sh", &["-c", build, &dir.to_string_lossy()], COMMAND_LIMIT)?;
+    let mut disk = open_disk(cluster)?;
+    // Each count then needs new space, which a full disk refuses.
+    disk.call(&Request::Trim { offset: 0, len: DISK_BYTES.try_into()? })?;
+    disk.write(0, &fs::read(dir.join("guest"))?)
+}
+
+/// Waits for a write that begins after this call. Returns how often the guest has booted.
+pub(crate) fn wait_write(dir: &Path) -> Result<u16> {
+    let before = reported(dir)?.len();
+    wait_for("a write of the guest", SERVICE_LIMIT, || {
+        Ok(reported(dir)?.get(before + 1).context("none")?.boot)
+    })
+}
+
+/// The guest has shut down, its reports are those of one machine, and the volume has them all.
+pub(crate) fn verify(cluster: &Cluster) -> Result<()> {
+    ensure!(fs::read(cluster.dir().join("serial"))?.ends_with(b"."), "the guest was switched off");
+    let records = reported(cluster.dir())?;
+    for (a, b) in records.iter().zip(&records[1..]) {
+        let follows =
+            if a.boot == b.boot { b.count == a.count + 1 } else { b.boot > a.boot && b.count > a.count };
+        ensure!(follows, "{b:?} came after {a:?}");
+    }
+    let mut disk = open_disk(cluster)?;
+    for record in records {
+        let found = &disk.read(u64::from(record.count) * 4096, 4096)?[..4];
+        ensure!(
+            found == [record.count, record.boot].map(u16::to_le_bytes).concat(),
+            "{record:?} is {found:?}"
+        );
+    }
+    Ok(())
+}
