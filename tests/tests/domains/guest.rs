@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_tests::client::{Link, Request};
+use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::{COMMAND_LIMIT, Cluster};
 use blkrepl_tests::proc;
 use blkrepl_tests::services::SERVICE_LIMIT;
@@ -49,10 +49,7 @@ pub(crate) fn install(cluster: &Cluster) -> Result<()> {
     fs::write(dir.join("guest.s"), include_str!("guest.s"))?;
     let build = "cd \"$0\" && as --32 -o guest.o guest.s && objcopy -O binary -j .text guest.o guest";
     proc::run_ok("sh", &["-c", build, &dir.to_string_lossy()], COMMAND_LIMIT)?;
-    let mut disk = open_disk(cluster)?;
-    // Each count then needs new space, which a full disk refuses.
-    disk.call(&Request::Trim { offset: 0, len: DISK_BYTES.try_into()? })?;
-    disk.write(0, &fs::read(dir.join("guest"))?)
+    open_disk(cluster)?.write(0, &fs::read(dir.join("guest"))?)
 }
 
 /// Waits for a write that begins after this call. Returns how often the guest has booted.

@@ -6,6 +6,7 @@ mod guest;
 mod libvirt;
 mod link;
 
+use std::io::{self, Read};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -182,12 +183,17 @@ impl Rig<'_, '_> {
     }
 
     /// `room` holds the replica of n1.
-    fn fill_disk(&mut self, room: &Tmpfs) -> Result<()> {
-        room.fill()?;
+    fn fill_disk(&self, room: &Tmpfs) -> Result<()> {
+        // Piece by piece: one allocation of all that is left fails if the guest writes meanwhile.
+        let filler = room.path().join("zeroes");
+        let filled = io::copy(&mut io::repeat(0).take(1 << 30), &mut std::fs::File::create(&filler)?);
+        ensure!(
+            filled.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull),
+            "the disk is not full"
+        );
         self.hosts.cluster.wait_removed("n2", &["vol0"], "n1", SERVICE_LIMIT)?;
         self.wait_guest()?;
-        room.free();
-        Ok(())
+        Ok(std::fs::remove_file(filler)?)
     }
 }
 
