@@ -267,6 +267,13 @@ pub fn unmap(args: &UnmapArgs) -> Result<Unmapped> {
 
 /// Makes sure that nobody uses a device.
 fn unused(mapped: &Mapped) -> Result<Claim> {
+    // Also at shut-down: the node then stops the service in order, or migrates it.
+    if let Some(service) = record::service(Path::new(RUN_DIR), &mapped.identity) {
+        bail!(
+            "{} belongs to service {service}, and ends with it: `blkrepl service stop {service}`",
+            mapped.node().display()
+        );
+    }
     let mut used = claim(mapped);
     if used.is_err() && shutdown::is_under_way() {
         match shutdown::unmount_all(&mut ThisMachine::new(mapped)) {
@@ -296,7 +303,7 @@ fn unused(mapped: &Mapped) -> Result<Claim> {
 }
 
 /// Takes a device for ourselves; who has it, if somebody does.
-fn claim(mapped: &Mapped) -> Result<Claim, String> {
+pub(crate) fn claim(mapped: &Mapped) -> Result<Claim, String> {
     if let Some(user) = users::user(mapped) {
         return Err(user);
     }
@@ -307,7 +314,7 @@ fn claim(mapped: &Mapped) -> Result<Claim, String> {
 }
 
 /// Ends a device.
-fn end(mapped: &Mapped) -> Result<()> {
+pub(crate) fn end(mapped: &Mapped) -> Result<()> {
     let (dir, identity) = (Path::new(RUN_DIR), &mapped.identity);
     // Before the end, so that nobody goes on with it meanwhile.
     record::note_end(dir, identity)?;

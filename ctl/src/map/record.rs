@@ -173,6 +173,27 @@ pub fn forget_end(dir: &Path, volume: &str) {
     }
 }
 
+/// Notes which service ends a device, or that none does any more.
+///
+/// # Errors
+/// It cannot be written.
+pub fn note_service(dir: &Path, identity: &Identity, service: Option<&str>) -> anyhow::Result<()> {
+    use anyhow::Context;
+    let file = service_of(dir, &identity.volume);
+    let text = service.map(|service| format!("{identity} {service}")).unwrap_or_default();
+    std::fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))
+}
+
+/// The service that has yet to end a device.
+pub fn service(dir: &Path, identity: &Identity) -> Option<String> {
+    let text = std::fs::read_to_string(service_of(dir, &identity.volume)).ok()?;
+    text.strip_prefix(&format!("{identity} ")).filter(|_| !has_ended(dir, identity)).map(str::to_owned)
+}
+
+fn service_of(dir: &Path, volume: &str) -> PathBuf {
+    dir.join(format!("{volume}.owner"))
+}
+
 fn end_of(dir: &Path, volume: &str) -> PathBuf {
     dir.join(format!("{volume}.ended"))
 }

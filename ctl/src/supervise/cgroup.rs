@@ -61,10 +61,15 @@ impl Cgroup {
         fs::read_to_string(self.0.join("cgroup.events")).is_ok_and(|events| events.contains("populated 1"))
     }
 
+    /// Its own processes, without those below.
+    pub(super) fn processes(&self) -> Vec<u32> {
+        let pids = fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
+        pids.lines().filter_map(|pid| pid.parse().ok()).collect()
+    }
+
     /// Asks its processes to end, also those that are stopped.
     pub(super) fn terminate(&self) {
-        let pids = fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
-        for pid in pids.lines().filter_map(|pid| pid.parse().ok()) {
+        for pid in self.processes() {
             let _lives = signal(pid, Signal::TERM) && signal(pid, Signal::CONT);
         }
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use blkrepl_engine::control::service::Progress;
+use rustix::net::{Shutdown, shutdown};
 
 use super::cgroup::Cgroup;
 use super::job::{Job, TOOLS};
@@ -16,10 +17,15 @@ use super::{TICK, address, domain, unit, volumes};
 const TOOLS_LIMIT: Duration = Duration::from_millis(300);
 /// How long killed programs are waited for before their file systems are taken from under them.
 const EXIT_LIMIT: Duration = Duration::from_secs(20);
+/// The highest that `nice` has.
+const PRIORITY: i32 = -20;
 
 pub(super) fn end(job: &Job) {
     let reason = job.aborted().unwrap_or_default();
     if job.cgroup.exists() {
+        // This thread and its tools go before a busy service. Linux keeps a priority for each thread.
+        let _as_before = rustix::process::setpriority_process(None, PRIORITY);
+        let begun = Instant::now();
         let mut told = false;
         // The watchdog ends this if it takes too long.
         while let Err(error) = silence(job) {
@@ -29,7 +35,11 @@ pub(super) fn end(job: &Job) {
             std::thread::sleep(TICK);
         }
         job.set_fenced();
-        tracing::warn!(service = job.name(), "ended by force: {reason}");
+        tracing::warn!(
+            service = job.name(),
+            took_ms = begun.elapsed().as_millis(),
+            "ended by force: {reason}"
+        );
         wait_empty(&job.cgroup, EXIT_LIMIT);
         domain::clear(job.spec());
         volumes::clear(job.spec());
@@ -41,7 +51,11 @@ pub(super) fn end(job: &Job) {
 /// Ends all that another node could notice. A part that fails does not keep the others alive.
 fn silence(job: &Job) -> Result<()> {
     let spec = job.spec();
+    let connections = volumes::connections(job);
     let mut results = vec![job.cgroup.kill(), domain::kill(spec)];
+    for connection in connections {
+        let _not_connected = shutdown(connection, Shutdown::Both);
+    }
     for group in [TOOLS, volumes::KEEPERS] {
         wait_empty(&job.cgroup.child(group), TOOLS_LIMIT);
     }

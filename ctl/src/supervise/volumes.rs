@@ -1,18 +1,23 @@
 //! The volumes of a service: mapped, checked and mounted, or behind a socket.
 
 use std::fs;
+use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use blkrepl_engine::control::service::{ServiceSpec, VolumeUse};
-use rustix::process::Signal;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open};
 
+use super::TICK;
 use super::job::{Job, Limit, Program, ask};
 use super::relay::{self, Relay};
 use crate::map::device::{self, Mapped};
+use crate::map::record::{self, RUN_DIR};
 use crate::map::shutdown::{Machine, ThisMachine};
 use crate::map::users::Tree;
-use crate::map::{self, UnmapArgs, mounts};
+use crate::map::{self, mounts};
 
 /// The control group of the processes that keep the devices on their primaries.
 pub(super) const KEEPERS: &str = "keepers";
@@ -21,6 +26,13 @@ const LINKS: &str = "/dev/blkrepl";
 const KEEP: &str = r#""$@"; while [ $? -gt 128 ]; do sleep 0.2; "$@"; done; exit 1"#;
 /// Exit codes of `fsck` below 4 say that the file system is sound now.
 const FSCK: &str = r#"fsck -T -a "$0" || [ $? -lt 4 ]"#;
+/// `blkid` exits with 2, and says nothing, if it finds no file system.
+const PROBE: &str = r#"blkid -p -u filesystem "$0" || {
+    [ $? = 2 ] && echo "no file system is found on it; a new volume needs blkrepl map and mkfs first"; exit 1; }"#;
+/// How long the users of a device are spared in an orderly stop: udev opens it for a moment.
+const SPARE_TIME: Duration = Duration::from_secs(2);
+/// How long an ended device is waited for. The kernel keeps it until its last user has gone.
+const GONE_LIMIT: Duration = Duration::from_secs(20);
 
 /// The name of a volume's device.
 pub(super) fn link(volume: &str) -> String {
@@ -36,9 +48,16 @@ fn devices(spec: &ServiceSpec) -> Result<Vec<Mapped>> {
     spec.volumes.iter().rev().filter(|_| spec.map).filter_map(|used| find(&used.name).transpose()).collect()
 }
 
-fn unmap(mapped: &Mapped, force: bool) -> Result<()> {
+/// Ends a device that nobody uses. `blkrepl unmap` would wait for the node at shut-down, which waits for this.
+fn unmap(mapped: &Mapped) -> Result<()> {
+    let _claim =
+        map::claim(mapped).map_err(|user| anyhow!("{} is in use: {user}", mapped.node().display()))?;
+    end(mapped)
+}
+
+fn end(mapped: &Mapped) -> Result<()> {
     let volume = &mapped.identity.volume;
-    if let Err(error) = map::unmap(&UnmapArgs { what: volume.clone(), force })
+    if let Err(error) = map::end(mapped)
         && find(volume)?.is_some()
     {
         return Err(error);
@@ -62,6 +81,20 @@ pub(super) fn check_free(spec: &ServiceSpec) -> Result<()> {
     Ok(())
 }
 
+/// Says whether the service ends its devices. If not, `blkrepl unmap` may, as it does at shut-down.
+pub(super) fn reserve(job: &Job, is_reserved: bool) -> Result<()> {
+    let service = is_reserved.then(|| job.name());
+    devices(job.spec())?
+        .iter()
+        .try_for_each(|mapped| record::note_service(Path::new(RUN_DIR), &mapped.identity, service))
+}
+
+/// The file system on a device has smaller blocks than the device, as that of an adopted disk may.
+fn needs_small_blocks(mapped: &Mapped) -> Result<bool> {
+    let said = ask("blkid", &["-p", "-o", "value", "-s", "BLOCK_SIZE", &mapped.node().to_string_lossy()])?;
+    Ok(said.trim().parse().is_ok_and(|size: u32| size < mapped.block_size))
+}
+
 /// What keeps the volumes of a run within reach.
 #[derive(Default)]
 pub(super) struct Volumes {
@@ -73,7 +106,7 @@ impl Volumes {
     pub(super) fn attach(&mut self, job: &Arc<Job>, limit: Limit) -> Result<()> {
         for (place, used) in job.spec().volumes.iter().enumerate() {
             let attached = match job.spec().map {
-                true => self.map(job, limit, used),
+                true => self.mount(job, limit, used),
                 false => Relay::start(job, limit, place).map(|relay| self.relays.push(relay)),
             };
             attached.with_context(|| format!("volume {}", used.name))?;
@@ -81,20 +114,38 @@ impl Volumes {
         Ok(())
     }
 
-    fn map(&mut self, job: &Job, limit: Limit, used: &VolumeUse) -> Result<()> {
+    fn map(&mut self, job: &Job, limit: Limit, volume: &str, flags: &[&str]) -> Result<Mapped> {
         let (program, config) = (job.site.program.to_string_lossy(), job.site.config.to_string_lossy());
-        let words = ["sh", "-c", KEEP, "sh", &program, "map", &used.name, "--config", &config];
-        self.keepers.push(job.spawn(KEEPERS, &words)?);
+        let words = ["sh", "-c", KEEP, "sh", &program, "map", volume, "--config", &config];
+        self.keepers.push(job.spawn(KEEPERS, &[&words, flags].concat())?);
         let is_ready = |mapped: &Mapped| mapped.size > 0 && mapped.node().exists();
-        let mapped =
-            job.wait(limit, || self.are_kept().and_then(|()| Ok(find(&used.name)?.filter(is_ready))))?;
-        let node = mapped.node().display().to_string();
+        let mapped = job.wait(limit, || self.are_kept().and_then(|()| Ok(find(volume)?.filter(is_ready))))?;
+        reserve(job, true)?;
         // udev does the same, but later, and only where its rule is installed.
         fs::create_dir_all(LINKS).with_context(|| format!("cannot make {LINKS}"))?;
-        job.tool(limit, &["ln", "-sfn", &node, &link(&used.name)])?;
+        job.tool(limit, &["ln", "-sfn", &mapped.node().to_string_lossy(), &link(volume)])?;
+        Ok(mapped)
+    }
+
+    /// Undoes the last `map`.
+    fn unmap_last(&mut self, job: &Job, limit: Limit, mapped: &Mapped) -> Result<()> {
+        job.retry(limit, || unmap(mapped))?;
+        if let Some(mut keeper) = self.keepers.pop() {
+            job.wait(limit, || Ok(keeper.runs().err().map(drop)))?;
+        }
+        job.wait(limit, || Ok(find(&mapped.identity.volume)?.is_none().then_some(())))
+    }
+
+    /// Maps a volume, and mounts it if the service says where.
+    fn mount(&mut self, job: &Job, limit: Limit, used: &VolumeUse) -> Result<()> {
+        let mut mapped = self.map(job, limit, &used.name, &[])?;
         let Some(at) = &used.mount else { return Ok(()) };
-        job.tool(limit, &["blkid", "-p", "-u", "filesystem", &node])
-            .map_err(|_| anyhow!("no file system is found on it; map it by hand, and run mkfs"))?;
+        job.command(limit, &["sh", "-c", PROBE, &mapped.node().to_string_lossy()]).context("blkid")?;
+        if needs_small_blocks(&mapped)? {
+            self.unmap_last(job, limit, &mapped)?;
+            mapped = self.map(job, limit, &used.name, &["--block-size", "512"])?;
+        }
+        let node = mapped.node().display().to_string();
         job.command(limit, &["sh", "-c", FSCK, &node]).context("fsck")?;
         let options = format!("X-mount.mkdir,{}", used.options.as_deref().unwrap_or("defaults"));
         job.tool(limit, &["mount", "-o", &options, &node, at])
@@ -108,14 +159,15 @@ impl Volumes {
     pub(super) fn detach(&mut self, job: &Job, limit: Limit) -> Result<()> {
         self.relays.clear();
         for mapped in devices(job.spec())? {
-            let mut machine = ThisMachine::new(&mapped);
+            let (mut machine, mut busy_since) = (ThisMachine::new(&mapped), None);
             job.retry(limit, || {
                 let mut mounts = machine.mounts().into_iter().rev();
                 mounts
                     .try_for_each(|at| job.tool(limit, &["umount", "--recursive", &at.to_string_lossy()]))
-                    .and_then(|()| unmap(&mapped, false))
+                    .and_then(|()| unmap(&mapped))
                     .inspect_err(|_| {
-                        if job.aborted().is_none() {
+                        let busy_for = busy_since.get_or_insert_with(Instant::now).elapsed();
+                        if busy_for >= SPARE_TIME && job.aborted().is_none() {
                             kill_users(&mut machine)
                         }
                     })
@@ -125,7 +177,9 @@ impl Volumes {
         let keepers = job.cgroup.child(KEEPERS);
         keepers.kill()?;
         job.wait_empty(limit, &keepers)?;
-        cut(job.spec())
+        cut(job.spec())?;
+        wait_gone(job.spec(), || job.aborted().is_none());
+        Ok(())
     }
 }
 
@@ -139,9 +193,37 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     Ok(())
 }
 
+/// Copies of the keepers' sockets, among them the connections of the devices.
+///
+/// The kernel cannot end a device while it sends to a primary that does not read, such as one without a lease. Only the
+/// end of the connection stops that, and only a keeper has a descriptor of it.
+pub(super) fn connections(job: &Job) -> Vec<OwnedFd> {
+    let sockets_of = |pid: u32| {
+        let process = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
+        let is_socket = |fd: &fs::DirEntry| {
+            fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().starts_with("socket:"))
+        };
+        let sockets = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().filter(is_socket);
+        let numbers = sockets.filter_map(|fd| fd.file_name().to_str()?.parse().ok());
+        Some(numbers.filter_map(move |fd| pidfd_getfd(&process, fd, PidfdGetfdFlags::empty()).ok()))
+    };
+    job.cgroup.child(KEEPERS).processes().into_iter().filter_map(sockets_of).flatten().collect()
+}
+
 /// No further write reaches the volumes, and requests that wait fail. A relay ends by itself with its run.
 pub(super) fn cut(spec: &ServiceSpec) -> Result<()> {
-    devices(spec)?.iter().try_for_each(|mapped| unmap(mapped, true))
+    let results: Vec<_> = devices(spec)?.iter().map(end).collect();
+    results.into_iter().collect()
+}
+
+/// Waits until the ended devices have gone, since the next run would take them for somebody else's.
+fn wait_gone(spec: &ServiceSpec, goes_on: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while devices(spec).is_ok_and(|left| !left.is_empty()) && begun.elapsed() < GONE_LIMIT && goes_on() {
+        // Requests that came after the end may hold a device, too.
+        let _tried_again = cut(spec);
+        std::thread::sleep(TICK * 4);
+    }
 }
 
 /// Removes what is left of volumes that were cut off. What stays keeps the next run from starting here, and says so.
@@ -156,4 +238,5 @@ pub(super) fn clear(spec: &ServiceSpec) {
             }
         }
     }
+    wait_gone(spec, || true);
 }
