@@ -85,7 +85,7 @@ impl Runner<'_> {
 
     /// What is known without asking anybody.
     fn processes_run(&mut self) -> Result<()> {
-        self.volumes.are_kept().and_then(|()| self.steps.run())
+        self.volumes.are_kept().and_then(|()| domain::runs(self.job.spec())).and_then(|()| self.steps.run())
     }
 
     /// Watches until the run is to end, and says how it ends.
@@ -93,7 +93,14 @@ impl Runner<'_> {
         let (job, check) = (self.job, &self.job.spec().check);
         let (mut checked, mut misses, mut tried) = (Instant::now(), 0, None);
         let is_paused = || job.order(|order| order.paused);
-        while idle(job, || !is_paused()) {
+        while !job.is_ending() {
+            if is_paused() {
+                // The node does not stop a paused service, so a shut-down has to unmount it.
+                volumes::reserve(job, false)?;
+                idle(job, || !is_paused());
+                volumes::reserve(job, true)?;
+                continue;
+            }
             if let Some((run, node)) = job.order(|order| order.migrate_to.clone())
                 && tried.replace(run) != Some(run)
             {
