@@ -196,6 +196,9 @@ impl Tmpfs {
         if len > 0 {
             let _ = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len);
         }
+        // That takes all or nothing, and fails if somebody else writes meanwhile.
+        let mut end = fs::File::options().append(true).open(self.filler()).context("open the filler")?;
+        let _full = std::io::copy(&mut std::io::Read::take(std::io::repeat(0), TMPFS_LEN), &mut end);
         Ok(())
     }
 
