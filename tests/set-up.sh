@@ -35,8 +35,8 @@ busybox busybox-static
 strip binutils
 mmdebstrap mmdebstrap
 xz xz-utils
-nft nftables
-arping iputils-arping
+libvirtd libvirt-daemon
+virsh libvirt-clients
 curl curl
 jq jq
 xmllint libxml2-utils
