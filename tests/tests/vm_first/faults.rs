@@ -35,7 +35,8 @@ sync -f /etc
 const SERVICE: &str = r#"
 format() {
     blkrepl volume create $1 --size $2 --replicas db1,db2
-    blkrepl map $1 --block-size 512 | { read -r _; mkfs.ext4 -q -E nodiscard,assume_storage_prezeroed -b $3 /dev/blkrepl/$1
+    blkrepl map $1 --block-size 512 | { read -r _
+        mkfs.ext4 -q -E nodiscard,assume_storage_prezeroed -b $3 /dev/blkrepl/$1
         until blkrepl unmap $1; do sleep 0.2; done; }
 }
 format outer 128MiB 4096 &
