@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use blkrepl_tests::binary::workspace;
+use blkrepl_tests::netns;
 use blkrepl_tests::report::{human, measured, skipped};
 use blkrepl_tests::scenario::fail;
 use blkrepl_tests::vm::{Kind, unavailable};
@@ -142,7 +143,7 @@ fn the_page_for_newcomers_works_as_written() -> Result<()> {
     let page = blocks(&text);
     let nowhere = page.iter().find(|block| block.machines.is_empty());
     ensure!(nowhere.is_none() && page.len() >= 9, "a block is for no machine: {nowhere:?} of {}", page.len());
-    if let Some(reason) = unavailable(Kind::Uml) {
+    if let Some(reason) = unavailable(Kind::Uml).or_else(netns::unavailable) {
         skipped(NAME, &reason);
         return Ok(());
     }

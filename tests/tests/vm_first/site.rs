@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::mapped::dist;
+use blkrepl_tests::netns::NetNs;
+use blkrepl_tests::proc::run_ok;
 use blkrepl_tests::report::{human, step};
 use blkrepl_tests::vm::{Kind, Vm, VmOptions};
 use serde_json::Value;
@@ -12,6 +14,7 @@ use serde_json::Value;
 use crate::NAME;
 
 pub(crate) const MACHINES: [&str; 3] = ["db1", "db2", "wit"];
+const GROUP: &str = "239.192.77.1";
 pub(crate) const LIMIT: Duration = Duration::from_secs(180);
 /// Longer than the default: the machines share processors, and one may stand still for seconds.
 pub(crate) const LEASE: Duration = Duration::from_secs(6);
@@ -39,11 +42,12 @@ fn start(name: &str, vm: &mut Vm) -> Result<()> {
 
 impl Site {
     pub(crate) fn boot() -> Result<Self> {
-        // A group and a port of this test's own.
-        let port = 20_000 + std::process::id() % 20_000;
+        // The machines' wire is a multicast group. In a namespace of its own, no real network hears of it.
+        NetNs::new()?.enter()?;
+        run_ok("ip", &["route", "add", GROUP, "dev", "lo", "src", "127.0.0.1"], LIMIT)?;
         let mut site = Self { machines: BTreeMap::new(), begun: Instant::now() };
         for name in MACHINES {
-            let mut words = vec![format!("eth0=mcast,,239.192.77.1,{port},0")];
+            let mut words = vec![format!("eth0=mcast,,{GROUP},20000,0")];
             words.extend(SOFTDOG.map(String::from));
             let vm = Vm::new(VmOptions { words, memory_mib: 512, ..VmOptions::new(Kind::Uml).systemd() })?;
             dist::put(&vm)?;
