@@ -225,8 +225,8 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 27 + 20);
-        assert_eq!(Mutation::from_name("r28"), None);
+        assert_eq!(Mutation::ALL.len(), 28 + 22);
+        assert_eq!(Mutation::from_name("r0"), None);
     }
 
     /// Whoever runs the tests under a mutation knows that it is on; else none is, in any build.

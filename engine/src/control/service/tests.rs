@@ -189,7 +189,7 @@ fn r28_a_service_starts_elsewhere_only_when_its_node_has_said_that_it_stopped() 
     rig.refuses(ServiceOp::Assign { name: "db".into(), node: NodeId(2) }, "not to be started");
     rig.refuses(rig.report_of("db", &Run { node: NodeId(2), ..run.clone() }, Progress::Stopped), "is not on");
     rig.c.register(1, 2);
-    rig.refuses(rig.report_of("db", &run, Progress::Stopped), "newest");
+    rig.refuses(rig.report_of("db", &run, Progress::Stopped), "node 1 runs as 2.");
 }
 
 #[test]
