@@ -176,7 +176,8 @@ impl World {
             } else {
                 self.rng.between(0, pause)
             };
-            self.ask_soon(client, wait.max(10 * US));
+            // With few operations the pauses are long: none may look like a request that hangs.
+            self.ask_soon(client, wait.clamp(10 * US, 20_000 * MS));
         }
     }
 
