@@ -70,7 +70,7 @@ down
 said=$("${take[@]}")
 [[ $said == *'map db --block-size 1024'* ]] || die "it says '$said'"
 settled_db() {
-    [ "$("${ask[@]}" status --json | jq -c '.volumes[] | select(.name == "db").in_sync')" = '["n1","n2"]' ]
+    "${ask[@]}" status --json | jq -e ".volumes[] | select(.name == \"db\") | $IN_SYNC" >/dev/null
 }
 within 60 settled_db
 size_of() { "${ask[@]}" status --json | jq ".volumes[] | select(.name == \"$1\").size"; }

@@ -74,7 +74,7 @@ own_ask() {
 own_primary() { own_ask status --json | jq -r '.volumes[0].primary | ltrimstr("n")'; }
 own_secondary() { echo $((3 - $(own_primary))); }
 own_in_sync() {
-    own_ask status --json | jq -e '.volumes[0] | .serving and (.in_sync | length) == 2' >/dev/null
+    own_ask status --json | jq -e '.volumes[0] | .serving and all(.replicas[]; .state == "in_sync")' >/dev/null
 }
 
 own_make() {

@@ -85,9 +85,11 @@ addresses() {
         ports+=("${uri%%/*}")
     done <<<"$said"
 }
+# The in-sync set alone does not tell: a node that was killed stays in it until the primary has it removed.
 in_sync() {
-    [ "$(blkrepl --admin "$home/n3/admin.sock" status --json | jq -c '.volumes[0].in_sync')" = '["n1","n2"]' ]
+    blkrepl --admin "$home/n3/admin.sock" status --json | jq -e ".volumes[0] | $IN_SYNC" >/dev/null
 }
+IN_SYNC='.serving and .in_sync == ["n1", "n2"] and all(.replicas[]; .state == "in_sync")'
 # The node that is primary, as the asked one sees it.
 primary_of() { blkrepl --admin "$home/$1/admin.sock" status --json | jq -r '.volumes[0].primary'; }
 has_primary() { [[ $(primary_of n3) == n* ]]; }
