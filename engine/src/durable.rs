@@ -6,17 +6,34 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+/// Mode of a file that only its owner reads.
+pub const PRIVATE: u32 = 0o600;
 
 /// Gives a file its content, all of it or none. It keeps its permissions; a symbolic link in its place becomes a file.
 ///
 /// # Errors
 /// The file system's; the file is as it was, or new.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace_with(path, bytes, fs::metadata(path).ok().map(|before| before.permissions()))
+}
+
+/// As [`replace`], for a secret: at no time can anybody but the owner read it.
+///
+/// # Errors
+/// As there.
+pub fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace_with(path, bytes, Some(fs::Permissions::from_mode(PRIVATE)))
+}
+
+fn replace_with(path: &Path, bytes: &[u8], permissions: Option<fs::Permissions>) -> io::Result<()> {
     let temp = with_suffix(path, ".new");
-    let before = fs::metadata(path).map(|before| before.permissions());
-    let written = File::create(&temp).and_then(|mut file| {
-        if let Ok(permissions) = before {
+    let mode = permissions.as_ref().map_or(0o666, PermissionsExt::mode);
+    let created = File::options().write(true).create(true).truncate(true).mode(mode).open(&temp);
+    let written = created.and_then(|mut file| {
+        if let Some(permissions) = permissions {
             file.set_permissions(permissions)?;
         }
         file.write_all(bytes)?;
@@ -75,8 +92,6 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@
 //! ```text
 //! reactor -> replica -> meta -> wire -> types
 //! control ------------------------------> types
+//! reactor -> tls -----------------------> types
 //! ```
 //!
 //! `control` stands beside `replica`; they meet only in the plain data of [`types`]
@@ -32,3 +33,5 @@ pub mod control;
 pub mod durable;
 #[cfg(feature = "reactor")]
 pub mod reactor;
+#[cfg(feature = "tls")]
+pub mod tls;

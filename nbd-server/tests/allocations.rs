@@ -184,7 +184,7 @@ fn connect(volume: &VolumeHandle) -> Client {
     let (socket, there) = UnixStream::pair().unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     let session = Box::new(Session::new(&ExportInfo::new("vol0", SIZE), Replies::Simple));
-    let (theirs, guard) = (OwnedFd::from(there), Box::new(|_| ()));
+    let (theirs, guard) = (OwnedFd::from(there).into(), Box::new(|_| ()));
     volume.client_connected(NewClient {
         key: ClientKey(1),
         socket: theirs,

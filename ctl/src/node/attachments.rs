@@ -189,7 +189,7 @@ impl Admission for Ticket {
             ticket.end = end;
             drop(ticket);
         });
-        handle.client_connected(NewClient { key, socket: fd, protocol, session, name: peer, guard });
+        handle.client_connected(NewClient { key, socket: fd.into(), protocol, session, name: peer, guard });
     }
 }
 

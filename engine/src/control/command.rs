@@ -9,14 +9,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{
-    ClusterId, Epoch, Geometry, Incarnation, LineageId, LogIndex, Member, NodeId, Proposal, ProposalKind,
-    VolumeId, VolumeSettings,
+    ClusterId, Epoch, Fingerprint, Geometry, Incarnation, LineageId, LogIndex, Member, NodeId, Proposal,
+    ProposalKind, VolumeId, VolumeSettings,
 };
 
 use super::codec;
 use super::level::Level;
 use super::notice::NoticeOp;
 use super::rpc::COMMAND_BYTES_MAX;
+use super::security::SecurityOp;
 use super::service::ServiceOp;
 use super::state::{Attachment, Duty, NodeAddrs, NodeKind, NodeRecord, StoreId};
 
@@ -297,6 +298,9 @@ pub enum ClusterOp {
         store: StoreId,
         /// Where it is reached.
         addrs: NodeAddrs,
+        /// The key that it has shown, in a cluster with TLS.
+        #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
+        public_key: Option<Fingerprint>,
     },
     /// Say which part a node does; `None`: its full part.
     SetDuty {
@@ -319,6 +323,8 @@ pub enum ClusterOp {
     Service(#[serde(with = "codec::later::variant")] ServiceOp),
     /// A change of notifications.
     Notice(#[serde(with = "codec::later::variant")] NoticeOp),
+    /// A change of who is let in.
+    Security(#[serde(with = "codec::later::variant")] SecurityOp),
 }
 
 impl ClusterOp {
@@ -331,6 +337,7 @@ impl ClusterOp {
             Self::CreateVolume { home: Some(_), .. } => Level::REPLACING,
             Self::Propose(Proposal { kind: ProposalKind::Drop(_), .. }) => Level::REPLACING,
             Self::Service(_) | Self::Notice(_) => Level::SERVICES,
+            Self::Security(_) => Level::SECURITY,
             _ => Level::FIRST,
         }
     }

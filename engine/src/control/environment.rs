@@ -9,6 +9,7 @@ use std::fs::{self, File, OpenOptions};
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::thread;
@@ -17,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::durable;
-use crate::types::Nanos;
+use crate::types::{Nanos, NodeId};
 
 use super::names;
 use super::state::ClusterState;
@@ -31,10 +32,23 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
+/// Says whether a connection may speak as this node now. Asked for each request: a node may be removed meanwhile.
+pub type Credentials = Box<dyn Fn(NodeId) -> bool + Send + Sync>;
+
+/// A connection of another node.
+pub struct Accepted {
+    /// Its bytes.
+    pub stream: Box<dyn Stream>,
+    /// Where it comes from.
+    pub from: String,
+    /// `None`: it is believed.
+    pub credentials: Option<Credentials>,
+}
+
 /// Takes connections of other nodes.
 pub trait Listener: Send {
-    /// The next connection, and where it comes from.
-    fn accept(&mut self) -> Pending<'_, io::Result<(Box<dyn Stream>, String)>>;
+    /// The next connection.
+    fn accept(&mut self) -> Pending<'_, io::Result<Accepted>>;
 }
 
 /// The file of the store's database.
@@ -132,7 +146,7 @@ pub trait Environment: Send + Sync {
     /// There is none to be had.
     fn random(&self) -> io::Result<u128>;
     /// Connects to a node.
-    fn connect(&self, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>>;
+    fn connect(&self, node: NodeId, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>>;
     /// Listens for nodes.
     fn listen(&self, addr: SocketAddr) -> Pending<'static, io::Result<Box<dyn Listener>>>;
     /// A directory of a store.
@@ -171,7 +185,7 @@ impl Environment for System {
         Ok(u128::from_le_bytes(bytes))
     }
 
-    fn connect(&self, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>> {
+    fn connect(&self, _node: NodeId, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             let stream = TcpStream::connect(&*names::lookup(&addr).await?).await?;
             stream.set_nodelay(true)?;
@@ -195,18 +209,26 @@ impl Environment for System {
 }
 
 impl Listener for TcpListener {
-    fn accept(&mut self) -> Pending<'_, io::Result<(Box<dyn Stream>, String)>> {
+    fn accept(&mut self) -> Pending<'_, io::Result<Accepted>> {
         Box::pin(async move {
             let (stream, from) = Self::accept(self).await?;
             // A connection that is gone already says so when it is read.
             let _ = stream.set_nodelay(true);
-            Ok((Box::new(stream) as Box<dyn Stream>, from.to_string()))
+            Ok(Accepted { stream: Box::new(stream), from: from.to_string(), credentials: None })
         })
     }
 }
 
 /// A directory of the file system.
 struct OsDir(PathBuf);
+
+/// Cluster state holds secrets of notifications and services. Earlier releases let everybody read the store.
+fn private(file: File) -> StoreFile {
+    if let Err(error) = file.set_permissions(fs::Permissions::from_mode(durable::PRIVATE)) {
+        tracing::warn!(%error, "cannot keep other users from reading the control store");
+    }
+    StoreFile::Os(file)
+}
 
 impl StoreDir for OsDir {
     fn path(&self, name: &str) -> PathBuf {
@@ -235,12 +257,12 @@ impl StoreDir for OsDir {
 
     fn create(&self, name: &str) -> io::Result<StoreFile> {
         let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(true);
-        Ok(StoreFile::Os(options.open(self.path(name))?))
+        options.read(true).write(true).create(true).truncate(true).mode(durable::PRIVATE);
+        Ok(private(options.open(self.path(name))?))
     }
 
     fn open(&self, name: &str) -> io::Result<StoreFile> {
-        Ok(StoreFile::Os(OpenOptions::new().read(true).write(true).open(self.path(name))?))
+        Ok(private(OpenOptions::new().read(true).write(true).open(self.path(name))?))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -13,7 +13,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{ClusterId, Incarnation, NodeId};
+use crate::types::{ClusterId, Fingerprint, Incarnation, NodeId};
 
 use super::codec;
 use super::environment::{Environment, System};
@@ -39,6 +39,8 @@ pub struct Contact {
     pub store: StoreId,
     /// Address of its control plane.
     pub control: String,
+    /// Its key, in a cluster with TLS.
+    pub key: Option<Fingerprint>,
 }
 
 /// What lets one new node into a cluster.
@@ -54,6 +56,8 @@ pub struct Token {
     pub kind: NodeKind,
     /// Whoever knows this is let in.
     pub secret: u128,
+    /// The key of the cluster's authority; `None`: the cluster does not use TLS.
+    pub authority: Option<Fingerprint>,
     /// Nodes to turn to.
     pub contacts: Vec<Contact>,
 }
@@ -150,7 +154,7 @@ pub enum Answer {
     Refused(String),
 }
 
-/// Asks the token's contacts, one after the other, as the node that is about to join with `store`.
+/// Asks the contacts of a cluster without TLS, one after the other, as the node that is about to join with `store`.
 ///
 /// # Errors
 /// Why none of them answered.
@@ -167,7 +171,7 @@ pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<Answ
     for contact in &token.contacts {
         let to = Some((contact.node, contact.store));
         let request = Request { from: me, to, body: RequestBody::Admin(request.clone()) };
-        match timeout(DEADLINE, exchange(&env, &contact.control, &request)).await {
+        match timeout(DEADLINE, exchange(&env, contact, &request)).await {
             // Another one may know more of the cluster.
             Ok(Ok(Answer::Refused(why))) => refused = Some(why),
             Ok(Ok(answer)) => return Ok(answer),
@@ -181,8 +185,8 @@ pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<Answ
     }
 }
 
-async fn exchange(env: &System, addr: &str, request: &Request) -> Result<Answer, String> {
-    let mut stream = env.connect(addr.to_owned()).await.map_err(|e| e.to_string())?;
+async fn exchange(env: &System, contact: &Contact, request: &Request) -> Result<Answer, String> {
+    let mut stream = env.connect(contact.node, contact.control.clone()).await.map_err(|e| e.to_string())?;
     rpc::write_frame(&mut stream, &Request::greeting(request.from)).await.map_err(|e| e.to_string())?;
     rpc::write_frame(&mut stream, request).await.map_err(|e| e.to_string())?;
     let mut answer = None;
@@ -208,13 +212,19 @@ mod tests {
 
     #[test]
     fn a_token_is_read_as_it_is_pasted() {
-        let contact = Contact { node: NodeId(1), store: StoreId(9), control: "db1.example:7100".into() };
+        let contact = Contact {
+            node: NodeId(1),
+            store: StoreId(9),
+            control: "db1.example:7100".into(),
+            key: Some(Fingerprint([3; 32])),
+        };
         let token = Token {
             cluster: ClusterId(7),
             node: NodeId(4),
             name: "db4".into(),
             kind: NodeKind::Data,
             secret: u128::MAX - 5,
+            authority: Some(Fingerprint([4; 32])),
             contacts: vec![contact],
         };
         let text = token.to_string();

@@ -33,8 +33,10 @@ impl Level {
     pub const REPLACING: Self = Self(2);
     /// The cluster runs services, and sends notifications.
     pub const SERVICES: Self = Self(3);
+    /// Nodes and clients have keys, and speak TLS.
+    pub const SECURITY: Self = Self(4);
     /// The highest that this release knows.
-    pub const NEWEST: Self = Self::SERVICES;
+    pub const NEWEST: Self = Self::SECURITY;
 }
 
 impl From<Level> for u32 {

@@ -4,6 +4,7 @@
 //! - [`state`], [`command`], [`apply`]: the replicated state machine, pure;
 //! - [`lease`], [`failover`]: leases and who gets promoted, pure, time is passed in;
 //! - [`service`]: which node runs which service, pure; [`notice`]: what somebody is told, pure;
+//! - [`security`]: whose keys are let in, pure;
 //! - [`codec`]: the one envelope of everything on disk and on the wire; [`level`]: what all nodes understand;
 //! - `store`: votes, log and state in redb, on a thread of its own; `rpc`, `network`: messages and who may send
 //!   them; `node`: a running node, seen from outside as [`Control`];
@@ -36,6 +37,7 @@ mod raft;
 mod recover;
 mod rpc;
 mod runtime;
+pub mod security;
 pub mod service;
 pub mod state;
 mod store;
@@ -44,7 +46,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use apply::{apply, apply_under};
 pub use command::{Applied, ClusterOp, Command, Leadership, Prepared, RequestId};
-pub use environment::{Environment, Listener, Pending, RawFile, StoreDir, StoreFile, Stream, System};
+pub use environment::{
+    Accepted, Credentials, Environment, Listener, Pending, RawFile, StoreDir, StoreFile, Stream, System,
+};
 pub use error::{CallError, ControlError, SubmitError};
 pub use failover::{Decisions, Failover, NodeReport, Reports, VolumeReport};
 pub use lease::{Grant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};

@@ -364,7 +364,7 @@ impl Peers {
             lock(&self.inner.targets).entry(node).or_default().turn = turn + 1;
             let last = turn + 1 == first + addrs.len();
             let limit = if last { deadline } else { deadline.min(Instant::now() + CONNECT_MAX) };
-            match timeout_at(limit, self.inner.env.connect(addr.clone())).await {
+            match timeout_at(limit, self.inner.env.connect(node, addr.clone())).await {
                 Ok(Ok(stream)) => {
                     let mut targets = lock(&self.inner.targets);
                     let target = targets.entry(node).or_default();

@@ -146,6 +146,9 @@ fn rewrite(
     state.nodes = mine;
     state.duties.retain(|node, _| *node == me);
     state.invitations.clear();
+    if let Some(security) = &mut state.security {
+        security.nodes.retain(|node, _| *node == me);
+    }
     // No lease of this cluster keeps the old one from running them: only an operator can know that it does not [R28].
     state.services.hosts.retain(|node| *node == me);
     for service in state.services.by_name.values_mut() {
@@ -175,6 +178,9 @@ fn rewrite(
             }
             Err(name) => report.dropped.push((id, name)),
         }
+    }
+    for client in state.security.iter_mut().flat_map(|security| security.clients.values_mut()) {
+        client.volumes.retain(|volume, _| state.volumes.contains_key(volume));
     }
     let nodes = BTreeMap::from([(me.0, RaftNode { store, addr })]);
     let membership = Membership::new(vec![[me.0].into()], nodes);

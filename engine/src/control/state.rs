@@ -22,6 +22,7 @@ use super::codec;
 use super::command::{Applied, RequestId};
 use super::level::Level;
 use super::notice::Outbox;
+use super::security::Security;
 use super::service::Services;
 
 /// Most nodes of a cluster.
@@ -419,6 +420,9 @@ pub struct ClusterState {
     /// Notifications; `None` while they are off.
     #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
     pub outbox: Option<Outbox>,
+    /// Keys of nodes and clients; `None` in a cluster without TLS.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
+    pub security: Option<Security>,
     /// Index of the last entry applied, of any kind.
     pub applied: LogIndex,
     /// Results of recent requests by origin, oldest first: at most [`REQUESTS_REMEMBERED_MAX`] of a node,
@@ -443,6 +447,7 @@ impl Default for ClusterState {
             volumes: BTreeMap::new(),
             services: Services::default(),
             outbox: None,
+            security: None,
             applied: LogIndex(0),
             recent: BTreeMap::new(),
         }
@@ -598,6 +603,7 @@ impl ClusterState {
         if let Some(outbox) = &self.outbox {
             outbox.settings.validate().map_err(|what| format!("notifications: {what}"))?;
         }
+        self.security.as_ref().map_or(Ok(()), |security| security.check(self))?;
         let mut homes = BTreeSet::new();
         if let Some(twin) = self.volumes.values().find(|volume| !homes.insert(volume.home())) {
             return Err(format!("two volumes have their files under the name {}", twin.home()));

@@ -34,7 +34,7 @@ use super::handle::{ClientGuard, ClientKey, NewClient};
 use super::outgoing::Message;
 use super::ring::{Io, Span, Token};
 use super::sessions::ClientSessions;
-use super::socket::Socket;
+use super::socket::{Broken, Socket};
 use super::staging::{SHARED_LEN, STAGING_LEN};
 
 /// Most client connections of one volume; further ones are closed at once.
@@ -300,19 +300,18 @@ impl Clients {
         true
     }
 
-    /// Takes what a receive brought. The caller then asks [`Self::next`].
+    /// Takes what a receive brought: its buffer, its result, and whether there is more. The caller then asks [`Self::next`].
     ///
     /// # Errors
     /// The reason for which the connection is to be closed.
     pub(super) fn received(
         &mut self,
+        io: &mut Io,
         conn: ConnId,
-        buf: BufId,
-        result: i32,
-        more: bool,
-    ) -> Result<(), String> {
+        brought: (BufId, i32, bool),
+    ) -> Result<(), Broken> {
         let Some(connection) = self.connections.get_mut(&conn) else { return Ok(()) };
-        let received = connection.socket.received(buf, result, more, "the client closed it")?;
+        let received = connection.socket.received(&mut io.buffers, brought, "the client closed it")?;
         connection.moved += received.len;
         if let State::Payload { got, .. } = &mut connection.state
             && received.direct

@@ -8,7 +8,6 @@
 //! Never does: waiting for the volume's thread (but for [`spawn`] and [`VolumeHandle::wait_stopped`]).
 
 use std::collections::VecDeque;
-use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,6 +15,7 @@ use std::time::{Duration, Instant};
 use rustix::event::EventfdFlags;
 
 use crate::replica::{Event, Lease};
+use crate::tls::Channel;
 use crate::types::{
     ConfigView, Incarnation, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome, ReplicaReport,
     ReplicaStatus,
@@ -44,6 +44,8 @@ pub trait VolumeHooks: Send + 'static {
     fn event(&mut self, event: Event);
     /// The session to this node is over and no newer one exists: connect again.
     fn session_lost(&mut self, node: NodeId);
+    /// TLS has refused what came over a connection, which ends: under which name that is counted, and why.
+    fn refused(&mut self, _reason: &'static str, _text: &str) {}
     /// The published status changed.
     fn status_changed(&mut self, status: Arc<ReplicaStatus>);
 }
@@ -95,7 +97,7 @@ pub struct NewClient {
     /// Names it in [`VolumeHandle::end_clients`].
     pub key: ClientKey,
     /// The socket, TCP or unix; from the next byte on it carries requests of `protocol`.
-    pub socket: OwnedFd,
+    pub socket: Channel,
     /// Its codec.
     pub protocol: Box<dyn ClientProtocol>,
     /// The client session that it belongs to, if any.
@@ -112,7 +114,7 @@ pub(super) enum Command {
     Config(Box<ConfigView>),
     Lease(Lease),
     Proposal(ProposalId, ProposalOutcome),
-    Peer { node: NodeId, incarnation: Incarnation, stream: TcpStream },
+    Peer { node: NodeId, incarnation: Incarnation, socket: Channel },
     Client(Box<NewClient>),
     EndClients(Vec<ClientKey>),
     ResumeClient(ClientKey),
@@ -277,8 +279,8 @@ impl VolumeHandle {
 
     /// A peer of this volume is connected and greeted; from the next byte on the stream carries frames. It
     /// replaces an older session to the same node. Non-blocking mode is switched off, TCP_NODELAY on.
-    pub fn peer_connected(&self, node: NodeId, incarnation: Incarnation, stream: TcpStream) {
-        self.send(Command::Peer { node, incarnation, stream });
+    pub fn peer_connected(&self, node: NodeId, incarnation: Incarnation, socket: impl Into<Channel>) {
+        self.send(Command::Peer { node, incarnation, socket: socket.into() });
     }
 
     /// A client has negotiated. Closed unanswered if there are too many.

@@ -5,9 +5,12 @@
 //! memory must stay where it is); what is pushed meanwhile gathers in the next one. Each buffer that is
 //! named holds one reference from the push until its bytes are sent or the socket is given up.
 //!
+//! With TLS the parts are copied into records, a batch at a time, and the kernel is given those.
+//!
 //! Never does: system calls, or reordering. Bounded by who pushes: the core bounds what it puts on a
 //! session, the requests in flight bound what is answered on a connection.
 
+use crate::tls::{PLAIN_LEN_MAX, Records, TlsError};
 use crate::wire::BufId;
 
 use super::buffers::Buffers;
@@ -19,6 +22,9 @@ const PARTS_MAX: usize = 256;
 const SEND_LEN_MAX: usize = 2 << 20;
 /// A message of at most so many bytes is expected to find room in its socket, and so to be sent at once.
 const AT_ONCE_MAX: usize = 64 << 10;
+
+/// Records that are sealed for one call: few enough to be in the processor's cache when the kernel copies them.
+const RECORDS_MAX: usize = 16;
 
 /// One stretch of bytes to send.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +51,9 @@ pub(super) struct Message {
     skip: usize,
     /// Answers to requests that it holds; counted for the connection's bound.
     answers: u32,
+    /// With TLS: records of the parts that count as sent, and how much of them the kernel has taken.
+    sealed: Vec<u8>,
+    sealed_sent: usize,
     iovecs: Vec<libc::iovec>,
     header: libc::msghdr,
 }
@@ -57,6 +66,8 @@ impl Message {
             next: 0,
             skip: 0,
             answers: 0,
+            sealed: Vec::new(),
+            sealed_sent: 0,
             iovecs: Vec::new(),
             header: empty_header(),
         })
@@ -66,6 +77,8 @@ impl Message {
         self.head.clear();
         self.parts.clear();
         self.iovecs.clear();
+        self.sealed.clear();
+        self.sealed_sent = 0;
         self.next = 0;
         self.skip = 0;
         self.answers = 0;
@@ -75,6 +88,19 @@ impl Message {
     /// message is changed or dropped.
     pub(super) fn prepare(&mut self, buffers: &Buffers) -> *const libc::msghdr {
         self.iovecs.clear();
+        if self.sealed.is_empty() {
+            self.point_at_parts(buffers);
+        } else {
+            let rest = &mut self.sealed[self.sealed_sent..];
+            self.iovecs.push(libc::iovec { iov_base: rest.as_mut_ptr().cast(), iov_len: rest.len() });
+        }
+        self.header = empty_header();
+        self.header.msg_iov = self.iovecs.as_mut_ptr();
+        self.header.msg_iovlen = self.iovecs.len();
+        &raw const self.header
+    }
+
+    fn point_at_parts(&mut self, buffers: &Buffers) {
         let (mut skip, mut room) = (self.skip, SEND_LEN_MAX);
         for part in self.parts[self.next..].iter().take(PARTS_MAX) {
             let start: *const u8 = match *part {
@@ -90,10 +116,47 @@ impl Message {
             }
             skip = 0;
         }
-        self.header = empty_header();
-        self.header.msg_iov = self.iovecs.as_mut_ptr();
-        self.header.msg_iovlen = self.iovecs.len();
-        &raw const self.header
+    }
+
+    /// Turns the next parts into records, unless some wait to be sent. Their buffers are released.
+    pub(super) fn seal(&mut self, buffers: &mut Buffers, records: &mut Records) -> Result<(), TlsError> {
+        if !self.sealed.is_empty() {
+            return Ok(());
+        }
+        for _ in 0..RECORDS_MAX {
+            let (mut skip, mut room) = (self.skip, PLAIN_LEN_MAX);
+            records.seal(&mut self.sealed, |out| {
+                for part in &self.parts[self.next..] {
+                    let bytes = match *part {
+                        Part::Head { start, len } => &self.head[start + skip..start + len],
+                        Part::Buffer { buf, start, len } => &buffers.bytes(buf)[start + skip..start + len],
+                    };
+                    let len = bytes.len().min(room);
+                    out.extend_from_slice(&bytes[..len]);
+                    (skip, room) = (0, room - len);
+                    if room == 0 {
+                        break;
+                    }
+                }
+            })?;
+            if self.advance(PLAIN_LEN_MAX - room, buffers) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that the kernel has taken `sent` more bytes of what it was given. True if nothing is left.
+    fn taken(&mut self, sent: usize, buffers: &mut Buffers) -> bool {
+        if self.sealed.is_empty() {
+            return self.advance(sent, buffers);
+        }
+        self.sealed_sent += sent;
+        if self.sealed_sent == self.sealed.len() {
+            self.sealed.clear();
+            self.sealed_sent = 0;
+        }
+        self.sealed.is_empty() && self.next == self.parts.len()
     }
 
     /// It is expected to leave as soon as the kernel takes it.
@@ -211,11 +274,13 @@ impl Outgoing {
     /// Takes back a message of which the kernel sent `sent` more bytes.
     pub(super) fn on_sent(&mut self, mut message: Box<Message>, sent: usize, buffers: &mut Buffers) -> Sent {
         assert!(self.in_kernel, "a send completed that was not under way");
-        if !message.advance(sent, buffers) {
+        if !message.taken(sent, buffers) {
             return Sent { rest: Some(message), answers: 0 };
         }
         let answers = message.answers;
         message.clear();
+        // One is in the kernel at a time, so one has memory for records.
+        std::mem::swap(&mut message.sealed, &mut self.gathering.sealed);
         self.in_kernel = false;
         self.spare = Some(message);
         Sent { rest: None, answers }

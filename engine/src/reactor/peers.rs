@@ -10,8 +10,8 @@
 //! is sent (the core's).
 
 use std::collections::BTreeMap;
-use std::os::fd::OwnedFd;
 
+use crate::tls::Channel;
 use crate::types::{BlockRange, Geometry, Incarnation, NodeId};
 use crate::wire::{
     Body, BodyLen, BufId, FRAME_HEADER_LEN, FrameHeader, Payload, PeerMsg, SessionId, decode_header, encode,
@@ -19,7 +19,7 @@ use crate::wire::{
 
 use super::outgoing::Message;
 use super::ring::{Io, Span, Token};
-use super::socket::Socket;
+use super::socket::{Broken, Socket};
 use super::staging::STAGING_LEN;
 
 /// What a session is in the middle of receiving.
@@ -85,7 +85,7 @@ impl Peers {
         io: &mut Io,
         node: NodeId,
         incarnation: Incarnation,
-        socket: OwnedFd,
+        socket: Channel,
     ) -> SessionId {
         assert!(self.session_to(node).is_none(), "the old session to {node} ends before the new one begins");
         let session = SessionId(self.next_session);
@@ -108,19 +108,18 @@ impl Peers {
         Some(entry.node)
     }
 
-    /// Takes what a receive brought. The caller then asks [`Self::next`].
+    /// Takes what a receive brought: its buffer, its result, and whether there is more. The caller then asks [`Self::next`].
     ///
     /// # Errors
     /// The reason for which the session is to be ended.
     pub(super) fn received(
         &mut self,
+        io: &mut Io,
         session: SessionId,
-        buf: BufId,
-        result: i32,
-        more: bool,
-    ) -> Result<(), String> {
+        brought: (BufId, i32, bool),
+    ) -> Result<(), Broken> {
         let Some(entry) = self.sessions.get_mut(&session) else { return Ok(()) };
-        let received = entry.socket.received(buf, result, more, "the peer closed the connection")?;
+        let received = entry.socket.received(&mut io.buffers, brought, "the peer closed the connection")?;
         if let State::Bulk { got, .. } = &mut entry.state
             && received.direct
         {

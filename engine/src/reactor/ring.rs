@@ -448,10 +448,11 @@ impl Io {
         self.push_held(entry.build(), token, span.buf, socket);
     }
 
-    /// Sends what is left of a message; it comes back with the completion.
-    pub(super) fn send(&mut self, socket: &Rc<OwnedFd>, mut message: Box<Message>, token: Token) {
+    /// Sends what is left of a message; it comes back with the completion. `all`: only when the socket has taken
+    /// all that it was given.
+    pub(super) fn send(&mut self, socket: &Rc<OwnedFd>, mut message: Box<Message>, all: bool, token: Token) {
         let header = message.prepare(&self.buffers);
-        let flags = (libc::MSG_NOSIGNAL | libc::MSG_WAITALL) as u32;
+        let flags = (libc::MSG_NOSIGNAL | if all { libc::MSG_WAITALL } else { 0 }) as u32;
         let entry = opcode::SendMsg::new(types::Fd(socket.as_raw_fd()), header).flags(flags).build();
         self.ring.push(entry, token, Hold::Message(message), socket);
     }
@@ -562,7 +563,7 @@ mod tests {
         let message = queue.take().unwrap();
         assert!(message.leaves_at_once());
         io.receive(&here, Span { buf, start: 0, len: 4096 }, true, Token::ClientReceive(ConnId(1)));
-        io.send(&here, message, Token::ClientSend(ConnId(1)));
+        io.send(&here, message, true, Token::ClientSend(ConnId(1)));
         let answer = std::thread::spawn(move || {
             let mut bytes = [0; 3];
             there.read_exact(&mut bytes).unwrap();
@@ -579,7 +580,7 @@ mod tests {
         // Its time ends it all the same, here by a time-out: the timers are those of the first wait.
         queue.on_sent(message_of(&mut done), 3, &mut io.buffers);
         queue.push_head(|out| out.extend_from_slice(b"out"));
-        io.send(&here, queue.take().unwrap(), Token::ClientSend(ConnId(1)));
+        io.send(&here, queue.take().unwrap(), true, Token::ClientSend(ConnId(1)));
         done.clear();
         io.turn_beyond(1, Some(within(Duration::from_millis(20))), &mut done).unwrap();
         assert_eq!(done.len(), 1);

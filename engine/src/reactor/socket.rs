@@ -1,11 +1,15 @@
 //! A connected socket, with what was received from it and what waits to be sent: all that clients and peers have in
-//! common, and the only place where the bytes of either enter or leave.
+//! common, and the only place where the bytes of either enter or leave. So TLS is here, and nowhere else in
+//! the reactor.
 //!
 //! Never does: looking at the bytes, or deciding when to read on.
 
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
+use rustix::net::{SendFlags, Shutdown};
+
+use crate::tls::{Channel, KEY_BYTES_MAX, Protection, TlsError};
 use crate::wire::BufId;
 
 use super::buffers::Buffers;
@@ -16,6 +20,11 @@ use super::staging::Staging;
 /// See the module's head.
 pub(super) struct Socket {
     fd: Rc<OwnedFd>,
+    protection: Protection,
+    /// With kernel TLS: bytes that its key may still protect.
+    key_left: u64,
+    /// Why this end has shut the socket down.
+    given_up: Option<TlsError>,
     pub(super) staging: Staging,
     pub(super) outgoing: Outgoing,
     receiving: bool,
@@ -32,6 +41,14 @@ pub(super) struct Received {
     pub(super) direct: bool,
 }
 
+/// Why nothing more can be received.
+#[derive(Debug)]
+pub(super) struct Broken {
+    pub(super) reason: String,
+    /// The name under which it is counted, if TLS refused what came.
+    pub(super) refusal: Option<&'static str>,
+}
+
 /// What a send has done.
 pub(super) struct Sent {
     pub(super) len: usize,
@@ -42,9 +59,18 @@ pub(super) struct Sent {
 }
 
 impl Socket {
-    pub(super) fn new(io: &mut Io, fd: OwnedFd) -> Self {
-        let (staging, outgoing) = (Staging::new(&mut io.buffers), Outgoing::new());
-        Self { fd: Rc::new(fd), staging, outgoing, receiving: false, more: true, listed: false }
+    pub(super) fn new(io: &mut Io, Channel { fd, protection }: Channel) -> Self {
+        Self {
+            fd: Rc::new(fd),
+            protection,
+            key_left: KEY_BYTES_MAX,
+            given_up: None,
+            staging: Staging::new(&mut io.buffers),
+            outgoing: Outgoing::new(),
+            receiving: false,
+            more: true,
+            listed: false,
+        }
     }
 
     pub(super) fn fd(&self) -> &Rc<OwnedFd> {
@@ -55,12 +81,24 @@ impl Socket {
         self.receiving
     }
 
-    /// Reads on, unless it is being read: into `direct`, or else up to `staged_max` bytes among the staged ones.
+    /// Reads on, unless it is being read: into `direct` if that can be done, or else up to `staged_max` bytes among the
+    /// staged ones.
     pub(super) fn receive(&mut self, io: &mut Io, direct: Option<Span>, staged_max: usize, token: Token) {
-        if !std::mem::replace(&mut self.receiving, true) {
-            let span = direct.unwrap_or_else(|| self.staging.room(&mut io.buffers, staged_max));
-            io.receive(&self.fd, span, !self.more, token);
+        if std::mem::replace(&mut self.receiving, true) {
+            return;
         }
+        let span = if let Protection::Records(records) = &self.protection {
+            if records.is_closed() {
+                // The other end may wait with its socket open. A socket that has failed ends the receive as well.
+                let _failed = rustix::net::shutdown(&*self.fd, Shutdown::Read);
+            }
+            self.staging.room_for_records(&mut io.buffers, staged_max)
+        } else {
+            direct.unwrap_or_else(|| self.staging.room(&mut io.buffers, staged_max))
+        };
+        // Kernel TLS does not say whether it holds more.
+        let empty = !self.more && !matches!(self.protection, Protection::Kernel);
+        io.receive(&self.fd, span, empty, token);
     }
 
     /// Takes what a receive brought.
@@ -69,20 +107,30 @@ impl Socket {
     /// The other end closed the connection (`closed` says so), or the reason why nothing more can come.
     pub(super) fn received(
         &mut self,
-        buf: BufId,
-        result: i32,
-        more: bool,
+        buffers: &mut Buffers,
+        (buf, result, more): (BufId, i32, bool),
         closed: &str,
-    ) -> Result<Received, String> {
+    ) -> Result<Received, Broken> {
         (self.receiving, self.more) = (false, more);
+        let refused = |error: &TlsError| Broken { reason: error.to_string(), refusal: error.reason() };
+        if let Some(error) = &self.given_up {
+            return Err(refused(error));
+        }
+        let by_kernel = matches!(self.protection, Protection::Kernel);
         let len = match usize::try_from(result) {
-            Ok(0) => return Err(closed.into()),
-            Ok(len) => len,
+            Ok(len @ 1..) => len,
             Err(_) if is_no_error(result) => 0,
-            Err(_) => return Err(format!("receiving failed: {}", error(result))),
+            Err(_) if by_kernel && -result == libc::EBADMSG => return Err(refused(&TlsError::Forged)),
+            // Kernel TLS has met a record that is no data: the other end's last.
+            Err(_) if !(by_kernel && -result == libc::EIO) => {
+                return Err(Broken { reason: format!("receiving failed: {}", error(result)), refusal: None });
+            }
+            _ => return Err(Broken { reason: closed.into(), refusal: None }),
         };
         let direct = !self.staging.is(buf);
-        if !direct {
+        if let Protection::Records(records) = &mut self.protection {
+            self.staging.open_records(buffers, records, len).map_err(|error| refused(&error))?;
+        } else if !direct {
             self.staging.filled(len);
         }
         Ok(Received { len, direct })
@@ -99,8 +147,26 @@ impl Socket {
         self.listed = false;
         let message = self.outgoing.take()?;
         let at_once = message.leaves_at_once();
-        io.send(&self.fd, message, token);
-        Some(at_once)
+        self.hand_over(io, message, token).then_some(at_once)
+    }
+
+    /// Gives the kernel the next bytes of a message. False if they cannot be protected: the socket is shut down then,
+    /// which its owner learns by the receive or the watch that it has on it.
+    fn hand_over(&mut self, io: &mut Io, mut message: Box<Message>, token: Token) -> bool {
+        let protected = match &mut self.protection {
+            Protection::Records(records) => message.seal(&mut io.buffers, records),
+            Protection::Kernel if self.key_left == 0 => Err(TlsError::Spent),
+            Protection::Kernel | Protection::None => Ok(()),
+        };
+        if let Err(error) = protected {
+            message.abandon(&mut io.buffers);
+            self.given_up = Some(error);
+            let _failed = rustix::net::shutdown(&*self.fd, Shutdown::Both);
+            return false;
+        }
+        // Kernel TLS refuses to wait for all.
+        io.send(&self.fd, message, !matches!(self.protection, Protection::Kernel), token);
+        true
     }
 
     /// Takes back what a send left of its message, and sends the rest.
@@ -122,20 +188,30 @@ impl Socket {
                 return Err(format!("sending failed: {}", error(result)));
             }
         };
+        // Each record costs the key two blocks more.
+        self.key_left = self.key_left.saturating_sub((len + len / 256 + 32) as u64);
         let left = self.outgoing.on_sent(message, len, &mut io.buffers);
         let whole = left.rest.is_none();
         if let Some(rest) = left.rest {
-            io.send(&self.fd, rest, token);
+            self.hand_over(io, rest, token);
         }
         Ok(Sent { len, answers: left.answers, whole })
     }
 
     /// Gives up what was received and what waits to be sent, and ends the connection.
     pub(super) fn close(mut self, buffers: &mut Buffers) {
+        let mut last = Vec::new();
+        if let Protection::Records(records) = &mut self.protection
+            && self.outgoing.is_idle()
+            && records.seal_end(&mut last).is_ok()
+        {
+            // Without it a client reports an error where the connection ends in order.
+            let _failed = rustix::net::send(&*self.fd, &last, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+        }
         self.outgoing.abandon(buffers);
         self.staging.release(buffers);
         // Whatever the kernel has of this socket ends now; it may have failed already.
-        let _failed = rustix::net::shutdown(&*self.fd, rustix::net::Shutdown::Both);
+        let _failed = rustix::net::shutdown(&*self.fd, Shutdown::Both);
     }
 }
 

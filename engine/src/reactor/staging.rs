@@ -3,8 +3,13 @@
 //! Headers and small bodies are parsed in place or copied out; what remains of a large body is received
 //! straight into its own buffer by the caller, which uses this one only while it is empty.
 //!
+//! With TLS everything comes through here. Records are opened in place, and their data is put behind the unparsed bytes.
+//!
 //! Never does: system calls, or interpreting bytes.
 
+use std::ops::Range;
+
+use crate::tls::{RECORD_LEN_MAX, Records, TlsError};
 use crate::wire::BufId;
 
 use super::buffers::Buffers;
@@ -23,11 +28,15 @@ const LARGE_MIN: usize = 2 * DIRECT_MIN;
 /// Bytes of such a receive.
 const SHORT_LEN: usize = 4096;
 
+const _: () = assert!(2 * RECORD_LEN_MAX < SHARED_LEN / 4 * 3);
+
 /// Bytes `start .. end` of the buffer are received and not yet consumed.
 pub(super) struct Staging {
     buf: BufId,
     start: usize,
     end: usize,
+    /// With TLS, at or behind `end`: the beginning of a record.
+    sealed: Range<usize>,
     /// The last body was large.
     after_large: bool,
 }
@@ -35,7 +44,7 @@ pub(super) struct Staging {
 impl Staging {
     /// Allocates an empty one. Give it back with [`Self::release`].
     pub(super) fn new(buffers: &mut Buffers) -> Self {
-        Self { buf: buffers.alloc_lasting(STAGING_LEN), start: 0, end: 0, after_large: false }
+        Self { buf: buffers.alloc_lasting(STAGING_LEN), start: 0, end: 0, sealed: 0..0, after_large: false }
     }
 
     /// True if `buf` is this buffer.
@@ -97,6 +106,38 @@ impl Staging {
     pub(super) fn filled(&mut self, len: usize) {
         self.end += len;
         assert!(self.end <= STAGING_LEN, "more was received than there was room for");
+    }
+
+    /// As [`Self::room`], for records.
+    pub(super) fn room_for_records(&mut self, buffers: &mut Buffers, most: usize) -> Span {
+        if self.sealed.is_empty() {
+            self.sealed = self.end..self.end;
+        }
+        if self.sealed.end + most / 4 > most {
+            let bytes = buffers.bytes_mut(self.buf);
+            bytes.copy_within(self.start..self.end, 0);
+            (self.start, self.end) = (0, self.end - self.start);
+            bytes.copy_within(self.sealed.clone(), self.end);
+            self.sealed = self.end..self.end + self.sealed.len();
+        }
+        assert!(self.sealed.end < most, "a header and a record never fill the staging buffer");
+        Span { buf: self.buf, start: self.sealed.end, len: most - self.sealed.end }
+    }
+
+    /// As [`Self::filled`], for records: opens those that are here whole.
+    pub(super) fn open_records(
+        &mut self,
+        buffers: &mut Buffers,
+        records: &mut Records,
+        len: usize,
+    ) -> Result<(), TlsError> {
+        self.sealed.end += len;
+        let bytes = &mut buffers.bytes_mut(self.buf)[..self.sealed.end];
+        while let Some(opened) = records.open(&mut bytes[self.end..], self.sealed.start - self.end)? {
+            self.end += opened.len;
+            self.sealed.start += opened.record_len;
+        }
+        Ok(())
     }
 
     /// Gives the buffer up (the kernel may still hold it).

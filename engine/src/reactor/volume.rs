@@ -13,7 +13,6 @@
 
 use std::any::Any;
 use std::collections::VecDeque;
-use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
@@ -22,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use crate::mutation::{Mutation, mutated};
 use crate::replica::{ClientInput, ClientOp, ConnId, DiskResult, Output, PeerInput};
+use crate::tls::Channel;
 use crate::types::{Health, Incarnation, Nanos, NodeId, ReplicaState, ReplicaStatus};
 use crate::wire::SessionId;
 
@@ -34,6 +34,7 @@ use super::handle::{ClientKey, Command, NewClient, ReactorOptions, Shared, Volum
 use super::open::VolumeFiles;
 use super::peers::{Peers, content_of};
 use super::ring::{Completion, Hold, Io, Token};
+use super::socket::Broken;
 
 /// Shortest time between two published statuses that differ in numbers only.
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
@@ -199,11 +200,14 @@ impl<C: Core> Volume<C> {
                 self.settle();
             }
             (Token::ClientReceive(conn), Hold::Buffer(buf)) => {
-                let received = self.clients.received(conn, buf, result, more);
+                let received = self.clients.received(&mut self.io, conn, (buf, result, more));
                 self.io.buffers.release(buf);
                 match received {
                     Ok(()) => self.pump_client(conn),
-                    Err(reason) => self.close_client(conn, End::Client, &reason),
+                    Err(broken) => {
+                        self.count(&broken);
+                        self.close_client(conn, End::Client, &broken.reason);
+                    }
                 }
                 self.settle();
             }
@@ -215,11 +219,14 @@ impl<C: Core> Volume<C> {
                 self.settle();
             }
             (Token::PeerReceive(session), Hold::Buffer(buf)) => {
-                let received = self.peers.received(session, buf, result, more);
+                let received = self.peers.received(&mut self.io, session, (buf, result, more));
                 self.io.buffers.release(buf);
                 match received {
                     Ok(()) => self.pump_peer(session),
-                    Err(reason) => self.close_session(session, &reason),
+                    Err(broken) => {
+                        self.count(&broken);
+                        self.close_session(session, &broken.reason);
+                    }
                 }
                 self.settle();
             }
@@ -230,6 +237,12 @@ impl<C: Core> Volume<C> {
                 }
             }
             (token, _) => panic!("the completion of {token:?} holds something else than it was given"),
+        }
+    }
+
+    fn count(&mut self, broken: &Broken) {
+        if let Some(reason) = broken.refusal {
+            self.hooks.refused(reason, &broken.reason);
         }
     }
 
@@ -268,7 +281,7 @@ impl<C: Core> Volume<C> {
             Command::Config(config) => self.core.handle_config(now, *config),
             Command::Lease(lease) => self.core.handle_lease(now, lease),
             Command::Proposal(id, outcome) => self.core.handle_proposal(now, id, outcome),
-            Command::Peer { node, incarnation, stream } => self.add_peer(node, incarnation, stream),
+            Command::Peer { node, incarnation, socket } => self.add_peer(node, incarnation, socket),
             Command::Client(client) => self.add_client(*client),
             Command::EndClients(keys) => self.end_clients(&keys),
             Command::ResumeClient(key) => {
@@ -295,7 +308,7 @@ impl<C: Core> Volume<C> {
     }
 
     fn add_client(&mut self, mut client: NewClient) {
-        if let Err(error) = prepare_socket(&client.socket) {
+        if let Err(error) = prepare_socket(&client.socket.fd) {
             tracing::warn!(client = client.name, %error, "client connection refused: its socket cannot be used");
             return;
         }
@@ -321,9 +334,8 @@ impl<C: Core> Volume<C> {
         }
     }
 
-    fn add_peer(&mut self, node: NodeId, incarnation: Incarnation, stream: TcpStream) {
-        let socket = OwnedFd::from(stream);
-        if let Err(error) = prepare_socket(&socket) {
+    fn add_peer(&mut self, node: NodeId, incarnation: Incarnation, socket: Channel) {
+        if let Err(error) = prepare_socket(&socket.fd) {
             tracing::warn!(%node, %error, "peer connection refused: its socket cannot be used");
             self.hooks.session_lost(node);
             return;

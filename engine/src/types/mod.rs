@@ -7,6 +7,7 @@
 
 mod config;
 mod extent;
+mod fingerprint;
 mod geometry;
 mod ids;
 pub(crate) mod later;
@@ -15,6 +16,7 @@ mod status;
 
 pub use config::{ConfigView, Durability, LineageFork, Member, ReplicaView, VolumeSettings, shared_epoch};
 pub use extent::Extent;
+pub use fingerprint::Fingerprint;
 pub use geometry::{
     BLOCK_SIZE_DEFAULT, BlockIndex, BlockRange, ByteRange, Geometry, GeometryError, REGION_SIZE_DEFAULT,
     RegionIndex, VOLUME_SIZE_MAX,

@@ -53,9 +53,10 @@ pub(super) async fn add(node: &Arc<Node>, name: &str, witness: bool) -> Result<I
     // The asked node first: it answers.
     let mut contacts: Vec<&NodeRecord> = state.nodes.values().collect();
     contacts.sort_by_key(|contact| contact.id != node.config.id);
-    let contact = |n: &NodeRecord| Contact { node: n.id, store: n.store, control: n.addrs.control.clone() };
+    let contact =
+        |n: &NodeRecord| Contact { node: n.id, store: n.store, control: n.addrs.control.clone(), key: None };
     let contacts = contacts.into_iter().take(CONTACTS_MAX).map(contact).collect();
-    let token = Token { cluster, node: *id, name: name.to_owned(), kind, secret, contacts };
+    let token = Token { cluster, node: *id, name: name.to_owned(), kind, secret, authority: None, contacts };
     Ok(Invited { node: name.to_owned(), id: id.0, token: token.to_string(), expires_s: TOKEN_SECONDS })
 }
 
@@ -72,7 +73,8 @@ pub(super) async fn admit(
     if !is_known && has_expired(&state, id, now()) {
         return refused("this token is over an hour old; get a new one with `blkrepl node add`");
     }
-    if let Err(refusal) = submit(node, ClusterOp::Admit { node: id, key: key_of(secret), store, addrs }).await
+    if let Err(refusal) =
+        submit(node, ClusterOp::Admit { node: id, key: key_of(secret), store, addrs, public_key: None }).await
     {
         return refused(refusal);
     }

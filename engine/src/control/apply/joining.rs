@@ -1,13 +1,15 @@
 //! The rules about nodes that are invited, join, are serviced, or are on their way out.
 
-use crate::types::NodeId;
+use crate::types::{Fingerprint, NodeId};
 
+use super::super::security;
 use super::super::state::{ClusterState, Duty, INVITATIONS_MAX, Invitation, NodeAddrs, NodeRecord, StoreId};
 use super::{Effect, nodes};
 
 /// Keeps a place under the next id. Whoever asks finds it by its name.
 pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Effect {
     nodes::check_name("node", &new.name)?;
+    security::check_newcomer(state, &new.name)?;
     if state.node_by_name(&new.name).is_some() {
         return Err(format!("a node named {} exists; choose another name", new.name));
     }
@@ -21,15 +23,17 @@ pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Eff
     Ok(None)
 }
 
-/// Admits whoever has the token's secret, once. The same store may ask again: its answer may have been lost.
+/// Admits whoever has the token's secret, once. The same store and key may ask again: its answer may have been lost.
 pub(super) fn admit(
     state: &mut ClusterState,
     id: NodeId,
     key: u128,
     store: StoreId,
     addrs: NodeAddrs,
+    public_key: Option<Fingerprint>,
 ) -> Effect {
-    if state.nodes.get(&id).is_some_and(|node| node.store == store) {
+    let known_key = state.security.as_ref().and_then(|security| security.nodes.get(&id).copied());
+    if state.nodes.get(&id).is_some_and(|node| node.store == store) && known_key == public_key {
         return Ok(None);
     }
     let Some(invitation) = state.invitations.get(&id).filter(|invitation| invitation.key == key) else {
@@ -41,6 +45,12 @@ pub(super) fn admit(
     let (name, kind) = (invitation.name.clone(), invitation.kind);
     let record = NodeRecord { id, name, kind, addrs, store, incarnation: None, os_boot: 0 };
     nodes::check_new(state, &record)?;
+    security::check_newcomer(state, &record.name)?;
+    match (&mut state.security, public_key) {
+        (None, None) => {}
+        (Some(security), Some(key)) if security.owner(key).is_none() => drop(security.nodes.insert(id, key)),
+        _ => return Err("this node brings no key of its own; get a new token with `blkrepl node add`".into()),
+    }
     state.invitations.remove(&id);
     nodes::insert(state, record);
     Ok(None)
@@ -79,7 +89,13 @@ mod tests {
     }
 
     fn admit(node: u64, key: u128, store: u128) -> ClusterOp {
-        ClusterOp::Admit { node: NodeId(node), key, store: StoreId(store), addrs: NodeAddrs::default() }
+        ClusterOp::Admit {
+            node: NodeId(node),
+            key,
+            store: StoreId(store),
+            addrs: NodeAddrs::default(),
+            public_key: None,
+        }
     }
 
     #[test]

@@ -22,8 +22,10 @@ use crate::types::{Epoch, LogIndex, Reign};
 
 use super::command::{Applied, ClusterOp, Command, Leadership, RequestId};
 use super::level::Level;
-use super::notice;
 use super::state::{ClusterState, Invitation, PROPOSALS_REMEMBERED_MAX, VolumeRecord};
+use super::{notice, security};
+
+pub(super) use nodes::check_name;
 
 /// Reason of a refusal.
 type Refusal = String;
@@ -117,7 +119,9 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, op: ClusterOp) -> Effect 
         ClusterOp::Invite { name, kind, key, now, expires } => {
             joining::invite(state, now, Invitation { name, kind, key, expires })
         }
-        ClusterOp::Admit { node, key, store, addrs } => joining::admit(state, node, key, store, addrs),
+        ClusterOp::Admit { node, key, store, addrs, public_key } => {
+            joining::admit(state, node, key, store, addrs, public_key)
+        }
         ClusterOp::SetDuty { node, duty } => joining::set_duty(state, node, duty),
         ClusterOp::Attach { volume, client, by, tenure, writes } => {
             clients::attach(state, index, volume, client, by, tenure, writes)
@@ -128,6 +132,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, op: ClusterOp) -> Effect 
         ClusterOp::RaiseLevel(level) => level::raise(state, index, level),
         ClusterOp::Service(op) => services::apply(state, index, op),
         ClusterOp::Notice(op) => notice::apply(state, index, op).map(|()| None),
+        ClusterOp::Security(op) => security::apply(state, op).map(|()| None),
         op => volumes::apply(state, index, op),
     }
 }

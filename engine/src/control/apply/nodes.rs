@@ -12,7 +12,7 @@ use super::super::state::{
 use super::{Effect, Refusal};
 
 /// Checks a name that an operator chose.
-pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+pub(in super::super) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
     let ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.is_empty() || name.len() > NAME_LEN_MAX || !name.chars().all(ok) {
         return Err(format!(
@@ -134,6 +134,9 @@ pub(super) fn register(
 }
 
 pub(super) fn add(state: &mut ClusterState, mut record: NodeRecord) -> Effect {
+    if state.security.is_some() {
+        return Err("a node needs a key in this cluster; let it join with `blkrepl node add`".into());
+    }
     check_new(state, &record)?;
     record.incarnation = None;
     insert(state, record);
@@ -158,6 +161,9 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
     state.recent.remove(&node);
     state.duties.remove(&node);
     state.retired.insert(node);
+    if let Some(security) = &mut state.security {
+        security.nodes.remove(&node);
+    }
     // Whoever had a volume attached there does not come back under that name.
     if let Some(name) = removed.map(|node| node.name).filter(|_| state.level >= Level::REPLACING) {
         for volume in state.volumes.values_mut().filter(|v| v.holder() == Some(&name)) {

@@ -28,6 +28,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
                 return Err(format!("volume {} is in use by {client}; end that first", record.name));
             }
             state.volumes.remove(&volume);
+            for client in state.security.iter_mut().flat_map(|security| security.clients.values_mut()) {
+                client.volumes.remove(&volume);
+            }
             Ok(None)
         }
         ClusterOp::AddReplica { volume, expected_epoch, node } => {
@@ -68,6 +71,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::SetLease { .. }
         | ClusterOp::Invite { .. }
         | ClusterOp::Admit { .. }
+        | ClusterOp::Security(_)
         | ClusterOp::SetDuty { .. }
         | ClusterOp::Service(_)
         | ClusterOp::Notice(_)

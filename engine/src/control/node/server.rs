@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
-use super::super::environment::{Listener, Stream};
+use super::super::environment::{Accepted, Listener};
 use super::super::level::Speaks;
 use super::super::lock;
 use super::super::raft::{Snapshot, TypeConfig};
@@ -77,14 +77,14 @@ pub(super) async fn serve(inner: Arc<Inner>, mut listener: Box<dyn Listener>) {
             open.retain(|_, (task, _)| !task.is_finished());
         }
         match accepted {
-            Ok((_, from)) if open.len() >= CONNECTIONS_MAX && !make_room(&mut open) => {
+            Ok(Accepted { from, .. }) if open.len() >= CONNECTIONS_MAX && !make_room(&mut open) => {
                 if let Some(more) = served.warnings.pass() {
                     tracing::warn!(%from, more, "{CONNECTIONS_MAX} control connections are busy; refused one");
                 }
             }
-            Ok((stream, from)) => {
+            Ok(accepted) => {
                 let activity = Activity::default();
-                let serve = connection(Arc::clone(&served), stream, from, Arc::clone(&activity));
+                let serve = connection(Arc::clone(&served), accepted, Arc::clone(&activity));
                 let task = connections.spawn(serve);
                 open.insert(number, (task, activity));
             }
@@ -111,7 +111,8 @@ fn make_room(open: &mut BTreeMap<u64, (AbortHandle, Activity)>) -> bool {
     true
 }
 
-async fn connection(served: Arc<Served>, mut stream: Box<dyn Stream>, from: String, activity: Activity) {
+async fn connection(served: Arc<Served>, accepted: Accepted, activity: Activity) {
+    let Accepted { mut stream, from, credentials } = accepted;
     let inner = &served.inner;
     let mut speaks = Speaks::FIRST;
     loop {
@@ -125,6 +126,9 @@ async fn connection(served: Arc<Served>, mut stream: Box<dyn Stream>, from: Stri
             }
             _ => return,
         };
+        if credentials.as_ref().is_some_and(|may_speak_as| !may_speak_as(request.from.node)) {
+            return;
+        }
         activity.store(BUSY, Ordering::Relaxed);
         let body = if let Some(theirs) = request.greets() {
             speaks = theirs;

@@ -392,7 +392,10 @@ async fn r13_a_leader_that_leaves_hands_its_vote_over_and_ends() {
     sleep(Duration::from_secs(1)).await;
     assert_eq!(g.node(4).cluster_state().borrow().cluster, None);
     let addrs = g.founder(4).addrs;
-    g.node(asked).submit(ClusterOp::Admit { node: NodeId(4), key, store, addrs }).await.unwrap();
+    g.node(asked)
+        .submit(ClusterOp::Admit { node: NodeId(4), key, store, addrs, public_key: None })
+        .await
+        .unwrap();
     let run = g.node(4).incarnation();
     g.wait(asked, "node 4", |s| s.newest(NodeId(4)) == Some(run)).await;
     assert_eq!(g.node(asked).voters().len(), 3, "an odd number votes");

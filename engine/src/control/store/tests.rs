@@ -98,8 +98,8 @@ impl Environment for TaskEnv {
         system().random()
     }
 
-    fn connect(&self, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>> {
-        system().connect(addr)
+    fn connect(&self, node: NodeId, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>> {
+        system().connect(node, addr)
     }
 
     fn listen(&self, addr: SocketAddr) -> Pending<'static, io::Result<Box<dyn Listener>>> {

@@ -12,6 +12,7 @@ mod permission;
 #[allow(dead_code, unreachable_pub, reason = "shared with the tests of whole clusters")]
 #[path = "../../../../tests/src/report.rs"]
 pub(super) mod report;
+mod tls;
 mod volume;
 
 use std::collections::BTreeMap;
@@ -462,6 +463,7 @@ impl<S: Read + Write> Client<S> {
 
 #[derive(Clone, Default)]
 pub(super) struct Hooks {
+    pub(super) refused: Arc<Mutex<Vec<&'static str>>>,
     pub(super) lost: Arc<Mutex<Vec<NodeId>>>,
     pub(super) statuses: Arc<Mutex<Vec<Arc<ReplicaStatus>>>>,
 }
@@ -471,6 +473,9 @@ impl VolumeHooks for Hooks {
     fn event(&mut self, _event: Event) {}
     fn session_lost(&mut self, node: NodeId) {
         self.lost.lock().unwrap().push(node);
+    }
+    fn refused(&mut self, reason: &'static str, _text: &str) {
+        self.refused.lock().unwrap().push(reason);
     }
     fn status_changed(&mut self, status: Arc<ReplicaStatus>) {
         self.statuses.lock().unwrap().push(status);
@@ -524,7 +529,7 @@ pub(super) struct Rig {
 /// A client of the toy protocol.
 pub(super) fn new_client(socket: OwnedFd, key: u64, guard: ClientGuard) -> NewClient {
     let (key, protocol) = (ClientKey(key), Box::new(Toy));
-    NewClient { key, socket, protocol, session: None, name: "test".into(), guard }
+    NewClient { key, socket: socket.into(), protocol, session: None, name: "test".into(), guard }
 }
 
 impl Rig {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use blkrepl_engine::control::{ClusterState, Environment, Listener, Pending, StoreDir, StoreWorker, Stream};
-use blkrepl_engine::types::Nanos;
+use blkrepl_engine::types::{Nanos, NodeId};
 
 use crate::clock::{MS, Time, US};
 use crate::rng::Rng;
@@ -45,7 +45,7 @@ impl Environment for SimEnv {
         Ok(u128::from(high) << 64 | u128::from(low))
     }
 
-    fn connect(&self, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>> {
+    fn connect(&self, _node: NodeId, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>> {
         self.net.connect(self.node, &addr)
     }
 

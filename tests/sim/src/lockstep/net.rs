@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use blkrepl_engine::control::{Listener, Pending, Stream};
+use blkrepl_engine::control::{Accepted, Listener, Pending, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::clock::{MS, Time, US};
@@ -385,7 +385,7 @@ struct SimListener {
 }
 
 impl Listener for SimListener {
-    fn accept(&mut self) -> Pending<'_, io::Result<(Box<dyn Stream>, String)>> {
+    fn accept(&mut self) -> Pending<'_, io::Result<Accepted>> {
         Box::pin(std::future::poll_fn(|cx| {
             let mut s = lock(&self.net.state);
             let Some(accept) = s.listeners.get_mut(&self.node) else {
@@ -397,7 +397,7 @@ impl Listener for SimListener {
             };
             drop(s);
             let stream = SimStream { net: self.net.clone(), end };
-            Poll::Ready(Ok((Box::new(stream) as Box<dyn Stream>, addr_of(from))))
+            Poll::Ready(Ok(Accepted { stream: Box::new(stream), from: addr_of(from), credentials: None }))
         }))
     }
 }

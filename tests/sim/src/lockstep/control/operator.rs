@@ -169,7 +169,7 @@ impl World<'_> {
         }
         let addrs = NodeAddrs { control: addr_of(id.0), ..NodeAddrs::default() };
         let store = self.cluster.machines[&id.0].store;
-        self.submit(at, "admit", ClusterOp::Admit { node: id, key, store, addrs });
+        self.submit(at, "admit", ClusterOp::Admit { node: id, key, store, addrs, public_key: None });
     }
 
     /// A further node comes, one is serviced, or one without a replica goes for good.
