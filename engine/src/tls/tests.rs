@@ -195,7 +195,7 @@ fn records_are_those_of_another_implementation() {
     let cluster = Cluster::new();
     let identity = cluster.node(1, &key());
     for suite in rustls::crypto::ring::ALL_CIPHER_SUITES {
-        let provider = super::provider();
+        let provider = provider();
         let provider = rustls::crypto::CryptoProvider { cipher_suites: vec![*suite], ..provider };
         let config = rustls::ClientConfig::builder_with_provider(provider.into())
             .with_safe_default_protocol_versions()

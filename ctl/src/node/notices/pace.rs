@@ -46,7 +46,7 @@ pub(super) fn patience(queue: &Queue, nodes: impl Iterator<Item = NodeId>, me: N
     let first = queue.sender.map_or(0, |node| node.0.wrapping_add(u64::from(queue.failures > 0)));
     let ahead = nodes.filter(|node| node.0.wrapping_sub(first) < me.0.wrapping_sub(first));
     let pause = if queue.claimed { CLAIM_TIMEOUT } else { backoff(queue.failures) };
-    pause + ahead.map(|_| STAGGER).sum()
+    pause + ahead.map(|_| STAGGER).sum::<Duration>()
 }
 
 #[cfg(test)]
