@@ -17,7 +17,8 @@ use crate::process::size::parse_size;
 /// `blkrepl bench`.
 #[derive(Debug, Args)]
 pub struct BenchArgs {
-    /// What to measure: nbd://HOST:PORT/EXPORT or nbd+unix:///EXPORT?socket=PATH, of any NBD server.
+    /// What to measure: nbd://HOST:PORT/EXPORT or nbd+unix:///EXPORT?socket=PATH, of any NBD server. With TLS:
+    /// nbds://HOST:PORT/EXPORT?tls-certificates=DIR.
     pub uri: NbdUri,
     /// What is done.
     #[arg(long, value_enum, default_value_t = RwArg::Randread)]

@@ -36,8 +36,9 @@ mod listen;
 mod misbehaviour;
 
 pub use client::{
-    ClientOptions, Completion, ExportFacts, Handle, NbdClient, NbdError, RefusalKind, Request, RequestOp,
-    connect_in_tenure, connect_raw, connect_session, connect_to_read, list_exports, places, size_of,
+    ClientOptions, Completion, ExportFacts, Handle, Membership, NbdClient, NbdError, Negotiation,
+    RefusalKind, Request, RequestOp, WithoutTls, connect_in_tenure, connect_raw, connect_session,
+    connect_to_read, is_local, list_exports, places, size_of,
 };
 pub use context::{Contexts, MetaContext};
 pub use export::{
@@ -50,4 +51,4 @@ pub use misbehaviour::Misbehaviour;
 pub use proto::NbdErrno;
 pub use server::{Server, ServerOptions};
 pub use session::Session;
-pub use uri::{NbdUri, Target, UriError};
+pub use uri::{NbdUri, Target, UriError, UriTls};

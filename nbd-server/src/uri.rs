@@ -1,8 +1,13 @@
 //! NBD addresses as people write them: `nbd://host[:port]/export` and `nbd+unix:///export?socket=PATH`.
 //!
-//! Text only; nothing is resolved or connected here. `nbds` (TLS) addresses are refused, never downgraded.
+//! With TLS they begin with `nbds`, and name a directory: `nbds://host/export?tls-certificates=DIR`.
+//!
+//! Text only; nothing is resolved, read or connected here. What asks for a kind of TLS that the client lacks is
+//! refused, never downgraded.
 
+use std::ffi::OsString;
 use std::fmt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -35,6 +40,26 @@ impl fmt::Display for Target {
     }
 }
 
+impl Target {
+    /// The name that the server's certificate has to bear, unless another one is given.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        match self {
+            Self::Tcp { host, .. } => host,
+            Self::Unix(_) => "localhost",
+        }
+    }
+}
+
+/// What an `nbds` address says of TLS.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct UriTls {
+    /// Directory with `ca-cert.pem`, and with the client's certificate and key if it has them.
+    pub certificates: PathBuf,
+    /// The name that the server's certificate has to bear, if not the address's host.
+    pub hostname: Option<String>,
+}
+
 /// A server and one of its exports.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NbdUri {
@@ -42,6 +67,8 @@ pub struct NbdUri {
     pub target: Target,
     /// The export; empty for the server's only one.
     pub export: String,
+    /// `None`: no TLS.
+    pub tls: Option<UriTls>,
 }
 
 /// Why a text is not an NBD address.
@@ -60,13 +87,19 @@ impl NbdUri {
     /// An export on a unix socket.
     #[must_use]
     pub fn unix(path: impl Into<PathBuf>, export: impl Into<String>) -> Self {
-        Self { target: Target::Unix(path.into()), export: export.into() }
+        Self { target: Target::Unix(path.into()), export: export.into(), tls: None }
     }
 
     /// An export over TCP.
     #[must_use]
     pub fn tcp(host: impl Into<String>, port: u16, export: impl Into<String>) -> Self {
-        Self { target: Target::Tcp { host: host.into(), port }, export: export.into() }
+        Self { target: Target::Tcp { host: host.into(), port }, export: export.into(), tls: None }
+    }
+
+    /// The same export over TLS, with the certificates in this directory.
+    #[must_use]
+    pub fn with_tls(self, certificates: impl Into<PathBuf>) -> Self {
+        Self { tls: Some(UriTls { certificates: certificates.into(), hostname: None }), ..self }
     }
 }
 
@@ -81,14 +114,37 @@ impl FromStr for NbdUri {
 impl fmt::Display for NbdUri {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let export = escape(self.export.as_bytes());
+        let scheme = if self.tls.is_some() { "nbds" } else { "nbd" };
+        let mut query = Vec::new();
         match &self.target {
-            Target::Tcp { .. } => write!(f, "nbd://{}/{export}", self.target),
+            Target::Tcp { .. } => write!(f, "{scheme}://{}/{export}", self.target)?,
             Target::Unix(path) => {
-                use std::os::unix::ffi::OsStrExt;
-                write!(f, "nbd+unix:///{export}?socket={}", escape(path.as_os_str().as_bytes()))
+                write!(f, "{scheme}+unix:///{export}")?;
+                query.push((SOCKET, path.as_os_str().as_bytes()));
             }
         }
+        if let Some(UriTls { certificates, hostname }) = &self.tls {
+            query.push((CERTIFICATES, certificates.as_os_str().as_bytes()));
+            query.extend(hostname.iter().map(|name| (HOSTNAME, name.as_bytes())));
+        }
+        for (at, (name, value)) in query.into_iter().enumerate() {
+            write!(f, "{}{name}={}", if at == 0 { '?' } else { '&' }, escape(value))?;
+        }
+        Ok(())
     }
+}
+
+const SOCKET: &str = "socket";
+const CERTIFICATES: &str = "tls-certificates";
+const HOSTNAME: &str = "tls-hostname";
+const NO_PSK: &str = "pre-shared keys are not supported, only certificates (tls-certificates=DIR)";
+
+/// What follows the question mark.
+#[derive(Default)]
+struct Query {
+    socket: Option<OsString>,
+    certificates: Option<OsString>,
+    hostname: Option<OsString>,
 }
 
 fn parse(uri: &str) -> Result<NbdUri, String> {
@@ -96,23 +152,57 @@ fn parse(uri: &str) -> Result<NbdUri, String> {
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
     let export = String::from_utf8(unescape(path)?).map_err(|_| "the export name is not UTF-8")?;
-    match scheme {
-        "nbd" | "nbd+tcp" => {
-            if !query.is_empty() {
-                return Err(format!("{query:?} means nothing for a TCP address"));
-            }
-            let (host, port) = parse_authority(authority)?;
-            Ok(NbdUri { target: Target::Tcp { host, port }, export })
-        }
-        "nbd+unix" => {
-            if !authority.is_empty() {
-                return Err(format!("a unix address has no host, but {authority:?} stands there"));
-            }
-            Ok(NbdUri { target: Target::Unix(parse_socket(query)?), export })
-        }
-        "nbds" | "nbds+tcp" | "nbds+unix" => Err("TLS is not supported".into()),
-        other => Err(format!("{other:?} is not a scheme of NBD")),
+    let (is_tls, is_unix) = match scheme {
+        "nbd" | "nbd+tcp" => (false, false),
+        "nbd+unix" => (false, true),
+        "nbds" | "nbds+tcp" => (true, false),
+        "nbds+unix" => (true, true),
+        other => return Err(format!("{other:?} is not a scheme of NBD")),
+    };
+    // A user's name chooses one of several pre-shared keys.
+    if is_tls && authority.contains('@') {
+        return Err(NO_PSK.into());
     }
+    let Query { socket, certificates, hostname } = parse_query(query, is_tls)?;
+    let target = match (is_unix, socket) {
+        (false, None) => parse_authority(authority).map(|(host, port)| Target::Tcp { host, port })?,
+        (false, Some(_)) => return Err("socket=PATH means nothing for a TCP address".into()),
+        (true, _) if !authority.is_empty() => {
+            return Err(format!("a unix address has no host, but {authority:?} stands there"));
+        }
+        (true, socket) => Target::Unix(socket.ok_or("socket=PATH is missing")?.into()),
+    };
+    if !is_tls {
+        return Ok(NbdUri { target, export, tls: None });
+    }
+    let certificates =
+        certificates.ok_or("tls-certificates=DIR is missing; `blkrepl client add` writes one")?;
+    let hostname =
+        hostname.map(OsString::into_string).transpose().map_err(|_| "tls-hostname is not UTF-8")?;
+    Ok(NbdUri { target, export, tls: Some(UriTls { certificates: certificates.into(), hostname }) })
+}
+
+fn parse_query(text: &str, is_tls: bool) -> Result<Query, String> {
+    let mut query = Query::default();
+    for pair in text.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let field = match name {
+            SOCKET => &mut query.socket,
+            _ if !is_tls && name.starts_with("tls-") => {
+                return Err(format!("{name} needs an address that begins with nbds"));
+            }
+            CERTIFICATES => &mut query.certificates,
+            HOSTNAME => &mut query.hostname,
+            "tls-psk-file" | "tls-username" => return Err(NO_PSK.into()),
+            "tls-verify-peer" if ["1", "true", "yes", "on"].contains(&value) => continue,
+            "tls-verify-peer" => return Err("the server's certificate is always verified".into()),
+            _ => return Err(format!("{name:?} is not {SOCKET}, {CERTIFICATES} or {HOSTNAME}")),
+        };
+        if value.is_empty() || field.replace(OsString::from_vec(unescape(value)?)).is_some() {
+            return Err(format!("{name} needs one value"));
+        }
+    }
+    Ok(query)
 }
 
 fn parse_authority(authority: &str) -> Result<(String, u16), String> {
@@ -141,19 +231,6 @@ fn parse_authority(authority: &str) -> Result<(String, u16), String> {
         None => NBD_PORT,
     };
     Ok((host.to_owned(), port))
-}
-
-fn parse_socket(query: &str) -> Result<PathBuf, String> {
-    use std::os::unix::ffi::OsStringExt;
-    let mut socket = None;
-    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        match pair.split_once('=') {
-            Some(("socket", path)) if !path.is_empty() && socket.is_none() => socket = Some(unescape(path)?),
-            _ => return Err(format!("{pair:?} is not socket=PATH")),
-        }
-    }
-    let path = socket.ok_or("socket=PATH is missing")?;
-    Ok(PathBuf::from(std::ffi::OsString::from_vec(path)))
 }
 
 fn unescape(text: &str) -> Result<Vec<u8>, String> {
@@ -205,6 +282,9 @@ mod tests {
             ("nbd+unix:///vol0?socket=/run/nbd.sock", NbdUri::unix("/run/nbd.sock", "vol0")),
             ("nbd+unix:///?socket=/run/a%20b", NbdUri::unix("/run/a b", "")),
             ("nbd+unix:///v%C3%BC?socket=x", NbdUri::unix("x", "v\u{fc}")),
+            ("nbds://n1/v?tls-certificates=/a%20b", NbdUri::tcp("n1", NBD_PORT, "v").with_tls("/a b")),
+            ("nbds+unix:///v?tls-certificates=d&socket=s", NbdUri::unix("s", "v").with_tls("d")),
+            ("nbds://n1:5?tls-verify-peer=true&tls-certificates=d", NbdUri::tcp("n1", 5, "").with_tls("d")),
         ];
         for (text, expected) in cases {
             assert_eq!(text.parse(), Ok(expected.clone()), "{text}");
@@ -218,7 +298,6 @@ mod tests {
             "",
             "vol0",
             "http://n1/vol0",
-            "nbds://n1/vol0",
             "nbd:///vol0",
             "nbd://n1:70000/vol0",
             "nbd://[::1/vol0",
@@ -240,13 +319,33 @@ mod tests {
         }
     }
 
+    #[test]
+    fn tls_that_the_client_lacks_is_refused_with_its_reason() {
+        for (text, reason) in [
+            ("nbds://n1/v", "tls-certificates=DIR is missing"),
+            ("nbds://n1/v?tls-psk-file=keys.psk", "pre-shared keys are not supported"),
+            ("nbds://alice@n1/v?tls-certificates=d", "pre-shared keys are not supported"),
+            ("nbds+unix://alice@/v?socket=s", "pre-shared keys are not supported"),
+            ("nbds://n1/v?tls-certificates=d&tls-verify-peer=false", "always verified"),
+            ("nbds://n1/v?tls-certificates=d&tls-certificates=e", "needs one value"),
+            ("nbd://n1/v?tls-certificates=d", "begins with nbds"),
+            ("nbd+unix:///v?socket=s&tls-hostname=n1", "begins with nbds"),
+        ] {
+            let error = text.parse::<NbdUri>().unwrap_err();
+            assert!(error.reason.contains(reason), "{error}");
+        }
+    }
+
     proptest! {
         #[test]
         fn any_address_is_read_as_it_is_shown(
             host in "[a-z0-9][a-z0-9.-]{0,12}|[0-9a-f]{0,4}::[0-9a-f]{1,4}", port in any::<u16>(),
             export in "[^\\x00]{0,12}", path in "[^\\x00]{1,20}",
+            tls in prop::option::of(("[^\\x00]{1,20}", prop::option::of("[^\\x00]{1,9}"))),
         ) {
+            let tls = tls.map(|(dir, hostname)| UriTls { certificates: dir.into(), hostname });
             for uri in [NbdUri::tcp(host, port, export.clone()), NbdUri::unix(path, export)] {
+                let uri = NbdUri { tls: tls.clone(), ..uri };
                 let shown = uri.to_string();
                 prop_assert!(shown.bytes().all(|b| b.is_ascii_graphic()), "{}", shown);
                 prop_assert_eq!(shown.parse(), Ok(uri));
@@ -254,7 +353,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_understood_or_refused(text in "(nbd(\\+unix)?://)?[%\\[\\]:/?=a-z0-9&]{0,40}") {
+        fn any_text_is_understood_or_refused(text in "(nbds?(\\+unix)?://)?[%\\[\\]:/?=a-z0-9&]{0,40}") {
             if let Ok(uri) = text.parse::<NbdUri>() {
                 prop_assert_eq!(uri.to_string().parse(), Ok(uri));
             }

@@ -234,7 +234,7 @@ fn refusals_come_with_their_kind_and_the_servers_words() {
             other => panic!("{other:?}"),
         }
     }
-    let names = list_exports(&server.tcp("").target, quick()).unwrap();
+    let names = list_exports(&server.tcp(""), quick()).unwrap();
     assert_eq!(names, ["vol0", "away", "late"]);
 }
 
@@ -505,7 +505,7 @@ fn the_client_asks_where_a_volume_is_and_joins_a_session() {
     let (sender, attached) = std::sync::mpsc::channel();
     let server = TestServer::start(Arc::new(Told(sender)));
     let uri = server.tcp("vol0");
-    let found = places(&uri.target, "vol0", quick()).unwrap();
+    let found = places(&uri, quick()).unwrap();
     assert_eq!(
         found.iter().map(|p| (p.address.as_str(), p.primary)).collect::<Vec<_>>(),
         [("n1:5", false), ("n2:5", true)]

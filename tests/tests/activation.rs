@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use blkrepl_nbd::{ClientOptions, Target, list_exports};
+use blkrepl_nbd::{ClientOptions, NbdUri, list_exports};
 use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::wait::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
@@ -60,10 +60,10 @@ fn a_passed_socket_serves_nbd_and_its_file_stays() {
     let path = dir.path().join("from-the-manager.sock");
     let socket = UnixListener::bind(&path).unwrap();
     let child = serve(&config, socket.try_clone().unwrap().into(), "nbd");
-    let target = Target::Unix(path.clone());
+    let uri = NbdUri::unix(&path, "");
     let options = ClientOptions { connect_timeout: LIMIT, io_timeout: LIMIT };
     // The socket is there from the start: a client that comes too early waits.
-    let listed = list_exports(&target, options);
+    let listed = list_exports(&uri, options);
     let bound = dir.path().join("nbd.sock").exists();
     wait_until("the admin socket", LIMIT, || dir.path().join("admin.sock").exists()).unwrap();
     let inherited = fs::read(format!("/proc/{}/fdinfo/3", child.id()));

@@ -24,6 +24,10 @@ pub struct MapArgs {
     /// Config file of this machine's node [default: /etc/blkrepl/node.toml].
     #[arg(long, value_name = "FILE", value_parser = path())]
     pub config: Option<PathBuf>,
+    /// Connect only over TLS, with the folder that `blkrepl client add` wrote. Needs --node; with --config the node's
+    /// own certificate is used.
+    #[arg(long, value_name = "DIR", value_parser = path(), requires = "nodes", conflicts_with = "config")]
+    pub tls_certificates: Option<PathBuf>,
     /// Block size of the device in bytes; 512 for a file system that was made with sectors of 512 bytes [default:
     /// 4096].
     #[arg(long, value_name = "BYTES", value_parser = parse_device_block_size)]

@@ -18,7 +18,7 @@ use super::front_end::FrontEnd;
 use super::locator::{Found, Locator, Refusals, target_of};
 use super::patience::Patience;
 use super::record::Recorder;
-use super::refuser;
+use super::{kernel_tls, refuser};
 use crate::process::signals::Interrupt;
 
 /// How often nodes are asked who is primary, and the device is looked at.
@@ -56,10 +56,13 @@ pub struct Keeper<'a, F> {
     give_up_after: Option<Duration>,
     /// The connection that is held refuses everything.
     refusing: bool,
+    /// One of this keeper's connections had TLS.
+    was_encrypted: bool,
 }
 
 impl<'a, F: FrontEnd> Keeper<'a, F> {
-    fn new(front: &'a mut F, locator: Locator, recorder: Recorder) -> Self {
+    fn new(front: &'a mut F, locator: Locator, mut recorder: Recorder) -> Self {
+        recorder.has_certificates(locator.access().given_folder());
         Self {
             front,
             locator,
@@ -71,6 +74,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
             patience: Patience::default(),
             give_up_after: None,
             refusing: false,
+            was_encrypted: false,
         }
     }
 
@@ -78,6 +82,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
     pub fn of_new(front: &'a mut F, locator: Locator, recorder: Recorder, found: Found) -> Self {
         let mut keeper = Self::new(front, locator, recorder);
         keeper.belongs_to(found.facts.tenure);
+        keeper.note_encryption(found.encrypted);
         keeper.recorder.connected(&found.target, found.called.as_ref());
         (keeper.at, keeper.called, keeper.held) = (Some(found.target), found.called, Some(found.connection));
         keeper
@@ -98,6 +103,23 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
     fn belongs_to(&mut self, tenure: Option<u64>) {
         self.locator.belong_to(tenure);
         self.recorder.belongs_to(tenure);
+    }
+
+    fn note_encryption(&mut self, encrypted: bool) {
+        if encrypted && !std::mem::replace(&mut self.was_encrypted, true) && kernel_tls::harms_xfs() {
+            tracing::warn!("volume {}: {}", self.front.identity().volume, kernel_tls::XFS_WARNING);
+        }
+        self.recorder.encrypts(encrypted);
+    }
+
+    /// Tells what a failover would fail on, while there is time to mend it.
+    fn look_ahead(&mut self) {
+        let warning = self.locator.access().warning();
+        if self.recorder.warns(warning.as_deref())
+            && let Some(warning) = warning
+        {
+            tracing::warn!("volume {}: {warning}", self.front.identity().volume);
+        }
     }
 
     /// Requests fail when there was no primary for so long; `None`: never.
@@ -126,6 +148,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
                 lost = !self.reconnect(dead, interrupt)?;
                 continue;
             }
+            self.look_ahead();
             let told = self.front.wait_dead(WATCH)?;
             dead = self.is_dead(told);
             if dead {
@@ -202,7 +225,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
 
     /// Gives the device a connection to a node that serves the volume.
     fn take(&mut self, found: Found, dead: bool) -> Result<(), String> {
-        let Found { target, facts, connection, called } = found;
+        let Found { target, facts, connection, called, encrypted } = found;
         let resize = self.check(&target, &facts)?;
         let fails = |error: std::io::Error| format!("the kernel: {error}");
         if !dead {
@@ -212,6 +235,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         self.belongs_to(facts.tenure);
         self.front.replace(resize, &connection).map_err(fails)?;
         tracing::info!("volume {} goes on at {target}", self.front.identity().volume);
+        self.note_encryption(encrypted);
         self.recorder.connected(&target, called.as_ref());
         (self.at, self.called, self.held) = (Some(target), called, Some(connection));
         (self.contradicted, self.refusing) = (0, false);

@@ -555,7 +555,8 @@ fn a_new_device_bears_the_tenure_that_its_primary_tells() {
     let cluster = Cluster::new(1);
     for (tenure, connections) in [(None, 1), (Some(9), 2)] {
         cluster.nodes[0].with(|says| (says.tenure, says.served) = (tenure, 0));
-        let attached = crate::map::attach("vol0", &cluster.targets, &Interrupt::default()).unwrap();
+        let attached =
+            crate::map::attach("vol0", &cluster.targets, &Default::default(), &Interrupt::default()).unwrap();
         let (session, _, found) = attached.expect("nobody interrupts it");
         let identity = Identity { volume: "vol0".into(), lineage: LINEAGE, session };
         assert_eq!((identity.tenure(), found.facts.tenure), (tenure, tenure));

@@ -90,7 +90,7 @@ impl KernelNbd {
     pub fn open() -> Result<Self> {
         let requests = match Family::open(FAMILY, FAMILY_VERSION) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                load_module();
+                load_module("nbd");
                 Family::open(FAMILY, FAMILY_VERSION)
             }
             other => other,
@@ -231,10 +231,10 @@ fn refused(index: Option<u32>, error: &io::Error) -> anyhow::Error {
 }
 
 /// Failure shows in what is tried next.
-fn load_module() {
-    match Command::new("modprobe").arg("nbd").output() {
+pub(super) fn load_module(name: &str) {
+    match Command::new("modprobe").arg(name).output() {
         Ok(done) if done.status.success() => {}
-        Ok(done) => tracing::debug!("modprobe nbd: {}", String::from_utf8_lossy(&done.stderr).trim()),
+        Ok(done) => tracing::debug!("modprobe {name}: {}", String::from_utf8_lossy(&done.stderr).trim()),
         Err(error) => tracing::debug!("cannot run modprobe: {error}"),
     }
 }

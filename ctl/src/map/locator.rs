@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use blkrepl_engine::reactor::{ClientSession, boottime_now};
 use blkrepl_nbd::keepalive::{self, Patience};
-use blkrepl_nbd::{
-    ClientOptions, ExportFacts, NbdError, NbdUri, Place, Target, connect_in_tenure, places, size_of,
-};
+use blkrepl_nbd::{ClientOptions, ExportFacts, Membership, NbdError, NbdUri, Place, Target};
+
+use super::access::{Access, Link};
 
 /// Longest time of one attempt. Those at other nodes run beside it.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(2);
@@ -40,13 +40,15 @@ pub struct Found {
     pub connection: OwnedFd,
     /// What nodes call its address; `None` if it does not say so.
     pub called: Option<Target>,
+    /// The kernel encrypts the connection.
+    pub encrypted: bool,
 }
 
 /// Why each of the nodes does not serve the volume.
 pub type Refusals = BTreeMap<String, NbdError>;
 
 /// What an attempt at a node came to.
-type Answer = (Target, Result<(OwnedFd, ExportFacts), NbdError>);
+type Answer = (Target, Result<Link, NbdError>);
 
 /// A search for the primary: from the first attempt until one of them succeeds.
 #[derive(Debug)]
@@ -69,14 +71,14 @@ impl Search {
     }
 
     /// Begins an attempt at a node, unless one is under way.
-    fn ask(&mut self, target: &Target, volume: &str, tenure: Option<u64>) {
+    fn ask(&mut self, access: &Access, target: &Target, volume: &str, tenure: Option<u64>) {
         if !self.asked.insert(target.to_string()) {
             return;
         }
         let (answer, session) = (self.answer.clone(), self.session);
-        let (asked, volume) = (target.clone(), volume.to_owned());
+        let (access, asked, volume) = (access.clone(), target.clone(), volume.to_owned());
         let attempt = move || {
-            let found = connect(&asked, &volume, session, tenure);
+            let found = connect(&access, &asked, &volume, session, tenure);
             // Nobody listens any more when another node was found.
             let _unheard = answer.send((asked, found));
         };
@@ -104,6 +106,7 @@ pub struct Locator {
     /// The tenure that the device belongs to.
     tenure: Option<u64>,
     targets: Vec<Target>,
+    access: Access,
     search: Option<Search>,
     /// The answer of the node that was asked last who is primary.
     opinion: Option<mpsc::Receiver<Vec<Place>>>,
@@ -118,9 +121,19 @@ pub struct Locator {
 impl Locator {
     /// `seeds`: nodes of the cluster, in the order of preference; a unix socket is a node of this machine.
     pub fn new(volume: &str, session: u128, seeds: Vec<Target>) -> Self {
-        let volume = volume.to_owned();
+        let (volume, access) = (volume.to_owned(), Access::default());
         let (search, opinion, sign, size) = (None, None, None, None);
-        Self { volume, session, tenure: None, targets: seeds, search, opinion, turn: 0, sign, size }
+        Self { volume, session, tenure: None, targets: seeds, access, search, opinion, turn: 0, sign, size }
+    }
+
+    /// Reaches the nodes in this way, and not in plain text alone.
+    pub fn with(self, access: Access) -> Self {
+        Self { access, ..self }
+    }
+
+    /// How it reaches the nodes.
+    pub fn access(&self) -> &Access {
+        &self.access
     }
 
     /// From now on only a node finds the device its primary that has seen no other client host since that tenure.
@@ -141,16 +154,16 @@ impl Locator {
     pub fn find(&mut self) -> Result<Found, Refusals> {
         let mut search = self.search.take().unwrap_or_else(|| Search::new(self.session));
         for target in &self.targets {
-            search.ask(target, &self.volume, self.tenure);
+            search.ask(&self.access, target, &self.volume, self.tenure);
         }
         let until = Instant::now() + ROUND_LIMIT;
         let mut refusals = Refusals::new();
         while let Some((target, found)) = search.hear(until) {
             match found {
-                Ok((connection, facts)) => {
+                Ok(Link { connection, facts, encrypted }) => {
                     let called = self.learn(&target).into_iter().find(|place| place.primary);
                     let called = called.and_then(|place| target_of(&place.address));
-                    return Ok(Found { target, facts, connection, called });
+                    return Ok(Found { target, facts, connection, called, encrypted });
                 }
                 Err(error) => {
                     refusals.insert(target.to_string(), error);
@@ -181,7 +194,8 @@ impl Locator {
         self.note(&answer);
         self.turn = (self.turn + 1) % self.targets.len().max(1);
         let asked = self.targets.get(self.turn)?.clone();
-        self.opinion = self.ask(asked, |asked, volume| ask_places(asked, volume).unwrap_or_default());
+        self.opinion =
+            self.ask(asked, |access, asked, volume| ask_places(access, asked, volume).unwrap_or_default());
         target_of(&answer.into_iter().find(|place| place.primary)?.address)
     }
 
@@ -193,7 +207,8 @@ impl Locator {
             Some(Ok(answers)) => Some(answers),
             Some(Err(mpsc::TryRecvError::Disconnected)) | None => None,
         };
-        self.sign = self.ask(target.clone(), |asked, volume| ask_places(asked, volume).is_some());
+        self.sign =
+            self.ask(target.clone(), |access, asked, volume| ask_places(access, asked, volume).is_some());
         answers
     }
 
@@ -205,8 +220,8 @@ impl Locator {
             Some(Ok(size)) => size,
             Some(Err(mpsc::TryRecvError::Disconnected)) | None => None,
         };
-        self.size = self.ask(target.clone(), |asked, volume| {
-            size_of(&NbdUri { target: asked.clone(), export: volume.to_owned() }, Self::options()).ok()
+        self.size = self.ask(target.clone(), |access, asked, volume| {
+            access.ask(asked, Self::options(), |server| server.size_of(volume)).ok()
         });
         size
     }
@@ -215,20 +230,20 @@ impl Locator {
     fn ask<T: Send + 'static>(
         &self,
         asked: Target,
-        question: fn(&Target, &str) -> T,
+        question: fn(&Access, &Target, &str) -> T,
     ) -> Option<mpsc::Receiver<T>> {
         let (tell, told) = mpsc::channel();
-        let volume = self.volume.clone();
+        let (access, volume) = (self.access.clone(), self.volume.clone());
         let ask = move || {
             // Nobody listens any more when the keeper has ended.
-            let _unheard = tell.send(question(&asked, &volume));
+            let _unheard = tell.send(question(&access, &asked, &volume));
         };
         ask_beside(ask).then_some(told)
     }
 
     /// Asks a node which nodes have the volume.
     fn learn(&mut self, target: &Target) -> Vec<Place> {
-        let known = ask_places(target, &self.volume).unwrap_or_default();
+        let known = ask_places(&self.access, target, &self.volume).unwrap_or_default();
         self.note(&known);
         known
     }
@@ -253,8 +268,8 @@ fn ask_beside(ask: impl FnOnce() + Send + 'static) -> bool {
 }
 
 /// Which nodes have the volume, as a node sees it; none if it does not say, and `None` if it does not answer at all.
-fn ask_places(target: &Target, volume: &str) -> Option<Vec<Place>> {
-    match places(target, volume, Locator::options()) {
+fn ask_places(access: &Access, target: &Target, volume: &str) -> Option<Vec<Place>> {
+    match access.ask(target, Locator::options(), |server| server.places(volume)) {
         Ok(known) => Some(known),
         Err(error) => {
             tracing::debug!("{target} does not say where volume {volume} is: {error}");
@@ -274,19 +289,19 @@ pub fn target_of(address: &str) -> Option<Target> {
 }
 
 fn connect(
+    access: &Access,
     target: &Target,
     volume: &str,
     session: ClientSession,
     tenure: Option<u64>,
-) -> Result<(OwnedFd, ExportFacts), NbdError> {
-    let uri = NbdUri { target: target.clone(), export: volume.to_owned() };
-    let (connection, facts) = connect_in_tenure(&uri, session, tenure, Locator::options())?;
-    let prepared = rustix::io::ioctl_fionbio(&connection, false).and_then(|()| match target {
-        Target::Tcp { .. } => keepalive::watch(&connection, PRIMARY),
-        Target::Unix(_) => Ok(()),
-    });
-    prepared.map_err(|error| NbdError::Disconnected(error.to_string()))?;
-    Ok((connection, facts))
+) -> Result<Link, NbdError> {
+    let membership = Membership { session: Some(session), tenure, only_reads: false };
+    let link = access.link(target, volume, membership, Locator::options())?;
+    if matches!(target, Target::Tcp { .. }) {
+        keepalive::watch(&link.connection, PRIMARY)
+            .map_err(|error| NbdError::Disconnected(error.to_string()))?;
+    }
+    Ok(link)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! ```text
 //! keeper      keeps a device on the primary of its volume
 //! locator     finds that primary, starting from the address of any node
+//! access      whether a connection has TLS; kernel_tls: whether the kernel can take its keys
 //! patience    tells a slow device from a stuck one
 //! refuser     fails requests once they have waited long enough
 //! front_end   what a keeper needs of whatever shows the device; kernel: the NBD client of the kernel
@@ -17,11 +18,13 @@
 //! The device belongs to the kernel. No process is in the way of its requests, and the keeper may end and start again
 //! under load; it is needed only when a connection has died. What is mapped is read from the kernel alone.
 
+pub mod access;
 mod args;
 pub mod device;
 pub mod front_end;
 pub mod keeper;
 pub mod kernel;
+pub mod kernel_tls;
 pub mod locator;
 pub mod mounts;
 pub mod netlink;
@@ -46,6 +49,7 @@ use crate::process::random::random_id;
 use crate::process::signals::Interrupt;
 use crate::process::size::bytes;
 use crate::process::{memory, table};
+use access::Access;
 use device::{Identity, Mapped};
 use front_end::KernelDevice;
 use keeper::{Ending, Keeper};
@@ -53,7 +57,7 @@ use kernel::{KernelNbd, Shape};
 use locator::{Found, Locator, Refusals, target_of};
 use record::{RUN_DIR, Recorder};
 use shutdown::{Hindrance, ThisMachine};
-use users::Claim;
+use users::{Claim, Tree};
 
 /// Config of this machine's node, from which the addresses of the cluster come if none are given.
 pub const CONFIG_DEFAULT: &str = "/etc/blkrepl/node.toml";
@@ -68,7 +72,7 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 /// What is in the way.
 pub fn map(args: &MapArgs) -> Result<()> {
     config::check_name(&args.volume).map_err(anyhow::Error::msg)?;
-    let seeds = seeds(args)?;
+    let (seeds, access) = cluster(args)?;
     // What serves a block device must not wait for memory that only its own writes would free.
     memory::hold_for_block_io();
     let dir = Path::new(RUN_DIR);
@@ -78,9 +82,13 @@ pub fn map(args: &MapArgs) -> Result<()> {
     let recorder = Recorder::new(dir, &args.volume);
     let give_up_after = args.give_up_after.map(Duration::from_secs);
     let ending = match existing(args)? {
-        Some(mapped) => take_over(kernel, mapped, give_up_after, seeds, recorder, &interrupt)?,
+        Some(mapped) => {
+            stays_encrypted(args, recorder.last())?;
+            let locator = Locator::new(&args.volume, mapped.identity.session, seeds).with(access);
+            take_over(kernel, mapped, give_up_after, locator, recorder, &interrupt)?
+        }
         None => {
-            let Some((session, locator, found)) = attach(&args.volume, &seeds, &interrupt)? else {
+            let Some((session, locator, found)) = attach(&args.volume, &seeds, &access, &interrupt)? else {
                 return Ok(());
             };
             let shape = shape(args, session, &found)?;
@@ -133,12 +141,23 @@ fn fits(args: &MapArgs, mapped: &Mapped) -> Result<()> {
     Ok(())
 }
 
+/// A device that was asked to have TLS does not lose it to a keeper that was started without the option.
+fn stays_encrypted(args: &MapArgs, earlier: &record::Record) -> Result<()> {
+    if let (Some(folder), None) = (&earlier.tls_certificates, &args.tls_certificates) {
+        bail!(
+            "volume {} is mapped with --tls-certificates {folder}; give that again, or unmap it first",
+            args.volume
+        );
+    }
+    Ok(())
+}
+
 /// Goes on with a device that an earlier keeper made.
 fn take_over(
     mut kernel: KernelNbd,
     mapped: Mapped,
     give_up_after: Option<Duration>,
-    seeds: Vec<Target>,
+    locator: Locator,
     recorder: Recorder,
     interrupt: &Interrupt,
 ) -> Result<Ending> {
@@ -147,7 +166,6 @@ fn take_over(
     kernel::tune(index);
     kernel.give_up_after(index, &identity, give_up_after).context("set how long requests wait")?;
     announce(&identity.volume, index);
-    let locator = Locator::new(&identity.volume, identity.session, seeds);
     let mut front = KernelDevice { kernel, index, identity };
     Keeper::of_old(&mut front, locator, recorder).giving_up_after(give_up_after).keep(interrupt)
 }
@@ -159,10 +177,11 @@ fn announce(volume: &str, index: u32) {
         writeln!(std::io::stdout(), "volume {volume} is mapped as {}", device::node(index).display());
 }
 
-/// Nodes of the cluster: those named on the command line, else those of this machine's node.
-fn seeds(args: &MapArgs) -> Result<Vec<Target>> {
+/// Nodes of the cluster and how to reach them: as the command line says, else as this machine's node does.
+fn cluster(args: &MapArgs) -> Result<(Vec<Target>, Access)> {
     if !args.nodes.is_empty() {
-        return Ok(args.nodes.clone());
+        let access = args.tls_certificates.as_deref().map(Access::with_folder).transpose()?;
+        return Ok((args.nodes.clone(), access.unwrap_or_default()));
     }
     let given = args.config.clone();
     let file = given.clone().unwrap_or_else(|| PathBuf::from(CONFIG_DEFAULT));
@@ -180,20 +199,25 @@ fn seeds(args: &MapArgs) -> Result<Vec<Target>> {
     if seeds.is_empty() {
         bail!("{} names no NBD address of a node; give one with --node HOST:PORT", file.display());
     }
-    Ok(seeds)
+    Ok((seeds, Access::of_node(&config)))
 }
 
 /// Connects a device that is to be made, in a session that bears its tenure; `None` if it is not to wait any longer.
 ///
 /// A primary tells the tenure only to whom it has let in, and the kernel keeps what it was told of a device first: so a
 /// first connection asks, and another one is for the device.
-fn attach(volume: &str, seeds: &[Target], interrupt: &Interrupt) -> Result<Option<(u128, Locator, Found)>> {
+fn attach(
+    volume: &str,
+    seeds: &[Target],
+    access: &Access,
+    interrupt: &Interrupt,
+) -> Result<Option<(u128, Locator, Found)>> {
     let random = random_id().map_err(anyhow::Error::msg)?;
     let mut session = random;
     // Held until the next one is there: nobody else is to come in between.
     let mut _before = None;
     loop {
-        let mut locator = Locator::new(volume, session, seeds.to_vec());
+        let mut locator = Locator::new(volume, session, seeds.to_vec()).with(access.clone());
         let Some(found) = wait_for_primary(&mut locator, interrupt)? else { return Ok(None) };
         let wanted = device::session_in(found.facts.tenure, random);
         if wanted == session {
@@ -368,16 +392,25 @@ pub struct MappedView {
 pub fn mapped() -> Result<Vec<MappedView>> {
     let dir = Path::new(RUN_DIR);
     let view = |mapped: Mapped| MappedView {
+        record: with_xfs_warning(record::read(dir, &mapped.identity.volume).unwrap_or_default(), &mapped),
         device: mapped.node(),
         size: mapped.size,
         block_size: mapped.block_size,
         keeper: record::keeper(dir, &mapped.identity.volume),
         user: users::user(&mapped),
         ended: record::has_ended(dir, &mapped.identity),
-        record: record::read(dir, &mapped.identity.volume).unwrap_or_default(),
         volume: mapped.identity.volume,
     };
     Ok(device::all()?.into_iter().map(view).collect())
+}
+
+fn with_xfs_warning(mut record: record::Record, mapped: &Mapped) -> record::Record {
+    if record.warning.is_none() && record.encrypted && kernel_tls::harms_xfs() {
+        let tree = Tree::with_holders(mapped);
+        let has_xfs = mounts::everywhere().iter().any(|mount| mount.kind == "xfs" && tree.shows(mount));
+        record.warning = has_xfs.then(|| kernel_tls::XFS_WARNING.to_owned());
+    }
+    record
 }
 
 /// `blkrepl mapped` as a table.
@@ -389,6 +422,7 @@ pub fn table(all: &[MappedView]) -> String {
         let state = match (&m.record.primary, m.keeper) {
             _ if m.ended => "unmapped while in use".to_owned(),
             (_, None) => "no keeper: run blkrepl map again".to_owned(),
+            (Some(primary), _) if m.record.encrypted => format!("connected to {primary} over TLS"),
             (Some(primary), _) => format!("connected to {primary}"),
             (None, _) => "waiting for its primary".to_owned(),
         };
@@ -402,6 +436,9 @@ pub fn table(all: &[MappedView]) -> String {
         table::table(&["VOLUME", "DEVICE", "SIZE", "KEEPER", "RECONNECTS", "STATE", "USED"], &rows);
     for (volume, why) in all.iter().filter_map(|m| Some((&m.volume, m.record.waiting.as_ref()?))) {
         text += &format!("{volume} waits: {why}\n");
+    }
+    for (volume, warning) in all.iter().filter_map(|m| Some((&m.volume, m.record.warning.as_ref()?))) {
+        text += &format!("{volume}: {warning}\n");
     }
     text
 }

@@ -36,6 +36,15 @@ pub struct Record {
     pub tenure: Option<u64>,
     /// How long the last of them took, milliseconds: from the death of a connection to new ones.
     pub last_reconnect_ms: Option<u64>,
+    /// The kernel encrypts the connection that the device was given last.
+    #[serde(default)]
+    pub encrypted: bool,
+    /// The folder of `--tls-certificates`.
+    #[serde(default)]
+    pub tls_certificates: Option<String>,
+    /// What a failover would fail on, in words.
+    #[serde(default)]
+    pub warning: Option<String>,
 }
 
 /// Writes the record of one device.
@@ -76,6 +85,27 @@ impl Recorder {
             self.record.tenure = tenure;
             self.write();
         }
+    }
+
+    /// The keeper has this folder of `--tls-certificates`. It is written with whatever comes next.
+    pub fn has_certificates(&mut self, folder: Option<&Path>) {
+        self.record.tls_certificates = folder.map(|folder| folder.display().to_string());
+        self.record.warning = None;
+    }
+
+    /// Whether the connection that is told of next is encrypted.
+    pub fn encrypts(&mut self, encrypted: bool) {
+        self.record.encrypted = encrypted;
+    }
+
+    /// What a failover would fail on now. True if that is news.
+    pub fn warns(&mut self, warning: Option<&str>) -> bool {
+        let is_news = self.record.warning.as_deref() != warning;
+        if is_news {
+            self.record.warning = warning.map(str::to_owned);
+            self.write();
+        }
+        is_news
     }
 
     /// The device goes on with what an earlier keeper gave it.

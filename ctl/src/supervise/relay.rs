@@ -1,6 +1,7 @@
 //! A unix socket that leads to the primary of a volume, for services that speak NBD themselves (`map = false`).
 //!
-//! It passes bytes on and reads none. When the primary changes it closes its connections, and the client connects
+//! It starts TLS for its clients where the primary is on another machine. From there on it passes bytes on and reads
+//! none. When the primary changes it closes its connections, and the client connects
 //! again. It ends with its run, so that nothing of an aborted run reaches the volume.
 
 use std::fs;
@@ -8,14 +9,17 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
-use blkrepl_nbd::{ClientOptions, NbdUri, Target, connect_raw, keepalive};
-use tokio::io::copy_bidirectional_with_sizes as copy;
+use anyhow::{Context, Result, ensure};
+use blkrepl_engine::tls::{self, Expect, Purpose};
+use blkrepl_nbd::{ClientOptions, Membership, Target, WithoutTls, is_local, keepalive, proto};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes as copy};
 use tokio::net::{TcpStream, UnixListener, UnixSocket, UnixStream};
 use tokio::task::JoinSet;
 
 use super::TICK;
 use super::job::{Job, Limit};
+use crate::config;
+use crate::map::access::Access;
 use crate::map::locator::target_of;
 
 const DIR: &str = "/run/blkrepl/nbd";
@@ -23,6 +27,10 @@ const DIR: &str = "/run/blkrepl/nbd";
 const BUFFER: usize = 256 << 10;
 /// Connections at once; further ones wait.
 const CONNECTIONS_MAX: usize = 64;
+/// Longest time from the server's greeting to the end of the handshake of TLS.
+const TLS_LIMIT: Duration = Duration::from_secs(30);
+/// Longest text of a refusal, in bytes.
+const REFUSAL_BYTES_MAX: usize = 16 << 10;
 
 fn path(volume: &str) -> String {
     format!("{DIR}/{volume}.sock")
@@ -52,7 +60,9 @@ impl Relay {
     /// Starts one for the volume at this place of the description, once this host may write to it.
     pub(super) fn start(job: &Arc<Job>, limit: Limit, place: usize) -> Result<Self> {
         let volume = job.spec().volumes[place].name.clone();
-        job.retry(limit, || admits(primary(job, place).context("its primary has no NBD address")?, &volume))?;
+        let access = Access::of_node(&config::load(&job.site.config)?);
+        let target = || primary(job, place).context("its primary has no NBD address");
+        job.retry(limit, || admits(&access, &target()?, &volume))?;
         let path = path(&volume);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = job.unless_aborted(|| {
@@ -68,7 +78,7 @@ impl Relay {
         let thread = std::thread::Builder::new().spawn(move || {
             runtime.block_on(async {
                 tokio::select! {
-                    () = serve(&served, place, listener) => {}
+                    () = serve(&served, &access, place, listener) => {}
                     _ = stopped => remove(&volume),
                 }
             });
@@ -90,12 +100,13 @@ impl Drop for Relay {
 }
 
 /// The primary lets this host write. Few clients try twice at their start.
-fn admits(target: Target, volume: &str) -> Result<()> {
-    connect_raw(&NbdUri { target, export: volume.into() }, ClientOptions::default())?;
+fn admits(access: &Access, target: &Target, volume: &str) -> Result<()> {
+    let server = access.open(target, ClientOptions::default(), Purpose::Plain, || true)?;
+    server.hand_over(volume, Membership::default())?;
     Ok(())
 }
 
-async fn serve(job: &Job, place: usize, listener: UnixListener) {
+async fn serve(job: &Job, access: &Access, place: usize, listener: UnixListener) {
     let (mut connections, mut target) = (JoinSet::new(), None);
     while job.aborted().is_none() {
         let now = primary(job, place);
@@ -106,7 +117,11 @@ async fn serve(job: &Job, place: usize, listener: UnixListener) {
         tokio::select! {
             Ok((client, _)) = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
                 if let Some(target) = target.clone() {
-                    connections.spawn(pass(client, target));
+                    let access = access.clone();
+                    connections.spawn(async move {
+                        let passed = pass(client, &access, &target).await;
+                        passed.unwrap_or_else(|error| tracing::debug!("a connection to {target} ends: {error:#}"));
+                    });
                 }
             }
             () = tokio::time::sleep(TICK) => {}
@@ -114,17 +129,47 @@ async fn serve(job: &Job, place: usize, listener: UnixListener) {
     }
 }
 
-async fn pass(mut client: UnixStream, target: Target) -> std::io::Result<(u64, u64)> {
-    match target {
-        Target::Unix(path) => copy(&mut client, &mut UnixStream::connect(path).await?, BUFFER, BUFFER).await,
-        Target::Tcp { host, port } => {
-            let mut server = TcpStream::connect((host, port)).await?;
-            server.set_nodelay(true)?;
-            // A client that only waits for an answer would never learn that the other end has given the connection up.
-            keepalive::watch(&server, keepalive::CLIENTS)?;
-            // What is unsent when the run ends must not arrive later.
-            rustix::net::sockopt::set_socket_linger(&server, Some(Duration::ZERO))?;
-            copy(&mut client, &mut server, BUFFER, BUFFER).await
+async fn pass(mut client: UnixStream, access: &Access, target: &Target) -> Result<()> {
+    let mut server = match target {
+        Target::Unix(path) => {
+            copy(&mut client, &mut UnixStream::connect(path).await?, BUFFER, BUFFER).await?;
+            return Ok(());
         }
+        Target::Tcp { host, port } => TcpStream::connect((host.as_str(), *port)).await?,
+    };
+    server.set_nodelay(true)?;
+    // A client that only waits for an answer would never learn that the other end has given the connection up.
+    keepalive::watch(&server, keepalive::CLIENTS)?;
+    // What is unsent when the run ends must not arrive later.
+    rustix::net::sockopt::set_socket_linger(&server, Some(Duration::ZERO))?;
+    if let Some((identity, without)) = access.choose(is_local(&server), || true)? {
+        let end = tokio::time::Instant::now() + TLS_LIMIT;
+        if tokio::time::timeout_at(end, ask_for_tls(&mut client, &mut server)).await?? {
+            let handshake = tls::connect(server, &identity, Purpose::Plain, Expect::Host(target.host()));
+            let mut server = tokio::time::timeout_at(end, handshake).await??;
+            server.read_ahead();
+            copy(&mut client, &mut server, BUFFER, BUFFER).await?;
+            return Ok(());
+        }
+        ensure!(without == WithoutTls::GoOn, "the server does not offer TLS");
     }
+    copy(&mut client, &mut server, BUFFER, BUFFER).await?;
+    Ok(())
+}
+
+/// Lets both ends greet each other, and puts `NBD_OPT_STARTTLS` before the client's first option. True if the server
+/// agrees. The client sees nothing of it.
+async fn ask_for_tls(client: &mut UnixStream, server: &mut TcpStream) -> Result<bool> {
+    let (mut greeting, mut flags) = ([0; proto::GREETING_LEN], [0; 4]);
+    server.read_exact(&mut greeting).await?;
+    client.write_all(&greeting).await?;
+    client.read_exact(&mut flags).await?;
+    let option = proto::NBD_OPT_STARTTLS.to_be_bytes();
+    server.write_all(&[&flags[..], &proto::IHAVEOPT.to_be_bytes(), &option, &[0; 4]].concat()).await?;
+    let answers = (server.read_u64().await?, server.read_u32().await?);
+    let (reply, len) = (server.read_u32().await?, server.read_u32().await? as usize);
+    let is_answer = answers == (proto::NBD_REP_MAGIC, proto::NBD_OPT_STARTTLS) && len <= REFUSAL_BYTES_MAX;
+    ensure!(is_answer, "the server breaks the protocol");
+    server.read_exact(&mut vec![0; len]).await?;
+    Ok(reply == proto::NBD_REP_ACK)
 }

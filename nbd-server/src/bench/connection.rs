@@ -8,16 +8,12 @@
 //! Allocates nothing after [`Connection::new`].
 
 use std::collections::VecDeque;
-use std::io::IoSlice;
-use std::os::fd::OwnedFd;
+use std::io::{ErrorKind, IoSlice};
 use std::time::Instant;
-
-use rustix::io::Errno;
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags};
 
 use super::job::Job;
 use super::recorder::Recorder;
-use crate::client::NbdError;
+use crate::client::{NbdError, Sock};
 use crate::proto::{self, REQUEST_LEN, RequestHeader, SIMPLE_REPLY_LEN};
 
 /// Bytes taken from the socket at once: what a depth of 32 reads of 4 KiB brings fits twice.
@@ -88,8 +84,8 @@ impl<'p> Connection<'p> {
         self.busy == 0
     }
 
-    pub(super) fn wants_to_send(&self) -> bool {
-        !self.unsent.is_empty()
+    pub(super) fn wants_to_send(&self, sock: &Sock) -> bool {
+        !self.unsent.is_empty() || sock.has_unsent()
     }
 
     fn start(&mut self, index: usize, recorder: &mut Recorder, now: Instant) {
@@ -115,7 +111,7 @@ impl<'p> Connection<'p> {
     }
 
     /// Sends what fits without waiting.
-    pub(super) fn send(&mut self, sock: &OwnedFd) -> Result<(), NbdError> {
+    pub(super) fn send(&mut self, sock: &mut Sock) -> Result<(), NbdError> {
         while !self.unsent.is_empty() {
             let mut pieces = [IoSlice::new(&[]); PIECES_MAX];
             let mut used = 0;
@@ -131,15 +127,16 @@ impl<'p> Connection<'p> {
                     }
                 }
             }
-            let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-            match rustix::net::sendmsg(sock, &pieces[..used], &mut SendAncillaryBuffer::default(), flags) {
+            match sock.send(&pieces[..used]) {
                 Ok(sent) => self.sent(sent),
-                Err(Errno::AGAIN) => return Ok(()),
-                Err(Errno::INTR) => {}
+                Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(e) => return Err(NbdError::Disconnected(e.to_string())),
             }
         }
-        Ok(())
+        match sock.flush() {
+            Err(e) if e.kind() != ErrorKind::WouldBlock => Err(NbdError::Disconnected(e.to_string())),
+            _ => Ok(()),
+        }
     }
 
     fn message(&self, index: u32) -> (&[u8], &[u8]) {
@@ -163,24 +160,31 @@ impl<'p> Connection<'p> {
     /// Takes in what the server sent, waiting for it or not; false if there was nothing (in time).
     pub(super) fn receive(
         &mut self,
-        sock: &OwnedFd,
+        sock: &mut Sock,
+        wait: bool,
+        recorder: &mut Recorder,
+    ) -> Result<bool, NbdError> {
+        let got = self.receive_once(sock, wait, recorder)?;
+        while sock.has_unread() {
+            self.receive_once(sock, false, recorder)?;
+        }
+        Ok(got)
+    }
+
+    fn receive_once(
+        &mut self,
+        sock: &mut Sock,
         wait: bool,
         recorder: &mut Recorder,
     ) -> Result<bool, NbdError> {
         self.stage.copy_within(self.stage_at..self.stage_end, 0);
         self.stage_end -= self.stage_at;
         self.stage_at = 0;
-        let flags = if wait { RecvFlags::empty() } else { RecvFlags::DONTWAIT };
-        let got = loop {
-            match rustix::net::recv(sock, &mut self.stage[self.stage_end..], flags) {
-                Ok((_, 0)) => {
-                    return Err(NbdError::Disconnected("the server closed the connection".into()));
-                }
-                Ok((_, got)) => break got,
-                Err(Errno::AGAIN) => return Ok(false),
-                Err(Errno::INTR) => {}
-                Err(e) => return Err(NbdError::Disconnected(e.to_string())),
-            }
+        let got = match sock.receive(&mut self.stage[self.stage_end..], wait) {
+            Ok(0) => return Err(NbdError::Disconnected("the server closed the connection".into())),
+            Ok(got) => got,
+            Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(false),
+            Err(e) => return Err(NbdError::Disconnected(e.to_string())),
         };
         self.stage_end += got;
         let now = Instant::now();
@@ -238,16 +242,17 @@ impl<'p> Connection<'p> {
     }
 
     /// Tells the server that no more requests will come. A courtesy: the connection is closed after it.
-    pub(super) fn say_goodbye(&self, sock: &OwnedFd) {
+    pub(super) fn say_goodbye(&self, sock: &mut Sock) {
         let header =
             RequestHeader { flags: 0, command: proto::NBD_CMD_DISC, handle: u64::MAX, offset: 0, len: 0 };
-        let _ = rustix::net::send(sock, &header.encode(), SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+        let _ = sock.send(&[IoSlice::new(&header.encode())]);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
+    use std::os::fd::OwnedFd;
     use std::os::unix::net::UnixStream;
 
     use super::super::cpu::CpuMeter;
@@ -259,17 +264,17 @@ mod tests {
     const BLOCK: usize = 64;
 
     /// A connection with operations in each of its slots, sent, and the server's end.
-    fn connected(job: Job, depth: usize, payload: &[u8]) -> (Connection<'_>, Recorder, OwnedFd, UnixStream) {
+    fn connected(job: Job, depth: usize, payload: &[u8]) -> (Connection<'_>, Recorder, Sock, UnixStream) {
         let (ours, server) = UnixStream::pair().unwrap();
-        let sock = OwnedFd::from(ours);
+        let mut sock = Sock::from(OwnedFd::from(ours));
         set_blocking(&sock).unwrap();
         let options = BenchOptions { warm_up: std::time::Duration::ZERO, ..BenchOptions::new(job, depth) };
         let places = Places::new(job, 0, 1 << 20, 1);
         let mut recorder = Recorder::new(&options, places, CpuMeter::new(&[]).unwrap()).unwrap();
         let mut connection = Connection::new(job, depth, payload);
         connection.start_all(&mut recorder, Instant::now());
-        connection.send(&sock).unwrap();
-        assert!(!connection.wants_to_send() && !connection.is_idle());
+        connection.send(&mut sock).unwrap();
+        assert!(!connection.wants_to_send(&sock) && !connection.is_idle());
         (connection, recorder, sock, server)
     }
 
@@ -290,7 +295,7 @@ mod tests {
     #[test]
     fn replies_may_come_in_any_order_and_in_pieces() {
         let payload = [7; BLOCK];
-        let (mut connection, mut recorder, sock, mut server) = connected(job(100), 3, &payload);
+        let (mut connection, mut recorder, mut sock, mut server) = connected(job(100), 3, &payload);
         let handles: Vec<u64> = (0..3).map(|_| next_request(&mut server).handle).collect();
         let mut bytes = Vec::new();
         for handle in handles.iter().rev() {
@@ -299,30 +304,30 @@ mod tests {
         }
         for piece in bytes.chunks(7) {
             server.write_all(piece).unwrap();
-            assert!(connection.receive(&sock, true, &mut recorder).unwrap());
+            assert!(connection.receive(&mut sock, true, &mut recorder).unwrap());
         }
         assert_eq!(recorder.report(1).reads, 3);
-        connection.send(&sock).unwrap();
+        connection.send(&mut sock).unwrap();
         let again: Vec<u64> = (0..3).map(|_| next_request(&mut server).handle).collect();
         assert_eq!(again, handles.iter().rev().copied().collect::<Vec<_>>(), "each slot goes on at once");
-        assert!(!connection.receive(&sock, false, &mut recorder).unwrap());
+        assert!(!connection.receive(&mut sock, false, &mut recorder).unwrap());
     }
 
     #[test]
     fn a_write_and_its_flush_are_one_operation() {
         let payload = [7; BLOCK];
         let job = Job { flush_after_write: true, ..job(0) };
-        let (mut connection, mut recorder, sock, mut server) = connected(job, 1, &payload);
+        let (mut connection, mut recorder, mut sock, mut server) = connected(job, 1, &payload);
         let write = next_request(&mut server);
         assert_eq!(write.command, proto::NBD_CMD_WRITE);
         server.write_all(&encode_simple_reply(None, write.handle)).unwrap();
-        connection.receive(&sock, true, &mut recorder).unwrap();
+        connection.receive(&mut sock, true, &mut recorder).unwrap();
         assert_eq!(recorder.report(1).operations, 0);
-        connection.send(&sock).unwrap();
+        connection.send(&mut sock).unwrap();
         let flush = next_request(&mut server);
         assert_eq!((flush.command, flush.offset, flush.len), (proto::NBD_CMD_FLUSH, 0, 0));
         server.write_all(&encode_simple_reply(None, flush.handle)).unwrap();
-        connection.receive(&sock, true, &mut recorder).unwrap();
+        connection.receive(&mut sock, true, &mut recorder).unwrap();
         assert_eq!(recorder.report(1).operations, 1);
     }
 
@@ -330,7 +335,7 @@ mod tests {
     fn a_large_write_leaves_in_pieces_and_whole() {
         let payload: Vec<u8> = (0..1 << 20).map(|i: u32| u8::try_from(i % 251).unwrap()).collect();
         let (ours, mut server) = UnixStream::pair().unwrap();
-        let sock = OwnedFd::from(ours);
+        let mut sock = Sock::from(OwnedFd::from(ours));
         let job = Job { block_size: 1 << 20, ..job(0) };
         let options = BenchOptions::new(job, 2);
         let places = Places::new(job, 0, 1 << 21, 1);
@@ -342,8 +347,8 @@ mod tests {
             server.read_exact(&mut all).unwrap();
             all
         });
-        while connection.wants_to_send() {
-            connection.send(&sock).unwrap();
+        while connection.wants_to_send(&sock) {
+            connection.send(&mut sock).unwrap();
             std::thread::yield_now();
         }
         let all = reader.join().unwrap();
@@ -361,9 +366,9 @@ mod tests {
             ([0; SIMPLE_REPLY_LEN], true),
             (encode_simple_reply(Some(NbdErrno::Io), 0), false),
         ] {
-            let (mut connection, mut recorder, sock, mut server) = connected(job(0), 1, &payload);
+            let (mut connection, mut recorder, mut sock, mut server) = connected(job(0), 1, &payload);
             server.write_all(&reply).unwrap();
-            let error = connection.receive(&sock, true, &mut recorder).unwrap_err();
+            let error = connection.receive(&mut sock, true, &mut recorder).unwrap_err();
             assert_eq!(matches!(error, NbdError::Protocol(_)), protocol, "{error}");
             assert_eq!(matches!(error, NbdError::Server(NbdErrno::Io)), !protocol, "{error}");
         }

@@ -1,6 +1,6 @@
 //! The load generator: makes one kind of load on an NBD export and measures it.
 //!
-//! For every server alike: it speaks plain NBD with simple replies, over a unix socket or TCP, on one
+//! For every server alike: it speaks NBD with simple replies, over a unix socket or TCP, with TLS or without, on one
 //! thread. Everything is allocated before the first request; in the loop there is no allocation, and at a
 //! depth above one several requests go out, and several replies come in, with one system call.
 //!
@@ -22,7 +22,7 @@ mod job;
 mod recorder;
 mod report;
 
-use std::os::fd::OwnedFd;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -31,7 +31,7 @@ pub use cpu::{CpuMeter, CpuSample};
 pub use job::{Job, Pattern, Spread};
 pub use report::{BenchReport, LatencyReport};
 
-use crate::client::{ClientOptions, ExportFacts, NbdError, connect_raw, connect_to_read};
+use crate::client::{ClientOptions, ExportFacts, Membership, NbdError, Negotiation, Sock};
 use crate::proto;
 use crate::uri::NbdUri;
 use connection::Connection;
@@ -108,9 +108,9 @@ pub fn run(uri: &NbdUri, options: &BenchOptions) -> Result<BenchReport, NbdError
     check_options(options)?;
     let mut socks = Vec::with_capacity(options.connections);
     let mut facts = None;
-    let connect = if options.job.writes() { connect_raw } else { connect_to_read };
+    let membership = Membership { only_reads: !options.job.writes(), ..Membership::default() };
     for _ in 0..options.connections {
-        let (sock, seen) = connect(uri, ClientOptions::default())?;
+        let (sock, seen) = Negotiation::to(uri, ClientOptions::default())?.go(&uri.export, membership)?;
         set_blocking(&sock)?;
         socks.push(sock);
         facts = Some(seen);
@@ -126,22 +126,26 @@ pub fn run(uri: &NbdUri, options: &BenchOptions) -> Result<BenchReport, NbdError
     for connection in &mut connections {
         connection.start_all(&mut recorder, now);
     }
-    match (socks.as_slice(), connections.as_mut_slice()) {
+    match (socks.as_mut_slice(), connections.as_mut_slice()) {
         ([sock], [connection]) => run_one(sock, connection, &mut recorder)?,
         (socks, connections) => run_many(socks, connections, &mut recorder)?,
     }
-    for (sock, connection) in socks.iter().zip(&connections) {
+    for (sock, connection) in socks.iter_mut().zip(&connections) {
         connection.say_goodbye(sock);
     }
     Ok(recorder.report(area))
 }
 
 /// The loop of a single connection: with nothing left to send it waits in the receive itself.
-fn run_one(sock: &OwnedFd, connection: &mut Connection<'_>, recorder: &mut Recorder) -> Result<(), NbdError> {
+fn run_one(
+    sock: &mut Sock,
+    connection: &mut Connection<'_>,
+    recorder: &mut Recorder,
+) -> Result<(), NbdError> {
     while !connection.is_idle() {
         connection.send(sock)?;
-        if connection.wants_to_send() {
-            poll_ready(&mut [PollFd::new(sock, PollFlags::IN | PollFlags::OUT)])?;
+        if connection.wants_to_send(sock) {
+            poll_ready(&mut [PollFd::new(&*sock, PollFlags::IN | PollFlags::OUT)])?;
             connection.receive(sock, false, recorder)?;
         } else if !connection.receive(sock, true, recorder)? {
             return Err(NbdError::TimedOut("an answer"));
@@ -151,24 +155,27 @@ fn run_one(sock: &OwnedFd, connection: &mut Connection<'_>, recorder: &mut Recor
 }
 
 fn run_many(
-    socks: &[OwnedFd],
+    socks: &mut [Sock],
     connections: &mut [Connection<'_>],
     recorder: &mut Recorder,
 ) -> Result<(), NbdError> {
+    // Second descriptors of the sockets, since the list outlasts each use of a socket.
+    let watched: Result<Vec<_>, _> = socks.iter().map(|sock| sock.as_fd().try_clone_to_owned()).collect();
+    let watched = watched.map_err(|e| NbdError::Disconnected(e.to_string()))?;
     let mut polled: Vec<PollFd<'_>> = Vec::with_capacity(socks.len());
     while connections.iter().any(|connection| !connection.is_idle()) {
         polled.clear();
-        for (sock, connection) in socks.iter().zip(connections.iter_mut()) {
+        for ((sock, fd), connection) in socks.iter_mut().zip(&watched).zip(connections.iter_mut()) {
             connection.send(sock)?;
             let mut flags = PollFlags::empty();
             flags.set(PollFlags::IN, !connection.is_idle());
-            flags.set(PollFlags::OUT, connection.wants_to_send());
-            polled.push(PollFd::new(sock, flags));
+            flags.set(PollFlags::OUT, connection.wants_to_send(sock));
+            polled.push(PollFd::new(fd, flags));
         }
         poll_ready(&mut polled)?;
         for (index, connection) in connections.iter_mut().enumerate() {
             if !(polled[index].revents() & !PollFlags::OUT).is_empty() && !connection.is_idle() {
-                connection.receive(&socks[index], false, recorder)?;
+                connection.receive(&mut socks[index], false, recorder)?;
             }
         }
     }
@@ -188,7 +195,7 @@ fn poll_ready(polled: &mut [PollFd<'_>]) -> Result<(), NbdError> {
 }
 
 /// Receives wait by themselves, so that a lone request costs two system calls; sends never do.
-fn set_blocking(sock: &OwnedFd) -> Result<(), NbdError> {
+fn set_blocking(sock: &Sock) -> Result<(), NbdError> {
     let broken = |e: rustix::io::Errno| NbdError::Disconnected(e.to_string());
     rustix::io::ioctl_fionbio(sock, false).map_err(broken)?;
     rustix::net::sockopt::set_socket_timeout(sock, rustix::net::sockopt::Timeout::Recv, Some(ANSWER_LIMIT))

@@ -2,9 +2,12 @@
 
 use std::io;
 
+use blkrepl_engine::tls::TlsError;
 use thiserror::Error;
 
 use crate::proto::{self, NbdErrno};
+
+const NBD_REP_ERR_TLS_REQD: u32 = proto::NBD_REP_FLAG_ERROR + 5;
 
 /// Why a call failed.
 #[derive(Debug, Error)]
@@ -38,6 +41,9 @@ pub enum NbdError {
     /// What came from the server is not NBD as this client speaks it. The connection is over.
     #[error("the server breaks the protocol: {0}")]
     Protocol(String),
+    /// TLS does not come about: a file is not usable, the server has none, or is not the one that is expected.
+    #[error("TLS: {0}")]
+    Tls(String),
     /// The call cannot be made into a request. The connection goes on.
     #[error("{0}")]
     Usage(String),
@@ -52,7 +58,16 @@ impl NbdError {
             Self::Connect { .. } | Self::Disconnected(_) | Self::TimedOut(_) => true,
             Self::Refused { kind, .. } => matches!(kind, RefusalKind::Policy | RefusalKind::Shutdown),
             Self::Server(errno) => *errno == NbdErrno::Shutdown,
-            Self::Protocol(_) | Self::Usage(_) => false,
+            Self::Protocol(_) | Self::Tls(_) | Self::Usage(_) => false,
+        }
+    }
+}
+
+impl From<TlsError> for NbdError {
+    fn from(error: TlsError) -> Self {
+        match error {
+            TlsError::Io(error) => super::sock::lost(&error),
+            error => Self::Tls(error.to_string()),
         }
     }
 }
@@ -72,6 +87,9 @@ pub enum RefusalKind {
     /// Another client host had the volume since the tenure that the client named.
     #[error("NBD_REP_ERR_BLKREPL_TENURE")]
     Tenure,
+    /// The server answers only inside TLS.
+    #[error("NBD_REP_ERR_TLS_REQD")]
+    TlsRequired,
     /// The server does not know the option.
     #[error("NBD_REP_ERR_UNSUP")]
     Unsupported,
@@ -88,6 +106,7 @@ impl RefusalKind {
             proto::NBD_REP_ERR_POLICY => Self::Policy,
             proto::NBD_REP_ERR_UNKNOWN => Self::Unknown,
             proto::NBD_REP_ERR_SHUTDOWN => Self::Shutdown,
+            NBD_REP_ERR_TLS_REQD => Self::TlsRequired,
             proto::NBD_REP_ERR_UNSUP => Self::Unsupported,
             proto::NBD_REP_ERR_BLKREPL_TENURE => Self::Tenure,
             other => Self::Other(other),

@@ -6,10 +6,11 @@
 use std::time::Instant;
 
 use blkrepl_engine::reactor::ClientSession;
+use blkrepl_engine::tls::{Channel, Identity, Purpose};
 
 use super::ClientOptions;
 use super::error::{NbdError, RefusalKind};
-use super::sock::Sock;
+use super::sock::{Sock, is_local};
 use crate::export::Place;
 use crate::proto::{self, be16, be32, be64};
 use crate::uri::{NbdUri, Target};
@@ -23,13 +24,13 @@ const PLACES_MAX: u32 = 64;
 
 /// What a client says of itself; only a server of blkrepl understands it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Membership {
-    /// Its client session.
-    pub(super) session: Option<ClientSession>,
-    /// The tenure that it belongs to.
-    pub(super) tenure: Option<u64>,
+pub struct Membership {
+    /// Its client session: once the connection is taken, nothing starts of those of earlier generations.
+    pub session: Option<ClientSession>,
+    /// The tenure that it was told when it was let in before.
+    pub tenure: Option<u64>,
     /// It will only read.
-    pub(super) only_reads: bool,
+    pub only_reads: bool,
 }
 
 /// What the server said about an export.
@@ -48,67 +49,175 @@ pub struct ExportFacts {
     pub tenure: Option<u64>,
 }
 
-/// Lists the exports of a server.
+/// A connection whose greetings are exchanged, for a client that decides about TLS by itself. All of it has one
+/// deadline.
+#[derive(Debug)]
+pub struct Negotiation {
+    sock: Sock,
+    deadline: Instant,
+}
+
+/// What a client makes of a server that refuses to start TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WithoutTls {
+    /// An error.
+    Fail,
+    /// A plain connection.
+    GoOn,
+}
+
+impl Negotiation {
+    /// Connects, without TLS so far.
+    ///
+    /// # Errors
+    /// What went wrong on the way.
+    pub fn open(target: &Target, options: ClientOptions) -> Result<Self, NbdError> {
+        let deadline = super::deadline_after(options.connect_timeout);
+        let mut sock = Sock::connect(target, deadline)?;
+        greet(&mut sock, deadline)?;
+        Ok(Self { sock, deadline })
+    }
+
+    /// Connects as the address says, with TLS or without. Its certificates are read now.
+    ///
+    /// # Errors
+    /// As [`Self::open`] and [`Self::start_tls`].
+    pub fn to(uri: &NbdUri, options: ClientOptions) -> Result<Self, NbdError> {
+        let Some(tls) = &uri.tls else { return Self::open(&uri.target, options) };
+        let identity = Identity::from_dir(&tls.certificates)?;
+        let host = tls.hostname.as_deref().unwrap_or(uri.target.host());
+        Self::open(&uri.target, options)?.start_tls(&identity, Purpose::Plain, host, WithoutTls::Fail)
+    }
+
+    /// The server is on this machine.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        is_local(&self.sock)
+    }
+
+    /// Goes on inside TLS, with a server that the identity's authority knows as `host`, or as a node.
+    ///
+    /// # Errors
+    /// [`NbdError::Tls`] if the server is another one, or has no TLS.
+    pub fn start_tls(
+        self,
+        identity: &Identity,
+        purpose: Purpose,
+        host: &str,
+        without: WithoutTls,
+    ) -> Result<Self, NbdError> {
+        let Self { mut sock, deadline } = self;
+        match tell(&mut sock, proto::NBD_OPT_STARTTLS, &[], deadline) {
+            Ok(()) => sock = sock.secure(identity, purpose, host, deadline)?,
+            Err(error @ NbdError::Refused { kind: RefusalKind::Shutdown, .. }) => return Err(error),
+            Err(NbdError::Refused { .. }) if without == WithoutTls::GoOn => {}
+            Err(NbdError::Refused { kind, message }) => {
+                return Err(NbdError::Tls(format!("the server does not offer it ({kind}): {message}")));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(Self { sock, deadline })
+    }
+
+    /// Asks a node of a cluster which nodes have a volume.
+    ///
+    /// # Errors
+    /// What went wrong on the way; also if the server is not one of blkrepl.
+    pub fn places(self, volume: &str) -> Result<Vec<Place>, NbdError> {
+        let listed = self.ask_list(proto::NBD_OPT_BLKREPL_NODES, volume.as_bytes(), PLACES_MAX)?;
+        let place = |(address, details): (String, Vec<u8>)| Place { address, primary: details == [1] };
+        Ok(listed.into_iter().map(place).collect())
+    }
+
+    /// Asks how large an export is now. Nobody is attached to it by that.
+    ///
+    /// # Errors
+    /// What went wrong on the way; also if it is not served there.
+    pub fn size_of(mut self, export: &str) -> Result<u64, NbdError> {
+        let facts = ask_export(&mut self.sock, proto::NBD_OPT_INFO, export, &[], self.deadline)?;
+        self.abort();
+        Ok(facts.size)
+    }
+
+    /// Negotiates up to the transmission phase, and hands over the socket with its keys. The socket blocks, and on TCP
+    /// has no delay.
+    ///
+    /// # Errors
+    /// [`NbdError::Refused`] with the server's text if it does not serve the export to this client.
+    pub fn hand_over(self, export: &str, membership: Membership) -> Result<(Channel, ExportFacts), NbdError> {
+        let (sock, facts) = self.go(export, membership)?;
+        rustix::io::ioctl_fionbio(&sock, false).map_err(|error| NbdError::Disconnected(error.to_string()))?;
+        Ok((sock.into_channel()?, facts))
+    }
+
+    /// Negotiates up to the transmission phase, for a client of this package.
+    pub(crate) fn go(
+        mut self,
+        export: &str,
+        membership: Membership,
+    ) -> Result<(Sock, ExportFacts), NbdError> {
+        let facts = go(&mut self.sock, export, membership, self.deadline)?;
+        // It takes effect with the next receive, so the socket can still change hands.
+        self.sock.settle();
+        Ok((self.sock, facts))
+    }
+
+    /// Sends one option that is answered by a list, of `most` entries at most: of names, and details.
+    fn ask_list(mut self, wanted: u32, data: &[u8], most: u32) -> Result<Vec<(String, Vec<u8>)>, NbdError> {
+        self.sock.send_all(&option(wanted, data), self.deadline)?;
+        let mut listed = Vec::new();
+        for _ in 0..=most {
+            let (reply, data) = receive_reply(&mut self.sock, wanted, self.deadline)?;
+            match reply {
+                proto::NBD_REP_ACK => {
+                    self.abort();
+                    return Ok(listed);
+                }
+                proto::NBD_REP_SERVER => listed.push(entry(&data)?),
+                other => {
+                    return Err(NbdError::Protocol(format!("option reply {other:#x} to option {wanted}")));
+                }
+            }
+        }
+        Err(NbdError::Protocol(format!("option {wanted} is answered by more than {most} entries")))
+    }
+
+    fn abort(mut self) {
+        // A courtesy; the server closes in any case.
+        let _ = self.sock.send_all(&option(proto::NBD_OPT_ABORT, &[]), self.deadline);
+    }
+}
+
+/// Lists the exports of the address's server.
 ///
 /// # Errors
 /// What went wrong on the way.
-pub fn list_exports(target: &Target, options: ClientOptions) -> Result<Vec<String>, NbdError> {
-    let listed = ask_list(target, proto::NBD_OPT_LIST, &[], REPLIES_MAX, options)?;
+pub fn list_exports(uri: &NbdUri, options: ClientOptions) -> Result<Vec<String>, NbdError> {
+    let listed = Negotiation::to(uri, options)?.ask_list(proto::NBD_OPT_LIST, &[], REPLIES_MAX)?;
     Ok(listed.into_iter().map(|(name, _)| name).collect())
 }
 
-/// Asks a node of a cluster which nodes have a volume.
+/// Asks a node of a cluster which nodes have the address's volume.
 ///
 /// # Errors
-/// What went wrong on the way; also if the server is not one of blkrepl.
-pub fn places(target: &Target, volume: &str, options: ClientOptions) -> Result<Vec<Place>, NbdError> {
-    let listed = ask_list(target, proto::NBD_OPT_BLKREPL_NODES, volume.as_bytes(), PLACES_MAX, options)?;
-    let place = |(address, details): (String, Vec<u8>)| Place { address, primary: details == [1] };
-    Ok(listed.into_iter().map(place).collect())
+/// As [`Negotiation::places`].
+pub fn places(uri: &NbdUri, options: ClientOptions) -> Result<Vec<Place>, NbdError> {
+    Negotiation::to(uri, options)?.places(&uri.export)
 }
 
-/// Sends one option that is answered by a list, of `most` entries at most: of names, and details.
-fn ask_list(
-    target: &Target,
-    wanted: u32,
-    data: &[u8],
-    most: u32,
-    options: ClientOptions,
-) -> Result<Vec<(String, Vec<u8>)>, NbdError> {
-    let deadline = super::deadline_after(options.connect_timeout);
-    let sock = Sock::connect(target, deadline)?;
-    greet(&sock, deadline)?;
-    sock.send_all(&option(wanted, data), deadline)?;
-    let mut listed = Vec::new();
-    for _ in 0..=most {
-        let (reply, data) = receive_reply(&sock, wanted, deadline)?;
-        match reply {
-            proto::NBD_REP_ACK => {
-                // A courtesy; the server closes in any case.
-                let _ = sock.send_all(&option(proto::NBD_OPT_ABORT, &[]), deadline);
-                return Ok(listed);
-            }
-            proto::NBD_REP_SERVER => listed.push(entry(&data)?),
-            other => return Err(NbdError::Protocol(format!("option reply {other:#x} to option {wanted}"))),
-        }
-    }
-    Err(NbdError::Protocol(format!("option {wanted} is answered by more than {most} entries")))
-}
-
-/// Negotiates up to the transmission phase.
-pub(super) fn go(
-    sock: &Sock,
+/// Says what the client is, and chooses the export.
+fn go(
+    sock: &mut Sock,
     export: &str,
     Membership { session, tenure, only_reads }: Membership,
     deadline: Instant,
 ) -> Result<ExportFacts, NbdError> {
-    greet(sock, deadline)?;
     if let Some(session) = session {
         let data = [&session.id.to_be_bytes()[..], &session.generation.to_be_bytes()].concat();
         tell(sock, proto::NBD_OPT_BLKREPL_SESSION, &data, deadline)?;
     }
     // A server that does not know the option has nothing to go by it.
-    let tell_if_known = |option, data: &[u8]| match tell(sock, option, data, deadline) {
+    let mut tell_if_known = |option, data: &[u8]| match tell(sock, option, data, deadline) {
         Err(NbdError::Refused { kind: RefusalKind::Unsupported, .. }) => Ok(()),
         told => told,
     };
@@ -129,18 +238,12 @@ pub(super) fn go(
 /// # Errors
 /// What went wrong on the way; also if it is not served there.
 pub fn size_of(uri: &NbdUri, options: ClientOptions) -> Result<u64, NbdError> {
-    let deadline = super::deadline_after(options.connect_timeout);
-    let sock = Sock::connect(&uri.target, deadline)?;
-    greet(&sock, deadline)?;
-    let facts = ask_export(&sock, proto::NBD_OPT_INFO, &uri.export, &[], deadline)?;
-    // A courtesy; the server closes in any case.
-    let _ = sock.send_all(&option(proto::NBD_OPT_ABORT, &[]), deadline);
-    Ok(facts.size)
+    Negotiation::to(uri, options)?.size_of(&uri.export)
 }
 
 /// Sends `NBD_OPT_GO` or `NBD_OPT_INFO`, and takes what the server says of the export.
 fn ask_export(
-    sock: &Sock,
+    sock: &mut Sock,
     asked: u32,
     export: &str,
     wanted: &[u16],
@@ -192,7 +295,7 @@ fn ask_export(
 }
 
 /// Tells the server something of the client, which it acknowledges.
-fn tell(sock: &Sock, wanted: u32, data: &[u8], deadline: Instant) -> Result<(), NbdError> {
+fn tell(sock: &mut Sock, wanted: u32, data: &[u8], deadline: Instant) -> Result<(), NbdError> {
     sock.send_all(&option(wanted, data), deadline)?;
     match receive_reply(sock, wanted, deadline)? {
         (proto::NBD_REP_ACK, _) => Ok(()),
@@ -200,7 +303,7 @@ fn tell(sock: &Sock, wanted: u32, data: &[u8], deadline: Instant) -> Result<(), 
     }
 }
 
-fn greet(sock: &Sock, deadline: Instant) -> Result<(), NbdError> {
+fn greet(sock: &mut Sock, deadline: Instant) -> Result<(), NbdError> {
     let mut greeting = [0; proto::GREETING_LEN];
     sock.receive_exact(&mut greeting, deadline)?;
     if be64(&greeting, 0) != proto::NBDMAGIC || be64(&greeting, 8) != proto::IHAVEOPT {
@@ -227,7 +330,7 @@ fn option(option: u32, data: &[u8]) -> Vec<u8> {
 }
 
 /// One reply to `option`; error replies come out as [`NbdError::Refused`].
-fn receive_reply(sock: &Sock, option: u32, deadline: Instant) -> Result<(u32, Vec<u8>), NbdError> {
+fn receive_reply(sock: &mut Sock, option: u32, deadline: Instant) -> Result<(u32, Vec<u8>), NbdError> {
     let mut header = [0; proto::OPTION_REPLY_HEADER_LEN];
     sock.receive_exact(&mut header, deadline)?;
     if be64(&header, 0) != proto::NBD_REP_MAGIC {

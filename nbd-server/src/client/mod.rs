@@ -17,14 +17,16 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 pub use error::{NbdError, RefusalKind};
-pub use handshake::{ExportFacts, list_exports, places, size_of};
+pub use handshake::{ExportFacts, Membership, Negotiation, WithoutTls, list_exports, places, size_of};
+pub use sock::is_local;
+
+pub(crate) use sock::Sock;
 
 use blkrepl_engine::reactor::ClientSession;
 
 use crate::proto::{self, NbdErrno, RequestHeader, SIMPLE_REPLY_LEN};
 use crate::uri::NbdUri;
-use handshake::Membership;
-use sock::{Ready, Sock};
+use sock::Ready;
 
 /// Bytes waiting to be sent at which a further request waits for room instead of being queued.
 const UNSENT_BYTES_MAX: usize = 64 << 20;
@@ -176,19 +178,17 @@ struct Reading {
 /// Connects and negotiates, and hands over the socket, which is non-blocking and on TCP without delay.
 ///
 /// # Errors
-/// As [`NbdClient::connect`].
+/// As [`NbdClient::connect`]; also for an address with TLS, whose keys only [`Negotiation::hand_over`] gives.
 pub fn connect_raw(uri: &NbdUri, options: ClientOptions) -> Result<(OwnedFd, ExportFacts), NbdError> {
-    let (sock, facts) = open(uri, Membership::default(), options)?;
-    Ok((sock.into_fd(), facts))
+    open_raw(uri, Membership::default(), options)
 }
 
 /// The same for a client that will only read: blkrepl's server then keeps nobody from writing for its sake.
 ///
 /// # Errors
-/// As [`NbdClient::connect`].
+/// As [`connect_raw`].
 pub fn connect_to_read(uri: &NbdUri, options: ClientOptions) -> Result<(OwnedFd, ExportFacts), NbdError> {
-    let (sock, facts) = open(uri, Membership { only_reads: true, ..Membership::default() }, options)?;
-    Ok((sock.into_fd(), facts))
+    open_raw(uri, Membership { only_reads: true, ..Membership::default() }, options)
 }
 
 /// As [`connect_raw`], for a connection of a client session: once it is taken, nothing starts of those of earlier
@@ -216,29 +216,29 @@ pub fn connect_in_tenure(
     tenure: Option<u64>,
     options: ClientOptions,
 ) -> Result<(OwnedFd, ExportFacts), NbdError> {
-    let (sock, facts) = open(uri, Membership { session: Some(session), tenure, only_reads: false }, options)?;
-    Ok((sock.into_fd(), facts))
+    open_raw(uri, Membership { session: Some(session), tenure, only_reads: false }, options)
 }
 
-fn open(
+fn open_raw(
     uri: &NbdUri,
     membership: Membership,
     options: ClientOptions,
-) -> Result<(Sock, ExportFacts), NbdError> {
-    let deadline = deadline_after(options.connect_timeout);
-    let sock = Sock::connect(&uri.target, deadline)?;
-    let facts = handshake::go(&sock, &uri.export, membership, deadline)?;
-    Ok((sock, facts))
+) -> Result<(OwnedFd, ExportFacts), NbdError> {
+    if uri.tls.is_some() {
+        return Err(NbdError::Usage(format!("{uri} needs TLS, and a bare socket has none")));
+    }
+    let (sock, facts) = Negotiation::to(uri, options)?.go(&uri.export, membership)?;
+    Ok((sock.into_channel()?.fd, facts))
 }
 
 impl NbdClient {
-    /// Connects to an export with `NBD_OPT_GO`.
+    /// Connects to an export with `NBD_OPT_GO`, inside TLS if the address says so.
     ///
     /// # Errors
     /// [`NbdError::Refused`] with the server's text if it does not serve the export; otherwise what went
     /// wrong on the way.
     pub fn connect(uri: &NbdUri, options: ClientOptions) -> Result<Self, NbdError> {
-        let (sock, facts) = open(uri, Membership::default(), options)?;
+        let (sock, facts) = Negotiation::to(uri, options)?.go(&uri.export, Membership::default())?;
         Ok(Self {
             sock,
             facts,
@@ -419,7 +419,7 @@ impl NbdClient {
             if sent || received {
                 return Ok(true);
             }
-            let want = Ready { read: true, write: self.out_at < self.out.len() };
+            let want = Ready { read: true, write: self.out_at < self.out.len() || self.sock.has_unsent() };
             match self.sock.wait(want, deadline) {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
@@ -430,7 +430,7 @@ impl NbdClient {
 
     /// Sends what it can without waiting, bypassing the (empty) queue; gives the number of bytes. An error
     /// shows again when the rest is sent or the next reply is awaited.
-    fn send_now(&self, header: &[u8], payload: &[u8]) -> usize {
+    fn send_now(&mut self, header: &[u8], payload: &[u8]) -> usize {
         self.sock.send(&[io::IoSlice::new(header), io::IoSlice::new(payload)]).unwrap_or(0)
     }
 
@@ -438,6 +438,7 @@ impl NbdClient {
     /// worth more than a send error, so that is left for the receiving side to find.
     fn send_queued(&mut self) -> bool {
         let before = self.out_at;
+        let _found_by_receiving = self.sock.flush();
         while self.out_at < self.out.len() {
             match self.sock.send(&[io::IoSlice::new(&self.out[self.out_at..])]) {
                 Ok(0) => break,
@@ -479,7 +480,7 @@ impl NbdClient {
                 }
             };
             let direct = room.len();
-            match self.sock.receive(room) {
+            match self.sock.receive(room, false) {
                 Ok(0) => return Err(self.fail_text("the server closed the connection")),
                 Ok(got) => {
                     moved = true;

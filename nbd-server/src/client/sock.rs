@@ -1,22 +1,30 @@
-//! A non-blocking socket, TCP or unix, with waits that have a deadline.
+//! A socket, TCP or unix, with or without TLS, and with waits that have a deadline.
 //!
-//! Never blocks outside [`Sock::wait`], but for the name resolution of a TCP host.
+//! Never blocks unless it is asked to wait, but for the name resolution of a TCP host.
 
+use std::cell::Cell;
 use std::io::{self, IoSlice, Read, Write};
-use std::net::{Shutdown, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use blkrepl_engine::tls::{
+    self, Channel, Expect, Identity, PLAIN_LEN_MAX, Protection, Purpose, TlsError, TlsStream,
+};
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::io::retry_on_intr;
+use rustix::net::{
+    AddressFamily, RecvFlags, SendAncillaryBuffer, SendFlags, SocketAddrUnix, SocketFlags, SocketType,
+};
 
 use super::error::NbdError;
 use crate::uri::Target;
 
 /// Pause between attempts to get into the full backlog of a unix socket; poll(2) cannot wait for that.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
+/// Most bytes of short parts that are put together, so that they share records and a system call.
+const GATHERED_BYTES_MAX: usize = 8 * PLAIN_LEN_MAX;
 
 /// What to wait for.
 #[derive(Clone, Copy, Debug)]
@@ -25,115 +33,304 @@ pub(super) struct Ready {
     pub(super) write: bool,
 }
 
+/// The socket itself. A send never waits.
 #[derive(Debug)]
-pub(super) enum Sock {
-    Tcp(TcpStream),
-    Unix(UnixStream),
+struct Raw {
+    fd: OwnedFd,
+    /// A receive waits, if the socket is a blocking one.
+    waits: Cell<bool>,
+    /// The last receive got less than it asked for: the call that would say "nothing more" is spared.
+    is_dry: Cell<bool>,
+}
+
+impl Raw {
+    fn send(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        Ok(retry_on_intr(|| {
+            rustix::net::sendmsg(&self.fd, parts, &mut SendAncillaryBuffer::default(), flags)
+        })?)
+    }
+
+    fn receive(&self, buf: &mut [u8], waits: bool) -> io::Result<usize> {
+        let flags = if waits { RecvFlags::empty() } else { RecvFlags::DONTWAIT };
+        Ok(retry_on_intr(|| rustix::net::recv(&self.fd, &mut *buf, flags))?.1)
+    }
+
+    fn wait(&self, want: Ready, deadline: Instant) -> io::Result<bool> {
+        let mut flags = PollFlags::empty();
+        flags.set(PollFlags::IN, want.read);
+        flags.set(PollFlags::OUT, want.write);
+        let ready = retry_on_intr(|| {
+            // A span that does not fit into a timespec is as good as none.
+            let left = Timespec::try_from(deadline.saturating_duration_since(Instant::now())).ok();
+            rustix::event::poll(&mut [PollFd::new(&self.fd, flags)], left.as_ref())
+        });
+        Ok(ready? > 0)
+    }
+}
+
+impl Read for Raw {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        if self.is_dry.get() && !self.waits.get() {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let got = self.receive(buf, self.waits.get())?;
+        self.is_dry.set(got < buf.len());
+        Ok(got)
+    }
+}
+
+impl Write for Raw {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.send(&[IoSlice::new(bytes)])
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+enum Way {
+    Plain(Raw),
+    Tls(TlsStream<Raw>),
+}
+
+#[derive(Debug)]
+pub(crate) struct Sock {
+    way: Way,
+    gathered: Vec<u8>,
+    /// TLS holds bytes that it took, and that the socket had no room for.
+    unsent: bool,
+    /// The last receive filled its buffer, and TLS may hold more.
+    unread: bool,
+    /// What came behind the bytes of the last receive.
+    failure: Option<io::Error>,
+}
+
+impl From<OwnedFd> for Sock {
+    fn from(fd: OwnedFd) -> Self {
+        Self::of(Way::Plain(Raw { fd, waits: Cell::new(false), is_dry: Cell::new(false) }))
+    }
 }
 
 impl Sock {
-    pub(super) fn connect(target: &Target, deadline: Instant) -> Result<Self, NbdError> {
-        let connected = match target {
-            Target::Tcp { host, port } => connect_tcp(host, *port, deadline).map(Self::Tcp),
-            Target::Unix(path) => connect_unix(path, deadline).map(Self::Unix),
-        };
-        connected.map_err(|source| NbdError::Connect { target: target.to_string(), source })
+    fn of(way: Way) -> Self {
+        Self { way, gathered: Vec::new(), unsent: false, unread: false, failure: None }
     }
 
-    pub(super) fn into_fd(self) -> OwnedFd {
-        match self {
-            Self::Tcp(stream) => stream.into(),
-            Self::Unix(stream) => stream.into(),
+    pub(super) fn connect(target: &Target, deadline: Instant) -> Result<Self, NbdError> {
+        let connected = match target {
+            Target::Tcp { host, port } => connect_tcp(host, *port, deadline).map(OwnedFd::from),
+            Target::Unix(path) => connect_unix(path, deadline),
+        };
+        connected.map(Self::from).map_err(|source| NbdError::Connect { target: target.to_string(), source })
+    }
+
+    fn raw(&self) -> &Raw {
+        match &self.way {
+            Way::Plain(raw) => raw,
+            Way::Tls(stream) => stream.socket(),
         }
     }
 
-    /// Sends what fits without waiting.
-    pub(super) fn send(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-        retry_interrupted(|| match self {
-            Self::Tcp(stream) => (&*stream).write_vectored(parts),
-            Self::Unix(stream) => (&*stream).write_vectored(parts),
-        })
+    /// Shakes hands as a client of TLS.
+    pub(super) fn secure(
+        mut self,
+        identity: &Identity,
+        purpose: Purpose,
+        host: &str,
+        deadline: Instant,
+    ) -> Result<Self, NbdError> {
+        let patient = Patient { sock: &mut self, deadline };
+        let (_, records) =
+            tls::connect_blocking(patient, identity, purpose, Expect::Host(host))?.into_parts()?;
+        let Way::Plain(raw) = self.way else { return Err(NbdError::Usage("TLS was started twice".into())) };
+        Ok(Self::of(Way::Tls(TlsStream::new(raw, records))))
     }
 
-    /// Takes what is there without waiting; 0 is the end of the stream.
-    pub(super) fn receive(&self, buf: &mut [u8]) -> io::Result<usize> {
-        retry_interrupted(|| match self {
-            Self::Tcp(stream) => (&*stream).read(buf),
-            Self::Unix(stream) => (&*stream).read(buf),
-        })
+    /// The socket stays here for good: TLS may take more from it than is asked for.
+    pub(super) fn settle(&mut self) {
+        if let Way::Tls(stream) = &mut self.way {
+            stream.read_ahead();
+            self.gathered.reserve(GATHERED_BYTES_MAX);
+        }
+    }
+
+    /// The socket as it is, and its keys.
+    pub(super) fn into_channel(self) -> Result<Channel, NbdError> {
+        match self.way {
+            Way::Plain(raw) => Ok(raw.fd.into()),
+            Way::Tls(stream) => {
+                let (raw, records) = stream.into_parts()?;
+                Ok(Channel { fd: raw.fd, protection: Protection::Records(Box::new(records)) })
+            }
+        }
+    }
+
+    /// Takes what it can without waiting. Some of that may be left for [`Self::flush`].
+    pub(crate) fn send(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        let stream = match &mut self.way {
+            Way::Plain(raw) => return raw.send(parts),
+            Way::Tls(stream) => stream,
+        };
+        // Before anything is copied that could not be taken.
+        stream.flush()?;
+        let taken = match parts {
+            [first, rest @ ..] if first.len() >= PLAIN_LEN_MAX || rest.is_empty() => stream.write(first)?,
+            _ => {
+                self.gathered.clear();
+                for part in parts {
+                    let room = GATHERED_BYTES_MAX - self.gathered.len();
+                    self.gathered.extend_from_slice(&part[..part.len().min(room)]);
+                }
+                stream.write(&self.gathered)?
+            }
+        };
+        // They are taken whatever becomes of them. An error shows again at the next flush.
+        self.unsent = stream.flush().is_err();
+        Ok(taken)
+    }
+
+    /// Sends what is left of earlier sends, without waiting.
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        let Way::Tls(stream) = &mut self.way else { return Ok(()) };
+        let flushed = stream.flush();
+        self.unsent = flushed.as_ref().is_err_and(would_block);
+        flushed
+    }
+
+    /// There is something for [`Self::flush`].
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.unsent
+    }
+
+    /// Takes what is there; 0 is the end of the stream. `waits`: a blocking socket waits for the first byte.
+    pub(crate) fn receive(&mut self, buf: &mut [u8], waits: bool) -> io::Result<usize> {
+        let stream = match &mut self.way {
+            Way::Plain(raw) => return raw.receive(buf, waits),
+            Way::Tls(stream) => stream,
+        };
+        self.unread = false;
+        if let Some(failure) = self.failure.take() {
+            return Err(failure);
+        }
+        stream.socket().is_dry.set(false);
+        let mut got = 0;
+        while got < buf.len() {
+            stream.socket().waits.set(waits && got == 0);
+            match stream.read(&mut buf[got..]) {
+                Ok(0) => break,
+                Ok(more) => got += more,
+                Err(error) if got == 0 => return Err(error),
+                Err(error) => {
+                    self.failure = Some(error).filter(|error| !would_block(error));
+                    break;
+                }
+            }
+        }
+        self.unread = got == buf.len() || self.failure.is_some();
+        Ok(got)
+    }
+
+    /// There may be something for [`Self::receive`] of which poll(2) does not tell.
+    pub(crate) fn has_unread(&self) -> bool {
+        self.unread
     }
 
     /// Waits until the socket is ready in one of the wanted ways (or broken); false at the deadline.
     pub(super) fn wait(&self, want: Ready, deadline: Instant) -> io::Result<bool> {
-        let mut flags = PollFlags::empty();
-        flags.set(PollFlags::IN, want.read);
-        flags.set(PollFlags::OUT, want.write);
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            // A span that does not fit into a timespec is as good as none.
-            let left = Timespec::try_from(left).ok();
-            match rustix::event::poll(&mut [PollFd::new(self, flags)], left.as_ref()) {
-                Ok(0) => return Ok(false),
-                Ok(_) => return Ok(true),
-                Err(rustix::io::Errno::INTR) => {}
-                Err(e) => return Err(e.into()),
-            }
-        }
+        self.raw().wait(want, deadline)
     }
 
     /// Fills `buf` by the deadline.
-    pub(super) fn receive_exact(&self, mut buf: &mut [u8], deadline: Instant) -> Result<(), NbdError> {
-        while !buf.is_empty() {
-            match self.receive(buf) {
-                Ok(0) => return Err(NbdError::Disconnected("the server closed the connection".into())),
-                Ok(got) => buf = &mut buf[got..],
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                    self.wait_for(Ready { read: true, write: false }, deadline)?;
-                }
-                Err(e) => return Err(NbdError::Disconnected(e.to_string())),
-            }
-        }
-        Ok(())
+    pub(super) fn receive_exact(&mut self, buf: &mut [u8], deadline: Instant) -> Result<(), NbdError> {
+        Patient { sock: self, deadline }.read_exact(buf).map_err(|error| lost(&error))
     }
 
     /// Sends all of `bytes` by the deadline.
-    pub(super) fn send_all(&self, mut bytes: &[u8], deadline: Instant) -> Result<(), NbdError> {
-        while !bytes.is_empty() {
-            match self.send(&[IoSlice::new(bytes)]) {
-                Ok(sent) => bytes = &bytes[sent..],
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                    self.wait_for(Ready { read: false, write: true }, deadline)?;
-                }
-                Err(e) => return Err(NbdError::Disconnected(e.to_string())),
-            }
-        }
-        Ok(())
-    }
-
-    fn wait_for(&self, want: Ready, deadline: Instant) -> Result<(), NbdError> {
-        match self.wait(want, deadline) {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(NbdError::TimedOut("the server in the negotiation")),
-            Err(e) => Err(NbdError::Disconnected(e.to_string())),
-        }
+    pub(super) fn send_all(&mut self, bytes: &[u8], deadline: Instant) -> Result<(), NbdError> {
+        let mut patient = Patient { sock: self, deadline };
+        patient.write_all(bytes).and_then(|()| patient.flush()).map_err(|error| lost(&error))
     }
 
     /// Ends the connection in both directions. Errors mean that it has ended already.
     pub(super) fn shutdown(&self) {
-        let _ = match self {
-            Self::Tcp(stream) => stream.shutdown(Shutdown::Both),
-            Self::Unix(stream) => stream.shutdown(Shutdown::Both),
-        };
+        let _ = rustix::net::shutdown(self, rustix::net::Shutdown::Both);
     }
 }
 
 impl AsFd for Sock {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        match self {
-            Self::Tcp(stream) => stream.as_fd(),
-            Self::Unix(stream) => stream.as_fd(),
+        self.raw().fd.as_fd()
+    }
+}
+
+/// A socket in a negotiation: each call waits, until the deadline.
+struct Patient<'a> {
+    sock: &'a mut Sock,
+    deadline: Instant,
+}
+
+impl Patient<'_> {
+    fn insist<T>(&mut self, read: bool, mut call: impl FnMut(&mut Sock) -> io::Result<T>) -> io::Result<T> {
+        loop {
+            match call(self.sock) {
+                Err(error) if would_block(&error) => {}
+                done => return done,
+            }
+            if !self.sock.wait(Ready { read, write: !read }, self.deadline)? {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
         }
     }
+}
+
+impl Read for Patient<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        self.insist(true, |sock| sock.receive(buf, false))
+    }
+}
+
+impl Write for Patient<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.insist(false, |sock| sock.send(&[IoSlice::new(bytes)]))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.insist(false, Sock::flush)
+    }
+}
+
+fn would_block(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::WouldBlock
+}
+
+/// What an error of the socket means in a negotiation.
+pub(super) fn lost(error: &io::Error) -> NbdError {
+    match (error.kind(), TlsError::within(error)) {
+        // In TLS 1.3 a server's verdict on the client's certificate comes after the handshake.
+        (_, Some(alert @ TlsError::Alert(_))) => NbdError::Tls(alert.to_string()),
+        (io::ErrorKind::TimedOut, _) => NbdError::TimedOut("the server in the negotiation"),
+        (io::ErrorKind::UnexpectedEof, _) => {
+            NbdError::Disconnected("the server closed the connection".into())
+        }
+        _ => NbdError::Disconnected(error.to_string()),
+    }
+}
+
+/// Whether both ends of a connected socket are on this machine, so that nothing of it crosses a network.
+pub fn is_local(socket: impl AsFd) -> bool {
+    let (Ok(own), Ok(Some(other))) = (rustix::net::getsockname(&socket), rustix::net::getpeername(&socket))
+    else {
+        return false;
+    };
+    if own.address_family() == AddressFamily::UNIX {
+        return true;
+    }
+    let [own, other] =
+        [own, other].map(|any| SocketAddr::try_from(any).ok().map(|at| at.ip().to_canonical()));
+    other.is_some_and(|other| other.is_loopback() || own == Some(other))
 }
 
 fn connect_tcp(host: &str, port: u16, deadline: Instant) -> io::Result<TcpStream> {
@@ -155,26 +352,17 @@ fn connect_tcp(host: &str, port: u16, deadline: Instant) -> io::Result<TcpStream
     Err(last)
 }
 
-fn connect_unix(path: &Path, deadline: Instant) -> io::Result<UnixStream> {
+fn connect_unix(path: &Path, deadline: Instant) -> io::Result<OwnedFd> {
     let addr = SocketAddrUnix::new(path)?;
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     loop {
         // A connect to a unix socket is done at once or refused at once; a full backlog says EAGAIN.
         let fd = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
         match rustix::net::connect(&fd, &addr) {
-            Ok(()) => return Ok(UnixStream::from(fd)),
+            Ok(()) => return Ok(fd),
             Err(rustix::io::Errno::AGAIN) if Instant::now() < deadline => std::thread::sleep(BACKLOG_PAUSE),
             Err(rustix::io::Errno::INTR) => {}
             Err(e) => return Err(e.into()),
-        }
-    }
-}
-
-fn retry_interrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            other => return other,
         }
     }
 }

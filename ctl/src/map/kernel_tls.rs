@@ -1,0 +1,107 @@
+//! What this machine's kernel can do for a device over TLS, and where it does harm.
+
+use std::io;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::fd::AsFd;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use blkrepl_engine::tls::{self, Expect, Identity, Key, Purpose, Records, TlsError};
+
+/// Shortest time between two trials. One that fails may have the kernel search for modules.
+const TRIAL_PAUSE: Duration = Duration::from_secs(5);
+/// The first release of Linux that loses pages of XFS to kernel TLS.
+const XFS_HARMED_FROM: (u32, u32) = (6, 17);
+
+/// Why XFS should not lie on an encrypted device where [`harms_xfs`] says so.
+pub const XFS_WARNING: &str = "with XFS on a device over TLS, Linux 6.17 and later lose memory and log \"Bad page \
+                               state\"; use ext4, or WireGuard in the place of TLS (docs/map.md)";
+
+/// Whether the kernel takes the keys of a device's connection, found out by trying.
+#[derive(Debug, Default)]
+pub struct KernelTls {
+    /// The last trial, and what was lacking.
+    tried: Mutex<Option<(Instant, Option<String>)>>,
+}
+
+impl KernelTls {
+    /// What is lacking and what to do; `None` if it takes them. The first call loads the modules.
+    pub fn lack(&self) -> Option<String> {
+        let mut tried = self.tried.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*tried {
+            None if !tls::kernel::is_loaded() => super::kernel::load_module("tls"),
+            None => {}
+            // Somebody has loaded it since.
+            Some((at, Some(_))) if at.elapsed() >= TRIAL_PAUSE && tls::kernel::is_loaded() => {}
+            Some((_, lack)) => return lack.clone(),
+        }
+        let lack = trial().err().map(|error| advice(&error));
+        *tried = Some((Instant::now(), lack.clone()));
+        lack
+    }
+}
+
+/// What to tell the operator when the kernel refuses keys.
+pub fn advice(error: &io::Error) -> String {
+    let what = match error.kind() {
+        io::ErrorKind::NotFound if tls::kernel::is_loaded() => "lacks the module chacha20poly1305".to_owned(),
+        io::ErrorKind::NotFound => "lacks the module tls".to_owned(),
+        _ => format!("refuses the keys of TLS ({error})"),
+    };
+    format!(
+        "this kernel {what}, which a device over TLS needs. Install a kernel that has kernel TLS, or encrypt with \
+         WireGuard between the machines: see \"Without kernel TLS\" in docs/map.md"
+    )
+}
+
+/// Gives keys that protect nothing to a connection of this process with itself. The module alone does not tell: its
+/// ciphers are modules of their own.
+fn trial() -> io::Result<()> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
+    match listener.and_then(|listener| Ok((TcpStream::connect(listener.local_addr()?)?, listener))) {
+        Ok((socket, _listener)) => tls::kernel::install(socket.as_fd(), &throwaway_keys()?),
+        // Without a loopback network the first real connection is the trial.
+        Err(_) if tls::kernel::is_loaded() => Ok(()),
+        Err(_) => Err(io::ErrorKind::NotFound.into()),
+    }
+}
+
+fn throwaway_keys() -> Result<Records, TlsError> {
+    let key = Key::new()?;
+    let identity = Identity::bare(&key)?;
+    let (near, far) = tokio::io::duplex(tls::HANDSHAKE_LEN_MAX);
+    let client = tls::connect(near, &identity, Purpose::Device, Expect::Key(key.fingerprint()));
+    let both = async { tokio::try_join!(client, tls::accept(far, &identity, Purpose::Plain)) };
+    let (stream, _server) = tokio::runtime::Builder::new_current_thread().build()?.block_on(both)?;
+    Ok(stream.into_parts()?.1)
+}
+
+/// The running kernel is one of those that [`XFS_WARNING`] is about.
+pub fn harms_xfs() -> bool {
+    std::fs::read_to_string("/proc/sys/kernel/osrelease").is_ok_and(|release| release_harms_xfs(&release))
+}
+
+fn release_harms_xfs(release: &str) -> bool {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
+    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version >= XFS_HARMED_FROM)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_compared_by_their_numbers() {
+        for harmful in ["6.17.13+deb14-amd64\n", "6.18-rc1", "7.3.4", "10.0"] {
+            assert!(release_harms_xfs(harmful), "{harmful}");
+        }
+        for good in ["6.1.0-59-amd64", "6.2.17", "6.16.12", "5.19.0", ""] {
+            assert!(!release_harms_xfs(good), "{good}");
+        }
+    }
+
+    #[test]
+    fn the_keys_of_a_trial_need_no_network() {
+        throwaway_keys().unwrap();
+    }
+}
