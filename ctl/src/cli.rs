@@ -2,15 +2,18 @@
 //!
 //! Parsing only; nothing is carried out here. Wrong usage ends with exit code 2 (clap does that).
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use blkrepl_engine::control::RESYNC_WINDOW_MAX;
 use blkrepl_engine::control::join::Token;
 use clap::{Args, Parser, Subcommand};
 
+use crate::admin::security::{Access, parse_grants};
 use crate::admin::settings::parse_regions;
 use crate::admin::{Durability, NodePath, SharingWord};
 use crate::bench::BenchArgs;
+use crate::client::ClientCommand;
 use crate::dev::{DemoArgs, DevArgs};
 use crate::map::{self, MapArgs, MappedArgs, UnmapArgs};
 use crate::node::setup::DIR_DEFAULT;
@@ -78,6 +81,11 @@ pub enum Command {
     /// List, add, remove, replace and drain nodes.
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Change a cluster without TLS over to it, also under load. Every node has to run.
+    Secure,
+    /// Add, list and remove NBD clients that have a certificate.
+    #[command(subcommand)]
+    Client(ClientCommand),
     /// Run databases, addresses and virtual machines on one node at a time.
     #[command(subcommand)]
     Service(ServiceCommand),
@@ -121,6 +129,9 @@ pub struct InitArgs {
     /// The node's directory.
     #[arg(long, value_name = "DIR", requires = "listen", value_parser = path(), default_value = DIR_DEFAULT)]
     pub dir: PathBuf,
+    /// Serve NBD clients of other machines also without TLS, whoever they are. Nodes use TLS in any case.
+    #[arg(long, requires = "listen")]
+    pub insecure: bool,
 }
 
 /// `blkrepl join`.
@@ -137,6 +148,9 @@ pub struct JoinArgs {
     /// The node's directory.
     #[arg(long, value_name = "DIR", value_parser = path(), default_value = DIR_DEFAULT)]
     pub dir: PathBuf,
+    /// Serve NBD clients of other machines also without TLS, whoever they are.
+    #[arg(long)]
+    pub insecure: bool,
 }
 
 /// Names a volume.
@@ -255,6 +269,10 @@ pub struct VolumeSetArgs {
     /// connected. A single one stays attached [a new volume's: exclusive].
     #[arg(long, value_enum)]
     pub sharing: Option<SharingWord>,
+    /// All clients with a certificate that may use it, such as `db,backup:ro`, or `none`. Connections of others are
+    /// closed.
+    #[arg(long, value_name = "CLIENTS", value_parser = parse_grants)]
+    pub allow: Option<BTreeMap<String, Access>>,
 }
 
 /// `blkrepl volume resize`.

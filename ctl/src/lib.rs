@@ -9,7 +9,7 @@
 //! A folder may use those to its right, never those to its left; `cli` and `run` use all of them:
 //!
 //! ```text
-//! dev -> node, service -> notify, supervise -> map -> config, admin -> process
+//! dev -> node, service -> notify, supervise -> map, client -> config, admin -> process
 //! ```
 
 #![deny(unsafe_code)]
@@ -17,6 +17,7 @@
 pub mod admin;
 pub mod bench;
 pub mod cli;
+pub mod client;
 pub mod config;
 pub mod dev;
 pub mod map;

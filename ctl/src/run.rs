@@ -16,12 +16,14 @@ use tracing_subscriber::EnvFilter;
 use crate::admin::client::{self, ANSWER_TIMEOUT, AdminClient, AskError};
 use crate::admin::events::EventRecord;
 use crate::admin::render;
+use crate::admin::security::{self, ClientView};
 use crate::admin::{
     Adoption, Done, Invited, Refusal, RefusalKind, Reply, Request, SettingsChange, StatusView, VolumeView,
 };
 use crate::cli::{
     Cli, ClusterCommand, Command, EXIT_DONE, EXIT_FAILED, EventsArgs, InitArgs, NodeCommand, VolumeCommand,
 };
+use crate::client::ClientCommand;
 use crate::dev::demo;
 use crate::map::MappedArgs;
 use crate::node::init;
@@ -67,7 +69,8 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
         Command::Init(args) => init_node(cli, args),
         Command::Join(args) => {
             set_up_log("warn");
-            let site = Site { listen: &args.listen, config: &args.config, dir: &args.dir };
+            let site =
+                Site { listen: &args.listen, config: &args.config, dir: &args.dir, insecure: args.insecure };
             let made = setup::join(&args.token, &site)?;
             print(cli, &made, || made.text.clone())
         }
@@ -121,6 +124,8 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             print(cli, &all, || map::table(&all))
         }
         Command::Node(command) => node_command(cli, command),
+        Command::Secure => change(cli, &Request::Secure {}),
+        Command::Client(command) => client_command(cli, command),
         Command::Service(command) => {
             let (value, text) = service::run(&cli.admin_socket(), command)?;
             print(cli, &value, || text)
@@ -142,7 +147,7 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
 fn init_node(cli: &Cli, args: &InitArgs) -> anyhow::Result<()> {
     let file = args.config.as_deref().unwrap_or(Path::new(map::CONFIG_DEFAULT));
     if let Some(listen) = &args.listen {
-        let site = Site { listen, config: file, dir: &args.dir };
+        let site = Site { listen, config: file, dir: &args.dir, insecure: args.insecure };
         let made = setup::alone(&site, args.name.as_deref())?;
         return print(cli, &made, || made.text.clone());
     }
@@ -180,6 +185,20 @@ fn node_command(cli: &Cli, command: &NodeCommand) -> anyhow::Result<()> {
         }
         NodeCommand::Drain(args) => change(cli, &Request::NodeDrain { node: args.node.clone() }),
         NodeCommand::Undrain(args) => change(cli, &Request::NodeUndrain { node: args.node.clone() }),
+    }
+}
+
+fn client_command(cli: &Cli, command: &ClientCommand) -> anyhow::Result<()> {
+    match command {
+        ClientCommand::Add(args) => {
+            let added = crate::client::add(&cli.admin_socket(), args)?;
+            print(cli, &added, || added.text.clone())
+        }
+        ClientCommand::List => {
+            let clients: Vec<ClientView> = ask(cli, &Request::Clients {})?;
+            print(cli, &clients, || security::list(&clients))
+        }
+        ClientCommand::Remove { client } => change(cli, &Request::ClientRemove { client: client.clone() }),
     }
 }
 
@@ -223,14 +242,12 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
                 resync_window_bytes: args.resync_window,
                 resync_latency_ms: args.resync_latency,
             };
-            if wanted == SettingsChange::default() && args.sharing.is_none() {
+            if wanted == SettingsChange::default() && args.sharing.is_none() && args.allow.is_none() {
                 let text = "name at least one setting to change; see `blkrepl volume set --help`";
                 return Err(RefusalKind::Invalid.with(text).into());
             }
-            change(
-                cli,
-                &Request::VolumeSet { volume: args.volume.clone(), change: wanted, sharing: args.sharing },
-            )
+            let (volume, sharing, allow) = (args.volume.clone(), args.sharing, args.allow.clone());
+            change(cli, &Request::VolumeSet { volume, change: wanted, sharing, allow })
         }
         VolumeCommand::Resize(args) => {
             change(cli, &Request::VolumeResize { volume: args.volume.clone(), size: args.size })

@@ -8,7 +8,9 @@
 
 use std::sync::Arc;
 
-use crate::export::{Admitting, ExportInfo, ExportRefusal, Exports, Peer};
+use blkrepl_engine::tls::{Proof, TlsError};
+
+use crate::export::{Admitting, ExportInfo, ExportRefusal, Exports, Peer, TlsPolicy};
 use crate::limits::{ClientHost, ConnectionLimits, Connections, Full, Ticket};
 use crate::misbehaviour::{Guest, Kind, Misbehaviour};
 
@@ -72,6 +74,18 @@ struct NoRoom {
 }
 
 impl Exports for NoRoom {
+    fn tls(&self, peer: Peer) -> TlsPolicy {
+        self.exports.tls(peer)
+    }
+
+    fn for_client(&self, peer: Peer, proof: Proof) -> Option<Arc<dyn Exports>> {
+        Some(Arc::new(Self { exports: self.exports.for_client(peer, proof)?, full: self.full }))
+    }
+
+    fn tls_failed(&self, peer: Peer, error: &TlsError) {
+        self.exports.tls_failed(peer, error);
+    }
+
     fn list(&self) -> Vec<String> {
         self.exports.list()
     }

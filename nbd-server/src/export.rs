@@ -6,11 +6,12 @@
 use std::fmt;
 use std::future::Future;
 use std::net::IpAddr;
-use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use blkrepl_engine::reactor::client::{ClientProtocol, ClientSession, Permission};
+use blkrepl_engine::tls::{Channel, Identity, Proof, TlsError};
+use blkrepl_engine::types::Fingerprint;
 use thiserror::Error;
 
 use crate::proto;
@@ -27,6 +28,15 @@ pub enum Peer {
         /// The address that it connected to.
         local: IpAddr,
     },
+}
+
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unix => f.write_str("the unix socket"),
+            Self::Tcp { remote, .. } => remote.to_canonical().fmt(f),
+        }
+    }
 }
 
 impl Peer {
@@ -56,6 +66,17 @@ pub struct Applicant {
     pub tenure: Option<u64>,
     /// It says that it will only read.
     pub only_reads: bool,
+    /// The key of its certificate. The exports of [`Exports::for_client`] fill it in.
+    pub key: Option<Fingerprint>,
+}
+
+/// What a client is offered of TLS.
+#[derive(Clone, Debug, Default)]
+pub struct TlsPolicy {
+    /// What the server presents; `None`: it has no TLS.
+    pub identity: Option<Identity>,
+    /// Without TLS the client gets nothing.
+    pub required: bool,
 }
 
 /// What [`Exports::admit`] decides.
@@ -64,6 +85,19 @@ pub type Admitting = Pin<Box<dyn Future<Output = Result<Box<dyn Admission>, Expo
 /// The volumes that are served, as the negotiation sees them. Called on the threads of the async runtime:
 /// no call may block.
 pub trait Exports: Send + Sync + 'static {
+    /// What a client from `peer` is offered of TLS.
+    fn tls(&self, _peer: Peer) -> TlsPolicy {
+        TlsPolicy::default()
+    }
+
+    /// The exports as a client sees them that has shaken hands, whatever it has shown. `None`: as anybody does.
+    fn for_client(&self, _peer: Peer, _proof: Proof) -> Option<Arc<dyn Exports>> {
+        None
+    }
+
+    /// A client's handshake has failed, or it went without TLS where that is required.
+    fn tls_failed(&self, _peer: Peer, _error: &TlsError) {}
+
     /// Names of all volumes that the node has a replica of, primary or not.
     fn list(&self) -> Vec<String>;
 
@@ -260,7 +294,7 @@ pub enum ExportRefusal {
 pub struct Attached {
     /// The connected socket, TCP or unix, in blocking mode (so that io_uring arms a poll where it would
     /// otherwise hand back `EAGAIN`), TCP without delay. No byte behind the negotiation has been read from it.
-    pub fd: OwnedFd,
+    pub socket: Channel,
     /// Its codec.
     pub protocol: Box<dyn ClientProtocol>,
     /// The client session that it belongs to, if any.
@@ -271,7 +305,10 @@ pub struct Attached {
 
 impl fmt::Debug for Attached {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Attached").field("fd", &self.fd).field("peer", &self.peer).finish_non_exhaustive()
+        f.debug_struct("Attached")
+            .field("socket", &self.socket)
+            .field("peer", &self.peer)
+            .finish_non_exhaustive()
     }
 }
 

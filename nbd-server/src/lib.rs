@@ -43,7 +43,7 @@ pub use client::{
 pub use context::{Contexts, MetaContext};
 pub use export::{
     Admission, Admitting, Applicant, Attached, ExportInfo, ExportRefusal, Exports, Gate, Grant, Peer, Place,
-    Replies, admit_with,
+    Replies, TlsPolicy, admit_with,
 };
 pub use limits::{CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX, ConnectionLimits};
 pub use listen::{ListenAddr, ListenError};

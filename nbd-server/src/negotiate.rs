@@ -11,10 +11,11 @@
 //! [`OPTIONS_MAX`] options in a session.
 
 use blkrepl_engine::reactor::ClientSession;
+use blkrepl_engine::tls::TlsError;
 use thiserror::Error;
 
 use crate::context::{Contexts, MetaRequest};
-use crate::export::{Applicant, ExportInfo, ExportRefusal, Exports, Grant, Peer, Replies};
+use crate::export::{Applicant, ExportInfo, ExportRefusal, Exports, Grant, Peer, Replies, TlsPolicy};
 use crate::proto::{self, be16, be32, be64, parse_string};
 
 /// Longest option data that is looked at, in bytes: a longest name, and two longest queries for metadata contexts
@@ -41,6 +42,8 @@ pub enum Progress {
     Continue,
     /// The client wants to be served this export. Nothing was put out. Go on with [`Negotiation::admitted`].
     Admit(ExportInfo),
+    /// Send what was put out, shake hands, and go on with [`Negotiation::wants`] inside TLS.
+    StartTls,
     /// Send what was put out; the next byte from the client is the first request, on these terms.
     Transmission(Terms),
     /// Send what was put out, then close.
@@ -87,6 +90,9 @@ pub enum CloseReason {
     /// `NBD_OPT_EXPORT_NAME` must not be used with extended headers, and cannot be refused in any other way.
     #[error("NBD_OPT_EXPORT_NAME after extended headers were agreed to")]
     ExportNameExtended,
+    /// `NBD_OPT_EXPORT_NAME` where TLS is required, which cannot be refused in any other way.
+    #[error("NBD_OPT_EXPORT_NAME without TLS, which is required")]
+    ExportNameWithoutTls,
     /// A client without `NBD_FLAG_C_FIXED_NEWSTYLE` cannot be told anything about other options.
     #[error("option {0} from a client that does not speak fixed newstyle")]
     NotFixedNewstyle(u32),
@@ -107,7 +113,7 @@ impl CloseReason {
     /// The client broke a rule, and did not only ask for what there is not.
     #[must_use]
     pub fn is_violation(&self) -> bool {
-        !matches!(self, Self::Aborted | Self::ExportNameRefused { .. })
+        !matches!(self, Self::Aborted | Self::ExportNameRefused { .. } | Self::ExportNameWithoutTls)
     }
 }
 
@@ -121,10 +127,24 @@ enum State {
     Ended,
 }
 
+/// How far a connection is with TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Tls {
+    Off,
+    Offered,
+    /// `offered`: false if the server lacks a certificate. `told`: its exports have heard of a refusal.
+    Required {
+        offered: bool,
+        told: bool,
+    },
+    Active,
+}
+
 /// One negotiation.
 #[derive(Clone, Debug)]
 pub struct Negotiation {
     peer: Peer,
+    tls: Tls,
     state: State,
     admitting: Option<Entering>,
     fixed_newstyle: bool,
@@ -170,6 +190,7 @@ impl Negotiation {
         out.extend_from_slice(&flags.to_be_bytes());
         Self {
             peer,
+            tls: Tls::Off,
             state: State::ClientFlags,
             admitting: None,
             fixed_newstyle: false,
@@ -181,6 +202,17 @@ impl Negotiation {
             only_reads: false,
             options: 0,
         }
+    }
+
+    /// The same where the server may have TLS.
+    #[must_use]
+    pub fn with_tls(self, policy: &TlsPolicy) -> Self {
+        let tls = match (policy.identity.is_some(), policy.required) {
+            (offered, true) => Tls::Required { offered, told: false },
+            (true, false) => Tls::Offered,
+            (false, false) => Tls::Off,
+        };
+        Self { tls, ..self }
     }
 
     /// What is to be read next. Meaningless (0 bytes) once the negotiation has ended, or waits for an admission.
@@ -226,7 +258,7 @@ impl Negotiation {
     #[must_use]
     pub fn applicant(&self) -> Applicant {
         let Self { peer, replies, session, tenure, only_reads, .. } = *self;
-        Applicant { peer, replies, session, tenure, only_reads }
+        Applicant { peer, replies, session, tenure, only_reads, key: None }
     }
 
     /// Takes what became of [`Progress::Admit`] and appends what is to be sent to `out`.
@@ -262,7 +294,7 @@ impl Negotiation {
 
     fn enter_state(&mut self, progress: &Progress) {
         match progress {
-            Progress::Continue => {}
+            Progress::Continue | Progress::StartTls => {}
             Progress::Admit(_) => self.state = State::Admitting,
             Progress::Transmission(_) | Progress::Close(_) => self.state = State::Ended,
         }
@@ -299,6 +331,9 @@ impl Negotiation {
         }
         if len > OPTION_DRAIN_MAX {
             return Progress::Close(CloseReason::OptionTooLong { option, len });
+        }
+        if let Some(progress) = self.on_tls(option, len, exports, out) {
+            return progress;
         }
         let known = matches!(
             option,
@@ -337,6 +372,46 @@ impl Negotiation {
         let reply = if known { proto::NBD_REP_ERR_TOO_BIG } else { proto::NBD_REP_ERR_UNSUP };
         self.state = State::OptionDiscard { option, len, reply };
         Progress::Continue
+    }
+
+    /// Answers an option that is about TLS, or that has to wait for it.
+    fn on_tls(
+        &mut self,
+        option: u32,
+        len: u32,
+        exports: &dyn Exports,
+        out: &mut Vec<u8>,
+    ) -> Option<Progress> {
+        let reply = match (option, self.tls) {
+            (_, Tls::Off) | (proto::NBD_OPT_ABORT, _) => return None,
+            (proto::NBD_OPT_STARTTLS, Tls::Required { offered: false, .. }) => return None,
+            (proto::NBD_OPT_STARTTLS, tls) if tls == Tls::Active || len > 0 => proto::NBD_REP_ERR_INVALID,
+            (proto::NBD_OPT_STARTTLS, _) => {
+                put_reply(out, option, proto::NBD_REP_ACK, &[]);
+                // Anybody on the way may have said what was agreed to until now.
+                let Self { peer, fixed_newstyle, no_zeroes, options, state, .. } = *self;
+                let blank = Self::new(peer, &mut Vec::new());
+                *self = Self { tls: Tls::Active, fixed_newstyle, no_zeroes, options, state, ..blank };
+                return Some(Progress::StartTls);
+            }
+            (_, Tls::Offered | Tls::Active) => return None,
+            (_, Tls::Required { offered, told }) => {
+                if !told {
+                    exports.tls_failed(self.peer, &TlsError::NotTls);
+                }
+                self.tls = Tls::Required { offered, told: true };
+                if option == proto::NBD_OPT_EXPORT_NAME {
+                    return Some(Progress::Close(CloseReason::ExportNameWithoutTls));
+                }
+                proto::NBD_REP_ERR_TLS_REQD
+            }
+        };
+        if len == 0 {
+            put_error(out, option, reply, refusal_text(reply));
+        } else {
+            self.state = State::OptionDiscard { option, len, reply };
+        }
+        Some(Progress::Continue)
     }
 
     fn on_option(&mut self, option: u32, data: &[u8], exports: &dyn Exports, out: &mut Vec<u8>) -> Progress {
@@ -651,10 +726,13 @@ impl<'a> InfoRequest<'a> {
 }
 
 fn refusal_text(reply: u32) -> &'static str {
-    if reply == proto::NBD_REP_ERR_TOO_BIG {
-        "the option's data is longer than any that this server understands"
-    } else {
-        "this server does not support the option"
+    match reply {
+        proto::NBD_REP_ERR_TOO_BIG => "the option's data is longer than any that this server understands",
+        proto::NBD_REP_ERR_TLS_REQD => {
+            "TLS is required; `blkrepl client add` on a node makes a client's certificate"
+        }
+        proto::NBD_REP_ERR_INVALID => "NBD_OPT_STARTTLS comes once, and carries no data",
+        _ => "this server does not support the option",
     }
 }
 

@@ -105,6 +105,8 @@ pub const NBD_REP_ERR_UNSUP: u32 = NBD_REP_FLAG_ERROR + 1;
 pub const NBD_REP_ERR_POLICY: u32 = NBD_REP_FLAG_ERROR + 2;
 /// Option reply: malformed.
 pub const NBD_REP_ERR_INVALID: u32 = NBD_REP_FLAG_ERROR + 3;
+/// The server goes on only with TLS.
+pub const NBD_REP_ERR_TLS_REQD: u32 = NBD_REP_FLAG_ERROR + 5;
 /// Option reply: no such export.
 pub const NBD_REP_ERR_UNKNOWN: u32 = NBD_REP_FLAG_ERROR + 6;
 /// Option reply: the server is stopping.

@@ -15,6 +15,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_engine::tls::{self, Channel, Protection, Purpose, TlsError};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -213,6 +214,14 @@ impl Acceptor {
 struct Agreed {
     terms: Terms,
     admission: Box<dyn Admission>,
+    protection: Protection,
+}
+
+/// What the options on one stream came to.
+enum Outcome {
+    Agreed(Box<Agreed>),
+    StartTls,
+    Closed(CloseReason),
 }
 
 /// One connection from accept to hand-over.
@@ -229,7 +238,7 @@ async fn serve(
             Accepted::Unix(stream) => negotiate(stream, from, exports).await,
         }
     };
-    let Agreed { terms, admission } = match tokio::time::timeout(timeout, negotiation).await {
+    let Agreed { terms, admission, protection } = match tokio::time::timeout(timeout, negotiation).await {
         Ok(Ok(Ok(agreed))) => agreed,
         Ok(Ok(Err(reason))) => {
             tracing::debug!(peer, "NBD negotiation ended: {reason}");
@@ -245,20 +254,52 @@ async fn serve(
         Ok(fd) => {
             tracing::debug!(peer, export = terms.export.name, "NBD client attached");
             let protocol = Box::new(Session::on(&terms).with_guest(guest).with_gate(admission.gate()));
-            admission.attach(Attached { fd, protocol, session: terms.session, peer: peer.to_owned() });
+            admission.attach(Attached {
+                socket: Channel { fd, protection },
+                protocol,
+                session: terms.session,
+                peer: peer.to_owned(),
+            });
         }
         Err(e) => tracing::warn!(peer, "cannot hand over an NBD connection: {e}"),
     }
 }
 
-/// Runs a negotiation on a stream, reading exactly what it wants.
+/// Runs a negotiation on a socket, and inside TLS if the client asks for that.
 async fn negotiate<S: AsyncRead + AsyncWrite + Unpin>(
-    stream: &mut S,
+    socket: &mut S,
     from: Peer,
     exports: &dyn Exports,
 ) -> io::Result<Result<Agreed, CloseReason>> {
-    let mut out = Vec::new();
-    let mut machine = Negotiation::new(from, &mut out);
+    let (policy, mut greeting) = (exports.tls(from), Vec::new());
+    let mut machine = Negotiation::new(from, &mut greeting).with_tls(&policy);
+    let identity = match haggle(socket, &mut machine, greeting, exports).await? {
+        Outcome::Agreed(agreed) => return Ok(Ok(*agreed)),
+        Outcome::Closed(reason) => return Ok(Err(reason)),
+        Outcome::StartTls => policy.identity.expect("TLS is offered with a certificate only"),
+    };
+    let failed = |error: &TlsError| exports.tls_failed(from, error);
+    // The keys stay out of the kernel: clients change theirs, and most kernels cannot follow.
+    let (mut stream, proof) = tls::accept(socket, &identity, Purpose::Plain).await.inspect_err(failed)?;
+    let own = exports.for_client(from, proof);
+    let outcome = haggle(&mut stream, &mut machine, Vec::new(), own.as_deref().unwrap_or(exports)).await;
+    match outcome.inspect_err(|error| TlsError::within(error).map_or((), failed))? {
+        Outcome::Agreed(agreed) => {
+            let (_, records) = stream.into_parts().inspect_err(failed)?;
+            Ok(Ok(Agreed { protection: Protection::Records(Box::new(records)), ..*agreed }))
+        }
+        Outcome::Closed(reason) => Ok(Err(reason)),
+        Outcome::StartTls => unreachable!("TLS begins once"),
+    }
+}
+
+/// Sends `out`, then answers options, reading exactly what the negotiation wants.
+async fn haggle<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: &mut S,
+    machine: &mut Negotiation,
+    mut out: Vec<u8>,
+    exports: &dyn Exports,
+) -> io::Result<Outcome> {
     let mut admission = None;
     // Most negotiations need a few hundred bytes; grows to the largest option data at most.
     let mut buf = vec![0; 256];
@@ -296,16 +337,24 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Unpin>(
         match progress {
             Progress::Continue => {}
             Progress::Admit(_) => unreachable!("an admission is asked for by the client, not by its answer"),
+            Progress::StartTls => {
+                stream.write_all(&out).await?;
+                return Ok(Outcome::StartTls);
+            }
             Progress::Transmission(terms) => {
                 stream.write_all(&out).await?;
                 stream.flush().await?;
                 let admission = admission.expect("a client enters the transmission phase admitted");
-                return Ok(Ok(Agreed { terms, admission }));
+                return Ok(Outcome::Agreed(Box::new(Agreed {
+                    terms,
+                    admission,
+                    protection: Protection::None,
+                })));
             }
             Progress::Close(reason) => {
                 stream.write_all(&out).await?;
                 stream.shutdown().await?;
-                return Ok(Err(reason));
+                return Ok(Outcome::Closed(reason));
             }
         }
     }

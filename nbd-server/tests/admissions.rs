@@ -98,6 +98,7 @@ fn a_client_belongs_to_its_tenure_and_is_refused_for_another_one() {
     let (_socket, facts) = connect_session(&uri, SESSION, quick()).unwrap();
     assert_eq!(facts.tenure, Some(TENURE));
     let plain = Applicant {
+        key: None,
         peer: Peer::Unix,
         replies: Replies::Simple,
         session: Some(SESSION),

@@ -383,14 +383,14 @@ fn attached_over_tcp() -> (Attached, NbdClient) {
 #[test]
 fn an_attached_tcp_connection_has_no_delay() {
     let (attached, _client) = attached_over_tcp();
-    assert!(rustix::net::sockopt::tcp_nodelay(&attached.fd).unwrap());
+    assert!(rustix::net::sockopt::tcp_nodelay(&attached.socket.fd).unwrap());
 }
 
 #[test]
 fn an_attached_tcp_connection_notices_a_client_that_is_gone() {
     use rustix::net::sockopt;
     let (attached, _client) = attached_over_tcp();
-    let socket = &attached.fd;
+    let socket = &attached.socket.fd;
     assert!(sockopt::socket_keepalive(socket).unwrap());
     assert_eq!(sockopt::tcp_keepidle(socket).unwrap(), keepalive::PROBE_IDLE);
     assert_eq!(sockopt::tcp_keepintvl(socket).unwrap(), keepalive::PROBE_INTERVAL);

@@ -339,8 +339,19 @@ fn the_top_level_is_the_agreed_one() {
 /// The folders of `ctl`, each of which may use those after it.
 #[test]
 fn the_folders_of_ctl_use_each_other_in_one_direction() {
-    let order =
-        ["dev", "node", "service", "notify", "supervise", "map", "bench", "admin", "config", "process"];
+    let order = [
+        "dev",
+        "node",
+        "service",
+        "notify",
+        "supervise",
+        "map",
+        "bench",
+        "client",
+        "admin",
+        "config",
+        "process",
+    ];
     let mut findings = Vec::new();
     let mut uses = 0;
     for source in sources() {

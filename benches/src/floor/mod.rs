@@ -114,7 +114,7 @@ impl Exports for Door {
     fn admit(&self, _name: &str, _: Peer) -> Admitting {
         let (send, wake) = (self.send.clone(), Arc::clone(&self.wake));
         admit_with(move |client| {
-            let sent = send.send(client.fd);
+            let sent = send.send(client.socket.fd);
             let woken = sent.map_err(|_| anyhow!("the loop is gone")).and_then(|()| {
                 rustix::io::write(&*wake, &1u64.to_ne_bytes()).map(drop).context("wake the loop")
             });

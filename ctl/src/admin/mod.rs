@@ -8,6 +8,7 @@ pub mod client;
 pub mod events;
 pub mod refusal;
 pub mod render;
+pub mod security;
 pub mod server;
 pub mod services;
 pub mod settings;
@@ -102,6 +103,20 @@ pub enum Request {
         /// `exclusive` or `shared`; `null`: as it is.
         #[serde(default)]
         sharing: Option<SharingWord>,
+        /// All clients that may use it; `null`: as they are.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        allow: Option<BTreeMap<String, security::Access>>,
+    },
+    /// Change the cluster over to TLS.
+    Secure {},
+    /// Let a client in: [`security::ClientFiles`].
+    ClientAdd(security::NewClient),
+    /// All clients. Answer: a list of [`security::ClientView`].
+    Clients {},
+    /// Shut a client out.
+    ClientRemove {
+        /// Its name.
+        client: String,
     },
     /// Grow a volume.
     VolumeResize {
@@ -415,6 +430,9 @@ pub struct StatusView {
     /// What the cluster uses of what releases know: it rises once every node knows more.
     #[serde(default)]
     pub feature_level: u32,
+    /// Whether the nodes use TLS.
+    #[serde(default)]
+    pub tls: security::TlsView,
     /// Nodes by id.
     pub nodes: Vec<NodeView>,
     /// Volumes by name.
@@ -474,6 +492,12 @@ pub struct NodeView {
     /// It votes, as far as the asked node knows.
     #[serde(default)]
     pub votes: bool,
+    /// Its certificate, and what it serves without TLS; `null` if it did not say.
+    #[serde(default)]
+    pub tls: Option<security::NodeTlsView>,
+    /// How often it has turned somebody away since its process started, by reason.
+    #[serde(default)]
+    pub refusals: BTreeMap<String, u64>,
 }
 
 /// One volume.
@@ -498,6 +522,9 @@ pub struct VolumeView {
     /// The client host that it is attached to; `null`: nobody, or it is shared.
     #[serde(default)]
     pub attached: Option<String>,
+    /// The clients with a certificate that may use it.
+    #[serde(default)]
+    pub allow: BTreeMap<String, security::Access>,
     /// Committed changes.
     pub epoch: u64,
     /// Epoch at which the primary took over.

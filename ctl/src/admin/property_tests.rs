@@ -35,8 +35,9 @@ fn request() -> impl Strategy<Value = Request> {
         }),
         adoption().prop_map(Request::VolumeAdopt),
         any::<(String, bool)>().prop_map(|(volume, to_drbd)| Request::VolumeRelease { volume, to_drbd }),
-        (any::<String>(), change(), option::of(sharing()))
-            .prop_map(|(volume, change, sharing)| Request::VolumeSet { volume, change, sharing }),
+        (any::<String>(), change(), option::of(sharing()), option::of(grants())).prop_map(
+            |(volume, change, sharing, allow)| Request::VolumeSet { volume, change, sharing, allow }
+        ),
         any::<(String, bool, bool)>().prop_map(|(volume, discard_data, compare)| Request::VolumeRecreate {
             volume,
             discard_data,
@@ -140,6 +141,11 @@ prop_compose! {
     }
 }
 
+fn grants() -> impl Strategy<Value = BTreeMap<String, security::Access>> {
+    let access = prop_oneof![Just(security::Access::ReadOnly), Just(security::Access::ReadWrite)];
+    btree_map(any::<String>(), access, 0..3)
+}
+
 prop_compose! {
     fn node()(
         (id, boot) in any::<(u64, u64)>(),
@@ -148,10 +154,15 @@ prop_compose! {
         clients in option::of(btree_map(any::<String>(), any::<u64>(), 0..3)),
         control_flush_ms in any::<Option<u64>>(),
         (refused, duty) in any::<(Option<String>, Option<String>)>(),
+        tls in any::<Option<(Option<String>, Option<String>, Vec<String>, u64)>>(),
+        refusals in btree_map(any::<String>(), any::<u64>(), 0..3),
     ) -> NodeView {
+        let tls = tls.map(|(key, certificate_ends, insecure, kernel_sessions)| {
+            security::NodeTlsView { key, certificate_ends, insecure, kernel_sessions }
+        });
         NodeView {
             id, name, kind, reachable, leader, boot, control, peer, nbd, clients, control_flush_ms, refused, duty,
-            votes,
+            votes, tls, refusals,
         }
     }
 }
@@ -192,10 +203,11 @@ prop_compose! {
         (demoted, serving, degraded) in any::<(bool, bool, bool)>(),
         in_sync in vec(any::<String>(), 0..3),
         replicas in vec(replica(), 0..3),
+        allow in grants(),
     ) -> VolumeView {
         VolumeView {
             name, id, size, block_size, durability, settings, sharing, attached, epoch, reign, lineage, primary,
-            demoted, serving, degraded, in_sync, note, replicas,
+            demoted, serving, degraded, in_sync, note, replicas, allow,
         }
     }
 }
@@ -212,8 +224,10 @@ prop_compose! {
         nodes in vec(node(), 0..3),
         volumes in vec(volume(), 0..2),
         missing in vec(missing(), 0..2),
+        (on, authority) in any::<(bool, Option<String>)>(),
     ) -> StatusView {
-        StatusView { cluster, asked, leader, feature_level, nodes, volumes, services: Vec::new(), missing }
+        let tls = security::TlsView { on, authority };
+        StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing }
     }
 }
 

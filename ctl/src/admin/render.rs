@@ -12,7 +12,7 @@ use crate::process::table::table;
 
 /// `blkrepl status`.
 pub fn status(view: &StatusView) -> String {
-    let mut out = nodes(&view.nodes);
+    let mut out = nodes(&view.nodes) + &super::security::warnings(view);
     if view.cluster.is_none() {
         out.push_str(
             "\nThe cluster is not formed yet: every founder of node.toml must run and reach the others.\n",
@@ -119,6 +119,9 @@ pub fn volume(v: &VolumeView) -> String {
         (None, SharingWord::Exclusive) => out.push_str("  no client host is attached\n"),
         (None, SharingWord::Shared) => out.push_str("  shared by any number of client hosts\n"),
     }
+    if !v.allow.is_empty() {
+        out.push_str(&format!("  clients: {}\n", super::security::grants(&v.allow)));
+    }
     if let Some(set) = &v.settings {
         out.push_str(&format!("  settings: {}\n", settings(set)));
     }
@@ -194,6 +197,7 @@ pub(crate) mod tests {
             block_size: 4096,
             durability: Durability::Flush,
             settings: Some(VolumeSettings::default().into()),
+            allow: std::collections::BTreeMap::new(),
             sharing: SharingWord::Exclusive,
             attached: Some("n1".into()),
             epoch: 5,

@@ -49,6 +49,12 @@ impl Address {
         &self.0
     }
 
+    /// It without its port.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        host_of(&self.0)
+    }
+
     /// Where to listen, of what it stands for: the first address that is this machine's. A name that leads nobody else
     /// here, as Debian's installer notes the machine's own, is worth a word in the log.
     #[must_use]
@@ -64,6 +70,22 @@ impl Address {
         }
         Some(addr)
     }
+}
+
+/// `HOST` or `HOST:PORT` without port and brackets.
+#[must_use]
+pub fn host_of(address: &str) -> &str {
+    match address.strip_prefix('[') {
+        Some(rest) => rest.split(']').next().unwrap_or(rest),
+        None if address.parse::<IpAddr>().is_ok() => address,
+        None => address.split(':').next().unwrap_or(address),
+    }
+}
+
+/// No other machine reaches this host name or address.
+#[must_use]
+pub fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
 impl fmt::Display for Address {

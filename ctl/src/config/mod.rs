@@ -9,6 +9,7 @@
 pub mod address;
 pub mod services;
 pub mod text;
+pub mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -22,9 +23,10 @@ use serde::Deserialize;
 use thiserror::Error;
 use toml::Spanned;
 
-use crate::config::address::Address;
+use crate::config::address::{Address, is_loopback};
 use crate::config::services::ServicesConfig;
 use crate::config::text::{decode, from_toml};
+use crate::config::tls::{NbdTls, TlsConfig};
 
 /// Lease length of a new cluster, in milliseconds.
 pub const LEASE_MS_DEFAULT: u64 = 1500;
@@ -163,6 +165,8 @@ pub struct NodeConfig {
     pub timing: Timing,
     /// Limits on NBD clients.
     pub nbd: NbdLimits,
+    /// TLS.
+    pub tls: TlsConfig,
     /// Founders, by id.
     pub founders: Vec<FounderConfig>,
     /// There is a list of founders. Without one the node was set up by `init --listen` or `join`.
@@ -177,6 +181,7 @@ struct RawConfig {
     node: RawNode,
     listen: RawListen,
     services: Option<ServicesConfig>,
+    tls: Option<TlsConfig>,
     #[serde(default)]
     timing: RawTiming,
     #[serde(default)]
@@ -316,6 +321,7 @@ pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
         admin: socket(&raw.listen.admin, "listen.admin", "admin.sock")?,
         http: raw.listen.http.as_ref().map(|a| at.addr("listen.http", a)).transpose()?,
         services: raw.services,
+        tls: at.tls(raw.tls, &raw.listen)?,
         timing: at.timing(&raw.timing)?,
         nbd: at.nbd(&raw.nbd)?,
         founders,
@@ -484,6 +490,26 @@ impl Checker<'_> {
         }
         founders.sort_by_key(|f| f.id);
         Ok(founders)
+    }
+
+    fn tls(&self, given: Option<TlsConfig>, listen: &RawListen) -> Result<TlsConfig, ConfigError> {
+        let tls = given.unwrap_or_else(TlsConfig::absent);
+        let nbd = listen.nbd_tcp.as_ref().filter(|_| tls.nbd != NbdTls::Require);
+        let plain = [
+            ("listen.nbd_tcp", nbd, "set `nbd = \"require\"`"),
+            ("listen.http", listen.http.as_ref(), "use 127.0.0.1"),
+        ];
+        for (key, address, other_way) in plain {
+            if let Some(address) = address.filter(|_| !tls.insecure)
+                && !is_loopback(self.addr(key, address)?.host())
+            {
+                let problem = format!(
+                    "other machines would be served without TLS; {other_way}, or add `insecure = true` to [tls]"
+                );
+                return self.refuse(address, key, problem);
+            }
+        }
+        Ok(tls)
     }
 
     fn nbd(&self, raw: &RawNbd) -> Result<NbdLimits, ConfigError> {

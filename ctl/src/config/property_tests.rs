@@ -91,6 +91,7 @@ fn config() -> impl Strategy<Value = NodeConfig> {
         |(founders, me, dir, (control, peer, nbd_tcp, nbd_unix, admin), (timing, nbd), volumes)| {
             let me = me.get(&founders).clone();
             NodeConfig {
+                tls: TlsConfig::absent(),
                 file: FILE.into(),
                 id: me.id,
                 name: me.name,

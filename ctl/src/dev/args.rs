@@ -40,6 +40,9 @@ pub struct DevArgs {
     /// When a write is committed, if the volume does not exist yet.
     #[arg(long, value_parser = durability(), default_value = "flush")]
     pub durability: Durability,
+    /// The nodes use no TLS with each other, if the cluster does not exist yet.
+    #[arg(long)]
+    pub no_tls: bool,
     /// Times.
     #[command(flatten)]
     pub timing: TimingArgs,

@@ -52,6 +52,7 @@ impl DevCluster {
         volume: &str,
         size: u64,
         durability: Durability,
+        tls: bool,
         timing: &TimingArgs,
         interrupt: &Interrupt,
     ) -> anyhow::Result<Self> {
@@ -60,7 +61,7 @@ impl DevCluster {
         let lock = DirLock::take(&dir, DEV_LOCK, "dev")?;
         let known = cluster_json::read(&dir).filter(|known| known.volume == volume);
         let mut dev = Self {
-            supervisor: Supervisor::open(&dir, volume, timing)?,
+            supervisor: Supervisor::open(&dir, volume, tls, timing)?,
             shown: None,
             size: Arc::new(known.as_ref().map_or(size, |known| known.size).into()),
             _lock: lock,
@@ -216,8 +217,15 @@ impl DevCluster {
 pub fn run(args: &DevArgs) -> anyhow::Result<()> {
     let interrupt = Interrupt::install().context("cannot install signal handlers")?;
     let durability = args.durability;
-    let mut dev =
-        DevCluster::start(&args.dir, &args.volume, args.size, durability, &args.timing, &interrupt)?;
+    let mut dev = DevCluster::start(
+        &args.dir,
+        &args.volume,
+        args.size,
+        durability,
+        !args.no_tls,
+        &args.timing,
+        &interrupt,
+    )?;
     println!("{}", usage(&dev));
     watch_service(dev.admins(), args.volume.clone(), Arc::clone(&dev.size), interrupt.clone());
     let mut told = None;

@@ -17,11 +17,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use blkrepl_engine::control::NodeKind;
 use blkrepl_engine::durable;
+use blkrepl_engine::types::NodeId;
 use rustix::process::Signal;
 
 use super::TimingArgs;
 use crate::config::{self, LEASE_MS_DEFAULT, NodeConfig};
 use crate::dev::cluster_json::{ClusterJson, NodeJson};
+use crate::node::tls::files::{self, Files};
 use crate::process::node_dir::{self, PID_FILE};
 
 /// How long nodes get for a clean stop before they are killed.
@@ -81,7 +83,7 @@ impl Supervisor {
     ///
     /// # Errors
     /// The directory cannot be used, or a config in it is not good.
-    pub fn open(dir: &Path, volume: &str, timing: &TimingArgs) -> anyhow::Result<Self> {
+    pub fn open(dir: &Path, volume: &str, tls: bool, timing: &TimingArgs) -> anyhow::Result<Self> {
         config::check_name(volume).map_err(anyhow::Error::msg)?;
         let dir = std::path::absolute(dir)?;
         let exe = std::env::current_exe().context("cannot find the path of this executable")?;
@@ -96,7 +98,7 @@ impl Supervisor {
             );
         }
         if names.iter().any(|n| !dir.join(n).join("node.toml").exists()) {
-            lay_out(&dir, &names, timing)?;
+            lay_out(&dir, &names, tls, timing)?;
         } else if timing.is_given() {
             for name in names {
                 set_timing(&dir.join(name).join("node.toml"), timing)?;
@@ -282,7 +284,17 @@ pub fn describe_exit(status: ExitStatus) -> String {
     }
 }
 
-fn lay_out(dir: &Path, names: &[&str], timing: &TimingArgs) -> anyhow::Result<()> {
+fn lay_out(dir: &Path, names: &[&str], tls: bool, timing: &TimingArgs) -> anyhow::Result<()> {
+    // Keys come before any store. So a node that has a store keeps what it has.
+    if names.iter().all(|name| !dir.join(name).join("control.redb").exists()) {
+        let founders: Vec<_> =
+            (1..).map(NodeId).zip(names.iter().map(|name| Files::of(&dir.join(name)))).collect();
+        if tls {
+            files::found(&founders)
+        } else {
+            founders.iter().try_for_each(|(_, files)| files.remove())
+        }?;
+    }
     let ports = free_ports(8)?;
     let addr = |index: usize| format!("127.0.0.1:{}", ports[index]);
     let kind = |index: usize| if index == 2 { "witness" } else { "data" };
@@ -384,9 +396,9 @@ mod tests {
     #[test]
     fn a_laid_out_directory_opens_again_with_the_same_ports_and_new_timing() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Supervisor::open(dir.path(), "vol0", &TimingArgs::default()).unwrap();
+        let first = Supervisor::open(dir.path(), "vol0", true, &TimingArgs::default()).unwrap();
         let timing = TimingArgs { leases: Some(600), ..TimingArgs::default() };
-        let second = Supervisor::open(dir.path(), "vol0", &timing).unwrap();
+        let second = Supervisor::open(dir.path(), "vol0", true, &timing).unwrap();
         for (a, b) in first.nodes.iter().zip(&second.nodes) {
             assert_eq!(a.config.control, b.config.control);
             assert_eq!(a.config.founders, b.config.founders);

@@ -104,7 +104,7 @@ impl Admission for Admitted {
                 says.connections.clear();
             }
             if generation == says.generation {
-                says.connections.push(connection.fd);
+                says.connections.push(connection.socket.fd);
             }
         });
     }

@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use blkrepl_engine::control::security::Access;
 use blkrepl_engine::control::{Applied, Attachment, ClusterOp, ClusterState, SubmitError, VolumeRecord};
 use blkrepl_engine::reactor::{ClientKey, End, NewClient, Permission};
 use blkrepl_engine::types::{Member, VolumeId};
@@ -34,7 +35,7 @@ use blkrepl_nbd::{Admission, Applicant, Attached, ExportRefusal, Gate, Grant, Re
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::client_host::client_name;
+use super::client_host::applicant_name;
 use super::daemon::Node;
 use crate::admin::events::NewEvent;
 use connected::{Connected, Connection};
@@ -104,7 +105,8 @@ impl Attachments {
             }
             for (&id, connected) in volumes.iter_mut() {
                 let record = state.volumes.get(&id);
-                let keys = connected.follow(record, me, now);
+                let mut keys = connected.revoke(|c| !c.is_allowed(state, id));
+                keys.extend(connected.follow(record, me, now));
                 if !keys.is_empty() {
                     unwanted.push((id, keys));
                 }
@@ -135,7 +137,7 @@ impl Attachments {
         self.of(volume, |connected| {
             // Read with the lock held: a change that comes later finds the connection here.
             let state = node.state();
-            let record = state.volumes.get(&volume)?;
+            let record = state.volumes.get(&volume).filter(|_| connection.is_allowed(&state, volume))?;
             if connection.writes {
                 connection.tenure =
                     record.lets_in(&connection.client).then(|| record.tenure_of(&connection.client))?;
@@ -183,13 +185,13 @@ impl Admission for Ticket {
             // Dropping the connection closes it; the client finds out where the volume went.
             return tracing::debug!(peer = client.peer, "the volume went away");
         };
-        let Attached { fd, protocol, session, peer } = client;
+        let Attached { socket, protocol, session, peer } = client;
         let mut ticket = self;
         let guard = Box::new(move |end| {
             ticket.end = end;
             drop(ticket);
         });
-        handle.client_connected(NewClient { key, socket: fd.into(), protocol, session, name: peer, guard });
+        handle.client_connected(NewClient { key, socket, protocol, session, name: peer, guard });
     }
 }
 
@@ -243,8 +245,14 @@ impl Gate for Wish {
     }
 }
 
-/// Why a client may only read that said that it would not write.
-const ASKED_FOR_NO_MORE: &str = "its client asked for no more";
+/// Why a client may only read, whoever else is there.
+fn is_reader(state: &ClusterState, volume: VolumeId, applicant: Applicant) -> Option<String> {
+    let access = applicant.key.and_then(|key| state.security.as_ref()?.access(key, volume));
+    if access == Some(Access::ReadOnly) {
+        return Some("its client is allowed no more".into());
+    }
+    applicant.only_reads.then(|| "its client asked for no more".into())
+}
 
 /// Why a client may not write.
 enum Turned {
@@ -272,18 +280,18 @@ pub async fn admit(
     volume: VolumeId,
     applicant: Applicant,
 ) -> Result<Box<dyn Admission>, ExportRefusal> {
-    if applicant.only_reads {
-        let state = node.state();
+    let state = node.state();
+    if let Some(why) = is_reader(&state, volume, applicant) {
         let Some(record) = state.volumes.get(&volume) else {
             return Err(ExportRefusal::Unknown("the volume is gone".into()));
         };
-        let client = client_name(&state, record, node.config.id, applicant.peer);
+        let client = applicant_name(&state, record, node.config.id, applicant);
         if let Some(why) =
             node.attachments.of(volume, |connected| connected.pause(record, &client, Instant::now()))
         {
             return Err(ExportRefusal::Policy(why));
         }
-        return let_read(node, volume, applicant, client, ASKED_FOR_NO_MORE.into());
+        return let_read(node, volume, applicant, client, why);
     }
     let give_up = Instant::now() + HOLDER_PATIENCE;
     loop {
@@ -310,7 +318,12 @@ fn let_read(
     why: String,
 ) -> Result<Box<dyn Admission>, ExportRefusal> {
     let session = applicant.session.map(|session| session.id);
-    let key = node.attachments.register(node, volume, Connection::new(client, session, false));
+    let needs = applicant.key.map(|key| (key, Access::ReadOnly));
+    let key = node.attachments.register(
+        node,
+        volume,
+        Connection { needs, ..Connection::new(client, session, false) },
+    );
     let key = key.ok_or_else(|| ExportRefusal::Unknown("the volume is gone".into()))?;
     let grant = Grant { read_only: Some(why), ..Grant::default() };
     Ok(Box::new(Ticket::new(node, volume, key, grant, None)))
@@ -336,8 +349,8 @@ pub fn only_reads(
     record: &VolumeRecord,
     applicant: Applicant,
 ) -> Option<String> {
-    if applicant.only_reads {
-        return Some(ASKED_FOR_NO_MORE.into());
+    if let Some(why) = is_reader(state, record.id, applicant) {
+        return Some(why);
     }
     match judge(node, state, record, applicant) {
         Err(Turned::Held(Held { why, reader: Some(_), .. })) => Some(why),
@@ -353,7 +366,7 @@ fn judge(
     applicant: Applicant,
 ) -> Result<(String, Option<u64>, bool), Turned> {
     let session = applicant.session.map(|session| session.id);
-    let host = client_name(state, record, node.config.id, applicant.peer);
+    let host = applicant_name(state, record, node.config.id, applicant);
     // Nobody can tell a kernel that it may only read when it has a device that it may write to.
     let can_wait = applicant.replies != Replies::Simple;
     node.attachments.of(record.id, |connected| {
@@ -389,7 +402,8 @@ async fn try_admit(node: &Arc<Node>, volume: VolumeId, applicant: Applicant) -> 
     if writes {
         settle_on(node, record, &client, tenure, false).await?;
     }
-    let connection = Connection::new(client.clone(), session, writes);
+    let needs = applicant.key.map(|key| (key, Access::ReadWrite));
+    let connection = Connection { needs, ..Connection::new(client.clone(), session, writes) };
     let Some(key) = node.attachments.register(node, volume, connection) else {
         let why = format!("volume {} was detached from {client} just now", record.name);
         return Err(Turned::Held(Held { why, reader: None, at_once: false }));

@@ -1,6 +1,8 @@
 //! How clients are told apart: by the machine that they are on.
 //!
-//! NBD has no names of clients, so what is told apart is hosts: connections over the unix socket and over loopback
+//! A client with a certificate has the name that it was given, or that of its node's machine.
+//!
+//! Without TLS, NBD has no names of clients, so what is told apart is hosts: connections over the unix socket and over loopback
 //! are from the node's own machine; others are from where their address says. An address of a node's names that node,
 //! so that a client on a node's machine is the same one, whichever node it reaches and by whichever way. Nodes whose
 //! control planes have one address are on one machine, which has the name of the first of them; an `nbd` address that
@@ -14,9 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_engine::control::names::{self, known_ips};
+use blkrepl_engine::control::security::Owner;
 use blkrepl_engine::control::{ClusterState, Level, NodeRecord, VolumeRecord};
 use blkrepl_engine::types::NodeId;
-use blkrepl_nbd::Peer;
+use blkrepl_nbd::{Applicant, Peer};
 
 use super::daemon::Node;
 
@@ -36,9 +39,24 @@ pub async fn follow_names(node: Arc<Node>) {
     }
 }
 
+/// The name of a client of `volume` that has come to the node `here`.
+pub fn applicant_name(
+    state: &ClusterState,
+    volume: &VolumeRecord,
+    here: NodeId,
+    client: Applicant,
+) -> String {
+    match client.key.and_then(|key| state.security.as_ref()?.owner(key)) {
+        Some(Owner::Client(name, _)) => name.to_owned(),
+        // As on that node's unix socket.
+        Some(Owner::Node(node)) => client_host(state, node, Peer::Unix),
+        None => client_name(state, volume, here, client.peer),
+    }
+}
+
 /// The name of a client of `volume` that has connected to the node `here` from `peer`. One that is attached under its
 /// address keeps that, though it may be known as a node's by now.
-pub fn client_name(state: &ClusterState, volume: &VolumeRecord, here: NodeId, peer: Peer) -> String {
+fn client_name(state: &ClusterState, volume: &VolumeRecord, here: NodeId, peer: Peer) -> String {
     let address = peer.elsewhere().map(|addr| addr.to_string());
     let attached = address.filter(|address| volume.holder() == Some(address.as_str()));
     attached.unwrap_or_else(|| client_host(state, here, peer))

@@ -35,9 +35,11 @@ use super::attachments::Attachments;
 use super::creations::Creations;
 use super::files::{self, FilesError, Nature};
 use super::is_full;
+use super::refusals::Refusals;
 use super::sessions;
 use super::status::{OwnReplica, OwnReplicas, node_name};
 use super::target::{self, Neighbour};
+use super::tls::Trust;
 use crate::admin::events::{EventLog, NewEvent, describe};
 use crate::config::NodeConfig;
 
@@ -54,6 +56,10 @@ pub struct Node {
     pub config: NodeConfig,
     /// The control plane.
     pub control: Control,
+    /// Whom it lets in.
+    pub trust: Arc<Trust>,
+    /// Whom it has turned away.
+    pub refusals: Arc<Refusals>,
     /// Its events.
     pub events: Arc<EventLog>,
     /// Boot id of the operating system.
@@ -124,6 +130,8 @@ pub enum FromVolume {
     Event(blkrepl_engine::replica::Event),
     /// The session to a node is over.
     SessionLost(NodeId),
+    /// TLS has refused what came over a connection: the reason's name, and its text.
+    Refused(&'static str, String),
     /// The published status changed.
     Status(Arc<ReplicaStatus>),
 }
@@ -142,6 +150,9 @@ impl reactor::VolumeHooks for Hooks {
     fn session_lost(&mut self, node: NodeId) {
         let _stopping = self.0.send(FromVolume::SessionLost(node));
     }
+    fn refused(&mut self, reason: &'static str, text: &str) {
+        let _stopping = self.0.send(FromVolume::Refused(reason, text.to_owned()));
+    }
     fn status_changed(&mut self, status: Arc<ReplicaStatus>) {
         let _stopping = self.0.send(FromVolume::Status(status));
     }
@@ -152,6 +163,7 @@ impl Node {
     pub fn new(
         config: NodeConfig,
         control: Control,
+        trust: Arc<Trust>,
         events: Arc<EventLog>,
         os_boot: u128,
         clients: Option<Arc<Misbehaviour>>,
@@ -159,6 +171,8 @@ impl Node {
         Arc::new(Self {
             config,
             control,
+            refusals: Arc::clone(&trust.refusals),
+            trust,
             events,
             os_boot,
             attachments: Attachments::new(),
@@ -244,7 +258,8 @@ impl Node {
         let clients = self.clients.as_ref().map(|clients| clients.counts()).unwrap_or_default();
         let flush = self.control.flush_time();
         let flush_ms = u64::try_from(flush.as_millis()).ok().filter(|_| !flush.is_zero());
-        OwnReplicas { replicas, blocked, refused: self.control.refused(), clients, flush_ms }
+        let (tls, refusals) = (Some(self.trust.view()), self.refusals.counts());
+        OwnReplicas { replicas, blocked, refused: self.control.refused(), clients, flush_ms, tls, refusals }
     }
 
     /// Follows cluster state and leases until the task is dropped.
@@ -480,6 +495,9 @@ impl Node {
                     self.events.record(Some(name), describe(&event, |n| node_name(&state, n)));
                 }
                 FromVolume::SessionLost(node) => redial.lost(node),
+                FromVolume::Refused(reason, text) => {
+                    self.refusals.note(reason, format_args!("an open connection: {text}"))
+                }
                 FromVolume::Status(status) => {
                     self.control.set_volume_report(id, status.health.clone(), status.report);
                 }

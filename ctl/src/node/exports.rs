@@ -3,24 +3,42 @@
 //! A volume that another node serves, or nobody, is refused with a text that names the primary and its
 //! address; one that is attached by another client host, with a text that names that one. Connections that pass go
 //! straight to the volume's reactor; no request is seen here.
+//!
+//! A client with a certificate sees the volumes that it is allowed. Without one, a client of this machine sees all, and
+//! so does one of another machine where the config says `insecure`.
 
+use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
 
+use blkrepl_engine::control::security::Owner;
 use blkrepl_engine::control::{ClusterState, VolumeRecord};
-use blkrepl_nbd::{Admitting, Applicant, ExportInfo, ExportRefusal, Exports, Peer, Place, Replies};
+use blkrepl_engine::tls::{Proof, TlsError};
+use blkrepl_engine::types::Fingerprint;
+use blkrepl_nbd::{
+    Admitting, Applicant, ExportInfo, ExportRefusal, Exports, Peer, Place, Replies, TlsPolicy,
+};
 
 use super::attachments;
 use super::daemon::Node;
 use super::status::node_name;
+use super::tls::Trust;
+use crate::config::tls::NbdTls;
 
 /// The exports of a node. Until the node is there every volume is refused, so that the sockets can be
 /// bound (and a port in use be found) before anything else is started.
-#[derive(Default)]
 pub struct NodeExports {
-    node: OnceLock<Arc<Node>>,
+    node: Arc<OnceLock<Arc<Node>>>,
+    trust: Arc<Trust>,
+    /// The key of the client that looks, if it has shown a certificate; or why it is refused.
+    key: Result<Option<Fingerprint>, ExportRefusal>,
 }
 
 impl NodeExports {
+    /// As a client without TLS sees them.
+    pub fn new(trust: Arc<Trust>) -> Self {
+        Self { node: Arc::default(), trust, key: Ok(None) }
+    }
+
     /// From now on `node` answers.
     pub fn set(&self, node: Arc<Node>) {
         if self.node.set(node).is_err() {
@@ -36,20 +54,75 @@ impl NodeExports {
         if node.is_stopping() {
             return Err(ExportRefusal::Shutdown);
         }
-        Ok(node)
+        self.key.clone().map(|_| node)
     }
-}
 
-fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a VolumeRecord, ExportRefusal> {
-    let mut all = state.volumes.values();
-    let found = match (name, all.len()) {
-        ("", 1) => all.next(),
-        ("", n) => return Err(ExportRefusal::Unknown(format!("there are {n} volumes: name one of them"))),
-        _ => all.find(|v| v.name == name),
-    };
-    found.ok_or_else(|| {
-        ExportRefusal::Unknown(format!("no volume is named '{name}': look at `blkrepl volume list`"))
-    })
+    fn key(&self) -> Option<Fingerprint> {
+        self.key.as_ref().ok().copied().flatten()
+    }
+
+    /// Counts and logs a refusal.
+    fn refuse(&self, reason: &'static str, client: impl Display, why: String) -> ExportRefusal {
+        self.trust.refusals.note(reason, format_args!("NBD client {client}: {why}"));
+        ExportRefusal::Policy(why)
+    }
+
+    /// The key of a client that has shaken hands; `None` if it needs none, and has shown none.
+    fn identify(&self, peer: Peer, proof: Proof) -> Result<Option<Fingerprint>, ExportRefusal> {
+        let named = match proof.certified {
+            Ok(named) => named,
+            Err(TlsError::NoCertificate) if !self.tls(peer).required => return Ok(None),
+            Err(error) => {
+                let why = format!("{error}; `blkrepl client add` on a node makes a certificate");
+                return Err(self.refuse(error.reason().unwrap_or("bad_handshake"), peer, why));
+            }
+        };
+        let state = self.node()?.state();
+        match (proof.key.and_then(|key| state.security.as_ref()?.owner(key)), named) {
+            (Some(Owner::Client(..)), None) => Ok(proof.key),
+            (Some(Owner::Node(owner)), Some(named)) if owner == named => Ok(proof.key),
+            (None, Some(node)) if state.retired.contains(&node) => {
+                Err(self.refuse("removed_node", peer, format!("{node} was removed from the cluster")))
+            }
+            (None, None) => {
+                let why = "this certificate was removed or replaced; see `blkrepl client list` on a node";
+                Err(self.refuse("removed_client", peer, why.into()))
+            }
+            _ => Err(self.refuse(
+                "wrong_name",
+                peer,
+                "this certificate's key is not known under its name".into(),
+            )),
+        }
+    }
+
+    /// The volumes that the client may use.
+    fn allowed<'a>(&self, state: &'a ClusterState) -> Vec<&'a VolumeRecord> {
+        let access = |key, volume| state.security.as_ref()?.access(key, volume);
+        state.volumes.values().filter(|v| self.key().is_none_or(|key| access(key, v.id).is_some())).collect()
+    }
+
+    fn find<'a>(&self, state: &'a ClusterState, name: &str) -> Result<&'a VolumeRecord, ExportRefusal> {
+        let allowed = self.allowed(state);
+        let found = match (name, allowed.len()) {
+            ("", 1) => allowed.first(),
+            ("", n) => {
+                return Err(ExportRefusal::Unknown(format!("there are {n} volumes: name one of them")));
+            }
+            _ => allowed.iter().find(|v| v.name == name),
+        };
+        found.copied().ok_or_else(|| match self.key().and_then(|key| state.security.as_ref()?.owner(key)) {
+            // Whether there is such a volume is not its business.
+            Some(Owner::Client(client, _)) => {
+                let why =
+                    format!("{client} may use no volume named {name:?}; see `blkrepl client list` on a node");
+                self.refuse("volume_not_allowed", client, why)
+            }
+            _ => {
+                ExportRefusal::Unknown(format!("no volume is named '{name}': look at `blkrepl volume list`"))
+            }
+        })
+    }
 }
 
 /// Why a volume is refused here: who is primary and where.
@@ -67,9 +140,26 @@ fn refusal(state: &ClusterState, v: &VolumeRecord, my_name: &str) -> String {
 }
 
 impl Exports for NodeExports {
+    fn tls(&self, peer: Peer) -> TlsPolicy {
+        let config = self.trust.config();
+        TlsPolicy {
+            identity: self.trust.identity().filter(|_| config.nbd != NbdTls::Off),
+            required: peer.elsewhere().is_some() && !config.admits_plain_clients(),
+        }
+    }
+
+    fn for_client(&self, peer: Peer, proof: Proof) -> Option<Arc<dyn Exports>> {
+        let (node, trust) = (Arc::clone(&self.node), Arc::clone(&self.trust));
+        Some(Arc::new(Self { node, trust, key: self.identify(peer, proof) }))
+    }
+
+    fn tls_failed(&self, peer: Peer, error: &TlsError) {
+        self.trust.refused(format_args!("NBD client {peer}"), error);
+    }
+
     fn list(&self) -> Vec<String> {
         let Ok(node) = self.node() else { return Vec::new() };
-        let mut names: Vec<String> = node.state().volumes.values().map(|v| v.name.clone()).collect();
+        let mut names: Vec<String> = self.allowed(&node.state()).iter().map(|v| v.name.clone()).collect();
         names.sort();
         names
     }
@@ -77,7 +167,7 @@ impl Exports for NodeExports {
     fn open(&self, name: &str) -> Result<ExportInfo, ExportRefusal> {
         let node = self.node()?;
         let state = node.state();
-        let volume = find(&state, name)?;
+        let volume = self.find(&state, name)?;
         let handle = node.handle(volume.id).filter(|handle| !handle.is_stopped());
         let Some(served) = handle.map(|handle| handle.status()).filter(|status| status.serving) else {
             return Err(ExportRefusal::Policy(refusal(&state, volume, &node.config.name)));
@@ -94,7 +184,7 @@ impl Exports for NodeExports {
 
     fn places(&self, name: &str) -> Result<Vec<Place>, ExportRefusal> {
         let state = self.node()?.state();
-        let volume = find(&state, name)?;
+        let volume = self.find(&state, name)?;
         let nodes = volume.replicas.iter().filter_map(|replica| state.nodes.get(&replica.node));
         let placed = nodes.filter(|node| !node.addrs.nbd.is_empty());
         let is_primary = |id| volume.primary.is_some_and(|primary| primary.node == id);
@@ -104,17 +194,26 @@ impl Exports for NodeExports {
     fn only_reads(&self, name: &str, client: Applicant) -> Option<String> {
         let node = self.node().ok()?;
         let state = node.state();
-        attachments::only_reads(node, &state, find(&state, name).ok()?, client)
+        attachments::only_reads(
+            node,
+            &state,
+            self.find(&state, name).ok()?,
+            Applicant { key: self.key(), ..client },
+        )
     }
 
     fn admit(&self, name: &str, peer: Peer) -> Admitting {
         let replies = Replies::Simple;
-        self.admit_as(name, Applicant { peer, replies, session: None, tenure: None, only_reads: false })
+        self.admit_as(
+            name,
+            Applicant { peer, replies, session: None, tenure: None, only_reads: false, key: None },
+        )
     }
 
     fn admit_as(&self, name: &str, client: Applicant) -> Admitting {
+        let client = Applicant { key: self.key(), ..client };
         let admitting = self.node().cloned().and_then(|node| {
-            let volume = find(&node.state(), name)?.id;
+            let volume = self.find(&node.state(), name)?.id;
             // A task of its own: a client that hangs up must not leave it half done.
             Ok(tokio::spawn(async move { attachments::admit(&node, volume, client).await }))
         });

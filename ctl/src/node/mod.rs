@@ -24,13 +24,16 @@ pub mod operate;
 pub mod orphan_files;
 pub mod passed;
 pub mod peers;
+pub mod refusals;
 pub mod services;
 pub mod sessions;
 pub mod setup;
 pub mod signature;
 pub mod slow_disk;
 pub mod status;
+pub mod strangers;
 pub mod target;
+pub mod tls;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,7 +41,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blkrepl_engine::control::{self, Control, ControlError, ControlOptions, Founder, NodeAddrs, NodeKind};
-use blkrepl_engine::reactor::boottime_now;
 use blkrepl_nbd::{ListenAddr, Server, ServerOptions};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
@@ -55,10 +57,13 @@ use exports::NodeExports;
 use operate::Ops;
 use passed::Passed;
 use peers::PeerGate;
+use tls::Trust;
+use tls::control::Secured;
+use tls::enrol;
 
-/// File descriptors that are kept from clients: connections of other nodes and operators (128 each, and 64
+/// File descriptors that are kept from clients: connections of other nodes and operators (128 each, and 128
 /// handshakes), those to up to 63 other nodes (4 each), and files.
-const DESCRIPTORS_KEPT: i32 = 640;
+const DESCRIPTORS_KEPT: i32 = 768;
 /// How long volumes get for a clean stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -104,15 +109,18 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
         .iter()
         .for_each(|doubt| tracing::warn!("{doubt}; clients on other machines may not find it"));
     let events = Arc::new(EventLog::new(&config.name));
-    let exports = Arc::new(NodeExports::default());
+    let trust = Trust::open(&config)?;
+    let exports = Arc::new(NodeExports::new(Arc::clone(&trust)));
     let sockets = Sockets::bind(&config, Arc::clone(&exports), passed).await?;
     let os_boot = os_boot_id()?;
     let listen = local_address("listen.control", &config.control, &config).await?;
-    let control = start_control(&config, listen, os_boot).await?;
+    let (applied, applicants) = tokio::sync::mpsc::channel(enrol::APPLICANTS_MAX);
+    let control = start_control(&config, listen, os_boot, Secured::new(Arc::clone(&trust), applied)).await?;
+    trust.follow(control.cluster_state(), sockets.nbd_is_outside())?;
     let incarnation = control.incarnation();
     let mut failed = control.failed();
     let clients = sockets.nbd.as_ref().map(|nbd| Arc::clone(nbd.misbehaviour()));
-    let node = Node::new(config, control, Arc::clone(&events), os_boot, clients);
+    let node = Node::new(config, control, trust, Arc::clone(&events), os_boot, clients);
     let asked = Arc::clone(&node);
     node.control.set_admin_handler(Arc::new(move |call| {
         let node = Arc::clone(&asked);
@@ -125,9 +133,11 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     );
     let mut tasks = tokio::task::JoinSet::new();
     if let Some(listener) = sockets.peers {
-        tasks.spawn(peers::accept(listener, Arc::clone(&node) as Arc<dyn PeerGate>));
+        tasks.spawn(peers::accept(listener, Arc::clone(&node.trust), Arc::clone(&node) as Arc<dyn PeerGate>));
     }
     tasks.spawn(admin::serve(sockets.admin, Arc::new(Ops(Arc::clone(&node))), Arc::clone(&events)));
+    tasks.spawn(enrol::serve(Arc::clone(&node), applicants));
+    tasks.spawn(tls::upkeep::run(Arc::clone(&node)));
     tasks.spawn(Arc::clone(&node).follow());
     tasks.spawn(Arc::clone(&node).await_room());
     tasks.spawn(attachments::sweep(Arc::clone(&node)));
@@ -181,6 +191,12 @@ struct Sockets {
 }
 
 impl Sockets {
+    /// NBD listens where other machines reach it.
+    fn nbd_is_outside(&self) -> bool {
+        let mut addrs = self.nbd.iter().flat_map(Server::addrs);
+        addrs.any(|addr| matches!(addr, ListenAddr::Tcp(addr) if !addr.ip().to_canonical().is_loopback()))
+    }
+
     async fn bind(
         config: &NodeConfig,
         exports: Arc<NodeExports>,
@@ -270,8 +286,13 @@ fn control_options(config: &NodeConfig, listen: SocketAddr, os_boot: u128) -> Co
 }
 
 /// Starts the control plane; an error says what to do next.
-async fn start_control(config: &NodeConfig, listen: SocketAddr, os_boot: u128) -> anyhow::Result<Control> {
-    let started = control::start(control_options(config, listen, os_boot), boottime_now).await;
+async fn start_control(
+    config: &NodeConfig,
+    listen: SocketAddr,
+    os_boot: u128,
+    env: Secured,
+) -> anyhow::Result<Control> {
+    let started = control::start_in(control_options(config, listen, os_boot), Arc::new(env)).await;
     started.map_err(|error| match error {
         ControlError::Io { ref source, .. } if is_full(source) => anyhow::Error::new(error).context(format!(
             "cannot start the control plane of {}: free some space in {} and start it again",

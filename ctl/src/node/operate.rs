@@ -14,21 +14,24 @@ mod release;
 mod rename;
 mod replicas;
 mod resize;
+mod security;
 mod services;
 mod settings;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use blkrepl_engine::control::security::SecurityOp;
 use blkrepl_engine::control::service::ServiceOp;
 use blkrepl_engine::control::{
     Applied, ClusterOp, ClusterState, Level, NodeAddrs, StoreId, SubmitError, VolumeRecord,
 };
-use blkrepl_engine::types::{LineageId, Member, NodeId, VolumeId};
+use blkrepl_engine::types::{LineageId, LogIndex, Member, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::admin::events::NewEvent;
 
+use crate::admin::security::ClientView;
 use crate::admin::server::{AdminApi, ReplyFuture, to_reply};
 use crate::admin::{Done, Refusal, RefusalBody, RefusalKind, Request, SharingWord};
 use crate::node::daemon::{Node, OldCopy, Opening};
@@ -39,7 +42,7 @@ use crate::notify::view::channels;
 use crate::process::random::random_id;
 use crate::process::size;
 pub use create::NewVolume;
-pub use nodes::{admission, admitted};
+pub use nodes::{Newcomer, admission, admit, admitted};
 pub use resize::{Growing, Task as GrowTask};
 
 use gather::no_quorum;
@@ -126,6 +129,15 @@ pub enum NodeCall {
         /// What to do about it.
         task: GrowTask,
     },
+    /// Which keys do you have? Make your own if you lack it. Answer: [`NodeAnswer::Keys`].
+    Keys,
+    /// Get the authority that cluster state names.
+    Enrol {
+        /// A node that has it.
+        from: NodeId,
+        /// From this log index on cluster state names it.
+        index: LogIndex,
+    },
 }
 
 /// Answer to a [`NodeCall`].
@@ -149,6 +161,8 @@ pub enum NodeAnswer {
     Admitted(String),
     /// How far the replica is with growing.
     Growing(Box<Growing>),
+    /// Their fingerprints.
+    Keys(security::Keys),
     /// Refused.
     Refused(RefusalBody),
 }
@@ -187,9 +201,16 @@ impl AdminApi for Ops {
                     and_share(&node, &name, adopt::create(&node, &wanted).await, sharing).await
                 }
                 Request::VolumeRelease { volume, to_drbd } => release::release(&node, &volume, to_drbd).await,
-                Request::VolumeSet { volume, change, sharing } => {
-                    settings::set(&node, &volume, change, sharing).await
+                Request::VolumeSet { volume, change, sharing, allow } => {
+                    settings::set(&node, &volume, change, sharing, allow).await
                 }
+                Request::Secure {} => security::secure(&node).await,
+                Request::ClientAdd(new) => match security::add_client(&node, new).await {
+                    Ok(files) => return to_reply(&files),
+                    Err(refusal) => Err(refusal),
+                },
+                Request::Clients {} => return to_reply(&ClientView::all(&node.state())),
+                Request::ClientRemove { client } => security::remove_client(&node, client).await,
                 Request::VolumeResize { volume, size } => resize::resize(&node, &volume, size).await,
                 Request::VolumeRename { volume, to } => rename::rename(&node, &volume, &to).await,
                 Request::VolumeRecreate { volume, discard_data, compare } => {
@@ -281,7 +302,12 @@ async fn carry_out(node: &Arc<Node>, call: NodeCall) -> NodeAnswer {
             removed.map_or_else(refused, |()| NodeAnswer::Ok)
         }
         NodeCall::Admit { node: id, secret, store, addrs } => {
-            nodes::admit(node, id, secret, store, addrs).await
+            let admitted = admit(node, Newcomer { id, secret, store, addrs, key: None }).await;
+            admitted.map_or_else(refused, NodeAnswer::Admitted)
+        }
+        NodeCall::Keys => security::keys(node).await.map_or_else(refused, NodeAnswer::Keys),
+        NodeCall::Enrol { from, index } => {
+            security::enrol(node, from, index).await.map_or_else(refused, |()| NodeAnswer::Ok)
         }
         NodeCall::Drop { volume, node: from } => begin(node, volume, Begin::Removal(from)).await,
         NodeCall::Writers { volume } => NodeAnswer::Writers(node.attachments.writers(volume)),
@@ -420,6 +446,11 @@ fn kind_of_refused(op: &ClusterOp, state: &ClusterState) -> RefusalKind {
             RefusalKind::Exists
         }
         ClusterOp::Service(ServiceOp::Delete { .. }) => RefusalKind::InUse,
+        ClusterOp::Security(SecurityOp::AddClient { name, replace: false, .. })
+            if state.security.as_ref().is_some_and(|all| all.clients.contains_key(name)) =>
+        {
+            RefusalKind::Exists
+        }
         ClusterOp::Evict { .. } => RefusalKind::NotFound,
         ClusterOp::SetLease { .. } => RefusalKind::Invalid,
         _ => RefusalKind::Failed,

@@ -1,15 +1,16 @@
 //! Sessions between the replicas of a volume, up to the point where the reactor takes the socket.
 //!
 //! One session per pair of nodes and volume: the node with the lower id dials, the other accepts. Both
-//! ends check cluster, volume, node and incarnation in a handshake of fixed size under a deadline; only
-//! then the socket goes to the reactor. Nothing of a session's later traffic passes here. A dialer redials
+//! ends shake hands for TLS, and check cluster, volume, node and incarnation in a hello of fixed size, under one
+//! deadline; only then the socket goes to the reactor. Nothing of a session's later traffic passes here. A dialer redials
 //! with a growing pause until it is told to end.
 
-use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_engine::control::names;
+use blkrepl_engine::tls::{Channel, TlsError};
 use blkrepl_engine::types::{ClusterId, Incarnation, NodeId, VolumeId};
 use blkrepl_engine::wire::{
     Established, HELLO_LEN, HELLO_REPLY_LEN, Hello, HelloAnswer, HelloReply, LocalEnd, Refusal, VersionRange,
@@ -17,8 +18,10 @@ use blkrepl_engine::wire::{
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
+
+use super::strangers;
+use super::tls::{Certified, Standing, Trust};
 
 /// How long connecting and the handshake may take.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,11 +29,6 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 pub const REDIAL_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Longest pause before a redial.
 pub const REDIAL_PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Handshakes at once on the accepting side; further ones wait in the listen queue.
-const HANDSHAKES_MAX: usize = 64;
-/// How long a handshake may take while others wait, so that strangers who connect and say nothing do not
-/// keep the peers out.
-const CROWDED_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Why a session did not come about.
 #[derive(Debug, Error)]
@@ -39,6 +37,9 @@ pub enum SessionError {
     /// Network.
     #[error("{0}")]
     Io(#[from] std::io::Error),
+    /// TLS.
+    #[error("{0}")]
+    Tls(#[from] TlsError),
     /// Took too long.
     #[error("no answer within {} ms", HANDSHAKE_TIMEOUT.as_millis())]
     Timeout,
@@ -59,7 +60,7 @@ pub trait PeerGate: Send + Sync + 'static {
     fn identity(&self) -> (ClusterId, NodeId, Incarnation);
 
     /// Takes an established session.
-    fn connected(&self, volume: VolumeId, peer: Established, stream: std::net::TcpStream);
+    fn connected(&self, volume: VolumeId, peer: Established, socket: Channel);
 }
 
 /// Dials a peer and shakes hands.
@@ -67,78 +68,70 @@ pub trait PeerGate: Send + Sync + 'static {
 /// # Errors
 /// [`SessionError`].
 pub async fn dial(
+    trust: &Trust,
     addr: &str,
     local: &LocalEnd,
     to: NodeId,
-) -> Result<(Established, std::net::TcpStream), SessionError> {
+) -> Result<(Established, Channel), SessionError> {
     let shake = async {
-        let mut stream = TcpStream::connect(&*names::lookup(addr).await?).await?;
-        stream.set_nodelay(true)?;
-        let hello = Hello::new(local, to);
+        let socket = TcpStream::connect(&*names::lookup(addr).await?).await?;
+        socket.set_nodelay(true)?;
+        let purpose = trust.peer_purpose();
+        let mut link = trust.dial(socket, to, purpose).await?;
+        let (hello, stream) = (Hello::new(local, to), link.stream());
         stream.write_all(&hello.encode()).await?;
+        stream.flush().await?;
         let mut bytes = [0; HELLO_REPLY_LEN];
         stream.read_exact(&mut bytes).await?;
         let established = HelloReply::decode(&bytes)?.check(&hello)?;
-        Ok((established, into_std(stream)?))
+        Ok((established, trust.hand_over(link, purpose)?))
     };
     timeout(HANDSHAKE_TIMEOUT, shake).await.unwrap_or(Err(SessionError::Timeout))
 }
 
 /// Accepts sessions until the task is dropped.
-pub async fn accept(listener: TcpListener, gate: Arc<dyn PeerGate>) {
-    let mut handshakes = JoinSet::new();
-    let mut by_age: VecDeque<(Instant, AbortHandle)> = VecDeque::new();
-    loop {
-        by_age.retain(|(_, handshake)| !handshake.is_finished());
-        let room = by_age.len() < HANDSHAKES_MAX;
-        let oldest = by_age.front().map_or_else(Instant::now, |(since, _)| *since);
-        let accepted = tokio::select! {
-            Some(_) = handshakes.join_next(), if !handshakes.is_empty() => continue,
-            () = sleep_until(oldest + CROWDED_TIMEOUT), if !room => {
-                if let Some((_, handshake)) = by_age.pop_front() {
-                    handshake.abort();
-                }
-                continue;
-            }
-            accepted = listener.accept(), if room => accepted,
-        };
-        match accepted {
-            Ok((stream, from)) => {
-                let gate = Arc::clone(&gate);
-                let handshake = handshakes.spawn(async move {
-                    if let Err(error) = answer(stream, gate.as_ref()).await {
-                        tracing::debug!(%from, "no session: {error}");
-                    }
-                });
-                by_age.push_back((Instant::now(), handshake));
-            }
-            Err(error) => {
-                tracing::warn!("cannot accept a peer: {error}");
-                tokio::time::sleep(Duration::from_millis(200)).await;
+pub async fn accept(listener: TcpListener, trust: Arc<Trust>, gate: Arc<dyn PeerGate>) {
+    strangers::accept(listener, |socket, from| {
+        let (trust, gate) = (Arc::clone(&trust), Arc::clone(&gate));
+        async move {
+            let answered = timeout(HANDSHAKE_TIMEOUT, answer(socket, from, &trust, gate.as_ref())).await;
+            match answered.unwrap_or(Err(SessionError::Timeout)) {
+                Ok(()) => {}
+                Err(SessionError::Tls(error)) => trust.refused(from, &error),
+                Err(error) => tracing::debug!(%from, "no session: {error}"),
             }
         }
-    }
+    })
+    .await;
 }
 
-async fn answer(mut stream: TcpStream, gate: &dyn PeerGate) -> Result<(), SessionError> {
-    let shake = async {
-        stream.set_nodelay(true)?;
-        let mut bytes = [0; HELLO_LEN];
-        stream.read_exact(&mut bytes).await?;
-        let hello = Hello::decode(&bytes)?;
-        let (reply, established) = judge(&hello, gate);
-        stream.write_all(&reply.encode()).await?;
-        Ok::<_, SessionError>((hello, reply, established))
-    };
-    let (hello, reply, established) =
-        timeout(HANDSHAKE_TIMEOUT, shake).await.unwrap_or(Err(SessionError::Timeout))?;
-    match established {
-        Some(established) => gate.connected(hello.volume, established, into_std(stream)?),
-        None => {
-            if let HelloAnswer::Refused { code, reason } = reply.answer {
-                tracing::debug!(peer = hello.node.0, "session refused ({code}): {reason}");
-            }
-        }
+async fn answer(
+    socket: TcpStream,
+    from: SocketAddr,
+    trust: &Trust,
+    gate: &dyn PeerGate,
+) -> Result<(), SessionError> {
+    socket.set_nodelay(true)?;
+    let purpose = trust.peer_purpose();
+    let (mut link, proof) = trust.answer(socket, purpose).await?;
+    let shown = proof.map(Certified::of).transpose()?;
+    let may_speak = |claimed| trust.judge(shown, claimed, from) == Standing::Member;
+    if !may_speak(None) {
+        return Ok(());
+    }
+    let (mut bytes, stream) = ([0; HELLO_LEN], link.stream());
+    stream.read_exact(&mut bytes).await?;
+    let hello = Hello::decode(&bytes)?;
+    if !may_speak(Some(hello.node)) {
+        return Ok(());
+    }
+    let (reply, established) = judge(&hello, gate);
+    stream.write_all(&reply.encode()).await?;
+    stream.flush().await?;
+    if let Some(established) = established {
+        gate.connected(hello.volume, established, trust.hand_over(link, purpose)?);
+    } else if let HelloAnswer::Refused { code, reason } = reply.answer {
+        tracing::debug!(peer = hello.node.0, "session refused ({code}): {reason}");
     }
     Ok(())
 }
@@ -161,13 +154,6 @@ fn judge(hello: &Hello, gate: &dyn PeerGate) -> (HelloReply, Option<Established>
         Ok(_) => (reply, Some(Established { version, node: hello.node, incarnation: hello.incarnation })),
         Err((code, text)) => (HelloReply::refuse(&own, code, &text), None),
     }
-}
-
-/// The reactor takes blocking or non-blocking sockets alike through io_uring; blocking is what it expects.
-fn into_std(stream: TcpStream) -> std::io::Result<std::net::TcpStream> {
-    let stream = stream.into_std()?;
-    stream.set_nonblocking(false)?;
-    Ok(stream)
 }
 
 #[cfg(test)]
@@ -201,24 +187,30 @@ mod tests {
         fn identity(&self) -> (ClusterId, NodeId, Incarnation) {
             (CLUSTER, NodeId(2), end(2).incarnation)
         }
-        fn connected(&self, volume: VolumeId, peer: Established, _: std::net::TcpStream) {
+        fn connected(&self, volume: VolumeId, peer: Established, _: Channel) {
             assert_eq!(volume, VOLUME);
             self.got.lock().unwrap().push(peer);
         }
+    }
+
+    /// Of a node without TLS.
+    fn trust() -> Arc<Trust> {
+        let text = "[node]\nid = 1\nname = 'n'\nkind = 'data'\n[listen]\ncontrol = 'localhost:1'\npeer = 'localhost:2'";
+        Trust::open(&crate::config::parse("/nowhere/node.toml".as_ref(), text).unwrap()).unwrap()
     }
 
     async fn start(refuse: Option<(Refusal, String)>) -> (String, Arc<Gate>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let gate = Arc::new(Gate { refuse, got: Mutex::default() });
-        tokio::spawn(accept(listener, Arc::clone(&gate) as Arc<dyn PeerGate>));
+        tokio::spawn(accept(listener, trust(), Arc::clone(&gate) as Arc<dyn PeerGate>));
         (addr, gate)
     }
 
     #[tokio::test]
     async fn both_ends_learn_the_others_incarnation_r2() {
         let (addr, gate) = start(None).await;
-        let (peer, _stream) = dial(&addr, &end(1), NodeId(2)).await.unwrap();
+        let (peer, _stream) = dial(&trust(), &addr, &end(1), NodeId(2)).await.unwrap();
         assert_eq!(peer.incarnation, end(2).incarnation);
         for _ in 0..100 {
             if !gate.got.lock().unwrap().is_empty() {
@@ -233,25 +225,27 @@ mod tests {
     async fn strangers_that_say_nothing_do_not_keep_a_peer_out() {
         let (addr, _gate) = start(None).await;
         let mut silent = Vec::new();
-        for _ in 0..2 * HANDSHAKES_MAX {
+        for _ in 0..2 * strangers::HANDSHAKES_MAX {
             silent.push(TcpStream::connect(&addr).await.unwrap());
         }
         let begun = std::time::Instant::now();
-        dial(&addr, &end(1), NodeId(2)).await.unwrap();
+        dial(&trust(), &addr, &end(1), NodeId(2)).await.unwrap();
         assert!(begun.elapsed() < HANDSHAKE_TIMEOUT, "{:?}", begun.elapsed());
     }
 
     #[tokio::test]
     async fn who_must_not_be_a_peer_is_told_why() {
         let (addr, gate) = start(Some((Refusal::NotReady, "not open yet; try again".into()))).await;
-        let error = dial(&addr, &end(1), NodeId(2)).await.unwrap_err().to_string();
+        let error = dial(&trust(), &addr, &end(1), NodeId(2)).await.unwrap_err().to_string();
         assert!(error.contains("not open yet"), "{error}");
-        let error = dial(&addr, &end(3), NodeId(2)).await.unwrap_err().to_string();
+        let error = dial(&trust(), &addr, &end(3), NodeId(2)).await.unwrap_err().to_string();
         assert!(error.contains("lower id dials"), "{error}");
-        let error = dial(&addr, &end(1), NodeId(5)).await.unwrap_err().to_string();
+        let error = dial(&trust(), &addr, &end(1), NodeId(5)).await.unwrap_err().to_string();
         assert!(error.contains("reached node 2"), "{error}");
         let stranger = LocalEnd { cluster: ClusterId(8), ..end(1) };
-        assert!(dial(&addr, &stranger, NodeId(2)).await.unwrap_err().to_string().contains("cluster"));
+        assert!(
+            dial(&trust(), &addr, &stranger, NodeId(2)).await.unwrap_err().to_string().contains("cluster")
+        );
         assert!(gate.got.lock().unwrap().is_empty());
     }
 }

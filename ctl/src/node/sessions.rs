@@ -5,10 +5,12 @@
 //! pause; the reason is logged when it changes, not each time.
 
 use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use blkrepl_engine::control::ClusterState;
 use blkrepl_engine::reactor::VolumeHandle;
+use blkrepl_engine::tls::{Channel, Protection};
 use blkrepl_engine::types::{ClusterId, Incarnation, NodeId, VolumeId};
 use blkrepl_engine::wire::{Established, Hello, LocalEnd, Refusal, VersionRange};
 use tokio::sync::Notify;
@@ -77,10 +79,13 @@ impl Inner {
         let mut said = String::new();
         loop {
             match self.dial(peer).await {
-                Ok((established, stream)) => {
-                    self.handle.peer_connected(established.node, established.incarnation, stream);
+                Ok((established, socket, plain)) => {
+                    self.handle.peer_connected(established.node, established.incarnation, socket);
                     (pause, said) = (REDIAL_PAUSE_MIN, String::new());
-                    lost.notified().await;
+                    tokio::select! {
+                        () = lost.notified() => {}
+                        () = self.end_when_secured(plain) => {}
+                    }
                     // Not at once: a peer that closes every session must not keep both ends busy.
                     tokio::time::sleep(REDIAL_PAUSE_MIN).await;
                 }
@@ -97,14 +102,28 @@ impl Inner {
         }
     }
 
-    async fn dial(&self, peer: NodeId) -> Result<(Established, std::net::TcpStream), String> {
+    /// Ends a session without TLS once the cluster requires it. Never returns: the reactor tells of the end.
+    async fn end_when_secured(&self, plain: Option<OwnedFd>) {
+        let mut states = self.node.control.cluster_state();
+        if let Some(socket) = plain
+            && states.wait_for(|_| self.node.trust.is_required()).await.is_ok()
+        {
+            let _gone = rustix::net::shutdown(socket, rustix::net::Shutdown::Both);
+        }
+        std::future::pending().await
+    }
+
+    /// A new session; if it has no TLS, with a second descriptor of its socket.
+    async fn dial(&self, peer: NodeId) -> Result<(Established, Channel, Option<OwnedFd>), String> {
         let state = self.node.state();
         let record = state.nodes.get(&peer).ok_or("the node is not in the cluster")?;
         let local = local_end(&self.node, &state, self.volume).ok_or("the cluster is not formed")?;
-        let (established, stream) =
-            peers::dial(&record.addrs.peer, &local, peer).await.map_err(|e| e.to_string())?;
+        let (established, socket) = peers::dial(&self.node.trust, &record.addrs.peer, &local, peer)
+            .await
+            .map_err(|e| e.to_string())?;
         check_incarnation(&self.node.state(), established.node, established.incarnation)?;
-        Ok((established, stream))
+        let plain = matches!(socket.protection, Protection::None).then(|| socket.fd.try_clone());
+        Ok((established, socket, plain.transpose().map_err(|e| e.to_string())?))
     }
 }
 
@@ -170,10 +189,10 @@ impl PeerGate for Node {
         (self.state().cluster.unwrap_or_default(), me.node, me.incarnation)
     }
 
-    fn connected(&self, volume: VolumeId, peer: Established, stream: std::net::TcpStream) {
-        // Without a reactor the stream is dropped here, and the dialer tries again.
+    fn connected(&self, volume: VolumeId, peer: Established, socket: Channel) {
+        // Without a reactor the socket is dropped here, and the dialer tries again.
         if let Some(handle) = self.handle(volume) {
-            handle.peer_connected(peer.node, peer.incarnation, stream);
+            handle.peer_connected(peer.node, peer.incarnation, socket);
         }
     }
 }

@@ -9,6 +9,8 @@ use blkrepl_engine::durable;
 use blkrepl_engine::types::NodeId;
 use serde::Serialize;
 
+use super::tls::enrol;
+use super::tls::files::{self, Files};
 use super::{init, operate};
 use crate::config::address::Address;
 use crate::config::{self, NodeConfig};
@@ -29,6 +31,8 @@ pub struct Site<'a> {
     pub config: &'a Path,
     /// Its directory.
     pub dir: &'a Path,
+    /// NBD clients of other machines need no TLS.
+    pub insecure: bool,
 }
 
 /// What was set up.
@@ -70,8 +74,8 @@ struct Listen {
     admin: PathBuf,
 }
 
-/// The text of the config file.
-fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind) -> anyhow::Result<String> {
+/// The text of the config file. `tls`: the cluster uses it.
+fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> anyhow::Result<String> {
     let dir = std::path::absolute(site.dir)?;
     let [control, peer, nbd] = PORTS.map(|port| Address::on(site.listen, port).map(|a| a.to_string()));
     // Where everything lies elsewhere, so do the sockets: another node may have the usual ones.
@@ -84,7 +88,11 @@ fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind) -> anyhow::Resu
         admin: run.join("admin.sock"),
     };
     let file = File { node: Node { id: id.0, name, kind, dir: &dir }, listen };
-    Ok(format!("# Written by blkrepl; docs/config.md has all keys.\n{}", toml::to_string(&file)?))
+    let tls = if tls && !site.insecure { "nbd = \"require\"" } else { "nbd = \"on\"\ninsecure = true" };
+    Ok(format!(
+        "# Written by blkrepl; docs/config.md has all keys.\n{}\n[tls]\n{tls}\n",
+        toml::to_string(&file)?
+    ))
 }
 
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
@@ -122,7 +130,7 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
             site.config.display()
         );
     }
-    let text = text(site, NodeId(1), &name, NodeKind::Data)?;
+    let text = text(site, NodeId(1), &name, NodeKind::Data, true)?;
     let config = config::parse(&std::path::absolute(site.config)?, &text)?;
     // The config last: without it this command may be repeated. No other makes a store for a config without a list.
     let store = match init::create(&config) {
@@ -132,6 +140,7 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
         }
         made => made,
     }?;
+    files::found(&[(config.id, Files::of(&config.dir))])?;
     write(site.config, &text)?;
     let text = format!("{name} is a cluster of its own; start it: {}", how_to_start(&config));
     Ok(SetUp { node: name, dir: config.dir, config: config.file, store, text })
@@ -142,7 +151,7 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
 /// # Errors
 /// As [`alone`]; the cluster does not answer, or refuses. After a refusal nothing is left here.
 pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
-    let text = text(site, token.node, &token.name, token.kind)?;
+    let text = text(site, token.node, &token.name, token.kind, token.authority.is_some())?;
     config::parse(&std::path::absolute(site.config)?, &text)?;
     if !site.config.exists() {
         write(site.config, &text)?;
@@ -162,16 +171,21 @@ pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
     durable::create_dir_all(&config.dir)
         .with_context(|| format!("cannot create {}", config.dir.display()))?;
     let _lock = DirLock::take(&config.dir, PID_FILE, "join")?;
+    let keys = Files::of(&config.dir);
     let store = match join::init_joining(&config.dir, config.id, token.cluster) {
         Err(ControlError::Exists(_)) => join::store_of(&config.dir, config.id, token.cluster),
-        made => made,
+        Ok(store) => keys.remove().map(|()| Ok(store))?,
+        failed => failed,
     }?;
     let remark = match ask(token, &config, store)? {
         Ok(remark) => remark,
         Err(refusal) => {
             let is_ours = std::fs::read_to_string(&config.file).is_ok_and(|found| found == text);
-            if join::remove_unused(&config.dir, config.id)? && is_ours {
-                std::fs::remove_file(&config.file).with_context(|| format!("cannot remove {file}"))?;
+            if join::remove_unused(&config.dir, config.id)? {
+                keys.remove()?;
+                if is_ours {
+                    std::fs::remove_file(&config.file).with_context(|| format!("cannot remove {file}"))?;
+                }
             }
             bail!("{refusal}");
         }
@@ -191,8 +205,13 @@ fn ask(token: &Token, config: &NodeConfig, store: StoreId) -> anyhow::Result<Res
         .find(|founder| founder.id == config.id)
         .context("the config lacks this node")?;
     let addrs = NodeAddrs { control: me.control.to_string(), peer: me.peer.to_string(), nbd: me.nbd.clone() };
-    let request = operate::admission(token, store, addrs).map_err(anyhow::Error::msg)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let again = |why| anyhow::anyhow!("{why}; mend that and type the same command again");
+    if let Some(authority) = token.authority {
+        let joined = runtime.block_on(enrol::join(token, authority, &Files::of(&config.dir), store, addrs));
+        return joined.map_err(|error| again(format!("{error:#}")));
+    }
+    let request = operate::admission(token, store, addrs).map_err(anyhow::Error::msg)?;
     let answer = runtime.block_on(join::ask(token, store, request));
     let admitted = match answer {
         Ok(Answer::Said(answer)) => operate::admitted(&answer),
@@ -200,7 +219,7 @@ fn ask(token: &Token, config: &NodeConfig, store: StoreId) -> anyhow::Result<Res
         Ok(Answer::Refused(why)) => Ok(Err(why)),
         Err(why) => Err(why),
     };
-    admitted.map_err(|why| anyhow::anyhow!("{why}; mend that and type the same command again"))
+    admitted.map_err(again)
 }
 
 #[cfg(test)]
@@ -208,17 +227,18 @@ mod tests {
     use super::*;
 
     fn site(dir: &Path) -> Site<'_> {
-        Site { listen: "10.0.0.7", config: Path::new("/etc/blkrepl/node.toml"), dir }
+        Site { listen: "10.0.0.7", config: Path::new("/etc/blkrepl/node.toml"), dir, insecure: false }
     }
 
     #[test]
     fn the_config_that_is_written_is_one_that_is_read() {
         let path = Path::new("/etc/blkrepl/node.toml");
-        let usual = text(&site(Path::new(DIR_DEFAULT)), NodeId(4), "db4", NodeKind::Data).unwrap();
+        let usual = text(&site(Path::new(DIR_DEFAULT)), NodeId(4), "db4", NodeKind::Data, true).unwrap();
         let config = config::parse(path, &usual).unwrap();
         assert_eq!((config.id, config.control.as_str()), (NodeId(4), "10.0.0.7:7100"));
         assert_eq!(config.admin, Path::new(crate::cli::ADMIN_SOCKET_DEFAULT));
-        let odd = text(&site(Path::new("/srv/a \"b\"")), NodeId(4), "wit", NodeKind::Witness).unwrap();
+        assert!(!config.tls.insecure && !config.tls.admits_plain_clients());
+        let odd = text(&site(Path::new("/srv/a \"b\"")), NodeId(4), "wit", NodeKind::Witness, false).unwrap();
         let config = config::parse(path, &odd).unwrap();
         assert_eq!((config.dir.as_path(), config.nbd_tcp), (Path::new("/srv/a \"b\""), None));
         assert_eq!(config.admin, Path::new("/srv/a \"b\"/admin.sock"));

@@ -10,6 +10,7 @@ use blkrepl_engine::control::{ClusterState, Duty, NodeRecord, VolumeRecord};
 use blkrepl_engine::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::admin::security::{self, NodeTlsView, TlsView};
 use crate::admin::services::ServiceView;
 use crate::admin::{
     GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView, VolumeView,
@@ -42,6 +43,12 @@ pub struct OwnReplicas {
     /// Milliseconds that the disk of its control store takes for a flush; `None`: not known.
     #[serde(default)]
     pub flush_ms: Option<u64>,
+    /// Its TLS; `None` from a node of an earlier release.
+    #[serde(default)]
+    pub tls: Option<NodeTlsView>,
+    /// Whom it has turned away since its start, by reason.
+    #[serde(default)]
+    pub refusals: BTreeMap<String, u64>,
 }
 
 impl OwnReplicas {
@@ -77,6 +84,10 @@ impl Gathered<'_> {
             asked: self.my_name.to_string(),
             leader: self.leader.map(|id| node_name(self.state, id)),
             feature_level: self.state.level.into(),
+            tls: self.state.security.as_ref().map_or_else(TlsView::default, |security| TlsView {
+                on: security.required,
+                authority: Some(security.authority.to_string()),
+            }),
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),
             volumes,
             services: ServiceView::all(self.state),
@@ -106,6 +117,8 @@ impl Gathered<'_> {
                 word.to_string()
             }),
             votes: self.voters.contains(&n.id),
+            tls: self.answers.get(&n.id).and_then(|a| a.tls.clone()),
+            refusals: self.answers.get(&n.id).map(|a| a.refusals.clone()).unwrap_or_default(),
         }
     }
 
@@ -126,6 +139,7 @@ impl Gathered<'_> {
             settings: Some(v.settings.into()),
             sharing: if v.shared { SharingWord::Shared } else { SharingWord::Exclusive },
             attached: v.holder().map(str::to_owned),
+            allow: security::allowed(self.state, v.id),
             epoch: v.epoch.0,
             reign: v.reign.0,
             lineage: v.lineage.to_string(),

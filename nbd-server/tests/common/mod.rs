@@ -101,7 +101,13 @@ struct Connection {
 
 impl Connection {
     fn new(client: Attached, volume: Arc<Volume>) -> Self {
-        Self { socket: client.fd.into(), protocol: client.protocol, volume, held: Vec::new(), answered: 0 }
+        Self {
+            socket: client.socket.fd.into(),
+            protocol: client.protocol,
+            volume,
+            held: Vec::new(),
+            answered: 0,
+        }
     }
 
     fn run(mut self) {

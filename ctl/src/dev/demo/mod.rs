@@ -60,7 +60,7 @@ pub fn run(args: &DemoArgs, json: bool) -> anyhow::Result<()> {
     let mut timeline = Timeline::new(json);
     timeline.measured().file_bytes = len;
     timeline.note(format!("writes {} ({}) in {}", path.display(), bytes(len), place.dir.display()));
-    let dev = DevCluster::start(&place.dir, VOLUME, size, Durability::Flush, &args.timing, &interrupt);
+    let dev = DevCluster::start(&place.dir, VOLUME, size, Durability::Flush, true, &args.timing, &interrupt);
     let mut demo = Demo { dev: dev?, file, path, len, size, interrupt, timeline };
     let outcome = demo.play();
     let outcome = match outcome {

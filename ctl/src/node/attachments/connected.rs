@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blkrepl_engine::control::{Attachment, VolumeRecord};
+use blkrepl_engine::control::security::Access;
+use blkrepl_engine::control::{Attachment, ClusterState, VolumeRecord};
 use blkrepl_engine::reactor::{ClientKey, End};
-use blkrepl_engine::types::{LogIndex, Member, Reign};
+use blkrepl_engine::types::{Fingerprint, LogIndex, Member, Reign, VolumeId};
 use tokio::time::Instant;
 
 /// How long an attachment waits for its client after the primary changed, restarted, or closed its connections.
@@ -72,12 +73,20 @@ pub(super) struct Connection {
     pub(super) outdated: bool,
     /// Its client may not be served any more.
     pub(super) revoked: bool,
+    /// The key of its certificate, and what that has to be allowed.
+    pub(super) needs: Option<(Fingerprint, Access)>,
 }
 
 impl Connection {
     /// One that has just come.
     pub(super) fn new(client: String, session: Option<u128>, writes: bool) -> Self {
-        Self { client, session, tenure: None, writes, outdated: false, revoked: false }
+        Self { client, session, tenure: None, writes, outdated: false, revoked: false, needs: None }
+    }
+
+    /// Its certificate, if it has one, still allows what it was let in for.
+    pub(super) fn is_allowed(&self, state: &ClusterState, volume: VolumeId) -> bool {
+        let access = |key| state.security.as_ref()?.access(key, volume);
+        self.needs.is_none_or(|(key, needed)| access(key) >= Some(needed))
     }
 
     /// It goes on in a tenure that it was not told of, as when the volume becomes shared: a device would name the old
@@ -215,7 +224,7 @@ impl Connected {
     }
 
     /// Ends the right of connections to be served; returns them.
-    fn revoke(&mut self, goes: impl Fn(&Connection) -> bool) -> Vec<ClientKey> {
+    pub(super) fn revoke(&mut self, goes: impl Fn(&Connection) -> bool) -> Vec<ClientKey> {
         let unwanted = self.connections.iter_mut().filter(|(_, c)| !c.revoked && goes(c));
         unwanted
             .map(|(key, connection)| {

@@ -41,6 +41,8 @@ pub async fn status(node: &Arc<Node>) -> StatusView {
     let (my_name, leader) = (&node.config.name, node.control.leader());
     let voters = node.control.voters();
     let mut view = Gathered { state: &state, me: node.me(), my_name, leader, voters, answers }.view();
+    // The founders of a cluster use TLS before its state says so.
+    view.tls.on = node.trust.is_required();
     for node in view.nodes.iter_mut().filter(|node| silent.contains(&node.id)) {
         // It answered another one.
         node.reachable = false;

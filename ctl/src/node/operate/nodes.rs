@@ -2,16 +2,16 @@
 //! is done.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use blkrepl_engine::control::join::{Contact, Token, key_of};
 use blkrepl_engine::control::{
     ClusterOp, ClusterState, Duty, Level, NodeAddrs, NodeKind, NodeRecord, StoreId, VolumeRecord,
 };
-use blkrepl_engine::types::NodeId;
+use blkrepl_engine::types::{Fingerprint, NodeId};
 
 use super::{
-    NodeAnswer, NodeCall, STATUS_CALL_TIMEOUT, call, find_node, no_quorum, random_id, refused, replicas,
+    NodeAnswer, NodeCall, STATUS_CALL_TIMEOUT, call, find_node, no_quorum, random_id, replicas, security,
     submit,
 };
 use crate::admin::events::NewEvent;
@@ -21,8 +21,6 @@ use crate::node::daemon::Node;
 
 /// How long a token lets a node in.
 const TOKEN_SECONDS: u64 = 3600;
-/// How long a cluster may take to be ready for new nodes after its start.
-const START_PATIENCE: Duration = Duration::from_secs(10);
 /// Nodes that a token names.
 const CONTACTS_MAX: usize = 4;
 
@@ -34,10 +32,9 @@ fn now() -> u64 {
 pub(super) async fn add(node: &Arc<Node>, name: &str, witness: bool) -> Result<Invited, Refusal> {
     check_name(name).map_err(|why| RefusalKind::Invalid.with(why))?;
     // Whoever has just started the first node goes on at once.
-    let mut states = node.control.cluster_state();
-    let ready = states.wait_for(|state| state.level >= Level::REPLACING);
-    // Else the answer below says what is missing.
-    let _in_time = tokio::time::timeout(START_PATIENCE, ready).await.is_ok();
+    if security::settled(node, Level::REPLACING).await.security.is_none() && node.trust.is_required() {
+        return Err(RefusalKind::NoQuorum.with("the cluster is not formed yet; start all its founders"));
+    }
     if let Some(why) = no_quorum(node).await {
         return Err(RefusalKind::NoQuorum.with(why));
     }
@@ -53,37 +50,63 @@ pub(super) async fn add(node: &Arc<Node>, name: &str, witness: bool) -> Result<I
     // The asked node first: it answers.
     let mut contacts: Vec<&NodeRecord> = state.nodes.values().collect();
     contacts.sort_by_key(|contact| contact.id != node.config.id);
-    let contact =
-        |n: &NodeRecord| Contact { node: n.id, store: n.store, control: n.addrs.control.clone(), key: None };
+    let key = |n: &NodeRecord| state.security.as_ref()?.nodes.get(&n.id).copied();
+    let contact = |n: &NodeRecord| Contact {
+        node: n.id,
+        store: n.store,
+        control: n.addrs.control.clone(),
+        key: key(n),
+    };
     let contacts = contacts.into_iter().take(CONTACTS_MAX).map(contact).collect();
-    let token = Token { cluster, node: *id, name: name.to_owned(), kind, secret, authority: None, contacts };
+    let authority = state.security.as_ref().map(|security| security.authority);
+    let token = Token { cluster, node: *id, name: name.to_owned(), kind, secret, authority, contacts };
     Ok(Invited { node: name.to_owned(), id: id.0, token: token.to_string(), expires_s: TOKEN_SECONDS })
 }
 
+/// A node that comes with a token.
+pub struct Newcomer {
+    /// The id that the token gives it.
+    pub id: NodeId,
+    /// The token's secret.
+    pub secret: u128,
+    /// Identity of its Raft state.
+    pub store: StoreId,
+    /// Where it is reached.
+    pub addrs: NodeAddrs,
+    /// The key that it has shown, in a cluster with TLS.
+    pub key: Option<Fingerprint>,
+}
+
 /// Lets a node in that has a token. Gives what its operator should know.
-pub(super) async fn admit(
-    node: &Arc<Node>,
-    id: NodeId,
-    secret: u128,
-    store: StoreId,
-    addrs: NodeAddrs,
-) -> NodeAnswer {
-    let state = node.state();
-    let is_known = state.nodes.get(&id).is_some_and(|known| known.store == store);
+///
+/// # Errors
+/// It is refused, or ([`RefusalKind::Uncertain`]) this node cannot say.
+pub async fn admit(node: &Arc<Node>, new: Newcomer) -> Result<String, Refusal> {
+    let Newcomer { id, secret, store, addrs, key: public_key } = new;
+    let (state, key) = (node.state(), key_of(secret));
+    let known_key = state.security.as_ref().and_then(|security| security.nodes.get(&id).copied());
+    let is_known = state.nodes.get(&id).is_some_and(|known| known.store == store) && known_key == public_key;
+    let refuse = |reason, kind: RefusalKind, why: &str| {
+        node.refusals.note(reason, format_args!("a new {id}: {why}"));
+        Err(kind.with(format!("{why}; get a new one with `blkrepl node add`")))
+    };
+    // Judged here first, so that a stranger puts nothing into the log.
+    if !is_known && state.invitations.get(&id).is_none_or(|invitation| invitation.key != key) {
+        let may_lag =
+            state.nodes.keys().chain(&state.retired).chain(state.invitations.keys()).all(|known| *known < id);
+        let kind = if may_lag { RefusalKind::Uncertain } else { RefusalKind::Failed };
+        return refuse("used_token", kind, "this token is used up, or a later one took its place");
+    }
     if !is_known && has_expired(&state, id, now()) {
-        return refused("this token is over an hour old; get a new one with `blkrepl node add`");
+        return refuse("late_token", RefusalKind::Failed, "this token is over an hour old");
     }
-    if let Err(refusal) =
-        submit(node, ClusterOp::Admit { node: id, key: key_of(secret), store, addrs, public_key: None }).await
-    {
-        return refused(refusal);
-    }
+    submit(node, ClusterOp::Admit { node: id, key, store, addrs, public_key }).await?;
     let state = node.state();
     if !is_known {
         let text = format!("{} joins the cluster", state.node_label(id));
         node.events.record(None, NewEvent::new("node_joined", text));
     }
-    NodeAnswer::Admitted(meaning(&state).unwrap_or_default())
+    Ok(meaning(&state).unwrap_or_default())
 }
 
 /// Whether the token of a node that is yet to join has ended.

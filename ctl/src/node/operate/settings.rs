@@ -1,19 +1,39 @@
 //! Changing what is set of a volume: all that is asked for, or nothing.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blkrepl_engine::control::{Applied, ClusterOp, ClusterState, Command, RequestId, apply};
 use blkrepl_engine::types::{LogIndex, Member};
 
-use super::{CHANGE_TIMEOUT, clients, done, find, not_shown, submit, wait_for};
+use super::{CHANGE_TIMEOUT, clients, done, find, not_shown, security, submit, wait_for};
 use crate::admin::events::NewEvent;
 use crate::admin::render;
+use crate::admin::security::Access;
 use crate::admin::{Done, Refusal, RefusalKind, SettingsChange, SharingWord};
 use crate::node::daemon::Node;
 
-/// Changes settings and, if that is asked for, how many client hosts are let in. Fails if another change of the volume
-/// came first.
+/// Changes settings and, if that is asked for, which and how many clients are let in. Fails if another change of the
+/// volume came first.
 pub(super) async fn set(
+    node: &Arc<Node>,
+    name: &str,
+    change: SettingsChange,
+    sharing: Option<SharingWord>,
+    allow: Option<BTreeMap<String, Access>>,
+) -> Result<Done, Refusal> {
+    let Some(clients) = allow else { return set_and_share(node, name, change, sharing).await };
+    security::check_clients(node, clients.keys()).await?;
+    if change == SettingsChange::default() && sharing.is_none() {
+        return security::allow(node, name, clients).await;
+    }
+    let set = set_and_share(node, name, change, sharing).await?;
+    let but = |why| format!("{}. Its clients were not changed: {why}", set.text);
+    let allowed = security::allow(node, name, clients).await.map_err(|refusal| refusal.reworded(but))?;
+    Ok(Done { text: format!("{}; {}", set.text, allowed.text), ..allowed })
+}
+
+async fn set_and_share(
     node: &Arc<Node>,
     name: &str,
     change: SettingsChange,

@@ -1,0 +1,167 @@
+//! What the admin socket says and takes about TLS and clients.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use blkrepl_engine::control::ClusterState;
+pub use blkrepl_engine::control::security::Access;
+use blkrepl_engine::types::VolumeId;
+use serde::{Deserialize, Serialize};
+
+use super::StatusView;
+use crate::process::table::table;
+
+/// Whether the nodes of a cluster use TLS.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TlsView {
+    /// They speak nothing else with each other.
+    pub on: bool,
+    /// Fingerprint of the authority's key; `null` if there is none.
+    pub authority: Option<String>,
+}
+
+/// What a node says of its own TLS.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeTlsView {
+    /// Fingerprint of its key; `null` while it has no certificate.
+    pub key: Option<String>,
+    /// When its certificate ends, unless it is renewed.
+    pub certificate_ends: Option<String>,
+    /// The keys of `[listen]` whose addresses serve other machines without TLS.
+    pub insecure: Vec<String>,
+    /// Sessions between replicas that it has given to kernel TLS since its start.
+    pub kernel_sessions: u64,
+}
+
+/// `client add`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewClient {
+    /// Its name.
+    pub client: String,
+    /// What it may do, by the names of volumes.
+    #[serde(default)]
+    pub volumes: BTreeMap<String, Access>,
+    /// Seconds for which its certificate is valid; `null`: no end.
+    #[serde(default)]
+    pub valid_s: Option<u64>,
+    /// A client of this name gets a new key, and keeps its volumes.
+    #[serde(default)]
+    pub replace: bool,
+}
+
+/// The files of a new client. Holds its key, so it has no `Debug`.
+#[derive(Serialize, Deserialize)]
+pub struct ClientFiles {
+    /// `ca-cert.pem`.
+    pub ca_cert: String,
+    /// `client-cert.pem`.
+    pub client_cert: String,
+    /// `client-key.pem`.
+    pub client_key: String,
+}
+
+/// One client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientView {
+    /// Its name.
+    pub name: String,
+    /// Fingerprint of its key.
+    pub key: String,
+    /// When its certificate ends; `null`: never.
+    pub certificate_ends: Option<String>,
+    /// What it may do, by the names of volumes.
+    pub volumes: BTreeMap<String, Access>,
+}
+
+impl ClientView {
+    /// All clients of a cluster.
+    pub fn all(state: &ClusterState) -> Vec<Self> {
+        let clients = state.security.iter().flat_map(|security| &security.clients);
+        // The last second of the year 9999: later ones have no text.
+        let text = |end: u64| {
+            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(end.min(253_402_300_799)))
+        };
+        let named = |(id, access): (&VolumeId, &Access)| Some((state.volumes.get(id)?.name.clone(), *access));
+        clients
+            .map(|(name, client)| Self {
+                name: name.clone(),
+                key: client.key.to_string(),
+                certificate_ends: client.expires.map(|end| text(end).to_string()),
+                volumes: client.volumes.iter().filter_map(named).collect(),
+            })
+            .collect()
+    }
+}
+
+/// The clients that may use a volume.
+pub fn allowed(state: &ClusterState, volume: VolumeId) -> BTreeMap<String, Access> {
+    let clients = state.security.iter().flat_map(|security| &security.clients);
+    clients.filter_map(|(name, client)| Some((name.clone(), *client.volumes.get(&volume)?))).collect()
+}
+
+/// Names with what they may do, as `--allow` takes them.
+pub fn grants(all: &BTreeMap<String, Access>) -> String {
+    let one = |(name, access): (&String, &Access)| match access {
+        Access::ReadOnly => format!("{name}:ro"),
+        Access::ReadWrite => name.clone(),
+    };
+    if all.is_empty() { "none".into() } else { all.iter().map(one).collect::<Vec<_>>().join(",") }
+}
+
+/// Reads what [`grants`] writes.
+///
+/// # Errors
+/// A sentence that says how it is written.
+pub fn parse_grants(text: &str) -> Result<BTreeMap<String, Access>, String> {
+    let one = |item: &str| match item.split_once(':').unwrap_or((item, "rw")) {
+        (name, "ro" | "read-only") => Ok((name.to_owned(), Access::ReadOnly)),
+        (name, "rw" | "read-write") => Ok((name.to_owned(), Access::ReadWrite)),
+        _ => Err(format!("'{item}' is not NAME, NAME:rw or NAME:ro")),
+    };
+    match text.trim() {
+        "none" => Ok(BTreeMap::new()),
+        "" => Err("name the clients, or write `none`".into()),
+        text => text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(one).collect(),
+    }
+}
+
+/// `blkrepl client list`.
+pub fn list(clients: &[ClientView]) -> String {
+    let row = |c: &ClientView| {
+        vec![c.name.clone(), grants(&c.volumes), c.certificate_ends.clone().unwrap_or_else(|| "never".into())]
+    };
+    table(&["CLIENT", "VOLUMES", "ENDS"], &clients.iter().map(row).collect::<Vec<_>>())
+}
+
+/// What `status` says of all that is open without TLS.
+pub fn warnings(view: &StatusView) -> String {
+    let mut out = String::new();
+    if view.cluster.is_some() && !view.tls.on {
+        out.push_str("  insecure: the nodes do not use TLS with each other; `blkrepl secure` changes that\n");
+    }
+    for node in &view.nodes {
+        if let Some(tls) = node.tls.as_ref().filter(|tls| !tls.insecure.is_empty()) {
+            out.push_str(&format!(
+                "  insecure: {} serves {} without TLS\n",
+                node.name,
+                tls.insecure.join(", ")
+            ));
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grants_are_read_as_people_type_them() {
+        let read = |text| parse_grants(text).map(|all| grants(&all));
+        assert_eq!(read(" db:rw, backup:read-only,web,").unwrap(), "backup:ro,db,web");
+        assert_eq!(read("none").unwrap(), "none");
+        assert!(read("db:r").unwrap_err().contains("NAME:ro") && read(" ").unwrap_err().contains("none"));
+    }
+}

@@ -1,0 +1,166 @@
+//! The operating system as the control plane sees it, with TLS on its connections.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use blkrepl_engine::control::{
+    Accepted, Environment, Listener, Pending, StoreDir, StoreWorker, Stream, System, names,
+};
+use blkrepl_engine::reactor::boottime_now;
+use blkrepl_engine::tls::{Purpose, TlsError};
+use blkrepl_engine::types::{Nanos, NodeId};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::enrol::{self, Applicant};
+use super::{Certified, Link, Standing, Trust, lock};
+use crate::node::strangers;
+
+/// How long a connection may take to prove whose it is.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a connection waits for the next call, when the one that it was made for has given up.
+const SPARE_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// Connections that were ready too late for their call, with their addresses and since when.
+type Spares = Mutex<BTreeMap<NodeId, (String, Instant, Box<dyn Stream>)>>;
+
+/// See the module's head.
+pub struct Secured {
+    system: System,
+    trust: Arc<Trust>,
+    applicants: mpsc::Sender<Applicant>,
+    spares: Arc<Spares>,
+}
+
+impl Secured {
+    /// Nodes that come without a certificate go to `applicants`.
+    pub fn new(trust: Arc<Trust>, applicants: mpsc::Sender<Applicant>) -> Self {
+        Self { system: System::new(boottime_now), trust, applicants, spares: Arc::default() }
+    }
+}
+
+fn boxed(link: Link) -> Box<dyn Stream> {
+    match link {
+        Link::Plain(socket) => Box::new(socket),
+        Link::Tls(stream) => Box::new(stream),
+    }
+}
+
+impl Environment for Secured {
+    fn now(&self) -> Nanos {
+        self.system.now()
+    }
+
+    fn random(&self) -> io::Result<u128> {
+        self.system.random()
+    }
+
+    fn connect(&self, node: NodeId, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>> {
+        if !self.trust.is_required() {
+            return self.system.connect(node, addr);
+        }
+        let (trust, spares) = (Arc::clone(&self.trust), Arc::clone(&self.spares));
+        Box::pin(async move {
+            let spare = lock(&spares).remove(&node);
+            if let Some((_, _, stream)) =
+                spare.filter(|(to, since, _)| *to == addr && since.elapsed() < SPARE_AGE_MAX)
+            {
+                return Ok(stream);
+            }
+            let socket = TcpStream::connect(&*names::lookup(&addr).await?).await?;
+            socket.set_nodelay(true)?;
+            // A heartbeat has 100 ms. On a slow path or machine none would ever outlast its handshake.
+            let (done, result) = oneshot::channel();
+            tokio::spawn(async move {
+                let dialled = timeout(HANDSHAKE_TIMEOUT, trust.dial(socket, node, Purpose::Plain)).await;
+                let dialled = dialled.map_err(io::Error::from).and_then(|link| Ok(boxed(link?)));
+                if let Err(Ok(stream)) = done.send(dialled) {
+                    lock(&spares).insert(node, (addr, Instant::now(), stream));
+                }
+            });
+            result.await.map_err(io::Error::other)?
+        })
+    }
+
+    fn listen(&self, addr: SocketAddr) -> Pending<'static, io::Result<Box<dyn Listener>>> {
+        let (trust, applicants) = (Arc::clone(&self.trust), self.applicants.clone());
+        Box::pin(async move {
+            let listener = TcpListener::bind(addr).await?;
+            let (found, proven) = mpsc::channel(1);
+            let mut task = JoinSet::new();
+            task.spawn(strangers::accept(listener, move |socket, from| {
+                let (trust, applicants, found) = (Arc::clone(&trust), applicants.clone(), found.clone());
+                async move {
+                    match timeout(HANDSHAKE_TIMEOUT, greet(&trust, socket, from, &applicants)).await {
+                        // The control plane has stopped if nobody takes it.
+                        Ok(Ok(Some(accepted))) => drop(found.send(accepted).await),
+                        Ok(Ok(None)) => {}
+                        Ok(Err(error)) => trust.refused(from, &error),
+                        Err(_) => tracing::debug!(%from, "a control connection did not prove itself in time"),
+                    }
+                }
+            }));
+            Ok(Box::new(Proven { proven, _task: task }) as Box<dyn Listener>)
+        })
+    }
+
+    fn store_dir(&self, dir: &Path) -> Box<dyn StoreDir> {
+        self.system.store_dir(dir)
+    }
+
+    fn start_store(&self, worker: StoreWorker) -> io::Result<()> {
+        self.system.start_store(worker)
+    }
+}
+
+/// Finds out whose a connection is. `None`: it is not for the control plane.
+async fn greet(
+    trust: &Arc<Trust>,
+    socket: TcpStream,
+    from: SocketAddr,
+    applicants: &mpsc::Sender<Applicant>,
+) -> Result<Option<Accepted>, TlsError> {
+    socket.set_nodelay(true)?;
+    let (link, proof) = trust.answer(socket, Purpose::Plain).await?;
+    let key = proof.as_ref().and_then(|proof| proof.key);
+    let (shown, link) = match (proof.map(Certified::of).transpose(), link, key) {
+        (Ok(shown), link, _) => (shown, link),
+        (Err(foreign @ TlsError::Foreign(_)), Link::Tls(stream), Some(key)) => {
+            let applicant = enrol::hear(stream, key, from).await.ok_or(foreign)?;
+            // Whoever finds no room tries again.
+            let _crowded = applicants.try_send(applicant);
+            return Ok(None);
+        }
+        (Err(error), ..) => return Err(error),
+    };
+    if trust.judge(shown, None, from) == Standing::Refused {
+        return Ok(None);
+    }
+    let trust = Arc::clone(trust);
+    // The control plane refuses each request of a removed node, and tells it why.
+    let credentials = Box::new(move |claimed| {
+        // What was open before the cluster changed over to TLS is nobody's fault.
+        let outlived = shown.is_none() && trust.is_required();
+        !outlived && trust.judge(shown, Some(claimed), from) != Standing::Refused
+    });
+    Ok(Some(Accepted { stream: boxed(link), from: from.to_string(), credentials: Some(credentials) }))
+}
+
+/// Connections that have proved whose they are.
+struct Proven {
+    proven: mpsc::Receiver<Accepted>,
+    /// Ends with the listener.
+    _task: JoinSet<()>,
+}
+
+impl Listener for Proven {
+    fn accept(&mut self) -> Pending<'_, io::Result<Accepted>> {
+        Box::pin(async { self.proven.recv().await.ok_or_else(|| io::ErrorKind::NotConnected.into()) })
+    }
+}

@@ -1,0 +1,264 @@
+//! How a node gets the authority and the newest members: one line of JSON each way, over TLS on the control port.
+//!
+//! The node that asks shows its key without a certificate, and knows the key of the node that it asks. It is answered
+//! if it has a token's secret, or if its key is a member's. That serves a node that joins, the change-over of a cluster
+//! to TLS, and a node that was away while others joined.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use blkrepl_engine::control::join::Token;
+use blkrepl_engine::control::security::Owner;
+use blkrepl_engine::control::{NodeAddrs, StoreId, names};
+use blkrepl_engine::tls::{self, Authority, Expect, Identity, Key, Purpose, TlsStream};
+use blkrepl_engine::types::{Fingerprint, NodeId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::files::{Files, Members};
+use super::{Trust, lock};
+use crate::admin::{Refusal, RefusalKind};
+use crate::node::daemon::Node;
+use crate::node::operate;
+
+/// Most applicants that wait, and most that are being answered.
+pub const APPLICANTS_MAX: usize = 16;
+/// Longest question, in bytes.
+const QUESTION_LEN_MAX: u64 = 4 << 10;
+/// Longest answer, in bytes.
+const ANSWER_LEN_MAX: u64 = 1 << 20;
+/// How long an admission may take.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a node may take to name the members.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a node without a certificate may ask.
+#[derive(Serialize, Deserialize)]
+pub enum Question {
+    /// Let me in, with the key that I have shown.
+    Join {
+        /// The id that the token gives it.
+        node: NodeId,
+        /// The token's secret.
+        secret: u128,
+        /// Identity of its Raft state.
+        store: StoreId,
+        /// Where it is reached.
+        addrs: NodeAddrs,
+    },
+    /// The key that I have shown is a member's.
+    Members,
+}
+
+/// Holds the authority's key, so it has no `Debug`.
+#[derive(Serialize, Deserialize)]
+struct Welcome {
+    authority: String,
+    members: Members,
+    /// What the new node's operator should know.
+    remark: String,
+}
+
+/// A connection that has asked its question.
+pub struct Applicant {
+    stream: TlsStream<TcpStream>,
+    key: Fingerprint,
+    from: SocketAddr,
+    question: Question,
+}
+
+async fn read_line<T: DeserializeOwned>(stream: impl AsyncRead + Unpin, len_max: u64) -> Option<T> {
+    let (mut reader, mut line) = (BufReader::new(stream.take(len_max)), Vec::new());
+    // What a node of another cluster sends has no end of line.
+    if !matches!(reader.fill_buf().await.ok()?.first()?, b'{' | b'"') {
+        return None;
+    }
+    reader.read_until(b'\n', &mut line).await.ok()?;
+    serde_json::from_slice(&line).ok()
+}
+
+async fn write_line(stream: &mut TlsStream<TcpStream>, value: &impl Serialize) -> std::io::Result<()> {
+    stream.write_all(format!("{}\n", serde_json::to_string(value)?).as_bytes()).await?;
+    stream.flush().await
+}
+
+/// Reads what somebody asks whom nobody vouches for; `None` if it is no question.
+pub async fn read_question(stream: impl AsyncRead + Unpin) -> Option<Question> {
+    read_line(stream, QUESTION_LEN_MAX).await
+}
+
+/// The same of a connection. The caller bounds the time.
+pub(super) async fn hear(
+    mut stream: TlsStream<TcpStream>,
+    key: Fingerprint,
+    from: SocketAddr,
+) -> Option<Applicant> {
+    let question = read_question(&mut stream).await?;
+    Some(Applicant { stream, key, from, question })
+}
+
+/// Answers applicants until the task is dropped.
+pub async fn serve(node: Arc<Node>, mut applicants: mpsc::Receiver<Applicant>) {
+    let mut answering = JoinSet::new();
+    while let Some(Applicant { mut stream, key, from, question }) = applicants.recv().await {
+        while answering.try_join_next().is_some() {}
+        if answering.len() >= APPLICANTS_MAX {
+            answering.join_next().await;
+        }
+        let node = Arc::clone(&node);
+        answering.spawn(timeout(JOIN_TIMEOUT, async move {
+            let answer = answer(&node, key, from, question).await;
+            write_line(&mut stream, &answer).await
+        }));
+    }
+}
+
+async fn answer(
+    node: &Arc<Node>,
+    key: Fingerprint,
+    from: SocketAddr,
+    question: Question,
+) -> Result<Welcome, Refusal> {
+    let trust = &node.trust;
+    let remark = match question {
+        Question::Join { node: id, secret, store, addrs } => {
+            operate::admit(node, operate::Newcomer { id, secret, store, addrs, key: Some(key) }).await?
+        }
+        Question::Members => String::new(),
+    };
+    let is_member = |members: &Members| matches!(members.security.owner(key), Some(Owner::Node(_)));
+    let Some(members) = trust.members().filter(is_member) else {
+        trust
+            .refusals
+            .note("unknown_node", format_args!("{from}: it asks for the members, and its key is not theirs"));
+        return Err(RefusalKind::Uncertain.with("this key is not known here"));
+    };
+    let held = trust.held().filter(|held| held.authority.key().fingerprint() == members.security.authority);
+    let held = held.ok_or_else(|| RefusalKind::Uncertain.with("this node lacks the authority"))?;
+    Ok(Welcome { authority: held.authority.key().to_pem(), members, remark })
+}
+
+/// Asks the node at `addr` that has the key `contact`. The inner error is its refusal.
+async fn ask(
+    addr: &str,
+    contact: Fingerprint,
+    own: &Identity,
+    question: &Question,
+    limit: Duration,
+) -> anyhow::Result<Result<Welcome, Refusal>> {
+    let exchange = async {
+        let socket = TcpStream::connect(&*names::lookup(addr).await?).await?;
+        socket.set_nodelay(true)?;
+        let mut stream = tls::connect(socket, own, Purpose::Plain, Expect::Key(contact)).await?;
+        write_line(&mut stream, question).await?;
+        read_line(&mut stream, ANSWER_LEN_MAX).await.context("it closed the connection")
+    };
+    timeout(limit, exchange).await.context("no answer").flatten().with_context(|| addr.to_owned())
+}
+
+impl Welcome {
+    fn authority(&self, expected: Fingerprint) -> anyhow::Result<Key> {
+        let key = Key::from_pem(&self.authority)?;
+        anyhow::ensure!(key.fingerprint() == expected, "the answer has another authority than {expected}");
+        Ok(key)
+    }
+}
+
+/// Asks the token's contacts, one after the other, to let this node in, and saves what they send. Gives what the
+/// operator should know. The inner error is a refusal.
+///
+/// # Errors
+/// Nobody knows whether it was let in.
+pub async fn join(
+    token: &Token,
+    authority: Fingerprint,
+    files: &Files,
+    store: StoreId,
+    addrs: NodeAddrs,
+) -> anyhow::Result<Result<String, String>> {
+    let own = Identity::bare(&files.key()?)?;
+    let question = Question::Join { node: token.node, secret: token.secret, store, addrs };
+    let mut failures = Vec::new();
+    for contact in &token.contacts {
+        let key = contact.key.context("the token lacks a key")?;
+        match ask(&contact.control, key, &own, &question, JOIN_TIMEOUT).await {
+            Ok(Ok(welcome)) => {
+                files.save(&welcome.authority(authority)?, &welcome.members)?;
+                return Ok(Ok(welcome.remark));
+            }
+            Ok(Err(Refusal { kind: RefusalKind::Uncertain, text })) => {
+                failures.push(format!("{}: {text}", contact.control));
+            }
+            Ok(Err(refusal)) => return Ok(Err(refusal.text)),
+            Err(error) => failures.push(format!("{error:#}")),
+        }
+    }
+    bail!("no node of the cluster can be asked ({})", failures.join("; "))
+}
+
+impl Trust {
+    /// The key of this node; a new one if it has none.
+    ///
+    /// # Errors
+    /// Its file cannot be read or written.
+    pub async fn key(&self) -> anyhow::Result<Key> {
+        let files = self.files.clone();
+        tokio::task::spawn_blocking(move || files.key()).await?
+    }
+
+    /// From now on this node has `authority`, which cluster state names.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub async fn adopt(&self, authority: Key) -> anyhow::Result<()> {
+        let members = self.members().context("the cluster names no authority")?;
+        let (files, key) = (self.files.clone(), self.key().await?);
+        let save = move || files.save(&authority, &members).map(|()| authority);
+        let authority = tokio::task::spawn_blocking(save).await??;
+        self.hold(Arc::new(Authority::new(authority)?), Arc::new(key))?;
+        self.save_certificates().await
+    }
+
+    /// Gets the authority that cluster state names from a node that has it.
+    ///
+    /// # Errors
+    /// That node does not answer; a file cannot be written.
+    pub async fn fetch_authority(&self, from: NodeId) -> anyhow::Result<()> {
+        let members = self.members().context("the cluster names no authority")?;
+        let contact = members.addrs.get(&from).zip(members.security.nodes.get(&from));
+        let (addr, key) = contact.with_context(|| format!("{from} is not known here"))?;
+        let own = Identity::bare(&self.key().await?)?;
+        let welcome = ask(addr, *key, &own, &Question::Members, MEMBERS_TIMEOUT).await??;
+        self.adopt(welcome.authority(members.security.authority)?).await
+    }
+
+    /// Asks the nodes that are known here whether there are newer members.
+    pub(super) async fn refresh_members(&self) -> anyhow::Result<()> {
+        let Some((known, held)) = self.members().zip(self.held()) else { return Ok(()) };
+        let own = Identity::bare(&held.key)?;
+        let configured = self.config.founders.iter().map(|founder| (founder.id, founder.control.to_string()));
+        let mut asked = JoinSet::new();
+        for (id, addr) in known.addrs.into_iter().chain(configured).filter(|(id, _)| *id != self.config.id) {
+            let (Some(&key), own) = (known.security.nodes.get(&id), own.clone()) else { continue };
+            asked.spawn(async move { ask(&addr, key, &own, &Question::Members, MEMBERS_TIMEOUT).await });
+        }
+        while let Some(answer) = asked.join_next().await {
+            let Ok(Ok(Ok(Welcome { members, .. }))) = answer else { continue };
+            let is_newer = |now: &Members| {
+                let same = now.cluster.is_none() || now.cluster == members.cluster;
+                same && members.security.required && members.index > now.index
+            };
+            if self.members().as_ref().is_some_and(is_newer) {
+                *lock(&self.told) = Some(members);
+            }
+        }
+        Ok(())
+    }
+}

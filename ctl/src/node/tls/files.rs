@@ -1,0 +1,165 @@
+//! The directory `tls` of a node: its key, the authority, and the members that it was told of.
+//!
+//! [`MEMBERS`] is written last and says that the rest is there. The certificates follow from the keys; they are written
+//! for `blkrepl map` and other programs of this machine.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use blkrepl_engine::control::ClusterState;
+use blkrepl_engine::control::security::Security;
+use blkrepl_engine::durable;
+use blkrepl_engine::tls::{CA_CERT, CA_KEY, Key, SERVER_CERT, SERVER_KEY};
+use blkrepl_engine::types::{ClusterId, LogIndex, NodeId};
+use serde::{Deserialize, Serialize};
+
+const MEMBERS: &str = "members.json";
+
+/// The nodes of a cluster at one time: what a node goes by until its own cluster state is newer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Members {
+    /// The cluster; `None` before it was founded.
+    pub cluster: Option<ClusterId>,
+    /// The log index at which this held.
+    pub index: LogIndex,
+    /// Their keys. No clients.
+    pub security: Security,
+    /// Their control addresses.
+    pub addrs: BTreeMap<NodeId, String>,
+}
+
+impl Members {
+    /// Those of a cluster state, if it has keys.
+    pub fn of(state: &ClusterState) -> Option<Self> {
+        let Security { authority, required, nodes, .. } = state.security.as_ref()?;
+        Some(Self {
+            cluster: state.cluster,
+            index: state.applied,
+            security: Security {
+                authority: *authority,
+                required: *required,
+                nodes: nodes.clone(),
+                clients: BTreeMap::new(),
+            },
+            addrs: state.nodes.values().map(|node| (node.id, node.addrs.control.clone())).collect(),
+        })
+    }
+}
+
+/// See the module's head.
+#[derive(Clone, Debug)]
+pub struct Files(PathBuf);
+
+impl Files {
+    /// Those of the node with this directory.
+    pub fn of(node_dir: &Path) -> Self {
+        Self(node_dir.join("tls"))
+    }
+
+    /// The directory.
+    pub fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    fn read(&self, name: &str) -> anyhow::Result<Option<String>> {
+        let path = self.0.join(name);
+        match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
+        }
+    }
+
+    fn read_key(&self, name: &str) -> anyhow::Result<Option<Key>> {
+        let key = self.read(name)?.map(|pem| Key::from_pem(&pem)).transpose();
+        key.with_context(|| format!("cannot use {}", self.0.join(name).display()))
+    }
+
+    fn write(&self, name: &str, text: &str) -> anyhow::Result<()> {
+        let path = self.0.join(name);
+        durable::create_dir_all(&self.0)
+            .and_then(|()| fs::set_permissions(&self.0, fs::Permissions::from_mode(0o700)))
+            .and_then(|()| durable::replace_private(&path, text.as_bytes()))
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// The node's key, the authority's key and the members; `None` if the node has no authority.
+    ///
+    /// # Errors
+    /// A file is missing or damaged.
+    pub fn load(&self) -> anyhow::Result<Option<(Key, Key, Members)>> {
+        let Some(members) = self.read(MEMBERS)? else { return Ok(None) };
+        let members = serde_json::from_str(&members)
+            .with_context(|| format!("cannot use {}", self.0.join(MEMBERS).display()))?;
+        let key =
+            |name| self.read_key(name)?.with_context(|| format!("{} is gone", self.0.join(name).display()));
+        Ok(Some((key(SERVER_KEY)?, key(CA_KEY)?, members)))
+    }
+
+    /// The node's key; a new one if it has none.
+    ///
+    /// # Errors
+    /// The file cannot be read or written.
+    pub fn key(&self) -> anyhow::Result<Key> {
+        if let Some(key) = self.read_key(SERVER_KEY)? {
+            return Ok(key);
+        }
+        let key = Key::new()?;
+        self.write(SERVER_KEY, &key.to_pem())?;
+        Ok(key)
+    }
+
+    /// From now on the node has this authority.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn save(&self, authority: &Key, members: &Members) -> anyhow::Result<()> {
+        self.write(CA_KEY, &authority.to_pem())?;
+        self.write(MEMBERS, &serde_json::to_string_pretty(members)?)
+    }
+
+    /// Writes the certificates of authority and node.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn save_certificates(&self, authority: &str, own: &str) -> anyhow::Result<()> {
+        self.write(CA_CERT, authority)?;
+        self.write(SERVER_CERT, own)
+    }
+
+    /// Removes what an earlier node in this directory has left.
+    ///
+    /// # Errors
+    /// A file cannot be removed.
+    pub fn remove(&self) -> anyhow::Result<()> {
+        for path in [MEMBERS, CA_KEY, SERVER_KEY, CA_CERT, SERVER_CERT].map(|name| self.0.join(name)) {
+            match fs::remove_file(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                removed => removed.with_context(|| format!("cannot remove {}", path.display()))?,
+            }
+        }
+        // What somebody else has put there stays.
+        let _not_empty = fs::remove_dir(&self.0);
+        Ok(())
+    }
+}
+
+/// Makes the authority of a new cluster, and a key for each founder in its directory.
+///
+/// # Errors
+/// A file cannot be written.
+pub fn found(founders: &[(NodeId, Files)]) -> anyhow::Result<()> {
+    let authority = Key::new()?;
+    let mut nodes = BTreeMap::new();
+    for (id, files) in founders {
+        files.remove()?;
+        nodes.insert(*id, files.key()?.fingerprint());
+    }
+    let security =
+        Security { authority: authority.fingerprint(), required: true, nodes, clients: BTreeMap::new() };
+    let members = Members { cluster: None, index: LogIndex(0), security, addrs: BTreeMap::new() };
+    founders.iter().try_for_each(|(_, files)| files.save(&authority, &members))
+}
