@@ -219,6 +219,7 @@ fn unsafe_code_stays_where_it_is_explained() {
     let allowed = [
         "engine/src/reactor/",
         "ctl/src/listen_fds.rs",
+        "ctl/src/process/kernel.rs",
         "ctl/src/supervise/kernel.rs",
         "tests/src/bin/no_io_uring.rs",
         "benches/src/floor/",

@@ -1,6 +1,7 @@
 //! What docs/map.md says of boots and shut-downs, on a machine with systemd and udev: the units and the rule as they
 //! are in `ctl/dist`, a line of fstab; the keeper killed, restarted and stopped by systemd; a power-off while programs
-//! still write, for each way of mounting; a boot without a primary. Skipped where machines cannot be booted.
+//! still write, for each way of mounting; a boot without a primary; the units' sandbox.
+//! Skipped where machines cannot be booted.
 
 use std::time::{Duration, Instant};
 
@@ -221,6 +222,18 @@ fn a_volume_of_fstab_is_there_after_a_boot_whatever_becomes_of_its_keeper() {
         first_boot(vm).context("first boot")?;
         later_boot(vm).context("later boot")?;
         boot_without_primary(vm).context("boot without a primary")
+    });
+}
+
+#[test]
+fn the_units_are_confined_and_what_needs_root_still_works() {
+    with_machine("vm_boot_sandbox", |vm| {
+        vm.boot()?;
+        vm.wait_started(LIMIT)?;
+        vm.until("systemctl is-active -q blkrepl-map@vol0.service")?;
+        let said = vm.run(include_str!("vm_boot_sandbox.sh"), 2 * LIMIT)?.ok()?.stdout;
+        said.lines().filter(|line| line.contains("exposure")).for_each(|line| measured(NAME, line));
+        Ok(())
     });
 }
 

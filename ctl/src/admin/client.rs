@@ -34,6 +34,12 @@ pub enum AskError {
         /// Why.
         source: std::io::Error,
     },
+    /// The file system keeps this user from the socket.
+    #[error(
+        "this user may not open the admin socket {0}; ask as root, or let the user enter every directory on \
+        the way to it"
+    )]
+    Denied(PathBuf),
     /// The connection broke or timed out.
     #[error(
         "no answer from the node at {socket}: {source}; if the request changes something, it may still \
@@ -63,6 +69,7 @@ impl From<AskError> for Refusal {
         let kind = match error {
             AskError::Refused(refusal) => return refusal.into(),
             AskError::Connect { .. } => RefusalKind::Unreachable,
+            AskError::Denied(_) => RefusalKind::Denied,
             AskError::Broken { .. } => RefusalKind::Uncertain,
             AskError::Malformed { .. } => RefusalKind::Unsupported,
         };
@@ -88,10 +95,13 @@ impl AdminClient {
     /// Connects. An answer that takes longer than `timeout` is an error.
     ///
     /// # Errors
-    /// [`AskError::Connect`].
+    /// [`AskError::Connect`], [`AskError::Denied`].
     pub fn connect(socket: &Path, timeout: Duration) -> Result<Self, AskError> {
         let fail = |source| AskError::Connect { socket: socket.to_path_buf(), source };
-        let stream = UnixStream::connect(socket).map_err(fail)?;
+        let stream = UnixStream::connect(socket).map_err(|error| match error.kind() {
+            std::io::ErrorKind::PermissionDenied => AskError::Denied(socket.into()),
+            _ => fail(error),
+        })?;
         stream.set_read_timeout(Some(timeout)).map_err(fail)?;
         stream.set_write_timeout(Some(timeout)).map_err(fail)?;
         Ok(Self { socket: socket.to_path_buf(), stream: BufReader::new(stream) })

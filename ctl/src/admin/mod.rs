@@ -4,6 +4,8 @@
 //! lines until the client leaves. The types here are what `--json` prints, documented in docs/cli.md;
 //! fields are only ever added. This module holds plain data; [`client`] and [`server`] move it.
 
+pub mod access;
+pub mod audit;
 pub mod client;
 pub mod events;
 pub mod refusal;

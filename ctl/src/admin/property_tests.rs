@@ -126,8 +126,19 @@ fn reply() -> impl Strategy<Value = Reply> {
 
 fn refusal_kind() -> impl Strategy<Value = RefusalKind> {
     use RefusalKind::*;
-    let kinds =
-        [NotFound, Exists, Invalid, InUse, NotInSync, NoQuorum, Unreachable, Unsupported, Uncertain, Failed];
+    let kinds = [
+        NotFound,
+        Exists,
+        Invalid,
+        InUse,
+        NotInSync,
+        NoQuorum,
+        Unreachable,
+        Unsupported,
+        Uncertain,
+        Denied,
+        Failed,
+    ];
     prop::sample::select(kinds.to_vec())
 }
 

@@ -25,6 +25,8 @@ pub enum RefusalKind {
     Unsupported,
     /// It has not happened in time, and may still happen.
     Uncertain,
+    /// The caller lacks the right.
+    Denied,
     /// Any other reason, also a kind that only a later release knows.
     #[serde(other)]
     Failed,

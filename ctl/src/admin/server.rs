@@ -2,7 +2,8 @@
 //!
 //! Bounded: a request line longer than [`REQUEST_BYTES_MAX`] is refused, and of [`CONNECTIONS_MAX`]
 //! connections the oldest that waits for no answer makes room for a new one, so that tools which leave
-//! connections open never lock an operator out. The socket is readable and writable by its owner only.
+//! connections open never lock an operator out. Every user may connect, and the [`Gate`] decides. Those who are no
+//! operators have [`OTHERS_MAX`] places of their own.
 
 use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
@@ -17,11 +18,15 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufR
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::access::{Caller, Gate, Rights, event_for, only_looks, without_secrets};
+use super::audit::{Audit, describe, is_command};
 use super::{REQUEST_BYTES_MAX, Refusal, RefusalKind, Reply, Request};
 use crate::admin::events::EventLog;
 
-/// Connections served at once.
+/// Connections of operators that are served at once.
 pub const CONNECTIONS_MAX: usize = 128;
+/// Connections of all other users together.
+pub const OTHERS_MAX: usize = 16;
 
 /// A boxed future of a reply.
 pub type ReplyFuture = Pin<Box<dyn Future<Output = Reply> + Send>>;
@@ -51,7 +56,11 @@ pub struct ListenError {
 pub fn listen(path: &Path) -> Result<UnixListener, ListenError> {
     let fail = |source| ListenError { path: path.to_path_buf(), source };
     if let Some(parent) = path.parent() {
+        let missing: Vec<_> =
+            parent.ancestors().take_while(|dir| dir.is_absolute() && !dir.exists()).collect();
         std::fs::create_dir_all(parent).map_err(fail)?;
+        // Whatever the umask is. A directory that was there may hold more than the socket, and keeps its mode.
+        missing.into_iter().try_for_each(|dir| set_mode(dir, 0o755)).map_err(fail)?;
     }
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
         return Err(fail(std::io::Error::new(
@@ -64,36 +73,74 @@ pub fn listen(path: &Path) -> Result<UnixListener, ListenError> {
         _ => {}
     }
     let listener = UnixListener::bind(path).map_err(fail)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(fail)?;
+    // A caller whom the mode kept out would be neither told why, nor logged, nor counted.
+    set_mode(path, 0o666).map_err(fail)?;
     Ok(listener)
 }
 
-/// Serves until the task is dropped.
-pub async fn serve(listener: UnixListener, api: Arc<dyn AdminApi>, events: Arc<EventLog>) {
-    let mut connections = JoinSet::new();
-    let mut by_age: Vec<(AbortHandle, Arc<AtomicBool>)> = Vec::new();
-    loop {
-        let accepted = listener.accept().await;
-        while connections.try_join_next().is_some() {}
-        by_age.retain(|(connection, _)| !connection.is_finished());
-        if by_age.len() >= CONNECTIONS_MAX {
-            match by_age.iter().position(|(_, busy)| !busy.load(Ordering::Relaxed)) {
-                Some(oldest) => by_age.remove(oldest).0.abort(),
-                // Each has a command under way, which is not broken off.
-                None => drop(connections.join_next().await),
-            }
+fn set_mode(path: &Path, mode: u32) -> std::io::Result<()> {
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
+}
+
+/// What all connections share.
+struct Server {
+    api: Arc<dyn AdminApi>,
+    events: Arc<EventLog>,
+    gate: Gate,
+    audit: Audit,
+}
+
+/// The connections of one kind of caller.
+#[derive(Default)]
+struct Places {
+    tasks: JoinSet<()>,
+    /// Each with whether it has a command under way, which is not broken off.
+    by_age: Vec<(AbortHandle, Arc<AtomicBool>)>,
+}
+
+impl Places {
+    /// False if all of `max` places have a command under way.
+    fn make_room(&mut self, max: usize) -> bool {
+        while self.tasks.try_join_next().is_some() {}
+        self.by_age.retain(|(connection, _)| !connection.is_finished());
+        if self.by_age.len() < max {
+            return true;
         }
+        let oldest = self.by_age.iter().position(|(_, busy)| !busy.load(Ordering::Relaxed));
+        oldest.map(|oldest| self.by_age.remove(oldest).0.abort()).is_some()
+    }
+
+    fn serve(&mut self, server: &Arc<Server>, stream: UnixStream, caller: Caller) {
+        let (server, busy) = (Arc::clone(server), Arc::new(AtomicBool::new(false)));
+        let waits = Arc::clone(&busy);
+        let task = self.tasks.spawn(async move {
+            if let Err(error) = server.connection(stream, &caller, &waits).await {
+                tracing::debug!("admin connection ended: {error}");
+            }
+        });
+        self.by_age.push((task, busy));
+    }
+}
+
+/// Serves until the task is dropped.
+pub async fn serve(listener: UnixListener, api: Arc<dyn AdminApi>, events: Arc<EventLog>, gate: Gate) {
+    let server = Arc::new(Server { api, audit: Audit::new(Arc::clone(&events)), events, gate });
+    let (mut operators, mut others) = (Places::default(), Places::default());
+    loop {
+        let accepted = listener.accept().await.and_then(|(stream, _)| Ok((Caller::of(&stream)?, stream)));
         match accepted {
-            Ok((stream, _)) => {
-                let (api, events) = (Arc::clone(&api), Arc::clone(&events));
-                let busy = Arc::new(AtomicBool::new(false));
-                let waits = Arc::clone(&busy);
-                let task = connections.spawn(async move {
-                    if let Err(error) = connection(stream, api, events, &waits).await {
-                        tracing::debug!("admin connection ended: {error}");
-                    }
-                });
-                by_age.push((task, busy));
+            Ok((caller, stream)) if server.gate.known_rights(&caller) == Rights::Change => {
+                if !operators.make_room(CONNECTIONS_MAX) {
+                    operators.tasks.join_next().await;
+                }
+                operators.serve(&server, stream, caller);
+            }
+            Ok((caller, stream)) => {
+                if others.make_room(OTHERS_MAX) {
+                    others.serve(&server, stream, caller);
+                }
+                // The connection that made room closes its descriptor.
+                tokio::task::yield_now().await;
             }
             Err(error) => {
                 tracing::warn!("cannot accept on the admin socket: {error}");
@@ -103,42 +150,102 @@ pub async fn serve(listener: UnixListener, api: Arc<dyn AdminApi>, events: Arc<E
     }
 }
 
-async fn connection(
-    stream: UnixStream,
-    api: Arc<dyn AdminApi>,
-    events: Arc<EventLog>,
-    busy: &AtomicBool,
-) -> std::io::Result<()> {
-    let (read, mut write) = stream.into_split();
-    let mut read = BufReader::new(read);
-    while let Some(line) = read_line(&mut read).await? {
-        let (request, kinds) = read_request(&line);
-        let reply = match request {
-            Ok(Request::Events { after, follow: true }) => {
-                return follow(after, &events, &mut read, &mut write).await;
+impl Server {
+    async fn connection(
+        &self,
+        stream: UnixStream,
+        caller: &Caller,
+        busy: &AtomicBool,
+    ) -> std::io::Result<()> {
+        let (read, mut write) = stream.into_split();
+        let mut read = BufReader::new(read);
+        while let Some(line) = read_line(&mut read).await? {
+            let rights = self.gate.rights(caller).await;
+            if rights != Rights::Change {
+                self.gate.wait_turn().await;
             }
-            Ok(Request::Events { after, follow: false }) => to_reply(&all_after(after, &events)),
-            Ok(request) => {
-                busy.store(true, Ordering::Relaxed);
-                let reply = api.handle(request).await;
-                busy.store(false, Ordering::Relaxed);
-                reply
-            }
-            Err(error) => {
-                let text = format!(
-                    "this node does not understand the request ({error}); use a blkrepl of its version ({})",
-                    env!("CARGO_PKG_VERSION")
-                );
-                RefusalKind::Unsupported.with(text).into()
-            }
-        };
-        let reply = match reply {
-            Reply::Error(refusal) if !kinds => Reply::Error(refusal.without_kind()),
-            reply => reply,
-        };
-        write_line(&mut write, &reply).await?;
+            let (request, kinds) = read_request(&line);
+            let reply = match request {
+                Ok(request)
+                    if rights == Rights::Nothing || rights == Rights::Look && !only_looks(&request) =>
+                {
+                    self.gate.refuse(caller, &describe(&request)).into()
+                }
+                Err(_) if rights == Rights::Nothing => self.gate.refuse(caller, "an unknown request").into(),
+                Ok(Request::Events { after, follow: true }) => {
+                    return self.follow(after, rights, &mut read, &mut write).await;
+                }
+                Ok(Request::Events { after, follow: false }) => {
+                    let all = all_after(after, &self.events).into_iter();
+                    to_reply(&all.map(|event| event_for(rights, event)).collect::<Vec<_>>())
+                }
+                Ok(request) => {
+                    busy.store(true, Ordering::Relaxed);
+                    let reply = self.carry_out(caller, &request).await;
+                    busy.store(false, Ordering::Relaxed);
+                    if rights == Rights::Change { reply } else { without_secrets(&request, reply) }
+                }
+                Err(error) => {
+                    let text = format!(
+                        "this node does not understand the request ({error}); use a blkrepl of its version ({})",
+                        env!("CARGO_PKG_VERSION")
+                    );
+                    RefusalKind::Unsupported.with(text).into()
+                }
+            };
+            let reply = match reply {
+                Reply::Error(refusal) if !kinds => Reply::Error(refusal.without_kind()),
+                reply => reply,
+            };
+            write.write_all(&self.line(rights, reply)?).await?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    async fn carry_out(&self, caller: &Caller, request: &Request) -> Reply {
+        if !is_command(request) {
+            return self.api.handle(request.clone()).await;
+        }
+        let entry = self.audit.begin(caller, self.gate.user_name(caller).await, request);
+        let reply = self.api.handle(request.clone()).await;
+        entry.end(&reply);
+        reply
+    }
+
+    /// A reply as it is sent. It counts against the pace also if nobody reads it.
+    fn line(&self, rights: Rights, reply: Reply) -> std::io::Result<Vec<u8>> {
+        let mut line = serde_json::to_vec(&reply)?;
+        line.push(b'\n');
+        if rights != Rights::Change {
+            self.gate.answered(line.len());
+        }
+        Ok(line)
+    }
+
+    async fn follow(
+        &self,
+        mut after: u64,
+        rights: Rights,
+        read: &mut (impl AsyncBufRead + Unpin),
+        write: &mut (impl AsyncWriteExt + Unpin),
+    ) -> std::io::Result<()> {
+        let mut news = self.events.watch();
+        loop {
+            news.mark_unchanged();
+            for event in self.events.after(after) {
+                after = event.seq;
+                write.write_all(&self.line(rights, to_reply(&event_for(rights, event)))?).await?;
+            }
+            if *news.borrow() > after {
+                continue;
+            }
+            tokio::select! {
+                changed = news.changed() => if changed.is_err() { return Ok(()) },
+                // A client that leaves (or talks) ends the stream.
+                _ = read.fill_buf() => return Ok(()),
+            }
+        }
+    }
 }
 
 /// Reads a request, and whether its refusal is to have a kind: it has the field `kinds` beside its own.
@@ -163,12 +270,6 @@ async fn read_line(read: &mut (impl AsyncBufRead + Unpin)) -> std::io::Result<Op
     }
 }
 
-async fn write_line(write: &mut (impl AsyncWriteExt + Unpin), reply: &Reply) -> std::io::Result<()> {
-    let mut line = serde_json::to_vec(reply)?;
-    line.push(b'\n');
-    write.write_all(&line).await
-}
-
 /// Turns a value into a reply.
 pub fn to_reply(value: &impl serde::Serialize) -> Reply {
     serde_json::to_value(value).map_or_else(
@@ -190,30 +291,6 @@ fn all_after(mut after: u64, events: &EventLog) -> Vec<crate::admin::events::Eve
     }
 }
 
-async fn follow(
-    mut after: u64,
-    events: &EventLog,
-    read: &mut (impl AsyncBufRead + Unpin),
-    write: &mut (impl AsyncWriteExt + Unpin),
-) -> std::io::Result<()> {
-    let mut news = events.watch();
-    loop {
-        news.mark_unchanged();
-        for event in events.after(after) {
-            after = event.seq;
-            write_line(write, &to_reply(&event)).await?;
-        }
-        if *news.borrow() > after {
-            continue;
-        }
-        tokio::select! {
-            changed = news.changed() => if changed.is_err() { return Ok(()) },
-            // A client that leaves (or talks) ends the stream.
-            _ = read.fill_buf() => return Ok(()),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -225,6 +302,7 @@ mod tests {
     use crate::admin::RefusalBody;
     use crate::admin::client::{AdminClient, ask};
     use crate::admin::events::{EventRecord, NewEvent};
+    use crate::config::admin::AdminConfig;
 
     struct Fake;
 
@@ -251,7 +329,7 @@ mod tests {
             runtime.block_on(async move {
                 let listener = listen(&socket).unwrap();
                 ready.send(()).unwrap();
-                serve(listener, Arc::new(Fake), log).await;
+                serve(listener, Arc::new(Fake), log, Gate::new(AdminConfig::default(), drop)).await;
             });
         });
         wait.recv().unwrap();
@@ -272,9 +350,9 @@ mod tests {
         events.record(None, NewEvent::new("session", "one"));
         let all: Vec<EventRecord> =
             ask(&socket, &Request::Events { after: 0, follow: false }, second).unwrap();
-        assert_eq!(all.len(), 1);
+        assert_eq!(all.iter().map(|event| event.kind.as_str()).collect::<Vec<_>>(), ["command", "session"]);
         let mut client = AdminClient::connect(&socket, second).unwrap();
-        client.send(&Request::Events { after: 0, follow: true }).unwrap();
+        client.send(&Request::Events { after: 1, follow: true }).unwrap();
         assert_eq!(client.receive::<EventRecord>().unwrap().unwrap().text, "one");
         events.record(Some("vol0"), NewEvent::new("session", "two"));
         assert_eq!(client.receive::<EventRecord>().unwrap().unwrap().text, "two");
@@ -335,7 +413,11 @@ mod tests {
             let (mut ours, theirs) = UnixStream::pair()?;
             let served = tokio::spawn(async move {
                 let events = Arc::new(EventLog::new("n1"));
-                connection(theirs, Arc::new(Fake), events, &AtomicBool::new(false)).await
+                let (audit, gate) =
+                    (Audit::new(Arc::clone(&events)), Gate::new(AdminConfig::default(), drop));
+                let caller = Caller::of(&theirs)?;
+                let server = Server { api: Arc::new(Fake), events, gate, audit };
+                server.connection(theirs, &caller, &AtomicBool::new(false)).await
             });
             ours.write_all(&sent).await?;
             ours.shutdown().await?;

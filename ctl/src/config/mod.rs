@@ -7,6 +7,7 @@
 //! a cluster of its own, or joins one.
 
 pub mod address;
+pub mod admin;
 pub mod services;
 pub mod text;
 pub mod tls;
@@ -24,6 +25,7 @@ use thiserror::Error;
 use toml::Spanned;
 
 use crate::config::address::{Address, is_loopback};
+use crate::config::admin::AdminConfig;
 use crate::config::services::ServicesConfig;
 use crate::config::text::{decode, from_toml};
 use crate::config::tls::{NbdTls, TlsConfig};
@@ -157,6 +159,8 @@ pub struct NodeConfig {
     pub nbd_unix: PathBuf,
     /// Admin socket.
     pub admin: PathBuf,
+    /// Who may use it.
+    pub admin_access: AdminConfig,
     /// The look-up of services over HTTP; `None`: not served.
     pub http: Option<Address>,
     /// `None`: this node runs no programs that cluster state names.
@@ -180,6 +184,8 @@ pub struct NodeConfig {
 struct RawConfig {
     node: RawNode,
     listen: RawListen,
+    #[serde(default)]
+    admin: AdminConfig,
     services: Option<ServicesConfig>,
     tls: Option<TlsConfig>,
     #[serde(default)]
@@ -319,6 +325,7 @@ pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
         nbd_tcp: raw.listen.nbd_tcp.as_ref().map(|a| at.addr("listen.nbd_tcp", a)).transpose()?,
         nbd_unix: socket(&raw.listen.nbd_unix, "listen.nbd_unix", "nbd.sock")?,
         admin: socket(&raw.listen.admin, "listen.admin", "admin.sock")?,
+        admin_access: raw.admin,
         http: raw.listen.http.as_ref().map(|a| at.addr("listen.http", a)).transpose()?,
         services: raw.services,
         tls: at.tls(raw.tls, &raw.listen)?,

@@ -102,6 +102,7 @@ fn config() -> impl Strategy<Value = NodeConfig> {
                 nbd_tcp,
                 nbd_unix,
                 admin,
+                admin_access: AdminConfig::default(),
                 http: None,
                 services: None,
                 timing,

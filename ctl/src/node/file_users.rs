@@ -41,9 +41,11 @@ fn opener(path: &Path, found: &Metadata) -> Option<String> {
     let own = mounts::own();
     // A btrfs has another number than its files.
     let around = own.iter().filter(|mount| path.starts_with(&mount.at));
-    let around = around.max_by_key(|mount| mount.at.components().count()).map(|mount| mount.id);
-    let mut ids: BTreeSet<u64> = around.into_iter().collect();
-    ids.extend(mounts::everywhere().iter().filter(|mount| mount.number == number).map(|mount| mount.id));
+    let around = around.max_by_key(|mount| mount.at.components().count());
+    // A mount has another id in each namespace, and a node in its sandbox has a namespace of its own.
+    let shows =
+        |mount: &&mounts::Mount| mount.number == number || around.is_some_and(|a| a.number == mount.number);
+    let ids: BTreeSet<u64> = mounts::everywhere().iter().filter(shows).map(|mount| mount.id).collect();
     let is_it =
         |fd: &Path| fs::metadata(fd).is_ok_and(|open| (open.dev(), open.ino()) == (found.dev(), found.ino()));
     process_with(&ids, is_it)

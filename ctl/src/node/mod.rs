@@ -46,6 +46,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::admin::access::Gate;
 use crate::admin::events::{EventLog, NewEvent};
 use crate::admin::server as admin;
 use crate::config::NodeConfig;
@@ -135,7 +136,9 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     if let Some(listener) = sockets.peers {
         tasks.spawn(peers::accept(listener, Arc::clone(&node.trust), Arc::clone(&node) as Arc<dyn PeerGate>));
     }
-    tasks.spawn(admin::serve(sockets.admin, Arc::new(Ops(Arc::clone(&node))), Arc::clone(&events)));
+    let refusals = Arc::clone(&node.refusals);
+    let gate = Gate::new(node.config.admin_access.clone(), move |text| refusals.note("admin_denied", text));
+    tasks.spawn(admin::serve(sockets.admin, Arc::new(Ops(Arc::clone(&node))), Arc::clone(&events), gate));
     tasks.spawn(enrol::serve(Arc::clone(&node), applicants));
     tasks.spawn(tls::upkeep::run(Arc::clone(&node)));
     tasks.spawn(Arc::clone(&node).follow());

@@ -9,7 +9,6 @@ mod quorum;
 pub mod requests;
 mod sender;
 
-use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,15 +32,6 @@ pub async fn run(node: Arc<Node>) {
     let mut states = node.control.cluster_state();
     while states.wait_for(|state| state.outbox.is_some()).await.is_ok() {
         let mut tasks = JoinSet::new();
-        let store = node.config.dir.join("control.redb");
-        tasks.spawn_blocking(move || {
-            if let Err(error) = std::fs::set_permissions(&store, PermissionsExt::from_mode(0o600)) {
-                tracing::warn!(
-                    "other users may read the secrets of [notify] in {}: {error}",
-                    store.display()
-                );
-            }
-        });
         for channel in Channel::ALL.into_iter().filter(|channel| send::may_use(&node.config, *channel)) {
             tasks.spawn(sender::run(Arc::clone(&node), channel));
         }

@@ -19,6 +19,7 @@ use super::daemon::Node;
 use super::operate;
 use crate::admin::events::{NewEvent, wall_ms};
 use crate::process::node_dir::holder;
+use crate::process::sandbox;
 use crate::supervise::exchange::{Exchange, LOCK_FILE, Order, Orders, Record, Served, Site};
 use crate::supervise::{TICK, has_time_to_start};
 
@@ -28,6 +29,9 @@ const MOVE_LIMIT: Duration = Duration::from_secs(5);
 const OTHERS_PATIENCE: Duration = Duration::from_secs(2);
 /// Least time between two starts of a supervisor.
 const SPAWN_PAUSE: Duration = Duration::from_millis(250);
+/// What a supervisor outside the sandbox would have inherited from `blkrepl.service`.
+const SUPERVISOR_UNIT: [&str; 4] =
+    ["Type=exec", "LimitNOFILE=65536", "LimitMEMLOCK=infinity", "OOMScoreAdjust=-900"];
 
 /// The node has a service lease. So what it has applied about services is at most a few seconds old.
 pub fn has_lease(node: &Node) -> bool {
@@ -230,10 +234,18 @@ impl Agent {
         if is_early || holder(self.exchange.dir(), LOCK_FILE).is_some() {
             return Ok(());
         }
-        let mut command = Command::new(&self.site.program);
-        command.arg("supervise").arg(self.exchange.dir()).process_group(0).current_dir("/");
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-        let child = child.with_context(|| format!("cannot start {}", self.site.program.display()))?;
+        let mut command = std::process::Command::new(&self.site.program);
+        command.arg("supervise").arg(self.exchange.dir());
+        if sandbox::needs_systemd() {
+            // The child ends once the supervisor runs. From then on the lock shows that it does.
+            let unit = format!("blkrepl-supervise-{}.service", self.exchange.name());
+            let script = sandbox::script("exec", &command, b"");
+            command = sandbox::outside(&unit, &SUPERVISOR_UNIT, self.exchange.dir(), &script)?;
+        }
+        let program = command.get_program().display().to_string();
+        let mut command = Command::from(command);
+        command.process_group(0).current_dir("/").stdin(Stdio::null()).stdout(Stdio::null());
+        let child = command.spawn().with_context(|| format!("cannot start {program}"))?;
         self.supervisor = Some((child, Instant::now()));
         Ok(())
     }

@@ -1,15 +1,19 @@
 //! Runs the program that delivers a message. Nothing is written to a disk, which may be what has failed.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{CWD, MemfdFlags, Mode, memfd_create, mkfifoat};
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use crate::process::sandbox::{self, quoted};
+
+/// Where the files of a program outside the sandbox are, in memory.
+const RUN_DIR: &str = "/run/blkrepl";
 /// How much of a program's standard error is kept.
 const SAID_BYTES_MAX: usize = 300;
 
@@ -25,21 +29,63 @@ pub(super) fn run(command: &mut Command, input: &str, limit: Duration) -> io::Re
     let name = command.get_program().display().to_string();
     let (errors, writer) = io::pipe()?;
     rustix::io::ioctl_fionbio(&errors, true)?;
-    let spawned = command.stdin(in_memory(input)?).stderr(writer).current_dir("/").process_group(0).spawn();
+    let (status, said) = watch(&name, command.stdin(in_memory(input)?).stderr(writer), errors, limit)?;
+    if status.success() { Ok(()) } else { Err(failed(&name, status, &said)) }
+}
+
+/// The same of a program that needs all of root's rights, which a node in its sandbox lacks.
+pub(super) fn run_unconfined(command: &mut Command, input: &str, limit: Duration) -> io::Result<()> {
+    if !sandbox::needs_systemd() {
+        return run(command, input, limit);
+    }
+    let name = command.get_program().display().to_string();
+    let mut dir = tempfile::Builder::new();
+    let dir =
+        dir.prefix("blkrepl-notify-").permissions(PermissionsExt::from_mode(0o700)).tempdir_in(RUN_DIR)?;
+    let [from, to, ended] = ["input", "errors", "status"].map(|name| dir.path().join(name));
+    fs::write(&from, input)?;
+    mkfifoat(CWD, &to, Mode::RUSR | Mode::WUSR)?;
+    let writer = File::options().read(true).write(true).open(&to)?;
+    let errors = File::open(&to)?;
+    rustix::io::ioctl_fionbio(&errors, true)?;
+    let after = [b"<", &quoted(&from)[..], b" >/dev/null 2<>", &quoted(&to), b"\necho $? >", &quoted(&ended)];
+    // It is no child of ours, so `timeout` kills it, with its process group.
+    let script = sandbox::script(&format!("timeout -s KILL {}", limit.as_secs()), command, &after.concat());
+    let unit = format!("{}.service", dir.path().file_name().unwrap_or_default().display());
+    // `systemd-run` waits for the end of such a unit.
+    let mut systemd = sandbox::outside(&unit, &["Type=oneshot"], dir.path(), &script)?;
+    let (status, said) = watch(&name, systemd.stderr(writer), errors, limit)?;
+    match fs::read_to_string(ended).as_deref().map(str::trim) {
+        Ok("0") => Ok(()),
+        Ok("127") => Err(failed(&name, "is it installed?", &said)),
+        Ok(code) => Err(failed(&name, format!("exit status: {code}"), &said)),
+        Err(_) => Err(failed(&format!("systemd-run of {name}"), status, &said)),
+    }
+}
+
+fn failed(name: &str, status: impl std::fmt::Display, said: &[u8]) -> io::Error {
+    let said = String::from_utf8_lossy(said).replace(char::is_control, " ");
+    io::Error::other(format!("{name} failed ({status}) {said}").trim_end())
+}
+
+/// Starts a program and waits for its end. Returns also the beginning of `errors`, which must not block.
+fn watch(
+    name: &str,
+    command: &mut Command,
+    mut errors: impl Read,
+    limit: Duration,
+) -> io::Result<(ExitStatus, Vec<u8>)> {
+    let spawned = sandbox::spawn(command.current_dir("/").process_group(0));
     let mut child =
         spawned.map_err(|e| io::Error::other(format!("cannot run {name}: {e}; is it installed?")))?;
     let (end, mut said) = (Instant::now() + limit, Vec::new());
     while Instant::now() < end {
         let ended = child.try_wait()?;
-        let _would_block = (&errors).take(1 << 20).read_to_end(&mut said);
+        let _would_block = (&mut errors).take(1 << 20).read_to_end(&mut said);
         said.truncate(SAID_BYTES_MAX);
         match ended {
             None => std::thread::sleep(Duration::from_millis(10)),
-            Some(status) if status.success() => return Ok(()),
-            Some(status) => {
-                let said = String::from_utf8_lossy(&said).replace(char::is_control, " ");
-                return Err(io::Error::other(format!("{name} failed ({status}) {said}").trim_end()));
-            }
+            Some(status) => return Ok((status, said)),
         }
     }
     let _gone = kill_process_group(Pid::from_child(&child), Signal::KILL);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use blkrepl_engine::control::notice::{Channel, Settings, url_parts};
 
 use super::message::Message;
-use super::program::{in_memory, run};
+use super::program::{in_memory, run, run_unconfined};
 use crate::config::NodeConfig;
 use crate::process::tool;
 
@@ -33,7 +33,7 @@ pub fn send(config: &NodeConfig, settings: &Settings, channel: Channel, message:
             let mut shell = program("/bin/sh");
             shell.arg("-c").arg(settings.command.as_ref().ok_or_else(unset)?);
             shell.env("BLKREPL_SUBJECT", &message.subject).env("BLKREPL_TEXT", &message.text);
-            run(&mut shell, &message.json(), SEND_TIMEOUT)
+            run_unconfined(&mut shell, &message.json(), SEND_TIMEOUT)
         }
         Channel::Webhook => {
             // A redirection counts as a failure: the message has not arrived.
@@ -49,7 +49,7 @@ pub fn send(config: &NodeConfig, settings: &Settings, channel: Channel, message:
             let from = settings.from.as_ref().or(settings.mail.first()).ok_or_else(unset)?;
             let mail = message.mail(from, &settings.mail);
             let Some(server) = &settings.smtp else {
-                return run(
+                return run_unconfined(
                     program("sendmail").args(["-i", "-f", from, "--"]).args(&settings.mail),
                     &mail,
                     SEND_TIMEOUT,

@@ -2,9 +2,12 @@
 
 pub mod args;
 pub mod errors;
+#[allow(unsafe_code, reason = "calls of the kernel that rustix has no safe form of")]
+pub mod kernel;
 pub mod memory;
 pub mod node_dir;
 pub mod random;
+pub mod sandbox;
 pub mod signals;
 pub mod size;
 pub mod table;

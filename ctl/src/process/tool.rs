@@ -32,7 +32,7 @@ pub fn ask(tool: &str, args: &[&OsStr], limit: Duration) -> io::Result<Said> {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = command.spawn()?;
+    let mut child = super::sandbox::spawn(&mut command)?;
     let ended = wait(&mut child, Instant::now() + limit)?;
     let Some(status) = ended else {
         let _gone = child.kill();

@@ -118,7 +118,8 @@ impl Exchange {
         &self.0
     }
 
-    pub(super) fn name(&self) -> String {
+    /// Tells it from those of other nodes on this machine.
+    pub fn name(&self) -> String {
         self.0.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 

@@ -8,7 +8,8 @@ use anyhow::{Context, Result};
 use crate::binary::{blkrepl, workspace};
 use crate::vm::Vm;
 
-const FILES: [&str; 5] = [
+const FILES: [&str; 6] = [
+    "blkrepl.sysusers",
     "blkrepl.service",
     "blkrepl-map@.service",
     "blkrepl-unmap@.service",

@@ -1,0 +1,74 @@
+# What docs/sandbox.md and docs/access.md say, on a machine whose node runs as blkrepl.service.
+set -eEx
+trap 'echo "line $LINENO fails: $BASH_COMMAND" >&2' ERR
+export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock
+soon() { for _ in $(seq 300); do "$@" && return; sleep 0.2; done; return 1; }
+refused() { said=$("${@:2}" 2>&1) && return 1; grep -- "$1" <<<"$said"; }
+confined() { grep -q '^Seccomp:.2' "$1" && grep -q '^NoNewPrivs:.1' "$1"; }
+free() { grep -q '^Seccomp:.0' "$1" && grep -qx "$(grep CapBnd /proc/1/status)" "$1"; }
+status_of() { echo "/proc/$(systemctl show -P MainPID "$1")/status"; }
+
+for unit in blkrepl.service blkrepl-map@vol0.service; do
+    systemd-analyze security --threshold=29 $unit | tail -n 1
+    [ "${PIPESTATUS[0]}" = 0 ]
+    confined "$(status_of $unit)"
+done
+
+# The group counts as soon as it exists.
+as_member() { setpriv --reuid=nobody --regid=nogroup --groups=blkrepl "$@"; }
+chmod 755 /disk/nodes /disk/nodes/n1
+refused 'join group blkrepl' setpriv --reuid=nobody --regid=nogroup --clear-groups blkrepl status
+install -D -m 644 /host/blkrepl.sysusers /etc/sysusers.d/blkrepl.conf
+systemd-sysusers
+soon as_member blkrepl volume set vol0 --resync-latency 9
+
+# The node sees who has an image open, and adopts one that another user owns. Its tools get no io_uring.
+cat >/usr/local/sbin/drbdadm <<'END'
+#!/bin/sh
+cat /proc/self/status >/run/tool
+exec /usr/sbin/drbdadm "$@"
+END
+chmod 755 /usr/local/sbin/drbdadm
+mkdir -p /home/guest
+truncate -s 16M /home/guest/image
+mkfs.ext4 -q /home/guest/image
+chown -R nobody /home/guest
+chmod -R go= /home/guest
+setpriv --reuid=nobody sleep 600 <>/home/guest/image >/dev/null 2>&1 &
+refused '(sleep) has it open' blkrepl volume create image --adopt n1:/home/guest/image --replicas n1
+kill $!
+wait $! || true
+blkrepl volume create image --adopt n1:/home/guest/image --replicas n1
+filters() { sed -n 's/^Seccomp_filters:.//p' "$1"; }
+[ "$(filters /run/tool)" -gt "$(filters "$(status_of blkrepl)")" ]
+
+printf '[services]\nwatchdog = "off: a hung node may run a service twice"\n' >>/disk/nodes/n1/node.toml
+systemctl restart blkrepl
+soon blkrepl service list
+
+# sendmail and the command have all rights, their input, and their say.
+printf '#!/bin/sh\ncat - /proc/self/status >/etc/mailed\n' >/usr/local/sbin/sendmail
+chmod 755 /usr/local/sbin/sendmail
+blkrepl notify set --mail ops --command 'echo "$BLKREPL_SUBJECT" | cat - /proc/self/status >/etc/told'
+blkrepl notify test
+for file in /etc/mailed /etc/told; do
+    free $file
+    grep 'a test from n1' $file
+done
+blkrepl notify set --command "echo 'no luck' >&2; exit 3"
+refused 'exit status: 3) no luck' blkrepl notify test
+blkrepl notify off
+
+# So has a service, whose mount the whole machine sees. Its supervisor is replaced when it dies.
+blkrepl service create job --volume image --mount /srv/job --start 'daemon:exec sleep 7777'
+mountpoint /srv/job
+job=$(pgrep -fx 'sleep 7777')
+free /proc/"$job"/status
+systemctl daemon-reload
+kill -KILL "$(cat /sys/fs/cgroup/blkrepl/supervisor/cgroup.procs)"
+runs_anew() { now=$(pgrep -fx 'sleep 7777') && [ "$now" != "$job" ]; }
+soon runs_anew
+blkrepl service stop job
+blkrepl service delete job
+nothing_left() { [ -z "$(systemctl list-units --all --no-legend 'blkrepl-supervise*' 'blkrepl-notify*')" ]; }
+soon nothing_left
