@@ -18,6 +18,7 @@ use blkrepl_nbd::{
 
 use super::kernel_tls::{self, KernelTls};
 use crate::config::NodeConfig;
+use crate::config::tls::NbdTls;
 
 /// After so long a server that demanded TLS is asked in plain text again: its config may have changed.
 const DEMAND_HOLDS: Duration = Duration::from_secs(60);
@@ -85,7 +86,9 @@ impl Access {
 
     /// As the node of this machine.
     pub fn of_node(config: &NodeConfig) -> Self {
-        Self::of(Folder::Own(config.dir.join("tls"), WithoutTls::GoOn))
+        // Whoever stands in between could refuse TLS in the server's name.
+        let without = if config.tls.nbd == NbdTls::Require { WithoutTls::Fail } else { WithoutTls::GoOn };
+        Self::of(Folder::Own(config.dir.join("tls"), without))
     }
 
     /// The folder that the operator named.

@@ -7,8 +7,6 @@ use thiserror::Error;
 
 use crate::proto::{self, NbdErrno};
 
-const NBD_REP_ERR_TLS_REQD: u32 = proto::NBD_REP_FLAG_ERROR + 5;
-
 /// Why a call failed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -106,7 +104,7 @@ impl RefusalKind {
             proto::NBD_REP_ERR_POLICY => Self::Policy,
             proto::NBD_REP_ERR_UNKNOWN => Self::Unknown,
             proto::NBD_REP_ERR_SHUTDOWN => Self::Shutdown,
-            NBD_REP_ERR_TLS_REQD => Self::TlsRequired,
+            proto::NBD_REP_ERR_TLS_REQD => Self::TlsRequired,
             proto::NBD_REP_ERR_UNSUP => Self::Unsupported,
             proto::NBD_REP_ERR_BLKREPL_TENURE => Self::Tenure,
             other => Self::Other(other),
