@@ -214,11 +214,19 @@ fn start_all(dir: &TempDir, options: &CompareOptions) -> Vec<Subject> {
     for name in own::FLOOR_NAMES.into_iter().filter(|name| wanted(name)) {
         keep(name, own::start_floor(name, dir.path(), options));
     }
-    let own: Vec<_> = own::BLKREPL_NAMES.into_iter().filter(|name| wanted(name)).collect();
-    if !own.is_empty() {
-        match own::start_blkrepl(dir.path(), options, &own) {
+    type Start = fn(&Path, &CompareOptions, &[&'static str]) -> Result<Vec<Subject>>;
+    let clusters: [(&str, &[&'static str], Start); 2] = [
+        ("blkrepl", &own::BLKREPL_NAMES, own::start_blkrepl),
+        ("blkrepl-tls", &own::TLS_NAMES, own::start_tls),
+    ];
+    for (cluster, volumes, start) in clusters {
+        let volumes: Vec<_> = volumes.iter().copied().filter(|name| wanted(name)).collect();
+        if volumes.is_empty() {
+            continue;
+        }
+        match start(dir.path(), options, &volumes) {
             Ok(started) => started.into_iter().for_each(|subject| keep(subject.name, Ok(subject))),
-            Err(reason) => println!("SKIPPED blkrepl: {reason:#}"),
+            Err(reason) => keep(cluster, Err(reason)),
         }
     }
     if let Some(program) = &options.against {

@@ -2,7 +2,7 @@
 //!
 //! blkrepl is one cluster of three data nodes and a witness with three volumes, all with their primary on n1:
 //! on n1 and n2 (replicated), on n1 alone (single), on n1 and n3 with n3 stopped (degraded). Another blkrepl program
-//! has a cluster of its own with a replicated volume.
+//! has a cluster of its own with a replicated volume. None of these uses TLS; a further cluster does.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,6 +24,8 @@ use super::{CompareOptions, Transport};
 pub(super) const FLOOR_NAMES: [&str; 3] = ["floor", "floor-local", "floor-no-storage"];
 /// blkrepl's volumes; the names are also those of the volumes.
 pub(super) const BLKREPL_NAMES: [&str; 3] = ["blkrepl-replicated", "blkrepl-degraded", "blkrepl-single"];
+/// Volumes like the first of [`BLKREPL_NAMES`]: with TLS between the nodes, and with TLS to the client as well.
+pub(super) const TLS_NAMES: [&str; 2] = ["blkrepl-tls-peers", "blkrepl-tls-all"];
 /// The volume of another blkrepl program, like the first of [`BLKREPL_NAMES`].
 pub(super) const BEFORE_NAME: &str = "blkrepl-before";
 
@@ -111,7 +113,40 @@ pub(super) fn start_blkrepl(
     cluster.wait_volumes_in_sync(PRIMARY, &BLKREPL_NAMES, SYNC_LIMIT)?;
     cluster.stop_node(STOPPED)?;
     cluster.wait_removed(PRIMARY, &BLKREPL_NAMES, STOPPED, SYNC_LIMIT)?;
-    subjects(cluster, options.transport, wanted)
+    subjects(cluster, options.transport, wanted, None)
+}
+
+/// Starts a cluster that uses TLS, with the volumes named in `wanted`; the first subject owns it.
+pub(super) fn start_tls(
+    dir: &Path,
+    options: &CompareOptions,
+    wanted: &[&'static str],
+) -> Result<Vec<Subject>> {
+    let base = dir.join("tls");
+    std::fs::create_dir(&base).with_context(|| format!("make {}", base.display()))?;
+    let folder = base.join("client");
+    let mut cluster = Cluster::prepare_beside(ClusterOptions {
+        create_volume: false,
+        base: Some(base),
+        ..ClusterOptions::by_hand(options.size, 2)
+    })?;
+    cluster.start_all()?;
+    cluster.wait_formed()?;
+    // Before there are volumes, so that no session between replicas is a plain one.
+    wait_for("the change-over to TLS", START_LIMIT, || cluster.cli(PRIMARY, &["secure"])?.ok())?;
+    for volume in wanted {
+        cluster.create_volume(volume, options.size, &["n1", "n2"])?;
+    }
+    cluster.wait_volumes_in_sync(PRIMARY, wanted, SYNC_LIMIT)?;
+    let [_, all] = TLS_NAMES;
+    if wanted.contains(&all) {
+        let add = ["client", "add", "load", "--volume", all, "--dir", &folder.to_string_lossy()];
+        cluster.cli(PRIMARY, &add)?.ok()?;
+    }
+    let status = cluster.status_of(PRIMARY)?;
+    let in_kernel = status.nodes.iter().any(|node| node["tls"]["kernel_sessions"].as_u64() > Some(0));
+    println!("TLS between replicas is done by {}", if in_kernel { "the kernel" } else { "blkrepl" });
+    subjects(cluster, options.transport, wanted, Some(&folder))
 }
 
 /// Starts a second cluster, which runs `program`, with a replicated volume.
@@ -129,12 +164,18 @@ pub(super) fn start_before(dir: &Path, options: &CompareOptions, program: &Path)
     cluster.start_all()?;
     cluster.create_volume(BEFORE_NAME, options.size, &["n1", "n2"])?;
     cluster.wait_volumes_in_sync(PRIMARY, &[BEFORE_NAME], SYNC_LIMIT)?;
-    let started = subjects(cluster, options.transport, &[BEFORE_NAME])?;
+    let started = subjects(cluster, options.transport, &[BEFORE_NAME], None)?;
     started.into_iter().next().context("no volume")
 }
 
-/// Volumes of a cluster, all of which have to have their primary on [`PRIMARY`].
-fn subjects(cluster: Cluster, transport: Transport, wanted: &[&'static str]) -> Result<Vec<Subject>> {
+/// Volumes of a cluster, all of which have to have their primary on [`PRIMARY`]. `folder`: the certificates of the
+/// client that has TLS.
+fn subjects(
+    cluster: Cluster,
+    transport: Transport,
+    wanted: &[&'static str],
+    folder: Option<&Path>,
+) -> Result<Vec<Subject>> {
     let status = cluster.status_of(PRIMARY)?;
     for volume in &status.volumes {
         let (name, primary) = (&volume.name, &volume.primary);
@@ -155,7 +196,10 @@ fn subjects(cluster: Cluster, transport: Transport, wanted: &[&'static str]) -> 
     let mut started = Vec::new();
     let process = cluster.process(PRIMARY)?;
     for name in wanted.iter().copied() {
-        let uri = NbdUri { export: name.to_owned(), ..uri.clone() };
+        let mut uri = NbdUri { export: name.to_owned(), ..uri.clone() };
+        if let Some(folder) = folder.filter(|_| name == TLS_NAMES[1]) {
+            uri = uri.with_tls(folder);
+        }
         let primary = Some(process).filter(|_| [BLKREPL_NAMES[0], BEFORE_NAME].contains(&name));
         started.push(Subject { pids: pids.clone(), primary, ..Subject::ready(name, uri, Vec::new())? });
     }

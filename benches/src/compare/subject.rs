@@ -22,7 +22,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(20);
 
 /// All servers but that of another blkrepl program, in the order of the table.
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
-    own::FLOOR_NAMES.into_iter().chain(own::BLKREPL_NAMES).chain(peers::NAMES)
+    own::FLOOR_NAMES.into_iter().chain(own::BLKREPL_NAMES).chain(own::TLS_NAMES).chain(peers::NAMES)
 }
 
 pub(super) struct Subject {

@@ -6,7 +6,7 @@ use blkrepl_nbd::bench::BenchReport;
 use serde_json::{Value, json};
 
 use super::jobs::NamedJob;
-use super::own::BLKREPL_NAMES;
+use super::own::{BLKREPL_NAMES, TLS_NAMES};
 use super::subject::Subject;
 use super::{CompareOptions, peers};
 
@@ -102,6 +102,13 @@ impl PlaceResults {
         ratio(iops(degraded), iops(single))
     }
 
+    /// IOPS, and CPU time of an operation, of a volume with TLS by those of its like without.
+    fn tls_by_plain(&self, job: usize, name: &str) -> Option<(f64, Option<f64>)> {
+        let cell = |name| self.median(job, self.servers.iter().position(|(known, _)| *known == name)?);
+        let (tls, plain) = (cell(name)?, cell(BLKREPL_NAMES[0])?);
+        Some((ratio(Some(tls.iops), Some(plain.iops))?, ratio(tls.cpu_us, plain.cpu_us)))
+    }
+
     /// IOPS of the fastest peer that replicates.
     fn best_peer(&self, job: usize) -> Option<f64> {
         let peers = (0..self.servers.len()).filter(|server| self.servers[*server].1);
@@ -184,11 +191,32 @@ pub(super) fn text(results: &PlaceResults) -> String {
             degraded.join(", ")
         );
     }
+    out += &price_of_tls(results);
     for (name, calls) in &results.enters {
         let _ = writeln!(
             out,
             "\n{name}: {calls:.3} io_uring_enter calls of its primary per 4 KiB write at depth 32"
         );
+    }
+    out
+}
+
+/// What TLS costs, job by job; nothing unless both kinds of volume were measured.
+fn price_of_tls(results: &PlaceResults) -> String {
+    let mut out = String::new();
+    for name in TLS_NAMES {
+        let row = |(job, job_name): (usize, &&str)| {
+            let (iops, cpu) = results.tls_by_plain(job, name)?;
+            Some(format!("{job_name:<20} {iops:>9.2} {:>7}\n", shown(cpu, 2)))
+        };
+        let rows: String = results.jobs.iter().enumerate().filter_map(row).collect();
+        if !rows.is_empty() {
+            let _ = write!(
+                out,
+                "\n{name} by {}\n{:<20} {:>9} {:>7}\n{rows}",
+                BLKREPL_NAMES[0], "", "IOPS", "CPU us"
+            );
+        }
     }
     out
 }
@@ -285,6 +313,20 @@ mod tests {
         results.runs[0][2] = vec![cell(124.0)];
         assert_eq!(results.degraded_by_single(0), Some(0.8));
         assert!(text(&results).contains("of blkrepl-degraded by those of blkrepl-single: job 0.80"));
+    }
+
+    #[test]
+    fn a_volume_with_tls_is_compared_to_one_without() {
+        let mut results = results();
+        assert_eq!(price_of_tls(&results), "");
+        results.servers[2] = ("blkrepl-tls-all", false);
+        results.runs[0][2] = vec![Cell { cpu_us: Some(2.5), ..cell(124.0) }];
+        let text = text(&results);
+        let price = text.split_once("blkrepl-tls-all by blkrepl-replicated").unwrap().1;
+        assert_eq!(
+            price.lines().nth(2).unwrap().split_whitespace().collect::<Vec<_>>(),
+            ["job", "0.80", "1.25"]
+        );
     }
 
     #[test]
