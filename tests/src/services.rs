@@ -1,5 +1,7 @@
 //! Three hosts in network namespaces whose data nodes run services, and what tests ask about those.
 //!
+//! Nodes and NBD ports take only TLS.
+//!
 //! Each node sees a /run/blkrepl of its own. No host has a watchdog: that would be the one of this machine.
 
 use std::fs;
@@ -59,6 +61,7 @@ pub fn with_hosts(name: &str, options: ClusterOptions, body: impl FnOnce(&mut Ho
         let mut hosts = Hosts { cluster, bridge: &bridge };
         NODES.iter().try_for_each(|node| hosts.prepare(node))?;
         hosts.cluster.start_all()?;
+        wait_for("the nodes to use TLS", SERVICE_LIMIT, || hosts.cluster.cli("n1", &["secure"])?.ok())?;
         // The answer to this says whether a node has offered to run services.
         wait_for("the nodes to run services", SERVICE_LIMIT, || {
             hosts.service("create probe --start exec:true --stopped")?;
@@ -82,7 +85,9 @@ impl Hosts<'_> {
     fn prepare(&mut self, node: &str) -> Result<()> {
         let config = self.cluster.node(node)?.config;
         let http = format!("[listen]\nhttp = \"{}:{HTTP_PORT}\"", Bridge::addr(host_of(node)));
-        let section = "\n[services]\nwatchdog = \"off: a hung node may run a service twice\"\n";
+        // The look-up has no TLS.
+        let section = "\n[services]\nwatchdog = \"off: a hung node may run a service twice\"\n\
+                       [tls]\nnbd = \"require\"\ninsecure = true\n";
         fs::write(&config, fs::read_to_string(&config)?.replace("[listen]", &http) + section)?;
         let (run, wrapper) = (self.run_dir(node), self.cluster.dir().join(format!("{node}.sh")));
         let (run, program) = (run.display(), blkrepl()?.display());

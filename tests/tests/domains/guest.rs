@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use blkrepl_nbd::NbdUri;
 use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::{COMMAND_LIMIT, Cluster};
 use blkrepl_tests::proc;
@@ -28,16 +29,27 @@ fn reported(dir: &Path) -> Result<Vec<Record>> {
     Ok(fs::read_to_string(dir.join("serial"))?.lines().filter_map(record).collect())
 }
 
+/// The volume at each node, for a client whose certificate lets it write. The first call adds that client.
+fn targets(cluster: &Cluster) -> Result<Vec<String>> {
+    let dir = cluster.dir().join("outsider");
+    if !dir.exists() {
+        let add =
+            ["client", "add", "outsider", "--volume", cluster.volume(), "--dir", &dir.to_string_lossy()];
+        cluster.cli("n1", &add)?.ok()?;
+    }
+    cluster.tcp_targets()?.iter().map(|uri| Ok(uri.parse::<NbdUri>()?.with_tls(&dir).to_string())).collect()
+}
+
 /// Connects to the volume from a host that is no node.
 fn open_disk(cluster: &Cluster) -> Result<Link> {
     wait_for("the volume", SERVICE_LIMIT, || {
-        let targets = cluster.tcp_targets()?;
+        let targets = targets(cluster)?;
         targets.iter().find_map(|uri| Link::connect(uri, COMMAND_LIMIT).ok()).context("no node serves it")
     })
 }
 
 pub(crate) fn check_others_cannot_write(cluster: &Cluster) -> Result<()> {
-    for uri in cluster.tcp_targets()? {
+    for uri in targets(cluster)? {
         let write = |mut disk: Link| disk.write(DISK_BYTES - 4096, &[1; 4096]).is_ok();
         ensure!(!Link::connect(&uri, COMMAND_LIMIT).is_ok_and(write), "another host could write to {uri}");
     }

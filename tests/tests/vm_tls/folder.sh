@@ -1,0 +1,67 @@
+# A device with the folder of `client add`: each of its connections is the kernel's own TLS, and so are the sessions
+# between the replicas. Without the modules `map` says what to do.
+ask() { blkrepl --admin "$home/n3/admin.sock" "$@"; }
+# The device has TLS, and the primary knows it by its certificate.
+is_encrypted() {
+    mapping '.primary and .encrypted' || die "not encrypted: $(blkrepl mapped)"
+    [ "$(ask status --json | jq -r '.volumes[0].attached')" = db ] || die "not attached as db: $(ask status)"
+}
+kernel_has_sessions() {
+    blkrepl --admin "$home/$1/admin.sock" status --json |
+        jq -e "[.nodes[] | select(.name == \"$1\").tls.kernel_sessions] | .[0] > 0"
+}
+
+modprobe nbd nbds_max=2
+hide_module tls
+cluster 64M
+ask client add db --volume $volume --dir /root/db >/dev/null
+nodes=(--node "127.0.0.1:${ports[1]}" --node "127.0.0.1:${ports[2]}")
+secure=("${nodes[@]}" --tls-certificates /root/db)
+refused 'lacks the module tls' blkrepl map $volume "${secure[@]}"
+hide_module chacha20poly1305
+refused 'lacks the module chacha20poly1305' blkrepl map $volume "${secure[@]}"
+refused 'WireGuard' blkrepl map $volume "${secure[@]}"
+show_modules
+
+keep "${secure[@]}"
+is_encrypted
+[ "$(tls_stat TlsCurrRxSw)" -ge 1 ] || die "the kernel has no keys: $(</proc/net/tls_stat)"
+start_counting
+
+# The node that returns finds the module loaded, and so does the other one when their new session begins.
+first=$(primary_of n3)
+kill -KILL "$(node_pid "$first")"
+start_node "$first"
+within 30 mapping '.reconnects >= 1'
+settled
+counts
+is_encrypted
+within 20 kernel_has_sessions n1
+within 20 kernel_has_sessions n2
+[ "$(tls_stat TlsCurrTxSw)" -ge 3 ] || die "not both ends of the session and the device: $(</proc/net/tls_stat)"
+
+# A failover does not need the folder, and a keeper without it does not take the device.
+mv /root/db /root/away
+quick 20 blkrepl --admin "$home/n3/admin.sock" move $volume --to "$(other "$(primary_of n3)")" >/dev/null
+counts
+is_encrypted
+mv /root/away /root/db
+lose_keeper
+refused 'is mapped with --tls-certificates /root/db' blkrepl map $volume "${nodes[@]}"
+counts
+before=$(blkrepl mapped --json | jq '.[0].reconnects')
+keep "${secure[@]}"
+within 20 mapping ".reconnects > $before"
+counts
+is_encrypted
+end_counting
+carries_large_requests
+
+settled
+unmap >/dev/null
+end_cluster
+kill -TERM $(jobs -p) 2>/dev/null || true
+for name in n1 n2 n3; do within 20 no_process "$(node_pid $name)"; done
+cmp $home/n1/vol0.data $home/n2/vol0.data || die "the replicas differ"
+[ "$(tls_stat TlsDecryptError)" = 0 ] || die "$(</proc/net/tls_stat)"
+kernel_is_well
