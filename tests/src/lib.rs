@@ -15,6 +15,7 @@ pub mod evidence;
 pub mod faults;
 pub mod features;
 pub mod files;
+pub mod fleet;
 pub mod guest;
 pub mod ledger;
 pub mod mapped;
