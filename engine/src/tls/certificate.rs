@@ -1,6 +1,6 @@
 //! Keys, the cluster's authority, the certificates that it issues, and what one of them proves.
 //!
-//! All keys are ECDSA P-256, which every NBD client reads. A certificate is valid from 1975 on: a clock that is behind
+//! All keys are ECDSA P-256, which every TLS client knows. A certificate is valid from 1975 on: a clock that is behind
 //! shuts nobody out.
 
 use std::fmt;
@@ -41,7 +41,7 @@ impl Key {
     /// # Errors
     /// The system has no random numbers.
     pub fn new() -> Result<Self, TlsError> {
-        KeyPair::generate().map(Self).map_err(TlsError::material)
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map(Self).map_err(TlsError::material)
     }
 
     /// Reads what [`to_pem`](Self::to_pem) wrote.
