@@ -367,7 +367,7 @@ pub struct MoveArgs {
 pub enum NodeCommand {
     /// List nodes.
     List,
-    /// Invite a new node, and print the token with which it joins. The token is valid once, for one hour.
+    /// Invite a new node, and print the token with which it joins. The token is a secret, and valid once.
     Add(NodeAddArgs),
     /// Remove a node and its replicas from the cluster.
     Remove(NodeRemoveArgs),
@@ -394,6 +394,9 @@ pub struct NodeAddArgs {
     /// Add a witness, which votes and stores no data.
     #[arg(long)]
     pub witness: bool,
+    /// How long the token is valid, up to 7d [default: 1h].
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub valid: Option<std::time::Duration>,
 }
 
 /// `blkrepl node remove`.

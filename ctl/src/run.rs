@@ -172,7 +172,8 @@ fn node_command(cli: &Cli, command: &NodeCommand) -> anyhow::Result<()> {
             print(cli, &view.nodes, || render::nodes(&view.nodes))
         }
         NodeCommand::Add(args) => {
-            let request = Request::NodeAdd { node: args.node.clone(), witness: args.witness };
+            let valid_s = args.valid.map(|time| time.as_secs());
+            let request = Request::NodeAdd { node: args.node.clone(), witness: args.witness, valid_s };
             let invited: Invited = ask(cli, &request)?;
             print(cli, &invited, || invited.token.clone())
         }

@@ -187,6 +187,9 @@ pub enum Request {
         /// It only votes.
         #[serde(default)]
         witness: bool,
+        /// Seconds for which the token is valid; `null`: an hour.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        valid_s: Option<u64>,
     },
     /// Take a node out of the cluster. This and what follows may have to be asked again: [`Done::again`].
     NodeRemove {

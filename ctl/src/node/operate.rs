@@ -223,10 +223,12 @@ impl AdminApi for Ops {
                 Request::Move { volume, to } => move_to(&node, &volume, &to).await,
                 Request::Detach { volume, client } => clients::detach(&node, &volume, &client).await,
                 Request::SetLease { ms } => set_lease(&node, ms).await,
-                Request::NodeAdd { node: name, witness } => match nodes::add(&node, &name, witness).await {
-                    Ok(invited) => return to_reply(&invited),
-                    Err(reason) => Err(reason),
-                },
+                Request::NodeAdd { node: name, witness, valid_s } => {
+                    match nodes::add(&node, &name, witness, valid_s).await {
+                        Ok(invited) => return to_reply(&invited),
+                        Err(reason) => Err(reason),
+                    }
+                }
                 Request::NodeRemove { node: name, lost } => nodes::remove(&node, &name, lost).await,
                 Request::NodeReplace { node: old, by, lost } => nodes::replace(&node, &old, &by, lost).await,
                 Request::NodeDrain { node: name } => nodes::drain(&node, &name).await,

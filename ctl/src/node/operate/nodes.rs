@@ -19,8 +19,10 @@ use crate::admin::{Done, Invited, Refusal, RefusalKind};
 use crate::config::check_name;
 use crate::node::daemon::Node;
 
-/// How long a token lets a node in.
+/// How long a token lets a node in, unless another time is asked for.
 const TOKEN_SECONDS: u64 = 3600;
+/// The longest time that can be.
+const TOKEN_SECONDS_MAX: u64 = 7 * 24 * 3600;
 /// Nodes that a token names.
 const CONTACTS_MAX: usize = 4;
 
@@ -29,7 +31,16 @@ fn now() -> u64 {
 }
 
 /// Keeps a place for a node, and gives the token with which it joins.
-pub(super) async fn add(node: &Arc<Node>, name: &str, witness: bool) -> Result<Invited, Refusal> {
+pub(super) async fn add(
+    node: &Arc<Node>,
+    name: &str,
+    witness: bool,
+    valid_s: Option<u64>,
+) -> Result<Invited, Refusal> {
+    let valid_s = valid_s.unwrap_or(TOKEN_SECONDS);
+    if !(1..=TOKEN_SECONDS_MAX).contains(&valid_s) {
+        return Err(RefusalKind::Invalid.with("a token is valid for one second to seven days"));
+    }
     check_name(name).map_err(|why| RefusalKind::Invalid.with(why))?;
     // Whoever has just started the first node goes on at once.
     if security::settled(node, Level::REPLACING).await.security.is_none() && node.trust.is_required() {
@@ -40,7 +51,7 @@ pub(super) async fn add(node: &Arc<Node>, name: &str, witness: bool) -> Result<I
     }
     let (kind, secret, now) = (if witness { NodeKind::Witness } else { NodeKind::Data }, random_id()?, now());
     let key = key_of(secret);
-    let expires = now + TOKEN_SECONDS;
+    let expires = now + valid_s;
     submit(node, ClusterOp::Invite { name: name.to_owned(), kind, key, now, expires }).await?;
     let state = node.state();
     let invited = state.invitations.iter().find(|(_, invitation)| invitation.key == key);
@@ -60,7 +71,7 @@ pub(super) async fn add(node: &Arc<Node>, name: &str, witness: bool) -> Result<I
     let contacts = contacts.into_iter().take(CONTACTS_MAX).map(contact).collect();
     let authority = state.security.as_ref().map(|security| security.authority);
     let token = Token { cluster, node: *id, name: name.to_owned(), kind, secret, authority, contacts };
-    Ok(Invited { node: name.to_owned(), id: id.0, token: token.to_string(), expires_s: TOKEN_SECONDS })
+    Ok(Invited { node: name.to_owned(), id: id.0, token: token.to_string(), expires_s: valid_s })
 }
 
 /// A node that comes with a token.
@@ -98,7 +109,7 @@ pub async fn admit(node: &Arc<Node>, new: Newcomer) -> Result<String, Refusal> {
         return refuse("used_token", kind, "this token is used up, or a later one took its place");
     }
     if !is_known && has_expired(&state, id, now()) {
-        return refuse("late_token", RefusalKind::Failed, "this token is over an hour old");
+        return refuse("late_token", RefusalKind::Failed, "this token has expired");
     }
     submit(node, ClusterOp::Admit { node: id, key, store, addrs, public_key }).await?;
     let state = node.state();
