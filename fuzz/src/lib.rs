@@ -20,6 +20,7 @@ mod nbd;
 mod node_config;
 pub mod seeds;
 mod service_file;
+mod tls;
 mod wire;
 
 pub use control::control_codec;
@@ -28,6 +29,7 @@ pub use meta::{metadata_pages, superblock_pair};
 pub use nbd::{nbd_negotiation, nbd_requests};
 pub use node_config::config;
 pub use service_file::service_file;
+pub use tls::{enrolment, http_request, tls_handshake, tls_records};
 pub use wire::{hello, peer_frame};
 
 /// What the code under test made of an input. Fuzzers may ignore it; the tests of the seeds do not.
@@ -49,7 +51,7 @@ impl Verdict {
 pub type Target = fn(&[u8]) -> Verdict;
 
 /// Every target with its name, which is that of its program and of its corpus directory.
-pub const TARGETS: [(&str, Target); 10] = [
+pub const TARGETS: [(&str, Target); 14] = [
     ("nbd_negotiation", nbd_negotiation),
     ("nbd_requests", nbd_requests),
     ("peer_frame", peer_frame),
@@ -60,4 +62,8 @@ pub const TARGETS: [(&str, Target); 10] = [
     ("config", config),
     ("service_file", service_file),
     ("drbd_superblock", drbd_superblock),
+    ("http_request", http_request),
+    ("enrolment", enrolment),
+    ("tls_records", tls_records),
+    ("tls_handshake", tls_handshake),
 ];

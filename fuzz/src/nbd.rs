@@ -13,6 +13,7 @@ use blkrepl_nbd::proto::{
 };
 use blkrepl_nbd::{
     Admitting, Contexts, ExportInfo, ExportRefusal, Exports, Grant, MetaContext, Peer, Replies, Session,
+    TlsPolicy,
 };
 
 use crate::Verdict;
@@ -56,13 +57,18 @@ impl Exports for Shelf {
     }
 }
 
-/// The negotiation. Control byte: number of volumes of the node, modulo 4; then what the client sends.
-/// Holds: the server wants no more than its limits, and answers in whole replies of bounded length.
+/// The negotiation. Control byte: number of volumes of the node, modulo 4; with 4 TLS is offered, with 8 required.
+/// Then what the client sends. Holds: the server wants no more than its limits, answers in whole replies of bounded
+/// length, and admits nobody without TLS where that is required.
 pub fn nbd_negotiation(data: &[u8]) -> Verdict {
     let mut input = Input::new(data);
-    let exports = Shelf::new(input.u8() % 4);
+    let control = input.u8();
+    let exports = Shelf::new(control % 4);
+    let policy =
+        TlsPolicy { identity: (control & 12 != 0).then(crate::tls::node), required: control & 8 != 0 };
+    let mut has_tls = false;
     let mut out = Vec::new();
-    let mut negotiation = Negotiation::new(Peer::Unix, &mut out);
+    let mut negotiation = Negotiation::new(Peer::Unix, &mut out).with_tls(&policy);
     assert_eq!(out.len(), GREETING_LEN);
     loop {
         out.clear();
@@ -81,6 +87,7 @@ pub fn nbd_negotiation(data: &[u8]) -> Verdict {
         };
         if let Progress::Admit(info) = &progress {
             assert!(out.is_empty(), "an answer before the admission");
+            assert!(has_tls || !policy.required, "an admission without TLS");
             // A name of even length is admitted.
             let refusal = || ExportRefusal::Policy(format!("{} is attached by another client", info.name));
             let admitted = (info.name.len() % 2 == 0).then(Grant::default).ok_or_else(refusal);
@@ -90,6 +97,17 @@ pub fn nbd_negotiation(data: &[u8]) -> Verdict {
         match progress {
             Progress::Admit(_) => panic!("an admission was asked for twice"),
             Progress::Continue => check_replies(&out),
+            Progress::StartTls => {
+                assert!(
+                    policy.identity.is_some() && !std::mem::replace(&mut has_tls, true),
+                    "TLS begins once"
+                );
+                assert_eq!(
+                    negotiation.applicant(),
+                    Negotiation::new(Peer::Unix, &mut Vec::new()).applicant()
+                );
+                check_replies(&out);
+            }
             Progress::Transmission(Terms { export: info, replies, contexts, .. }) => {
                 assert!(replies != Replies::Simple || contexts.is_empty(), "contexts need chunks");
                 assert_eq!(exports.open(&info.name).as_ref(), Ok(&info));

@@ -21,11 +21,12 @@ use blkrepl_nbd::proto::{
     NBD_CMD_FLAG_FUA, NBD_CMD_FLAG_PAYLOAD_LEN, NBD_CMD_FLAG_REQ_ONE, NBD_CMD_FLUSH, NBD_CMD_READ,
     NBD_CMD_TRIM, NBD_CMD_WRITE, NBD_CMD_WRITE_ZEROES, NBD_INFO_BLOCK_SIZE, NBD_OPT_ABORT,
     NBD_OPT_EXPORT_NAME, NBD_OPT_EXTENDED_HEADERS, NBD_OPT_GO, NBD_OPT_INFO, NBD_OPT_LIST,
-    NBD_OPT_LIST_META_CONTEXT, NBD_OPT_SET_META_CONTEXT, NBD_OPT_STRUCTURED_REPLY, RequestHeader,
+    NBD_OPT_LIST_META_CONTEXT, NBD_OPT_SET_META_CONTEXT, NBD_OPT_STARTTLS, NBD_OPT_STRUCTURED_REPLY,
+    RequestHeader,
 };
 
 use crate::meta::{Disk, FIELDS_LEN, VOLUME, record};
-use crate::{control, nbd, wire};
+use crate::{control, nbd, tls, wire};
 
 /// File name and bytes of a seed.
 pub type Seed = (&'static str, Vec<u8>);
@@ -47,6 +48,10 @@ pub fn of(target: &str) -> Vec<Seed> {
         "config" => configs(),
         "service_file" => service_files(),
         "drbd_superblock" => drbd_superblocks(),
+        "tls_handshake" => tls::handshake_seeds(),
+        "tls_records" => tls::record_seeds(),
+        "enrolment" => tls::enrolment_seeds(),
+        "http_request" => tls::http_seeds(),
         other => panic!("no target {other}"),
     }
 }
@@ -85,6 +90,8 @@ fn negotiations() -> Vec<Seed> {
     let set = option(NBD_OPT_SET_META_CONTEXT, &contexts_request("vol0", &queries));
     vec![
         // As the Linux client and qemu do it.
+        ("go-tls", client(9, 3, &[go.clone(), option(NBD_OPT_STARTTLS, &[]), go.clone()])),
+        ("refused-without-tls", client(9, 3, std::slice::from_ref(&go))),
         ("go", client(1, 3, &[structured.clone(), go.clone()])),
         ("go-extended", client(1, 3, &[option(NBD_OPT_EXTENDED_HEADERS, &[]), empty.clone()])),
         ("go-contexts", client(2, 3, &[structured, list, set, go])),

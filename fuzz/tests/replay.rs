@@ -133,6 +133,26 @@ fn drbd_superblock() {
 }
 
 #[test]
+fn tls_handshake() {
+    run("tls_handshake");
+}
+
+#[test]
+fn tls_records() {
+    run("tls_records");
+}
+
+#[test]
+fn enrolment() {
+    run("enrolment");
+}
+
+#[test]
+fn http_request() {
+    run("http_request");
+}
+
+#[test]
 fn the_corpus_holds_the_seeds_and_they_are_judged_as_they_are_named() {
     for (name, target) in TARGETS {
         let seeds = seeds::of(name);

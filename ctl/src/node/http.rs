@@ -50,25 +50,33 @@ pub async fn serve(listener: TcpListener, node: Arc<Node>) {
 
 async fn connection(mut stream: TcpStream, node: Arc<Node>) -> std::io::Result<()> {
     let (mut bytes, mut filled) = (vec![0; REQUEST_BYTES_MAX], 0);
-    let ((status, body), is_head) = loop {
+    loop {
         let read = stream.read(&mut bytes[filled..]).await?;
         filled += read;
-        let mut headers = [httparse::EMPTY_HEADER; 100];
-        let mut request = httparse::Request::new(&mut headers);
-        let answer =
-            match (request.parse(&bytes[..filled]).map(|parsed| parsed.is_complete()), request.method) {
-                (Ok(false), _) if read > 0 => continue,
-                // HAProxy checks with OPTIONS.
-                (Ok(true), Some("GET" | "HEAD" | "OPTIONS")) if has_lease(&node) => {
-                    look_up(&node.state(), node.config.id, request.path.unwrap_or_default())
-                }
-                (Ok(true), Some("GET" | "HEAD" | "OPTIONS")) => {
-                    error(UNAVAILABLE, "this node has no lease; ask another")
-                }
-                (Ok(true), _) => error("405 Method Not Allowed", "nothing can be changed here"),
-                _ => error("400 Bad Request", "that is no HTTP/1 request of at most 16 KiB"),
-            };
-        break (answer, request.method == Some("HEAD"));
+        let state = node.state();
+        if let Some(answer) =
+            answer(&bytes[..filled], read == 0, has_lease(&node).then_some((&state, node.config.id)))
+        {
+            stream.write_all(answer.as_bytes()).await?;
+            return stream.shutdown().await;
+        }
+    }
+}
+
+/// The answer to what has come of a request; `None` if more is needed and may come. `known`: cluster state and this
+/// node, unless it has no lease.
+pub fn answer(bytes: &[u8], is_all: bool, known: Option<(&ClusterState, NodeId)>) -> Option<String> {
+    let mut headers = [httparse::EMPTY_HEADER; 100];
+    let mut request = httparse::Request::new(&mut headers);
+    let (status, body) = match (request.parse(bytes).map(|parsed| parsed.is_complete()), request.method) {
+        (Ok(false), _) if !is_all => return None,
+        // HAProxy checks with OPTIONS.
+        (Ok(true), Some("GET" | "HEAD" | "OPTIONS")) => match known {
+            Some((state, me)) => look_up(state, me, request.path.unwrap_or_default()),
+            None => error(UNAVAILABLE, "this node has no lease; ask another"),
+        },
+        (Ok(true), _) => error("405 Method Not Allowed", "nothing can be changed here"),
+        _ => error("400 Bad Request", "that is no HTTP/1 request of at most 16 KiB"),
     };
     let body = format!("{body}\n");
     let head = format!(
@@ -76,8 +84,7 @@ async fn connection(mut stream: TcpStream, node: Arc<Node>) -> std::io::Result<(
          X-Content-Type-Options: nosniff\r\nAllow: GET, HEAD, OPTIONS\r\nConnection: close\r\n\r\n",
         body.len()
     );
-    stream.write_all((head + if is_head { "" } else { &body }).as_bytes()).await?;
-    stream.shutdown().await
+    Some(head + if request.method == Some("HEAD") { "" } else { &body })
 }
 
 fn error(status: &'static str, text: &str) -> (&'static str, Value) {
