@@ -218,6 +218,7 @@ fn the_core_is_sans_io() {
 fn unsafe_code_stays_where_it_is_explained() {
     let allowed = [
         "engine/src/reactor/",
+        "engine/src/tls/kernel.rs",
         "ctl/src/listen_fds.rs",
         "ctl/src/process/kernel.rs",
         "ctl/src/supervise/kernel.rs",
@@ -324,6 +325,7 @@ fn the_top_level_is_the_agreed_one() {
         "tests",
         "docs",
         "README.md",
+        "SECURITY.md",
         "LICENSE-MIT",
         "LICENSE-APACHE",
         "deny.toml",
