@@ -93,6 +93,15 @@ impl ClusterOptions {
         Self { size, lease_ms: Some(500), ..Self::default() }
     }
 
+    /// The same in memory, if there is room. For tests that bound a pause: on a disk that a compiler writes to, the
+    /// flushes alone may take longer.
+    #[must_use]
+    pub fn in_memory(self) -> Self {
+        let has_room =
+            rustix::fs::statvfs("/dev/shm").is_ok_and(|fs| fs.f_bavail * fs.f_frsize > 4 * self.size);
+        Self { base: has_room.then(|| "/dev/shm".into()), ..self }
+    }
+
     /// That many data nodes and a witness, configured by hand.
     #[must_use]
     pub fn by_hand(size: u64, data_nodes: u64) -> Self {
@@ -214,6 +223,14 @@ impl Cluster {
             self.wait_in_sync(START_LIMIT)?;
         }
         Ok(())
+    }
+
+    /// Changes a cluster that was set up by hand over to TLS.
+    ///
+    /// # Errors
+    /// After [`START_LIMIT`].
+    pub fn secure(&self) -> Result<()> {
+        wait_for("the change-over to TLS", START_LIMIT, || self.cli("n1", &["secure"])?.ok()).map(drop)
     }
 
     /// The cluster's directory.
@@ -712,7 +729,8 @@ impl Cluster {
     /// What a node that this harness started has logged.
     #[must_use]
     pub fn log(&self, node: &str) -> String {
-        fs::read_to_string(self.log_path(node)).unwrap_or_default()
+        let of_dev = self.dir.join(node).join("log");
+        [of_dev, self.log_path(node)].map(|path| fs::read_to_string(path).unwrap_or_default()).concat()
     }
 
     fn log_path(&self, node: &str) -> PathBuf {

@@ -76,7 +76,15 @@ fn round(name: &str, faults: &mut Faults<'_>, verifiers: &mut [Verifier; 2]) -> 
     Ok(())
 }
 
-fn run(name: &str, part: u32, disks: bool, make: impl FnOnce(u64) -> Result<(Arena, Cluster)>) {
+/// Who uses TLS.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tls {
+    Nobody,
+    Nodes,
+    NodesAndClients,
+}
+
+fn run(name: &str, part: u32, disks: bool, tls: Tls, make: impl FnOnce(u64) -> Result<(Arena, Cluster)>) {
     let seed = fresh_seed();
     step(name, &format!("seed of the faults {seed}"));
     // Outlives the cluster: disks cannot go before the nodes that hold them.
@@ -88,7 +96,17 @@ fn run(name: &str, part: u32, disks: bool, make: impl FnOnce(u64) -> Result<(Are
     };
     scenario(name, prepare, |cluster| {
         cluster.start_all()?;
-        let targets = if disks { cluster.targets()? } else { cluster.tcp_targets()? };
+        let mut targets = if disks { cluster.targets()? } else { cluster.tcp_targets()? };
+        if tls != Tls::Nobody {
+            cluster.secure()?;
+        }
+        if tls == Tls::NodesAndClients {
+            // A node's certificate: the harness's own looks at the volume come from the same client host.
+            let dir = cluster.node("n1")?.config.with_file_name("tls");
+            let secured =
+                |uri: &String| format!("{}?tls-certificates={}", uri.replace("nbd:", "nbds:"), dir.display());
+            targets = targets.iter().map(secured).collect();
+        }
         let mut verifiers = verifiers(&targets, disks);
         let arena = place.get().ok_or_else(|| anyhow!("no arena"))?;
         let mut faults = Faults::new(cluster, arena, seed)?;
@@ -106,12 +124,12 @@ fn run(name: &str, part: u32, disks: bool, make: impl FnOnce(u64) -> Result<(Are
 
 #[test]
 fn links_and_processes() {
-    run("faults_links", 6, false, Arena::with_links);
+    run("faults_links", 6, false, Tls::NodesAndClients, Arena::with_links);
 }
 
 #[test]
 fn three_replicas() {
-    run("faults_three", 3, false, Arena::with_three);
+    run("faults_three", 3, false, Tls::Nobody, Arena::with_three);
 }
 
 #[test]
@@ -122,7 +140,7 @@ fn hosts_and_processes() {
         return;
     }
     // A thread of its own: it moves into a network namespace and does not come back.
-    let moved = std::thread::spawn(move || run(name, 3, false, |_| Arena::with_hosts()));
+    let moved = std::thread::spawn(move || run(name, 3, false, Tls::Nodes, |_| Arena::with_hosts()));
     if let Err(panic) = moved.join() {
         std::panic::resume_unwind(panic);
     }
@@ -133,6 +151,6 @@ fn disks_and_processes() {
     let name = "faults_disks";
     match Arena::no_disks() {
         Some(reason) => skipped(name, &reason),
-        None => run(name, 3, true, Arena::with_disks),
+        None => run(name, 3, true, Tls::Nodes, Arena::with_disks),
     }
 }

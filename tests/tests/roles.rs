@@ -143,17 +143,11 @@ fn move_stalls_clients_briefly_and_loses_nothing() {
     });
 }
 
-/// For tests that bound a pause: on a disk that a compiler writes to, the flushes alone may take longer.
-fn in_memory() -> ClusterOptions {
-    let has_room = rustix::fs::statvfs("/dev/shm").is_ok_and(|fs| fs.f_bavail * fs.f_frsize > 4 * SIZE);
-    ClusterOptions { base: has_room.then(|| "/dev/shm".into()), ..ClusterOptions::sized(SIZE) }
-}
-
 /// A crash of the primary costs clients its lease, 1.5 s, and one of the secondary half a second without an answer.
 /// A node that is stopped in order hands its volumes over, and takes its leave, before it ends.
 #[test]
 fn a_clean_stop_costs_clients_no_more_than_a_move() {
-    with_cluster("clean_stop", in_memory(), |cluster| {
+    with_cluster("clean_stop", ClusterOptions::sized(SIZE).in_memory(), |cluster| {
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         for round in 0..6 {
             let load = verifier.start();
@@ -184,7 +178,7 @@ fn a_clean_stop_costs_clients_no_more_than_a_move() {
 /// A primary whose replica is made anew hands its role over first, as one that stops.
 #[test]
 fn a_primary_that_is_made_anew_costs_clients_no_more_than_a_move() {
-    with_cluster("recreate_primary", in_memory(), |cluster| {
+    with_cluster("recreate_primary", ClusterOptions::sized(SIZE).in_memory(), |cluster| {
         let volume = cluster.volume().to_owned();
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         let load = verifier.start();

@@ -123,6 +123,15 @@ fn nodes_are_upgraded_one_after_the_other_under_load_and_back_until_the_last_one
         }
         wait_level(cluster, "n1")?;
         progress(&load)?;
+        step("upgrade_rolling", "all upgraded; changes over to TLS, and fails over with it");
+        ensure!(cluster.status_of("n1")?.more["tls"]["on"] == false, "an upgrade alone has changed over");
+        cluster.secure()?;
+        progress(&load)?;
+        let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
+        let before = boot(cluster, &primary)?;
+        cluster.kill(&primary)?;
+        progress(&load)?;
+        start_again(cluster, &primary, before)?;
         let report = load.stop()?;
         measured("upgrade_rolling", &format!("longest pause of a client {}", human(report.stall_max)));
         verifier.verify()?;

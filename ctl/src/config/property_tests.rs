@@ -91,8 +91,8 @@ fn config() -> impl Strategy<Value = NodeConfig> {
         |(founders, me, dir, (control, peer, nbd_tcp, nbd_unix, admin), (timing, nbd), volumes)| {
             let me = me.get(&founders).clone();
             NodeConfig {
-                tls: TlsConfig::absent(),
                 file: FILE.into(),
+                tls: TlsConfig::absent(),
                 id: me.id,
                 name: me.name,
                 kind: me.kind,

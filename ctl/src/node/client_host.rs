@@ -2,13 +2,13 @@
 //!
 //! A client with a certificate has the name that it was given, or that of its node's machine.
 //!
-//! Without TLS, NBD has no names of clients, so what is told apart is hosts: connections over the unix socket and over loopback
-//! are from the node's own machine; others are from where their address says. An address of a node's names that node,
-//! so that a client on a node's machine is the same one, whichever node it reaches and by whichever way. Nodes whose
-//! control planes have one address are on one machine, which has the name of the first of them; an `nbd` address that
-//! several machines share (one that moves with the service) is nobody's. Host names stand for what was found when
-//! they were looked up last, which [`follow_names`] does. The first release looks none up: so they count for nobody
-//! while one of its nodes may be the next primary, which has to know the client by the name that it has here.
+//! Without TLS, NBD has no names of clients, so what is told apart is hosts: connections over the unix socket and over
+//! loopback are from the node's own machine; others are from where their address says. An address of a node's names
+//! that node, so that a client on a node's machine is the same one, whichever node it reaches and by whichever way.
+//! Nodes whose control planes have one address are on one machine, which has the name of the first of them; an `nbd`
+//! address that several machines share (one that moves with the service) is nobody's. Host names stand for what was
+//! found when they were looked up last, which [`follow_names`] does. The first release looks none up: so they count for
+//! nobody while one of its nodes may be the next primary, which has to know the client by the name that it has here.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -2,8 +2,8 @@
 //!
 //! One session per pair of nodes and volume: the node with the lower id dials, the other accepts. Both
 //! ends shake hands for TLS, and check cluster, volume, node and incarnation in a hello of fixed size, under one
-//! deadline; only then the socket goes to the reactor. Nothing of a session's later traffic passes here. A dialer redials
-//! with a growing pause until it is told to end.
+//! deadline; only then the socket goes to the reactor. Nothing of a session's later traffic passes here. A dialer
+//! redials with a growing pause until it is told to end.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -19,7 +19,8 @@ struct Counter {
 }
 
 impl Refusals {
-    /// Counts a refusal, and logs it unless one for that reason was logged just now. docs/security.md lists the reasons.
+    /// Counts a refusal, and logs it unless one for that reason was logged just now. docs/security.md lists the
+    /// reasons.
     pub fn note(&self, reason: &'static str, text: impl Display) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let counter = all.entry(reason).or_default();

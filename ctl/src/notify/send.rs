@@ -14,7 +14,7 @@ use crate::process::tool;
 /// How long one try may take.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Whoever reaches a control port can change the settings. So only a node that agreed to run programs runs the command.
+/// Any node can change the settings. So only a node that agreed to run programs runs the command.
 pub fn may_use(config: &NodeConfig, channel: Channel) -> bool {
     channel != Channel::Command || config.services.is_some()
 }

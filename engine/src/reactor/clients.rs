@@ -300,7 +300,8 @@ impl Clients {
         true
     }
 
-    /// Takes what a receive brought: its buffer, its result, and whether there is more. The caller then asks [`Self::next`].
+    /// Takes what a receive brought: its buffer, its result, and whether there is more. The caller then asks
+    /// [`Self::next`].
     ///
     /// # Errors
     /// The reason for which the connection is to be closed.

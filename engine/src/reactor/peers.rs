@@ -108,7 +108,8 @@ impl Peers {
         Some(entry.node)
     }
 
-    /// Takes what a receive brought: its buffer, its result, and whether there is more. The caller then asks [`Self::next`].
+    /// Takes what a receive brought: its buffer, its result, and whether there is more. The caller then asks
+    /// [`Self::next`].
     ///
     /// # Errors
     /// The reason for which the session is to be ended.

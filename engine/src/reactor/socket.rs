@@ -222,3 +222,35 @@ fn is_no_error(result: i32) -> bool {
 fn error(result: i32) -> std::io::Error {
     std::io::Error::from_raw_os_error(-result)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::os::unix::net::UnixStream;
+    use std::time::Duration;
+
+    use super::super::ring::Hold;
+    use super::*;
+
+    #[test]
+    fn a_socket_of_kernel_tls_sends_no_more_once_its_key_is_spent() {
+        let (mut io, (here, mut there)) = (Io::new(8, 0).unwrap(), UnixStream::pair().unwrap());
+        let mut socket = Socket::new(&mut io, Channel { fd: here.into(), protection: Protection::Kernel });
+        socket.key_left = 4;
+        socket.outgoing.push_head(|out| out.extend_from_slice(b"last"));
+        assert!(socket.send(&mut io, Token::Wake).is_some());
+        let mut done = Vec::new();
+        io.turn(Some(Duration::from_secs(10)), &mut done).unwrap();
+        let Some(Hold::Message(message)) = done.pop().map(|done| done.hold) else {
+            panic!("nothing was sent")
+        };
+        assert!(socket.sent(&mut io, message, 4, Token::Wake).unwrap().whole);
+        socket.outgoing.push_head(|out| out.extend_from_slice(b"more"));
+        assert!(socket.send(&mut io, Token::Wake).is_none());
+        let mut got = String::new();
+        there.read_to_string(&mut got).unwrap();
+        assert_eq!(got, "last");
+        let broken = socket.received(&mut io.buffers, (BufId(0), 0, false), "closed").err().unwrap();
+        assert!(broken.reason.contains("one key") && broken.refusal.is_none(), "{broken:?}");
+    }
+}

@@ -3,7 +3,8 @@
 //! Headers and small bodies are parsed in place or copied out; what remains of a large body is received
 //! straight into its own buffer by the caller, which uses this one only while it is empty.
 //!
-//! With TLS everything comes through here. Records are opened in place, and their data is put behind the unparsed bytes.
+//! With TLS everything comes through here. Records are opened in place, and their data is put behind the unparsed
+//! bytes.
 //!
 //! Never does: system calls, or interpreting bytes.
 

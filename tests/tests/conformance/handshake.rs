@@ -34,7 +34,7 @@ cases! {
         export_name_has_124_zeroes_unless_they_were_left_out,
         export_name_of_an_unknown_export_closes,
         unknown_options_are_unsupported_and_the_session_goes_on,
-        starttls_is_unsupported,
+        starttls_takes_no_data,
         an_option_without_its_magic_closes,
         abort_is_acknowledged_and_closes,
         list_names_the_export_and_takes_no_data,
@@ -164,9 +164,9 @@ fn unknown_options_are_unsupported_and_the_session_goes_on(target: &Target<'_>) 
     goes_on(talk, target)
 }
 
-fn starttls_is_unsupported(target: &Target<'_>) -> Result<()> {
+fn starttls_takes_no_data(target: &Target<'_>) -> Result<()> {
     let mut talk = begin(target)?;
-    talk.refused(NBD_OPT_STARTTLS, &[], NBD_REP_ERR_UNSUP)?;
+    talk.refused(NBD_OPT_STARTTLS, b"x", NBD_REP_ERR_INVALID)?;
     goes_on(talk, target)
 }
 
@@ -281,9 +281,9 @@ fn data_without_end_closes(target: &Target<'_>) -> Result<()> {
 fn options_without_end_close(target: &Target<'_>) -> Result<()> {
     let mut talk = begin(target)?;
     for _ in 0..1024 {
-        talk.refused(NBD_OPT_STARTTLS, &[], NBD_REP_ERR_UNSUP)?;
+        talk.refused(NBD_OPT_PEEK_EXPORT, &[], NBD_REP_ERR_UNSUP)?;
     }
-    talk.send(NBD_OPT_STARTTLS, &[])?;
+    talk.send(NBD_OPT_PEEK_EXPORT, &[])?;
     talk.wire.expect_end()
 }
 
