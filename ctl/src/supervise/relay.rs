@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_engine::tls::{self, Expect, Purpose};
+use blkrepl_engine::tls::{self, Expect, Purpose, TlsError};
 use blkrepl_nbd::{ClientOptions, Membership, Target, WithoutTls, is_local, keepalive, proto};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes as copy};
 use tokio::net::{TcpStream, UnixListener, UnixSocket, UnixStream};
@@ -119,13 +119,23 @@ async fn serve(job: &Job, access: &Access, place: usize, listener: UnixListener)
                 if let Some(target) = target.clone() {
                     let access = access.clone();
                     connections.spawn(async move {
-                        let passed = pass(client, &access, &target).await;
-                        passed.unwrap_or_else(|error| tracing::debug!("a connection to {target} ends: {error:#}"));
+                        if let Err(error) = pass(client, &access, &target).await {
+                            report(&target, &error);
+                        }
                     });
                 }
             }
             () = tokio::time::sleep(TICK) => {}
         }
+    }
+}
+
+/// Connections are lost at each failover. What TLS refuses needs an operator, and the client sees only an end.
+fn report(target: &Target, error: &anyhow::Error) {
+    if error.is::<std::io::Error>() || matches!(error.downcast_ref(), Some(TlsError::Io(_))) {
+        tracing::debug!("a connection to {target} ends: {error:#}");
+    } else {
+        tracing::warn!("no TLS with {target}: {error:#}");
     }
 }
 
