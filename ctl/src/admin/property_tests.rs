@@ -235,9 +235,9 @@ prop_compose! {
         nodes in vec(node(), 0..3),
         volumes in vec(volume(), 0..2),
         missing in vec(missing(), 0..2),
-        (on, authority) in any::<(bool, Option<String>)>(),
+        (on, authority, digest) in any::<(bool, Option<String>, Option<String>)>(),
     ) -> StatusView {
-        let tls = security::TlsView { on, authority };
+        let tls = security::TlsView { on, authority, digest };
         StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing }
     }
 }

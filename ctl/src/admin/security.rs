@@ -18,6 +18,8 @@ pub struct TlsView {
     pub on: bool,
     /// Fingerprint of the authority's key; `null` if there is none.
     pub authority: Option<String>,
+    /// Stands for the keys of the authority and all nodes, as the asked node has them.
+    pub digest: Option<String>,
 }
 
 /// What a node says of its own TLS.

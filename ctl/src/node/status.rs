@@ -87,6 +87,7 @@ impl Gathered<'_> {
             tls: self.state.security.as_ref().map_or_else(TlsView::default, |security| TlsView {
                 on: security.required,
                 authority: Some(security.authority.to_string()),
+                digest: None,
             }),
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),
             volumes,

@@ -66,6 +66,11 @@ fn a_cluster_changes_over_under_load_also_after_a_try_that_failed() {
         ensure!(cluster.wait_in_sync(SYNC_LIMIT)?.epoch == epoch, "a replica has left the in-sync set");
         ensure!(!cluster.cli("n3", &["status"])?.ok()?.stdout.contains("insecure"), "status still warns");
         ensure!(cluster.cli("n3", &["secure"])?.ok()?.stdout.contains("already"), "it is done again");
+        let digest = |node| Ok::<_, anyhow::Error>(cluster.status_of(node)?.more["tls"]["digest"].clone());
+        ensure!(
+            digest("n1")?.is_string() && digest("n1")? == digest("n3")?,
+            "the nodes differ in their keys"
+        );
         cluster.stop()?;
         cluster.start_all()?;
         ensure!(plain_ports(cluster)? == [false; 2], "a restart has ended it");

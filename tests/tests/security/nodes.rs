@@ -15,7 +15,7 @@ use blkrepl_engine::wire::{Hello, LocalEnd, VersionRange};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, STOP_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::fleet::{Fleet, VOLUME, with_fleet};
 use blkrepl_tests::proc::refused;
-use blkrepl_tests::verify::{Verifier, VerifierOptions};
+use blkrepl_tests::verify::{Verifier, VerifierOptions, connect_any};
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{ClusterOptions, with_cluster};
 use rustix::process::Signal;
@@ -281,6 +281,37 @@ fn a_node_that_was_away_learns_the_key_of_a_leader_that_joined_meanwhile() {
             ensure!(status.nodes.len() == 5, "it knows {} nodes", status.nodes.len());
             Ok(())
         })
+    });
+}
+
+#[test]
+fn a_node_whose_old_companions_are_gone_is_told_of_the_new_ones_as_the_manual_says() {
+    with_fleet("security_left_behind", |fleet| {
+        fleet.found("db1")?;
+        fleet.join("db2", "db1", &[])?;
+        fleet.ask("db1", &["volume", "add-replica", VOLUME, "--on", "db2"])?.ok()?;
+        fleet.join("wit3", "db1", &["--witness"])?;
+        fleet.wait_whole("db1")?;
+        stop(fleet, "wit3")?;
+        fleet.join("db4", "db2", &[])?;
+        fleet.ask("db2", &["node", "replace", "db1", "--by", "db4"])?.ok()?;
+        wait_for("db4 to know all", FAILOVER_LIMIT, || {
+            ensure!(fleet.status("db4")?.nodes.len() == 3, "db1 is still there");
+            Ok(())
+        })?;
+        fleet.destroy("db2")?;
+        fleet.serve("wit3")?;
+        wait_for("the hint", FAILOVER_LIMIT, || {
+            ensure!(fleet.running["wit3"].output().contains("A node that was away"), "the log has none");
+            Ok(())
+        })?;
+        stop(fleet, "wit3")?;
+        std::fs::copy(
+            fleet.home("db4").join("tls/members.json"),
+            fleet.home("wit3").join("tls/members.json"),
+        )?;
+        fleet.serve("wit3")?;
+        connect_any(&fleet.targets(&["db4"]), SYNC_LIMIT)?.write(0, &[1; 4096])
     });
 }
 

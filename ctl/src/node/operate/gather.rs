@@ -43,6 +43,7 @@ pub async fn status(node: &Arc<Node>) -> StatusView {
     let mut view = Gathered { state: &state, me: node.me(), my_name, leader, voters, answers }.view();
     // The founders of a cluster use TLS before its state says so.
     view.tls.on = node.trust.is_required();
+    view.tls.digest = node.trust.digest();
     for node in view.nodes.iter_mut().filter(|node| silent.contains(&node.id)) {
         // It answered another one.
         node.reachable = false;

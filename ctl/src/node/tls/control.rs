@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use blkrepl_engine::control::{
@@ -13,6 +15,7 @@ use blkrepl_engine::control::{
 use blkrepl_engine::reactor::boottime_now;
 use blkrepl_engine::tls::{Purpose, TlsError};
 use blkrepl_engine::types::{Nanos, NodeId};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -63,7 +66,8 @@ impl Environment for Secured {
 
     fn connect(&self, node: NodeId, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>> {
         if !self.trust.is_required() {
-            return self.system.connect(node, addr);
+            let (plain, trust) = (self.system.connect(node, addr), Arc::clone(&self.trust));
+            return Box::pin(async { Ok(Box::new(UntilSecured(plain.await?, trust)) as Box<dyn Stream>) });
         }
         let (trust, spares) = (Arc::clone(&self.trust), Arc::clone(&self.spares));
         Box::pin(async move {
@@ -152,6 +156,36 @@ async fn greet(
     Ok(Some(Accepted { stream: boxed(link), from: from.to_string(), credentials: Some(credentials) }))
 }
 
+/// A connection without TLS. It takes no request once the cluster requires TLS, whether the other end closes it or not.
+struct UntilSecured(Box<dyn Stream>, Arc<Trust>);
+
+impl AsyncRead for UntilSecured {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, out)
+    }
+}
+
+impl AsyncWrite for UntilSecured {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        if self.1.is_required() {
+            return Poll::Ready(Err(io::Error::other("the cluster has changed over to TLS")));
+        }
+        Pin::new(&mut self.0).poll_write(cx, data)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
 /// Connections that have proved whose they are.
 struct Proven {
     proven: mpsc::Receiver<Accepted>,
@@ -162,5 +196,26 @@ struct Proven {
 impl Listener for Proven {
     fn accept(&mut self) -> Pending<'_, io::Result<Accepted>> {
         Box::pin(async { self.proven.recv().await.ok_or_else(|| io::ErrorKind::NotConnected.into()) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+
+    use super::super::files::Members;
+    use super::super::tests::founder;
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_from_before_the_change_over_takes_no_request_after_it() {
+        let (_dir, trust) = founder();
+        let members: Option<Members> = lock(&trust.told).take();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let env = Secured::new(Arc::clone(&trust), mpsc::channel(1).0);
+        let mut stream = env.connect(NodeId(2), listener.local_addr().unwrap().to_string()).await.unwrap();
+        stream.write_all(b"before").await.unwrap();
+        *lock(&trust.told) = members;
+        stream.write_all(b"after").await.unwrap_err();
     }
 }

@@ -216,9 +216,11 @@ impl Trust {
     /// From now on this node has `authority`, which cluster state names.
     ///
     /// # Errors
-    /// A file cannot be written.
+    /// It names another one by now; a file cannot be written.
     pub async fn adopt(&self, authority: Key) -> anyhow::Result<()> {
-        let members = self.members().context("the cluster names no authority")?;
+        let _turn = self.adopting.lock().await;
+        let members = self.members().filter(|members| members.security.authority == authority.fingerprint());
+        let members = members.context("another `blkrepl secure` came first")?;
         let (files, key) = (self.files.clone(), self.key().await?);
         let save = move || files.save(&authority, &members).map(|()| authority);
         let authority = tokio::task::spawn_blocking(save).await??;

@@ -19,7 +19,7 @@ pub mod upkeep;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use blkrepl_engine::control::ClusterState;
@@ -42,6 +42,9 @@ use files::{Files, Members};
 /// What to do when the keys are lost.
 const RESTORE: &str = "restore the node's directory `tls`, or replace the node (`blkrepl node replace`)";
 
+/// A clock that shows less than this, the beginning of 2026, has not been set.
+const CLOCK_MIN: Duration = Duration::from_secs(1_767_225_600);
+
 /// See the module's head.
 pub struct Trust {
     config: NodeConfig,
@@ -52,6 +55,8 @@ pub struct Trust {
     held: Mutex<Option<Arc<Held>>>,
     /// From the files, or from another node.
     told: Mutex<Option<Members>>,
+    /// Held while the node takes another authority.
+    adopting: tokio::sync::Mutex<()>,
     /// A node has shown up that is not known here.
     unknown: Notify,
     /// NBD listens where other machines reach it.
@@ -113,6 +118,7 @@ impl Trust {
             state: OnceLock::new(),
             held: Mutex::default(),
             told: Mutex::default(),
+            adopting: tokio::sync::Mutex::default(),
             unknown: Notify::new(),
             nbd_is_outside: AtomicBool::new(false),
             kernel_failed: AtomicBool::new(false),
@@ -178,10 +184,34 @@ impl Trust {
         hosts.dedup();
         let issued = SystemTime::now();
         let subject = Subject::Node { id: config.id, name: &config.name, hosts: &hosts };
-        let certificate = authority.issue(subject, &key, Some(issued + config.tls.certificate_lifetime))?;
+        let certificate = authority.issue(subject, &key, self.end_of(issued))?;
         let identity = Identity::new(authority.certificate(), &certificate, &key)?;
         *lock(&self.held) = Some(Arc::new(Held { authority, key, certificate, identity, issued }));
         Ok(())
+    }
+
+    /// When a certificate ends that is issued at this time. Without a clock it does not: the other nodes would take it
+    /// for expired. It is renewed as soon as the clock is set.
+    fn end_of(&self, issued: SystemTime) -> Option<SystemTime> {
+        (issued >= UNIX_EPOCH + CLOCK_MIN).then(|| issued + self.config.tls.certificate_lifetime)
+    }
+
+    /// Stands for all keys that this node goes by, with the one that it really has as its own. If every node says the
+    /// same, none was deceived about another's.
+    pub fn digest(&self) -> Option<String> {
+        let own = self.held()?.key.fingerprint();
+        self.known(|known| {
+            let mut digest = blake3::Hasher::new();
+            digest.update(&known.authority.0);
+            for (id, key) in &known.nodes {
+                digest.update(&id.0.to_le_bytes()).update(if *id == self.config.id {
+                    &own.0
+                } else {
+                    &key.0
+                });
+            }
+            digest.finalize().to_hex().to_string()
+        })
     }
 
     /// What `node.toml` says.
@@ -311,7 +341,10 @@ impl Trust {
                 self.unknown.notify_one();
                 refuse(
                     "unknown_node",
-                    &format_args!("{node} is not known here; the other nodes are asked about it"),
+                    &format_args!(
+                        "{node} is not known here; the other nodes are asked about it. If this goes on, see \
+                         \"A node that was away\" in docs/security.md"
+                    ),
                 )
             }
         }
@@ -371,10 +404,10 @@ impl Trust {
     /// For `status`.
     pub fn view(&self) -> NodeTlsView {
         let held = self.held();
-        let ends = |held: &Held| held.issued + self.config.tls.certificate_lifetime;
+        let ends = held.as_ref().and_then(|held| self.end_of(held.issued));
         NodeTlsView {
-            key: held.as_ref().map(|held| held.key.fingerprint().to_string()),
-            certificate_ends: held.map(|held| humantime::format_rfc3339_seconds(ends(&held)).to_string()),
+            key: held.map(|held| held.key.fingerprint().to_string()),
+            certificate_ends: ends.map(|end| humantime::format_rfc3339_seconds(end).to_string()),
             insecure: self.insecure().into_iter().map(Into::into).collect(),
             kernel_sessions: self.kernel_sessions.load(Ordering::Relaxed),
         }
@@ -399,5 +432,44 @@ impl Link {
             Self::Plain(socket) => socket,
             Self::Tls(stream) => stream,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node as `init` leaves it.
+    pub(super) fn founder() -> (tempfile::TempDir, Arc<Trust>) {
+        let dir = tempfile::tempdir().unwrap();
+        files::found(&[(NodeId(1), Files::of(dir.path()))]).unwrap();
+        let text = "[node]\nid = 1\nname = 'n'\nkind = 'data'\n[listen]\ncontrol = 'localhost:1'\npeer = 'localhost:2'";
+        let trust = Trust::open(&crate::config::parse(&dir.path().join("node.toml"), text).unwrap()).unwrap();
+        (dir, trust)
+    }
+
+    #[test]
+    fn a_node_without_a_clock_issues_no_certificate_that_has_expired() {
+        let (trust, now) = (founder().1, SystemTime::now());
+        assert_eq!(trust.end_of(UNIX_EPOCH + Duration::from_secs(20)), None);
+        assert_eq!(trust.end_of(now), Some(now + Duration::from_secs(365 * 24 * 3600)));
+    }
+
+    #[tokio::test]
+    async fn a_node_takes_no_authority_but_the_one_of_its_cluster() {
+        let (_dir, trust) = founder();
+        let before = trust.held().unwrap().authority.key().fingerprint();
+        trust.adopt(Key::new().unwrap()).await.unwrap_err();
+        assert_eq!(trust.files.load().unwrap().unwrap().1.fingerprint(), before);
+    }
+
+    #[test]
+    fn the_digest_has_the_key_that_a_node_really_has_and_those_that_it_believes() {
+        let trust = founder().1;
+        let (before, other) = (trust.digest(), Key::new().unwrap().fingerprint());
+        lock(&trust.told).as_mut().unwrap().security.nodes.insert(NodeId(1), other);
+        assert_eq!(trust.digest(), before);
+        lock(&trust.told).as_mut().unwrap().security.nodes.insert(NodeId(2), other);
+        assert_ne!(trust.digest(), before);
     }
 }
