@@ -35,8 +35,12 @@ const BLOCK: usize = 4096;
 const LARGE: usize = 64 << 10;
 /// Windows that are tried before it counts as shown that each request allocates.
 const WINDOWS: usize = 400;
-/// Requests in a window.
+/// Requests in a window, unless the disk is slow.
 const REQUESTS: usize = 64;
+/// A longer window seldom lies between the ticks of two replicas.
+const WINDOW_TIME_MAX: Duration = Duration::from_millis(20);
+/// After so many such windows in a row, the next ones have half the requests.
+const SLOW_WINDOWS_MAX: usize = 20;
 
 struct Quiet;
 
@@ -155,16 +159,20 @@ impl Client {
 
 /// The fewest allocations that one window of requests took.
 fn fewest(client: &mut Client, commands: &[u16], depth: usize) -> usize {
-    let mut fewest = usize::MAX;
+    let (mut fewest, mut rounds, mut slow) = (usize::MAX, REQUESTS / depth / commands.len(), 0);
     for _ in 0..WINDOWS {
-        let region = Region::new(ALLOCATOR);
-        for _ in 0..REQUESTS / depth / commands.len() {
+        let (region, begun) = (Region::new(ALLOCATOR), Instant::now());
+        for _ in 0..rounds {
             commands.iter().for_each(|command| client.round(*command, depth));
         }
         let change = region.change();
         fewest = fewest.min(change.allocations + change.reallocations);
         if fewest == 0 {
             break;
+        }
+        slow = if begun.elapsed() > WINDOW_TIME_MAX { slow + 1 } else { 0 };
+        if slow == SLOW_WINDOWS_MAX {
+            (rounds, slow) = (rounds.div_ceil(2), 0);
         }
     }
     fewest
@@ -213,7 +221,7 @@ fn look(client: &mut Client, who: &str, len: usize, depths: &[usize]) -> Vec<Str
         for depth in depths {
             let allocations = fewest(client, commands, *depth);
             let what = format!("{who}: {name} of {} KiB, depth {depth}: {allocations}", len >> 10);
-            println!("{what} allocations in {REQUESTS} requests");
+            println!("{what} allocations in a window");
             if allocations > 0 {
                 wrong.push(what);
             }
