@@ -4,6 +4,7 @@
 //! if it has a token's secret, or if its key is a member's. That serves a node that joins, the change-over of a cluster
 //! to TLS, and a node that was away while others joined.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -228,31 +229,47 @@ impl Trust {
         self.save_certificates().await
     }
 
+    /// Asks nodes for the members, all at once: where each has registered, and where this node's config has it.
+    fn ask_members(
+        &self,
+        known: &Members,
+        own: &Identity,
+        is_asked: impl Fn(NodeId) -> bool,
+    ) -> JoinSet<anyhow::Result<Welcome>> {
+        let configured = self.config.founders.iter().map(|founder| (founder.id, founder.control.to_string()));
+        let places: BTreeSet<(NodeId, String)> = known.addrs.clone().into_iter().chain(configured).collect();
+        let mut asked = JoinSet::new();
+        for (id, addr) in places.into_iter().filter(|(id, _)| is_asked(*id)) {
+            let (Some(&key), own) = (known.security.nodes.get(&id), own.clone()) else { continue };
+            asked
+                .spawn(async move { Ok(ask(&addr, key, &own, &Question::Members, MEMBERS_TIMEOUT).await??) });
+        }
+        asked
+    }
+
     /// Gets the authority that cluster state names from a node that has it.
     ///
     /// # Errors
     /// That node does not answer; a file cannot be written.
     pub async fn fetch_authority(&self, from: NodeId) -> anyhow::Result<()> {
-        let members = self.members().context("the cluster names no authority")?;
-        let contact = members.addrs.get(&from).zip(members.security.nodes.get(&from));
-        let (addr, key) = contact.with_context(|| format!("{from} is not known here"))?;
-        let own = Identity::bare(&self.key().await?)?;
-        let welcome = ask(addr, *key, &own, &Question::Members, MEMBERS_TIMEOUT).await??;
-        self.adopt(welcome.authority(members.security.authority)?).await
+        let known = self.members().context("the cluster names no authority")?;
+        let mut asked = self.ask_members(&known, &Identity::bare(&self.key().await?)?, |id| id == from);
+        let mut failures = Vec::new();
+        while let Some(answer) = asked.join_next().await {
+            match answer? {
+                Ok(welcome) => return self.adopt(welcome.authority(known.security.authority)?).await,
+                Err(error) => failures.push(format!("{error:#}")),
+            }
+        }
+        bail!("it does not get the authority from {from} ({})", failures.join("; "))
     }
 
     /// Asks the nodes that are known here whether there are newer members.
     pub(super) async fn refresh_members(&self) -> anyhow::Result<()> {
         let Some((known, held)) = self.members().zip(self.held()) else { return Ok(()) };
-        let own = Identity::bare(&held.key)?;
-        let configured = self.config.founders.iter().map(|founder| (founder.id, founder.control.to_string()));
-        let mut asked = JoinSet::new();
-        for (id, addr) in known.addrs.into_iter().chain(configured).filter(|(id, _)| *id != self.config.id) {
-            let (Some(&key), own) = (known.security.nodes.get(&id), own.clone()) else { continue };
-            asked.spawn(async move { ask(&addr, key, &own, &Question::Members, MEMBERS_TIMEOUT).await });
-        }
+        let mut asked = self.ask_members(&known, &Identity::bare(&held.key)?, |id| id != self.config.id);
         while let Some(answer) = asked.join_next().await {
-            let Ok(Ok(Ok(Welcome { members, .. }))) = answer else { continue };
+            let Ok(Ok(Welcome { members, .. })) = answer else { continue };
             let is_newer = |now: &Members| {
                 let same = now.cluster.is_none() || now.cluster == members.cluster;
                 same && members.security.required && members.index > now.index
