@@ -18,7 +18,7 @@ tell() {
     {
         tail -n 20 /root/*.log
         dmesg | tail -n 30
-        ps axo pid,stat,wchan:20,args | grep -v '\['
+        ps -N --pid 2 --ppid 2 -o pid,stat,wchan:20,args
     } >&2 || true
 }
 trap 'tell $?' EXIT
@@ -136,7 +136,13 @@ writes() { read -ra stat <"/sys/block/${device#/dev/}/stat" && echo "${stat[4]}"
 goes_on() { [ "$(writes)" -gt "$1" ]; }
 
 bytes_of() { echo $(($(<"/sys/block/$1/size") * 512)); }
-no_process() { ! kill -0 "$1"; }
+# A process has also ended while the shell has not collected it: `within` starts no program that would make it look.
+no_process() {
+    local stat
+    read -ra stat 2>/dev/null <"/proc/$1/stat" || return 0
+    # Its state, and the number of its threads.
+    [ "${stat[2]}" = Z ] && [ "${stat[19]}" = 1 ]
+}
 # A device without a connection has no process and no size.
 is_free() { [ ! -e "/sys/block/$1/pid" ] && [ "$(<"/sys/block/$1/size")" = 0 ]; }
 
