@@ -94,14 +94,20 @@ pub(super) fn start_floor(name: &'static str, dir: &Path, options: &CompareOptio
     Ok(Subject { primary: Some(pid).filter(|_| name == "floor"), ..subject })
 }
 
+/// Makes the directory of one cluster.
+fn cluster_dir(dir: &Path, name: &str) -> Result<PathBuf> {
+    let base = dir.join(name);
+    std::fs::create_dir(&base).with_context(|| format!("make {}", base.display()))?;
+    Ok(base)
+}
+
 /// Starts a cluster with the three volumes, of which those named in `wanted` become subjects; the first owns it.
 pub(super) fn start_blkrepl(
     dir: &Path,
     options: &CompareOptions,
     wanted: &[&'static str],
 ) -> Result<Vec<Subject>> {
-    let base = dir.join("blkrepl");
-    std::fs::create_dir(&base).with_context(|| format!("make {}", base.display()))?;
+    let base = cluster_dir(dir, "blkrepl")?;
     let mut cluster = Cluster::start(ClusterOptions {
         create_volume: false,
         base: Some(base),
@@ -122,8 +128,7 @@ pub(super) fn start_tls(
     options: &CompareOptions,
     wanted: &[&'static str],
 ) -> Result<Vec<Subject>> {
-    let base = dir.join("tls");
-    std::fs::create_dir(&base).with_context(|| format!("make {}", base.display()))?;
+    let base = cluster_dir(dir, "tls")?;
     let folder = base.join("client");
     let mut cluster = Cluster::prepare_beside(ClusterOptions {
         create_volume: false,
@@ -151,8 +156,7 @@ pub(super) fn start_tls(
 
 /// Starts a second cluster, which runs `program`, with a replicated volume.
 pub(super) fn start_before(dir: &Path, options: &CompareOptions, program: &Path) -> Result<Subject> {
-    let base = dir.join("before");
-    std::fs::create_dir(&base).with_context(|| format!("make {}", base.display()))?;
+    let base = cluster_dir(dir, "before")?;
     let mut cluster = Cluster::prepare_beside(ClusterOptions {
         create_volume: false,
         base: Some(base),
