@@ -584,8 +584,32 @@ pub struct ReplicaView {
     /// Writes that waited until it was.
     #[serde(default)]
     pub intent_misses: Option<u64>,
+    /// What clients asked of it as primary, since its process started.
+    #[serde(default)]
+    pub traffic: Option<Traffic>,
     /// Why it failed.
     pub failure: Option<String>,
+}
+
+/// Answered requests of clients, added up. Two readings give rates and mean latencies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// Reads.
+    pub reads: u64,
+    /// Writes, also of zeroes, and trims.
+    pub writes: u64,
+    /// Flushes.
+    pub flushes: u64,
+    /// Bytes that were read.
+    pub read_bytes: u64,
+    /// Bytes of content that were written.
+    pub written_bytes: u64,
+    /// Microseconds that the reads took.
+    pub read_us: u64,
+    /// Microseconds that the writes took.
+    pub write_us: u64,
+    /// Microseconds that the flushes took.
+    pub flush_us: u64,
 }
 
 /// A resync that has not begun yet.

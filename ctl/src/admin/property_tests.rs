@@ -199,7 +199,7 @@ prop_compose! {
         let resync_waits = waits.map(|(reason, seconds_left)| ResyncWaitView { reason, seconds_left });
         ReplicaView {
             node, role, state, dirty_bytes, resync, resync_waits, growth, epoch, writes_acked,
-            intent_regions, intent_hits, intent_misses, failure,
+            intent_regions, intent_hits, intent_misses, traffic: None, failure,
         }
     }
 }

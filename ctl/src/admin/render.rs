@@ -229,6 +229,7 @@ pub(crate) mod tests {
                     intent_regions: Some(0),
                     intent_hits: None,
                     intent_misses: None,
+                    traffic: None,
                     failure: None,
                 },
                 ReplicaView {
@@ -244,6 +245,7 @@ pub(crate) mod tests {
                     intent_regions: Some(1),
                     intent_hits: None,
                     intent_misses: None,
+                    traffic: None,
                     failure: None,
                 },
             ],

@@ -213,6 +213,7 @@ impl Gathered<'_> {
             intent_regions: own_status.map(|s| s.intent_regions),
             intent_hits: own_status.map(|s| s.intent_hits),
             intent_misses: own_status.map(|s| s.intent_misses),
+            traffic: None,
             failure,
         }
     }
