@@ -215,9 +215,10 @@ fn start_all(dir: &TempDir, options: &CompareOptions) -> Vec<Subject> {
         keep(name, own::start_floor(name, dir.path(), options));
     }
     type Start = fn(&Path, &CompareOptions, &[&'static str]) -> Result<Vec<Subject>>;
-    let clusters: [(&str, &[&'static str], Start); 2] = [
+    let clusters: [(&str, &[&'static str], Start); 3] = [
         ("blkrepl", &own::BLKREPL_NAMES, own::start_blkrepl),
-        ("blkrepl-tls", &own::TLS_NAMES, own::start_tls),
+        ("blkrepl-tls", &own::TLS_NAMES[..2], own::start_tls),
+        ("blkrepl-tls-kernel", &own::TLS_NAMES[2..], own::start_tls),
     ];
     for (cluster, volumes, start) in clusters {
         let volumes: Vec<_> = volumes.iter().copied().filter(|name| wanted(name)).collect();

@@ -2,7 +2,7 @@
 //!
 //! blkrepl is one cluster of three data nodes and a witness with three volumes, all with their primary on n1:
 //! on n1 and n2 (replicated), on n1 alone (single), on n1 and n3 with n3 stopped (degraded). Another blkrepl program
-//! has a cluster of its own with a replicated volume. None of these uses TLS; a further cluster does.
+//! has a cluster of its own with a replicated volume. None of these uses TLS; further clusters do.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use blkrepl_engine::tls;
 use blkrepl_nbd::NbdUri;
 use blkrepl_tests::binary::{target_dir, workspace};
 use blkrepl_tests::cluster::{START_LIMIT, SYNC_LIMIT, free_ports};
@@ -24,8 +25,9 @@ use super::{CompareOptions, Transport};
 pub(super) const FLOOR_NAMES: [&str; 3] = ["floor", "floor-local", "floor-no-storage"];
 /// blkrepl's volumes; the names are also those of the volumes.
 pub(super) const BLKREPL_NAMES: [&str; 3] = ["blkrepl-replicated", "blkrepl-degraded", "blkrepl-single"];
-/// Volumes like the first of [`BLKREPL_NAMES`]: with TLS between the nodes, and with TLS to the client as well.
-pub(super) const TLS_NAMES: [&str; 2] = ["blkrepl-tls-peers", "blkrepl-tls-all"];
+/// Volumes like the first of [`BLKREPL_NAMES`]: with TLS between the nodes, with TLS to the client as well, and with
+/// kernel TLS between the nodes. The last has a cluster of its own.
+pub(super) const TLS_NAMES: [&str; 3] = ["blkrepl-tls-peers", "blkrepl-tls-all", "blkrepl-tls-kernel"];
 /// The volume of another blkrepl program, like the first of [`BLKREPL_NAMES`].
 pub(super) const BEFORE_NAME: &str = "blkrepl-before";
 
@@ -128,13 +130,20 @@ pub(super) fn start_tls(
     options: &CompareOptions,
     wanted: &[&'static str],
 ) -> Result<Vec<Subject>> {
-    let base = cluster_dir(dir, "tls")?;
+    let [_, all, by_kernel] = TLS_NAMES;
+    let kernel = wanted.contains(&by_kernel);
+    ensure!(!kernel || tls::kernel::is_loaded(), "the kernel has no TLS; try `modprobe tls`");
+    let base = cluster_dir(dir, if kernel { "kernel-tls" } else { "tls" })?;
     let folder = base.join("client");
     let mut cluster = Cluster::prepare_beside(ClusterOptions {
         create_volume: false,
         base: Some(base),
         ..ClusterOptions::by_hand(options.size, 2)
     })?;
+    for node in cluster.nodes()? {
+        let text = std::fs::read_to_string(&node.config)?;
+        std::fs::write(&node.config, format!("{text}\n[tls]\nkernel = {kernel}\n"))?;
+    }
     cluster.start_all()?;
     cluster.wait_formed()?;
     // Before there are volumes, so that no session between replicas is a plain one.
@@ -143,14 +152,13 @@ pub(super) fn start_tls(
         cluster.create_volume(volume, options.size, &["n1", "n2"])?;
     }
     cluster.wait_volumes_in_sync(PRIMARY, wanted, SYNC_LIMIT)?;
-    let [_, all] = TLS_NAMES;
     if wanted.contains(&all) {
         let add = ["client", "add", "load", "--volume", all, "--dir", &folder.to_string_lossy()];
         cluster.cli(PRIMARY, &add)?.ok()?;
     }
     let status = cluster.status_of(PRIMARY)?;
     let in_kernel = status.nodes.iter().any(|node| node["tls"]["kernel_sessions"].as_u64() > Some(0));
-    println!("TLS between replicas is done by {}", if in_kernel { "the kernel" } else { "blkrepl" });
+    ensure!(in_kernel == kernel, "the kernel's TLS is {}used", if in_kernel { "" } else { "not " });
     subjects(cluster, options.transport, wanted, Some(&folder))
 }
 
