@@ -100,6 +100,8 @@ pub enum Command {
     Notify(NotifyCommand),
     /// Show the events of the asked node.
     Events(EventsArgs),
+    /// Show what the asked node logs, or change that for a while.
+    Log(LogArgs),
     /// Repair a cluster that lost its quorum for good.
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -431,6 +433,16 @@ pub struct EventsArgs {
     /// Only events with a higher sequence number.
     #[arg(long, value_name = "SEQ", default_value_t = 0)]
     pub after: u64,
+}
+
+/// `blkrepl log`.
+#[derive(Debug, Args)]
+pub struct LogArgs {
+    /// A level (error, warn, info, debug, trace), or levels of modules, such as `blkrepl_nbd=debug`.
+    pub levels: Option<String>,
+    /// How long they hold, up to 30d [default: 1h].
+    #[arg(long = "for", value_name = "TIME", requires = "levels", value_parser = humantime::parse_duration)]
+    pub time: Option<std::time::Duration>,
 }
 
 /// `blkrepl cluster ...`.

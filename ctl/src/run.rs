@@ -11,7 +11,6 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tracing_subscriber::EnvFilter;
 
 use crate::admin::client::{self, ANSWER_TIMEOUT, AdminClient, AskError};
 use crate::admin::events::EventRecord;
@@ -21,7 +20,8 @@ use crate::admin::{
     Adoption, Done, Invited, Refusal, RefusalKind, Reply, Request, SettingsChange, StatusView, VolumeView,
 };
 use crate::cli::{
-    Cli, ClusterCommand, Command, EXIT_DONE, EXIT_FAILED, EventsArgs, InitArgs, NodeCommand, VolumeCommand,
+    Cli, ClusterCommand, Command, EXIT_DONE, EXIT_FAILED, EventsArgs, InitArgs, LogArgs, NodeCommand,
+    VolumeCommand,
 };
 use crate::client::ClientCommand;
 use crate::dev::demo;
@@ -33,6 +33,7 @@ use crate::node::target;
 use crate::notify::args::NotifyCommand;
 use crate::notify::view::{self, ChannelView};
 use crate::process::errors::chain;
+use crate::process::log::{self, levels::LevelsView};
 use crate::{bench, config, dev, map, node, service, supervise};
 
 /// Between two steps of a change: at first, and in the end.
@@ -63,23 +64,23 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()> {
     match &cli.command {
         Command::Serve(args) => {
-            set_up_log("info");
+            log::set_up("info");
             node::run(config::load(&args.config)?, passed.map_err(anyhow::Error::msg)?)
         }
         Command::Init(args) => init_node(cli, args),
         Command::Join(args) => {
-            set_up_log("warn");
+            log::set_up("warn");
             let site =
                 Site { listen: &args.listen, config: &args.config, dir: &args.dir, insecure: args.insecure };
             let made = setup::join(&args.token, &site)?;
             print(cli, &made, || made.text.clone())
         }
         Command::Dev(args) => {
-            set_up_log("warn");
+            log::set_up("warn");
             dev::run(args)
         }
         Command::Demo(args) => {
-            set_up_log("warn");
+            log::set_up("warn");
             demo::run(args, cli.json)
         }
         Command::Bench(args) => {
@@ -107,11 +108,11 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             change(cli, &Request::Detach { volume: args.volume.clone(), client: args.client.clone() })
         }
         Command::Map(args) => {
-            set_up_log("info");
+            log::set_up("info");
             map::map(args)
         }
         Command::Unmap(args) => {
-            set_up_log("warn");
+            log::set_up("warn");
             let done = map::unmap(args)?;
             print(cli, &done, || done.text.clone())
         }
@@ -131,13 +132,14 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             print(cli, &value, || text)
         }
         Command::Supervise { dir } => {
-            set_up_log("info");
+            log::set_up("info");
             supervise::run(dir)
         }
         Command::Notify(command) => notify(cli, command),
         Command::Events(args) => events(cli, args),
+        Command::Log(args) => log_levels(cli, args),
         Command::Cluster(ClusterCommand::Recover(args)) => {
-            set_up_log("warn");
+            log::set_up("warn");
             let report = init::recover(&config::load(&args.config)?, args.force)?;
             print(cli, &report, || report.text.clone())
         }
@@ -313,6 +315,15 @@ fn notify(cli: &Cli, command: &NotifyCommand) -> anyhow::Result<()> {
     }
 }
 
+fn log_levels(cli: &Cli, args: &LogArgs) -> anyhow::Result<()> {
+    let request = Request::Log { levels: args.levels.clone(), for_s: args.time.map(|time| time.as_secs()) };
+    let view: LevelsView = ask(cli, &request)?;
+    print(cli, &view, || match view.seconds_left.map(Duration::from_secs).map(humantime::format_duration) {
+        Some(left) => format!("{} for {left}, then {}", view.levels, view.usual),
+        None => view.levels.clone(),
+    })
+}
+
 fn events(cli: &Cli, args: &EventsArgs) -> anyhow::Result<()> {
     let request = Request::Events { after: args.after, follow: args.follow };
     if !args.follow {
@@ -399,25 +410,4 @@ fn print(cli: &Cli, value: &impl Serialize, text: impl FnOnce() -> String) -> an
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(out.as_bytes())?;
     Ok(stdout.flush()?)
-}
-
-/// Logs go to standard error; `BLKREPL_LOG` (as `RUST_LOG`: `info`, `blkrepl_engine=debug`) sets what is
-/// logged.
-fn set_up_log(default: &str) {
-    // openraft tells of every message to a node that is down; what an operator must know of it reaches the
-    // log through the control plane.
-    let filter = std::env::var("BLKREPL_LOG")
-        .ok()
-        .and_then(|text| EnvFilter::try_new(text).ok())
-        .unwrap_or_else(|| EnvFilter::new(format!("{default},openraft=off")));
-    // Only fails if a log is set up already, which then stays.
-    let _already = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        // Its colours are a feature that is not built in; asked for, it says so on each start.
-        .with_ansi(false)
-        // A log that cannot be written (its disk is full) must not become the node's trouble: the subscriber
-        // would report that on standard error, which panics there if it is the same full disk.
-        .log_internal_errors(false)
-        .try_init();
 }

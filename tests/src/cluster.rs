@@ -608,6 +608,16 @@ impl Cluster {
         self.spawn_serve(&entry, command).map(drop)
     }
 
+    /// Starts a node with these variables in its environment, by hand only.
+    ///
+    /// # Errors
+    /// If it cannot be started.
+    pub fn restart_with(&mut self, node: &str, variables: &[(&str, &str)]) -> Result<()> {
+        let mut command = Command::new(self.program(node)?);
+        command.envs(variables.iter().copied());
+        self.spawn_serve(&self.node(node)?, command).map(drop)
+    }
+
     /// From its next start on a node runs this program; that under test if `None`. So do commands that ask it.
     pub fn install(&mut self, node: &str, program: Option<&Path>) {
         match program {

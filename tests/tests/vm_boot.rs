@@ -84,6 +84,9 @@ fn later_boot(vm: &mut Vm) -> Result<()> {
     vm.until("mountpoint -q /srv/db")?;
     measured(NAME, &format!("commands after {}, the volume of fstab is mounted", human(booted)));
     vm.ok("test -s /srv/db/file && findmnt -n -o SOURCE /srv/db | grep -q /dev/nbd")?;
+    // A node under systemd gives the journal its fields.
+    let fields = "journalctl -b -o cat -t blkrepl -u blkrepl.service PRIORITY=6 BLKREPL_VOLUME=vol0";
+    vm.until(&format!("{fields} | grep 'volume=\"vol0\" kind='"))?;
     // Whatever becomes of the keeper, the device stays while it is in use.
     let pid = "systemctl show -P MainPID blkrepl-map@vol0.service";
     for how in ["kill -9 $($PID)", "systemctl restart blkrepl-map@vol0.service"] {

@@ -34,6 +34,8 @@ const TOLD: &[&str] = &[
     "valid_s",
     "replace",
     "ms",
+    "levels",
+    "for_s",
     "witness",
     "overwrite",
     "force",
@@ -70,7 +72,7 @@ pub struct Entry<'a> {
 
 /// Whether a request leaves a line.
 pub fn is_command(request: &Request) -> bool {
-    !only_looks(request) && !matches!(request, Request::NotifyShow {})
+    !only_looks(request) && !matches!(request, Request::NotifyShow {} | Request::Log { levels: None, .. })
 }
 
 impl Audit {

@@ -86,12 +86,12 @@ impl EventLog {
         let NewEvent { kind, text, data } = happening;
         match kind {
             "failed" | "metadata_damaged" | "volume_failed" | "service_failed" => {
-                tracing::error!(volume = volume.unwrap_or("-"), kind, "{text}");
+                tracing::error!(volume, kind, "{text}");
             }
-            "refused" | "removing" | "discarding" => {
-                tracing::warn!(volume = volume.unwrap_or("-"), kind, "{text}");
+            "refused" | "removing" | "discarding" | "lease_lost" | "slow_store" => {
+                tracing::warn!(volume, kind, "{text}");
             }
-            _ => tracing::info!(volume = volume.unwrap_or("-"), kind, "{text}"),
+            _ => tracing::info!(volume, kind, "{text}"),
         }
         let seq = {
             let mut ring = self.ring.lock().unwrap_or_else(std::sync::PoisonError::into_inner);

@@ -67,6 +67,15 @@ pub enum Request {
         #[serde(default)]
         follow: bool,
     },
+    /// Change what the asked node logs. Answer: [`crate::process::log::levels::LevelsView`].
+    Log {
+        /// `null`: as it is.
+        #[serde(default)]
+        levels: Option<String>,
+        /// Seconds for which they hold; `null`: an hour.
+        #[serde(default)]
+        for_s: Option<u64>,
+    },
     /// Create a volume.
     VolumeCreate {
         /// Name.

@@ -18,6 +18,7 @@ pub mod files;
 pub mod hashes;
 pub mod http;
 pub mod init;
+pub mod lease_watch;
 pub mod measure;
 pub mod notices;
 pub mod operate;
@@ -144,6 +145,7 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     tasks.spawn(Arc::clone(&node).follow());
     tasks.spawn(Arc::clone(&node).await_room());
     tasks.spawn(attachments::sweep(Arc::clone(&node)));
+    tasks.spawn(lease_watch::watch(Arc::clone(&node)));
     tasks.spawn(slow_disk::watch(Arc::clone(&node)));
     tasks.spawn(notices::run(Arc::clone(&node)));
     tasks.spawn(client_host::follow_names(Arc::clone(&node)));

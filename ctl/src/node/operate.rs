@@ -9,6 +9,7 @@ mod adopt;
 mod clients;
 mod create;
 mod gather;
+mod log;
 mod nodes;
 mod release;
 mod rename;
@@ -190,6 +191,10 @@ impl AdminApi for Ops {
                 Request::NotifyOff {} => notify::off(&node).await,
                 Request::NotifyTest {} => notify::test(&node).await,
                 Request::Events { .. } => Err("events are answered by the admin server".into()),
+                Request::Log { levels, for_s } => match log::levels(levels.as_deref(), for_s) {
+                    Ok(view) => return to_reply(&view),
+                    Err(refusal) => Err(refusal),
+                },
                 Request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite } => {
                     let (name, replicas, overwrite) = (&volume, &replicas, &overwrite);
                     let wanted = create::Wanted { name, size, replicas, durability, overwrite };

@@ -91,8 +91,9 @@ impl Inner {
                 }
                 Err(reason) => {
                     if reason != said {
-                        let name = node_name(&self.node.state(), peer);
-                        tracing::info!("no session to {name}: {reason}");
+                        let state = self.node.state();
+                        let volume = state.volumes.get(&self.volume).map(|volume| volume.name.as_str());
+                        tracing::info!(volume, "no session to {}: {reason}", node_name(&state, peer));
                         said = reason;
                     }
                     tokio::time::sleep(pause).await;

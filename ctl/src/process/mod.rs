@@ -4,6 +4,7 @@ pub mod args;
 pub mod errors;
 #[allow(unsafe_code, reason = "calls of the kernel that rustix has no safe form of")]
 pub mod kernel;
+pub mod log;
 pub mod memory;
 pub mod node_dir;
 pub mod random;

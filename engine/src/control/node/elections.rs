@@ -157,11 +157,12 @@ pub(super) async fn stand(inner: Arc<Inner>) {
             continue;
         }
         if !leads() {
-            tracing::info!(
-                node = inner.me.0,
-                round = sign.round + 1,
-                "no leader is heard, stands for election"
-            );
+            // Without a quorum the rounds go on for as long as the outage.
+            if sign.round == 0 {
+                tracing::info!(node = inner.me.0, "no leader is heard, stands for election");
+            } else {
+                tracing::debug!(node = inner.me.0, round = sign.round + 1, "stands for election again");
+            }
             inner.signs.candidate();
             // An error means that Raft has stopped, which is told elsewhere.
             let _ = inner.raft.trigger().elect().await;

@@ -82,6 +82,11 @@ impl Drop for Held {
     }
 }
 
+/// What the log calls a volume.
+fn volume_name(state: &ClusterState, id: VolumeId) -> String {
+    state.volumes.get(&id).map_or_else(|| id.to_string(), |volume| volume.name.clone())
+}
+
 /// Follows Raft's metrics; the only task that does. Keeps who leads, and opens and closes the lease table.
 pub(super) async fn watch_raft(inner: Arc<Inner>) {
     let mut metrics = inner.raft.metrics();
@@ -439,12 +444,16 @@ impl Inner {
     fn fail_over(&self) {
         for (leadership, command, held) in self.decide() {
             let Some((volume, epoch)) = command.op.changes_primary() else { continue };
-            tracing::info!(%volume, op = ?command.op, "fails over");
+            let state = self.current();
+            let name = volume_name(&state, volume);
+            if let ClusterOp::Promote { to, .. } | ClusterOp::PromoteRestarted { to, .. } = command.op {
+                tracing::info!(volume = name, "fails over to {}", state.node_label(to.node));
+            }
             let this = Arc::clone(&held.inner);
             self.spawn(async move {
                 let say = |reply| {
                     if !matches!(reply, ReplyBody::Applied(Applied::Done { .. })) {
-                        tracing::warn!(%volume, ?reply, "a failover was not carried out");
+                        tracing::warn!(volume = name, ?reply, "a failover was not carried out");
                     }
                 };
                 this.settle(leadership, command, held, say).await;
@@ -492,7 +501,7 @@ impl Inner {
         let decisions = lead.failover.decide(&state, &lead.table, &lead.reports, now);
         for (volume, why) in &decisions.blocked {
             if lead.blocked.get(volume) != Some(why) {
-                tracing::warn!(%volume, why, "a volume has no live primary");
+                tracing::warn!(volume = volume_name(&state, *volume), why, "no live primary");
             }
         }
         lead.blocked = decisions.blocked;
