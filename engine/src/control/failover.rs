@@ -105,8 +105,8 @@ impl Failover {
                 operator: false,
             });
         }
-        if let Some(missing) = volume.in_sync.iter().find(|m| !state.has_restarted(**m)) {
-            return Err(why_not_alive(state, reports, volume, *missing));
+        if let Some(missing) = not_restarted(state, volume) {
+            return Err(why_not_alive(state, reports, volume, missing));
         }
         let to = self.choose_restarted(state, leases, reports, volume, now)?;
         Ok(ClusterOp::PromoteRestarted {
@@ -176,6 +176,38 @@ fn current<'r>(
     Some((report.member, report.volumes.get(&volume).filter(|_| ok)?))
 }
 
+/// Why a member cannot take over as the run that the in-sync set names.
+pub(super) enum Unfit<'r> {
+    /// Its node has no lease, or says nothing of the replica.
+    Silent,
+    /// A later run says this.
+    Restarted(&'r VolumeReport),
+    /// Why it does not work.
+    Unhealthy(&'r str),
+}
+
+/// Whether a member's named run is alive and healthy.
+pub(super) fn fitness<'r>(
+    state: &ClusterState,
+    leases: &LeaseTable,
+    reports: &'r Reports,
+    volume: VolumeId,
+    member: Member,
+    now: Nanos,
+) -> Result<(), Unfit<'r>> {
+    let (run, said) = current(state, leases, reports, volume, member.node, now).ok_or(Unfit::Silent)?;
+    match &said.health {
+        _ if run != member => Err(Unfit::Restarted(said)),
+        Health::Unhealthy(why) => Err(Unfit::Unhealthy(why)),
+        Health::Healthy => Ok(()),
+    }
+}
+
+/// A member that is not known to have restarted. While there is one, none that has may take over [R6].
+pub(super) fn not_restarted(state: &ClusterState, volume: &VolumeRecord) -> Option<Member> {
+    volume.in_sync.iter().copied().find(|m| !state.has_restarted(*m))
+}
+
 /// A member other than the primary whose named run is alive and healthy: rather none whose node is serviced or
 /// leaves, then one that renewed lately, then the lowest node.
 fn alive_member(
@@ -186,9 +218,7 @@ fn alive_member(
     now: Nanos,
 ) -> Option<Member> {
     let usable = |m: &&Member| {
-        volume.primary != Some(**m)
-            && current(state, leases, reports, volume.id, m.node, now)
-                .is_some_and(|(run, said)| run == **m && said.health == Health::Healthy)
+        volume.primary != Some(**m) && fitness(state, leases, reports, volume.id, **m, now).is_ok()
     };
     let soon = now.after(with_drift(state.lease) / 2);
     let merit = |m: &Member| (!state.does_full_part(m.node), !leases.is_alive(*m, soon), m.node);

@@ -2,7 +2,7 @@
 //! goes through it.
 //!
 //! - [`state`], [`command`], [`apply`]: the replicated state machine, pure;
-//! - [`lease`], [`failover`]: leases and who gets promoted, pure, time is passed in;
+//! - [`lease`], [`failover`]: leases and who gets promoted, pure, time is passed in; [`forecast`] plays them;
 //! - [`service`]: which node runs which service, pure; [`notice`]: what somebody is told, pure;
 //! - [`security`]: whose keys are let in, pure;
 //! - [`codec`]: the one envelope of everything on disk and on the wire; [`level`]: what all nodes understand;
@@ -24,6 +24,7 @@ pub mod failover;
 mod failover_tests;
 #[cfg(test)]
 mod fixture;
+pub mod forecast;
 pub mod join;
 pub mod lease;
 pub mod level;

@@ -16,6 +16,7 @@ use crate::types::{Epoch, Health, LogIndex, Member, NodeId, VolumeId};
 
 use super::super::command::{Applied, ClusterOp, Command, Leadership, RequestId};
 use super::super::failover::{Failover, NodeReport, Reports, VolumeReport, eligible_restarted};
+use super::super::forecast::is_quorum;
 use super::super::lease::{ExclusionId, LeaseTable, with_drift};
 use super::super::lock;
 use super::super::raft::{Response, Vote};
@@ -215,8 +216,9 @@ impl Inner {
         }
         drop(answers);
         let mut following = BTreeSet::from([self.me.0]);
-        let quorum_of =
-            |voters: &BTreeSet<u64>, of: &BTreeSet<u64>| voters.intersection(of).count() > voters.len() / 2;
+        let quorum_of = |voters: &BTreeSet<u64>, of: &BTreeSet<u64>| {
+            is_quorum(voters.intersection(of).count(), voters.len())
+        };
         while !membership.get_joint_config().iter().all(|voters| quorum_of(voters, &following)) {
             let Some(id) = heard.recv().await else { return false };
             following.insert(id);
