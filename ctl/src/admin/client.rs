@@ -25,8 +25,8 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum AskError {
     /// Nobody listens.
     #[error(
-        "cannot reach a node at admin socket {socket}: {source}; is it running? name another with --admin \
-        SOCKET"
+        "cannot reach a node at admin socket {socket}: {source}; is it running? `systemctl start blkrepl` \
+        starts it; --admin SOCKET names another"
     )]
     Connect {
         /// The socket.

@@ -49,7 +49,7 @@ pub const NAME_BYTES_MAX: usize = 64;
 #[derive(Debug, Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("cannot read config file {path}: {source}; give the path of a node.toml with --config")]
+    #[error("cannot read config file {path}: {source}; {}", text::how_to_read(source))]
     Read {
         /// The file.
         path: PathBuf,
@@ -261,7 +261,7 @@ struct RawFounder {
 /// [`ConfigError`] for the first problem found.
 pub fn load(path: &Path) -> Result<NodeConfig, ConfigError> {
     let unread = |source| ConfigError::Read { path: path.to_path_buf(), source };
-    let bytes = std::fs::read(path).map_err(unread)?;
+    let bytes = text::read(path).map_err(unread)?;
     let absolute = std::path::absolute(path).map_err(unread)?;
     let text = decode(&bytes).map_err(|problem| ConfigError::Text { path: absolute.clone(), problem })?;
     parse(&absolute, &text)

@@ -1,12 +1,37 @@
 //! The text in a config file, as editors and other systems save it: UTF-8 or UTF-16, with or without a mark at the
 //! beginning. What cannot be read for certain is refused with what to do.
 
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::Path;
+
+/// A longer file is no config: somebody has named a disk or an image.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// The bytes of a config file.
+pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("it has more than {} MiB", FILE_BYTES_MAX >> 20)));
+    }
+    Ok(bytes)
+}
+
+/// What to do when [`read`] fails.
+pub(super) fn how_to_read(error: &io::Error) -> &'static str {
+    match error.kind() {
+        ErrorKind::PermissionDenied => "run the command as root (sudo), or let this user read the file",
+        ErrorKind::NotFound => "give the path of a node.toml; `blkrepl init --listen` and `join` write one",
+        _ => "give the path of a node.toml",
+    }
+}
+
 /// The text that is in these bytes.
 ///
 /// # Errors
 /// A sentence that says what is wrong with them.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    match bytes {
+    let text = match bytes {
         [0xef, 0xbb, 0xbf, text @ ..] => utf8(text),
         [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
         [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
@@ -14,7 +39,9 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
             Err("it is no text in UTF-8, as it has zero bytes; save it as UTF-8 and try again".to_string())
         }
         _ => utf8(bytes),
-    }
+    }?;
+    // TOML has no other use for a carriage return alone.
+    Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
 fn utf8(bytes: &[u8]) -> Result<String, String> {
@@ -38,10 +65,32 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
 /// # Errors
 /// The line, what is wrong there, and any character that only looks right.
 pub fn from_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
-    toml::from_str(text).map_err(|error| match look_alike(text) {
-        Some(found) => format!("{}\n{found}", error.to_string().trim_end()),
-        None => error.to_string().trim_end().to_string(),
+    toml::from_str(text).map_err(|error| {
+        let told = [Some(error.to_string().trim_end().to_owned()), fix(text, &error), look_alike(text)];
+        told.into_iter().flatten().collect::<Vec<_>>().join("\n")
     })
+}
+
+/// What to type, where the parser only says what it expects.
+fn fix(text: &str, error: &toml::de::Error) -> Option<String> {
+    let (message, span) = (error.message(), error.span()?);
+    let found = text.get(span.clone())?;
+    let bare = found.trim_matches(['"', '\'']).trim();
+    let line = text.get(text.get(..span.start)?.rfind('\n').map_or(0, |at| at + 1)..)?;
+    let is_string = message.starts_with("invalid type: string");
+    if text.trim().is_empty() {
+        Some("the file is empty; write it again, or restore it".into())
+    } else if line.trim_start().starts_with("```") {
+        Some("delete the lines with ```; they belong to the page that the text was copied from".into())
+    } else if is_string && (bare.parse::<u64>().is_ok() || bare.parse::<bool>().is_ok()) {
+        Some(format!("write {bare} without quotation marks"))
+    } else if let Some(key) = message.strip_prefix("missing field ") {
+        Some(format!("add {key}: it is required"))
+    } else {
+        let plain = bare.trim_end_matches('.').to_lowercase().replace('-', "_");
+        let (_, allowed) = message.split_once("expected")?;
+        allowed.contains(&format!("`{plain}`")).then(|| format!("write it as {plain}"))
+    }
 }
 
 /// A character that looks like another one and is not taken for it, as word processors and web pages leave them: its
@@ -59,6 +108,7 @@ pub fn look_alike(text: &str) -> Option<String> {
                     ("a printer's quotation mark", "type a plain \"")
                 }
                 '\u{2010}'..='\u{2015}' | '\u{2212}' => ("a dash", "type a plain -"),
+                '\u{ff01}'..='\u{ff5e}' => ("a full-width character", "type the plain one"),
                 _ => return None,
             };
             Some((c, name, right))
@@ -101,6 +151,29 @@ mod tests {
             let error = decode(bytes).unwrap_err();
             assert!(error.contains(said) && error.contains("save"), "{error}");
         }
+    }
+
+    #[test]
+    fn what_people_type_is_read_or_refused_with_what_to_type() {
+        let good = "[node]\nid = 1\nname = 'n'\nkind = 'data'\n[listen]\ncontrol = 'n:1'\npeer = 'n:2'\n";
+        let read = |text: &str| {
+            let config = super::super::parse(Path::new("/node.toml"), &decode(text.as_bytes()).unwrap());
+            config.map_err(|error| error.to_string())
+        };
+        assert_eq!(read(&good.replace('\n', "\r")), Ok(read(good).unwrap()));
+        for (from, to, said) in [
+            (good, "\n", "is empty"),
+            ("[node]", "```toml\n[node]", "delete the lines"),
+            ("= 1", "= '1'", "write 1 without"),
+            ("kind = 'data'", "", "add `kind`"),
+            ("'data'", "'Data.'", "write it as data"),
+            ("peer", "Peer", "write it as peer"),
+            ("data", "\u{ff44}ata", "full-width"),
+        ] {
+            let error = read(&good.replace(from, to)).unwrap_err();
+            assert!(error.contains(said), "{error}");
+        }
+        assert!(super::read(Path::new("/dev/zero")).is_err());
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub fn measure(data: &Path, left: Option<u64>) -> Result<Measured, String> {
         Ok(found) => found,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             target::is_no_device(data)?;
-            return Err(format!("there is no {shown}"));
+            return Err(format!("there is no {shown}; name a file or disk that exists on that node"));
         }
         Err(error) => return Err(format!("{shown} cannot be examined: {error}")),
     };

@@ -97,7 +97,8 @@ fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> a
 
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let fail = || format!("cannot write {}", path.display());
-    if let Some(parent) = path.parent() {
+    // That of a bare file name is empty.
+    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         durable::create_dir_all(parent).with_context(fail)?;
     }
     durable::replace(path, text.as_bytes()).with_context(fail)

@@ -1,5 +1,7 @@
 //! Errors as people read them.
 
+use std::io::{self, ErrorKind};
+
 /// An error with its causes, leaving out those whose words stand in the text before already.
 pub fn chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
@@ -14,13 +16,46 @@ pub fn chain(error: &anyhow::Error) -> String {
     text
 }
 
+/// The same for the end of a command. If the system's error is the last word, the usual next step follows.
+pub fn with_next_step(error: &anyhow::Error) -> String {
+    let text = chain(error);
+    let cause = error.chain().find_map(|cause| cause.downcast_ref::<io::Error>());
+    match cause.filter(|cause| text.ends_with(&cause.to_string())).and_then(next_step) {
+        Some(step) => format!("{text}; {step}"),
+        None => text,
+    }
+}
+
+/// What helps against an error of the system, whatever was tried.
+pub fn next_step(error: &io::Error) -> Option<&'static str> {
+    Some(match error.kind() {
+        ErrorKind::PermissionDenied if !rustix::process::geteuid().is_root() => {
+            "run the command as root (sudo), or name a place that this user may use"
+        }
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some space there, and repeat the command",
+        ErrorKind::ReadOnlyFilesystem => "mount it writable, or name another place",
+        ErrorKind::AddrNotAvailable => {
+            "this machine does not have that address: write one that `ip address` shows into node.toml"
+        }
+        _ => return None,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
+    fn a_next_step_follows_only_where_there_is_none() {
+        let full = || anyhow::Error::new(io::Error::from_raw_os_error(libc::ENOSPC));
+        assert!(with_next_step(&full().context("cannot write")).ends_with("repeat the command"));
+        let advised = full().context(format!("cannot write: {}; delete the log", full()));
+        assert!(with_next_step(&advised).ends_with("delete the log"));
+    }
+
+    #[test]
     fn causes_are_told_once() {
-        let inner = std::io::Error::other("disk on fire");
+        let inner = io::Error::other("disk on fire");
         let told = anyhow::Error::new(inner).context("cannot write: disk on fire").context("cannot start");
         assert_eq!(chain(&told), "cannot start: cannot write: disk on fire");
     }

@@ -107,7 +107,7 @@ pub(super) fn load(path: &Path) -> Result<ServiceSpec, String> {
     let read =
         std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     match read {
-        Err(error) => Err(format!("cannot read it: {error}")),
+        Err(error) => Err(format!("cannot read it: {error}; name a readable file with --file")),
         Ok(len) if len as u64 > FILE_BYTES_MAX => Err("it has over 1 MiB, so it describes no service".into()),
         Ok(_) => parse(&bytes),
     }
