@@ -35,6 +35,7 @@ busybox busybox-static
 strip binutils
 mmdebstrap mmdebstrap
 xz xz-utils
+faketime faketime
 libvirtd libvirt-daemon
 virsh libvirt-clients
 curl curl

@@ -15,6 +15,7 @@ use crate::admin::{Durability, NodePath, SharingWord};
 use crate::bench::BenchArgs;
 use crate::client::ClientCommand;
 use crate::dev::{DemoArgs, DevArgs};
+use crate::diagnose::{ConfigCommand, DoctorArgs, WhyArgs};
 use crate::map::{self, MapArgs, MappedArgs, UnmapArgs};
 use crate::node::setup::DIR_DEFAULT;
 use crate::notify::args::NotifyCommand;
@@ -102,6 +103,13 @@ pub enum Command {
     Events(EventsArgs),
     /// Show what the asked node logs, or change that for a while.
     Log(LogArgs),
+    /// Explain why a volume is served or not, who may take over, and what happens if a node dies now.
+    Why(WhyArgs),
+    /// Examine kernel, limits, clocks, disks, network and configs of all nodes, and say what to mend.
+    Doctor(DoctorArgs),
+    /// Check a node's config file.
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Repair a cluster that lost its quorum for good.
     #[command(subcommand)]
     Cluster(ClusterCommand),

@@ -9,7 +9,7 @@
 //! A folder may use those to its right, never those to its left; `cli` and `run` use all of them:
 //!
 //! ```text
-//! dev -> node, service -> notify, supervise -> map, client -> config, admin -> process
+//! dev, diagnose -> node, service -> notify, supervise -> map, client -> config, admin -> process
 //! ```
 
 #![deny(unsafe_code)]
@@ -20,6 +20,7 @@ pub mod cli;
 pub mod client;
 pub mod config;
 pub mod dev;
+pub mod diagnose;
 pub mod map;
 pub mod node;
 pub mod notify;

@@ -32,9 +32,9 @@ use crate::node::setup::{self, Site};
 use crate::node::target;
 use crate::notify::args::NotifyCommand;
 use crate::notify::view::{self, ChannelView};
-use crate::process::errors::chain;
+use crate::process::errors::with_next_step;
 use crate::process::log::{self, levels::LevelsView};
-use crate::{bench, config, dev, map, node, service, supervise};
+use crate::{bench, config, dev, diagnose, map, node, service, supervise};
 
 /// Between two steps of a change: at first, and in the end.
 const STEP_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -50,7 +50,7 @@ pub fn main(cli: Cli, passed: Result<Vec<Passed>, String>) -> ExitCode {
                 // The reason is on standard error, too.
                 let _unread = print(&cli, &Reply::from(refusal.clone()), String::new);
             }
-            eprintln!("blkrepl: {}", chain(&error));
+            eprintln!("blkrepl: {}", with_next_step(&error));
             ExitCode::from(EXIT_FAILED)
         }
     }
@@ -138,12 +138,21 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
         Command::Notify(command) => notify(cli, command),
         Command::Events(args) => events(cli, args),
         Command::Log(args) => log_levels(cli, args),
+        Command::Why(args) => show(cli, diagnose::why(&cli.admin_socket(), args)?),
+        Command::Doctor(args) => show(cli, diagnose::doctor(&cli.admin_socket(), args)?),
+        Command::Config(command) => show(cli, diagnose::config(command)?),
         Command::Cluster(ClusterCommand::Recover(args)) => {
             log::set_up("warn");
             let report = init::recover(&config::load(&args.config)?, args.force)?;
             print(cli, &report, || report.text.clone())
         }
     }
+}
+
+/// Prints a diagnosis, and fails if that has found a problem.
+fn show(cli: &Cli, told: diagnose::Told<impl Serialize>) -> anyhow::Result<()> {
+    print(cli, &told.value, || told.text)?;
+    told.failure.map_or(Ok(()), |text| Err(anyhow::Error::msg(text)))
 }
 
 fn init_node(cli: &Cli, args: &InitArgs) -> anyhow::Result<()> {
@@ -292,7 +301,12 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
             let known: Vec<&str> = view.volumes.iter().map(|v| v.name.as_str()).collect();
             let found: Option<&VolumeView> = view.volumes.iter().find(|v| v.name == args.volume);
             let Some(volume) = found else {
-                let text = format!("no volume is named '{}'; there are: {}", args.volume, known.join(", "));
+                let known = if known.is_empty() {
+                    "none yet (blkrepl volume create)".into()
+                } else {
+                    known.join(", ")
+                };
+                let text = format!("no volume is named '{}'; there are: {known}", args.volume);
                 return Err(RefusalKind::NotFound.with(text).into());
             };
             print(cli, volume, || render::volume(volume))

@@ -122,7 +122,8 @@ fn others_look_and_see_no_secret(cluster: &Cluster) -> Result<()> {
         ensure!(all.contains(secret), "an operator misses something in {words}: {all}");
         ensure!(seen.contains(public) && !seen.contains(secret) && !seen.contains(SECRET), "{words}: {seen}");
     }
-    for words in ["notify show", "notify test", "node add n8", "service start job", "demote vol0"] {
+    ensure!(answer(cluster, STRANGER, "n2", "why vol0")?["volume"] == "vol0", "others may ask why");
+    for words in ["doctor", "notify show", "notify test", "node add n8", "service start job", "demote vol0"] {
         denied(cluster, "n2", words, "may only look")?;
     }
     let log = cluster.log("n2");

@@ -344,6 +344,7 @@ fn the_top_level_is_the_agreed_one() {
 fn the_folders_of_ctl_use_each_other_in_one_direction() {
     let order = [
         "dev",
+        "diagnose",
         "node",
         "service",
         "notify",

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use blkrepl_tests::binary::blkrepl;
-use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT};
-use blkrepl_tests::proc::{missing, run};
+use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT, scratch_dir};
+use blkrepl_tests::proc::{missing, refused, run};
 use blkrepl_tests::report::skipped;
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
@@ -73,4 +73,16 @@ fn a_command_says_the_same_on_a_terminal() -> Result<()> {
     let on_terminal = shown.stdout.replace('\r', "");
     ensure!(on_terminal == plain.text(), "on a terminal: {on_terminal}\nelse: {}", plain.text());
     Ok(())
+}
+
+#[test]
+fn a_node_is_set_up_with_bare_file_names_and_a_full_disk_is_told_with_the_next_step() -> Result<()> {
+    let dir = scratch_dir()?;
+    let sh = |words: &str| {
+        let mut command = Command::new("sh");
+        run(command.args(["-c", &format!("\"$0\" {words}")]).arg(blkrepl()?).current_dir(&dir), COMMAND_LIMIT)
+    };
+    sh("init --listen 127.0.0.1 --name n1 --dir node --config node.toml")?.ok()?;
+    sh("config check node.toml")?.ok()?;
+    refused(&sh("config check node.toml >/dev/full")?, &["No space left", "free some space"])
 }

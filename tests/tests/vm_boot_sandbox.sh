@@ -29,6 +29,17 @@ install -D -m 644 /host/blkrepl.sysusers /etc/sysusers.d/blkrepl.conf
 systemd-sysusers
 soon as_member blkrepl volume set vol0 --resync-latency 9
 
+# Nothing in the sandbox keeps the node from examining itself.
+examined() {
+    blkrepl doctor --json | python3 -c 'import json, sys
+node = json.load(sys.stdin)["nodes"][0]
+print(node)
+assert node["kernel"]["io_uring_refused"] is None and node["kernel"]["nbd"] == "loaded"
+assert node["process"]["memory_locked"] and node["process"]["open_files_max"] == 65536
+assert node["storage"]["disks"][0]["flush_us"] and node["links"][0]["mtu"] and not node["config"]["refused"]'
+}
+examined || examined
+
 # The node sees who has an image open, and adopts one that another user owns. Its tools get no io_uring.
 cat >/usr/local/sbin/drbdadm <<'END'
 #!/bin/sh

@@ -73,7 +73,11 @@ pub enum Rights {
 pub fn only_looks(request: &Request) -> bool {
     matches!(
         request,
-        Request::Status {} | Request::Services {} | Request::Events { .. } | Request::Clients {}
+        Request::Status {}
+            | Request::Why { .. }
+            | Request::Services {}
+            | Request::Events { .. }
+            | Request::Clients {}
     )
 }
 

@@ -8,12 +8,14 @@ pub mod access;
 pub mod audit;
 pub mod client;
 pub mod events;
+pub mod facts;
 pub mod refusal;
 pub mod render;
 pub mod security;
 pub mod server;
 pub mod services;
 pub mod settings;
+pub mod why;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -40,6 +42,16 @@ pub enum Request {
     Status {},
     /// All services. Answer: a list of [`services::ServiceView`].
     Services {},
+    /// Why a volume is served or not, and what a death would do: [`why::WhyView`].
+    Why {
+        /// Name.
+        volume: String,
+        /// Only of this node.
+        #[serde(default)]
+        node: Option<String>,
+    },
+    /// Have every node examine itself: [`facts::Survey`].
+    Doctor {},
     /// Change a service. The answer does not wait for a start or stop.
     Service {
         /// Its name.

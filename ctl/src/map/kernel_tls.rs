@@ -81,7 +81,8 @@ pub fn harms_xfs() -> bool {
     std::fs::read_to_string("/proc/sys/kernel/osrelease").is_ok_and(|release| release_harms_xfs(&release))
 }
 
-fn release_harms_xfs(release: &str) -> bool {
+/// The same of any release, as `uname -r` has it.
+pub fn release_harms_xfs(release: &str) -> bool {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
     numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version >= XFS_HARMED_FROM)
 }

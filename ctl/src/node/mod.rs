@@ -12,6 +12,7 @@ pub mod client_host;
 pub mod creations;
 pub mod daemon;
 pub mod drbd;
+pub mod examine;
 pub mod exports;
 pub mod file_users;
 pub mod files;

@@ -8,6 +8,7 @@
 mod adopt;
 mod clients;
 mod create;
+mod doctor;
 mod gather;
 mod log;
 mod nodes;
@@ -18,6 +19,8 @@ mod resize;
 mod security;
 mod services;
 mod settings;
+mod ways;
+mod why;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,6 +51,7 @@ pub use resize::{Growing, Task as GrowTask};
 
 use gather::no_quorum;
 pub use gather::status;
+use ways::Way;
 
 /// How long another node may take to say how its replicas are.
 const STATUS_CALL_TIMEOUT: Duration = Duration::from_millis(400);
@@ -63,6 +67,10 @@ pub enum NodeCall {
     Replicas,
     /// The same of another node, which the caller does not reach.
     ReplicasOf(NodeId),
+    /// How do you stand? Answer: [`NodeAnswer::Standing`]; a node of an earlier release refuses.
+    Standing,
+    /// For `doctor`; the same.
+    Doctor(doctor::Question),
     /// Hand the primary role of a volume to a node.
     Move {
         /// The volume.
@@ -148,6 +156,10 @@ pub enum NodeAnswer {
     Ok,
     /// The replicas.
     Replicas(OwnReplicas),
+    /// Its run, lease and replicas.
+    Standing(Box<why::Standing>),
+    /// To [`NodeCall::Doctor`].
+    Doctor(doctor::Answer),
     /// What is there.
     Found(Findings),
     /// To [`NodeCall::Adopt`].
@@ -185,6 +197,13 @@ impl AdminApi for Ops {
                     Ok(all) => return to_reply(&all),
                     Err(refusal) => Err(refusal),
                 },
+                Request::Why { volume, node: only } => {
+                    match why::why(&node, &volume, only.as_deref()).await {
+                        Ok(view) => return to_reply(&view),
+                        Err(refusal) => Err(refusal),
+                    }
+                }
+                Request::Doctor {} => return to_reply(&doctor::survey(&node).await),
                 Request::Service { name, action } => services::change(&node, &name, action).await,
                 Request::NotifySet { settings } => notify::set(&node, settings).await,
                 Request::NotifyShow {} => return to_reply(&channels(&node.state())),
@@ -294,6 +313,8 @@ async fn carry_out(node: &Arc<Node>, call: NodeCall) -> NodeAnswer {
             let answer = self::call(node, of, NodeCall::Replicas, STATUS_CALL_TIMEOUT).await;
             answer.unwrap_or_else(refused)
         }
+        NodeCall::Standing => NodeAnswer::Standing(Box::new(why::Standing::of(node))),
+        NodeCall::Doctor(question) => NodeAnswer::Doctor(doctor::answer(node, question).await),
         NodeCall::Move { volume, to } => begin(node, volume, Begin::Move(to)).await,
         NodeCall::Demote { volume } => begin(node, volume, Begin::Demotion).await,
         NodeCall::Examine { new, overwrite } => {
@@ -635,13 +656,14 @@ async fn promote(
     let record = find(&state, name)?;
     let me = node.me();
     let my_name = &node.config.name;
-    if record.replica(me.node).is_none() {
+    let way = Way::of(&state, record, me);
+    if way == Way::NoReplica {
         return Err(RefusalKind::NotFound
             .with(format!("{my_name} holds no replica of {name}; ask a node that does (--admin)")));
     }
     let already = || Ok(done(node, record.id, format!("{my_name} is primary of {name} already")));
     // Whoever repeats the command gets the same answer. A force is asked for by somebody who misses something.
-    if record.primary == Some(me) && !force {
+    if way == Way::Already && !force {
         return already();
     }
     // Nor by force: it is a decision, too.
@@ -650,34 +672,20 @@ async fn promote(
             RefusalKind::NoQuorum.with(format!("{my_name} cannot become or stay primary of {name}: {why}"))
         );
     }
-    if record.primary == Some(me) {
-        return already();
-    }
-    if record.in_sync.contains(&me) {
-        return match record.primary {
-            Some(primary) => do_move(node, record, primary, me.node).await,
-            None => {
-                let op = ClusterOp::Promote {
-                    volume: record.id,
-                    expected_epoch: record.epoch,
-                    to: me,
-                    operator: true,
-                };
-                commit_promotion(node, record, op, format!("{my_name} is primary of {name}")).await
-            }
-        };
-    }
-    let restarted =
-        record.member(me.node).is_some() && record.in_sync.iter().all(|m| state.has_restarted(*m));
-    if restarted && !force {
-        let op = ClusterOp::PromoteRestarted {
-            volume: record.id,
-            expected_epoch: record.epoch,
-            to: me,
-            operator: true,
-        };
-        eligible(node, record)?;
-        return commit_promotion(node, record, op, format!("{my_name} is primary of {name}")).await;
+    let (volume, expected_epoch, text) = (record.id, record.epoch, format!("{my_name} is primary of {name}"));
+    match way {
+        Way::Already => return already(),
+        Way::Move(primary) => return do_move(node, record, primary, me.node).await,
+        Way::Vacant => {
+            let op = ClusterOp::Promote { volume, expected_epoch, to: me, operator: true };
+            return commit_promotion(node, record, op, text).await;
+        }
+        Way::Restarted if !force => {
+            eligible(node, record)?;
+            let op = ClusterOp::PromoteRestarted { volume, expected_epoch, to: me, operator: true };
+            return commit_promotion(node, record, op, text).await;
+        }
+        Way::Restarted | Way::Force | Way::NoReplica => {}
     }
     let loss = loss(node, record).await;
     if !force {
@@ -695,9 +703,7 @@ fn eligible(node: &Node, record: &VolumeRecord) -> Result<(), Refusal> {
     let handle = node.handle(record.id).ok_or_else(|| {
         node.failure(record.id).unwrap_or_else(|| "the replica here is not open yet; try again".to_string())
     })?;
-    let status = handle.status();
-    let named = record.member(node.config.id).map(|m| m.incarnation);
-    if status.report.inconsistent || status.report.member != named {
+    if !ways::continues(record, node.config.id, &handle.status().report) {
         return Err(RefusalKind::NotInSync.with(format!(
             "every in-sync replica of {} restarted, and this one does not continue from the incarnation that the \
              config names. Promote another replica, or use --force",

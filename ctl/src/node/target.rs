@@ -128,12 +128,8 @@ pub fn check_free(place: &Place, neighbours: &[Neighbour]) -> Result<(), String>
     Ok(())
 }
 
-/// The volume whose replica a disk of this machine holds, by the node's config, directory and metadata. Metadata may
-/// lie on a file system that is not mounted yet: then a disk may hold what the config says.
-///
-/// # Errors
-/// There is none.
-pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, String> {
+/// The volumes that node.toml or an operator gave a place on this machine, by the names of their files.
+pub(super) fn placed(config: &NodeConfig) -> Vec<(String, VolumePaths)> {
     let paths = |volume: &str| {
         let (data, meta) = config.volume_paths(volume);
         VolumePaths { data, meta }
@@ -144,6 +140,16 @@ pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, String> {
         let paths = VolumePaths { data, ..paths(&name) };
         (name, paths)
     }));
+    volumes
+}
+
+/// The volume whose replica a disk of this machine holds, by the node's config, directory and metadata. Metadata may
+/// lie on a file system that is not mounted yet: then a disk may hold what the config says.
+///
+/// # Errors
+/// There is none.
+pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, String> {
+    let volumes = placed(config);
     let may_be = |(_, paths): &&(String, VolumePaths)| {
         is_same(&paths.data, device) && reactor::superblock_of(paths).is_err()
     };

@@ -27,7 +27,7 @@ mod runner;
 mod steps;
 mod unit;
 mod volumes;
-mod watchdog;
+pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

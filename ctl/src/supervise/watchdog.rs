@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -24,6 +24,21 @@ pub(super) fn fires_by(now: Nanos, deadline: Nanos) -> bool {
     now.after(Duration::from_secs(TIMEOUT_S.into()) + MARGIN) <= deadline
 }
 
+/// The device at a path, if it may be a watchdog that can be stopped again. Does not open it: that would arm it.
+///
+/// # Errors
+/// Why it is none.
+pub(crate) fn watchdog_at(path: &Path) -> Result<PathBuf> {
+    let path = fs::canonicalize(path)?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    // Nothing is written to what may be a disk.
+    ensure!(name.starts_with("watchdog") && !path.is_file(), "it is no watchdog device");
+    let name = if name == "watchdog" { "watchdog0" } else { &name };
+    let no_way_out = fs::read_to_string(format!("/sys/class/watchdog/{name}/nowayout")).unwrap_or_default();
+    ensure!(no_way_out.trim() != "1", "it could never be stopped again (nowayout)");
+    Ok(path)
+}
+
 impl Watchdog {
     pub(super) fn arm(path: &Path) -> Result<Self> {
         Self::open(path).with_context(|| {
@@ -33,15 +48,7 @@ impl Watchdog {
     }
 
     fn open(path: &Path) -> Result<Self> {
-        let path = fs::canonicalize(path)?;
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // Nothing is written to what may be a disk.
-        ensure!(name.starts_with("watchdog") && !path.is_file(), "it is no watchdog device");
-        let name = if name == "watchdog" { "watchdog0" } else { &name };
-        let no_way_out =
-            fs::read_to_string(format!("/sys/class/watchdog/{name}/nowayout")).unwrap_or_default();
-        ensure!(no_way_out.trim() != "1", "it could never be stopped again (nowayout)");
-        let watchdog = Self(File::options().write(true).open(&path)?);
+        let watchdog = Self(File::options().write(true).open(watchdog_at(path)?)?);
         if let Err(error) = watchdog.set_up() {
             watchdog.disarm();
             return Err(error);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_engine::control::forecast::is_quorum;
 use blkrepl_engine::control::{ClusterState, boot_time};
 use blkrepl_engine::types::NodeId;
 use tokio::task::JoinSet;
@@ -120,7 +121,7 @@ async fn missing_quorum(node: &Node) -> Option<String> {
 }
 
 fn lost_quorum(missing: Vec<String>, voters: usize) -> Option<String> {
-    (voters.saturating_sub(missing.len()) * 2 <= voters).then(|| {
+    (!is_quorum(voters.saturating_sub(missing.len()), voters)).then(|| {
         let missing = missing.join(", ");
         format!(
             "the cluster decides nothing without a majority of the {voters} voters; missing: {missing}. Start them, \
