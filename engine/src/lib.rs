@@ -11,7 +11,8 @@
 //!
 //! `control` stands beside `replica`; they meet only in the plain data of [`types`]
 //! ([`types::ConfigView`], [`types::Proposal`]). Any module may ask [`mutation`], which is constant in
-//! production; `rising_map` is a container that they share; `durable` is what both drivers ask of a file system.
+//! production; `rising_map` is a container that they share; `durable` is what both drivers ask of a file system,
+//! and `tally` what they count with.
 //! Built without the features `control` and
 //! `reactor` the crate holds the sans-IO core alone: no clock, no socket, no file, no thread, no randomness.
 
@@ -33,5 +34,7 @@ pub mod control;
 pub mod durable;
 #[cfg(feature = "reactor")]
 pub mod reactor;
+#[cfg(any(feature = "control", feature = "reactor"))]
+pub mod tally;
 #[cfg(feature = "tls")]
 pub mod tls;

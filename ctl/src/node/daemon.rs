@@ -241,8 +241,8 @@ impl Node {
             .lock()
             .iter()
             .map(|(&volume, slot)| match &slot.phase {
-                Phase::Opening | Phase::Leaving => OwnReplica { volume, status: None, failure: None },
-                Phase::Failed(reason) => OwnReplica { volume, status: None, failure: Some(reason.clone()) },
+                Phase::Opening | Phase::Leaving => OwnReplica::idle(volume, None),
+                Phase::Failed(reason) => OwnReplica::idle(volume, Some(reason.clone())),
                 Phase::Running(r) => {
                     let status = r.handle.status();
                     let ended = r.handle.is_stopped() && !self.is_stopping();
@@ -250,7 +250,7 @@ impl Node {
                         let why = status.failure.clone().unwrap_or_else(|| "see the log".to_string());
                         format!("its thread ended: {why}; restart the node")
                     });
-                    OwnReplica { volume, status: Some((*status).clone()), failure }
+                    OwnReplica::running(volume, (*status).clone(), failure, r.handle.meters())
                 }
             })
             .collect();

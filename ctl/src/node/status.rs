@@ -7,13 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_engine::control::{ClusterState, Duty, NodeRecord, VolumeRecord};
+use blkrepl_engine::reactor::Meters;
+use blkrepl_engine::tally::Histogram;
 use blkrepl_engine::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::admin::security::{self, NodeTlsView, TlsView};
 use crate::admin::services::ServiceView;
 use crate::admin::{
-    GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView, VolumeView,
+    GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView, Traffic,
+    VolumeView,
 };
 
 /// What one node says of its own replica of one volume.
@@ -25,6 +28,37 @@ pub struct OwnReplica {
     pub status: Option<ReplicaStatus>,
     /// Why it does not run.
     pub failure: Option<String>,
+    /// What clients asked of it; `None` if it does not run, and from a node of an earlier release.
+    #[serde(default)]
+    pub traffic: Option<Traffic>,
+}
+
+impl OwnReplica {
+    /// Of a replica that does not run.
+    pub fn idle(volume: VolumeId, failure: Option<String>) -> Self {
+        Self { volume, status: None, failure, traffic: None }
+    }
+
+    /// Of one that runs, or has run.
+    pub fn running(
+        volume: VolumeId,
+        status: ReplicaStatus,
+        failure: Option<String>,
+        meters: &Meters,
+    ) -> Self {
+        let [reads, writes, flushes] = [&meters.reads, &meters.writes, &meters.flushes].map(Histogram::read);
+        let traffic = Traffic {
+            reads: reads.count(),
+            writes: writes.count(),
+            flushes: flushes.count(),
+            read_bytes: meters.read_bytes.get(),
+            written_bytes: meters.written_bytes.get(),
+            read_us: reads.sum_ns / 1000,
+            write_us: writes.sum_ns / 1000,
+            flush_us: flushes.sum_ns / 1000,
+        };
+        Self { volume, status: Some(status), failure, traffic: Some(traffic) }
+    }
 }
 
 /// What one node says of all its replicas.
@@ -213,7 +247,7 @@ impl Gathered<'_> {
             intent_regions: own_status.map(|s| s.intent_regions),
             intent_hits: own_status.map(|s| s.intent_hits),
             intent_misses: own_status.map(|s| s.intent_misses),
-            traffic: None,
+            traffic: own.and_then(|o| o.traffic),
             failure,
         }
     }
@@ -394,7 +428,7 @@ pub(super) mod tests {
             failure: None,
         };
         OwnReplicas {
-            replicas: vec![OwnReplica { volume: VOLUME, status: Some(status), failure: None }],
+            replicas: vec![OwnReplica { volume: VOLUME, status: Some(status), failure: None, traffic: None }],
             ..OwnReplicas::default()
         }
     }
@@ -459,6 +493,16 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn traffic_is_the_word_of_each_replica_and_an_earlier_release_says_none() {
+        let (mut one, traffic) = (own(1, true, vec![]), Traffic { writes: 3, ..Traffic::default() });
+        one.replicas[0].traffic = Some(traffic);
+        let mut two = serde_json::to_value(own(2, false, vec![])).unwrap();
+        two["replicas"][0].as_object_mut().unwrap().remove("traffic").unwrap();
+        let v = view(&cluster(&[1, 2]), 2, vec![(1, one), (2, serde_json::from_value(two).unwrap())]);
+        assert_eq!([0, 1].map(|n| v.volumes[0].replicas[n].traffic), [Some(traffic), None]);
+    }
+
+    #[test]
     fn a_node_that_is_refused_for_its_release_is_shown_with_the_reason_by_whoever_heard_of_it() {
         let refused = BTreeMap::from([(NodeId(3), "too old".to_string())]);
         let two = OwnReplicas { refused, ..own(2, false, vec![]) };
@@ -473,7 +517,7 @@ pub(super) mod tests {
     fn a_replica_that_cannot_be_opened_is_failed_with_its_reason() {
         let state = cluster(&[1]);
         let failed = OwnReplicas {
-            replicas: vec![OwnReplica { volume: VOLUME, status: None, failure: Some("truncated".into()) }],
+            replicas: vec![OwnReplica::idle(VOLUME, Some("truncated".into()))],
             ..OwnReplicas::default()
         };
         let v = view(&state, 2, vec![(1, own(1, true, vec![])), (2, failed)]);

@@ -14,6 +14,8 @@
 //! Never does: deciding when or whether a request is answered (the core's), or speaking a protocol (a
 //! [`ClientProtocol`]'s).
 
+mod timing;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -88,6 +90,8 @@ struct Request {
     piece: Option<BufId>,
     /// Of a long zero request: bytes after the piece that the core has.
     rest: u64,
+    /// When the core got it.
+    began: Option<Nanos>,
 }
 
 struct Connection {
@@ -246,11 +250,6 @@ impl Clients {
         };
         self.connections.insert(conn, connection);
         Some(conn)
-    }
-
-    /// True while the connection is open.
-    pub(super) fn is_open(&self, conn: ConnId) -> bool {
-        self.connections.contains_key(&conn)
     }
 
     /// The open ones of these connections.
@@ -848,7 +847,7 @@ impl Connection {
             ClientOp::Write(payload) if front.fills() => Some(payload.buf),
             _ => None,
         };
-        self.requests.insert(cookie, Request { front, reserved, piece, rest });
+        self.requests.insert(cookie, Request { front, reserved, piece, rest, began: None });
         let len = front.len - rest;
         Next::Request(ClientRequest { conn, cookie, op, offset: front.offset, len, fua: front.fua })
     }

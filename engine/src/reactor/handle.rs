@@ -24,6 +24,7 @@ use crate::types::{
 use super::client::{ClientProtocol, ClientSession, End};
 use super::core::Core;
 use super::error::ReactorError;
+use super::meters::Meters;
 use super::open::VolumeFiles;
 use super::volume::{Volume, VolumeParts};
 
@@ -142,6 +143,7 @@ pub(super) struct Shared {
     stopped: Mutex<bool>,
     stopped_changed: Condvar,
     wake: OwnedFd,
+    pub(super) meters: Arc<Meters>,
 }
 
 /// A lock whose data stays valid whatever a panicking thread left behind: every section is one step.
@@ -162,6 +164,7 @@ impl Shared {
             stopped: Mutex::new(false),
             stopped_changed: Condvar::new(),
             wake,
+            meters: Arc::default(),
         })
     }
 
@@ -349,6 +352,12 @@ impl VolumeHandle {
     #[must_use]
     pub fn status(&self) -> Arc<ReplicaStatus> {
         self.shared.status().expect("published before the handle is given out")
+    }
+
+    /// What the thread has measured, and goes on measuring.
+    #[must_use]
+    pub fn meters(&self) -> &Arc<Meters> {
+        &self.shared.meters
     }
 
     /// True once the thread has ended: stopped cleanly, or failed (then the status says why).

@@ -12,6 +12,7 @@
 //! peers     sessions to the other replicas
 //! socket    what both have in common; staging: received bytes, outgoing: messages
 //! disk      disk operations
+//! meters    how often and how long, for other threads to read
 //! ring      io_uring: every operation in the kernel and what it holds
 //! alarm     timers that end the ring's waits
 //! buffers   aligned, pooled, counted memory
@@ -35,6 +36,7 @@ mod extend;
 mod fair;
 mod handle;
 mod holes;
+mod meters;
 mod open;
 mod outgoing;
 mod peers;
@@ -58,6 +60,7 @@ pub use handle::{
     UNREAD_MAX, VolumeHandle, VolumeHooks, boottime_now, spawn,
 };
 pub use holes::makes_holes;
+pub use meters::Meters;
 pub use open::{
     Expected, Known, LOCK_WAIT_DEFAULT, Newest, OpenError, OpenVolume, Part, VolumeFiles, VolumePaths, adopt,
     create, data_path_now, fit_data, holds_nothing, is_below_root, names_device, open, open_knowing,

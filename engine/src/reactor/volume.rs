@@ -31,6 +31,7 @@ use super::core::Core;
 use super::disk::Disk;
 use super::error::ReactorError;
 use super::handle::{ClientKey, Command, NewClient, ReactorOptions, Shared, VolumeHooks, boottime_now};
+use super::meters::Stopwatch;
 use super::open::VolumeFiles;
 use super::peers::{Peers, content_of};
 use super::ring::{Completion, Hold, Io, Token};
@@ -76,6 +77,7 @@ pub(super) struct Volume<C> {
     disk: Disk,
     clients: Clients,
     peers: Peers,
+    watch: Stopwatch,
     hooks: Box<dyn VolumeHooks>,
     shared: Arc<Shared>,
     wake: Rc<OwnedFd>,
@@ -110,6 +112,7 @@ impl<C: Core> Volume<C> {
             io,
             clients: Clients::new(disk.geometry(), options.unread_max, options.idle_max),
             peers: Peers::new(disk.geometry()),
+            watch: Stopwatch::new(Arc::clone(&shared.meters), now),
             disk,
             hooks,
             shared,
@@ -377,7 +380,7 @@ impl<C: Core> Volume<C> {
         self.board.touched = true;
         let now = self.input_time();
         match input {
-            Input::Client(ClientInput::Request(request)) if !self.clients.is_open(request.conn) => {
+            Input::Client(ClientInput::Request(request)) if !self.clients.time(&request, now) => {
                 if let ClientOp::Write(payload) = request.op {
                     self.io.buffers.release(payload.buf);
                 }
@@ -390,6 +393,11 @@ impl<C: Core> Volume<C> {
             }
             Input::Peer(input) => {
                 self.board.urgent |= !matches!(input, PeerInput::Msg(..));
+                match &input {
+                    PeerInput::Msg(_, message) => self.watch.received(message),
+                    PeerInput::Down(_) => self.watch.session_ends(),
+                    PeerInput::Up { .. } => {}
+                }
                 self.core.handle_peer(now, input);
             }
         }
@@ -411,7 +419,9 @@ impl<C: Core> Volume<C> {
                     self.clients.grow(self.disk.geometry());
                     self.peers.grow(self.disk.geometry());
                 }
-                self.core.handle_disk(self.input_time(), done);
+                let now = self.input_time();
+                self.watch.disk_ends(&done);
+                self.core.handle_disk(now, done);
             } else {
                 return;
             }
@@ -420,9 +430,16 @@ impl<C: Core> Volume<C> {
 
     fn perform(&mut self, output: Output) {
         match output {
-            Output::Disk(request) => self.disk.start(&mut self.io, request),
-            Output::Send(session, message) => self.peers.send(&mut self.io, session, &message),
+            Output::Disk(request) => {
+                self.watch.disk_begins(&request);
+                self.disk.start(&mut self.io, request);
+            }
+            Output::Send(session, message) => {
+                self.watch.sent(&message);
+                self.peers.send(&mut self.io, session, &message);
+            }
             Output::Reply { conn, cookie, result } => {
+                self.clients.time_answer(conn, cookie, result.is_ok(), &self.watch);
                 if let Some(piece) = self.clients.reply(&mut self.io, conn, cookie, result) {
                     self.pending.push_back(Input::Client(ClientInput::Request(piece)));
                 }
@@ -448,8 +465,10 @@ impl<C: Core> Volume<C> {
     }
 
     /// The time that goes with an input: read now, after the input was reaped [R27].
-    fn input_time(&self) -> Nanos {
-        if mutated(Mutation::R27) { self.began } else { boottime_now() }
+    fn input_time(&mut self) -> Nanos {
+        let now = if mutated(Mutation::R27) { self.began } else { boottime_now() };
+        self.watch.set(now);
+        now
     }
 
     /// What is due by the clock; called once [`Self::deadline`] is over.
@@ -499,6 +518,7 @@ impl<C: Core> Volume<C> {
         }
         board.touched = false;
         board.at = now;
+        self.watch.held(self.clients.held());
         if status != **last {
             board.last = Arc::new(status);
             self.shared.publish(Arc::clone(&board.last));
@@ -549,6 +569,7 @@ impl<C: Core> Volume<C> {
     /// Closes every socket and waits until the kernel has given back what it can.
     fn shut_down(&mut self) {
         self.shared.close();
+        self.watch.held((0, None));
         for conn in self.clients.all() {
             self.clients.close(&mut self.io, conn, End::Server, "the volume stops");
         }

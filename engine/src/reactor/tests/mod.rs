@@ -6,6 +6,7 @@
 mod clients;
 mod disk;
 mod fairness;
+mod meters;
 mod open;
 mod peers;
 mod permission;

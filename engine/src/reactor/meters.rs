@@ -1,0 +1,278 @@
+//! How often and how long: what a volume's thread measures, for any thread to read.
+//!
+//! The [`Stopwatch`] sees what goes into the core and what comes out of it. It reads no clock: each time is the one
+//! that came with the core's last input. So a request costs it no system call, no lock and no allocation.
+//!
+//! Never does: changing what the volume does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::replica::{DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest};
+use crate::rising_map::RisingMap;
+use crate::tally::{Histogram, Tally};
+use crate::types::{Nanos, Reign};
+use crate::wire::PeerMsg;
+
+use super::client::{FrontOp, FrontRequest};
+
+/// Writes between replicas that are timed at once. Of more in flight, the later ones go untimed.
+const WRITES_TIMED: usize = 256;
+/// The same for flushes, of which a primary has one in flight.
+const FLUSHES_TIMED: usize = 4;
+/// A message that has had no acknowledgement for so long gives up its place.
+const GIVEN_UP: Duration = Duration::from_secs(60);
+
+/// What one replica has measured since its thread started.
+#[derive(Debug, Default)]
+pub struct Meters {
+    /// Clients' reads, from the whole request to its answer.
+    pub reads: Histogram,
+    /// Their writes, also of zeroes, and trims.
+    pub writes: Histogram,
+    /// Their flushes.
+    pub flushes: Histogram,
+    /// Bytes that clients have read.
+    pub read_bytes: Tally,
+    /// Bytes of content that they have written.
+    pub written_bytes: Tally,
+    /// Requests that the core answered with an error.
+    pub failed_requests: Tally,
+    /// Requests that the core has and has not answered; as old as the published status.
+    pub held_requests: Tally,
+    /// When the oldest of them came, by [`boottime_now`](super::boottime_now); 0 without one.
+    pub held_since: Tally,
+    /// Reads of the data object, for whomever.
+    pub disk_reads: Histogram,
+    /// Writes to it, also of zeroes.
+    pub disk_writes: Histogram,
+    /// Flushes of it.
+    pub disk_flushes: Histogram,
+    /// Durable writes of metadata.
+    pub metadata_writes: Histogram,
+    /// Disk operations that ended with an I/O error.
+    pub disk_errors: Tally,
+    /// Those that found no space.
+    pub disk_full: Tally,
+    /// As primary: from sending a write to each secondary's acknowledgement.
+    pub write_round_trips: Histogram,
+    /// The same for a flush.
+    pub flush_round_trips: Histogram,
+    /// As secondary: from receiving a write to acknowledging it. The rest of its round trip is the network's.
+    pub followed_writes: Histogram,
+    /// The same for a flush.
+    pub followed_flushes: Histogram,
+    /// Bytes of content that resyncs have sent from here.
+    pub resync_bytes: Tally,
+}
+
+/// A message that waits for acknowledgements.
+#[derive(Clone, Copy)]
+struct Awaited {
+    reign: Reign,
+    number: u64,
+    since: Nanos,
+    acks: u32,
+}
+
+/// Such messages, each in the place that its number gives it. In one reign a replica only sends or only receives them.
+struct Unacknowledged(Vec<Option<Awaited>>);
+
+impl Unacknowledged {
+    fn place(&mut self, number: u64) -> &mut Option<Awaited> {
+        let places = self.0.len() as u64;
+        &mut self.0[(number % places) as usize]
+    }
+
+    /// One that is there stays: if the newer one took its place, the slowest would never be timed.
+    fn begin(&mut self, reign: Reign, number: u64, now: Nanos) {
+        match self.place(number) {
+            Some(same) if (same.reign, same.number) == (reign, number) => same.acks += 1,
+            Some(other) if other.reign == reign && now.since(other.since) < GIVEN_UP => {}
+            place => *place = Some(Awaited { reign, number, since: now, acks: 1 }),
+        }
+    }
+
+    fn end(&mut self, reign: Reign, number: u64, now: Nanos, into: &Histogram) {
+        let place = self.place(number);
+        let Some(awaited) = place.as_mut().filter(|a| (a.reign, a.number) == (reign, number)) else { return };
+        into.record(now.since(awaited.since));
+        awaited.acks -= 1;
+        if awaited.acks == 0 {
+            *place = None;
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum DiskWork {
+    Read,
+    Write,
+    Flush,
+    Metadata,
+}
+
+/// Keeps the [`Meters`] of one volume, on its thread.
+pub(super) struct Stopwatch {
+    meters: Arc<Meters>,
+    now: Nanos,
+    disk: RisingMap<DiskOpId, (DiskWork, Nanos)>,
+    writes: Unacknowledged,
+    flushes: Unacknowledged,
+}
+
+impl Stopwatch {
+    pub(super) fn new(meters: Arc<Meters>, now: Nanos) -> Self {
+        let (writes, flushes) = (vec![None; WRITES_TIMED], vec![None; FLUSHES_TIMED]);
+        Self {
+            meters,
+            now,
+            disk: RisingMap::new(),
+            writes: Unacknowledged(writes),
+            flushes: Unacknowledged(flushes),
+        }
+    }
+
+    /// The core gets an input with this time.
+    pub(super) fn set(&mut self, now: Nanos) {
+        self.now = now;
+    }
+
+    /// A client's request, which the core got at `began`, is answered.
+    pub(super) fn answered(&self, request: &FrontRequest, began: Nanos, succeeded: bool) {
+        let meters = &*self.meters;
+        meters.failed_requests.add(u64::from(!succeeded));
+        let (histogram, bytes) = match request.op {
+            FrontOp::Read => (&meters.reads, Some(&meters.read_bytes)),
+            FrontOp::Write => (&meters.writes, Some(&meters.written_bytes)),
+            FrontOp::Trim | FrontOp::WriteZeroes => (&meters.writes, None),
+            FrontOp::Flush => (&meters.flushes, None),
+            FrontOp::Cache | FrontOp::BlockStatus => return,
+        };
+        histogram.record(self.now.since(began));
+        if let Some(bytes) = bytes.filter(|_| succeeded) {
+            bytes.add(request.len);
+        }
+    }
+
+    /// The core has so many requests, the oldest since then.
+    pub(super) fn held(&self, (count, since): (usize, Option<Nanos>)) {
+        self.meters.held_requests.set(count as u64);
+        self.meters.held_since.set(since.map_or(0, |since| since.0));
+    }
+
+    pub(super) fn disk_begins(&mut self, request: &DiskRequest) {
+        let work = match request.op {
+            DiskOp::Read { .. } => DiskWork::Read,
+            DiskOp::Write { .. } | DiskOp::Zero { .. } => DiskWork::Write,
+            DiskOp::Flush => DiskWork::Flush,
+            DiskOp::MetaWrite { .. } => DiskWork::Metadata,
+            _ => return,
+        };
+        self.disk.insert(request.id, (work, self.now));
+    }
+
+    pub(super) fn disk_ends(&mut self, done: &DiskDone) {
+        let meters = &*self.meters;
+        match done.result {
+            Ok(_) => {}
+            Err(DiskErrorKind::Io) => meters.disk_errors.add(1),
+            Err(DiskErrorKind::NoSpace) => meters.disk_full.add(1),
+        }
+        let Some((work, began)) = self.disk.remove(&done.id) else { return };
+        let histogram = match work {
+            DiskWork::Read => &meters.disk_reads,
+            DiskWork::Write => &meters.disk_writes,
+            DiskWork::Flush => &meters.disk_flushes,
+            DiskWork::Metadata => &meters.metadata_writes,
+        };
+        histogram.record(self.now.since(began));
+    }
+
+    pub(super) fn sent(&mut self, message: &PeerMsg) {
+        if let PeerMsg::Copy { payload, .. } = message {
+            self.meters.resync_bytes.add(u64::from(payload.len));
+        }
+        self.passes(message, |meters| (&meters.followed_writes, &meters.followed_flushes));
+    }
+
+    pub(super) fn received(&mut self, message: &PeerMsg) {
+        self.passes(message, |meters| (&meters.write_round_trips, &meters.flush_round_trips));
+    }
+
+    /// `acked`: where acknowledgements of writes and of flushes count that travel this way.
+    fn passes(&mut self, message: &PeerMsg, acked: impl FnOnce(&Meters) -> (&Histogram, &Histogram)) {
+        let (writes, flushes) = acked(&self.meters);
+        match *message {
+            PeerMsg::Write { reign, seq, .. } | PeerMsg::Zero { reign, seq, .. } => {
+                self.writes.begin(reign, seq.0, self.now);
+            }
+            PeerMsg::WriteAck { reign, seq } => self.writes.end(reign, seq.0, self.now, writes),
+            PeerMsg::Flush { reign, id } => self.flushes.begin(reign, id, self.now),
+            PeerMsg::FlushAck { reign, id } => self.flushes.end(reign, id, self.now, flushes),
+            _ => {}
+        }
+    }
+
+    /// A session is over: some acknowledgements never come.
+    pub(super) fn session_ends(&mut self) {
+        self.writes.0.fill(None);
+        self.flushes.0.fill(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{BlockRange, LogIndex, SlotSet};
+    use crate::wire::WriteSeq;
+
+    fn write(seq: u64) -> PeerMsg {
+        let (blocks, missing, config) = (BlockRange::between(0, 1), SlotSet(0), LogIndex(1));
+        PeerMsg::Zero { reign: Reign(1), seq: WriteSeq(seq), blocks, durable: false, missing, config }
+    }
+
+    fn ack(seq: u64) -> PeerMsg {
+        PeerMsg::WriteAck { reign: Reign(1), seq: WriteSeq(seq) }
+    }
+
+    fn times(histogram: &Histogram) -> (u64, u64) {
+        (histogram.read().count(), histogram.read().sum_ns)
+    }
+
+    #[test]
+    fn a_primary_times_the_round_trip_to_each_secondary_and_a_secondary_its_own_part() {
+        let meters = Arc::new(Meters::default());
+        let mut watch = Stopwatch::new(Arc::clone(&meters), Nanos(100));
+        watch.sent(&write(1));
+        watch.sent(&write(1));
+        for now in [110, 130, 1000] {
+            watch.set(Nanos(now));
+            watch.received(&ack(1));
+        }
+        assert_eq!(times(&meters.write_round_trips), (2, 40), "two were awaited");
+        watch.received(&PeerMsg::Flush { reign: Reign(2), id: 7 });
+        watch.set(Nanos(1005));
+        watch.sent(&PeerMsg::FlushAck { reign: Reign(2), id: 7 });
+        assert_eq!(times(&meters.followed_flushes), (1, 5));
+        assert_eq!([times(&meters.followed_writes), times(&meters.flush_round_trips)], [(0, 0); 2]);
+    }
+
+    #[test]
+    fn a_slow_write_keeps_its_place_until_its_session_ends() {
+        let meters = Arc::new(Meters::default());
+        let mut watch = Stopwatch::new(Arc::clone(&meters), Nanos(0));
+        let (places, now) = (WRITES_TIMED as u64, Nanos(500));
+        watch.sent(&write(1));
+        watch.sent(&write(2));
+        watch.set(now);
+        watch.sent(&write(1 + places));
+        watch.received(&ack(1 + places));
+        watch.received(&ack(1));
+        assert_eq!(times(&meters.write_round_trips), (1, 500));
+        watch.session_ends();
+        watch.sent(&write(2 + places));
+        watch.received(&ack(2 + places));
+        assert_eq!(times(&meters.write_round_trips), (2, 500));
+    }
+}
