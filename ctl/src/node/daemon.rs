@@ -35,6 +35,7 @@ use super::attachments::Attachments;
 use super::creations::Creations;
 use super::files::{self, FilesError, Nature};
 use super::is_full;
+use super::metrics::Metrics;
 use super::refusals::Refusals;
 use super::sessions;
 use super::status::{OwnReplica, OwnReplicas, node_name};
@@ -73,6 +74,8 @@ pub struct Node {
     given_up: Mutex<BTreeSet<VolumeId>>,
     /// Creations of volumes that take disks here.
     pub creations: Creations,
+    /// What `/metrics` keeps between scrapes.
+    pub metrics: Metrics,
     stopping: AtomicBool,
 }
 
@@ -180,6 +183,7 @@ impl Node {
             volumes: Mutex::default(),
             given_up: Mutex::default(),
             creations: Creations::default(),
+            metrics: Metrics::default(),
             stopping: AtomicBool::new(false),
         })
     }

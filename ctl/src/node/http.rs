@@ -53,6 +53,9 @@ async fn connection(mut stream: TcpStream, node: Arc<Node>) -> std::io::Result<(
     loop {
         let read = stream.read(&mut bytes[filled..]).await?;
         filled += read;
+        if let Some(scrape) = super::metrics::Scrape::of(&bytes[..filled]) {
+            return scrape.answer(&node, stream).await;
+        }
         let state = node.state();
         if let Some(answer) =
             answer(&bytes[..filled], read == 0, has_lease(&node).then_some((&state, node.config.id)))

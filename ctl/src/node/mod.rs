@@ -21,6 +21,7 @@ pub mod http;
 pub mod init;
 pub mod lease_watch;
 pub mod measure;
+pub mod metrics;
 pub mod notices;
 pub mod operate;
 pub mod orphan_files;

@@ -157,7 +157,8 @@ impl Gathered<'_> {
         }
     }
 
-    fn volume(&self, v: &VolumeRecord) -> VolumeView {
+    /// One volume of it.
+    pub fn volume(&self, v: &VolumeRecord) -> VolumeView {
         let primary = self.primary_status(v);
         let in_sync: Vec<String> = v
             .in_sync

@@ -55,8 +55,8 @@ pub use failover::{Decisions, Failover, NodeReport, Reports, VolumeReport};
 pub use lease::{Grant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
 pub use node::{
-    AdminHandler, Control, ControlOptions, Founder, LeaderView, Missing, boot_time, init, init_in, start,
-    start_in,
+    AdminHandler, Control, ControlOptions, Counts, Founder, LeaderView, Missing, boot_time, init, init_in,
+    start, start_in,
 };
 pub use recover::{RECOVERED_EPOCH_STEP, RecoverReport, RecoveredVolume, recover_force, recover_force_in};
 pub use rpc::ADMIN_BYTES_MAX;

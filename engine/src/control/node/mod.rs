@@ -5,6 +5,7 @@
 //! never touches block data, and knows of replicas only what their reactors report.
 
 mod bootstrap;
+mod counts;
 mod elections;
 mod inner;
 mod leader;
@@ -37,6 +38,7 @@ use super::state::{ClusterState, NodeAddrs, NodeKind, StoreId};
 use super::{runtime, store};
 
 pub use bootstrap::Missing;
+pub use counts::Counts;
 use inner::Inner;
 
 /// How long an admin call to another node may take.

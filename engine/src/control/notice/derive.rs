@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{LogIndex, NodeId, ProposalKind};
+use crate::types::{LogIndex, NodeId, ProposalKind, VolumeId};
 
 use super::super::command::ClusterOp;
 use super::super::service::{Failures, Service};
@@ -22,19 +22,27 @@ pub(in super::super) struct ServiceBefore {
     given_up: bool,
 }
 
+/// The volume whose primary or members a command may change; and why its primary changes, if nobody planned that.
+pub(in super::super) fn change_of_volume(op: &ClusterOp) -> Option<(VolumeId, Option<&'static str>)> {
+    let (volume, cause) = match op {
+        ClusterOp::Promote { volume, operator, .. } => (volume, (!operator).then_some("the lease ended")),
+        ClusterOp::PromoteRestarted { volume, operator, .. } => {
+            (volume, (!operator).then_some("all replicas that were in sync restarted"))
+        }
+        ClusterOp::ForcePromote { volume, .. } => (volume, Some("an operator forced it")),
+        ClusterOp::Propose(p) => {
+            (&p.volume, matches!(p.kind, ProposalKind::HandOver(_)).then_some("the replica failed"))
+        }
+        _ => return None,
+    };
+    Some((*volume, cause))
+}
+
 impl Before {
     /// `None` if notifications are off, or the command never causes one.
     pub(in super::super) fn of(state: &ClusterState, op: &ClusterOp) -> Option<Self> {
         state.outbox.as_ref()?;
         let (volume, cause) = match op {
-            ClusterOp::Promote { volume, operator, .. } => (volume, (!operator).then_some("the lease ended")),
-            ClusterOp::PromoteRestarted { volume, operator, .. } => {
-                (volume, (!operator).then_some("all replicas that were in sync restarted"))
-            }
-            ClusterOp::ForcePromote { volume, .. } => (volume, Some("an operator forced it")),
-            ClusterOp::Propose(p) => {
-                (&p.volume, matches!(p.kind, ProposalKind::HandOver(_)).then_some("the replica failed"))
-            }
             ClusterOp::Service(_) | ClusterOp::RemoveNode { .. } => {
                 let before = |service: &Service| ServiceBefore {
                     run: service.run.as_ref().map(|run| run.id),
@@ -44,9 +52,9 @@ impl Before {
                 let all = state.services.by_name.iter();
                 return Some(Self::Services(all.map(|(name, s)| (name.clone(), before(s))).collect()));
             }
-            _ => return None,
+            op => change_of_volume(op)?,
         };
-        Some(Self::Volume(Box::new(state.volumes.get(volume)?.clone()), cause))
+        Some(Self::Volume(Box::new(state.volumes.get(&volume)?.clone()), cause))
     }
 
     /// Puts what has changed since into the outbox.

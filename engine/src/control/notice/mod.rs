@@ -21,7 +21,7 @@ use super::command::NOT_YET;
 use super::level::Level;
 use super::state::{ClusterState, NAME_LEN_MAX};
 
-pub(super) use derive::Before;
+pub(super) use derive::{Before, change_of_volume};
 pub use outbox::{Outbox, Queue};
 pub use settings::{Channel, INTERVAL_DEFAULT, Secret, Settings, url_parts};
 

@@ -17,6 +17,7 @@ use super::super::raft::{
     Entry, LogId, Response, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig, leadership_of,
 };
 use super::super::state::ClusterState;
+use super::failovers::Failovers;
 use super::log::storage_error;
 use super::{Machine, StoreHandle};
 
@@ -94,7 +95,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut next = self.machine.clone();
         let mut responses = Vec::new();
         for entry in entries {
+            let failover = Failovers::meant_by(&entry, &next.state);
             responses.push(Self::apply_entry(&mut next, entry));
+            if let Some(failover) = failover {
+                self.store.failovers().count(failover, &next.state);
+            }
             self.env.applied(&next.state);
         }
         let copy = next.clone();

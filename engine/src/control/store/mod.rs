@@ -7,6 +7,7 @@
 mod backend;
 mod boot;
 mod db;
+mod failovers;
 mod log;
 mod machine;
 mod pace;

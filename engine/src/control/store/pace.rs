@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::tally::Histogram;
+
 use super::super::runtime::Instant;
 
 /// Writes that are looked at: few enough to notice that a disk has changed.
@@ -14,6 +16,8 @@ pub(super) struct Pace {
     since: Option<Instant>,
     /// Time for each flush of the last writes, the newest last.
     flushes: VecDeque<Duration>,
+    /// The same for all writes.
+    pub(super) all: Histogram,
 }
 
 impl Pace {
@@ -30,6 +34,7 @@ impl Pace {
                 self.flushes.pop_front();
             }
             self.flushes.push_back((now - since) / flushes);
+            self.all.record((now - since) / flushes);
         }
     }
 

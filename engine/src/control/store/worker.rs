@@ -7,16 +7,19 @@
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::tally::Durations;
 
 use super::super::environment::Environment;
 use super::super::lock;
 use super::super::raft::Vote;
 use super::super::runtime::Instant;
 use super::db::{Db, DbError};
+use super::failovers::Failovers;
 use super::pace::Pace;
 
 /// Jobs queued at once; beyond, whoever asks waits.
@@ -33,6 +36,7 @@ struct Known {
     /// The last index that Raft has said is committed.
     committed: AtomicU64,
     pace: Mutex<Pace>,
+    failovers: Mutex<Failovers>,
 }
 
 /// The owner of a store: runs its jobs in order, and closes it when the last handle is dropped.
@@ -102,6 +106,7 @@ impl StoreHandle {
             vote: Mutex::new(db.vote()?.unwrap_or_default()),
             committed: AtomicU64::new(committed),
             pace: Mutex::default(),
+            failovers: Mutex::default(),
         });
         env.start_store(StoreWorker { db, queue, closed, known: Arc::clone(&known) })?;
         Ok((Self { jobs, known }, on_close))
@@ -126,6 +131,16 @@ impl StoreHandle {
     /// How long a flush takes here as a rule; zero until there was one.
     pub(in super::super) fn flush_time(&self) -> Duration {
         lock(&self.known.pace).flush_time()
+    }
+
+    /// The same for each write since the start.
+    pub(in super::super) fn flush_times(&self) -> Durations {
+        lock(&self.known.pace).all.read()
+    }
+
+    /// The failovers that were applied since the start.
+    pub(in super::super) fn failovers(&self) -> MutexGuard<'_, Failovers> {
+        lock(&self.known.failovers)
     }
 
     pub(super) async fn keep_vote(&self, vote: Vote) -> io::Result<()> {

@@ -1,0 +1,176 @@
+//! The metrics of volumes, and of their replicas on this node.
+//!
+//! Buckets make most of the lines. So only clients' requests have a histogram for each volume; each stage has one for
+//! the node, and a sum and a count for each volume. What a replica has never done has no series.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use blkrepl_engine::control::{ClusterState, Counts};
+use blkrepl_engine::reactor::{Meters, boottime_now};
+use blkrepl_engine::tally::{Durations, Histogram};
+use blkrepl_engine::types::{Health, Nanos, ReplicaStatus, Role};
+
+use super::sheet::{Sheet, seconds};
+use crate::admin::VolumeView;
+use crate::node::daemon::Node;
+use crate::node::status::{Gathered, OwnReplica, OwnReplicas, node_name};
+
+/// A part of a request's way: its labels `stage` and `op`, and where it is measured.
+type Stage = (&'static str, &'static str, fn(&Meters) -> &Histogram);
+
+const STAGES: [Stage; 8] = [
+    ("disk", "read", |meters| &meters.disk_reads),
+    ("disk", "write", |meters| &meters.disk_writes),
+    ("disk", "flush", |meters| &meters.disk_flushes),
+    ("metadata", "write", |meters| &meters.metadata_writes),
+    ("round_trip", "write", |meters| &meters.write_round_trips),
+    ("round_trip", "flush", |meters| &meters.flush_round_trips),
+    ("secondary", "write", |meters| &meters.followed_writes),
+    ("secondary", "flush", |meters| &meters.followed_flushes),
+];
+
+/// The label of a volume.
+type Volume<'a> = (&'static str, &'a str);
+
+pub(super) fn fill(
+    sheet: &mut Sheet,
+    node: &Node,
+    state: &ClusterState,
+    own: OwnReplicas,
+    counts: &Counts,
+    totals: &mut StageTotals,
+) {
+    let (me, my_name) = (node.me(), node.config.name.as_str());
+    let answers = BTreeMap::from([(me.node, own)]);
+    let gathered = Gathered { state, me, my_name, leader: None, voters: BTreeSet::new(), answers };
+    let mut running = Vec::new();
+    for record in state.volumes.values() {
+        let (volume, view) = (("volume", record.name.as_str()), gathered.volume(record));
+        whole(sheet, volume, &view);
+        let Some(here) = view.replicas.iter().find(|replica| replica.node == my_name) else { continue };
+        for word in ["in_sync", "resyncing", "disconnected", "failed"] {
+            let help = "1 for the state that this node's replica is in.";
+            sheet.flag("replica_state", &[volume, ("state", word)], here.state == word, help);
+        }
+        let failovers = counts.failovers.get(&record.id).copied().unwrap_or_default();
+        let help = "Unplanned changes of primary that gave the volume to this node.";
+        sheet.counter("failovers", &[volume], failovers as f64, help);
+        let own = gathered.answers.get(&me.node).and_then(|own| own.of(record.id));
+        let help = "0 if this node's replica has failed, is not open, or its disk hangs.";
+        sheet.flag("replica_healthy", &[volume], own.is_some_and(is_healthy), help);
+        if let Some(status) = own.and_then(|own| own.status.as_ref()).filter(|s| s.role == Role::Primary) {
+            peers(sheet, volume, status, state);
+        }
+        if let Some(handle) = node.handle(record.id) {
+            requests(sheet, volume, handle.meters());
+            stages(sheet, volume, handle.meters());
+            running.push(Arc::clone(handle.meters()));
+        }
+    }
+    for ((stage, op, _), all) in STAGES.into_iter().zip(totals.read(running)) {
+        let help = "Time for a stage of a request's way, over all replicas of this node.";
+        sheet.histogram("stage_duration_seconds", &[("stage", stage), ("op", op)], all, help);
+    }
+}
+
+fn is_healthy(own: &OwnReplica) -> bool {
+    own.failure.is_none() && own.status.as_ref().is_some_and(|status| status.health == Health::Healthy)
+}
+
+/// What every node says, also a witness.
+fn whole(sheet: &mut Sheet, volume: Volume<'_>, view: &VolumeView) {
+    let labels = &[volume];
+    sheet.flag("volume_serving", labels, view.serving, "1 if this node serves the volume.");
+    sheet.flag(
+        "volume_demoted",
+        labels,
+        view.demoted,
+        "1 if an operator has taken the volume out of service.",
+    );
+    sheet.gauge("volume_size_bytes", labels, view.size as f64, "Size of the volume.");
+    sheet.gauge("volume_replicas", labels, view.replicas.len() as f64, "Replicas of the volume.");
+    let help = "Replicas that hold every acknowledged write, as far as this node knows.";
+    sheet.gauge("volume_replicas_in_sync", labels, view.in_sync.len() as f64, help);
+}
+
+/// What the primary says of the other replicas.
+fn peers(sheet: &mut Sheet, volume: Volume<'_>, status: &ReplicaStatus, state: &ClusterState) {
+    for peer in &status.peers {
+        let name = node_name(state, peer.node);
+        let labels = &[volume, ("peer", &name)];
+        sheet.flag(
+            "peer_connected",
+            labels,
+            peer.connected,
+            "1 if the primary has a session to another replica.",
+        );
+        let help = "Bytes that another replica lacks, as the primary counts them.";
+        sheet.gauge("peer_lag_bytes", labels, peer.dirty_bytes as f64, help);
+        let left = peer.resync.map_or(0, |resync| resync.total_bytes.saturating_sub(resync.done_bytes));
+        let help = "Bytes that a resync has still to compare or copy; 0 without one.";
+        sheet.gauge("resync_remaining_bytes", labels, left as f64, help);
+    }
+}
+
+fn requests(sheet: &mut Sheet, volume: Volume<'_>, meters: &Meters) {
+    let labels = &[volume];
+    for (op, histogram) in [("read", &meters.reads), ("write", &meters.writes), ("flush", &meters.flushes)] {
+        let all = histogram.read();
+        if all.count() > 0 {
+            let help = "Time from a client's whole request to its answer.";
+            sheet.histogram("request_duration_seconds", &[volume, ("op", op)], all, help);
+        }
+    }
+    sheet.counter("read_bytes", labels, meters.read_bytes.get() as f64, "Bytes that clients have read here.");
+    let help = "Bytes that clients have written here, without trims and zeroes.";
+    sheet.counter("written_bytes", labels, meters.written_bytes.get() as f64, help);
+    let help = "Valid requests that were answered with an error.";
+    sheet.counter("request_errors", labels, meters.failed_requests.get() as f64, help);
+    let help = "Requests that the replica has taken and not answered.";
+    sheet.gauge("held_requests", labels, meters.held_requests.get() as f64, help);
+    let since = meters.held_since.get();
+    let age = if since == 0 { 0.0 } else { boottime_now().since(Nanos(since)).as_secs_f64() };
+    sheet.gauge("held_request_age_seconds", labels, age, "Age of the oldest held request; 0 without one.");
+}
+
+fn stages(sheet: &mut Sheet, volume: Volume<'_>, meters: &Meters) {
+    for (stage, op, histogram) in STAGES {
+        let (all, labels) = (histogram(meters).read(), &[volume, ("stage", stage), ("op", op)]);
+        if all.count() > 0 {
+            let help = "Time that a replica has spent in a stage, added up.";
+            sheet.counter("replica_stage_seconds", labels, seconds(all.sum_ns), help);
+            let help = "Operations of a replica that have passed a stage.";
+            sheet.counter("replica_stage_operations", labels, all.count() as f64, help);
+        }
+    }
+    for (kind, count) in [("io", &meters.disk_errors), ("no_space", &meters.disk_full)] {
+        let help = "Operations that a replica's disk has refused.";
+        sheet.counter("disk_errors", &[volume, ("kind", kind)], count.get() as f64, help);
+    }
+    let help = "Bytes that resyncs have sent from this node.";
+    sheet.counter("resync_sent_bytes", &[volume], meters.resync_bytes.get() as f64, help);
+}
+
+/// The stages of all replicas together. What a replica has added stays when it goes, or the counters would fall.
+#[derive(Default)]
+pub(super) struct StageTotals {
+    running: Vec<Arc<Meters>>,
+    gone: [Durations; STAGES.len()],
+}
+
+impl StageTotals {
+    fn read(&mut self, running: Vec<Arc<Meters>>) -> [Durations; STAGES.len()] {
+        let add = |totals: &mut [Durations], meters: &Meters| {
+            totals.iter_mut().zip(STAGES).for_each(|(total, (.., of))| total.add(&of(meters).read()));
+        };
+        for before in std::mem::replace(&mut self.running, running) {
+            if !self.running.iter().any(|meters| Arc::ptr_eq(meters, &before)) {
+                add(&mut self.gone, &before);
+            }
+        }
+        let mut totals = self.gone;
+        self.running.iter().for_each(|meters| add(&mut totals, meters));
+        totals
+    }
+}
