@@ -99,6 +99,8 @@ pub enum Command {
     /// Tell somebody of failures, by mail, webhook or command.
     #[command(subcommand)]
     Notify(NotifyCommand),
+    /// Judge the cluster for Nagios and its heirs: one line; exit code 0 ok, 1 warning, 2 critical, 3 unknown.
+    Check(crate::check::CheckArgs),
     /// Show the events of the asked node.
     Events(EventsArgs),
     /// Show what the asked node logs, or change that for a while.

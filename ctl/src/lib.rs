@@ -16,6 +16,7 @@
 
 pub mod admin;
 pub mod bench;
+pub mod check;
 pub mod cli;
 pub mod client;
 pub mod config;

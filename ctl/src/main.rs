@@ -9,5 +9,6 @@ use clap::Parser;
 fn main() -> ExitCode {
     // Before anything else: no other thread runs, and nothing was opened.
     let passed = listen_fds::take();
-    blkrepl_ctl::run::main(blkrepl_ctl::cli::Cli::parse(), passed)
+    let cli = blkrepl_ctl::cli::Cli::try_parse().unwrap_or_else(|error| blkrepl_ctl::check::exit_for(&error));
+    blkrepl_ctl::run::main(cli, passed)
 }

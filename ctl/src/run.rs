@@ -46,6 +46,9 @@ pub fn main(cli: Cli, passed: Result<Vec<Passed>, String>) -> ExitCode {
         Ok(()) => ExitCode::from(EXIT_DONE),
         Err(error) if is_broken_pipe(&error) => ExitCode::from(EXIT_DONE),
         Err(error) => {
+            if let Some(crate::check::NotOk(code)) = error.downcast_ref() {
+                return ExitCode::from(*code);
+            }
             if let Some(refusal) = error.downcast_ref::<Refusal>().filter(|_| cli.json) {
                 // The reason is on standard error, too.
                 let _unread = print(&cli, &Reply::from(refusal.clone()), String::new);
@@ -136,6 +139,7 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             supervise::run(dir)
         }
         Command::Notify(command) => notify(cli, command),
+        Command::Check(args) => Ok(crate::check::run(cli, args)?),
         Command::Events(args) => events(cli, args),
         Command::Log(args) => log_levels(cli, args),
         Command::Why(args) => show(cli, diagnose::why(&cli.admin_socket(), args)?),

@@ -1,0 +1,212 @@
+//! What a status comes to for a monitor. Pure: a status in, a state and a line out.
+
+use crate::admin::services::ServiceState;
+use crate::admin::{NodeView, SLOW_FLUSH_MS, StatusView, VolumeView};
+use crate::process::size::bytes;
+
+/// Names that one finding lists; the others are counted.
+const NAMES_MAX: usize = 3;
+
+/// The states of a plugin, numbered as its exit codes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Ok = 0,
+    Warning = 1,
+    Critical = 2,
+    Unknown = 3,
+}
+
+impl State {
+    pub(super) fn word(self) -> &'static str {
+        match self {
+            Self::Ok => "OK",
+            Self::Warning => "WARNING",
+            Self::Critical => "CRITICAL",
+            Self::Unknown => "UNKNOWN",
+        }
+    }
+}
+
+/// The result of a check.
+#[derive(Debug)]
+pub(super) struct Verdict {
+    pub(super) state: State,
+    pub(super) text: String,
+    /// Performance data, each as `label=value;warning;critical;least;most`.
+    figures: Vec<String>,
+}
+
+impl Verdict {
+    pub(super) fn unknown(why: &str) -> Self {
+        Self { state: State::Unknown, text: why.into(), figures: Vec::new() }
+    }
+
+    pub(super) fn of_cluster(view: &StatusView) -> Self {
+        let volumes = |is: fn(&VolumeView) -> bool| names(view.volumes.iter().filter(|v| is(v)), |v| &v.name);
+        let nodes = |is: fn(&NodeView) -> bool| names(view.nodes.iter().filter(|n| is(n)), |n| &n.name);
+        let (unserved, demoted) = (volumes(|v| !v.serving && !v.demoted), volumes(|v| v.demoted));
+        let degraded = volumes(|v| v.serving && is_degraded(v));
+        let failed = volumes(|v| v.replicas.iter().any(|r| r.state == "failed"));
+        let (down, slow) = (nodes(|n| !n.reachable), nodes(|n| n.control_flush_ms >= Some(SLOW_FLUSH_MS)));
+        let idle =
+            view.services.iter().filter(|s| matches!(s.state, ServiceState::Waiting | ServiceState::Failed));
+        let idle = names(idle, |s| &s.name);
+        let why = |volumes: &[&str]| format!("why {}", volumes.first().unwrap_or(&""));
+        let show = format!("service show {}", idle.first().unwrap_or(&""));
+        // The worst first.
+        let findings = [
+            (State::Critical, lack_of_quorum(view), "status".into()),
+            (State::Critical, finding("not served", &unserved), why(&unserved)),
+            (State::Critical, finding("service down", &idle), show),
+            (State::Warning, finding("node unreachable", &down), "status".into()),
+            (State::Warning, finding("replica failed", &failed), why(&failed)),
+            (State::Warning, finding("degraded", &degraded), why(&degraded)),
+            (State::Warning, finding("slow control store", &slow), "doctor".into()),
+        ];
+        let found: Vec<_> =
+            findings.into_iter().filter_map(|(s, text, next)| Some((s, text?, next))).collect();
+        let (count, served) = (view.volumes.len(), volumes(|v| v.serving).len());
+        let (state, text) = if let Some((state, _, next)) = found.first() {
+            let all: Vec<&str> = found.iter().map(|(_, text, _)| text.as_str()).collect();
+            (*state, format!("{}; see `blkrepl {next}`", all.join("; ")))
+        } else {
+            let more = finding("; demoted", &demoted).unwrap_or_default();
+            (State::Ok, format!("volumes served and in sync: {served}; nodes up: {}{more}", view.nodes.len()))
+        };
+        let figures = vec![
+            format!("volumes={count};;;0"),
+            format!("unserved={};;0;0;{count}", unserved.len()),
+            format!("degraded={};0;;0;{count}", degraded.len()),
+            format!("nodes_down={};0;;0;{}", down.len(), view.nodes.len()),
+            format!("services_down={};;0;0;{}", idle.len(), view.services.len()),
+            format!("lag={}B;;;0", view.volumes.iter().map(lag).fold(0, u64::saturating_add)),
+        ];
+        Self { state, text, figures }
+    }
+
+    pub(super) fn of_volume(view: &StatusView, name: &str) -> Self {
+        let Some(v) = view.volumes.iter().find(|v| v.name == name) else {
+            return Self::unknown(&format!("no volume is named '{name}'; see `blkrepl volume list`"));
+        };
+        let (in_sync, count) = (v.in_sync.len(), v.replicas.len());
+        let primary = v.primary.as_deref().unwrap_or("-");
+        let served = format!("{name} is served by {primary}; replicas in sync: {in_sync} of {count}");
+        let (state, mut text) = if v.demoted {
+            (State::Warning, format!("{name} was demoted by an operator"))
+        } else if !v.serving {
+            (State::Critical, format!("{name} is not served: {}", v.note.as_deref().unwrap_or("no primary")))
+        } else if is_degraded(v) {
+            let behind = v.replicas.iter().filter(|r| r.state != "in_sync").map(|r| {
+                let lacks =
+                    r.dirty_bytes.filter(|lacks| *lacks > 0).map(|lacks| format!(", lacks {}", bytes(lacks)));
+                format!("; {} is {}{}", r.node, r.state, lacks.unwrap_or_default())
+            });
+            (State::Warning, served + &behind.collect::<String>())
+        } else {
+            (State::Ok, served)
+        };
+        if state != State::Ok {
+            text += &format!("; see `blkrepl why {name}`");
+        }
+        let figures = vec![format!("in_sync={in_sync};{count}:;;0;{count}"), format!("lag={}B;;;0", lag(v))];
+        Self { state, text, figures }
+    }
+
+    /// In it a bar begins the performance data, so the text has none.
+    pub(super) fn line(&self) -> String {
+        let text = self.text.replace(|c: char| c == '|' || c.is_control(), " ");
+        let figures =
+            if self.figures.is_empty() { String::new() } else { format!(" | {}", self.figures.join(" ")) };
+        format!("BLKREPL {} - {text}{figures}", self.state.word())
+    }
+}
+
+/// A member that is gone stays in the in-sync set until its removal is committed.
+fn is_degraded(volume: &VolumeView) -> bool {
+    volume.degraded || volume.replicas.iter().any(|replica| replica.state != "in_sync")
+}
+
+/// Bytes that the replicas of a volume are known to lack.
+fn lag(volume: &VolumeView) -> u64 {
+    volume.replicas.iter().filter_map(|replica| replica.dirty_bytes).fold(0, u64::saturating_add)
+}
+
+fn lack_of_quorum(view: &StatusView) -> Option<String> {
+    if view.cluster.is_none() {
+        return Some("the cluster is not formed".into());
+    }
+    // A node of the first release does not say who votes.
+    let voters = || view.nodes.iter().filter(|node| node.votes);
+    let (all, reached) = (voters().count(), voters().filter(|node| node.reachable).count());
+    (all > 0 && reached * 2 <= all)
+        .then(|| format!("no quorum: {} reaches {reached} of {all} voters", view.asked))
+}
+
+fn names<'a, T: 'a>(all: impl Iterator<Item = &'a T>, name: fn(&T) -> &String) -> Vec<&'a str> {
+    all.map(|one| name(one).as_str()).collect()
+}
+
+/// What is wrong with whom; `None` if with nobody.
+fn finding(what: &str, names: &[&str]) -> Option<String> {
+    let (told, more) = names.split_at(names.len().min(NAMES_MAX));
+    let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+    (!told.is_empty()).then(|| format!("{what}: {}{more}", told.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::admin::render::tests::sample;
+
+    /// Three voters, and so many volumes that are served while n1 lacks 3 MiB of each.
+    fn cluster(volumes: usize) -> StatusView {
+        let node = |id: u64| {
+            json!({"id": id, "name": format!("n{id}"), "kind": "data", "reachable": true, "leader": false,
+                "boot": 1, "control": "", "peer": "", "nbd": "", "votes": true})
+        };
+        let volumes: Vec<_> =
+            (0..volumes).map(|n| VolumeView { name: format!("v{n}"), ..sample() }).collect();
+        let view = json!({"cluster": "c", "asked": "n2", "leader": "n2", "nodes": ([1, 2, 3].map(node)),
+            "volumes": volumes});
+        serde_json::from_value(view).unwrap()
+    }
+
+    #[test]
+    fn fifty_volumes_in_trouble_make_a_short_line_with_the_worst_first() {
+        let mut view = cluster(50);
+        view.volumes[7].serving = false;
+        assert_eq!(
+            Verdict::of_cluster(&view).line(),
+            "BLKREPL CRITICAL - not served: v7; degraded: v0, v1, v2 and 46 more; see `blkrepl why v7` | \
+             volumes=50;;;0 unserved=1;;0;0;50 degraded=49;0;;0;50 nodes_down=0;0;;0;3 services_down=0;;0;0;0 \
+             lag=157286400B;;;0"
+        );
+    }
+
+    #[test]
+    fn a_demoted_volume_is_a_warning_only_to_whoever_asks_for_it() {
+        let mut view = cluster(1);
+        (view.volumes[0].serving, view.volumes[0].demoted) = (false, true);
+        let whole = Verdict::of_cluster(&view);
+        assert!(whole.state == State::Ok && whole.text.ends_with("; demoted: v0"), "{whole:?}");
+        assert_eq!(Verdict::of_volume(&view, "v0").state, State::Warning);
+    }
+
+    #[test]
+    fn a_cluster_without_volumes_is_judged_by_its_voters() {
+        let mut view = cluster(0);
+        let states = [0, 2].map(|node| {
+            view.nodes[node].reachable = false;
+            Verdict::of_cluster(&view).state
+        });
+        assert_eq!(states, [State::Warning, State::Critical]);
+    }
+
+    #[test]
+    fn no_name_breaks_the_line_or_begins_its_figures() {
+        let line = Verdict::of_volume(&cluster(1), "a|b\nc").line();
+        assert_eq!(line, "BLKREPL UNKNOWN - no volume is named 'a b c'; see `blkrepl volume list`");
+    }
+}
