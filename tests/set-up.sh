@@ -98,6 +98,22 @@ unpack_qemu() {
     PATH=$PATH:$target/qemu/bin
 }
 
+# Prometheus is only unpacked below the target directory: its package would start a daemon on every address.
+unpack_prometheus() {
+    local package dir=$target/prometheus
+    PATH=$PATH:$dir/usr/bin
+    wanted monitoring && ! { has prometheus && has promtool; } || return 0
+    [ "$install" = yes ] && [ "$(id -u)" -eq 0 ] && has apt-get || return 0
+    apt-cache show prometheus >/dev/null 2>&1 || apt-get update -q >>"$1" 2>&1
+    mkdir -p "$dir"
+    # In some releases promtool is a package of its own.
+    for package in prometheus promtool; do
+        has "$package" ||
+            (cd "$dir" && apt-get download -q "$package" && dpkg-deb -x ./*.deb . && rm -f ./*.deb) >>"$1" 2>&1 ||
+            echo "$package could not be fetched, see $1"
+    done
+}
+
 # install_packages LOG PACKAGE...: those of them that there are, and that leave in place what is installed.
 install_packages() {
     local package known=() log=$1
@@ -131,6 +147,7 @@ set_up() {
     if [ ${#missing[@]} -gt 0 ]; then
         echo "not installed (as root: apt-get install ${missing[*]}); what needs them is skipped"
     fi
+    unpack_prometheus "$log"
     fetch_guest_kernel "$log"
     build_guest_system "$log"
     if ! command -v cargo >/dev/null 2>&1; then

@@ -1,0 +1,108 @@
+# Alert rules of Prometheus for blkrepl. Scrape every node, witnesses too, under the job name `blkrepl`.
+# With several clusters, give the targets of each a label `cluster`.
+groups:
+  - name: blkrepl
+    rules:
+      - alert: BlkreplVolumeNotServed
+        expr: |
+          max by (job, cluster, volume) (blkrepl_volume_serving) == 0
+          unless min by (job, cluster, volume) (blkrepl_volume_demoted) == 1
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "No node serves volume {{ $labels.volume }}."
+          description: "Its clients wait or fail. Next: blkrepl why {{ $labels.volume }}"
+
+      - alert: BlkreplRequestsHeld
+        expr: blkrepl_held_request_age_seconds > 5
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Requests to volume {{ $labels.volume }} wait on {{ $labels.node }}."
+          description: "The oldest has waited {{ $value | humanizeDuration }}. Next: blkrepl why {{ $labels.volume }}"
+
+      - alert: BlkreplNoLease
+        expr: blkrepl_lease_valid == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.node }} reaches no quorum."
+          description: "It can serve no volume and run no service. Next, on that node: blkrepl status"
+
+      - alert: BlkreplServiceDown
+        expr: max by (job, cluster, service) (blkrepl_service_state{state=~"waiting|failed"}) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Service {{ $labels.service }} runs nowhere."
+          description: "No node can start it, or it failed on all. Next: blkrepl service show {{ $labels.service }}"
+
+      - alert: BlkreplNodeDown
+        expr: up{job="blkrepl"} == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node at {{ $labels.instance }} does not answer."
+          description: "One more failure may stop the cluster. Next, on another node: blkrepl status"
+
+      # Only the primary's word counts: a node that is cut off does not know what has changed.
+      - alert: BlkreplVolumeDegraded
+        expr: |
+          max by (job, cluster, volume) (
+            (blkrepl_volume_replicas - blkrepl_volume_replicas_in_sync) and blkrepl_volume_serving == 1
+          ) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Volume {{ $labels.volume }} is degraded."
+          description: "Replicas that are not in sync: {{ $value }}. Next: blkrepl why {{ $labels.volume }}"
+
+      - alert: BlkreplReplicaUnhealthy
+        expr: blkrepl_replica_healthy == 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The replica of volume {{ $labels.volume }} on {{ $labels.node }} has failed or hangs."
+          description: "It cannot take over. Next: blkrepl why {{ $labels.volume }} {{ $labels.node }}"
+
+      # Also errors that no client saw, because another replica supplied the block.
+      - alert: BlkreplDiskErrors
+        expr: increase(blkrepl_disk_errors_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of volume {{ $labels.volume }} on {{ $labels.node }} reported errors ({{ $labels.kind }})."
+          description: "Look at the disk. Next: blkrepl volume verify {{ $labels.volume }}"
+
+      - alert: BlkreplFailover
+        expr: increase(blkrepl_failovers_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Volume {{ $labels.volume }} failed over to {{ $labels.node }}."
+          description: "Nobody planned this. Next, on that node: blkrepl events"
+
+      - alert: BlkreplControlStoreSlow
+        expr: blkrepl_control_flush_recent_seconds >= 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A flush of the control store of {{ $labels.node }} takes {{ $value | humanizeDuration }}."
+          description: "Elections and failovers take longer. Next, on that node: blkrepl doctor"
+
+      # Nodes renew their own certificates.
+      - alert: BlkreplClientCertificateEnds
+        expr: max by (job, cluster, client) (blkrepl_client_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "The certificate of client {{ $labels.client }} ends within 14 days, or has ended."
+          description: "After that it cannot reconnect. Next: blkrepl client add {{ $labels.client }} --replace"
