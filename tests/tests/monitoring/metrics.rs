@@ -9,13 +9,16 @@ use blkrepl_tests::client::{Link, Request};
 use blkrepl_tests::proc::{self, run_ok};
 use blkrepl_tests::report::{human, measured, skipped_part};
 use blkrepl_tests::wait::wait_for;
-use blkrepl_tests::{Cluster, scenario};
+use blkrepl_tests::{Cluster, ClusterOptions, scenario};
 
 use super::{LIMIT, calm, get, must, start_with_http, use_volume};
 
 const NAME: &str = "monitoring_metrics";
 /// Most series of a node with 50 volumes, all in use.
 const SERIES_MAX: usize = 5000;
+/// No node dies here, so a busy machine may take its time.
+const TIMING: &str = "[timing]\nlease_ms = 60000\nrenew_ms = 5000\nheartbeat_ms = 500\n\
+                      election_min_ms = 3000\nelection_max_ms = 4000\n";
 
 /// The sum of the series of a metric that have these labels, which are written without quotes.
 fn sum(text: &str, name: &str, labels: &str) -> Option<f64> {
@@ -45,8 +48,11 @@ fn expect(node: SocketAddr, wanted: &[(&str, &str, Option<u32>)]) -> Result<Stri
 fn the_metrics_count_what_clients_did_and_stay_small_with_50_volumes() {
     scenario(
         NAME,
-        || Cluster::prepare(calm()),
+        || Cluster::prepare(ClusterOptions { lease_ms: None, ..calm() }),
         |cluster| {
+            for node in cluster.nodes()? {
+                fs::write(&node.config, fs::read_to_string(&node.config)? + TIMING)?;
+            }
             let nodes = start_with_http(cluster)?;
             must(cluster, "n1", "volume set vol0 --peer-timeout 10000")?;
             known_requests(cluster, &nodes)?;
