@@ -246,8 +246,8 @@ mod tests {
         let mut watch = Stopwatch::new(Arc::clone(&meters), Nanos(100));
         watch.sent(&write(1));
         watch.sent(&write(1));
-        for now in [110, 130, 1000] {
-            watch.set(Nanos(now));
+        for at in [110, 130, 1000] {
+            watch.set(Nanos(at));
             watch.received(&ack(1));
         }
         assert_eq!(times(&meters.write_round_trips), (2, 40), "two were awaited");
