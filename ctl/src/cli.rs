@@ -61,7 +61,7 @@ pub enum Command {
     /// Measure an NBD server under load. Jobs that write overwrite what the volume holds.
     Bench(BenchArgs),
     /// Show nodes, volumes and replicas.
-    Status,
+    Status(crate::watch::StatusArgs),
     /// Create, show, change and delete volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
@@ -512,7 +512,7 @@ mod tests {
     fn global_flags_stand_before_or_after_the_command() {
         let cli = Cli::try_parse_from(["blkrepl", "--admin", "/a.sock", "status", "--json"]).unwrap();
         assert_eq!(cli.admin_socket(), PathBuf::from("/a.sock"));
-        assert!(cli.json && matches!(cli.command, Command::Status));
+        assert!(cli.json && matches!(cli.command, Command::Status(_)));
     }
 
     #[test]

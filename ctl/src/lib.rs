@@ -29,3 +29,4 @@ pub mod process;
 pub mod run;
 pub mod service;
 pub mod supervise;
+pub mod watch;

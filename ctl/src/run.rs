@@ -90,7 +90,10 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             let report = bench::run(args)?;
             print(cli, &bench::json(&args.uri, &report), || bench::table(&report))
         }
-        Command::Status => {
+        Command::Status(args) if args.watch => {
+            crate::watch::run(&cli.admin_socket(), args.interval, cli.json)
+        }
+        Command::Status(_) => {
             let view = ask_status(cli)?;
             print(cli, &view, || render::status(&view))
         }

@@ -351,6 +351,7 @@ fn the_folders_of_ctl_use_each_other_in_one_direction() {
         "supervise",
         "map",
         "bench",
+        "watch",
         "client",
         "admin",
         "config",

@@ -9,6 +9,7 @@ pub mod audit;
 pub mod client;
 pub mod events;
 pub mod facts;
+pub mod overview;
 pub mod refusal;
 pub mod render;
 pub mod security;

@@ -1,0 +1,53 @@
+//! Asks the node for its status and its new events, whichever process of it answers.
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use crate::admin::client::{self, AskError, STATUS_TIMEOUT};
+use crate::admin::events::{EventRecord, wall_ms};
+use crate::admin::overview::load::{Loads, Meter};
+use crate::admin::{Request, StatusView};
+
+/// One answer of the node.
+pub(super) struct Reading {
+    pub(super) status: StatusView,
+    pub(super) loads: Loads,
+    /// Since the reading before.
+    pub(super) events: Vec<EventRecord>,
+    pub(super) time_ms: u64,
+}
+
+pub(super) struct Feed {
+    socket: PathBuf,
+    meter: Meter,
+    last_event: Option<EventRecord>,
+}
+
+impl Feed {
+    pub(super) fn new(socket: &Path) -> Self {
+        Self { socket: socket.into(), meter: Meter::default(), last_event: None }
+    }
+
+    pub(super) fn read(&mut self) -> Result<Reading, AskError> {
+        let status = client::status(&self.socket)?;
+        let (at, time_ms) = (Instant::now(), wall_ms());
+        let events = self.new_events()?;
+        Ok(Reading { loads: self.meter.read(&status, at), status, events, time_ms })
+    }
+
+    /// Numbers begin again with each process, so the last known event is asked for, too. Without it, all are new.
+    fn new_events(&mut self) -> Result<Vec<EventRecord>, AskError> {
+        let after = |after| -> Result<Vec<EventRecord>, AskError> {
+            client::ask(&self.socket, &Request::Events { after, follow: false }, STATUS_TIMEOUT)
+        };
+        let events = match &self.last_event {
+            Some(last) => match after(last.seq.saturating_sub(1))?.split_first() {
+                Some((first, new)) if first == last => new.to_vec(),
+                _ => after(0)?,
+            },
+            None => after(0)?,
+        };
+        self.last_event = events.last().cloned().or(self.last_event.take());
+        Ok(events)
+    }
+}

@@ -1,0 +1,34 @@
+//! `status --watch` into a pipe or file: a line for each reading, of text or of JSON.
+
+use std::io::Write;
+use std::time::Duration;
+
+use super::details::load_in_words;
+use super::feed::{Feed, Reading};
+use crate::admin::events::{format_wall, wall_ms};
+use crate::admin::overview::Overview;
+use crate::admin::{Refusal, Reply};
+
+/// Ends only with an error of the output, or by a signal.
+pub(super) fn run(mut feed: Feed, first: Reading, interval: Duration, json: bool) -> anyhow::Result<()> {
+    let mut reading = Ok(first);
+    loop {
+        let line = match reading {
+            Ok(Reading { status, .. }) if json => serde_json::to_string(&status)?,
+            Err(refusal) if json => serde_json::to_string(&Reply::from(refusal))?,
+            Ok(reading) => text(&reading),
+            Err::<_, Refusal>(refusal) => format!("{}  lost  {refusal}", format_wall(wall_ms())),
+        };
+        writeln!(std::io::stdout().lock(), "{line}")?;
+        std::thread::sleep(interval);
+        reading = feed.read().map_err(Refusal::from);
+    }
+}
+
+fn text(reading: &Reading) -> String {
+    let overview = Overview::of(&reading.status, &reading.loads);
+    let level = format!("{:?}", overview.level).to_lowercase();
+    let load =
+        overview.load.map_or_else(String::new, |load| format!(" | {}", load_in_words(&load).join(", ")));
+    format!("{}  {level:<4}  {}{load}", format_wall(reading.time_ms), overview.findings.join("; "))
+}
