@@ -220,7 +220,7 @@ pub fn without_secrets(request: &Request, reply: Reply) -> Reply {
 }
 
 /// Commands may hold passwords, and so may what a failed program has said.
-fn clean_service(service: &mut ServiceView) {
+pub fn clean_service(service: &mut ServiceView) {
     service.spec = None;
     service.history.iter_mut().for_each(|run| run.reason = WITHHELD.into());
     if service.state == ServiceState::Stopping {

@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::daemon::Node;
+use super::page::{Asked, Page};
 use super::services::has_lease;
 use crate::admin::services::ServiceView;
 
@@ -26,7 +27,7 @@ const OK: &str = "200 OK";
 const UNAVAILABLE: &str = "503 Service Unavailable";
 
 /// Serves until the task is dropped.
-pub async fn serve(listener: TcpListener, node: Arc<Node>) {
+pub async fn serve(listener: TcpListener, node: Arc<Node>, page: Arc<Page>) {
     let (mut connections, mut by_age) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
     loop {
         let Ok((stream, _)) = listener.accept().await else {
@@ -40,21 +41,24 @@ pub async fn serve(listener: TcpListener, node: Arc<Node>) {
         {
             oldest.abort();
         }
-        by_age.push_back(
-            connections.spawn(tokio::time::timeout(CONNECTION_LIMIT, connection(stream, Arc::clone(&node)))),
-        );
+        let connection = connection(stream, Arc::clone(&node), Arc::clone(&page));
+        by_age.push_back(connections.spawn(tokio::time::timeout(CONNECTION_LIMIT, connection)));
         // A burst is answered as it is accepted, and leases are renewed in between.
         tokio::task::yield_now().await;
     }
 }
 
-async fn connection(mut stream: TcpStream, node: Arc<Node>) -> std::io::Result<()> {
+async fn connection(mut stream: TcpStream, node: Arc<Node>, page: Arc<Page>) -> std::io::Result<()> {
     let (mut bytes, mut filled) = (vec![0; REQUEST_BYTES_MAX], 0);
     loop {
         let read = stream.read(&mut bytes[filled..]).await?;
         filled += read;
         if let Some(scrape) = super::metrics::Scrape::of(&bytes[..filled]) {
             return scrape.answer(&node, stream).await;
+        }
+        if let Some(asked) = Asked::parse(&bytes[..filled]) {
+            stream.write_all(page.answer(&asked).await.as_bytes()).await?;
+            return stream.shutdown().await;
         }
         let state = node.state();
         if let Some(answer) =

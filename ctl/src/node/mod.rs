@@ -25,6 +25,7 @@ pub mod metrics;
 pub mod notices;
 pub mod operate;
 pub mod orphan_files;
+pub mod page;
 pub mod passed;
 pub mod peers;
 pub mod refusals;
@@ -152,7 +153,9 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     tasks.spawn(notices::run(Arc::clone(&node)));
     tasks.spawn(client_host::follow_names(Arc::clone(&node)));
     if let Some(listener) = sockets.http {
-        tasks.spawn(http::serve(listener, Arc::clone(&node)));
+        let page = Arc::new(page::Page::default());
+        tasks.spawn(Arc::clone(&page).follow(Arc::clone(&node)));
+        tasks.spawn(http::serve(listener, Arc::clone(&node), page));
     }
     let leaving = tokio::sync::watch::Sender::new(false);
     tasks.spawn(services::follow(Arc::clone(&node), leaving.subscribe()));
