@@ -1,0 +1,8 @@
+//! `status --watch` in tmux and the page in Chromium, on real nodes that are loaded, killed and started again.
+
+mod browser;
+mod live;
+mod page;
+mod pictures;
+mod site;
+mod tmux;
