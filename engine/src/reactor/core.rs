@@ -1,7 +1,9 @@
 //! What the reactor drives: the sans-IO core of one volume.
 
 use crate::replica::{ClientInput, DiskDone, Lease, Output, PeerInput, Replica};
-use crate::types::{ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, ReplicaReport, ReplicaStatus};
+use crate::types::{
+    BlockRange, ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, ReplicaReport, ReplicaStatus,
+};
 
 /// The sans-IO core as its driver sees it. It lives on the volume's thread alone, so it need not be
 /// `Send`. Every `now` is read from the clock after the input that comes with it was reaped [R27], and
@@ -49,6 +51,11 @@ pub trait Core {
     /// # Errors
     /// Why it cannot.
     fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), String>;
+    /// Begins to compare blocks with the other members, which ends with [`Output::Verified`].
+    ///
+    /// # Errors
+    /// Why it cannot.
+    fn begin_verify(&mut self, now: Nanos, ranges: Vec<BlockRange>, repair: bool) -> Result<(), String>;
     /// Begins a clean stop, which ends with [`Output::Stopped`].
     fn begin_stop(&mut self, now: Nanos);
     /// The next thing to be done.
@@ -99,6 +106,9 @@ impl Core for Replica {
     }
     fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), String> {
         Self::begin_grow(self, now, size)
+    }
+    fn begin_verify(&mut self, now: Nanos, ranges: Vec<BlockRange>, repair: bool) -> Result<(), String> {
+        Self::begin_verify(self, now, ranges, repair)
     }
     fn begin_stop(&mut self, now: Nanos) {
         Self::begin_stop(self, now);

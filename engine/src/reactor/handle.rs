@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 
 use rustix::event::EventfdFlags;
 
-use crate::replica::{Event, Lease};
+use crate::replica::{Event, Lease, Verified};
 use crate::tls::Channel;
 use crate::types::{
-    ConfigView, Incarnation, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome, ReplicaReport,
+    BlockRange, ConfigView, Incarnation, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome, ReplicaReport,
     ReplicaStatus,
 };
 
@@ -86,6 +86,9 @@ pub type CommandReply = Box<dyn FnOnce(Result<(), String>) + Send>;
 /// The answer to [`VolumeHandle::begin_force`]. Called once, on the volume's thread: must not wait.
 pub type ForceReply = Box<dyn FnOnce(Result<ReplicaReport, String>) + Send>;
 
+/// The answer to [`VolumeHandle::verify`]. Called on the volume's thread: must not wait.
+pub(super) type VerifyReply = Box<dyn FnOnce(Result<Verified, String>) + Send>;
+
 /// Names one client connection for whoever gave it to the volume, who uses none twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientKey(pub u64);
@@ -125,6 +128,7 @@ pub(super) enum Command {
     Force(bool, ForceReply),
     EndForce,
     Grow(u64, CommandReply),
+    Verify(Vec<BlockRange>, bool, VerifyReply),
     Stop,
 }
 
@@ -229,6 +233,7 @@ fn refuse(command: Command, name: &str) {
         | Command::Removal(_, reply)
         | Command::Grow(_, reply) => reply(Err(stopped)),
         Command::Force(_, reply) => reply(Err(stopped)),
+        Command::Verify(_, _, reply) => reply(Err(stopped)),
         Command::Client(mut client) => client.protocol.closed(End::Full),
         _ => {}
     }
@@ -340,6 +345,17 @@ impl VolumeHandle {
     /// [`Self::begin_move`].
     pub fn begin_grow(&self, size: u64, reply: impl FnOnce(Result<(), String>) + Send + 'static) {
         self.send(Command::Grow(size, Box::new(reply)));
+    }
+
+    /// Compares blocks with the other members for a second or so, and with `repair` gives them this copy's content. To
+    /// be asked of the primary. `reply` gets the end of that, or why it cannot begin; it is dropped if the volume ends.
+    pub fn verify(
+        &self,
+        ranges: Vec<BlockRange>,
+        repair: bool,
+        reply: impl FnOnce(Result<Verified, String>) + Send + 'static,
+    ) {
+        self.send(Command::Verify(ranges, repair, Box::new(reply)));
     }
 
     /// Begins a clean stop: flush, mark clean, close everything, end the thread.

@@ -125,6 +125,15 @@ pub fn makes_holes(path: &Path) -> bool {
     open.is_ok_and(|file| file.metadata().is_ok_and(|meta| meta.is_file()) && is_trusted(&file.into()))
 }
 
+/// The blocks of the file at this path in at most `max` stretches, from the first one on. `block`: bytes of one.
+/// Blocks the calling thread.
+#[must_use]
+pub fn stretches_of(path: &Path, block: u64, blocks: BlockRange, max: usize) -> Vec<Stretch> {
+    let file = path.is_file().then(|| std::fs::File::open(path).ok()).flatten().map(OwnedFd::from);
+    let found = file.filter(is_trusted).and_then(|file| stretches(&file, block, blocks, max));
+    found.unwrap_or_else(|| all_data(blocks))
+}
+
 /// The answer where it cannot be told.
 fn all_data(blocks: BlockRange) -> Vec<Stretch> {
     vec![Stretch { count: blocks.count, hole: false }]

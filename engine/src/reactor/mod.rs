@@ -59,7 +59,7 @@ pub use handle::{
     CONNECTIONS_WAITING_MAX, ClientGuard, ClientKey, CommandReply, ForceReply, NewClient, ReactorOptions,
     UNREAD_MAX, VolumeHandle, VolumeHooks, boottime_now, spawn,
 };
-pub use holes::makes_holes;
+pub use holes::{makes_holes, stretches_of};
 pub use meters::Meters;
 pub use open::{
     Expected, Known, LOCK_WAIT_DEFAULT, Newest, OpenError, OpenVolume, Part, VolumeFiles, VolumePaths, adopt,

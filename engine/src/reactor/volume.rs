@@ -30,7 +30,9 @@ use super::clients::{Clients, Next};
 use super::core::Core;
 use super::disk::Disk;
 use super::error::ReactorError;
-use super::handle::{ClientKey, Command, NewClient, ReactorOptions, Shared, VolumeHooks, boottime_now};
+use super::handle::{
+    ClientKey, Command, NewClient, ReactorOptions, Shared, VerifyReply, VolumeHooks, boottime_now,
+};
 use super::meters::Stopwatch;
 use super::open::VolumeFiles;
 use super::peers::{Peers, content_of};
@@ -84,6 +86,8 @@ pub(super) struct Volume<C> {
     pending: VecDeque<Input>,
     board: StatusBoard,
     stopped: bool,
+    /// Who waits for the end of a pass of verification.
+    verifying: Option<VerifyReply>,
     /// When free memory is looked at next.
     trim_at: Nanos,
     /// Only for the mutation of [R27]: when the present turn began to wait.
@@ -120,6 +124,7 @@ impl<C: Core> Volume<C> {
             pending: VecDeque::new(),
             board: StatusBoard { last, at: now, touched: true, urgent: true },
             stopped: false,
+            verifying: None,
             trim_at: now.after(TRIM_INTERVAL),
             began: now,
         })
@@ -299,6 +304,10 @@ impl<C: Core> Volume<C> {
             Command::Force(discard, reply) => reply(self.core.begin_force(now, discard)),
             Command::EndForce => self.core.end_force(now),
             Command::Grow(size, reply) => reply(self.core.begin_grow(now, size)),
+            Command::Verify(ranges, repair, reply) => match self.core.begin_verify(now, ranges, repair) {
+                Ok(()) => self.verifying = Some(reply),
+                Err(why) => reply(Err(why)),
+            },
             Command::Stop => self.core.begin_stop(now),
         }
         self.settle();
@@ -459,6 +468,11 @@ impl<C: Core> Volume<C> {
             Output::Event(event) => {
                 self.board.urgent = true;
                 self.hooks.event(event);
+            }
+            Output::Verified(verified) => {
+                if let Some(reply) = self.verifying.take() {
+                    reply(Ok(verified));
+                }
             }
             Output::Stopped => self.stopped = true,
         }

@@ -19,7 +19,7 @@ use super::resync::{Request, Target, TargetPhase};
 use super::{Replica, TICK};
 
 /// Most blocks of one chunk: 256 KiB, what a client's write may have to wait for.
-const CHUNK_BLOCKS: u64 = 64;
+pub(super) const CHUNK_BLOCKS: u64 = 64;
 
 /// Names a chunk. Never reused: a read for an ended resync may complete during the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -217,6 +217,7 @@ impl Replica {
         match owner {
             LockOwner::Op(id) => self.op_granted(id),
             LockOwner::Chunk(node, chunk) => self.chunk_granted(node, chunk),
+            LockOwner::Piece(id) => self.piece_granted(id),
         }
     }
 
@@ -238,7 +239,7 @@ impl Replica {
         let primary = self.primary.as_mut().expect(IS_PRIMARY);
         let op = primary.ops.remove(&id).expect("a request finishes once");
         assert!(!op.intent, "a request finished with its intent open");
-        if !primary.targets.is_empty() && !op.orphan {
+        if primary.has_budgeted_work() && !op.orphan {
             primary.budget.answered(now.since(op.arrived), budget);
         }
         let acked_write = result.is_ok() && matches!(op.request.op, ClientOp::Write(_) | ClientOp::Zero);

@@ -111,6 +111,7 @@ impl Replica {
         if self.primary.is_some() {
             self.drop_requests();
             self.drop_all_targets();
+            self.end_pass(Some("the primary has changed"));
             self.primary = None;
             let reason = format!("the reign is over: {}", primary_name(config));
             self.event(Event::StoppedServing(reason.clone()));

@@ -18,6 +18,7 @@ use super::io::{DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResu
 use super::meta_store::{MetaIo, MetaWrite};
 use super::primary::OpId;
 use super::range_lock::{LockId, RangeLocks};
+use super::verify::PieceId;
 
 /// Whose a disk lock is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +47,8 @@ pub(super) enum Purpose {
     Chunk(NodeId, ChunkId),
     /// Read of the blocks of a chunk that differ.
     ChunkRun(NodeId, ChunkId, BlockRange),
+    /// Read of blocks that are verified.
+    Piece(PieceId),
     /// A step towards a larger volume.
     Growing,
 }
@@ -181,6 +184,7 @@ impl Replica {
             Purpose::Incoming(id) => self.incoming_done(id, result),
             // What a failed replica reads may be older than what it acknowledged: nobody gets a copy of it.
             Purpose::Chunk(..) | Purpose::ChunkRun(..) if self.failure.is_some() => self.discard_read(result),
+            Purpose::Piece(id) => self.piece_read(id, result),
             Purpose::Growing => self.growing_done(result),
             Purpose::Chunk(node, chunk) => self.chunk_read(node, chunk, result),
             Purpose::ChunkRun(node, chunk, run) => self.chunk_run_read(node, chunk, run, result),

@@ -21,6 +21,8 @@ use crate::types::{
 };
 use crate::wire::{BlockHash, BufId, Payload, PeerMsg, SessionId};
 
+use super::verify::Verified;
+
 /// A client connection, counted by the driver; never reused within an incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u64);
@@ -332,6 +334,8 @@ pub enum Output {
     CloseClients(String),
     /// Something happened that people or tools want to know.
     Event(Event),
+    /// The pass that `begin_verify` began has ended.
+    Verified(Verified),
     /// A stop asked for by `begin_stop` is complete: everything is flushed and marked clean.
     Stopped,
 }

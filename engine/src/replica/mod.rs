@@ -5,7 +5,7 @@
 //! - inputs: `handle_client`, `handle_disk`, `handle_peer`, `handle_config`, `handle_lease`,
 //!   `handle_proposal`, `handle_tick`, each with `now`, read by the driver after the completion was reaped [R27];
 //! - operator commands: [`Replica::begin_move`], [`Replica::begin_demote`], [`Replica::begin_removal`],
-//!   [`Replica::begin_force`], [`Replica::begin_grow`], [`Replica::begin_stop`];
+//!   [`Replica::begin_force`], [`Replica::begin_grow`], [`Replica::begin_verify`], [`Replica::begin_stop`];
 //! - outputs: [`Replica::poll_output`] until `None`, and [`Replica::poll_deadline`].
 //!
 //! It has no clock, socket, file, thread or randomness of its own, and payload bytes never pass
@@ -21,6 +21,7 @@
 //! | `client`, `write`, `read`, `extents`, `flush` | the primary's request path |
 //! | `follow`, `join` | the secondary's and the resync target's side |
 //! | `resync`, `chunk` | the source's side of resync and reconciliation |
+//! | `verify` | comparing and repairing the copies of members, for an operator |
 //! | `patience`, `backoff`, `budget` | how much a replica that is not in sync may cost clients |
 //! | `disk`, `peer`, `keepalive` | dispatch of completions and messages, and whether they arrive |
 
@@ -61,6 +62,7 @@ mod suspects;
 mod takeover;
 #[cfg(test)]
 mod testing;
+mod verify;
 mod write;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -79,6 +81,7 @@ pub use io::{
     ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskDone, DiskErrorKind,
     DiskOp, DiskOpId, DiskRequest, DiskResult, Event, Lease, Output, PeerInput, ReplyData, Stretch,
 };
+pub use verify::{Finding, Flaw, Verified};
 
 use disk::DiskBook;
 use flusher::Flusher;
@@ -370,6 +373,7 @@ impl Replica {
         if news {
             self.pump_membership();
             self.pump_resync();
+            self.pump_verify();
             self.pump_growing();
             self.pump_hold();
             self.pump_stop();

@@ -277,7 +277,7 @@ impl Replica {
             }
             return;
         }
-        if self.reported_session(node).is_none() {
+        if self.reported_session(node).is_none() || self.verify_answered(node, &msg) {
             return self.release_msg(msg);
         }
         match msg {

@@ -20,6 +20,7 @@ use super::membership::Removal;
 use super::node_set::NodeSet;
 use super::range_lock::{LockId, RangeLocks};
 use super::resync::Target;
+use super::verify::{Pass, PieceId};
 
 /// Why there is a [`Primary`] wherever only a primary gets: it stays until another config ends its reign, and the input
 /// that brings this config goes on with nothing that was begun in it.
@@ -37,6 +38,7 @@ rising!(OpId);
 pub(super) enum LockOwner {
     Op(OpId),
     Chunk(NodeId, ChunkId),
+    Piece(PieceId),
 }
 
 /// A part of a write: whole blocks with one content.
@@ -205,7 +207,10 @@ pub(super) struct Primary {
     /// Who must commit a write besides this replica: the other named members, and who is joining.
     pub(super) acks: BTreeMap<NodeId, Incarnation>,
     pub(super) targets: BTreeMap<NodeId, Target>,
-    /// What resyncs may do at once.
+    pub(super) pass: Option<Pass>,
+    /// When a pass began a piece last.
+    pub(super) piece_begun: Option<Nanos>,
+    /// What resyncs and passes may do at once.
     pub(super) budget: Budget,
     /// When clients will have waited long enough for a replica that is not in sync.
     pub(super) give_way_at: Option<Nanos>,
@@ -243,6 +248,8 @@ impl Primary {
             undecided: false,
             acks: BTreeMap::new(),
             targets: BTreeMap::new(),
+            pass: None,
+            piece_begun: None,
             budget: Budget::new(now),
             give_way_at: None,
             removal: None,
@@ -260,9 +267,14 @@ impl Primary {
         !self.serving()
             || !self.unequal.is_empty()
             || !self.hold.is_none()
-            || !self.targets.is_empty()
+            || self.has_budgeted_work()
             || self.removal.is_some()
             || self.pending.is_some()
+    }
+
+    /// True while something is under way that yields to clients.
+    pub(super) fn has_budgeted_work(&self) -> bool {
+        !self.targets.is_empty() || self.pass.is_some()
     }
 
     /// Puts a request at the end of the queue.

@@ -652,7 +652,7 @@ impl Replica {
         self.end_stuck_targets();
         let (now, window) = (self.now, self.chunk_window());
         let Some(primary) = &mut self.primary else { return };
-        if !primary.targets.is_empty() {
+        if primary.has_budgeted_work() {
             primary.budget.tick(now, window, !primary.ops.is_empty());
         }
         for target in primary.targets.values_mut() {

@@ -88,6 +88,7 @@ impl World {
                 }
             }
             Output::Event(event) => self.core_event(id, &event),
+            Output::Verified(_) => unreachable!("no operator of the simulator verifies"),
             Output::Stopped => {
                 self.note(id, format_args!("has stopped"));
                 self.node(id).phase = Phase::Stopped;

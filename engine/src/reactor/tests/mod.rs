@@ -298,6 +298,10 @@ impl Core for TestCore {
         Ok(())
     }
 
+    fn begin_verify(&mut self, _now: Nanos, _ranges: Vec<BlockRange>, _repair: bool) -> Result<(), String> {
+        Err("this core has no members".into())
+    }
+
     fn begin_stop(&mut self, _now: Nanos) {
         self.disk(DiskOp::Flush, Doing::Stop);
     }

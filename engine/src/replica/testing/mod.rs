@@ -23,6 +23,7 @@ mod scenarios_rules;
 mod scenarios_schedules;
 mod scenarios_sick;
 mod scenarios_stop;
+mod scenarios_verify;
 mod world;
 
 use rand_xoshiro::SplitMix64;

@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use crate::types::{BlockRange, Nanos};
+
+use super::super::Flaw;
 use super::world::BLOCK;
 use super::{Options, World, node};
 
@@ -37,14 +40,14 @@ fn faults(world: &mut World, plan: &Plan) {
         8 => world.clogged.clear(),
         9 => world.hold_proposals ^= true,
         10 => {
-            let now = crate::types::Nanos(world.now);
+            let now = Nanos(world.now);
             if let Some(p) = world.config.primary.filter(|p| world.nodes[&p.node].replica.is_some()) {
                 let _ = world.replica(p.node).begin_move(now, id);
                 world.collect(p.node);
             }
         }
         11 if up => {
-            let now = crate::types::Nanos(world.now);
+            let now = Nanos(world.now);
             world.replica(id).begin_stop(now);
             world.collect(id);
         }
@@ -112,7 +115,28 @@ fn request(world: &mut World, primary: crate::types::NodeId) {
     }
 }
 
+/// Begins a pass if one can begin. Members are equal whatever has happened, so none may have found a difference.
+/// Returns how many passes have got through.
+fn verify(world: &mut World) -> u64 {
+    if let Some(primary) = world.serving() {
+        let (now, repair) = (Nanos(world.now), world.rng.chance(50));
+        let all = BlockRange::between(0, world.replica(primary).geometry().blocks());
+        let _not_now = world.replica(primary).begin_verify(now, vec![all], repair);
+        world.collect(primary);
+    }
+    let ended: Vec<_> = world.nodes.values_mut().flat_map(|n| std::mem::take(&mut n.verified)).collect();
+    for finding in ended.iter().flat_map(|pass| &pass.findings) {
+        assert!(world.errors_allowed && finding.flaw == Flaw::Unreadable, "{finding:?}");
+    }
+    ended.iter().filter(|pass| pass.interrupted.is_none()).count() as u64
+}
+
 fn one_run(seed: u64, replicas: u64, steps: u32) -> u64 {
+    run_with(seed, replicas, steps, |_| {})
+}
+
+/// `also` is done in each step.
+fn run_with(seed: u64, replicas: u64, steps: u32, mut also: impl FnMut(&mut World)) -> u64 {
     let mut options = Options { replicas, seed, ..Options::default() };
     options.blocks = 48;
     let mut world = World::new(&options);
@@ -132,6 +156,7 @@ fn one_run(seed: u64, replicas: u64, steps: u32) -> u64 {
                 request(&mut world, primary);
             }
         }
+        also(&mut world);
         if world.rng.chance(8) {
             faults(&mut world, &plan);
         }
@@ -176,4 +201,15 @@ fn two_replicas_under_random_faults_lose_nothing() {
 #[test]
 fn three_replicas_under_random_faults_lose_nothing() {
     seeds(10_001, 100, 3, 200);
+}
+
+#[test]
+fn verify_under_random_faults_finds_no_difference_and_loses_nothing() {
+    let count = std::env::var("BLKREPL_SEED_COUNT").map_or(40, |n| n.parse().expect("a number"));
+    let mut passes = 0;
+    for seed in 20_001..20_001 + count {
+        eprintln!("seed {seed}");
+        run_with(seed, 2 + seed % 2, 200, |world| passes += verify(world));
+    }
+    assert!(passes > count * 5, "{passes} passes got through in {count} runs");
 }

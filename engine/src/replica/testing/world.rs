@@ -15,7 +15,7 @@ use super::super::io::{
     ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId,
     DiskRequest, DiskResult, Event, Lease, Output, PeerInput, ReplyData,
 };
-use super::super::{Boot, Replica};
+use super::super::{Boot, Replica, Verified};
 use super::breaks::{is_large, kind_of};
 use super::history::{Change, Flushable, mixed};
 use super::{History, Rng, TestDisk};
@@ -101,6 +101,7 @@ pub(in super::super) struct Node {
     next_cookie: u64,
     conn: u64,
     pub(in super::super) events: Vec<Event>,
+    pub(super) verified: Vec<Verified>,
     pub(in super::super) stopped: bool,
 }
 
@@ -274,6 +275,7 @@ impl World {
             next_cookie: 1,
             conn: 1,
             events: Vec::new(),
+            verified: Vec::new(),
             stopped: false,
         };
         self.nodes.insert(id, fresh);
@@ -457,6 +459,7 @@ impl World {
             }
             Output::CloseClients(_) => self.lose_clients(id),
             Output::Event(event) => n.events.push(event),
+            Output::Verified(verified) => n.verified.push(verified),
             Output::Stopped => n.stopped = true,
         }
     }
