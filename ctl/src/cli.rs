@@ -22,6 +22,7 @@ use crate::notify::args::NotifyCommand;
 use crate::process::args::{durability, parse_size_up_to, path};
 use crate::process::size::parse_volume_size;
 use crate::service::ServiceCommand;
+use crate::verify::VerifyArgs;
 
 /// Done.
 pub const EXIT_DONE: u8 = 0;
@@ -185,6 +186,8 @@ pub enum VolumeCommand {
     Set(VolumeSetArgs),
     /// Enlarge a volume, also under load. No data is copied.
     Resize(VolumeResizeArgs),
+    /// Compare the copies of a volume, also under load, and repair them on request. Exit code 1 if they differ.
+    Verify(VerifyArgs),
     /// Rename a volume that is not in use.
     Rename(VolumeRenameArgs),
     /// Recreate this node's lost or refused replica. A resync then copies the volume to it.
@@ -531,6 +534,10 @@ mod tests {
             &["blkrepl", "volume", "create", "v", "--adopt", "/dev/sdb"],
             &["blkrepl", "volume", "create", "v", "--size", "1G", "--disk", "n2:/dev/sdb"],
             &["blkrepl", "volume", "release", "v"],
+            &["blkrepl", "volume", "verify"],
+            &["blkrepl", "volume", "verify", "v", "--all"],
+            &["blkrepl", "volume", "verify", "v", "--from", "n1"],
+            &["blkrepl", "volume", "verify", "v", "--repair", "--status"],
             &["blkrepl", "bench"],
             &["blkrepl", "bench", "not-an-address"],
             &["blkrepl", "bench", "nbd://h/v", "--block-size", "1GiB"],

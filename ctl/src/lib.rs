@@ -29,4 +29,5 @@ pub mod process;
 pub mod run;
 pub mod service;
 pub mod supervise;
+pub mod verify;
 pub mod watch;

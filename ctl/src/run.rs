@@ -271,6 +271,11 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
         VolumeCommand::Resize(args) => {
             change(cli, &Request::VolumeResize { volume: args.volume.clone(), size: args.size })
         }
+        VolumeCommand::Verify(args) => {
+            let outcome = crate::verify::run(&cli.admin_socket(), args)?;
+            let printed = print(cli, &outcome.value, || outcome.text);
+            outcome.failure.map_or(printed, |why| Err(anyhow::Error::msg(why)))
+        }
         VolumeCommand::Rename(args) => {
             change(cli, &Request::VolumeRename { volume: args.volume.clone(), to: args.to.clone() })
         }

@@ -78,6 +78,7 @@ pub fn only_looks(request: &Request) -> bool {
             | Request::Services {}
             | Request::Events { .. }
             | Request::Clients {}
+            | Request::VerifyShow { .. }
     )
 }
 

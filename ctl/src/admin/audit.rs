@@ -44,6 +44,10 @@ const TOLD: &[&str] = &[
     "discard_inconsistent",
     "compare",
     "to_drbd",
+    "repair",
+    "from",
+    "restart",
+    "max_age_s",
 ];
 /// Characters of one field that are told.
 const FIELD_CHARS_MAX: usize = 200;

@@ -88,7 +88,7 @@ impl EventLog {
             "failed" | "metadata_damaged" | "volume_failed" | "service_failed" => {
                 tracing::error!(volume, kind, "{text}");
             }
-            "refused" | "removing" | "discarding" | "lease_lost" | "slow_store" => {
+            "refused" | "removing" | "discarding" | "lease_lost" | "slow_store" | "copies_differ" => {
                 tracing::warn!(volume, kind, "{text}");
             }
             _ => tracing::info!(volume, kind, "{text}"),

@@ -16,6 +16,7 @@ pub mod security;
 pub mod server;
 pub mod services;
 pub mod settings;
+pub mod verify;
 pub mod why;
 
 use std::collections::BTreeMap;
@@ -148,6 +149,18 @@ pub enum Request {
         volume: String,
         /// Bytes that it is to have.
         size: u64,
+    },
+    /// Compare the copies of a volume. The answer, a [`verify::VerifyView`], does not wait for that.
+    Verify(verify::Wanted),
+    /// Stop that. Same answer.
+    VerifyStop {
+        /// Name.
+        volume: String,
+    },
+    /// How far that is, or what it has found. Same answer.
+    VerifyShow {
+        /// Name.
+        volume: String,
     },
     /// Give a volume another name.
     VolumeRename {
@@ -570,6 +583,9 @@ pub struct VolumeView {
     pub in_sync: Vec<String>,
     /// Why it is not served, and what to do; `null` if it is.
     pub note: Option<String>,
+    /// Its verifications; `null`: there never was one.
+    #[serde(default)]
+    pub verify: Option<verify::Summary>,
     /// Replicas by node id.
     pub replicas: Vec<ReplicaView>,
 }

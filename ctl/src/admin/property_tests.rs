@@ -218,7 +218,7 @@ prop_compose! {
     ) -> VolumeView {
         VolumeView {
             name, id, size, block_size, durability, settings, sharing, attached, epoch, reign, lineage, primary,
-            demoted, serving, degraded, in_sync, note, replicas, allow,
+            demoted, serving, degraded, in_sync, note, replicas, allow, verify: None,
         }
     }
 }

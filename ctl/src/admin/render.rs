@@ -119,6 +119,9 @@ pub fn volume(v: &VolumeView) -> String {
         (None, SharingWord::Exclusive) => out.push_str("  no client host is attached\n"),
         (None, SharingWord::Shared) => out.push_str("  shared by any number of client hosts\n"),
     }
+    if let Some(verify) = &v.verify {
+        out.push_str(&format!("  {}\n", verify.line(v.size)));
+    }
     if !v.allow.is_empty() {
         out.push_str(&format!("  clients: {}\n", super::security::grants(&v.allow)));
     }
@@ -191,6 +194,7 @@ pub(crate) mod tests {
 
     pub(crate) fn sample() -> VolumeView {
         VolumeView {
+            verify: None,
             name: "vol0".into(),
             id: "0".repeat(32),
             size: 1 << 30,

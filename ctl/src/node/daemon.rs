@@ -41,6 +41,7 @@ use super::sessions;
 use super::status::{OwnReplica, OwnReplicas, node_name};
 use super::target::{self, Neighbour};
 use super::tls::Trust;
+use super::verify::Verifications;
 use crate::admin::events::{EventLog, NewEvent, describe};
 use crate::config::NodeConfig;
 
@@ -76,6 +77,8 @@ pub struct Node {
     pub creations: Creations,
     /// What `/metrics` keeps between scrapes.
     pub metrics: Metrics,
+    /// Verifications of the volumes here.
+    pub verifications: Verifications,
     stopping: AtomicBool,
 }
 
@@ -172,6 +175,7 @@ impl Node {
         clients: Option<Arc<Misbehaviour>>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            verifications: Verifications::load(&config.dir),
             config,
             control,
             refusals: Arc::clone(&trust.refusals),
@@ -263,7 +267,17 @@ impl Node {
         let flush = self.control.flush_time();
         let flush_ms = u64::try_from(flush.as_millis()).ok().filter(|_| !flush.is_zero());
         let (tls, refusals) = (Some(self.trust.view()), self.refusals.counts());
-        OwnReplicas { replicas, blocked, refused: self.control.refused(), clients, flush_ms, tls, refusals }
+        let verified = self.verifications.summaries();
+        OwnReplicas {
+            replicas,
+            blocked,
+            refused: self.control.refused(),
+            clients,
+            flush_ms,
+            tls,
+            refusals,
+            verified,
+        }
     }
 
     /// Follows cluster state and leases until the task is dropped.

@@ -38,6 +38,7 @@ pub mod status;
 pub mod strangers;
 pub mod target;
 pub mod tls;
+pub mod verify;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -151,6 +152,7 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     tasks.spawn(lease_watch::watch(Arc::clone(&node)));
     tasks.spawn(slow_disk::watch(Arc::clone(&node)));
     tasks.spawn(notices::run(Arc::clone(&node)));
+    tasks.spawn(operate::verify::drive::follow(Arc::clone(&node)));
     tasks.spawn(client_host::follow_names(Arc::clone(&node)));
     if let Some(listener) = sockets.http {
         let page = Arc::new(page::Page::default());

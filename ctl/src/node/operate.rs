@@ -19,6 +19,7 @@ mod resize;
 mod security;
 mod services;
 mod settings;
+pub mod verify;
 mod ways;
 mod why;
 
@@ -138,6 +139,8 @@ pub enum NodeCall {
         /// What to do about it.
         task: GrowTask,
     },
+    /// About the verification of a volume; a node of an earlier release refuses.
+    Verify(VolumeId, verify::Question),
     /// Which keys do you have? Make your own if you lack it. Answer: [`NodeAnswer::Keys`].
     Keys,
     /// Get the authority that cluster state names.
@@ -174,6 +177,8 @@ pub enum NodeAnswer {
     Admitted(String),
     /// How far the replica is with growing.
     Growing(Box<Growing>),
+    /// To [`NodeCall::Verify`].
+    Verify(Result<verify::Answer, Refusal>),
     /// Their fingerprints.
     Keys(security::Keys),
     /// Refused.
@@ -236,6 +241,9 @@ impl AdminApi for Ops {
                 Request::Clients {} => return to_reply(&ClientView::all(&node.state())),
                 Request::ClientRemove { client } => security::remove_client(&node, client).await,
                 Request::VolumeResize { volume, size } => resize::resize(&node, &volume, size).await,
+                Request::Verify(wanted) => return verify::reply(verify::begin(&node, wanted).await),
+                Request::VerifyStop { volume } => return verify::reply(verify::stop(&node, &volume).await),
+                Request::VerifyShow { volume } => return verify::reply(verify::show(&node, &volume).await),
                 Request::VolumeRename { volume, to } => rename::rename(&node, &volume, &to).await,
                 Request::VolumeRecreate { volume, discard_data, compare } => {
                     recreate(&node, &volume, discard_data, compare).await
@@ -332,6 +340,9 @@ async fn carry_out(node: &Arc<Node>, call: NodeCall) -> NodeAnswer {
         NodeCall::Admit { node: id, secret, store, addrs } => {
             let admitted = admit(node, Newcomer { id, secret, store, addrs, key: None }).await;
             admitted.map_or_else(refused, NodeAnswer::Admitted)
+        }
+        NodeCall::Verify(volume, question) => {
+            NodeAnswer::Verify(verify::answer(node, volume, question).await)
         }
         NodeCall::Keys => security::keys(node).await.map_or_else(refused, NodeAnswer::Keys),
         NodeCall::Enrol { from, index } => {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::security::{self, NodeTlsView, TlsView};
 use crate::admin::services::ServiceView;
+use crate::admin::verify::{Summary, Version};
 use crate::admin::{
     GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView, Traffic,
     VolumeView,
@@ -66,6 +67,9 @@ impl OwnReplica {
 pub struct OwnReplicas {
     /// One per volume with a replica here.
     pub replicas: Vec<OwnReplica>,
+    /// What it knows of their verifications.
+    #[serde(default)]
+    pub verified: Vec<(VolumeId, Version, Summary)>,
     /// From the Raft leader: why volumes without a live primary stay without one.
     pub blocked: Vec<(VolumeId, String)>,
     /// Nodes that take no part because of their release, and why, as far as this node has heard of them.
@@ -166,6 +170,7 @@ impl Gathered<'_> {
             .filter(|m| self.is_current(**m))
             .map(|m| node_name(self.state, m.node))
             .collect();
+        let verified = self.answers.values().flat_map(|a| &a.verified).filter(|(id, ..)| *id == v.id);
         VolumeView {
             name: v.name.clone(),
             id: v.id.to_string(),
@@ -185,6 +190,7 @@ impl Gathered<'_> {
             degraded: in_sync.len() < v.replicas.len(),
             in_sync,
             note: self.note(v, primary),
+            verify: verified.max_by_key(|(_, version, _)| version).map(|(.., summary)| *summary),
             replicas: v.replicas.iter().map(|r| self.replica(v, r.node, primary)).collect(),
         }
     }

@@ -1,4 +1,4 @@
-//! Tells of this node's replicas whose disks fail, hang or have lost blocks.
+//! Tells of this node's replicas whose disks fail, hang or have lost blocks, and of copies that differ.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ const UNHEALTHY_PATIENCE: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Trouble {
     Damaged,
+    Differs,
     Hangs,
     Failed,
 }
@@ -35,6 +36,7 @@ pub(super) async fn watch(node: Arc<Node>, posts: Sender<Notice>) {
                 "repaired" | "metadata_damaged" => Trouble::Damaged,
                 // It may work again before the next look.
                 "failed" => Trouble::Failed,
+                "copies_differ" => Trouble::Differs,
                 _ => continue,
             };
             troubles.extend(event.volume.map(|volume| (volume, trouble, event.text)));
@@ -55,7 +57,11 @@ pub(super) async fn watch(node: Arc<Node>, posts: Sender<Notice>) {
         told.retain(|_, last: &mut Instant| last.elapsed() < QUIET);
         for (volume, trouble, why) in troubles {
             if told.insert((volume.clone(), trouble), Instant::now()).is_none() {
-                let text = format!("the disk of volume {volume} on {} is failing: {why}", node.config.name);
+                let text = match trouble {
+                    // Nobody knows whose disk it is.
+                    Trouble::Differs => why,
+                    _ => format!("the disk of volume {volume} on {} is failing: {why}", node.config.name),
+                };
                 let _off = posts.send(Notice::new(Kind::DiskFailing, &volume, &text, Some(now()))).await;
             }
         }

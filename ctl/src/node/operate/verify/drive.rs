@@ -1,0 +1,167 @@
+//! Carries a run on: a task for each volume whose record says that one is under way, and none otherwise.
+//!
+//! On the primary it has the core verify pass after pass, and adds the findings to the record. On another node it waits
+//! to become primary, and meanwhile sees to it that the primary knows of the run.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blkrepl_engine::control::VolumeRecord;
+use blkrepl_engine::replica::{Finding, Flaw, Verified};
+use blkrepl_engine::types::{BlockRange, Reign, VolumeId};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::super::wait_for;
+use super::{Answer, Question, ask, ask_replicas, catch_up, change, check_in_sync, keep, publish};
+use super::{replica_here, take_turn};
+use crate::admin::Refusal;
+use crate::admin::verify::{FlawWord, RangeView, Run, RunState};
+use crate::node::daemon::Node;
+use crate::node::status::node_name;
+use crate::node::verify::allocation::to_read;
+use crate::notify::message::now;
+
+/// Progress without findings is saved so often.
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause of a run that cannot go on.
+const RETRY: Duration = Duration::from_millis(500);
+/// How often another node reminds the primary of a run.
+const REMIND_INTERVAL: Duration = Duration::from_secs(10);
+/// A pass that takes so long waits for a disk.
+const PASS_PATIENCE: Duration = Duration::from_secs(15);
+
+/// Runs until the task is dropped.
+pub async fn follow(node: Arc<Node>) {
+    let (mut states, records) = (node.control.cluster_state(), &node.verifications);
+    let (mut tasks, mut driven) = (JoinSet::new(), BTreeSet::new());
+    loop {
+        let state = states.borrow_and_update().clone();
+        // An older state may not know of a volume yet.
+        for id in records.volumes().into_iter().filter(|_| state.is_newest(node.me())) {
+            if replica_here(&node, &state, id).is_err() {
+                records.forget(id).await;
+            } else if records.runs(id) && driven.insert(id) {
+                tasks.spawn(drive(Arc::clone(&node), id));
+            }
+        }
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() { return },
+            () = records.changed.notified() => {}
+            Some(Ok(id)) = tasks.join_next() => { driven.remove(&id); }
+        }
+    }
+}
+
+async fn drive(node: Arc<Node>, id: VolumeId) -> VolumeId {
+    let mut driver = Driver { node: Arc::clone(&node), id, caught_up: None, saved: Instant::now() };
+    while node.verifications.runs(id) {
+        let primary = node.state().volumes.get(&id).and_then(|volume| volume.primary);
+        if primary == Some(node.me()) {
+            if let Err(refusal) = driver.step().await {
+                node.verifications.note_wait(id, &refusal.text);
+                sleep(RETRY).await;
+            }
+            continue;
+        }
+        if let (Some(primary), Some(record)) = (primary, node.verifications.get(id))
+            && let Ok(answer) = ask(&node, primary.node, id, Question::Keep(Box::new(record))).await
+        {
+            keep(&node, id, answer.record()).await;
+        }
+        if !wait_for(&node, id, REMIND_INTERVAL, |volume| volume.primary != primary).await {
+            // That wait ends at once when the node stops.
+            sleep(RETRY).await;
+        }
+    }
+    id
+}
+
+struct Driver {
+    node: Arc<Node>,
+    id: VolumeId,
+    /// In this reign the record here is the newest.
+    caught_up: Option<Reign>,
+    saved: Instant,
+}
+
+impl Driver {
+    /// One pass. Fails with what the run waits for.
+    async fn step(&mut self) -> Result<(), Refusal> {
+        let node = Arc::clone(&self.node);
+        let (_turn, volume) = take_turn(&node, self.id).await?;
+        check_in_sync(&node.state(), &volume)?;
+        if self.caught_up != Some(volume.reign) {
+            catch_up(&node, &volume).await?;
+            self.caught_up = Some(volume.reign);
+        }
+        let before = node.verifications.get(self.id);
+        let run = before.as_ref().map(|record| record.run.clone());
+        let Some(mut run) = run.filter(|run| run.state == RunState::Running) else { return Ok(()) };
+        let (mut is_news, mut interrupted) = (true, None);
+        if let Some(source) = run.repair_from.as_ref().filter(|source| **source != node.config.name) {
+            // Going on would overwrite the copy that was chosen.
+            let again = format!("`blkrepl volume verify {} --repair --from {source}` goes on", volume.name);
+            (run.state, run.note) =
+                (RunState::Stopped, Some(format!("{source} is not primary any more; {again}")));
+        } else {
+            let pass = self.pass(&volume, &run).await?;
+            let (size, block_size) = (volume.geometry.size(), u64::from(volume.geometry.block_size()));
+            (run.done_bytes, run.total_bytes, run.note) = (pass.until * block_size, size, None);
+            run.add(pass.findings.iter().map(|finding| self.range(&volume, finding)).collect());
+            if run.done_bytes == size {
+                run.state = RunState::Finished;
+            }
+            is_news = run.state == RunState::Finished || !pass.findings.is_empty();
+            interrupted = pass.interrupted;
+        }
+        change(&node, &volume, before.as_ref(), Run { updated: now(), ..run });
+        if is_news || interrupted.is_some() || self.saved.elapsed() >= SAVE_INTERVAL {
+            publish(&node, &volume).await;
+            self.saved = Instant::now();
+        }
+        interrupted.map_or(Ok(()), |why| Err(why.into()))
+    }
+
+    /// Has the next blocks verified. Holes in every copy count as done.
+    async fn pass(&self, volume: &VolumeRecord, run: &Run) -> Result<Verified, Refusal> {
+        let (node, end) = (&self.node, volume.geometry.blocks());
+        let from = (run.done_bytes / u64::from(volume.geometry.block_size())).min(end - 1);
+        let answers = ask_replicas(node, volume, &Question::Allocation(from)).await.into_values();
+        let copies = answers.map(|answer| match answer {
+            Ok(Answer::Allocation(allocation)) => Some(allocation),
+            _ => None,
+        });
+        let (ranges, until) = to_read(BlockRange::between(from, end), copies.collect());
+        let last = ranges.last().map_or(0, BlockRange::end);
+        let gone = || format!("the volume does not run on {}", node.config.name);
+        let (reply, mut ended) = tokio::sync::oneshot::channel();
+        node.handle(self.id).ok_or_else(gone)?.verify(ranges, run.repair_from.is_some(), move |pass| {
+            let _stopping = reply.send(pass);
+        });
+        let pass = if let Ok(pass) = timeout(PASS_PATIENCE, &mut ended).await {
+            pass
+        } else {
+            node.verifications.note_wait(self.id, "a disk is slow to answer");
+            ended.await
+        };
+        let pass = pass.map_err(|_| gone())??;
+        Ok(if pass.until >= last { Verified { until, ..pass } } else { pass })
+    }
+
+    fn range(&self, volume: &VolumeRecord, finding: &Finding) -> RangeView {
+        let bytes = volume.geometry.bytes_of(finding.blocks);
+        RangeView {
+            offset: bytes.offset,
+            length: bytes.len,
+            node: node_name(&self.node.state(), finding.node),
+            flaw: match finding.flaw {
+                Flaw::Differs => FlawWord::Differs,
+                Flaw::Unreadable => FlawWord::Unreadable,
+            },
+            primary: self.node.config.name.clone(),
+            repaired: finding.repaired,
+        }
+    }
+}
