@@ -116,6 +116,9 @@ pub enum Command {
     /// Repair a cluster that lost its quorum for good.
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Man pages and completions.
+    #[command(flatten)]
+    Help(crate::help::HelpCommand),
 }
 
 /// Names a node's config file.

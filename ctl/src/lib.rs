@@ -22,6 +22,7 @@ pub mod client;
 pub mod config;
 pub mod dev;
 pub mod diagnose;
+pub mod help;
 pub mod map;
 pub mod node;
 pub mod notify;

@@ -153,6 +153,7 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             let report = init::recover(&config::load(&args.config)?, args.force)?;
             print(cli, &report, || report.text.clone())
         }
+        Command::Help(command) => crate::help::run(command),
     }
 }
 
