@@ -23,7 +23,7 @@ use crate::replica::{DiskDone, DiskOpId, DiskResult, Stretch};
 use crate::types::BlockRange;
 
 /// File systems whose word is taken: ext4 (and its forebears), XFS, btrfs, tmpfs.
-const TRUSTED: [libc::__fsword_t; 4] =
+const TRUSTED: [rustix::fs::FsWord; 4] =
     [libc::EXT4_SUPER_MAGIC, libc::XFS_SUPER_MAGIC, libc::BTRFS_SUPER_MAGIC, libc::TMPFS_MAGIC];
 
 /// One search.
@@ -114,7 +114,7 @@ impl Searcher {
 
 fn is_trusted(file: &OwnedFd) -> bool {
     let system = rustix::fs::fstatfs(file);
-    system.is_ok_and(|system| TRUSTED.contains(&(system.f_type as libc::__fsword_t)))
+    system.is_ok_and(|system| TRUSTED.contains(&system.f_type))
 }
 
 /// A file at this path gives up its space at once where zeroes are written: it lies on a file system that is known to

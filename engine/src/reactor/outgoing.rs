@@ -96,7 +96,7 @@ impl Message {
         }
         self.header = empty_header();
         self.header.msg_iov = self.iovecs.as_mut_ptr();
-        self.header.msg_iovlen = self.iovecs.len();
+        self.header.msg_iovlen = self.iovecs.len() as _;
         &raw const self.header
     }
 
@@ -195,15 +195,8 @@ impl Message {
 }
 
 fn empty_header() -> libc::msghdr {
-    libc::msghdr {
-        msg_name: std::ptr::null_mut(),
-        msg_namelen: 0,
-        msg_iov: std::ptr::null_mut(),
-        msg_iovlen: 0,
-        msg_control: std::ptr::null_mut(),
-        msg_controllen: 0,
-        msg_flags: 0,
-    }
+    // SAFETY: it has only numbers and pointers, for which zero is a value. musl's has private fields.
+    unsafe { std::mem::zeroed() }
 }
 
 /// The queue of one socket.
