@@ -34,6 +34,12 @@ qemu-system-x86_64 qemu-system-x86
 busybox busybox-static
 strip binutils
 mmdebstrap mmdebstrap
+dpkg-shlibdeps dpkg-dev
+lintian lintian
+man man-db
+zsh zsh
+fish fish
+tmux tmux
 xz xz-utils
 faketime faketime
 libvirtd libvirt-daemon

@@ -57,8 +57,11 @@ fn unpack_and_run(name: &str, body: impl FnOnce(&Path) -> Result<()>) -> Result<
     Ok(())
 }
 
-/// The released program, unpacked; or why there is none.
-fn unpacked(scratch: &Path) -> Result<Result<PathBuf, String>> {
+/// The file of the released program.
+///
+/// # Errors
+/// Why there is none that can run here.
+pub fn packed() -> Result<PathBuf, String> {
     let dir = std::env::var_os("BLKREPL_RELEASED")
         .map_or_else(|| workspace().join("../shared/released"), PathBuf::from);
     let is_ours = |path: &PathBuf| {
@@ -67,11 +70,20 @@ fn unpacked(scratch: &Path) -> Result<Result<PathBuf, String>> {
     };
     let packed = fs::read_dir(&dir).into_iter().flatten().flatten().map(|entry| entry.path()).find(is_ours);
     let Some(packed) = packed else {
-        return Ok(Err(format!("there is no released program in {}", dir.display())));
+        return Err(format!("there is no released program in {}", dir.display()));
     };
     if !cfg!(target_arch = "x86_64") || which("xz").is_none() {
-        return Ok(Err("the released program is for x86-64 and packed with xz".to_owned()));
+        return Err("the released program is for x86-64 and packed with xz".to_owned());
     }
+    Ok(packed)
+}
+
+/// The released program, unpacked; or why there is none.
+fn unpacked(scratch: &Path) -> Result<Result<PathBuf, String>> {
+    let packed = match packed() {
+        Ok(packed) => packed,
+        Err(reason) => return Ok(Err(reason)),
+    };
     let program = scratch.join("blkrepl-released");
     let unpack = "xz -dc \"$1\" >\"$2\" && chmod +x \"$2\"";
     let mut shell = Command::new("sh");

@@ -23,6 +23,8 @@ const EXAMPLE_DIR: &str = "/tmp/blk";
 const EXAMPLE_MOUNT: &str = "/mnt/vol";
 /// Where the README finds the binary.
 const EXAMPLE_BINARY: &str = "target/release/blkrepl";
+/// Where the README finds the package, below the target directory.
+const PACKAGE: &str = "debian/blkrepl.deb";
 const LIMIT: Duration = Duration::from_secs(120);
 /// The demo on a machine that is busy with a first build.
 const DEMO_LIMIT: Duration = Duration::from_secs(900);
@@ -69,6 +71,8 @@ fn readme() -> Result<Vec<String>> {
 enum Kind {
     /// By itself: builds, the demo.
     Alone,
+    /// Installs the package: only in a machine, by `vm_package`.
+    Install,
     /// Is what runs this test.
     TestsRun,
     /// Is how the test cluster was started.
@@ -85,8 +89,11 @@ enum Kind {
 
 fn kind(command: &str) -> Option<Kind> {
     let starts = |prefix: &str| command.starts_with(prefix);
-    if starts("cargo run --release -- demo") || starts("cargo build --release") {
+    if starts("cargo run --release -- demo") || starts("cargo build --release") || starts("ctl/dist/package")
+    {
         Some(Kind::Alone)
+    } else if command == format!("dpkg -i target/{PACKAGE}") {
+        Some(Kind::Install)
     } else if starts("tests/run") {
         Some(Kind::TestsRun)
     } else if starts(&format!("{EXAMPLE_BINARY} dev ")) {
@@ -126,13 +133,14 @@ fn commands_that_need_no_cluster_run() -> Result<()> {
                 let started = Instant::now();
                 // Not where BLKREPL_BIN points: the README's user has cargo build it.
                 let mut shell = shell(&command);
-                shell.env("CARGO_TARGET_DIR", &target);
+                shell.env("CARGO_TARGET_DIR", &target).env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
                 let done = run(&mut shell, DEMO_LIMIT)?.ok()?;
                 measured("readme", &format!("`{command}` took {}", human(started.elapsed())));
                 if command.contains("demo") {
                     println!("{}", done.stdout);
                 }
             }
+            Some(Kind::Install) => ensure!(target.join(PACKAGE).is_file(), "nothing has made {PACKAGE}"),
             Some(Kind::TestsRun) => check_tests_run(&command)?,
             _ => {}
         }
@@ -164,7 +172,7 @@ fn commands_against_a_cluster_run() {
                 .replace(EXAMPLE_DIR, &cluster.dir().display().to_string())
                 .replace(EXAMPLE_BINARY, &blkrepl()?.display().to_string());
             match kind {
-                Kind::Alone | Kind::TestsRun => {}
+                Kind::Alone | Kind::Install | Kind::TestsRun => {}
                 Kind::Dev => check_dev(cluster, &command)?,
                 Kind::Plain => run_plain(&ready)?,
                 Kind::Nbdfuse => run_nbdfuse(cluster.dir(), &ready)?,

@@ -36,21 +36,22 @@ done
 mkdir /etc/systemd/system/blkrepl.service.d
 printf '[Unit]\nRequiresMountsFor=/disk\n' >/etc/systemd/system/blkrepl.service.d/disk.conf"#;
 
-/// The block of docs/map.md that installs what is started at boot, and its line of fstab.
+/// The indented lines in a section of a document.
+fn code(page: &str, title: &str) -> Result<Vec<String>> {
+    let text = std::fs::read_to_string(workspace().join(page)).with_context(|| format!("read {page}"))?;
+    let section = text.split("\n## ").find(|section| section.starts_with(title));
+    let section = section.with_context(|| format!("{page} has no section {title}"))?;
+    Ok(section.lines().filter_map(|line| line.strip_prefix("    ")).map(str::to_owned).collect())
+}
+
+/// The commands of docs/install.md that install by hand what is started at boot, and the line of fstab in docs/map.md.
 fn documented() -> Result<(String, String)> {
-    let text = std::fs::read_to_string(workspace().join("docs/map.md")).context("read docs/map.md")?;
-    let section = text.split_once("## At boot").context("docs/map.md has no section on boots")?.1;
-    let lines = section.lines().filter_map(|line| line.strip_prefix("    "));
-    let commands: Vec<&str> = lines
-        .clone()
-        .take_while(|line| !line.starts_with('/'))
-        // There is no systemd yet to be told.
-        .filter(|line| line.starts_with("install "))
-        .collect();
-    ensure!(commands.len() == 4, "what docs/map.md installs: {commands:?}");
-    let fstab = lines.clone().find(|line| line.starts_with("/dev/blkrepl/"));
-    let fstab = fstab.context("docs/map.md has no line for fstab")?;
-    Ok((commands.join("\n"), fstab.to_owned()))
+    let mut commands = code("docs/install.md", "Without the package")?;
+    // There is no systemd yet to be told.
+    commands.retain(|line| line.starts_with("install "));
+    ensure!(commands.len() == 4, "what docs/install.md installs: {commands:?}");
+    let fstab = code("docs/map.md", "At boot")?.into_iter().find(|line| line.starts_with("/dev/blkrepl/"));
+    Ok((commands.join("\n"), fstab.context("docs/map.md has no line for fstab")?))
 }
 
 fn install(vm: &Vm) -> Result<()> {

@@ -22,10 +22,10 @@ for unit in blkrepl.service blkrepl-map@vol0.service; do
 done
 
 # The group counts as soon as it exists.
+! getent group blkrepl || groupdel blkrepl
 as_member() { setpriv --reuid=nobody --regid=nogroup --groups=blkrepl "$@"; }
 chmod 755 /disk/nodes /disk/nodes/n1
 refused 'join group blkrepl' setpriv --reuid=nobody --regid=nogroup --clear-groups blkrepl status
-install -D -m 644 /host/blkrepl.sysusers /etc/sysusers.d/blkrepl.conf
 systemd-sysusers
 soon as_member blkrepl volume set vol0 --resync-latency 9
 

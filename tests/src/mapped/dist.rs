@@ -2,20 +2,15 @@
 //! commands of the documents find them there.
 
 use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 
 use crate::binary::{blkrepl, workspace};
+use crate::proc::run;
 use crate::vm::Vm;
-
-const FILES: [&str; 6] = [
-    "blkrepl.sysusers",
-    "blkrepl.service",
-    "blkrepl-map@.service",
-    "blkrepl-unmap@.service",
-    "60-blkrepl.rules",
-    "12-blkrepl-replicas.rules",
-];
 
 /// Puts the binary and the files where the machine finds them.
 ///
@@ -23,15 +18,30 @@ const FILES: [&str; 6] = [
 /// Where one cannot be copied.
 pub fn put(vm: &Vm) -> Result<()> {
     vm.put_program(blkrepl()?)?;
-    for name in FILES {
-        let (from, to) = (workspace().join("ctl/dist").join(name), vm.share().join(name));
-        fs::copy(&from, &to).with_context(|| format!("copy {}", from.display()))?;
+    for entry in fs::read_dir(workspace().join("ctl/dist"))? {
+        let (from, to) = entry.map(|entry| (entry.path(), vm.share().join(entry.file_name())))?;
+        if from.is_file() {
+            fs::copy(&from, &to).with_context(|| format!("copy {}", from.display()))?;
+        }
     }
     Ok(())
+}
+
+/// Makes the Debian package of a program in `out`, where `blkrepl.deb` then names it; its path.
+///
+/// # Errors
+/// What `ctl/dist/package` says.
+pub fn package(program: &Path, out: &Path) -> Result<PathBuf> {
+    let mut script = Command::new(workspace().join("ctl/dist/package"));
+    // With xz, packing and unpacking would take most of a test's time.
+    script.env("DPKG_DEB_COMPRESSOR_TYPE", "gzip").env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
+    script.arg("--program").arg(program).arg("--out").arg(out);
+    Ok(run(&mut script, Duration::from_secs(600))?.ok()?.stdout.trim_end().into())
 }
 
 /// Commands of a document, which are given in the directory of the sources, as they are run in a machine.
 #[must_use]
 pub fn in_machine(commands: &str) -> String {
-    commands.replace("target/release/", "/host/bin/").replace("ctl/dist/", "/host/")
+    let built = commands.replace("target/release/", "/host/bin/").replace("target/debian/", "/host/");
+    built.replace("ctl/dist/", "/host/")
 }

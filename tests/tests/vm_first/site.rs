@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::cluster::scratch_dir;
 use blkrepl_tests::mapped::dist;
 use blkrepl_tests::netns::NetNs;
 use blkrepl_tests::proc::run_ok;
@@ -46,11 +48,13 @@ impl Site {
         NetNs::new()?.enter()?;
         run_ok("ip", &["route", "add", GROUP, "dev", "lo", "src", "127.0.0.1"], LIMIT)?;
         let mut site = Self { machines: BTreeMap::new(), begun: Instant::now() };
+        let scratch = scratch_dir()?;
+        let package = dist::package(blkrepl()?, scratch.path())?;
         for name in MACHINES {
             let mut words = vec![format!("eth0=mcast,,{GROUP},20000,0")];
             words.extend(SOFTDOG.map(String::from));
             let vm = Vm::new(VmOptions { words, memory_mib: 512, ..VmOptions::new(Kind::Uml).systemd() })?;
-            dist::put(&vm)?;
+            std::fs::copy(&package, vm.share().join("blkrepl.deb"))?;
             site.machines.insert(name, vm);
         }
         std::thread::scope(|scope| {
