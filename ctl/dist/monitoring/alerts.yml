@@ -81,6 +81,14 @@ groups:
           summary: "The disk of volume {{ $labels.volume }} on {{ $labels.node }} reported errors ({{ $labels.kind }})."
           description: "Look at the disk. Next: blkrepl volume verify {{ $labels.volume }}"
 
+      - alert: BlkreplCopiesDiffer
+        expr: blkrepl_verify_flawed_bytes > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The copies of volume {{ $labels.volume }} differ, or cannot be read."
+          description: "Find out which copy is right. Next: blkrepl volume verify {{ $labels.volume }} --status"
+
       - alert: BlkreplFailover
         expr: increase(blkrepl_failovers_total[15m]) > 0
         labels:

@@ -47,6 +47,8 @@ impl Verdict {
         let (unserved, demoted) = (volumes(|v| !v.serving && !v.demoted), volumes(|v| v.demoted));
         let degraded = volumes(|v| v.serving && is_degraded(v));
         let failed = volumes(|v| v.replicas.iter().any(|r| r.state == "failed"));
+        let differing = volumes(copies_differ);
+        let verify = format!("volume verify {} --status", differing.first().unwrap_or(&""));
         let (down, slow) = (nodes(|n| !n.reachable), nodes(|n| n.control_flush_ms >= Some(SLOW_FLUSH_MS)));
         let idle =
             view.services.iter().filter(|s| matches!(s.state, ServiceState::Waiting | ServiceState::Failed));
@@ -61,6 +63,7 @@ impl Verdict {
             (State::Warning, finding("node unreachable", &down), "status".into()),
             (State::Warning, finding("replica failed", &failed), why(&failed)),
             (State::Warning, finding("degraded", &degraded), why(&degraded)),
+            (State::Warning, finding("copies differ", &differing), verify),
             (State::Warning, finding("slow control store", &slow), "doctor".into()),
         ];
         let found: Vec<_> =
@@ -91,7 +94,7 @@ impl Verdict {
         let (in_sync, count) = (v.in_sync.len(), v.replicas.len());
         let primary = v.primary.as_deref().unwrap_or("-");
         let served = format!("{name} is served by {primary}; replicas in sync: {in_sync} of {count}");
-        let (state, mut text) = if v.demoted {
+        let (mut state, mut text) = if v.demoted {
             (State::Warning, format!("{name} was demoted by an operator"))
         } else if !v.serving {
             (State::Critical, format!("{name} is not served: {}", v.note.as_deref().unwrap_or("no primary")))
@@ -107,6 +110,9 @@ impl Verdict {
         };
         if state != State::Ok {
             text += &format!("; see `blkrepl why {name}`");
+        } else if copies_differ(v) {
+            state = State::Warning;
+            text += &format!("; copies differ; see `blkrepl volume verify {name} --status`");
         }
         let figures = vec![format!("in_sync={in_sync};{count}:;;0;{count}"), format!("lag={}B;;;0", lag(v))];
         Self { state, text, figures }
@@ -124,6 +130,11 @@ impl Verdict {
 /// A member that is gone stays in the in-sync set until its removal is committed.
 fn is_degraded(volume: &VolumeView) -> bool {
     volume.degraded || volume.replicas.iter().any(|replica| replica.state != "in_sync")
+}
+
+/// The last verification has left something wrong.
+fn copies_differ(volume: &VolumeView) -> bool {
+    volume.verify.and_then(|verify| verify.last).is_some_and(|last| last.found.remains())
 }
 
 /// Bytes that the replicas of a volume are known to lack.

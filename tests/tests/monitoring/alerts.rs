@@ -1,8 +1,10 @@
 //! Each thing that an alert is for is broken and mended, and the alert fires and ends.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -147,6 +149,7 @@ fn every_alert_fires_and_ends_and_the_dashboard_has_data() -> Result<()> {
         watch.quiet()?;
         nodes_die(cluster, watch)?;
         a_disk_fails_and_hangs(cluster, watch, &data)?;
+        copies_differ(cluster, watch)?;
         a_control_store_is_slow(cluster, watch, &store.device)?;
         a_service_waits_and_a_certificate_ends(cluster, watch, &nodes)?;
         a_demoted_volume_is_no_alarm(cluster, watch)?;
@@ -199,6 +202,21 @@ fn a_disk_fails_and_hangs(cluster: &Cluster, watch: &mut Watch, data: &Device) -
     watch.fires("ReplicaUnhealthy", "why vol0 n1")?;
     drop((sick, link));
     must(cluster, "n2", "volume set vol0 --disk-timeout 30000")?;
+    watch.quiet()
+}
+
+fn copies_differ(cluster: &Cluster, watch: &mut Watch) -> Result<()> {
+    cluster.wait_in_sync(LIMIT)?;
+    let copy = File::options().write(true).open(cluster.node("n2")?.data.context("no data file")?)?;
+    copy.write_all_at(b"rot", SIZE - 4096)?;
+    copy.sync_all()?;
+    cluster.cli("n1", &["volume", "verify", "vol0"])?;
+    watch.fires("CopiesDiffer", "volume verify vol0 --status")?;
+    for asked in [&["check"][..], &["check", "vol0"]] {
+        let line = cluster.cli("n3", asked)?.stdout;
+        ensure!(line.contains("copies differ") && !line.contains("OK"), "{line}");
+    }
+    must(cluster, "n1", "volume verify vol0 --repair")?;
     watch.quiet()
 }
 

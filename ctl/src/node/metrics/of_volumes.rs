@@ -78,7 +78,7 @@ fn is_healthy(own: &OwnReplica) -> bool {
     own.failure.is_none() && own.status.as_ref().is_some_and(|status| status.health == Health::Healthy)
 }
 
-/// What every node says, also a witness.
+/// What is said of the volume as a whole, also by a witness.
 fn whole(sheet: &mut Sheet, volume: Volume<'_>, view: &VolumeView) {
     let labels = &[volume];
     sheet.flag("volume_serving", labels, view.serving, "1 if this node serves the volume.");
@@ -92,6 +92,13 @@ fn whole(sheet: &mut Sheet, volume: Volume<'_>, view: &VolumeView) {
     sheet.gauge("volume_replicas", labels, view.replicas.len() as f64, "Replicas of the volume.");
     let help = "Replicas that hold every acknowledged write, as far as this node knows.";
     sheet.gauge("volume_replicas_in_sync", labels, view.in_sync.len() as f64, help);
+    // Another node may have missed a later result.
+    if let Some(last) = view.verify.and_then(|verify| verify.last).filter(|_| view.serving) {
+        sheet.gauge("verify_timestamp_seconds", labels, last.time as f64, "End of the last verification.");
+        let flawed = last.found.differing_bytes.saturating_add(last.found.unreadable_bytes);
+        let help = "Bytes that the last verification has left different or unreadable.";
+        sheet.gauge("verify_flawed_bytes", labels, flawed as f64, help);
+    }
 }
 
 /// What the primary says of the other replicas.
