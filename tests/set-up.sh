@@ -46,7 +46,6 @@ libvirtd libvirt-daemon
 virsh libvirt-clients
 curl curl
 jq jq
-tmux tmux
 chromium chromium
 xmllint libxml2-utils
 corosync corosync

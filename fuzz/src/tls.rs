@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 
 use blkrepl_ctl::node::http;
+use blkrepl_ctl::node::metrics::Scrape;
 use blkrepl_ctl::node::page::Asked;
 use blkrepl_ctl::node::tls::enrol;
 use blkrepl_engine::control::ClusterState;
@@ -167,7 +168,7 @@ pub fn enrolment(data: &[u8]) -> Verdict {
 
 /// A request to `[listen] http`. Holds: the answer is short, whatever was asked.
 pub fn http_request(data: &[u8]) -> Verdict {
-    if Asked::parse(data).is_some() {
+    if Scrape::of(data).is_some() || Asked::parse(data).is_some() {
         return Verdict::of(true);
     }
     let answer =

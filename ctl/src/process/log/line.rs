@@ -131,8 +131,8 @@ pub(super) mod tests {
     #[test]
     fn a_wrong_clock_costs_no_line() {
         let far = Duration::from_secs(1 << 40);
-        for now in [SystemTime::UNIX_EPOCH - far, SystemTime::UNIX_EPOCH + far] {
-            assert!(line().text(now).ends_with("count=3\n"));
+        for wrong in [SystemTime::UNIX_EPOCH - far, SystemTime::UNIX_EPOCH + far] {
+            assert!(line().text(wrong).ends_with("count=3\n"));
         }
     }
 
