@@ -272,11 +272,7 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
         VolumeCommand::Resize(args) => {
             change(cli, &Request::VolumeResize { volume: args.volume.clone(), size: args.size })
         }
-        VolumeCommand::Verify(args) => {
-            let outcome = crate::verify::run(&cli.admin_socket(), args)?;
-            let printed = print(cli, &outcome.value, || outcome.text);
-            outcome.failure.map_or(printed, |why| Err(anyhow::Error::msg(why)))
-        }
+        VolumeCommand::Verify(args) => verify(cli, args),
         VolumeCommand::Rename(args) => {
             change(cli, &Request::VolumeRename { volume: args.volume.clone(), to: args.to.clone() })
         }
@@ -325,6 +321,12 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
             print(cli, volume, || render::volume(volume))
         }
     }
+}
+
+fn verify(cli: &Cli, args: &crate::verify::VerifyArgs) -> anyhow::Result<()> {
+    let outcome = crate::verify::run(&cli.admin_socket(), args)?;
+    let printed = print(cli, &outcome.value, || outcome.text);
+    outcome.failure.map_or(printed, |why| Err(anyhow::Error::msg(why)))
 }
 
 fn notify(cli: &Cli, command: &NotifyCommand) -> anyhow::Result<()> {

@@ -290,9 +290,11 @@ fn a_secondary_of_the_released_program_is_verified_and_repaired() {
         cluster.stop_node("n2")?;
         cluster.install("n2", None);
         cluster.restart("n2")?;
-        cluster.wait_in_sync(SYNC_LIMIT)?;
-        refused(&cluster.cli("n2", &["volume", "verify", cluster.volume()])?, &["release on n1"])?;
-        cluster.cli("n2", &["move", cluster.volume(), "--to", "n2"])?.ok()?;
+        // The released program shows a replica as in sync until it has noticed its restart.
+        wait_for("n2 to be in sync", LIMIT, || {
+            refused(&cluster.cli("n2", &["volume", "verify", cluster.volume()])?, &["release on n1"])
+        })?;
+        wait_for("a move", LIMIT, || cluster.cli("n2", &["move", cluster.volume(), "--to", "n2"])?.ok())?;
         settle(cluster)?;
         plant(cluster, "n1", 64, &vec![ROTTEN; 64 * BLOCK as usize])?;
         plant(cluster, "n1", 9000, &[ROTTEN])?;
