@@ -6,9 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 
-use blkrepl_ctl::node::http;
-use blkrepl_ctl::node::metrics::Scrape;
-use blkrepl_ctl::node::page::Asked;
+use blkrepl_ctl::node::http::{self, Request, Route};
 use blkrepl_ctl::node::tls::enrol;
 use blkrepl_engine::control::ClusterState;
 use blkrepl_engine::tls::{
@@ -168,13 +166,16 @@ pub fn enrolment(data: &[u8]) -> Verdict {
 
 /// A request to `[listen] http`. Holds: the answer is short, whatever was asked.
 pub fn http_request(data: &[u8]) -> Verdict {
-    if Scrape::of(data).is_some() || Asked::parse(data).is_some() {
-        return Verdict::of(true);
-    }
-    let answer =
-        http::answer(data, true, Some((&ClusterState::default(), NodeId(1)))).expect("an answer at the end");
-    assert!(answer.starts_with("HTTP/1.1 ") && answer.len() < 1000);
-    Verdict::of(answer.starts_with("HTTP/1.1 200"))
+    let request = Request::parse(data, true).expect("a request or a refusal at the end");
+    assert!(Request::parse(data, false).is_none_or(|early| early == request));
+    let answer = match &request.route {
+        Route::Metrics | Route::Page(_) => return Verdict::Accepted,
+        Route::Services(path) => &http::services(path, Some((&ClusterState::default(), NodeId(1)))),
+        Route::Refused(answer) => answer,
+    };
+    let (head, body) = request.reply(answer);
+    assert!(head.starts_with("HTTP/1.1 ") && head.len() + body.len() < 1000);
+    Verdict::of(head.starts_with("HTTP/1.1 200"))
 }
 
 pub(crate) fn handshake_seeds() -> Vec<crate::seeds::Seed> {
@@ -221,6 +222,8 @@ pub(crate) fn enrolment_seeds() -> Vec<crate::seeds::Seed> {
 pub(crate) fn http_seeds() -> Vec<crate::seeds::Seed> {
     vec![
         ("services", b"GET /services?all HTTP/1.1\r\nHost: n1\r\n\r\n".to_vec()),
+        ("metrics", b"GET /metrics HTTP/1.1\r\n\r\n".to_vec()),
+        ("history", b"HEAD /page/history/ab?x HTTP/1.1\r\n\r\n".to_vec()),
         ("refused-unknown", b"HEAD /services/db/here HTTP/1.0\r\n\r\n".to_vec()),
         ("refused-post", b"POST /services HTTP/1.1\r\n\r\n".to_vec()),
     ]

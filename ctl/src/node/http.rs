@@ -1,4 +1,6 @@
-//! `[listen] http`: who runs which service, for other programs. Read-only, one request on each connection.
+//! `[listen] http`: the page, the metrics, and who runs which service. Read-only, one request on each connection.
+//!
+//! The one place that parses a request and writes the head of an answer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::daemon::Node;
-use super::page::{Asked, Page};
+use super::page::{Page, Target};
 use super::services::has_lease;
 use crate::admin::services::ServiceView;
 
@@ -23,8 +25,81 @@ const CONNECTION_LIMIT: Duration = Duration::from_secs(5);
 /// Longest request, in bytes.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 
-const OK: &str = "200 OK";
-const UNAVAILABLE: &str = "503 Service Unavailable";
+pub(super) const OK: &str = "200 OK";
+pub(super) const NOT_FOUND: &str = "404 Not Found";
+pub(super) const UNAVAILABLE: &str = "503 Service Unavailable";
+pub(super) const JSON: &str = "application/json";
+const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+/// What is told to whoever asks for another path.
+const ROUTES: &str = "there are / (the page), /page/now, /page/history, /page/history/VOLUME_ID, /metrics, \
+                      /services, /services/NAME and /services/NAME/here";
+
+/// A request, as far as it matters here.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Request<'a> {
+    /// Who answers it.
+    pub route: Route<'a>,
+    head_only: bool,
+}
+
+/// Who answers a request.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Route<'a> {
+    /// `/metrics`.
+    Metrics,
+    /// A part of the page.
+    Page(Target),
+    /// Any other path: see [`services`].
+    Services(&'a str),
+    /// Nobody; this says why.
+    Refused(Answer),
+}
+
+/// What is sent back.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Answer {
+    pub(super) status: &'static str,
+    /// The type of the body.
+    pub(super) kind: &'static str,
+    /// Besides those that every answer has.
+    pub(super) headers: &'static [(&'static str, &'static str)],
+    pub(super) body: Arc<str>,
+}
+
+impl<'a> Request<'a> {
+    /// Reads what has come of a request; `None` if more is needed and may come.
+    pub fn parse(bytes: &'a [u8], is_all: bool) -> Option<Self> {
+        let mut headers = [httparse::EMPTY_HEADER; 100];
+        let mut request = httparse::Request::new(&mut headers);
+        let is_complete = request.parse(bytes).map(|parsed| parsed.is_complete());
+        let path = request.path.and_then(|target| target.split('?').next()).unwrap_or_default();
+        let route = match (is_complete, request.method) {
+            (Ok(false), _) if !is_all => return None,
+            (Ok(true), Some("GET" | "HEAD")) => match path {
+                "/metrics" | "/metrics/" => Route::Metrics,
+                _ => Target::of(path).map_or(Route::Services(path), Route::Page),
+            },
+            // HAProxy checks with it.
+            (Ok(true), Some("OPTIONS")) => Route::Services(path),
+            (Ok(true), _) => Route::Refused(error("405 Method Not Allowed", "nothing can be changed here")),
+            _ => Route::Refused(error("400 Bad Request", "that is no HTTP/1 request of at most 16 KiB")),
+        };
+        Some(Self { route, head_only: request.method == Some("HEAD") })
+    }
+
+    /// The head and the body to send for an answer.
+    pub fn reply<'b>(&self, answer: &'b Answer) -> (String, &'b str) {
+        let Answer { status, kind, headers, body } = answer;
+        let headers = headers.iter().flat_map(|&(name, value)| [name, ": ", value, "\r\n"]);
+        let head = format!(
+            "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\nCache-Control: no-store\r\n\
+             X-Content-Type-Options: nosniff\r\n{}Connection: close\r\n\r\n",
+            body.len(),
+            headers.collect::<String>()
+        );
+        (head, if self.head_only { "" } else { body })
+    }
+}
 
 /// Serves until the task is dropped.
 pub async fn serve(listener: TcpListener, node: Arc<Node>, page: Arc<Page>) {
@@ -50,66 +125,110 @@ pub async fn serve(listener: TcpListener, node: Arc<Node>, page: Arc<Page>) {
 
 async fn connection(mut stream: TcpStream, node: Arc<Node>, page: Arc<Page>) -> std::io::Result<()> {
     let (mut bytes, mut filled) = (vec![0; REQUEST_BYTES_MAX], 0);
-    loop {
+    let request = loop {
         let read = stream.read(&mut bytes[filled..]).await?;
         filled += read;
-        if let Some(scrape) = super::metrics::Scrape::of(&bytes[..filled]) {
-            return scrape.answer(&node, stream).await;
+        if let Some(request) = Request::parse(&bytes[..filled], read == 0) {
+            break request;
         }
-        if let Some(asked) = Asked::parse(&bytes[..filled]) {
-            stream.write_all(page.answer(&asked).await.as_bytes()).await?;
-            return stream.shutdown().await;
+    };
+    let answer = match &request.route {
+        Route::Metrics => {
+            let body = node.metrics.text(&node).map_err(std::io::Error::other)?;
+            &Answer { status: OK, kind: METRICS, headers: &[], body }
         }
-        let state = node.state();
-        if let Some(answer) =
-            answer(&bytes[..filled], read == 0, has_lease(&node).then_some((&state, node.config.id)))
-        {
-            stream.write_all(answer.as_bytes()).await?;
-            return stream.shutdown().await;
-        }
+        Route::Page(target) => &page.answer(target).await,
+        Route::Services(path) => &services(path, has_lease(&node).then_some((&node.state(), node.config.id))),
+        Route::Refused(answer) => answer,
+    };
+    let (head, body) = request.reply(answer);
+    // In one write: a short answer is one packet.
+    stream.write_all((head + body).as_bytes()).await?;
+    stream.shutdown().await
+}
+
+/// The answer for `/services`, and for a path that nobody has. `known`: cluster state and this node, unless it has no
+/// lease.
+pub fn services(path: &str, known: Option<(&ClusterState, NodeId)>) -> Answer {
+    let Some((state, me)) = known else { return error(UNAVAILABLE, "this node has no lease; ask another") };
+    let public = |view| json!(ServiceView { spec: None, ..view });
+    let (name, only_here) = match path.split('/').filter(|part| !part.is_empty()).collect::<Vec<_>>()[..] {
+        ["services"] => return of_json(OK, &ServiceView::all(state).into_iter().map(public).collect()),
+        ["services", name] => (name, false),
+        ["services", name, "here"] => (name, true),
+        _ => return error(NOT_FOUND, ROUTES),
+    };
+    let Some(service) = state.services.by_name.get(name) else {
+        return error(NOT_FOUND, "no service has that name; see /services");
+    };
+    let is_here = service.is_up() && service.run.as_ref().is_some_and(|run| run.node == me);
+    let status = if only_here && !is_here { UNAVAILABLE } else { OK };
+    of_json(status, &public(ServiceView::of(state, name, service)))
+}
+
+fn error(status: &'static str, text: &str) -> Answer {
+    of_json(status, &json!({"error": text}))
+}
+
+fn of_json(status: &'static str, body: &Value) -> Answer {
+    Answer {
+        status,
+        kind: JSON,
+        headers: &[("Allow", "GET, HEAD, OPTIONS")],
+        body: format!("{body}\n").into(),
     }
 }
 
-/// The answer to what has come of a request; `None` if more is needed and may come. `known`: cluster state and this
-/// node, unless it has no lease.
-pub fn answer(bytes: &[u8], is_all: bool, known: Option<(&ClusterState, NodeId)>) -> Option<String> {
-    let mut headers = [httparse::EMPTY_HEADER; 100];
-    let mut request = httparse::Request::new(&mut headers);
-    let (status, body) = match (request.parse(bytes).map(|parsed| parsed.is_complete()), request.method) {
-        (Ok(false), _) if !is_all => return None,
-        // HAProxy checks with OPTIONS.
-        (Ok(true), Some("GET" | "HEAD" | "OPTIONS")) => match known {
-            Some((state, me)) => look_up(state, me, request.path.unwrap_or_default()),
-            None => error(UNAVAILABLE, "this node has no lease; ask another"),
-        },
-        (Ok(true), _) => error("405 Method Not Allowed", "nothing can be changed here"),
-        _ => error("400 Bad Request", "that is no HTTP/1 request of at most 16 KiB"),
-    };
-    let body = format!("{body}\n");
-    let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: application/json\r\nContent-Length: {}\r\nCache-Control: no-store\r\n\
-         X-Content-Type-Options: nosniff\r\nAllow: GET, HEAD, OPTIONS\r\nConnection: close\r\n\r\n",
-        body.len()
-    );
-    Some(head + if request.method == Some("HEAD") { "" } else { &body })
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn error(status: &'static str, text: &str) -> (&'static str, Value) {
-    (status, json!({"error": text}))
-}
+    #[test]
+    fn method_and_path_say_who_answers() {
+        for (line, route) in [
+            ("GET /metrics?x=1", Route::Metrics),
+            ("HEAD /metrics/", Route::Metrics),
+            ("GET /metricsx", Route::Services("/metricsx")),
+            ("GET /page/now?x=1", Route::Page(Target::Now)),
+            ("HEAD /page/history/ab", Route::Page(Target::History(Some("ab".into())))),
+            ("GET /page/../node.toml", Route::Services("/page/../node.toml")),
+            ("GET /services/db?x", Route::Services("/services/db")),
+            ("OPTIONS /", Route::Services("/")),
+        ] {
+            let bytes = format!("{line} HTTP/1.1\r\nHost: n1\r\n\r\n");
+            assert_eq!(Request::parse(bytes.as_bytes(), false).unwrap().route, route, "{line}");
+        }
+    }
 
-fn look_up(state: &ClusterState, me: NodeId, target: &str) -> (&'static str, Value) {
-    let public = |view| json!(ServiceView { spec: None, ..view });
-    let path = target.split('?').next().unwrap_or_default();
-    let (name, only_here) = match path.split('/').filter(|part| !part.is_empty()).collect::<Vec<_>>()[..] {
-        ["services"] => return (OK, ServiceView::all(state).into_iter().map(public).collect()),
-        ["services", name] => (name, false),
-        ["services", name, "here"] => (name, true),
-        _ => return error("404 Not Found", "there are /services, /services/NAME and /services/NAME/here"),
-    };
-    let Some(service) = state.services.by_name.get(name) else {
-        return error("404 Not Found", "no service has that name; see /services");
-    };
-    let is_here = service.is_up() && service.run.as_ref().is_some_and(|run| run.node == me);
-    (if only_here && !is_here { UNAVAILABLE } else { OK }, public(ServiceView::of(state, name, service)))
+    #[test]
+    fn a_part_of_a_request_is_waited_for_and_what_is_none_to_read_is_refused() {
+        let status = |bytes: &str, is_all| match Request::parse(bytes.as_bytes(), is_all)?.route {
+            Route::Refused(answer) => Some(&answer.status[..3]),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(status("GET /metrics HTTP/1.1\r\nHost", false), None);
+        assert_eq!(status("GET /metrics HTTP/1.1\r\nHost", true), Some("400"));
+        assert_eq!(status("\x16\x03\x01", false), Some("400"));
+        assert_eq!(status("POST /metrics HTTP/1.1\r\n\r\n", false), Some("405"));
+    }
+
+    #[test]
+    fn head_gets_the_head_of_get_and_no_body() {
+        let answer = of_json(OK, &json!(123));
+        let reply = |bytes: &str| Request::parse(bytes.as_bytes(), true).unwrap().reply(&answer);
+        let head = "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 4\r\n\
+                    Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nAllow: GET, HEAD, OPTIONS\r\n\
+                    Connection: close\r\n\r\n";
+        assert_eq!(reply("GET / HTTP/1.0\r\n\r\n"), (head.into(), "123\n"));
+        assert_eq!(reply("HEAD / HTTP/1.0\r\n\r\n"), (head.into(), ""));
+    }
+
+    #[test]
+    fn a_wrong_path_is_told_the_right_ones() {
+        let answer = services("/metric", Some((&ClusterState::default(), NodeId(1))));
+        assert_eq!(answer.status, NOT_FOUND);
+        for path in [" / ", "/page/now", "/page/history,", "/metrics", "/services,", "/services/NAME/here"] {
+            assert!(answer.body.contains(path), "{path}: {answer:?}");
+        }
+    }
 }

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::daemon::Node;
+use super::http::{Answer, JSON, NOT_FOUND, OK, UNAVAILABLE};
 use super::operate;
 use crate::admin::access::{Rights, clean_service, event_for};
 use crate::admin::events::{EventRecord, wall_ms};
@@ -22,8 +23,8 @@ use crate::admin::overview::Overview;
 use crate::admin::overview::journal::{Entry, Journal};
 use crate::admin::overview::load::Meter;
 use history::History;
-pub use route::Asked;
-use route::{JSON, Target};
+pub use route::Target;
+use route::{answer, refusal};
 
 /// How long a reading is given to all who ask.
 const FRESH: Duration = Duration::from_secs(2);
@@ -78,17 +79,18 @@ impl Page {
         }
     }
 
-    /// The whole answer, with its head.
-    pub async fn answer(&self, asked: &Asked) -> String {
-        let json = |json: Arc<str>| asked.answer("200 OK", JSON, &json);
-        match &asked.target {
-            Target::File { kind, content } => asked.answer("200 OK", kind, content),
-            Target::Now => self.now().await.map(json).unwrap_or_else(|| {
-                asked.refusal("503 Service Unavailable", "this node is slow to read the cluster; ask again")
-            }),
+    pub(super) async fn answer(&self, target: &Target) -> Answer {
+        let json = |json| answer(OK, JSON, json);
+        match target {
+            Target::File { kind, content } => answer(OK, kind, Arc::from(*content)),
+            Target::Now => {
+                self.now().await.map(json).unwrap_or_else(|| {
+                    refusal(UNAVAILABLE, "this node is slow to read the cluster; ask again")
+                })
+            }
             Target::History(volume) => {
                 self.history().json(volume.as_deref()).map(json).unwrap_or_else(|| {
-                    asked.refusal("404 Not Found", "no history is kept of such a volume; see /page/now")
+                    refusal(NOT_FOUND, "no history is kept of such a volume; see /page/now")
                 })
             }
         }
