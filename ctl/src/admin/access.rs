@@ -74,6 +74,7 @@ pub fn only_looks(request: &Request) -> bool {
     matches!(
         request,
         Request::Status {}
+            | Request::PatientStatus { .. }
             | Request::Why { .. }
             | Request::Services {}
             | Request::Events { .. }
@@ -205,7 +206,7 @@ impl Gate {
 pub fn without_secrets(request: &Request, reply: Reply) -> Reply {
     let Reply::Ok(value) = reply else { return reply };
     let clean = |value: Value| match request {
-        Request::Status {} => {
+        Request::Status {} | Request::PatientStatus { .. } => {
             let mut status: StatusView = serde_json::from_value(value)?;
             status.services.iter_mut().for_each(clean_service);
             serde_json::to_value(status)

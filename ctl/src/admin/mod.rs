@@ -42,6 +42,11 @@ pub const SLOW_FLUSH_MS: u64 = 100;
 pub enum Request {
     /// Everything: [`StatusView`].
     Status {},
+    /// The same, for whoever raises alarms: waits for nodes that are slow and for volumes that change their primary.
+    PatientStatus {
+        /// For so many milliseconds at most.
+        wait_ms: u64,
+    },
     /// All services. Answer: a list of [`services::ServiceView`].
     Services {},
     /// Why a volume is served or not, and what a death would do: [`why::WhyView`].

@@ -24,6 +24,7 @@ fn request() -> impl Strategy<Value = Request> {
     let create = (create, vec(any::<String>(), 0..3));
     prop_oneof![
         Just(Request::Status {}),
+        any::<u64>().prop_map(|wait_ms| Request::PatientStatus { wait_ms }),
         any::<(u64, bool)>().prop_map(|(after, follow)| Request::Events { after, follow }),
         create.prop_map(|((volume, size, replicas, durability, sharing), overwrite)| Request::VolumeCreate {
             volume,

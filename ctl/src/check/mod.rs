@@ -7,22 +7,26 @@ mod verdict;
 
 use std::ffi::OsString;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, CommandFactory};
 use serde_json::json;
 
-use crate::admin::{Request, StatusView, client};
+use crate::admin::client::{self, AskError};
+use crate::admin::{Request, StatusView};
 use crate::cli::Cli;
 use verdict::{State, Verdict};
+
+/// What a node may need to answer, after it has waited for the others in vain.
+const RESERVE: Duration = Duration::from_secs(2);
 
 /// `blkrepl check`.
 #[derive(Debug, Args)]
 pub struct CheckArgs {
     /// Judge only this volume [default: nodes, volumes and services].
     volume: Option<String>,
-    /// Give up after so many seconds.
+    /// Give up after so many seconds. Slow nodes are waited for during a part of them.
     #[arg(short, long, value_name = "SECONDS", default_value_t = 10, value_parser = 1..=3600)]
     timeout: i64,
 }
@@ -60,9 +64,19 @@ fn ask(socket: PathBuf, seconds: u64) -> Result<StatusView, String> {
     );
     let (answer, answered) = std::sync::mpsc::channel();
     // It ends with this process.
-    let asking = move || drop(answer.send(client::ask(&socket, &Request::Status {}, limit * 2)));
+    let asking = move || drop(answer.send(status(&socket, limit)));
     std::thread::Builder::new().spawn(asking).map_err(|error| format!("cannot start a thread: {error}"))?;
     answered.recv_timeout(limit).map_err(|_| silent)?.map_err(|error| error.to_string())
+}
+
+/// The node waits for the others so long that its verdict on a dead one still comes well within the limit.
+fn status(socket: &Path, limit: Duration) -> Result<StatusView, AskError> {
+    let wait_ms = u64::try_from(limit.saturating_sub(RESERVE).as_millis() / 2).unwrap_or(u64::MAX);
+    match client::ask(socket, &Request::PatientStatus { wait_ms }, limit * 2) {
+        // A node of an earlier release.
+        Err(AskError::Refused(_)) => client::ask(socket, &Request::Status {}, limit * 2),
+        answer => answer,
+    }
 }
 
 /// Ends the process for a command line that did not parse: as clap does, unless it is wrong usage of `check`.

@@ -50,8 +50,8 @@ pub use create::NewVolume;
 pub use nodes::{Newcomer, admission, admit, admitted};
 pub use resize::{Growing, Task as GrowTask};
 
-use gather::no_quorum;
 pub use gather::status;
+use gather::{no_quorum, patient_status};
 use ways::Way;
 
 /// How long another node may take to say how its replicas are.
@@ -198,6 +198,9 @@ impl AdminApi for Ops {
         Box::pin(async move {
             let result = match request {
                 Request::Status {} => return to_reply(&status(&node).await),
+                Request::PatientStatus { wait_ms } => {
+                    return to_reply(&patient_status(&node, Duration::from_millis(wait_ms)).await);
+                }
                 Request::Services {} => match services::list(&node).await {
                     Ok(all) => return to_reply(&all),
                     Err(refusal) => Err(refusal),

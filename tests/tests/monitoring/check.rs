@@ -1,12 +1,16 @@
 //! `blkrepl check` as a monitor runs it: one line, and each of its four exit codes.
 
-use anyhow::{Result, ensure};
+use std::process::Command;
+
+use anyhow::{Result, anyhow, ensure};
+use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::proc::{Finished, run};
 use blkrepl_tests::wait::wait_for;
-use blkrepl_tests::{Cluster, with_cluster};
+use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{LIMIT, calm};
+use super::{LIMIT, calm, must};
 
 /// Waits until `check` with these arguments ends with that code, and its line holds these words.
 fn says(cluster: &Cluster, node: &str, args: &[&str], code: u8, words: &str) -> Result<()> {
@@ -53,5 +57,49 @@ fn the_check_has_a_line_and_a_code_for_each_state_and_status_ends_with_0() {
 
         cluster.start_all()?;
         says(cluster, "n2", &[], 0, "in sync: 1;")
+    });
+}
+
+/// Runs a command on the witness, while the primary stands still for longer than `status` waits.
+fn beside_a_slow_primary(cluster: &mut Cluster, args: &[&str]) -> Result<Finished> {
+    let primary = cluster.wait_primary(LIMIT)?;
+    says(cluster, "n3", &[], 0, "nodes up: 3")?;
+    let mut command = Command::new(blkrepl()?);
+    command.arg("--admin").arg(cluster.node("n3")?.admin).args(args);
+    cluster.signal(&primary, Signal::STOP)?;
+    let asking = std::thread::spawn(move || run(&mut command, LIMIT));
+    // Twice, so that a command that is no more patient has ended.
+    let quick = cluster.status_of("n3").and_then(|_| cluster.status_of("n3"));
+    cluster.signal(&primary, Signal::CONT)?;
+    ensure!(quick?.volume("vol0")?.more["serving"] == false, "status has heard of a node that stands still");
+    asking.join().map_err(|_| anyhow!("the thread panicked"))?
+}
+
+#[test]
+fn a_slow_primary_is_no_alarm_and_one_that_stays_silent_is() {
+    // Nothing fails over.
+    with_cluster("monitoring_slow", ClusterOptions { lease_ms: Some(60_000), ..calm() }, |cluster| {
+        must(cluster, "n1", "volume set vol0 --peer-timeout 30000")?;
+        let line = beside_a_slow_primary(cluster, &["check", "--timeout", "60"])?.ok()?.stdout;
+        ensure!(line.contains("served and in sync: 1; nodes up: 3"), "{line}");
+
+        let primary = cluster.wait_primary(LIMIT)?;
+        cluster.signal(&primary, Signal::STOP)?;
+        // Within the default limit, or it would be UNKNOWN.
+        let told = says(cluster, "n3", &[], 2, &format!("not served: vol0; node unreachable: {primary}"));
+        cluster.signal(&primary, Signal::CONT)?;
+        told
+    });
+}
+
+#[test]
+fn a_failover_while_the_check_waits_is_not_taken_for_an_unserved_volume() {
+    with_cluster("monitoring_failover", calm(), |cluster| {
+        let primary = cluster.wait_primary(LIMIT)?;
+        cluster.kill(&primary)?;
+        let done = cluster.cli("n3", &["check", "--timeout", "32"])?;
+        ensure!(done.code() == 1 && done.stdout.contains(" unserved=0;"), "{}", done.text());
+        cluster.start_all()?;
+        says(cluster, "n3", &[], 0, "in sync: 1;")
     });
 }

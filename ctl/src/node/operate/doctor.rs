@@ -12,13 +12,15 @@ use blkrepl_engine::types::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::{NodeAnswer, NodeCall, call, status};
+use super::{NodeAnswer, NodeCall, call, patient_status};
 use crate::admin::facts::{Facts, Survey, Unexamined};
 use crate::node::daemon::Node;
 use crate::node::examine::{self, Running};
 
 /// How long a node may take for a question that needs no work.
 const QUICK: Duration = Duration::from_secs(2);
+/// How long until a node counts as away, and a volume as not served: a busy machine is no problem to report.
+const PRESENCE: Duration = Duration::from_secs(4);
 /// How long for its facts. Its own examination gives up before.
 const SLOW: Duration = examine::PATIENCE.saturating_add(Duration::from_secs(5));
 
@@ -91,20 +93,21 @@ pub(super) async fn survey(node: &Arc<Node>) -> Survey {
         let node = Arc::clone(node);
         asked.spawn(async move { (id, facts_of(&node, id).await) });
     }
+    let (examined, status) = tokio::join!(asked.join_all(), patient_status(node, PRESENCE));
     let (mut nodes, mut unexamined) = (Vec::new(), BTreeMap::new());
-    for (id, facts) in asked.join_all().await.into_iter().collect::<BTreeMap<_, _>>() {
+    for (id, facts) in examined.into_iter().collect::<BTreeMap<_, _>>() {
         match facts {
             Ok(facts) => nodes.push(facts),
             Err(why) => drop(unexamined.insert(state.node_label(id), why)),
         }
     }
     let lease_ms = u64::try_from(state.lease.as_millis()).unwrap_or(u64::MAX);
-    Survey { status: status(node).await, lease_ms, nodes, unexamined }
+    Survey { status, lease_ms, nodes, unexamined }
 }
 
 async fn facts_of(node: &Arc<Node>, id: NodeId) -> Result<Facts, Unexamined> {
     // A node that is switched off is not waited for long.
-    ask(node, id, Question::Time(String::new()), QUICK).await?;
+    ask(node, id, Question::Time(String::new()), PRESENCE).await?;
     let (answer, clock) = tokio::join!(ask(node, id, Question::Facts, SLOW), clocks::compare(node, id));
     match answer? {
         Answer::Facts(facts) => Ok(Facts { clock, ..*facts.map_err(Unexamined::Silent)? }),

@@ -2,6 +2,8 @@
 //!
 //! Who does not answer the asked node may answer the others. So for a silent primary they are asked, too: a
 //! volume that is served is shown as served, whichever cable is out.
+//!
+//! `status` is quick, and takes a slow node for a silent one. Whoever raises alarms asks for [`patient_status`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use blkrepl_engine::control::forecast::is_quorum;
 use blkrepl_engine::control::{ClusterState, boot_time};
 use blkrepl_engine::types::NodeId;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::admin::{MissingView, StatusView};
 use crate::node::daemon::Node;
@@ -21,27 +24,77 @@ use super::{NodeAnswer, NodeCall, STATUS_CALL_TIMEOUT, call};
 
 /// How long another node may take to ask a third.
 const RELAYED_CALL_TIMEOUT: Duration = Duration::from_millis(600);
+/// Longest wait of a patient status, whatever is asked for.
+const PATIENCE_MAX: Duration = Duration::from_secs(20);
+/// How long it lets a node alone between an answer and the next question.
+const PAUSE: Duration = Duration::from_millis(250);
 
 /// Cluster state and every node's own word, merged.
 pub async fn status(node: &Arc<Node>) -> StatusView {
-    let me = node.config.id;
-    let state = node.state();
-    let others = state.nodes.keys().copied().filter(|id| *id != me);
-    let asked = others.map(|id| (id, id, NodeCall::Replicas)).collect();
-    let mut answers = ask(node, asked, STATUS_CALL_TIMEOUT).await;
-    let mut relays = Vec::new();
-    for of in silent_primaries(&state, &answers, me) {
-        relays.extend(answers.keys().map(|via| (of, *via, NodeCall::ReplicasOf(of))));
+    let asked = others(node).into_iter().map(|id| (id, id, NodeCall::Replicas)).collect();
+    complete(node, ask(node, asked, STATUS_CALL_TIMEOUT).await, RELAYED_CALL_TIMEOUT).await
+}
+
+/// The same, once every node has answered and every volume is served, or else after `patience`. A silent primary may
+/// add a quarter of that, or the time that it adds to [`status`].
+///
+/// Nodes are asked again and again meanwhile: what one said before a failover does not fit the cluster state after it.
+pub(super) async fn patient_status(node: &Arc<Node>, patience: Duration) -> StatusView {
+    let patience = patience.clamp(STATUS_CALL_TIMEOUT, PATIENCE_MAX);
+    let (give_up, others) = (Instant::now() + patience, others(node));
+    let question = |of, pause| {
+        let node = Arc::clone(node);
+        async move {
+            sleep(pause).await;
+            (of, call(&node, of, NodeCall::Replicas, patience).await)
+        }
+    };
+    let mut asked: JoinSet<_> = others.iter().map(|of| question(*of, Duration::ZERO)).collect();
+    let mut answers = BTreeMap::new();
+    while let Ok(Some(Ok((of, answer)))) = timeout_at(give_up, asked.join_next()).await {
+        if let Ok(NodeAnswer::Replicas(replicas)) = answer {
+            answers.insert(of, replicas);
+        }
+        if answers.len() == others.len() && is_all_served(node, answers.clone()) {
+            break;
+        }
+        asked.spawn(question(of, PAUSE));
     }
-    let relayed = ask(node, relays, RELAYED_CALL_TIMEOUT).await;
-    let silent: BTreeSet<u64> = relayed.keys().map(|id| id.0).collect();
-    answers.extend(relayed);
-    answers.insert(me, node.own_replicas());
-    // Read again: what the answers tell of may have been applied here meanwhile.
+    drop(asked);
+    complete(node, answers, RELAYED_CALL_TIMEOUT.max(patience / 4)).await
+}
+
+fn others(node: &Node) -> Vec<NodeId> {
+    node.state().nodes.keys().copied().filter(|id| *id != node.config.id).collect()
+}
+
+/// By these answers of the others, every volume is served or demoted.
+fn is_all_served(node: &Node, answers: BTreeMap<NodeId, OwnReplicas>) -> bool {
+    merged(node, answers).volumes.iter().all(|v| v.serving || v.demoted)
+}
+
+fn merged(node: &Node, mut answers: BTreeMap<NodeId, OwnReplicas>) -> StatusView {
+    answers.insert(node.config.id, node.own_replicas());
+    // Read last: what the answers tell of may have been applied here meanwhile.
     let state = node.state();
     let (my_name, leader) = (&node.config.name, node.control.leader());
-    let voters = node.control.voters();
-    let mut view = Gathered { state: &state, me: node.me(), my_name, leader, voters, answers }.view();
+    Gathered { state: &state, me: node.me(), my_name, leader, voters: node.control.voters(), answers }.view()
+}
+
+/// Makes a status of the others' answers. Those who answered are asked for the primaries that did not.
+async fn complete(
+    node: &Arc<Node>,
+    mut answers: BTreeMap<NodeId, OwnReplicas>,
+    relay_limit: Duration,
+) -> StatusView {
+    let mut relays = Vec::new();
+    for of in silent_primaries(&node.state(), &answers, node.config.id) {
+        relays.extend(answers.keys().map(|via| (of, *via, NodeCall::ReplicasOf(of))));
+    }
+    let relayed = ask(node, relays, relay_limit).await;
+    let silent: BTreeSet<u64> = relayed.keys().map(|id| id.0).collect();
+    answers.extend(relayed);
+    let mut view = merged(node, answers);
     // The founders of a cluster use TLS before its state says so.
     view.tls.on = node.trust.is_required();
     view.tls.digest = node.trust.digest();
@@ -50,7 +103,7 @@ pub async fn status(node: &Arc<Node>) -> StatusView {
         node.reachable = false;
     }
     if !has_lease(node) {
-        let why = format!("this is out of date: {my_name} has no lease, and runs no service");
+        let why = format!("this is out of date: {} has no lease, and runs no service", view.asked);
         view.services.iter_mut().for_each(|service| service.reason = Some(why.clone()));
     }
     if view.volumes.iter().any(|v| !v.serving && !v.demoted)
