@@ -5,6 +5,7 @@ mod check;
 mod dashboard;
 mod metrics;
 mod prometheus;
+mod rules;
 
 use std::fs;
 use std::io::{Read, Write};
