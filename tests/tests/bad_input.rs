@@ -204,3 +204,53 @@ fn a_refusal_has_its_kind_with_json() {
         Ok(())
     });
 }
+
+#[test]
+fn a_creation_that_ended_uncertain_is_repeated_by_the_steps_that_its_refusals_name() {
+    // With a long lease, a leader that is left alone still tries.
+    let options = ClusterOptions {
+        witness: false,
+        create_volume: false,
+        lease_ms: Some(20_000),
+        ..ClusterOptions::by_hand(SIZE, 3)
+    };
+    scenario(
+        "uncertain_creation",
+        || Cluster::prepare(options.clone().in_memory()),
+        |cluster| {
+            let leader_of = |cluster: &Cluster, node: &str| {
+                let status = cluster.status_of(node)?;
+                status.more["leader"].as_str().map(str::to_owned).context("no leader")
+            };
+            cluster.start_all()?;
+            // Then the leader has its lease, too.
+            for node in ["n1", "n2", "n3"] {
+                cluster.create_volume(&format!("of-{node}"), 1 << 20, &[node])?;
+            }
+            let leader = wait_for("a leader", FAILOVER_LIMIT, || leader_of(cluster, "n1"))?;
+            let others: Vec<String> =
+                ["n1", "n2", "n3"].map(String::from).into_iter().filter(|n| *n != leader).collect();
+            let create = ["volume", "create", "db", "--size", "1MiB", "--replicas", &leader];
+            cluster.kill_at_once(&others)?;
+            refused(&cluster.cli(&leader, &create)?, &["may still appear", "repeat the command"])?;
+
+            // Only the old leader has the creation in its log, and the others go on without it.
+            cluster.signal(&leader, Signal::STOP)?;
+            others.iter().try_for_each(|node| cluster.restart(node))?;
+            let went_on = wait_for("a change without the old leader", SYNC_LIMIT, || {
+                let volume = format!("of-{}", others[0]);
+                cluster.cli(&others[0], &["volume", "set", &volume, "--peer-timeout", "2000"])?.ok()
+            });
+            cluster.signal(&leader, Signal::CONT)?;
+            went_on?;
+            wait_for("the next step", FAILOVER_LIMIT, || {
+                refused(&cluster.cli(&others[0], &create)?, &[&format!("restart node {leader}")])
+            })?;
+
+            cluster.stop_node(&leader)?;
+            cluster.restart(&leader)?;
+            wait_for("the volume", FAILOVER_LIMIT, || cluster.cli(&others[0], &create)?.ok())?;
+            cluster.wait_volumes_in_sync(&leader, &["db"], SYNC_LIMIT)
+        },
+    );
+}

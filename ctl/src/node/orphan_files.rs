@@ -8,6 +8,7 @@
 use std::io::ErrorKind;
 
 use blkrepl_engine::control::ClusterState;
+use blkrepl_engine::meta::Superblock;
 use blkrepl_engine::reactor::{self, Expected, LOCK_WAIT_DEFAULT};
 use blkrepl_engine::types::{ClusterId, Epoch, Member, NodeId, Reign};
 
@@ -27,15 +28,8 @@ pub fn remove(
     me: NodeId,
     state: &ClusterState,
 ) -> Result<bool, FilesError> {
-    // No metadata, or none that can be read: nothing that this is about.
-    let Ok(found) = reactor::superblock_of(place.paths()) else { return Ok(false) };
-    let maker = found.member.map(|incarnation| Member { node: me, incarnation });
-    let maker_is_over = maker.is_some_and(|maker| state.has_restarted(maker));
-    let is_first = (found.epoch, found.reign) == (Epoch(1), Reign(1));
-    let is_ours = found.cluster == cluster && found.node == me;
-    if !(maker_is_over && is_first && is_ours) || state.volumes.contains_key(&found.volume) {
-        return Ok(false);
-    }
+    let found = unborn(place, cluster, me, state).filter(|(_, maker)| state.has_restarted(*maker));
+    let Some((found, _)) = found else { return Ok(false) };
     if place.was_given_to(found.volume) {
         // Its data was there before, and nobody wrote to that.
         remove_all_but_data(place)?;
@@ -61,6 +55,48 @@ pub fn remove(
     Ok(true)
 }
 
+/// What an operator can do about such files that [`remove`] has left; `None` if there are none, or somebody wrote to
+/// them.
+pub fn next_step(place: &Place, cluster: ClusterId, me: Member, state: &ClusterState) -> Option<String> {
+    let (found, maker) = unborn(place, cluster, me.node, state)?;
+    let (data, meta) = (&place.paths().data, place.paths().meta.display());
+    if place.was_given_to(found.volume) || (data.is_file() && !reactor::holds_nothing(data)) {
+        return None;
+    }
+    Some(if state.has_restarted(maker) {
+        format!(
+            "{meta} is the metadata of a volume that does not exist; move it away, and repeat the command"
+        )
+    } else if maker == me {
+        format!(
+            "{meta} is of an earlier creation, which may still take effect; leave the files where they are. If \
+             `blkrepl volume list` does not show the volume, restart node {}, which ends that creation, and repeat \
+             the command",
+            state.node_label(me.node)
+        )
+    } else {
+        format!(
+            "{meta} is of an earlier creation, and the cluster does not know yet that this node has restarted since; \
+             repeat the command"
+        )
+    })
+}
+
+/// The metadata at this place, and the run that made it, if it is a first member's of a volume that `state` lacks.
+fn unborn(
+    place: &Place,
+    cluster: ClusterId,
+    me: NodeId,
+    state: &ClusterState,
+) -> Option<(Superblock, Member)> {
+    // No metadata, or none that can be read: nothing that this is about.
+    let found = reactor::superblock_of(place.paths()).ok()?;
+    let maker = Member { node: me, incarnation: found.member? };
+    let is_first = (found.epoch, found.reign) == (Epoch(1), Reign(1));
+    let is_ours = found.cluster == cluster && found.node == me;
+    (is_first && is_ours && !state.volumes.contains_key(&found.volume)).then_some((found, maker))
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs::File;
@@ -68,7 +104,6 @@ mod tests {
     use std::path::Path;
 
     use blkrepl_engine::control::{NodeAddrs, NodeKind, NodeRecord, StoreId};
-    use blkrepl_engine::meta::Superblock;
     use blkrepl_engine::types::{Geometry, Incarnation, LineageId, VolumeId};
 
     use super::*;
@@ -151,6 +186,25 @@ mod tests {
         File::create(&place.paths().data).unwrap().set_len(1 << 20).unwrap();
         remove(&place, CLUSTER, NodeId(1), &state(run(2))).unwrap_err();
         assert!(place.paths().meta.exists() && place.paths().data.exists());
+    }
+
+    #[test]
+    fn the_next_step_is_to_move_files_away_only_when_their_volume_cannot_come_to_be() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = place(dir.path());
+        let step = |me, known: &ClusterState| next_step(&place, CLUSTER, me, known);
+        assert_eq!(step(run(1), &state(run(1))), None, "there are none");
+        create_first(&place, &new_volume(), CLUSTER, run(1), 0).unwrap();
+        for (me, known, words) in [(1, 1, "restart node n1"), (2, 1, "not know yet"), (2, 2, "move it away")]
+        {
+            let told = step(run(me), &state(run(known))).unwrap();
+            assert!(told.contains(words) && told.contains("move it") == (known == 2), "{told}");
+        }
+        let mut known = state(run(2));
+        known.volumes.insert(VolumeId(7), record());
+        assert_eq!(step(run(2), &known), None, "the volume exists");
+        std::fs::write(&place.paths().data, [1; 4096]).unwrap();
+        assert_eq!(step(run(1), &state(run(1))), None, "a restart does not remove content");
     }
 
     #[test]

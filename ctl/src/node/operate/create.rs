@@ -105,7 +105,12 @@ pub(super) async fn create(node: &Arc<Node>, wanted: Wanted<'_>) -> Result<Done,
     let home = new.home.as_ref().map_or_else(String::new, |home| {
         format!(". Another volume had this name, so the files and the section in node.toml are named {home}")
     });
-    make(node, new, first, wanted.durability).await?;
+    make(node, new, first, wanted.durability).await.map_err(|refusal| match refusal.kind {
+        RefusalKind::Uncertain => refusal.reworded(|why| {
+            format!("{why}. The volume may still appear in `blkrepl volume list`; if it does not, repeat the command")
+        }),
+        _ => refusal,
+    })?;
     Ok(done(node, id, format!("volume {} is created{}{home}", wanted.name, survey.remarks())))
 }
 
@@ -348,7 +353,7 @@ impl Survey<'_> {
 /// Looks at the place of a volume that is about to be created, on this node.
 pub(super) async fn examine(node: &Arc<Node>, new: NewVolume, overwrite: bool) -> Findings {
     let refused = |why: &str| Findings { refusal: Some(why.to_string()), ..Findings::default() };
-    let (me, state) = (node.config.id, node.state());
+    let (me, state) = (node.me(), node.state());
     let Some(cluster) = state.cluster else { return refused("the cluster is not formed yet") };
     if let Some(home) = new.home.as_ref().filter(|home| !overwrite && node.config.volumes.contains_key(*home))
     {
@@ -362,9 +367,14 @@ pub(super) async fn examine(node: &Arc<Node>, new: NewVolume, overwrite: bool) -
     let (place, neighbours) = (new.place(node), node.neighbours(new.home()));
     let id = new.id;
     let looking = tokio::task::spawn_blocking(move || {
-        let removed = orphan_files::remove(&place, cluster, me, &state);
+        let removed = orphan_files::remove(&place, cluster, me.node, &state);
         tracing::debug!(volume = %new.name, ?removed, "files of an earlier creation");
-        target::examine(&place, &new.geometry, new.replicas.len().saturating_sub(1), &neighbours)
+        let mut findings =
+            target::examine(&place, &new.geometry, new.replicas.len().saturating_sub(1), &neighbours);
+        if findings.refusal.is_none() && !overwrite {
+            findings.refusal = orphan_files::next_step(&place, cluster, me, &state);
+        }
+        findings
     });
     let Ok(findings) = looking.await else { return refused("looking at its place panicked; see the log") };
     if overwrite && findings.refusal.is_none() {
