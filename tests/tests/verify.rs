@@ -285,7 +285,7 @@ fn a_run_goes_on_after_a_stop_and_a_failover_but_a_repair_keeps_its_source() {
 }
 
 #[test]
-fn a_secondary_of_the_released_program_is_verified_and_repaired() {
+fn a_secondary_of_the_released_program_is_verified_and_repaired_once_it_is_upgraded() {
     with_released("verify_released", |cluster, _| {
         cluster.stop_node("n2")?;
         cluster.install("n2", None);
@@ -298,7 +298,17 @@ fn a_secondary_of_the_released_program_is_verified_and_repaired() {
         settle(cluster)?;
         plant(cluster, "n1", 64, &vec![ROTTEN; 64 * BLOCK as usize])?;
         plant(cluster, "n1", 9000, &[ROTTEN])?;
-        check_ranges(&verify(cluster, "n2", &["--repair"], 0)?, true, &[(64, 64, "n1"), (9000, 1, "n1")])?;
+        let planted = [(64, 64, "n1"), (9000, 1, "n1")];
+        check_ranges(&verify(cluster, "n2", &[], 1)?, false, &planted)?;
+        refused(
+            &cluster.cli("n2", &["volume", "verify", cluster.volume(), "--repair"])?,
+            &["release on n1"],
+        )?;
+        cluster.stop_node("n1")?;
+        cluster.install("n1", None);
+        cluster.restart("n1")?;
+        settle(cluster)?;
+        check_ranges(&verify(cluster, "n2", &["--repair"], 0)?, true, &planted)?;
         cluster.compare_replicas()
     });
 }

@@ -4,6 +4,8 @@
 //!   here, so that an old primary learns that it is one.
 //! - A write marks the missing replicas, makes the own intent durable, waits for the disk lock, is written,
 //!   then acknowledged [R7, R12].
+//! - A repair sets no intent and marks nobody: it gives this copy what the others hold already. With an intent, a
+//!   failover would carry the flaws that are left in the region to the good copy.
 //! - A new session, or a new reign, first discards what the old one had not begun; what the kernel has runs
 //!   to its end under its disk lock before the new reign is confirmed [R7, R11].
 
@@ -13,7 +15,7 @@ use crate::meta::coarse_runs;
 use crate::mutation::{Mutation, mutated};
 use crate::rising_map::{RisingMap, rising};
 use crate::types::{BlockRange, LogIndex, Member, NodeId, Reign, SlotSet};
-use crate::wire::{BlockHash, Payload, PeerMsg, PeerReport, Run, RunsKind, SessionId, WriteSeq};
+use crate::wire::{BlockHash, Payload, PeerMsg, PeerReport, REPAIR, Run, RunsKind, SessionId, WriteSeq};
 
 use super::Replica;
 use super::disk::{DiskOwner, Purpose};
@@ -47,6 +49,14 @@ impl Work {
     fn writes(&self) -> bool {
         matches!(self, Self::Write { .. } | Self::Copy { .. })
     }
+
+    fn needs_intent(&self) -> bool {
+        self.writes() && !matches!(self, Self::Copy { id, .. } if is_repair(*id))
+    }
+}
+
+fn is_repair(request: u64) -> bool {
+    request & REPAIR != 0
 }
 
 #[derive(Debug)]
@@ -176,11 +186,11 @@ impl Replica {
                 self.incoming(session, reign, blocks, Work::Write { seq, payload: None, durable });
             }
             PeerMsg::Copy { id, blocks, payload, .. } => {
-                self.mark_copied(blocks);
+                self.mark_copied(id, blocks);
                 self.incoming(session, reign, blocks, Work::Copy { id, payload: Some(payload) });
             }
             PeerMsg::CopyZero { id, blocks, .. } => {
-                self.mark_copied(blocks);
+                self.mark_copied(id, blocks);
                 self.incoming(session, reign, blocks, Work::Copy { id, payload: None });
             }
             PeerMsg::Compare { id, blocks, hashes, .. } => {
@@ -224,8 +234,8 @@ impl Replica {
 
     /// What a member is given to make it equal may have come after a replica was removed, and that one lacks it, too
     /// [R12]. A replica outside the set gets the bitmaps when it joins.
-    fn mark_copied(&mut self, blocks: BlockRange) {
-        if self.is_member() {
+    fn mark_copied(&mut self, request: u64, blocks: BlockRange) {
+        if self.is_member() && !is_repair(request) {
             self.mark_missing(blocks);
         }
     }
@@ -236,7 +246,7 @@ impl Replica {
         let exclusive = work.writes();
         // Queued for the disk lock on arrival, so that overlapping ones keep their order.
         let (lock, granted) = self.disk.lock(blocks, exclusive, DiskOwner::Incoming(id));
-        if exclusive {
+        if work.needs_intent() {
             self.intents.begin(&mut self.store, blocks, self.now);
         }
         let incoming = Incoming { session, reign, blocks, work, lock, granted, started: false };
@@ -263,7 +273,7 @@ impl Replica {
     fn try_start(&mut self, id: IncomingId) {
         let superblock = self.config_durable();
         let incoming = self.following.incoming.get_mut(&id).expect("what waits to begin exists");
-        let covered = !incoming.work.writes() || self.intents.durable(&self.store, incoming.blocks);
+        let covered = !incoming.work.needs_intent() || self.intents.durable(&self.store, incoming.blocks);
         if incoming.started || !incoming.granted || !covered || !superblock {
             return;
         }
@@ -297,7 +307,9 @@ impl Replica {
                 }
             }
             Work::Copy { id, payload } => {
-                self.intents.end(&self.store, blocks, None, outside);
+                if !is_repair(id) {
+                    self.intents.end(&self.store, blocks, None, outside);
+                }
                 self.release_payload(payload);
                 match result {
                     Ok(_) => PeerMsg::CopyAck { reign, id },
@@ -396,7 +408,7 @@ impl Replica {
         for id in ids {
             let incoming = self.following.incoming.remove(&id).expect("what waits to begin exists");
             locks.push(incoming.lock);
-            if incoming.work.writes() {
+            if incoming.work.needs_intent() {
                 self.intents.end(&self.store, incoming.blocks, None, false);
             }
             match incoming.work {

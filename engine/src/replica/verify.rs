@@ -12,13 +12,14 @@
 //! A member calls all blocks of a comparison different if it cannot read one of them. Such an answer is not believed:
 //! the member is asked for the content, too, and without it for each block alone.
 //!
-//! A repair copies, flushes and compares again. Only what is equal after that counts as repaired.
+//! A repair copies, flushes and compares again. Only what is equal after that counts as repaired. Its copies are marked
+//! as repairs and leave no trace in an intent map, so no failover turns their direction (`follow.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use crate::types::{BlockRange, Nanos, NodeId};
-use crate::wire::{BlockHash, Payload, PeerMsg, SessionId};
+use crate::wire::{BlockHash, Payload, PeerMsg, REPAIR, SessionId};
 
 use super::chunk::CHUNK_BLOCKS;
 use super::disk::Purpose;
@@ -344,11 +345,7 @@ impl Replica {
                 (lock, granted) = (Some(held), at_once);
             }
             Step::Mend(blocks) => self.mend(blocks),
-            Step::Flush => {
-                // Members clear the intents of their copies only once they have heard of a round.
-                primary.flush_wanted = true;
-                flush = Some(self.flusher.request());
-            }
+            Step::Flush => flush = Some(self.flusher.request()),
         }
         if let Some(piece) = self.piece(id) {
             let (open, differ, unreadable) = Default::default();
@@ -424,7 +421,7 @@ impl Replica {
     ) {
         let members = self.pass().map(|pass| pass.members.clone()).unwrap_or_default();
         for (node, session) in members.into_iter().filter(|(node, _)| only.is_none_or(|one| one == *node)) {
-            let request = self.request_id();
+            let request = self.request_id() | if what == Question::Copy { REPAIR } else { 0 };
             if let Some(doing) = self.doing(piece) {
                 doing.open.insert(request, (node, what));
             }

@@ -18,6 +18,10 @@ pub const BLOCK_HASH_LEN: usize = 16;
 /// until it is taken out of the set. To a version that does not know the words it is a failure like any other.
 pub const STOPPING: &str = "its node stops";
 
+/// Set in the request number of a [`PeerMsg::Copy`] or [`PeerMsg::CopyZero`] that repairs a member. A version that does
+/// not know it takes the copy like any other.
+pub const REPAIR: u64 = 1 << 63;
+
 /// 128-bit hash of one block's content (BLAKE3 cut to 16 bytes).
 pub type BlockHash = [u8; BLOCK_HASH_LEN];
 

@@ -30,7 +30,7 @@ pub use hello::{
 pub use kind::{FAILED_REASON_MAX, FrameKind};
 pub use message::{
     BLOCK_HASH_LEN, BaseContent, BlockHash, BufId, InconsistentMark, PAYLOAD_BYTES_MAX, Payload, PeerMsg,
-    PeerReport, Run, RunsKind, STOPPING, SessionId, WriteSeq,
+    PeerReport, REPAIR, Run, RunsKind, STOPPING, SessionId, WriteSeq,
 };
 
 use crate::types::{BLOCK_SIZE_DEFAULT, VOLUME_SIZE_MAX};

@@ -84,6 +84,9 @@ pub(super) async fn begin(node: &Arc<Node>, wanted: Wanted) -> Result<VerifyView
             )
         })
     })?;
+    if wanted.repair {
+        check_repairable(node, volume).await?;
+    }
     if let Some(from) = &wanted.from {
         if !wanted.repair {
             return Err(RefusalKind::Invalid.with("--from names the right copy for --repair; add that"));
@@ -144,6 +147,14 @@ fn check_in_sync(state: &ClusterState, volume: &VolumeRecord) -> Result<(), Refu
         Some(id) => Err(RefusalKind::NotInSync.with(format!("{} is not in sync", node_name(state, id)))),
         None => Ok(()),
     }
+}
+
+/// An earlier release takes a repair for a write, and a failover would then carry its flaws to the good copy.
+async fn check_repairable(node: &Arc<Node>, volume: &VolumeRecord) -> Result<(), Refusal> {
+    let mut answers = ask_replicas(node, volume, &Question::Show).await.into_values();
+    answers
+        .try_for_each(|answer| answer.map(drop))
+        .map_err(|refusal| refusal.reworded(|why| format!("{} cannot be repaired: {why}", volume.name)))
 }
 
 async fn ask(node: &Arc<Node>, to: NodeId, volume: VolumeId, question: Question) -> Result<Answer, Refusal> {

@@ -65,7 +65,7 @@ impl World {
             if !self.history.busy(block as u64) && self.nodes[&primary].replica.is_some() {
                 let under_way = self.nodes[&primary].asked.len() + self.nodes[&joiner].pending.len() > 0;
                 assert!(
-                    a.data[block] == b.data[block] || under_way,
+                    a.data[block] == b.data[block] || under_way || b.data[block] == super::ROTTEN,
                     "{joiner} joins without block {block}: {} there, {} here",
                     a.data[block],
                     b.data[block]

@@ -9,6 +9,7 @@ mod breaks;
 mod committed;
 mod disk;
 mod history;
+mod intended;
 mod power;
 mod random;
 mod scenarios;
@@ -32,6 +33,9 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 pub(super) use disk::TestDisk;
 pub(super) use history::History;
 pub(super) use world::{Options, World, node};
+
+/// What a block holds that went bad on its disk. No replica knows of that.
+const ROTTEN: u64 = 0xbad << 32;
 
 /// Two replicas, in sync.
 pub(super) fn two() -> World {

@@ -9,10 +9,9 @@ use super::super::io::DiskOp;
 use super::super::verify::FINDINGS_MAX;
 use super::super::{Flaw, Verified};
 use super::world::{BLOCK, Hang};
-use super::{Options, World, node, until_sent};
+use super::{Options, ROTTEN, World, node, until_sent};
 
 const BLOCKS: u64 = 200;
-const ROTTEN: u64 = 0xbad;
 
 /// Node, block, flaw, and whether it is repaired.
 type Found = BTreeSet<(u64, u64, Flaw, bool)>;
@@ -282,4 +281,29 @@ fn verify_cut_short_by_a_power_loss_leaves_each_block_as_it_was_or_right() {
         repaired.insert(reported.len());
     }
     assert!(repaired.contains(&0) && repaired.contains(&3), "the cuts span the repair: {repaired:?}");
+}
+
+#[test]
+fn verify_cut_short_by_a_failover_leaves_the_good_copy_as_it_is() {
+    // In one region, and each a copy of its own.
+    const PLANTED: [u64; 4] = [3, 5, 7, 9];
+    let mut left = BTreeSet::new();
+    for round in 0..48 {
+        let mut world = filled(2 + round % 2, round + 1);
+        let right = world.nodes[&node(1)].disk.data.clone();
+        PLANTED.into_iter().for_each(|block| plant(&mut world, 2, block, ROTTEN));
+        begin(&mut world, 0, true).unwrap();
+        (0..round).for_each(|_| _ = world.step());
+        world.crash(node(1));
+        assert!(world.failover());
+        world.run(20);
+        world.start(node(1));
+        world.run(100);
+        assert!(world.all_in_sync() && world.serving() == Some(node(2)), "{:#?}", world.summary());
+        for (id, n) in world.nodes.iter().filter(|(id, _)| **id != node(2)) {
+            assert!(n.disk.data == right, "round {round}: {id} has lost good blocks");
+        }
+        left.insert(world.nodes[&node(2)].disk.data.iter().filter(|tag| **tag == ROTTEN).count());
+    }
+    assert!(left.contains(&0) && left.contains(&4) && left.len() > 2, "the cuts span the repair: {left:?}");
 }

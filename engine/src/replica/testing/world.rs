@@ -145,6 +145,8 @@ pub(in super::super) struct World {
     pub(super) silent: BTreeSet<Link>,
     /// Links that lose large packets: what follows one waits behind it.
     pub(super) narrow: BTreeSet<Link>,
+    /// What was sent as a repair.
+    pub(super) repairs: Vec<BlockRange>,
     pub(super) replaced: bool,
     /// Why the copy that is opened next failed when it was open before.
     pub(in super::super) failed: Option<String>,
@@ -200,6 +202,7 @@ impl World {
             cut: BTreeSet::new(),
             silent: BTreeSet::new(),
             narrow: BTreeSet::new(),
+            repairs: Vec::new(),
             replaced: false,
             failed: None,
             clogged: BTreeSet::new(),
@@ -499,25 +502,6 @@ impl World {
         self.wires.entry(link).or_default().push_back((msg, tags));
     }
 
-    /// Design invariant 5: no block is sent unless the sender's own intent map durably covers it.
-    fn check_intent_covers(&self, id: NodeId, msg: &PeerMsg) {
-        if let PeerMsg::Write { blocks, .. } | PeerMsg::Zero { blocks, .. } = msg {
-            self.assert_intent_on_disk(id, *blocks);
-        }
-    }
-
-    fn assert_intent_on_disk(&self, id: NodeId, blocks: BlockRange) {
-        let n = &self.nodes[&id];
-        let mut read = |offset: u64, out: &mut [u8]| -> Result<(), ()> {
-            n.disk.read_meta(offset, out);
-            Ok(())
-        };
-        let image = Image::read(&mut read, &[]).expect("the superblock is readable");
-        for region in self.config.geometry.regions_of(blocks) {
-            assert!(image.intent.get(region.0), "{id}: region {} is not durably intended", region.0);
-        }
-    }
-
     // Inputs.
 
     /// A client writes one block; returns the tag.
@@ -688,7 +672,7 @@ impl World {
         if let DiskOp::Write { blocks, .. } | DiskOp::Zero { blocks, .. } = op
             && blocks.end() <= self.replica(id).geometry().blocks()
         {
-            self.assert_intent_on_disk(id, *blocks);
+            self.check_write_is_intended(id, *blocks);
         }
         let n = self.nodes.get_mut(&id).unwrap();
         match op {
