@@ -18,8 +18,10 @@ const COUNTS_QUICK: [usize; 2] = [1, 4];
 const CONNECTIONS: usize = 256;
 /// Bytes that are touched of each volume.
 const TOUCHED: u64 = 256 << 10;
-/// How long the idle cluster is watched.
-const IDLE: Duration = Duration::from_secs(4);
+/// How long the idle cluster is watched: a volume at rest pings once in that time.
+const IDLE: Duration = Duration::from_secs(10);
+/// After so long without a write, a volume rests.
+const REST: Duration = Duration::from_secs(21);
 
 struct Charts {
     memory: Chart,
@@ -72,7 +74,7 @@ fn at_count(
     charts: &mut Charts,
 ) -> Result<()> {
     let x = count as f64;
-    std::thread::sleep(IDLE / 2);
+    std::thread::sleep(if options.quick { IDLE / 5 } else { REST });
     let pids = [bed.cluster.process(PRIMARY)?, bed.cluster.process("n2")?];
     let before = [cpu_time(pids[0])?, cpu_time(pids[1])?];
     std::thread::sleep(IDLE);

@@ -62,6 +62,8 @@ pub trait Core {
     fn poll_output(&mut self) -> Option<Output>;
     /// When [`Self::handle_tick`] is wanted.
     fn poll_deadline(&self) -> Option<Nanos>;
+    /// True while the core needs no lease before its next input. If the lease ends meanwhile, it does not serve.
+    fn rests(&self) -> bool;
     /// A snapshot for operators and the failover controller.
     fn status(&self) -> ReplicaStatus;
 }
@@ -118,6 +120,9 @@ impl Core for Replica {
     }
     fn poll_deadline(&self) -> Option<Nanos> {
         Self::poll_deadline(self)
+    }
+    fn rests(&self) -> bool {
+        Self::rests(self)
     }
     fn status(&self) -> ReplicaStatus {
         Self::status(self)

@@ -5,6 +5,8 @@
 //! never while anything waits. Commands come from the control plane and from negotiated connections, so
 //! their rate is not that of requests; connections, the only ones that outsiders cause, are bounded.
 //!
+//! A lease does not wake a volume that rests: it waits in the mailbox, which the thread takes first when it wakes.
+//!
 //! Never does: waiting for the volume's thread (but for [`spawn`] and [`VolumeHandle::wait_stopped`]).
 
 use std::collections::VecDeque;
@@ -17,8 +19,8 @@ use rustix::event::EventfdFlags;
 use crate::replica::{Event, Lease, Verified};
 use crate::tls::Channel;
 use crate::types::{
-    BlockRange, ConfigView, Incarnation, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome, ReplicaReport,
-    ReplicaStatus,
+    BlockRange, ConfigView, Incarnation, LogIndex, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome,
+    ReplicaReport, ReplicaStatus,
 };
 
 use super::client::{ClientProtocol, ClientSession, End};
@@ -132,9 +134,16 @@ pub(super) enum Command {
     Stop,
 }
 
+#[derive(Default)]
 struct Mailbox {
     commands: VecDeque<Command>,
     clients: usize,
+    /// The thread sleeps, and takes the mailbox whatever wakes it.
+    rests: bool,
+    /// Of the last config that was put in.
+    config: Option<LogIndex>,
+    /// The end of the last lease that was put in.
+    lease_until: Nanos,
     /// The thread takes no more.
     closed: bool,
 }
@@ -163,7 +172,7 @@ impl Shared {
         })?;
         Ok(Self {
             name: name.to_owned(),
-            mailbox: Mutex::new(Mailbox { commands: VecDeque::new(), clients: 0, closed: false }),
+            mailbox: Mutex::default(),
             status: Mutex::new(None),
             stopped: Mutex::new(false),
             stopped_changed: Condvar::new(),
@@ -189,10 +198,15 @@ impl Shared {
         }
     }
 
+    /// Until the mailbox is taken next, a lease does not wake the thread.
+    pub(super) fn rest(&self) {
+        lock(&self.mailbox).rests = true;
+    }
+
     /// Takes everything in the mailbox.
     pub(super) fn take(&self) -> VecDeque<Command> {
         let mut mailbox = lock(&self.mailbox);
-        mailbox.clients = 0;
+        (mailbox.clients, mailbox.rests) = (0, false);
         std::mem::take(&mut mailbox.commands)
     }
 
@@ -270,13 +284,22 @@ impl VolumeHandle {
         }
     }
 
-    /// A config was committed and applied here. Views may come more than once, but in order.
+    /// A config was committed and applied here. Views may come more than once, but in order; only a new one wakes.
     pub fn config(&self, config: ConfigView) {
-        self.send(Command::Config(Box::new(config)));
+        if lock(&self.shared.mailbox).config.replace(config.index) != Some(config.index) {
+            self.send(Command::Config(Box::new(config)));
+        }
     }
 
     /// A lease was granted to this node, this volume not excluded.
     pub fn lease(&self, lease: Lease) {
+        let mut mailbox = lock(&self.shared.mailbox);
+        mailbox.lease_until = lease.until;
+        if mailbox.rests {
+            mailbox.commands.pop_back_if(|last| matches!(last, Command::Lease(_)));
+            return mailbox.commands.push_back(Command::Lease(lease));
+        }
+        drop(mailbox);
         self.send(Command::Lease(lease));
     }
 
@@ -367,7 +390,12 @@ impl VolumeHandle {
     /// or serving.
     #[must_use]
     pub fn status(&self) -> Arc<ReplicaStatus> {
-        self.shared.status().expect("published before the handle is given out")
+        let status = self.shared.status().expect("published before the handle is given out");
+        let mailbox = lock(&self.shared.mailbox);
+        // Nothing wakes the thread to say so.
+        let lapsed = status.serving && mailbox.rests && mailbox.lease_until <= boottime_now();
+        drop(mailbox);
+        if lapsed { Arc::new(ReplicaStatus { serving: false, ..(*status).clone() }) } else { status }
     }
 
     /// What the thread has measured, and goes on measuring.

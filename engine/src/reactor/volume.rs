@@ -151,7 +151,8 @@ impl<C: Core> Volume<C> {
             let now = boottime_now();
             let quiet = self.clients.flush(&mut self.io, now) + self.peers.flush(&mut self.io);
             let quiet = if self.clients.any_waiting() { 0 } else { quiet };
-            self.publish(now);
+            let rests = self.core.rests();
+            self.publish(now, rests);
             if self.stopped {
                 return Ok(());
             }
@@ -159,8 +160,11 @@ impl<C: Core> Volume<C> {
             if mutated(Mutation::R27) {
                 self.began = boottime_now();
             }
+            if rests {
+                self.shared.rest();
+            }
             self.io.turn_beyond(quiet, deadline, &mut done)?;
-            self.handle(&mut done);
+            self.handle(&mut done, rests);
             if deadline.is_some_and(|at| at <= boottime_now()) {
                 self.tick();
             }
@@ -175,15 +179,19 @@ impl<C: Core> Volume<C> {
         deadlines.into_iter().flatten().min()
     }
 
-    fn handle(&mut self, done: &mut Vec<Completion>) {
+    /// `rested`: a lease may lie in the mailbox that woke nobody.
+    fn handle(&mut self, done: &mut Vec<Completion>, rested: bool) {
         for completion in done.iter() {
             if let Token::ClientGone(conn) = completion.token {
                 self.close_client(conn, End::Client, "the client has shut down");
             }
         }
         self.settle();
-        if done.iter().any(|completion| completion.token == Token::Wake) {
+        let woken = done.iter().any(|completion| completion.token == Token::Wake);
+        if woken {
             self.io.await_event(&self.wake, Token::Wake);
+        }
+        if woken || rested {
             for command in self.shared.take() {
                 self.command(command);
             }
@@ -514,10 +522,10 @@ impl<C: Core> Volume<C> {
         self.settle();
     }
 
-    /// Publishes the status if it changed: at once where others decide by it, else not too often.
-    fn publish(&mut self, now: Nanos) {
+    /// Publishes the status if it changed: at once where others decide by it, and before a rest; else not too often.
+    fn publish(&mut self, now: Nanos, rests: bool) {
         let board = &mut self.board;
-        let due = board.touched && board.at.after(STATUS_INTERVAL) <= now;
+        let due = board.touched && (rests || board.at.after(STATUS_INTERVAL) <= now);
         if !due && !board.urgent {
             return;
         }

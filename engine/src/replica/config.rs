@@ -23,6 +23,7 @@ impl Replica {
             return;
         }
         let old = self.config.replace(config.clone());
+        self.stirred = self.now;
         let by_term = mutated(Mutation::FenceByTerm);
         let new_reign =
             old.as_ref().is_none_or(|o| o.reign != config.reign || (!by_term && o.primary != config.primary));
@@ -52,6 +53,7 @@ impl Replica {
         self.record_config(&config);
         self.event(Event::ConfigFollowed { epoch: config.epoch, reign: config.reign });
         if config.primary.is_some_and(|p| self.is_me(p)) && self.primary.is_none() {
+            self.doubt_old_primary(old.as_ref());
             self.become_primary();
         } else if self.primary.is_some() {
             self.config_changed_as_primary(old.as_ref());

@@ -99,6 +99,11 @@ impl DiskBook {
         self.locks.is_empty() || mutated(Mutation::R7)
     }
 
+    /// True if the kernel has nothing at all.
+    pub(super) fn is_idle(&self) -> bool {
+        self.ops.is_empty()
+    }
+
     /// True if the operation longest in flight is older than `limit`. To make room for a larger volume may take long.
     pub(super) fn overdue(&self, now: Nanos, limit: Duration) -> bool {
         let oldest = self.ops.values().find(|op| !matches!(op.purpose, Purpose::Growing));

@@ -66,6 +66,10 @@ impl Growing {
     pub(super) fn new(geometry: Geometry) -> Self {
         Self { ready: geometry, slots: Vec::new(), wanted: geometry.size(), work: None, failure: None }
     }
+
+    pub(super) fn is_under_way(&self) -> bool {
+        self.work.is_some()
+    }
 }
 
 impl Replica {

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use crate::types::{Nanos, NodeId, Reign, ReplicaSlot};
-use crate::wire::{PeerMsg, Run, RunsKind};
+use crate::wire::{PeerMsg, Run, RunsKind, SessionId};
 
 use super::Replica;
 use super::io::Output;
@@ -20,7 +20,7 @@ use super::io::Output;
 /// after one, is not put off by a reconnect.
 const HUNG_FACTOR: u32 = 2;
 /// How often a ping of full size is sent to prove a path that has worked.
-const FULL_SIZE_EVERY: Duration = Duration::from_secs(10);
+pub(super) const FULL_SIZE_EVERY: Duration = Duration::from_secs(10);
 /// Runs in a frame of full size: 16 KiB, more than any packet of a network between machines holds.
 const PADDING_RUNS: u64 = 1024;
 
@@ -40,6 +40,11 @@ impl Echo {
     /// Frames of full size arrive at the other end.
     pub(super) fn carries_writes(&self) -> bool {
         self.proven
+    }
+
+    /// A ping has no answer yet.
+    pub(super) fn waits(&self) -> bool {
+        self.heard < self.sent
     }
 
     /// How long the other end has owed an answer to a ping.
@@ -103,6 +108,17 @@ impl Replica {
         self.send(session.id, PeerMsg::Ping);
     }
 
+    /// Answers a ping. A secondary at rest needs none of its own then.
+    pub(super) fn pinged(&mut self, session: SessionId, node: NodeId) {
+        self.send(session, PeerMsg::Pong);
+        if self.primary.is_none()
+            && self.rests()
+            && let Some(peer) = self.peers.get_mut(&node)
+        {
+            peer.last_sent = self.now;
+        }
+    }
+
     /// The peer has answered a ping.
     pub(super) fn pong(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -114,10 +130,9 @@ impl Replica {
     /// is not connected, whatever its socket says.
     pub(super) fn tick_peers(&mut self) {
         let limit = self.settings().peer_timeout;
-        let (now, every) = (self.now, limit / 4);
-        let hung = |last_heard: Nanos| now.since(last_heard) >= limit * HUNG_FACTOR;
-        let hung: Vec<_> =
-            self.peers.values().filter(|p| hung(p.last_heard)).filter_map(|p| p.session).collect();
+        let (now, every) = (self.now, self.ping_pause(self.rests()));
+        let hung = self.peers.values().filter(|peer| peer.silence(now) >= limit * HUNG_FACTOR);
+        let hung: Vec<_> = hung.filter_map(|peer| peer.session).collect();
         for session in hung {
             self.session_down(session.id);
             let reason = format!("nothing heard for {} ms", (limit * HUNG_FACTOR).as_millis());

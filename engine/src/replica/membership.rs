@@ -192,6 +192,12 @@ impl Replica {
         }
     }
 
+    /// True if `node` is a member that follows this reign, and nothing speaks for its removal.
+    pub(super) fn is_well(&self, node: NodeId) -> bool {
+        let stays = |member| self.stopping_for(member).is_none();
+        self.reported_session(node).is_some() && self.session_member(node).is_some_and(stays)
+    }
+
     /// Why a member should be removed, if it should.
     fn gone(&self, member: Member) -> Option<String> {
         let limit = self.settings().peer_timeout;
@@ -224,7 +230,7 @@ impl Replica {
     pub(super) fn unresponsive(&self, node: NodeId) -> Option<String> {
         let limit = self.settings().peer_timeout;
         let peer = self.peers.get(&node)?;
-        if self.now.since(peer.last_heard) >= limit {
+        if peer.silence(self.now) >= limit {
             return Some(format!("nothing heard of it for {} ms", limit.as_millis()));
         }
         // Less than the time after which a deaf end closes the session, which would hide that from here.

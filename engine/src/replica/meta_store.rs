@@ -274,6 +274,11 @@ impl MetaStore {
         self.wanted.extend(keys);
     }
 
+    /// True if [`Self::save_cleared`] has something left to save.
+    pub(super) fn has_unsaved_clears(&self) -> bool {
+        self.dirty.values().any(|bitmap| bitmap.unsaved_groups().any(|group| !bitmap.has_unsaved_sets(group)))
+    }
+
     fn save(&mut self, key: GroupKey, unsaved: bool) -> Ticket {
         let encoded = self.groups.get(&key).map_or(0, |g| g.encoded);
         if unsaved {

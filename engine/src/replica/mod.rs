@@ -24,6 +24,7 @@
 //! | `verify` | comparing and repairing the copies of members, for an operator |
 //! | `patience`, `backoff`, `budget` | how much a replica that is not in sync may cost clients |
 //! | `disk`, `peer`, `keepalive` | dispatch of completions and messages, and whether they arrive |
+//! | `rest` | doing nothing while nobody asks |
 
 // Lengths are bounded by Geometry and PAYLOAD_BYTES_MAX; a silent truncation would corrupt data.
 #![deny(clippy::cast_possible_truncation)]
@@ -55,6 +56,7 @@ mod peer;
 mod primary;
 mod range_lock;
 mod read;
+mod rest;
 mod resync;
 mod status;
 mod stop;
@@ -95,7 +97,7 @@ use primary::Primary;
 use stop::Stop;
 use suspects::Suspects;
 
-/// How often the core wants `handle_tick` at least.
+/// How often the core wants `handle_tick` at least, unless it [rests](Replica::rests).
 pub const TICK: Duration = Duration::from_millis(50);
 /// Most characters of a reason that are sent to peers (each at most 4 bytes, the wire takes 1024).
 const REASON_CHARS_MAX: usize = 256;
@@ -164,6 +166,8 @@ pub struct Replica {
     next_proposal: ProposalId,
     next_request: u64,
     next_tick: Nanos,
+    /// When a client, a peer or a config last had something for it to do.
+    stirred: Nanos,
     /// The metadata was written after all data that was written before this.
     recorded: Nanos,
     /// Something came in since the last maintenance that is not a request's ordinary progress.
@@ -228,6 +232,7 @@ impl Replica {
             next_proposal: ProposalId(boot.now.0.max(1)),
             next_request: 1,
             next_tick: boot.now,
+            stirred: boot.now,
             recorded: boot.now,
             news: true,
             out: VecDeque::new(),
@@ -267,6 +272,7 @@ impl Replica {
     /// A request of a client, or the end of its connection.
     pub fn handle_client(&mut self, now: Nanos, input: ClientInput) {
         self.advance(now, matches!(input, ClientInput::Closed(_)));
+        self.stirred = now;
         match input {
             ClientInput::Request(request) => self.client_request(request),
             ClientInput::Closed(conn) => self.client_closed(conn),
@@ -284,6 +290,9 @@ impl Replica {
     /// Something came from a peer.
     pub fn handle_peer(&mut self, now: Nanos, input: PeerInput) {
         self.advance(now, !input.is_routine());
+        if !input.keeps_alive(self.slot) {
+            self.stirred = now;
+        }
         match input {
             PeerInput::Up { session, node, incarnation } => self.session_up(session, node, incarnation),
             PeerInput::Down(session) => self.session_down(session),
@@ -333,6 +342,9 @@ impl Replica {
     /// When `handle_tick` is wanted next.
     #[must_use]
     pub fn poll_deadline(&self) -> Option<Nanos> {
+        if self.rests() {
+            return self.next_ping_at_rest();
+        }
         let give_way = self.primary.as_ref().filter(|_| self.failure.is_none()).and_then(|p| p.give_way_at);
         Some(give_way.map_or(self.next_tick, |at| at.min(self.next_tick)))
     }
@@ -343,6 +355,9 @@ impl Replica {
     fn advance(&mut self, now: Nanos, news: bool) {
         self.news |= news;
         assert!(now >= self.now, "time went back from {} to {}", self.now.0, now.0);
+        if self.rests() {
+            self.excuse_silence(now);
+        }
         self.now = now;
     }
 

@@ -39,7 +39,10 @@ pub(super) struct Peer {
     pub(super) session: Option<Session>,
     /// When the session was lost, or when the present one came up.
     pub(super) down_since: Nanos,
-    pub(super) last_heard: Nanos,
+    last_heard: Nanos,
+    /// Up to here its silence counts for nothing: this replica rested.
+    pub(super) excused: Nanos,
+    /// When it was pinged last; or, at rest, when its ping made that needless.
     pub(super) last_sent: Nanos,
     /// What the session carries.
     pub(super) echo: Echo,
@@ -70,6 +73,7 @@ impl Peer {
             session: None,
             down_since: now,
             last_heard: now,
+            excused: now,
             last_sent: now,
             echo: Echo::default(),
             narrow: false,
@@ -88,6 +92,11 @@ impl Peer {
     /// True if this is what is known of that very replica, not of one that its node held before.
     pub(super) fn is(&self, replica: &ReplicaView) -> bool {
         (self.slot, self.since) == (replica.slot, replica.since)
+    }
+
+    /// For how long it should have said something, and has not.
+    pub(super) fn silence(&self, now: Nanos) -> Duration {
+        now.since(self.last_heard.max(self.excused))
     }
 
     fn reset(&mut self, now: Nanos) {
@@ -116,6 +125,15 @@ impl Peer {
 }
 
 impl PeerInput {
+    /// It only tests the session. `own`: the receiver's slot, which names padding.
+    pub(super) fn keeps_alive(&self, own: ReplicaSlot) -> bool {
+        match self {
+            Self::Msg(_, PeerMsg::Ping | PeerMsg::Pong) => true,
+            Self::Msg(_, PeerMsg::Runs { kind, .. }) => *kind == RunsKind::Dirty(own),
+            _ => false,
+        }
+    }
+
     /// Only a request's ordinary progress hangs on it.
     pub(super) fn is_routine(&self) -> bool {
         use PeerMsg::{Flush, FlushAck, Ping, Pong, Stable, Write, WriteAck};
@@ -231,7 +249,7 @@ impl Replica {
         }
         match msg {
             PeerMsg::Config(config) => self.adopt_config(*config),
-            PeerMsg::Ping => self.send(session, PeerMsg::Pong),
+            PeerMsg::Ping => self.pinged(session, node),
             PeerMsg::Pong => self.pong(node),
             PeerMsg::Failed { reason, .. } if reason == STOPPING => self.peer_stops(node),
             PeerMsg::Failed { reason, .. } => self.peer_failed(node, reason),

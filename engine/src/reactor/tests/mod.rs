@@ -41,6 +41,7 @@ pub(super) struct Shared {
     log: Mutex<Vec<(Nanos, String)>>,
     /// Requests are not started while this is set.
     hold: AtomicBool,
+    rests: AtomicBool,
 }
 
 impl Shared {
@@ -312,6 +313,10 @@ impl Core for TestCore {
 
     fn poll_deadline(&self) -> Option<Nanos> {
         self.deadline
+    }
+
+    fn rests(&self) -> bool {
+        self.shared.rests.load(Ordering::SeqCst)
     }
 
     fn status(&self) -> ReplicaStatus {

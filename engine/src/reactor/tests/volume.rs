@@ -115,6 +115,25 @@ fn the_status_is_published_at_once_where_it_matters_and_seldom_where_not() {
 }
 
 #[test]
+fn a_volume_at_rest_takes_its_lease_with_the_next_request_and_is_not_said_to_serve_without_one() {
+    let rig = Rig::new(1 << 20);
+    let mut client = rig.client();
+    rig.volume.lease(Lease { until: Nanos(2) });
+    eventually("serving", || rig.volume.status().serving);
+    rig.shared.rests.store(true, Ordering::SeqCst);
+    client.read(0, 1);
+    eventually("the lease is over", || !rig.volume.status().serving);
+    let until = boottime_now().after(Duration::from_secs(3600));
+    (0..100).for_each(|n| rig.volume.lease(Lease { until: Nanos(until.0 - 99 + n) }));
+    assert!(rig.volume.status().serving);
+    client.read(0, 1);
+    let log = rig.shared.log();
+    let at = |of: &str| log.iter().rposition(|line| line.starts_with(of)).unwrap();
+    assert!(at(&format!("lease {}", until.0)) < at("request"), "{log:?}");
+    assert!(rig.shared.count("lease") < 50, "leases wake it: {log:?}");
+}
+
+#[test]
 fn a_broken_invariant_stops_this_volume_and_says_so() {
     use std::net::{TcpListener, TcpStream};
     let rig = Rig::new(1 << 20);

@@ -165,6 +165,7 @@ pub(super) fn kind_of(msg: &PeerMsg) -> &'static str {
         PeerMsg::Stable { .. } => "stable",
         PeerMsg::ReadRequest { .. } => "read_request",
         PeerMsg::ResyncStart { .. } => "resync_start",
+        PeerMsg::Ping => "ping",
         _ => "other",
     }
 }

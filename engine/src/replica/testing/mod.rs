@@ -20,6 +20,7 @@ mod scenarios_force;
 mod scenarios_grow;
 mod scenarios_refusals;
 mod scenarios_replace;
+mod scenarios_rest;
 mod scenarios_rules;
 mod scenarios_schedules;
 mod scenarios_sick;

@@ -768,7 +768,9 @@ impl World {
                 n.lease_until = self.now + LEASE;
                 replica.handle_lease(Nanos(self.now), Lease { until: Nanos(n.lease_until) });
             }
-            replica.handle_tick(Nanos(self.now));
+            if !replica.rests() || replica.poll_deadline().is_some_and(|due| due.0 <= self.now) {
+                replica.handle_tick(Nanos(self.now));
+            }
             self.collect(id);
         }
     }
