@@ -176,3 +176,20 @@ fn a_promotion_without_a_quorum_names_who_is_missing() {
         cluster.wait_in_sync(SYNC_LIMIT).map(drop)
     });
 }
+
+/// Each new connection would cost a TLS handshake, and whoever watches asks every second.
+#[test]
+fn status_asks_other_nodes_over_connections_that_are_there() {
+    with_cluster("status_connections", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+        let status = cluster.status_of("n1")?;
+        let control = status.nodes[1]["control"].as_str().and_then(|address| address.rsplit_once(':'));
+        let port = format!(":{:04X} ", control.context("an address")?.1.parse::<u16>()?);
+        // Closed ones stay listed for a minute.
+        let sockets = || anyhow::Ok(std::fs::read_to_string("/proc/net/tcp")?.matches(&port).count());
+        let before = sockets()?;
+        (0..60).try_for_each(|_| cluster.status_of("n1").map(drop))?;
+        let more = sockets()?.saturating_sub(before);
+        ensure!(more < 30, "60 times `status` has made {more} sockets");
+        Ok(())
+    });
+}

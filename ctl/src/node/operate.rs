@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use blkrepl_engine::control::security::SecurityOp;
 use blkrepl_engine::control::service::ServiceOp;
 use blkrepl_engine::control::{
-    Applied, ClusterOp, ClusterState, Level, NodeAddrs, StoreId, SubmitError, VolumeRecord,
+    Applied, ClusterOp, ClusterState, Level, NodeAddrs, Sent, StoreId, SubmitError, VolumeRecord,
 };
 use blkrepl_engine::types::{LineageId, LogIndex, Member, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -403,7 +403,9 @@ async fn call(node: &Arc<Node>, to: NodeId, call: NodeCall, limit: Duration) -> 
     let bytes = serde_json::to_vec(&call).map_err(|e| e.to_string())?;
     let name = node_name(&node.state(), to);
     let unreachable = |text| RefusalKind::Unreachable.with(text);
-    match tokio::time::timeout(limit, node.control.call(to, bytes)).await {
+    let only_looks = matches!(call, NodeCall::Replicas | NodeCall::ReplicasOf(_) | NodeCall::Standing);
+    let sent = if only_looks { Sent::Repeatably } else { Sent::Once };
+    match tokio::time::timeout(limit, node.control.call(to, bytes, sent)).await {
         Err(_) => Err(unreachable(format!("{name} did not answer within {} ms", limit.as_millis()))),
         Ok(Err(error)) => Err(unreachable(format!("{name} cannot be reached: {error}"))),
         Ok(Ok(bytes)) => {

@@ -54,6 +54,7 @@ pub use error::{CallError, ControlError, SubmitError};
 pub use failover::{Decisions, Failover, NodeReport, Reports, VolumeReport};
 pub use lease::{Grant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
+pub use network::Sent;
 pub use node::{
     AdminHandler, Control, ControlOptions, Counts, Founder, LeaderView, Missing, boot_time, init, init_in,
     start, start_in,

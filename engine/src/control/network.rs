@@ -48,6 +48,15 @@ const CONNECT_MAX: Duration = Duration::from_millis(300);
 /// How long a vote may take: the other side writes it down before it answers, and its disk may be slow.
 const VOTE_DEADLINE: Duration = Duration::from_secs(5);
 
+/// How often a request may arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sent {
+    /// Once at most. It goes over a new connection, which costs a handshake.
+    Once,
+    /// Twice does no harm. It goes over an idle connection, and again over a new one if that is dead.
+    Repeatably,
+}
+
 #[derive(Default)]
 struct Target {
     idle: Vec<Box<dyn Stream>>,
@@ -143,7 +152,7 @@ impl Peers {
     /// Asks a node who it is. The answer is not checked.
     pub(super) async fn identify(&self, node: NodeId, limit: Duration) -> Result<Sender, CallError> {
         let request = Request { from: self.me(), to: None, body: RequestBody::Identify };
-        Ok(self.exchange(node, None, &request, limit, true).await?.from)
+        Ok(self.exchange(node, None, &request, limit, Sent::Repeatably).await?.from)
     }
 
     /// Calls a node that the cluster state knows.
@@ -153,11 +162,22 @@ impl Peers {
         body: RequestBody,
         limit: Duration,
     ) -> Result<ReplyBody, CallError> {
+        self.call_as(node, body, Sent::Repeatably, limit).await
+    }
+
+    /// The same, for a request that may have to arrive no more than once.
+    pub(super) async fn call_as(
+        &self,
+        node: NodeId,
+        body: RequestBody,
+        sent: Sent,
+        limit: Duration,
+    ) -> Result<ReplyBody, CallError> {
         let store = self.inner.state.borrow().nodes.get(&node).map(|n| n.store);
         let Some(store) = store else {
             return Err(unreachable(node, "", "it is not in the cluster state here"));
         };
-        self.call_store(node, store, None, body, limit).await
+        self.call_store(node, store, None, body, sent, limit).await
     }
 
     /// Calls a node with the store that is expected there [R13]; `hint` is an address to use if no other is
@@ -168,12 +188,11 @@ impl Peers {
         store: StoreId,
         hint: Option<&str>,
         body: RequestBody,
+        sent: Sent,
         limit: Duration,
     ) -> Result<ReplyBody, CallError> {
-        // What must not be sent twice goes over a connection that was not used before.
-        let reuse = !matches!(body, RequestBody::Admin(_));
         let request = Request { from: self.me(), to: Some((node, store)), body };
-        let reply = self.exchange(node, hint, &request, limit, reuse).await?;
+        let reply = self.exchange(node, hint, &request, limit, sent).await?;
         if (reply.from.node, reply.from.store) != (node, store) {
             // Perhaps another node lives there now.
             self.turn_away(node, None);
@@ -239,7 +258,7 @@ impl Peers {
         hint: Option<&str>,
         request: &Request,
         limit: Duration,
-        reuse: bool,
+        sent: Sent,
     ) -> Result<Reply, CallError> {
         let deadline = Instant::now() + limit;
         let mut addrs = self.addrs(node);
@@ -247,7 +266,7 @@ impl Peers {
             addrs.extend(hint.map(Into::into));
         }
         self.set_addrs(node, addrs);
-        let idle = if reuse { self.take_idle(node) } else { None };
+        let idle = if sent == Sent::Repeatably { self.take_idle(node) } else { None };
         if let Some(mut stream) = idle {
             match timeout_at(deadline, transact(&mut stream, request)).await {
                 Ok(Ok(reply)) => return self.finish(node, request, stream, reply),
@@ -422,7 +441,7 @@ impl Client {
 
     async fn call(&self, body: RequestBody, limit: Duration) -> Result<ReplyBody, CallError> {
         let hint = Some(self.node.addr.as_str());
-        self.peers.call_store(self.target, self.node.store, hint, body, limit).await
+        self.peers.call_store(self.target, self.node.store, hint, body, Sent::Repeatably, limit).await
     }
 }
 

@@ -33,6 +33,7 @@ use super::environment::{Environment, System};
 use super::error::{CallError, ControlError, SubmitError};
 use super::failover::Reports;
 use super::lease::{LeaseSnapshot, LeaseView};
+use super::network::Sent;
 use super::rpc::{ADMIN_BYTES_MAX, ReplyBody, RequestBody};
 use super::state::{ClusterState, NodeAddrs, NodeKind, StoreId};
 use super::{runtime, store};
@@ -296,11 +297,11 @@ impl Control {
         self.inner().set_admin_handler(handler);
     }
 
-    /// Sends an admin request to a node, at most once.
+    /// Sends an admin request to a node.
     ///
     /// # Errors
     /// It could not be reached, refused, or did not answer in time; then its effect is not known.
-    pub async fn call(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, CallError> {
+    pub async fn call(&self, node: NodeId, request: Vec<u8>, sent: Sent) -> Result<Vec<u8>, CallError> {
         if request.len() > ADMIN_BYTES_MAX {
             let reason = format!("an admin request has at most {ADMIN_BYTES_MAX} bytes");
             return Err(CallError::Refused { node, reason });
@@ -309,7 +310,7 @@ impl Control {
         let reply = if node == inner.me {
             inner.handle_admin(request).await
         } else {
-            inner.peers.call(node, RequestBody::Admin(request), CALL_DEADLINE).await?
+            inner.peers.call_as(node, RequestBody::Admin(request), sent, CALL_DEADLINE).await?
         };
         match reply {
             ReplyBody::Admin(bytes) => Ok(bytes),

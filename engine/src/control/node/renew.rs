@@ -8,6 +8,7 @@ use crate::types::Member;
 use super::super::command::ClusterOp;
 use super::super::error::SubmitError;
 use super::super::lock;
+use super::super::network::Sent;
 use super::super::rpc::{Renewal, ReplyBody, RequestBody, newer_run, removed};
 use super::super::runtime::{sleep, timeout};
 use super::inner::Inner;
@@ -80,7 +81,8 @@ pub(super) async fn watch_removed(inner: Arc<Inner>) {
         let has_lease = inner.lease_out.borrow().until > inner.env.now();
         if !has_lease && let Some(node) = others.nth(round) {
             // Anything that is not answered to strangers.
-            let answer = inner.peers.call(*node, RequestBody::Admin(Vec::new()), ASK_EVERY).await;
+            let answer =
+                inner.peers.call_as(*node, RequestBody::Admin(Vec::new()), Sent::Once, ASK_EVERY).await;
             tracing::debug!(node = node.0, ?answer, "asked whether this node is of the cluster");
         }
     }

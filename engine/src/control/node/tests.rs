@@ -475,17 +475,17 @@ async fn without_a_quorum_nothing_is_promoted_and_no_lease_is_renewed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_calls_reach_the_handler_of_another_node_and_of_this_one() {
     let g = Group::new().await;
-    assert!(g.node(1).call(NodeId(2), b"x".to_vec()).await.is_err(), "nobody answers yet");
+    assert!(g.node(1).call(NodeId(2), b"x".to_vec(), Sent::Once).await.is_err(), "nobody answers yet");
     let handler: AdminHandler = Arc::new(|mut bytes| {
         bytes.reverse();
         Box::pin(async move { bytes })
     });
     for id in 1..=2 {
         g.node(id).set_admin_handler(Arc::clone(&handler));
-        assert_eq!(g.node(1).call(NodeId(id), b"abc".to_vec()).await.unwrap(), b"cba");
+        assert_eq!(g.node(1).call(NodeId(id), b"abc".to_vec(), Sent::Once).await.unwrap(), b"cba");
     }
-    assert!(g.node(1).call(NodeId(2), vec![0; ADMIN_BYTES_MAX + 1]).await.is_err());
-    assert!(g.node(1).call(NodeId(9), vec![]).await.is_err());
+    assert!(g.node(1).call(NodeId(2), vec![0; ADMIN_BYTES_MAX + 1], Sent::Once).await.is_err());
+    assert!(g.node(1).call(NodeId(9), vec![], Sent::Once).await.is_err());
 }
 
 /// Else it would renew its lease for good while a part of it stands still.
