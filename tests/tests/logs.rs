@@ -65,7 +65,7 @@ fn an_outage_takes_few_lines_however_long_it_lasts() {
         told(cluster, "lease_lost")?;
         falls_silent(cluster, &[&heir])?;
         let night = told(cluster, "lease_lost")?;
-        ensure!(night.lines().count() <= 4, "{night}");
+        ensure!(night.lines().count() <= 4 && !night.contains("force"), "{night}");
         cluster.restart("n3")?;
         told(cluster, "lease_back").map(drop)
     });

@@ -48,6 +48,8 @@ pub(super) struct Lead {
     pub(super) table: LeaseTable,
     pub(super) reports: Reports,
     pub(super) blocked: BTreeMap<VolumeId, String>,
+    /// What the log says of those.
+    told: BTreeMap<VolumeId, String>,
     failover: Failover,
     placer: Placer,
     /// What the placer has proposed, until its result is known.
@@ -501,8 +503,12 @@ impl Inner {
         let Some(leadership) = lead.table.leadership() else { return out };
         lead.table.lift_void(&state);
         let decisions = lead.failover.decide(&state, &lead.table, &lead.reports, now);
-        for (volume, why) in &decisions.blocked {
-            if lead.blocked.get(volume) != Some(why) {
+        // Without a quorum no lease is granted, so every node looks dead. That is no reason to tell anybody to force.
+        let grants = lead.table.views().any(|lease| lease.until > now.after(state.lease / 2));
+        lead.told.retain(|volume, why| decisions.blocked.get(volume) == Some(why));
+        for (volume, why) in decisions.blocked.iter().filter(|_| grants) {
+            if !lead.told.contains_key(volume) {
+                lead.told.insert(*volume, why.clone());
                 tracing::warn!(volume = volume_name(&state, *volume), why, "no live primary");
             }
         }
