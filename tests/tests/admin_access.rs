@@ -123,7 +123,10 @@ fn others_look_and_see_no_secret(cluster: &Cluster) -> Result<()> {
         ensure!(seen.contains(public) && !seen.contains(secret) && !seen.contains(SECRET), "{words}: {seen}");
     }
     ensure!(answer(cluster, STRANGER, "n2", "why vol0")?["volume"] == "vol0", "others may ask why");
-    for words in ["doctor", "notify show", "notify test", "node add n8", "service start job", "demote vol0"] {
+    let reports = ["doctor", "notify show", "notify test"];
+    let changes = ["node add n8", "service start job", "demote vol0", "log debug"];
+    let verifications = ["volume verify vol0", "volume verify vol0 --repair", "volume verify vol0 --stop"];
+    for words in reports.into_iter().chain(changes).chain(verifications) {
         denied(cluster, "n2", words, "may only look")?;
     }
     let log = cluster.log("n2");

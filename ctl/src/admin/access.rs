@@ -24,6 +24,8 @@ const PACE_PER_REQUEST: Duration = Duration::from_millis(10);
 const PACE_PER_BYTE: Duration = Duration::from_nanos(250);
 /// Stands for what a program has said.
 const WITHHELD: &str = "(only operators see why)";
+/// How those reasons for the end of a run begin that the cluster gives. A supervisor's may quote a program.
+const PLAIN_REASONS: [&str; 4] = ["moved to ", "migrated live", "its node was ", "stopped by an operator"];
 /// Events that quote a program after their first colon.
 const QUOTING_EVENTS: [&str; 4] = ["notify_failed", "service_failed", "service_stopped", "service_migration"];
 
@@ -224,9 +226,11 @@ pub fn without_secrets(request: &Request, reply: Reply) -> Reply {
 /// Commands may hold passwords, and so may what a failed program has said.
 pub fn clean_service(service: &mut ServiceView) {
     service.spec = None;
-    service.history.iter_mut().for_each(|run| run.reason = WITHHELD.into());
-    if service.state == ServiceState::Stopping {
-        service.reason = Some(WITHHELD.into());
+    let stopping = service.reason.as_mut().filter(|_| service.state == ServiceState::Stopping);
+    for reason in service.history.iter_mut().map(|run| &mut run.reason).chain(stopping) {
+        if !PLAIN_REASONS.iter().any(|plain| reason.starts_with(plain)) {
+            *reason = WITHHELD.into();
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::daemon::Node;
 use super::page::{Page, Target};
 use super::services::has_lease;
+use crate::admin::access::clean_service;
 use crate::admin::services::ServiceView;
 
 /// Connections at once. One more closes the oldest, so idle ones keep nobody out.
@@ -151,7 +152,10 @@ async fn connection(mut stream: TcpStream, node: Arc<Node>, page: Arc<Page>) -> 
 /// lease.
 pub fn services(path: &str, known: Option<(&ClusterState, NodeId)>) -> Answer {
     let Some((state, me)) = known else { return error(UNAVAILABLE, "this node has no lease; ask another") };
-    let public = |view| json!(ServiceView { spec: None, ..view });
+    let public = |mut view| {
+        clean_service(&mut view);
+        json!(view)
+    };
     let (name, only_here) = match path.split('/').filter(|part| !part.is_empty()).collect::<Vec<_>>()[..] {
         ["services"] => return of_json(OK, &ServiceView::all(state).into_iter().map(public).collect()),
         ["services", name] => (name, false),

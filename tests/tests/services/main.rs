@@ -134,6 +134,8 @@ fn a_service_outlives_its_node_but_not_its_supervisor_or_its_check() {
         fs::remove_file(sick)?;
         let job = hosts.wait_on("job", "n2")?;
         ensure!(job["history"][0]["reason"].to_string().contains("too many clients"), "{job}");
+        let public = get(hosts, 2, "/services/job")?;
+        ensure!(public.contains("history") && !public.contains("too many clients"), "{public}");
         ensure!(job["failures"] == serde_json::json!([{"node": "n1", "count": 2, "barred": true}]), "{job}");
         refused(&hosts.service("move job --to n1")?, &["service reset job"])?;
         hosts.must("reset job")?;
