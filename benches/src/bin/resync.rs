@@ -11,7 +11,7 @@ use blkrepl_benches::compare::{Place, ResyncOptions, resync};
 use blkrepl_benches::exit_code;
 use clap::Parser;
 
-/// Measures the resync of a replica that was away, with idle clients and under load.
+/// Measures the resync of a replica that was away, and a verification, with idle clients and under load.
 #[derive(Parser)]
 struct Cli {
     /// Rounds.

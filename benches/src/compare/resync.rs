@@ -5,6 +5,7 @@
 //! Then the secondary is stopped, the whole volume is written, and it is started again, once with idle clients, and
 //! once under each load. The speed of a resync is what was moved between its two events. Under a load, runs of it
 //! follow each other until the replica is in sync; before, the same load was measured with both in sync.
+//! A verification, which keeps to the same budget, is measured in the same way.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -47,6 +48,7 @@ pub struct ResyncOptions {
 struct Round {
     floor: f64,
     idle: f64,
+    idle_verify: f64,
     loads: Vec<Loaded>,
 }
 
@@ -58,6 +60,10 @@ struct Loaded {
     during: Cell,
     /// Megabytes per second that the resync moved; `None`: it did not end in time.
     speed: Option<f64>,
+    /// While the copies were verified.
+    verified: Cell,
+    /// Megabytes per second that were verified.
+    verify_speed: f64,
 }
 
 /// Loads of clients during a resync: 4 KiB writes at random places, so many in flight.
@@ -90,11 +96,12 @@ pub fn resync(options: &ResyncOptions) -> Result<()> {
         println!("{}: round {number} of {}", options.place.word(), options.rounds);
         let written = run(&floor.uri, &sequential(options.time, None))?;
         let idle = pair.idle_resync()?;
+        let idle_verify = pair.idle_verify()?;
         let mut loads = Vec::new();
         for depth in LOADS {
             loads.push(pair.loaded_resync(depth, options.time)?);
         }
-        rounds.push(Round { floor: written.megabytes_per_second(), idle, loads });
+        rounds.push(Round { floor: written.megabytes_per_second(), idle, idle_verify, loads });
     }
     print(options, &rounds);
     pair.bed.stop()?;
@@ -194,7 +201,43 @@ impl Pair {
         self.wait_in_sync()?;
         let speed = if ended { Some(self.speed()?) } else { None };
         let during = Cell::median(&slices).context("a resync was over before its load began")?;
-        Ok(Loaded { before, during, speed })
+        let (verified, verify_speed) = self.loaded_verify(depth)?;
+        Ok(Loaded { before, during, speed, verified, verify_speed })
+    }
+
+    /// What `volume verify` says of its run.
+    fn verify(&self, words: &[&str]) -> Result<serde_json::Value> {
+        let done =
+            self.bed.cluster.cli(PRIMARY, &[&["--json", "volume", "verify", EXPORT], words].concat())?;
+        Ok(serde_json::from_str::<serde_json::Value>(&done.ok()?.stdout)?["run"].take())
+    }
+
+    fn idle_verify(&self) -> Result<f64> {
+        self.verified_beside(|| {
+            std::thread::sleep(SLICE / 5);
+            Ok(())
+        })
+    }
+
+    fn loaded_verify(&self, depth: usize) -> Result<(Cell, f64)> {
+        let mut slices = Vec::new();
+        let speed = self.verified_beside(|| self.load(depth, SLICE).map(|slice| slices.push(slice)))?;
+        Ok((Cell::median(&slices).context("a verification was over before its load began")?, speed))
+    }
+
+    /// Megabytes (10^6) per second of a verification, while `act` is done again and again.
+    fn verified_beside(&self, mut act: impl FnMut() -> Result<()>) -> Result<f64> {
+        let began = Instant::now();
+        let mut run = self.verify(&["--restart", "--no-wait"])?;
+        while run["state"] == "running" && began.elapsed() < LOADED_LIMIT {
+            act()?;
+            run = self.verify(&["--status"])?;
+        }
+        let took = began.elapsed();
+        if run["state"] == "running" {
+            self.verify(&["--stop"])?;
+        }
+        Ok(run["done_bytes"].as_f64().context("a run without its bytes")? / 1e6 / took.as_secs_f64())
     }
 
     fn load(&self, depth: usize, time: Duration) -> Result<Cell> {
@@ -211,11 +254,14 @@ fn print(options: &ResyncOptions, rounds: &[Round]) {
     println!("\n{place}: medians of {} rounds, latency budget {budget:?}", rounds.len());
     println!("floor, 1 MiB sequential writes, 4 in flight {floor:9.1} MB/s");
     println!("resync, clients idle                        {idle:9.1} MB/s, {:.2} x floor", idle / floor);
+    let verify = of(|r| r.idle_verify);
+    println!("verification, clients idle                  {verify:9.1} MB/s, {:.2} x floor", verify / floor);
     for (number, depth) in LOADS.into_iter().enumerate() {
         let loads = || rounds.iter().map(|r| &r.loads[number]);
         for (when, cells) in [
             ("in sync", loads().map(|l| l.before).collect::<Vec<_>>()),
             ("in a resync", loads().map(|l| l.during).collect()),
+            ("in a verify", loads().map(|l| l.verified).collect()),
         ] {
             let Some(Cell { iops, p50_us, p99_us, .. }) = Cell::median(&cells) else { continue };
             println!(
@@ -230,6 +276,7 @@ fn print(options: &ResyncOptions, rounds: &[Round]) {
             rounds.len(),
             speed / floor
         );
+        println!("  the verification made {:.1} MB/s", middle(loads().map(|l| l.verify_speed)));
     }
 }
 
