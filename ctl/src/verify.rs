@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::admin::client::{self, ANSWER_TIMEOUT};
 use crate::admin::verify::{RunState, VerifyView, Wanted};
-use crate::admin::{Refusal, RefusalKind, Request, StatusView};
+use crate::admin::{Refusal, RefusalKind, Request, StatusView, VolumeView};
 
 /// Between two looks at a run: at first, and in the end.
 const LOOK_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -70,7 +70,12 @@ pub fn run(socket: &Path, args: &VerifyArgs) -> Result<Outcome, Refusal> {
         return one(socket, args, volume);
     }
     let (mut values, mut text, mut failures) = (Vec::new(), String::new(), Vec::new());
-    for name in status(socket)?.volumes.into_iter().map(|volume| volume.name) {
+    for VolumeView { name, demoted, .. } in status(socket)?.volumes {
+        if demoted && !args.status {
+            values.push(json!({"volume": name, "skipped": "demoted"}));
+            text += &format!("{name}: skipped, it is demoted\n");
+            continue;
+        }
         match one(socket, args, &name) {
             Ok(outcome) => {
                 values.push(outcome.value);

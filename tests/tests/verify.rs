@@ -172,6 +172,9 @@ fn the_timers_of_all_nodes_verify_once_and_the_operator_chooses_the_right_copy()
             Ok(())
         })?;
 
+        let why = cluster.cli("n3", &["why", cluster.volume(), "n2"])?.ok()?.stdout;
+        ensure!(why.contains("the copies differ") && !why.contains("loses nothing"), "{why}");
+
         let repair = ["volume", "verify", cluster.volume(), "--repair", "--from"];
         refused(&cluster.cli("n1", &[&repair[..], &["n3"]].concat())?, &["n3 holds no replica"])?;
         let done = cluster.cli("n1", &[&repair[..], &["n2"]].concat())?.ok()?;
@@ -189,6 +192,10 @@ fn the_timers_of_all_nodes_verify_once_and_the_operator_chooses_the_right_copy()
         }]);
         ensure!(run["ranges"] == lost && run["unreadable_bytes"] == BLOCK, "{run}");
         file.set_len(8 * MIB)?;
+
+        cluster.cli("n2", &["demote", "other"])?.ok()?;
+        let all = cluster.cli("n2", &["volume", "verify", "--all"])?.ok()?.stdout;
+        ensure!(all.contains("other: skipped") && all.contains("no difference"), "{all}");
         cluster.compare_replicas()
     });
 }

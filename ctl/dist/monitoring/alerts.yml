@@ -95,7 +95,7 @@ groups:
           severity: warning
         annotations:
           summary: "Volume {{ $labels.volume }} failed over to {{ $labels.node }}."
-          description: "Nobody planned this. Next, on that node: blkrepl events"
+          description: "Its primary was lost, or all of its nodes have restarted. Next, on that node: blkrepl events"
 
       - alert: BlkreplControlStoreSlow
         expr: blkrepl_control_flush_recent_seconds >= 0.1

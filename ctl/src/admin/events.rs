@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 
+use super::overview::Level;
+
 /// Events kept; the oldest is dropped for a new one.
 pub const EVENTS_MAX: usize = 10_000;
 /// Events handed out at once.
@@ -71,6 +73,17 @@ pub struct EventLog {
     last: watch::Sender<u64>,
 }
 
+/// How bad an event of this kind is, in the log and in the views.
+pub(super) fn level_of(kind: &str) -> Level {
+    match kind {
+        "failed" | "metadata_damaged" | "volume_failed" | "service_failed" => Level::Bad,
+        "refused" | "removing" | "discarding" | "repaired" | "copies_differ" => Level::Warn,
+        "lease_lost" | "slow_store" | "notify_failed" => Level::Warn,
+        "took_over" | "stopped_serving" | "resync_started" => Level::Busy,
+        _ => Level::Good,
+    }
+}
+
 impl EventLog {
     /// An empty ring for the node of this name.
     pub fn new(node: &str) -> Self {
@@ -84,13 +97,9 @@ impl EventLog {
     /// Records an event and logs it.
     pub fn record(&self, volume: Option<&str>, happening: NewEvent) {
         let NewEvent { kind, text, data } = happening;
-        match kind {
-            "failed" | "metadata_damaged" | "volume_failed" | "service_failed" => {
-                tracing::error!(volume, kind, "{text}");
-            }
-            "refused" | "removing" | "discarding" | "lease_lost" | "slow_store" | "copies_differ" => {
-                tracing::warn!(volume, kind, "{text}");
-            }
+        match level_of(kind) {
+            Level::Bad => tracing::error!(volume, kind, "{text}"),
+            Level::Warn => tracing::warn!(volume, kind, "{text}"),
             _ => tracing::info!(volume, kind, "{text}"),
         }
         let seq = {

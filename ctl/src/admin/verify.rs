@@ -4,6 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
+use super::VolumeView;
 use crate::process::size::bytes;
 use crate::process::table::table;
 
@@ -139,6 +140,20 @@ pub struct Summary {
     pub done_bytes: u64,
     /// `null`: none has finished yet.
     pub last: Option<Last>,
+}
+
+impl Summary {
+    /// The last run that finished has left something wrong.
+    pub fn copies_differ(&self) -> bool {
+        self.last.is_some_and(|last| last.found.remains())
+    }
+}
+
+impl VolumeView {
+    /// Its last verification has left something wrong.
+    pub fn copies_differ(&self) -> bool {
+        self.verify.is_some_and(|verify| verify.copies_differ())
+    }
 }
 
 impl Found {

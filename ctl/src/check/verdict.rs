@@ -1,5 +1,6 @@
 //! What a status comes to for a monitor. Pure: a status in, a state and a line out.
 
+use crate::admin::overview::no_quorum;
 use crate::admin::services::ServiceState;
 use crate::admin::{NodeView, SLOW_FLUSH_MS, StatusView, VolumeView};
 use crate::process::size::bytes;
@@ -47,7 +48,7 @@ impl Verdict {
         let (unserved, demoted) = (volumes(|v| !v.serving && !v.demoted), volumes(|v| v.demoted));
         let degraded = volumes(|v| v.serving && is_degraded(v));
         let failed = volumes(|v| v.replicas.iter().any(|r| r.state == "failed"));
-        let differing = volumes(copies_differ);
+        let differing = volumes(VolumeView::copies_differ);
         let verify = format!("volume verify {} --status", differing.first().unwrap_or(&""));
         let (down, slow) = (nodes(|n| !n.reachable), nodes(|n| n.control_flush_ms >= Some(SLOW_FLUSH_MS)));
         let idle =
@@ -110,7 +111,7 @@ impl Verdict {
         };
         if state != State::Ok {
             text += &format!("; see `blkrepl why {name}`");
-        } else if copies_differ(v) {
+        } else if v.copies_differ() {
             state = State::Warning;
             text += &format!("; copies differ; see `blkrepl volume verify {name} --status`");
         }
@@ -132,11 +133,6 @@ fn is_degraded(volume: &VolumeView) -> bool {
     volume.degraded || volume.replicas.iter().any(|replica| replica.state != "in_sync")
 }
 
-/// The last verification has left something wrong.
-fn copies_differ(volume: &VolumeView) -> bool {
-    volume.verify.and_then(|verify| verify.last).is_some_and(|last| last.found.remains())
-}
-
 /// Bytes that the replicas of a volume are known to lack.
 fn lag(volume: &VolumeView) -> u64 {
     volume.replicas.iter().filter_map(|replica| replica.dirty_bytes).fold(0, u64::saturating_add)
@@ -146,11 +142,7 @@ fn lack_of_quorum(view: &StatusView) -> Option<String> {
     if view.cluster.is_none() {
         return Some("the cluster is not formed".into());
     }
-    // A node of the first release does not say who votes.
-    let voters = || view.nodes.iter().filter(|node| node.votes);
-    let (all, reached) = (voters().count(), voters().filter(|node| node.reachable).count());
-    (all > 0 && reached * 2 <= all)
-        .then(|| format!("no quorum: {} reaches {reached} of {all} voters", view.asked))
+    no_quorum(view)
 }
 
 fn names<'a, T: 'a>(all: impl Iterator<Item = &'a T>, name: fn(&T) -> &String) -> Vec<&'a str> {

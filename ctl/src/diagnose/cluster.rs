@@ -106,6 +106,10 @@ fn volumes(survey: &Survey, found: &mut Findings) {
             found.add(severity, Check::Volumes, format!("{what}: {}", names.join(", ")), &fix);
         }
     }
+    for name in all().filter(|volume| volume.copies_differ()).map(|volume| &volume.name) {
+        let fix = format!("`blkrepl volume verify {name} --status` tells where, and what to do");
+        found.warning(Check::Volumes, format!("the copies of {name} differ"), &fix);
+    }
 }
 
 fn tls(survey: &Survey, found: &mut Findings) {
@@ -117,8 +121,13 @@ fn tls(survey: &Survey, found: &mut Findings) {
     for node in status.nodes.iter().filter(|_| status.tls.on) {
         if let Some(tls) = node.tls.as_ref().filter(|tls| !tls.insecure.is_empty()) {
             let text = format!("serves other machines without TLS: {}", tls.insecure.join(", "));
-            let fix = "set `nbd = \"require\"` in [tls], and keep `http` on 127.0.0.1 (docs/security.md)";
-            found.of(&node.name, |found| found.warning(Check::Tls, text, fix));
+            // Prometheus needs that one, and it gives no volume's content.
+            let (severity, fix) = if tls.insecure == ["listen.http"] {
+                (Severity::Note, "let only your monitoring and your operators reach that port")
+            } else {
+                (Severity::Warning, "set `nbd = \"require\"` in [tls] (docs/security.md)")
+            };
+            found.of(&node.name, |found| found.add(severity, Check::Tls, text, fix));
         }
     }
 }

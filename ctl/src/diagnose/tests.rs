@@ -2,6 +2,8 @@
 
 use serde_json::json;
 
+use crate::admin::overview::testing;
+
 use super::cluster::judge;
 use super::finding::Check::{self, *};
 use super::finding::Severity::{self, Note, Problem, Warning};
@@ -133,10 +135,18 @@ fn each_fault_between_nodes_is_found_once() {
     };
     assert_eq!(found(apart), [(Problem, ClockDrift)]);
     assert_eq!(found(|s| s.status.tls.on = false), [(Warning, Tls)]);
-    let open = |s: &mut Survey| {
-        s.status.nodes.iter_mut().for_each(|n| n.tls.as_mut().unwrap().insecure.push("nbd_tcp".into()));
+    let open = |key: &'static str| {
+        move |s: &mut Survey| {
+            s.status.nodes.iter_mut().for_each(|n| n.tls.as_mut().unwrap().insecure.push(key.into()))
+        }
     };
-    assert_eq!(found(open), [(Warning, Tls)]);
+    assert_eq!(found(open("listen.nbd_tcp")), [(Warning, Tls)]);
+    assert_eq!(found(open("listen.http")), [(Note, Tls)]);
+    let differ = |s: &mut Survey| {
+        s.status.volumes = testing::cluster(1).volumes;
+        s.status.volumes[0].verify = Some(testing::flawed());
+    };
+    assert_eq!(found(differ), [(Warning, Volumes)]);
     assert_eq!(found(|s| s.status.nodes[1..].iter_mut().for_each(|n| n.votes = false)), [(Warning, Witness)]);
     let lose = |s: &mut Survey, why| {
         let name = s.nodes.pop().unwrap().node;

@@ -10,7 +10,7 @@ use serde_json::Map;
 
 use super::Level;
 use crate::admin::StatusView;
-use crate::admin::events::EventRecord;
+use crate::admin::events::{EventRecord, level_of};
 
 /// Events kept.
 const KEPT_MAX: usize = 2000;
@@ -116,11 +116,10 @@ fn are_alike(one: &EventRecord, other: &EventRecord) -> bool {
 
 fn level(event: &EventRecord) -> Level {
     match event.kind.as_str() {
-        "failed" | "volume_failed" | "service_failed" | "metadata_damaged" | "silent" => Level::Bad,
-        "removing" | "refused" | "discarding" | "repaired" | "slow_store" | "notify_failed" => Level::Warn,
+        "silent" => Level::Bad,
         "session" if event.data.get("up").is_some_and(|up| *up == false) => Level::Warn,
-        "new_primary" | "took_over" | "stopped_serving" | "resync_started" => Level::Busy,
-        _ => Level::Good,
+        "new_primary" => Level::Busy,
+        kind => level_of(kind),
     }
 }
 
@@ -141,6 +140,13 @@ mod tests {
         assert_eq!(lines, [(49, "n2 is primary in place of n1".into()), (0, "n1 does not answer".into())]);
         let own = journal.last(9, Some("v07"));
         assert_eq!((own.len(), own[0].others, own[0].volume.as_deref()), (1, 0, Some("v07")));
+    }
+
+    #[test]
+    fn what_the_log_warns_of_is_a_warning_here() {
+        for kind in ["lease_lost", "copies_differ"] {
+            assert_eq!(level(&event(kind, None, "it happened")), Level::Warn, "{kind}");
+        }
     }
 
     #[test]

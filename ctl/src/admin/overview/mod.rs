@@ -12,6 +12,7 @@ pub mod words;
 
 use std::cmp::Reverse;
 
+use blkrepl_engine::control::forecast::is_quorum;
 use serde::Serialize;
 
 use super::services::{ServiceState, ServiceView};
@@ -201,6 +202,7 @@ fn findings(
         (Level::Warn, of_machines("refused", ["has an unfit release", "have an unfit release"])),
         (Level::Warn, status.leader.is_none().then(|| "no leader is known".into())),
         (Level::Warn, of_volumes("degraded", ["is served, but lacks a copy", "are served, but lack a copy"])),
+        (Level::Warn, of_volumes("differs", ["has copies that differ", "have copies that differ"])),
         (Level::Warn, of_volumes("demoted", ["is demoted", "are demoted"])),
         (Level::Warn, of_services(Level::Warn, ["waits", "wait"])),
         (Level::Warn, of_machines("slow", ["has a slow control store", "have slow control stores"])),
@@ -217,11 +219,12 @@ fn findings(
     all.into_iter().filter_map(|(level, text)| Some((level, text?))).collect()
 }
 
-/// A volume that is served proves a quorum, whomever the asked node reaches.
-fn no_quorum(status: &StatusView) -> Option<String> {
+/// A volume that is served proves a quorum, whomever the asked node reaches. A node of the first release does not say
+/// who votes.
+pub(crate) fn no_quorum(status: &StatusView) -> Option<String> {
     let voters = status.nodes.iter().filter(|node| node.votes).count();
     let reached = status.nodes.iter().filter(|node| node.votes && node.reachable).count();
-    (voters > 0 && reached * 2 <= voters && !status.volumes.iter().any(|volume| volume.serving))
+    (voters > 0 && !is_quorum(reached, voters) && !status.volumes.iter().any(|volume| volume.serving))
         .then(|| format!("no quorum: {} reaches {reached} of {voters} voters", status.asked))
 }
 
@@ -260,6 +263,13 @@ mod tests {
         assert_eq!(first, [("v40", "not served"), ("v30", "resync"), ("v00", "served")]);
         let copy = &volumes[1].copies[1];
         assert_eq!((copy.percent, copy.detail.as_str()), (Some(25), "3 s left, lacks 3 MiB, 1 MiB/s"));
+    }
+
+    #[test]
+    fn copies_that_a_verification_found_different_are_a_warning() {
+        let mut status = cluster(2);
+        status.volumes[1].verify = Some(testing::flawed());
+        assert_eq!(judged(&status), (Level::Warn, "v01 has copies that differ".into()));
     }
 
     #[test]

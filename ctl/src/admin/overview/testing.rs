@@ -3,6 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::admin::events::EventRecord;
+use crate::admin::verify::{Found, Last, RunState, Summary};
 use crate::admin::{ResyncView, StatusView, VolumeView};
 
 /// n1 serves the volumes v00, v01 and so on, n2 is in sync and was asked, the witness n3 leads.
@@ -51,4 +52,10 @@ pub(crate) fn resync(volume: &mut VolumeView) {
 pub(crate) fn event(kind: &str, volume: Option<&str>, text: &str) -> EventRecord {
     let (volume, kind, text) = (volume.map(Into::into), kind.into(), text.into());
     EventRecord { seq: 1, time_ms: 0, node: "n2".into(), volume, kind, text, data: Map::new() }
+}
+
+/// A verification that has found a difference.
+pub(crate) fn flawed() -> Summary {
+    let found = Found { differing_bytes: 4096, ..Found::default() };
+    Summary { state: RunState::Finished, done_bytes: 4096, last: Some(Last { time: 1, found }) }
 }

@@ -18,7 +18,7 @@ pub struct Volume {
     pub size: u64,
     /// How bad it is.
     pub level: Level,
-    /// `served`, `resync`, `degraded`, `demoted` or `not served`.
+    /// `served`, `resync`, `differs`, `degraded`, `demoted` or `not served`.
     pub state: &'static str,
     /// The node that is to serve it.
     pub primary: Option<String>,
@@ -57,6 +57,7 @@ impl Volume {
             (false, false) => (Level::Bad, "not served"),
             (false, true) => (Level::Warn, "demoted"),
             _ if copies.iter().any(|copy| copy.level >= Level::Warn) => (Level::Warn, "degraded"),
+            _ if view.copies_differ() => (Level::Warn, "differs"),
             _ if copies.iter().any(|copy| copy.state == "resync") => (Level::Busy, "resync"),
             _ => (Level::Good, "served"),
         };

@@ -161,7 +161,8 @@ async fn ask(node: &Arc<Node>, to: NodeId, volume: VolumeId, question: Question)
     let is_request = matches!(question, Question::Begin(_) | Question::Stop);
     let limit = if is_request { PRIMARY_TIMEOUT } else { RECORD_TIMEOUT };
     let name = || node_name(&node.state(), to);
-    match call(node, to, NodeCall::Verify(volume, question), limit).await? {
+    let answer = call(node, to, NodeCall::Verify(volume, question), limit).await;
+    match answer.map_err(|refusal| refusal.reworded(|why| format!("{why}; see `blkrepl status`")))? {
         NodeAnswer::Verify(answer) => answer,
         // Only a node that does not know the call refuses it as a whole.
         NodeAnswer::Refused(_) => Err(RefusalKind::Unsupported

@@ -108,7 +108,8 @@ impl Driver {
         } else {
             let pass = self.pass(&volume, &run).await?;
             let (size, block_size) = (volume.geometry.size(), u64::from(volume.geometry.block_size()));
-            (run.done_bytes, run.total_bytes, run.note) = (pass.until * block_size, size, None);
+            (run.done_bytes, run.total_bytes) = (pass.until * block_size, size);
+            run.note = (volume.replicas.len() == 1).then(|| "it has one replica, which was only read".into());
             run.add(pass.findings.iter().map(|finding| self.range(&volume, finding)).collect());
             if run.done_bytes == size {
                 run.state = RunState::Finished;

@@ -156,6 +156,12 @@ impl Case {
         )
     }
 
+    fn copies_differ(&self, volume: &VolumeRecord) -> bool {
+        let all = self.answers.values().flat_map(|standing| &standing.own.verified);
+        let newest = all.filter(|(id, ..)| *id == volume.id).max_by_key(|(_, version, _)| version);
+        newest.is_some_and(|(.., summary)| summary.copies_differ())
+    }
+
     fn candidate(&self, volume: &VolumeRecord, node: NodeId) -> CandidateView {
         let promote = self.promote(volume, node);
         let verdict = self.verdict(volume, node);
@@ -163,6 +169,9 @@ impl Case {
         let mut reason = verdict.unwrap_or_else(|why| why);
         let name = &volume.name;
         match promote {
+            PromoteWord::Works if self.copies_differ(volume) => {
+                reason += &format!("; but the copies differ, see `blkrepl volume verify {name} --status`");
+            }
             PromoteWord::Works => reason += &format!("; `blkrepl promote {name}` there loses nothing"),
             // Nobody should be led to force while the volume is served, or is about to be.
             PromoteWord::NeedsForce if self.scene.forecast().server(volume.id).is_none() => {
