@@ -10,12 +10,15 @@ use blkrepl_engine::mutation::{Mutation, mutated};
 use blkrepl_engine::replica::{ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, ReplyData};
 use blkrepl_engine::types::NodeId;
 
-use crate::clock::{MS, Time, US};
+use crate::clock::{MS, S, Time, US};
 use crate::content::{SECTOR, SECTORS, Tags, at};
 use crate::history::OpKind;
 use crate::outcome::Invariant;
 use crate::rng::Rng;
 use crate::world::{Event, Life, NodeEvent, Stage, World};
+
+/// With lulls, clients ask for something new only in the first so much of each such period.
+const LULLS: (Time, Time) = (2 * S, 45 * S);
 
 /// Something that happens at a client.
 #[derive(Debug)]
@@ -187,7 +190,9 @@ impl World {
             let (kind, first, count, fua) = (o.kind, o.first, o.count, o.fua);
             return Some(Wish { kind, first, count, fua, again: Some(op) });
         }
-        if matches!(self.stage, Stage::Ending { .. }) {
+        let in_lull =
+            self.options.lulls && matches!(self.stage, Stage::Faults { .. }) && self.now % LULLS.1 > LULLS.0;
+        if in_lull || matches!(self.stage, Stage::Ending { .. }) {
             return None;
         }
         let shape = &self.shape;

@@ -27,7 +27,11 @@ impl World {
     pub(crate) fn input(&mut self, id: NodeId, give: impl FnOnce(&mut Replica, Nanos)) {
         let local = self.reads_time(id);
         let Some(replica) = self.node(id).replica.as_mut() else { return };
+        let rested = replica.rests();
         give(replica, local);
+        if rested && !replica.rests() {
+            self.stats.saw("rest ended");
+        }
         self.settle(id);
     }
 

@@ -31,6 +31,8 @@ pub struct Options {
     pub always: FaultSet,
     /// The data nodes run services.
     pub services: bool,
+    /// Faults are spread over minutes, and clients are silent most of the time: replicas rest.
+    pub lulls: bool,
     /// Keep a readable trace.
     pub trace: bool,
 }
@@ -46,6 +48,7 @@ impl Default for Options {
             strikes_max: u32::MAX,
             always: FaultSet::NONE,
             services: false,
+            lulls: false,
             trace: false,
         }
     }
@@ -78,6 +81,9 @@ impl fmt::Display for Scenario {
         }
         if o.services {
             f.write_str(" services=true")?;
+        }
+        if o.lulls {
+            f.write_str(" lulls=true")?;
         }
         for (name, set, unsaid) in [("faults", o.faults, FaultSet::ALL), ("always", o.always, FaultSet::NONE)]
         {
@@ -113,6 +119,7 @@ impl FromStr for Scenario {
                 "nodes" => options.data_nodes = Some(value.parse().map_err(|e| format!("{word}: {e}"))?),
                 "blocks" => options.blocks = Some(number()?),
                 "services" => options.services = value.parse().map_err(|e| format!("{word}: {e}"))?,
+                "lulls" => options.lulls = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "faults" => options.faults = set(value)?,
                 "always" => options.always = set(value)?,
                 "strikes" => options.strikes_max = small()?,
@@ -148,7 +155,7 @@ mod tests {
         for text in [
             "seed=5",
             "seed=7 ops=200 nodes=2 blocks=1024 faults=crash,move skip=3,4 strikes=9",
-            "seed=1 services=true faults=",
+            "seed=1 services=true lulls=true faults=",
         ] {
             let scenario: Scenario = text.parse().unwrap();
             assert_eq!(scenario.to_string(), text);

@@ -118,6 +118,7 @@ pub const COVERAGE_KNOWN: &[&str] = &[
     "proposal remove",
     "removal begun",
     "replica failed",
+    "rest ended",
     "resync finished",
     "resync started",
     "session down",

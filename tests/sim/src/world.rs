@@ -158,7 +158,7 @@ impl Shape {
             flushes: rng.between(10, 120),
             partial: rng.between(0, 500),
             hot_blocks: rng.pick(&[2, 6, 24]),
-            faults_for,
+            faults_for: faults_for * if options.lulls { 15 } else { 1 },
             net_max: rng.pick(&[100 * US, 500 * US, 3 * MS]),
             disk_max: rng.pick(&[200 * US, MS, 5 * MS]),
         }

@@ -55,6 +55,13 @@ fn without_faults_every_operation_is_answered() {
 }
 
 #[test]
+fn in_lulls_replicas_rest() {
+    let outcome = run(1, &Options { ops: 50, lulls: true, faults: FaultSet::NONE, ..Options::default() });
+    assert!(outcome.is_clean(), "{:?}", outcome.violation);
+    assert!(outcome.stats.coverage.contains_key("rest ended"), "{:?}", outcome.stats);
+}
+
+#[test]
 fn a_kind_that_is_asked_for_strikes() {
     let always = FaultSet::of(&[FaultKind::Crash]);
     let options = Options { ops: 200, faults: FaultSet::NONE, always, ..Options::default() };

@@ -44,6 +44,9 @@ struct Cli {
     /// The data nodes run services.
     #[arg(long)]
     services: bool,
+    /// Spread the faults over minutes, in which clients are mostly silent and replicas rest.
+    #[arg(long)]
+    lulls: bool,
     /// Threads; one per processor unless told otherwise.
     #[arg(long)]
     jobs: Option<usize>,
@@ -81,6 +84,7 @@ fn main() -> anyhow::Result<ExitCode> {
         data_nodes: cli.nodes,
         blocks: cli.blocks,
         services: cli.services,
+        lulls: cli.lulls,
         ..Options::default()
     };
     if let Some(names) = &cli.faults {
