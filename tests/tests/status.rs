@@ -193,3 +193,32 @@ fn status_asks_other_nodes_over_connections_that_are_there() {
         Ok(())
     });
 }
+
+/// A node answers as soon as it has started, but no command can name its run before the leader has heard of it.
+#[test]
+fn a_volume_is_created_on_a_node_whose_start_the_leader_learns_late() {
+    let options = ClusterOptions {
+        data_nodes: 3,
+        witness: false,
+        create_volume: false,
+        ..ClusterOptions::by_hand(SIZE, 3)
+    };
+    with_hosts("create_after_start", options, |cluster, bridge| {
+        let leader = wait_for("a leader", START_LIMIT, || leader(cluster, "n1"))?;
+        let others: Vec<_> = ["n1", "n2", "n3"].into_iter().filter(|node| *node != leader).collect();
+        let (asked, first) = (others[0], others[1]);
+        cluster.create_volume("before", SIZE, &[first])?;
+        cluster.kill(first)?;
+        bridge.cut_pair(host(first)?, host(&leader)?)?;
+        cluster.restart(first)?;
+        wait_for("an answer", START_LIMIT, || cluster.status_of(first))?;
+        std::thread::scope(|scope| {
+            let heal = scope.spawn(|| {
+                std::thread::sleep(std::time::Duration::from_secs(1));
+                bridge.heal()
+            });
+            cluster.cli(asked, &["volume", "create", "late", "--size", "4MiB", "--replicas", first])?.ok()?;
+            heal.join().expect("healing does not panic")
+        })
+    });
+}

@@ -47,6 +47,8 @@ use crate::config::NodeConfig;
 
 /// How long the config that shows a proposal's effect may take to arrive here after its outcome.
 const CONFIG_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a run that has just begun may take to be registered: an election may come first.
+const REGISTER_PATIENCE: Duration = Duration::from_secs(5);
 /// Volumes that were never created are forgotten when there are so many.
 const GIVEN_UP_MAX: usize = 64;
 /// How long files that are being opened are waited for.
@@ -212,6 +214,14 @@ impl Node {
         let mut states = self.control.cluster_state();
         let shown = states.wait_for(|state| state.applied >= index);
         matches!(tokio::time::timeout(limit, shown).await, Ok(Ok(_)))
+    }
+
+    /// Waits a while for cluster state to know this run. A command that names a run is refused before that, and a node
+    /// answers as soon as it has started.
+    pub async fn wait_registered(&self, run: Member) {
+        let mut states = self.control.cluster_state();
+        let known = states.wait_for(|state| state.newest(run.node) >= Some(run.incarnation));
+        let _refused_later = tokio::time::timeout(REGISTER_PATIENCE, known).await;
     }
 
     /// The node has begun to stop.

@@ -668,9 +668,12 @@ async fn promote(
     force: bool,
     discard_inconsistent: bool,
 ) -> Result<Done, Refusal> {
+    let me = node.me();
+    if !node.state().is_newest(me) && no_quorum(node).await.is_none() {
+        node.wait_registered(me).await;
+    }
     let state = node.state();
     let record = find(&state, name)?;
-    let me = node.me();
     let my_name = &node.config.name;
     let way = Way::of(&state, record, me);
     if way == Way::NoReplica {

@@ -162,6 +162,7 @@ pub(super) async fn make(
         }
         other => return Err(format!("unexpected answer {other:?}").into()),
     };
+    node.wait_registered(first).await;
     let settings = VolumeSettings { durability, ..state.default_settings() };
     let (id, name, geometry) = (new.id, new.name.clone(), new.geometry);
     let op = ClusterOp::CreateVolume {
