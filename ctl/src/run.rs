@@ -394,9 +394,9 @@ fn change(cli: &Cli, request: &Request) -> anyhow::Result<()> {
         }
         std::thread::sleep(pause);
         pause = (pause * 2).min(STEP_PAUSE.1);
-        // A request names its volume, and somebody may give that name to another one.
-        if let Some(name) = &done.volume {
-            let now = ask_status(cli)?.volumes.into_iter().find(|volume| volume.name == *name);
+        // Somebody may give the volume's name to another volume.
+        if let Some(name) = volume_of_steps(request) {
+            let now = ask_status(cli)?.volumes.into_iter().find(|volume| volume.name == name);
             let now = now.map(|volume| volume.id);
             if *first.get_or_insert_with(|| now.clone()) != now {
                 let text =
@@ -407,7 +407,17 @@ fn change(cli: &Cli, request: &Request) -> anyhow::Result<()> {
     }
 }
 
-/// The same of what may have to read whole disks. The node's events say how far it is.
+/// The volume that a change in steps names. A change of a node names none: its steps go through all of its volumes.
+fn volume_of_steps(request: &Request) -> Option<&str> {
+    match request {
+        Request::ReplicaAdd { volume, .. }
+        | Request::ReplicaRemove { volume, .. }
+        | Request::VolumeResize { volume, .. } => Some(volume),
+        _ => None,
+    }
+}
+
+/// As [`change`], for what may have to read whole disks. The node's events say how far it is.
 fn patiently(cli: &Cli, volume: &str, request: &Request) -> anyhow::Result<()> {
     let before: Vec<EventRecord> = ask(cli, &Request::Events { after: 0, follow: false })?;
     let after = before.last().map_or(0, |event| event.seq);

@@ -158,7 +158,10 @@ pub(super) async fn remove(node: &Arc<Node>, name: &str, lost: bool) -> Result<D
     let state = node.state();
     let id = find_node(&state, name)?;
     check_removal(node, &state, id, name, lost).await?;
-    if let Some(record) = state.volumes.values().find(|v| v.replica(id).is_some()) {
+    let here = || state.volumes.values().filter(|v| v.replica(id).is_some());
+    // All are checked first: a node that has to stay for one volume keeps its copies of the others.
+    here().try_for_each(|record| replicas::check_removable(&state, record, id).map(drop))?;
+    if let Some(record) = here().next() {
         return Ok(replicas::remove_from(node, &state, record, id).await?.going());
     }
     leave(node, &state, id, name).await

@@ -140,18 +140,7 @@ pub(super) async fn remove_from(
     if record.replica(on).is_none() {
         return Ok(done(node, id, format!("volume {name} has no replica on {on_name}")));
     }
-    let successor = successor(state, record, on).ok_or_else(|| {
-        RefusalKind::NotInSync.with(format!(
-            "{on_name} has the last good copy of volume {name}. Wait until another replica is in sync, or add one: \
-             `blkrepl volume add-replica {name} --on NODE`. If {on_name} is gone for good, `blkrepl promote {name} \
-             --force` on another node continues with that node's copy"
-        ))
-    })?;
-    let Some(primary) = record.primary else {
-        let text =
-            format!("volume {name} is demoted, and only a primary can remove a replica; promote it first");
-        return Err(text.into());
-    };
+    let (primary, successor) = check_removable(state, record, on)?;
     if primary.node == on {
         return Ok(hand_over(node, record, primary, successor.node).await?.going());
     }
@@ -182,6 +171,28 @@ pub(super) async fn remove_from(
     let text = format!("volume {name} has no replica on {on_name} any more");
     node.events.record(Some(name), NewEvent::new("replica_removed", text.clone()));
     Ok(done(node, id, text))
+}
+
+/// Refuses to take out a replica that the volume cannot do without. Gives the primary, and a member that stays.
+pub(super) fn check_removable(
+    state: &ClusterState,
+    record: &VolumeRecord,
+    on: NodeId,
+) -> Result<(Member, Member), Refusal> {
+    let (name, on_name) = (&record.name, node_name(state, on));
+    let successor = successor(state, record, on).ok_or_else(|| {
+        RefusalKind::NotInSync.with(format!(
+            "{on_name} has the last good copy of volume {name}. Wait until another replica is in sync, or add one: \
+             `blkrepl volume add-replica {name} --on NODE`. If {on_name} is gone for good, `blkrepl promote {name} \
+             --force` on another node continues with that node's copy"
+        ))
+    })?;
+    let Some(primary) = record.primary else {
+        let text =
+            format!("volume {name} is demoted, and only a primary can remove a replica; promote it first");
+        return Err(text.into());
+    };
+    Ok((primary, successor))
 }
 
 /// Has the primary begin to take a member out. False if the volume's config has changed meanwhile: then another look at
