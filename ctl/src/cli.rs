@@ -33,7 +33,7 @@ pub const ADMIN_SOCKET_DEFAULT: &str = "/run/blkrepl/admin.sock";
 
 /// Keeps a block device identical on two machines, served over NBD.
 #[derive(Debug, Parser)]
-#[command(name = "blkrepl", version, propagate_version = true)]
+#[command(name = "blkrepl", version = crate::version::line(), propagate_version = true)]
 pub struct Cli {
     /// Admin socket of the node to ask [default: $BLKREPL_ADMIN, else /run/blkrepl/admin.sock].
     #[arg(long, global = true, value_name = "SOCKET", value_parser = path())]

@@ -4,7 +4,6 @@
 //! command line, its JSON and cluster.json (docs/cli.md). The daemon (`serve`) wires the engine's parts
 //! together and decides nothing about data by itself: who is primary is the control plane's to say, what
 //! happens to a block the replication core's.
-
 //!
 //! A folder may use those to its right, never those to its left; `cli` and `run` use all of them:
 //!
@@ -31,4 +30,5 @@ pub mod run;
 pub mod service;
 pub mod supervise;
 pub mod verify;
+pub mod version;
 pub mod watch;

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tracing::level_filters::LevelFilter;
-use tracing_subscriber::{EnvFilter, Registry, reload};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::{Registry, reload};
 
 /// What lines come from.
 const CRATES: [&str; 5] = ["blkrepl", "blkrepl_ctl", "blkrepl_engine", "blkrepl_nbd", "openraft"];
@@ -38,10 +39,10 @@ impl Levels {
         Ok(Self(directives.join(",")))
     }
 
-    fn filter(&self) -> EnvFilter {
+    fn filter(&self) -> Targets {
         // openraft tells of every message to a node that is down. What an operator must know of that reaches the log
         // through the control plane. A later directive for the same module wins.
-        EnvFilter::new(format!("openraft=off,{}", self.0))
+        format!("openraft=off,{}", self.0).parse().expect("the directives were checked")
     }
 }
 
@@ -74,7 +75,7 @@ pub struct LevelsView {
 
 /// The levels of this process's log.
 pub struct Switch {
-    handle: reload::Handle<EnvFilter, Registry>,
+    handle: reload::Handle<Targets, Registry>,
     default: &'static str,
     usual: Levels,
     /// Other levels, and their end.
@@ -84,7 +85,7 @@ pub struct Switch {
 static SWITCH: OnceLock<Switch> = OnceLock::new();
 
 /// The filter of the process's log, which [`switch`] changes from now on.
-pub(super) fn filter(default: &'static str, usual: Levels) -> reload::Layer<EnvFilter, Registry> {
+pub(super) fn filter(default: &'static str, usual: Levels) -> reload::Layer<Targets, Registry> {
     let (filter, handle) = reload::Layer::new(usual.filter());
     SWITCH.get_or_init(|| Switch { handle, default, usual, changed: Mutex::default() });
     filter

@@ -1,0 +1,28 @@
+//! Tells the program which commit it is built from. `BLKREPL_COMMIT` says so where the sources come without git.
+
+use std::path::Path;
+use std::process::Command;
+
+fn git(args: &[&str]) -> Option<String> {
+    // A source archive may be unpacked inside another project's repository.
+    let output = Path::new("../.git").exists().then(|| Command::new("git").args(args).output().ok())??;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+fn commit_by_git() -> Option<String> {
+    let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"])?;
+    // A branch that git has packed has no file until its next commit; the log of HEAD tells of that one.
+    for name in ["HEAD", "logs/HEAD", &branch] {
+        let file = git(&["rev-parse", "--git-path", name])?;
+        if Path::new(&file).exists() {
+            println!("cargo::rerun-if-changed={file}");
+        }
+    }
+    git(&["rev-parse", "--short=7", "HEAD"])
+}
+
+fn main() {
+    println!("cargo::rerun-if-env-changed=BLKREPL_COMMIT");
+    let commit = std::env::var("BLKREPL_COMMIT").ok().or_else(commit_by_git);
+    println!("cargo::rustc-env=BUILT_FROM={}", commit.as_deref().unwrap_or("unknown"));
+}
