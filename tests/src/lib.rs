@@ -1,6 +1,6 @@
 //! Harness of the process tests: clusters of real `blkrepl` processes, faults, verifying clients.
 //!
-//! What is here is used by `tests/tests/*.rs` and by the benches. It drives the binary only through
+//! What is here is used by `tests/tests` and by the benches. It drives the binary only through
 //! what docs/cli.md promises to tools: the command line, `cluster.json`, `status --json`, NBD.
 //! It knows nothing of the inside of a node, never repairs what it observes, and ends no process but
 //! those that it started itself or that the cluster's own `cluster.json` names.
@@ -35,7 +35,6 @@ pub mod status;
 pub mod usage;
 pub mod verify;
 pub mod vm;
-pub mod vm_compare;
 pub mod wait;
 
 pub use cluster::{Cluster, ClusterOptions};

@@ -1,5 +1,5 @@
 //! The keeper against servers in this process and a device that is only counted: what it goes on with, and what not.
-//! What a kernel makes of it: `tests/tests/vm_*.rs`.
+//! What a kernel makes of it: `tests/tests/guest`.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};

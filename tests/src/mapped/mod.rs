@@ -1,5 +1,5 @@
 //! A mapped volume and what lies on it, inside a guest machine: `blkrepl map` as a process, the file system on its
-//! device, the kernel's word on it. Used by the program `vm_rounds`, which runs there; `tests/tests/vm_map.rs` boots
+//! device, the kernel's word on it. Used by the program `vm_rounds`, which runs there; `tests/tests/guest/map.rs` boots
 //! the machine.
 //!
 //! Never does: deciding what fails; that is [`rounds`]'s.

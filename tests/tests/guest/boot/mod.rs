@@ -1,0 +1,247 @@
+//! What docs/map.md says of boots and shut-downs, on a machine with systemd and udev: the units and the rule as they
+//! are in `ctl/dist`, a line of fstab; the keeper killed, restarted and stopped by systemd; a power-off while programs
+//! still write, for each way of mounting; a boot without a primary; the units' sandbox.
+//! Skipped where machines cannot be booted.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_tests::binary::workspace;
+use blkrepl_tests::mapped::dist;
+use blkrepl_tests::report::{human, measured, skipped};
+use blkrepl_tests::scenario::fail;
+use blkrepl_tests::vm::{DiskKind, Init, Kind, Vm, VmOptions, unavailable};
+
+const NAME: &str = "vm_boot";
+const LIMIT: Duration = Duration::from_secs(180);
+const DISK: u64 = 1 << 30;
+
+/// A cluster of three nodes in /etc: this machine's, and two others that have copies of its unit (and
+/// would stop on their own machines, later than what is mounted on this one).
+const CLUSTER: &str = r#"set -e
+install -m 755 /host/bin/blkrepl /usr/bin/blkrepl
+blkrepl dev --dir /disk/nodes --size 256MiB >/tmp/dev.log 2>&1 &
+until grep -q "serves vol0" /tmp/dev.log; do sleep 0.2; done
+kill $!
+wait $! || true
+mkdir -p /etc/blkrepl
+ln -s /disk/nodes/n1/node.toml /etc/blkrepl/node.toml
+sed -i "s|^kind = \"data\"$|&\ndir = \"/disk/nodes/n1\"|;t" /disk/nodes/n1/node.toml
+sed -i "0,/^dir = /!{/^dir = /d}" /disk/nodes/n1/node.toml
+for node in n2 n3; do
+    sed "s|/etc/blkrepl/node.toml|/disk/nodes/$node/node.toml|
+        s|^After=.*|&\nRequiresMountsFor=/disk\nBefore=blkrepl.service|" \
+        /etc/systemd/system/blkrepl.service >/etc/systemd/system/blkrepl-$node.service
+done
+mkdir /etc/systemd/system/blkrepl.service.d
+printf '[Unit]\nRequiresMountsFor=/disk\n' >/etc/systemd/system/blkrepl.service.d/disk.conf"#;
+
+/// The indented lines in a section of a document.
+fn code(page: &str, title: &str) -> Result<Vec<String>> {
+    let text = std::fs::read_to_string(workspace().join(page)).with_context(|| format!("read {page}"))?;
+    let section = text.split("\n## ").find(|section| section.starts_with(title));
+    let section = section.with_context(|| format!("{page} has no section {title}"))?;
+    Ok(section.lines().filter_map(|line| line.strip_prefix("    ")).map(str::to_owned).collect())
+}
+
+/// The commands of docs/install.md that install by hand what is started at boot, and the line of fstab in docs/map.md.
+fn documented() -> Result<(String, String)> {
+    let mut commands = code("docs/install.md", "Without the package")?;
+    // There is no systemd yet to be told.
+    commands.retain(|line| line.starts_with("install "));
+    ensure!(commands.len() == 4, "what docs/install.md installs: {commands:?}");
+    let fstab = code("docs/map.md", "At boot")?.into_iter().find(|line| line.starts_with("/dev/blkrepl/"));
+    Ok((commands.join("\n"), fstab.context("docs/map.md has no line for fstab")?))
+}
+
+fn install(vm: &Vm) -> Result<()> {
+    let disk = vm.device(0);
+    vm.ok(&format!("mkfs.ext4 -q {disk} && mkdir /disk /srv/db && mount {disk} /disk"))?;
+    vm.ok(&format!("echo '{disk} /disk ext4 defaults 0 2' >>/etc/fstab"))?;
+    let (commands, fstab) = documented()?;
+    vm.ok(&format!("set -e\n{}", dist::in_machine(&commands)))?;
+    vm.ok(CLUSTER)?;
+    let enable = "cd /etc/systemd/system && mkdir -p multi-user.target.wants && for unit in blkrepl blkrepl-n2 \
+                  blkrepl-n3; do ln -s ../$unit.service multi-user.target.wants/; done && \
+                  ln -s ../blkrepl-map@.service multi-user.target.wants/blkrepl-map@vol0.service";
+    vm.ok(enable)?;
+    vm.ok(&format!("echo '{}' >>/etc/fstab", fstab.replace(" /srv ", " /srv/db ")))?;
+    Ok(())
+}
+
+/// The first boot finds an empty device: it is there under its name, and gets a file system.
+fn first_boot(vm: &mut Vm) -> Result<()> {
+    vm.boot()?;
+    vm.wait_started(LIMIT)?;
+    vm.until("test -e /dev/blkrepl/vol0")?;
+    vm.ok("set -e; mkfs.ext4 -q /dev/blkrepl/vol0; mount /srv/db; date >/srv/db/file; sync")?;
+    vm.ok("systemctl is-active blkrepl-map@vol0.service")?;
+    vm.shut_down()
+}
+
+fn later_boot(vm: &mut Vm) -> Result<()> {
+    let booted = vm.boot()?;
+    vm.wait_started(LIMIT)?;
+    vm.until("mountpoint -q /srv/db")?;
+    measured(NAME, &format!("commands after {}, the volume of fstab is mounted", human(booted)));
+    vm.ok("test -s /srv/db/file && findmnt -n -o SOURCE /srv/db | grep -q /dev/nbd")?;
+    // A node under systemd gives the journal its fields.
+    let fields = "journalctl -b -o cat -t blkrepl -u blkrepl.service PRIORITY=6 BLKREPL_VOLUME=vol0";
+    vm.until(&format!("{fields} | grep 'volume=\"vol0\" kind='"))?;
+    // Whatever becomes of the keeper, the device stays while it is in use.
+    let pid = "systemctl show -P MainPID blkrepl-map@vol0.service";
+    for how in ["kill -9 $($PID)", "systemctl restart blkrepl-map@vol0.service"] {
+        let how = how.replace("$PID", pid);
+        vm.ok(&format!("set -e; before=$({pid}); {how}; touch /srv/db/file; sync /srv/db/file"))?;
+        vm.until("systemctl is-active -q blkrepl-map@vol0.service")?;
+        vm.ok("set -e; mountpoint -q /srv/db; date >>/srv/db/file; sync /srv/db/file")?;
+    }
+    vm.ok("systemctl stop blkrepl-map@vol0.service; mountpoint -q /srv/db && date >>/srv/db/file && sync")?;
+    vm.ok("set -e; blkrepl mapped | grep 'no keeper'; systemctl start blkrepl-map@vol0.service")?;
+    // Once it is unused, a stop ends the device, and its name goes.
+    vm.ok(
+        "set -e; umount /srv/db; systemctl stop blkrepl-map@vol0.service; blkrepl mapped | grep 'No volume'",
+    )?;
+    vm.until("test ! -e /dev/blkrepl/vol0")?;
+    let log = vm.ok("dmesg")?;
+    ensure!(!log.contains("I/O error"), "the kernel was told of an error: {log}");
+    Ok(())
+}
+
+/// A boot on which nobody serves the volume keeps nobody out: somebody has to log in and help.
+fn boot_without_primary(vm: &mut Vm) -> Result<()> {
+    vm.ok("cd /etc/systemd/system/multi-user.target.wants && rm blkrepl-n2.service blkrepl-n3.service")?;
+    vm.shut_down()?;
+    vm.boot()?;
+    vm.until("systemctl is-active -q remote-fs.target systemd-user-sessions.service")?;
+    vm.ok("set -e; test ! -e /run/nologin; test ! -e /dev/blkrepl/vol0")?;
+    vm.until("[ $(systemctl show -P ActiveState blkrepl-map@vol0.service) = activating ]")?;
+    vm.ok("systemctl start blkrepl-n2 blkrepl-n3")?;
+    vm.until("mountpoint -q /srv/db")?;
+    vm.ok("test -s /srv/db/file").map(drop)
+}
+
+/// Five volumes, each mounted in another way that the documents show, and on each a program that writes when it is
+/// asked to end, and takes two seconds for that. Nothing is flushed. The last one has its keeper and its program
+/// outside of all that systemd ends before it goes over to its last steps.
+const WAYS: &str = r#"set -e
+cat >/usr/local/bin/late-writer <<'END'
+#!/bin/bash
+exec 3>"$1/file"
+trap 'sleep 2; echo last >&3; exit' TERM
+echo first >&3
+while :; do sleep 0.1; done
+END
+chmod 755 /usr/local/bin/late-writer
+export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock
+for way in hand fstab unit own bare; do
+    mkdir /srv/$way
+    blkrepl volume create $way --size 32MiB
+done
+echo "$FSTAB" >>/etc/fstab
+cat >/etc/systemd/system/srv-unit.mount <<'END'
+[Unit]
+After=blkrepl-map@unit.service
+[Mount]
+What=/dev/blkrepl/unit
+Where=/srv/unit
+END
+cat >/etc/systemd/system/own.service <<'END'
+[Unit]
+After=blkrepl-map@own.service
+[Service]
+ExecStartPre=/bin/mount /dev/blkrepl/own /srv/own
+ExecStart=/usr/local/bin/late-writer /srv/own
+ExecStopPost=/bin/umount /srv/own
+END
+systemctl daemon-reload
+systemctl start blkrepl-map@{hand,fstab,unit,own}.service
+setsid blkrepl map bare --config /etc/blkrepl/node.toml </dev/null >/root/bare.log 2>&1 &
+until [ -e /dev/blkrepl/bare ]; do sleep 0.1; done
+for way in hand fstab unit own bare; do mkfs.ext4 -q /dev/blkrepl/$way; done
+mount /dev/blkrepl/hand /srv/hand
+mount /dev/blkrepl/bare /srv/bare
+systemctl start srv-fstab.mount srv-unit.mount own.service
+for way in hand fstab unit; do systemd-run -q --unit=on-$way late-writer /srv/$way; done
+setsid late-writer /srv/bare </dev/null >/dev/null 2>&1 &
+for way in hand fstab unit own bare; do until [ -s /srv/$way/file ]; do sleep 0.1; done; done"#;
+
+/// Mounts them again and says what is missing.
+const LOOK: &str = r#"systemctl start blkrepl-map@{hand,fstab,unit,own,bare}.service
+systemctl start srv-fstab.mount srv-unit.mount
+bad=0
+for way in hand fstab unit own bare; do
+    mountpoint -q /srv/$way || mount /dev/blkrepl/$way /srv/$way
+    said=$(tr '\n' ' ' </srv/$way/file)
+    [ "$said" = "first last " ] || { echo "$way: '$said'" >&2; bad=1; }
+done
+dmesg | grep 'nbd.*recovery' >&2 && bad=1
+exit $bad"#;
+
+fn power_off(vm: &mut Vm) -> Result<()> {
+    vm.boot()?;
+    vm.wait_started(LIMIT)?;
+    vm.until("test -e /dev/blkrepl/vol0")?;
+    let fstab = documented()?.1.replace("vol0", "fstab").replace(" /srv ", " /srv/fstab ");
+    vm.ok(&format!("FSTAB='{fstab}'\n{WAYS}"))?;
+    let begun = Instant::now();
+    vm.shut_down()?;
+    measured(NAME, &format!("off in {} with programs that need two seconds", human(begun.elapsed())));
+    vm.boot()?;
+    // Not everything starts: the line of fstab waits for a volume that nobody maps yet.
+    vm.until("systemctl is-active -q blkrepl.service")?;
+    vm.ok(LOOK).map(drop)
+}
+
+/// A machine on which everything is installed as documented, off.
+fn with_machine(name: &str, body: impl FnOnce(&mut Vm) -> Result<()>) {
+    if let Some(reason) = unavailable(Kind::Uml) {
+        return skipped(name, &reason);
+    }
+    let mut consoles = String::new();
+    let result = (|| {
+        let mut vm = Vm::new(VmOptions::new(Kind::Uml).disk(DISK, DiskKind::File))?;
+        dist::put(&vm)?;
+        vm.boot()?;
+        let result = (|| {
+            install(&vm).context("install")?;
+            vm.shut_down()?;
+            vm.set_init(Init::Systemd)?;
+            body(&mut vm)
+        })();
+        if result.is_err() {
+            let journal = vm.run("journalctl --no-pager | tail -n 150; blkrepl mapped", LIMIT);
+            consoles = format!("{}\n{}", vm.consoles(), journal.map_or_else(|e| e.to_string(), |j| j.stdout));
+        }
+        result
+    })();
+    if let Err(reason) = result {
+        fail(name, None, &format!("{reason:#}\n{consoles}"));
+    }
+}
+
+#[test]
+fn a_volume_of_fstab_is_there_after_a_boot_whatever_becomes_of_its_keeper() {
+    with_machine(NAME, |vm| {
+        first_boot(vm).context("first boot")?;
+        later_boot(vm).context("later boot")?;
+        boot_without_primary(vm).context("boot without a primary")
+    });
+}
+
+#[test]
+fn the_units_are_confined_and_what_needs_root_still_works() {
+    with_machine("vm_boot_sandbox", |vm| {
+        vm.boot()?;
+        vm.wait_started(LIMIT)?;
+        vm.until("systemctl is-active -q blkrepl-map@vol0.service")?;
+        let said = vm.run(include_str!("sandbox.sh"), 2 * LIMIT)?.ok()?.stdout;
+        said.lines().filter(|line| line.contains("exposure")).for_each(|line| measured(NAME, line));
+        Ok(())
+    });
+}
+
+#[test]
+fn what_is_written_until_a_power_off_is_there_afterwards_however_it_was_mounted() {
+    with_machine("vm_boot_power_off", power_off);
+}

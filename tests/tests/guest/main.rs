@@ -1,0 +1,13 @@
+//! Tests in machines with a kernel of their own (`blkrepl_tests::vm`). `tests/run` runs them.
+
+mod boot;
+mod disks;
+mod drbd;
+mod first;
+mod hidden;
+mod machines;
+mod map;
+mod nbd;
+mod package;
+mod power;
+mod tls;

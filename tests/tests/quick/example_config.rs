@@ -1,0 +1,57 @@
+//! `dist/node.toml.example` against the parser: it is read, it has every key, and its defaults are the real ones.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use blkrepl_ctl::config::services::ServicesConfig;
+use blkrepl_ctl::config::{self, ConfigError, NodeConfig};
+use toml::{Table, Value};
+
+const EXAMPLE: &str = include_str!("../../../ctl/dist/node.toml.example");
+
+fn parse(text: &str) -> Result<NodeConfig, ConfigError> {
+    config::parse(Path::new("/etc/blkrepl/node.toml"), text)
+}
+
+/// The example with all of its optional lines.
+fn whole() -> String {
+    let lines = EXAMPLE.lines().filter(|line| !line.starts_with("# "));
+    lines.map(|line| format!("{}\n", line.trim_start_matches('#'))).collect()
+}
+
+/// The keys that the parser takes below the line `head`: it names them when it meets another one.
+fn known(head: &str) -> BTreeSet<String> {
+    let text =
+        format!("\n{}", whole()).replacen(&format!("{head}\n"), &format!("{head}\nunheard_of = 1\n"), 1);
+    let said = parse(&text).expect_err("an unknown key is refused").to_string();
+    let (_, list) = said.split_once("expected").expect("the refusal names the keys");
+    list.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+}
+
+#[test]
+fn the_example_has_every_key() {
+    let file: Table = whole().parse().unwrap();
+    let keys = |value: &Value| value.as_table().unwrap().keys().cloned().collect::<BTreeSet<_>>();
+    assert_eq!(file.keys().cloned().collect::<BTreeSet<_>>(), known(""));
+    for (name, section) in &file {
+        let (head, section) = match name.as_str() {
+            "cluster" => ("[[cluster]]".to_owned(), &section[0]),
+            "volume" => ("[volume.vol0]".to_owned(), &section["vol0"]),
+            _ => (format!("[{name}]"), section),
+        };
+        assert_eq!(keys(section), known(&head), "{head}");
+    }
+}
+
+#[test]
+fn optional_lines_show_the_defaults() {
+    let (plain, whole) = (parse(EXAMPLE).unwrap(), parse(&whole()).unwrap());
+    let with_the_examples = NodeConfig {
+        http: whole.http.clone(),
+        services: Some(ServicesConfig::default()),
+        volumes: whole.volumes.clone(),
+        has_list: true,
+        ..plain
+    };
+    assert_eq!(whole, with_the_examples);
+}

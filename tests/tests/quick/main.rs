@@ -1,0 +1,16 @@
+//! Process tests that `cargo test` runs: they need no root and no package, and none is ever skipped. They belong to the
+//! package `blkrepl`, so that cargo builds the program that they drive.
+
+mod activation;
+mod bad_input;
+mod conformance;
+mod example_config;
+mod kills;
+mod pause;
+mod power;
+mod rejoin;
+mod replace;
+mod resize;
+mod roles;
+mod three_replicas;
+mod tidy;

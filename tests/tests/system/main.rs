@@ -1,0 +1,33 @@
+//! Process tests that need root, other programs, or more time than `cargo test` has. `tests/run` runs them.
+
+mod admin_access;
+mod adopt;
+mod allocation;
+mod attachments;
+mod bad_disk;
+mod block_devices;
+mod clients;
+mod compatible;
+mod doctor;
+mod domains;
+mod faults;
+mod filesystem;
+mod logs;
+mod monitoring;
+mod nbd_random;
+mod new_disk;
+mod notify;
+mod pacemaker;
+mod package;
+mod readme;
+mod runner;
+mod scale;
+mod security;
+mod services;
+mod status;
+mod typed;
+mod upgrade;
+mod verifier;
+mod verify;
+mod watching;
+mod why;

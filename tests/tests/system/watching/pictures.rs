@@ -1,0 +1,83 @@
+//! The pictures of docs/watching.md: both views during a real failover under load. `docs/pictures/make` runs this.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::Result;
+use blkrepl_tests::binary::target_dir;
+
+use super::browser::Browser;
+use super::site::{Client, with_site};
+use super::tmux::Tmux;
+
+/// Name, MiB, and the milliseconds for which its client rests.
+const VOLUMES: [(&str, u64, u64); 4] =
+    [("db", 256, 8), ("files", 128, 90), ("mail", 64, 200), ("wal", 64, 30)];
+/// The curves need points before the failover and after it.
+const SECONDS: [u64; 2] = [130, 45];
+/// Of the terminal, by their numbers.
+const COLOURS: [&str; 7] = ["#171d26", "#ff7378", "#48c78e", "#f0ad3d", "#6ea8ff", "#c48bfa", "#3ccfc4"];
+const TEXT: &str = "#e5eaf1";
+
+#[test]
+#[ignore = "takes minutes; docs/pictures/make runs it"]
+fn during_a_failover() {
+    with_site("pictures", &VOLUMES.map(|(name, mib, _)| (name, mib << 20)), |cluster, addresses| {
+        let out = target_dir()?.join("pictures");
+        fs::create_dir_all(&out)?;
+        cluster.cli("n2", &["move", "files", "--to", "n2"])?.ok()?;
+        let start =
+            |(name, _, ms): &(&str, u64, u64)| Client::start(cluster, name, Duration::from_millis(*ms));
+        let _clients = VOLUMES.iter().map(start).collect::<Result<Vec<_>>>()?;
+        let (tmux, mut browser) = (Tmux::start(cluster.dir(), 124, 22)?, Browser::start(cluster.dir())?);
+        tmux.watch(cluster, "n2", "")?;
+        browser.screen(1200, 800, "light")?;
+        browser.open(&format!("http://{}/", addresses[1]))?;
+        std::thread::sleep(Duration::from_secs(SECONDS[0]));
+        cluster.kill("n1")?;
+        std::thread::sleep(Duration::from_secs(6));
+        tmux.wait(&["4 volumes are served, but lack a copy", "n1 away, lacks", "ms flush"])?;
+        let terminal = cluster.dir().join("terminal.html");
+        fs::write(&terminal, as_html(&tmux.coloured()?))?;
+        std::thread::sleep(Duration::from_secs(SECONDS[1]));
+        browser.wait_text("#summary", &["4 volumes are served, but lack a copy"])?;
+        browser.wait_true("all('.change').length > 0")?;
+        browser.picture(&out.join("page.png"), 1.5)?;
+        browser.open(&format!("file://{}", terminal.display()))?;
+        browser.wait_text("pre", &["n1 away"])?;
+        browser.picture(&out.join("watch.png"), 1.5)
+    });
+}
+
+/// What tmux has captured, with the attributes that the live view uses.
+fn as_html(screen: &str) -> String {
+    let mut html = format!(
+        "<!doctype html><meta charset=utf-8><html style='width:max-content;background:{}'><body style='margin:0'>\
+         <pre style='margin:0;padding:14px;font:14px/1.35 \"DejaVu Sans Mono\",monospace'>",
+        COLOURS[0]
+    );
+    let (mut colour, mut bold, mut dim, mut reversed) = (TEXT, false, false, false);
+    for part in format!("0m{}", screen.trim_end()).split("\x1b[") {
+        let (codes, text) = part.split_once('m').unwrap_or_default();
+        let mut codes = codes.split(';').map(|code| code.parse::<usize>().unwrap_or(0));
+        while let Some(code) = codes.next() {
+            match code {
+                0 => (colour, bold, dim, reversed) = (TEXT, false, false, false),
+                1 => bold = true,
+                2 => dim = true,
+                7 => reversed = true,
+                38 => colour = codes.nth(1).and_then(|number| COLOURS.get(number)).unwrap_or(&TEXT),
+                39 => colour = TEXT,
+                _ => {}
+            }
+        }
+        let (front, back) = if reversed { (COLOURS[0], colour) } else { (colour, "none") };
+        html += &format!(
+            "<span style='color:{front};background:{back};font-weight:{};opacity:{}'>{}</span>",
+            if bold { 700 } else { 400 },
+            if dim { 0.55 } else { 1.0 },
+            text.replace('&', "&amp;").replace('<', "&lt;")
+        );
+    }
+    html + "</pre>"
+}
