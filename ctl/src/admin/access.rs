@@ -15,6 +15,7 @@ use super::services::{ServiceState, ServiceView};
 use super::{Refusal, RefusalKind, Reply, Request, StatusView};
 use crate::config::admin::AdminConfig;
 use crate::process::kernel::peer_groups;
+use crate::process::task;
 
 /// How long the name service is waited for, and how long its answer about the group holds.
 const NAMES_PATIENCE: Duration = Duration::from_secs(1);
@@ -160,7 +161,7 @@ impl Gate {
                 let _turn = turn;
                 ask()
             };
-            tokio::task::spawn_blocking(in_turn).await.ok()
+            task::spawn_blocking(in_turn).await.ok()
         };
         tokio::time::timeout(NAMES_PATIENCE, asked).await.ok().flatten()
     }

@@ -44,6 +44,7 @@ use super::tls::Trust;
 use super::verify::Verifications;
 use crate::admin::events::{EventLog, NewEvent, describe};
 use crate::config::NodeConfig;
+use crate::process::task;
 
 /// How long the config that shows a proposal's effect may take to arrive here after its outcome.
 const CONFIG_PATIENCE: Duration = Duration::from_secs(5);
@@ -342,7 +343,7 @@ impl Node {
                     let (name, home) = (record.name.clone(), record.home().to_owned());
                     let (phase, failed, lacks_room) = (Phase::Opening, None, false);
                     volumes.insert(id, Slot { name, home, phase, failed, lacks_room, is_current });
-                    tokio::spawn(Arc::clone(self).open(id, Opening::AsFound));
+                    task::spawn(Arc::clone(self).open(id, Opening::AsFound));
                 }
             }
         }
@@ -369,7 +370,7 @@ impl Node {
             running.pump.abort();
             if slot.is_current {
                 let (name, home) = (slot.name.clone(), slot.home.clone());
-                tokio::spawn(Arc::clone(self).remove_files(*id, name, home, running.handle));
+                task::spawn(Arc::clone(self).remove_files(*id, name, home, running.handle));
             } else {
                 let text =
                     "the replica here was taken out of its volume while this node was away; its files stay";
@@ -468,7 +469,7 @@ impl Node {
         let (me, os_boot) = (self.me(), self.os_boot);
         let given_up = lock(&self.given_up).remove(&id);
         let neighbours = self.neighbours(record.home());
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = task::spawn_blocking(move || {
             let wanted =
                 files::Wanted { view: &view, me, os_boot, neighbours, claimed: how == Opening::Claimed };
             match how {
@@ -494,10 +495,10 @@ impl Node {
         let failed = self.lock().get(&id).and_then(|slot| slot.failed.clone());
         let idle_max = self.config.nbd.idle_timeout;
         let starting =
-            tokio::task::spawn_blocking(move || files::start(opened, me, os_boot, failed, idle_max, hooks));
+            task::spawn_blocking(move || files::start(opened, me, os_boot, failed, idle_max, hooks));
         let handle = starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
         let redial = sessions::Redial::start(Arc::clone(self), id, handle.clone());
-        let pump = tokio::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), from_volume));
+        let pump = task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), from_volume));
         Ok(Running { handle, nature, sessions: redial, pump: pump.abort_handle() })
     }
 
@@ -515,7 +516,7 @@ impl Node {
         while let Some(message) = from.recv().await {
             match message {
                 FromVolume::Propose(proposal) => {
-                    tokio::spawn(Arc::clone(&self).propose(proposal, handle.clone()));
+                    task::spawn(Arc::clone(&self).propose(proposal, handle.clone()));
                 }
                 FromVolume::Event(event) => {
                     let state = self.state();
@@ -576,7 +577,7 @@ impl Node {
                 _ => None,
             })
             .collect();
-        let waiting = tokio::task::spawn_blocking(move || {
+        let waiting = task::spawn_blocking(move || {
             let end = std::time::Instant::now() + limit;
             let mut late = Vec::new();
             for (name, place, handle) in running {

@@ -23,6 +23,7 @@ use super::daemon::Node;
 use super::status::node_name;
 use super::tls::Trust;
 use crate::config::tls::NbdTls;
+use crate::process::task;
 
 /// The exports of a node. Until the node is there every volume is refused, so that the sockets can be
 /// bound (and a port in use be found) before anything else is started.
@@ -215,7 +216,7 @@ impl Exports for NodeExports {
         let admitting = self.node().cloned().and_then(|node| {
             let volume = self.find(&node.state(), name)?.id;
             // A task of its own: a client that hangs up must not leave it half done.
-            Ok(tokio::spawn(async move { attachments::admit(&node, volume, client).await }))
+            Ok(task::spawn(async move { attachments::admit(&node, volume, client).await }))
         });
         Box::pin(async move {
             let ended =

@@ -21,6 +21,7 @@ use super::daemon::Node;
 use crate::admin::events::NewEvent;
 use crate::notify::message::{Message, now};
 use crate::notify::{send, view};
+use crate::process::task;
 
 /// How often disks and quorum are looked at.
 const LOOK: Duration = Duration::from_secs(1);
@@ -61,7 +62,7 @@ async fn commit(node: &Node, op: NoticeOp) {
 
 /// Tries to send a message once, and records the result as an event.
 async fn deliver(node: Arc<Node>, channel: Channel, message: Message) -> Result<(), String> {
-    let sending = tokio::task::spawn_blocking(move || {
+    let sending = task::spawn_blocking(move || {
         let state = node.state();
         let settings = &state.outbox.as_ref().ok_or(view::OFF)?.settings;
         let what = format!("{} from {}", channel.word(), node.config.name);

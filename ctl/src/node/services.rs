@@ -19,7 +19,7 @@ use super::daemon::Node;
 use super::operate;
 use crate::admin::events::{NewEvent, wall_ms};
 use crate::process::node_dir::holder;
-use crate::process::sandbox;
+use crate::process::{sandbox, task};
 use crate::supervise::exchange::{Exchange, LOCK_FILE, Order, Orders, Record, Served, Site};
 use crate::supervise::{TICK, has_time_to_start};
 
@@ -142,7 +142,7 @@ impl Agent {
         let must_offer = is_known && state.services.hosts.contains(&node.config.id) != offers;
         if must_offer && is_free(self.offer.as_ref()) {
             self.offer =
-                Some(tokio::spawn(commit(Arc::clone(&node), ServiceOp::Offer { by: node.me(), offers })));
+                Some(task::spawn(commit(Arc::clone(&node), ServiceOp::Offer { by: node.me(), offers })));
         }
         let mine: Vec<_> = state.services.runs_on(node.config.id).collect();
         if !self.is_able && mine.is_empty() {
@@ -177,7 +177,7 @@ impl Agent {
         let tasks = self.tasks.entry(run.id).or_default();
         if tasks.fetch.is_none() && !incoming && run.phase < Phase::Running {
             let volumes = service.spec.volumes.iter().map(|used| used.name.clone()).collect();
-            tasks.fetch = Some(tokio::spawn(fetch_primaries(Arc::clone(node), volumes)));
+            tasks.fetch = Some(task::spawn(fetch_primaries(Arc::clone(node), volumes)));
         }
         let target =
             service.incoming.as_ref().filter(|to| run.phase == Phase::Running && to.phase == Phase::Prepared);
@@ -225,7 +225,7 @@ impl Agent {
             time: wall_ms() / 1000,
             progress,
         };
-        tasks.report = Some(tokio::spawn(commit(Arc::clone(&self.node), op)));
+        tasks.report = Some(task::spawn(commit(Arc::clone(&self.node), op)));
     }
 
     /// Starts a supervisor, unless that of an earlier incarnation is at work.

@@ -19,6 +19,7 @@ use tokio::task::AbortHandle;
 use super::daemon::Node;
 use super::peers::{self, PeerGate, REDIAL_PAUSE_MAX, REDIAL_PAUSE_MIN};
 use super::status::node_name;
+use crate::process::task;
 
 /// The dialing tasks of one volume. Cheap to clone.
 #[derive(Clone)]
@@ -45,7 +46,7 @@ impl Redial {
         for peer in record.replicas.iter().map(|r| r.node).filter(|&n| n > me) {
             tasks.entry(peer).or_insert_with(|| {
                 let lost = Arc::new(Notify::new());
-                let task = tokio::spawn(Arc::clone(&self.0).keep_up(peer, Arc::clone(&lost)));
+                let task = task::spawn(Arc::clone(&self.0).keep_up(peer, Arc::clone(&lost)));
                 (lost, task.abort_handle())
             });
         }

@@ -20,6 +20,7 @@ use blkrepl_engine::types::VolumeId;
 use tokio::sync::Notify;
 
 use crate::admin::verify::{RunState, Summary, Version};
+use crate::process::task;
 use record::Record;
 
 /// The records' directory within the node's. No file of a volume has a name without a dot.
@@ -124,7 +125,7 @@ impl Verifications {
             }
             drop(saving);
         };
-        let _stopping = tokio::task::spawn_blocking(write).await;
+        let _stopping = task::spawn_blocking(write).await;
     }
 }
 

@@ -12,4 +12,5 @@ pub mod sandbox;
 pub mod signals;
 pub mod size;
 pub mod table;
+pub mod task;
 pub mod tool;

@@ -24,7 +24,8 @@ use super::names;
 use super::state::ClusterState;
 use super::store::StoreWorker;
 
-/// Something that takes its time.
+/// Something that takes its time, behind a pointer. An `async fn` in its place would be compiled by each crate that
+/// awaits it, with all that it awaits itself: for [`super::start_in`], all of Raft.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A stream of bytes to another node.

@@ -70,6 +70,8 @@ pub(super) fn is_running() -> bool {
 
 /// Starts a task. Dropping the handle leaves it running.
 pub(super) fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    // Else the machinery of a task is compiled again for each kind of future.
+    let task: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(task);
     let Some(host) = host() else { return JoinHandle::Tokio(tokio::spawn(task)) };
     let (done, result) = oneshot::channel();
     let id = host.spawn(Box::pin(async move {

@@ -10,6 +10,7 @@ use blkrepl_engine::types::{Health, ReplicaReport, VolumeId};
 use super::super::{files, target};
 use super::{Node, Opening, Phase};
 use crate::admin::{Refusal, RefusalKind};
+use crate::process::task;
 
 /// How long a replica that is made anew waits until the committed set does not name this run any more.
 const REMOVAL_PATIENCE: Duration = Duration::from_secs(15);
@@ -90,7 +91,7 @@ impl Node {
     /// The files that are there are the replica's own, and suit what was asked for.
     async fn check_files(&self, record: &VolumeRecord, old_copy: OldCopy) -> Result<(), Refusal> {
         let (id, place, neighbours) = (record.id, self.place(record), self.neighbours(record.home()));
-        let looking = tokio::task::spawn_blocking(move || {
+        let looking = task::spawn_blocking(move || {
             files::check_own(&place, id, &neighbours)?;
             match old_copy {
                 OldCopy::Discarded if place.paths().data.exists() => Ok(()),
@@ -118,7 +119,7 @@ impl Node {
             return Ok(());
         }
         let place = self.place(record);
-        let removing = tokio::task::spawn_blocking(move || files::remove(&place));
+        let removing = task::spawn_blocking(move || files::remove(&place));
         removing.await.map_err(|e| format!("removing its files panicked: {e}"))?.map_err(|e| e.to_string())
     }
 
@@ -133,7 +134,7 @@ impl Node {
         if let Phase::Running(running) = old {
             running.end();
             let handle = running.handle.clone();
-            let stopped = tokio::task::spawn_blocking(move || handle.wait_stopped(STOP_PATIENCE));
+            let stopped = task::spawn_blocking(move || handle.wait_stopped(STOP_PATIENCE));
             // A config tells it that another one has its role, and that the set does without it.
             let informed =
                 self.at_each_change(|state, lease| super::forward(&running.handle, state, id, Some(lease)));

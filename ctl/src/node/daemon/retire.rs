@@ -12,6 +12,7 @@ use blkrepl_engine::types::VolumeId;
 use super::super::files;
 use super::{Node, Opening};
 use crate::admin::events::NewEvent;
+use crate::process::task;
 
 /// How long the replica may take to stop.
 const STOP_PATIENCE: Duration = Duration::from_secs(30);
@@ -27,7 +28,7 @@ impl Node {
     ) {
         let place = files::Place::of(&self.config, &home, id);
         let neighbours = self.neighbours(&home);
-        let removing = tokio::task::spawn_blocking(move || {
+        let removing = task::spawn_blocking(move || {
             if !replica.wait_stopped(STOP_PATIENCE) {
                 return Err("it does not stop".to_string());
             }

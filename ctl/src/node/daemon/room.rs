@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::super::target;
 use super::{Node, Opening, Phase};
 use crate::admin::events::NewEvent;
+use crate::process::task;
 
 /// How often it is looked for space.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
@@ -81,7 +82,7 @@ impl Node {
         let state = self.state();
         let Some(volume) = state.volumes.get(&id) else { return false };
         let (place, size) = (self.place(volume), volume.geometry.size());
-        let looking = tokio::task::spawn_blocking(move || {
+        let looking = task::spawn_blocking(move || {
             let paths = place.paths();
             has_room_for(&paths.data, size) && has_room_for(&paths.meta, 0)
         });

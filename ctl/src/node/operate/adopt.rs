@@ -24,6 +24,7 @@ use crate::node::status::node_name;
 use crate::node::target::{self, Findings};
 use crate::node::{boot_mounts, file_users, hashes, orphan_files};
 use crate::process::size::bytes;
+use crate::process::task;
 
 /// So much of two disks is compared at once: a slow one hashes it well within the time of a call.
 const SPAN: u64 = 32 << 20;
@@ -433,7 +434,7 @@ fn why_alone<'a>(
 /// Answers another node.
 pub(super) async fn answer(node: &Arc<Node>, question: Question) -> Answer {
     let (node, me) = (Arc::clone(node), Arc::clone(node));
-    let working = tokio::task::spawn_blocking(move || carry_out(&node, question));
+    let working = task::spawn_blocking(move || carry_out(&node, question));
     let answer =
         working.await.unwrap_or_else(|_| Err(format!("{} panicked; see its log", me.config.name).into()));
     answer.unwrap_or_else(Answer::Refused)

@@ -25,6 +25,7 @@ use crate::node::daemon::{Node, Opening};
 use crate::node::status::node_name;
 use crate::node::target::{self, Findings};
 use crate::node::{files, orphan_files};
+use crate::process::task;
 
 /// How long a new volume may take until it is served.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -367,7 +368,7 @@ pub(super) async fn examine(node: &Arc<Node>, new: NewVolume, overwrite: bool) -
     }
     let (place, neighbours) = (new.place(node), node.neighbours(new.home()));
     let id = new.id;
-    let looking = tokio::task::spawn_blocking(move || {
+    let looking = task::spawn_blocking(move || {
         let removed = orphan_files::remove(&place, cluster, me.node, &state);
         tracing::debug!(volume = %new.name, ?removed, "files of an earlier creation");
         let mut findings =
@@ -392,7 +393,7 @@ pub(super) async fn prepare(node: &Arc<Node>, new: NewVolume) -> Result<Member, 
     let (place, neighbours) = (new.place(node), node.neighbours(new.home()));
     let os_boot = node.os_boot;
     let here = Arc::clone(node);
-    let made = tokio::task::spawn_blocking(move || {
+    let made = task::spawn_blocking(move || {
         target::check_free(&place, &neighbours).map_err(files::FilesError::Unfit)?;
         if orphan_files::remove(&place, cluster, me.node, &state)? {
             tracing::info!(volume = %new.name, "removed the files of a creation that an earlier run did not end");
@@ -417,7 +418,7 @@ pub(super) async fn discard(node: &Arc<Node>, new: NewVolume) -> Result<(), Refu
     node.creations.undo(new.id);
     let place = new.place(node);
     let (me, home) = (node.config.id, new.home().to_owned());
-    let removed = tokio::task::spawn_blocking(move || files::remove_first(&place, &new, me));
+    let removed = task::spawn_blocking(move || files::remove_first(&place, &new, me));
     let removed = removed.await.map_err(|e| format!("removing the files panicked: {e}"))?;
     // The volume that got the name may have found these files in its way.
     node.open_again(&home, Opening::AsFound).await;

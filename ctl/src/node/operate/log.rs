@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::admin::{Refusal, RefusalKind};
 use crate::process::log::levels::{self, LevelsView};
+use crate::process::task;
 
 /// For how long other levels hold unless the operator says: a forgotten `debug` must not fill the disk.
 const TIME_DEFAULT: Duration = Duration::from_secs(3600);
@@ -21,7 +22,7 @@ pub(super) fn levels(wanted: Option<&str>, for_s: Option<u64>) -> Result<LevelsV
         }
         let until = Instant::now() + time;
         switch.set(text, until).map_err(|why| RefusalKind::Invalid.with(why))?;
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::time::sleep_until(until.into()).await;
             switch.view();
         });

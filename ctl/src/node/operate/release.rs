@@ -27,6 +27,7 @@ use crate::node::drbd::{self, Parting, Stage};
 use crate::node::files::{self, Place};
 use crate::node::status::node_name;
 use crate::node::target::{self, Neighbour};
+use crate::process::task;
 
 /// How long an attachment may take to end whose client has just left.
 const LEAVING_PATIENCE: Duration = Duration::from_secs(8);
@@ -431,7 +432,7 @@ async fn in_background(
     work: impl FnOnce(&Node) -> Result<Answer, Refusal> + Send + 'static,
 ) -> Result<Answer, Refusal> {
     let at_work = Arc::clone(node);
-    let done = tokio::task::spawn_blocking(move || work(&at_work)).await;
+    let done = task::spawn_blocking(move || work(&at_work)).await;
     done.unwrap_or_else(|_| Err(format!("{} panicked; see its log", node.config.name).into()))
 }
 

@@ -29,6 +29,7 @@ use crate::node::files::{self, Place};
 use crate::node::status::node_name;
 use crate::node::target::{self, Neighbour};
 use crate::process::size::bytes;
+use crate::process::task;
 
 /// How long one request waits for replicas to get ready. Whoever asked asks again then.
 const READY_PATIENCE: Duration = Duration::from_secs(30);
@@ -291,7 +292,7 @@ pub(super) async fn grow(
     let others = record.replicas.iter().filter(|replica| replica.node != me);
     let others: Vec<_> = others.map(|replica| (replica.slot, Epoch(0))).collect();
     let (place, neighbours) = (node.place(record), node.neighbours(record.home()));
-    let looking = tokio::task::spawn_blocking(move || look(&place, &to, &others, &neighbours, task));
+    let looking = task::spawn_blocking(move || look(&place, &to, &others, &neighbours, task));
     let looked = looking.await.map_err(|error| format!("looking at its disk panicked: {error}"))?;
     let handle = node.handle(volume).filter(|handle| !handle.is_stopped());
     let mut growing = Growing { member: node.me(), obstacle: None, warning: None, growth: None };

@@ -26,6 +26,7 @@ use crate::node::status::node_name;
 use crate::node::verify::allocation::Allocation;
 use crate::node::verify::record::{Record, next_run};
 use crate::notify::message::now;
+use crate::process::task;
 
 /// How long a node may take to give or take a record, or to look for holes.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -219,7 +220,7 @@ pub(super) async fn answer(node: &Arc<Node>, id: VolumeId, question: Question) -
         }
         Question::Allocation(from) => {
             let (path, geometry) = (node.place(volume).paths().data.clone(), volume.geometry);
-            let found = tokio::task::spawn_blocking(move || Allocation::of(&path, geometry, from)).await;
+            let found = task::spawn_blocking(move || Allocation::of(&path, geometry, from)).await;
             return Ok(Answer::Allocation(found.map_err(|error| error.to_string())?));
         }
     }

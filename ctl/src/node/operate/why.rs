@@ -18,6 +18,7 @@ use crate::admin::Refusal;
 use crate::admin::why::WhyView;
 use crate::node::daemon::Node;
 use crate::node::status::OwnReplicas;
+use crate::process::task;
 
 /// How long a node may take to answer. Longer than for `status`: one that is only slow would be taken for dead.
 const PATIENCE: Duration = Duration::from_millis(1500);
@@ -58,8 +59,7 @@ pub(super) async fn why(node: &Arc<Node>, volume: &str, only: Option<&str>) -> R
         case.lost_quorum = no_quorum(node).await;
     }
     // It plays a cluster once for each node, and this thread keeps the leases.
-    let view =
-        tokio::task::spawn_blocking(move || case.explain(id, only)).await.map_err(|e| e.to_string())?;
+    let view = task::spawn_blocking(move || case.explain(id, only)).await.map_err(|e| e.to_string())?;
     view.ok_or_else(|| format!("volume {volume} was deleted meanwhile; see `blkrepl volume list`").into())
 }
 

@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout};
 use super::enrol::{self, Applicant};
 use super::{Certified, Link, Standing, Trust, lock};
 use crate::node::strangers;
+use crate::process::task;
 
 /// How long a connection may take to prove whose it is.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,7 +82,7 @@ impl Environment for Secured {
             socket.set_nodelay(true)?;
             // A heartbeat has 100 ms. On a slow path or machine none would ever outlast its handshake.
             let (done, result) = oneshot::channel();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let dialled = timeout(HANDSHAKE_TIMEOUT, trust.dial(socket, node, Purpose::Plain)).await;
                 let dialled = dialled.map_err(io::Error::from).and_then(|link| Ok(boxed(link?)));
                 if let Err(Ok(stream)) = done.send(dialled) {

@@ -28,6 +28,7 @@ use super::{Trust, lock};
 use crate::admin::{Refusal, RefusalKind};
 use crate::node::daemon::Node;
 use crate::node::operate;
+use crate::process::task;
 
 /// Most applicants that wait, and most that are being answered.
 pub const APPLICANTS_MAX: usize = 16;
@@ -211,7 +212,7 @@ impl Trust {
     /// Its file cannot be read or written.
     pub async fn key(&self) -> anyhow::Result<Key> {
         let files = self.files.clone();
-        tokio::task::spawn_blocking(move || files.key()).await?
+        task::spawn_blocking(move || files.key()).await?
     }
 
     /// From now on this node has `authority`, which cluster state names.
@@ -224,7 +225,7 @@ impl Trust {
         let members = members.context("another `blkrepl secure` came first")?;
         let (files, key) = (self.files.clone(), self.key().await?);
         let save = move || files.save(&authority, &members).map(|()| authority);
-        let authority = tokio::task::spawn_blocking(save).await??;
+        let authority = task::spawn_blocking(save).await??;
         self.hold(Arc::new(Authority::new(authority)?), Arc::new(key))?;
         self.save_certificates().await
     }

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::Trust;
 use crate::node::daemon::Node;
+use crate::process::task;
 
 /// Longest time between two looks at the certificate. A clock that is set may make it invalid at once.
 const LOOK_PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -83,7 +84,6 @@ impl Trust {
     pub(super) async fn save_certificates(&self) -> anyhow::Result<()> {
         let Some(held) = self.held() else { return Ok(()) };
         let (files, authority) = (self.files.clone(), held.authority.certificate().to_pem());
-        tokio::task::spawn_blocking(move || files.save_certificates(&authority, &held.certificate.to_pem()))
-            .await?
+        task::spawn_blocking(move || files.save_certificates(&authority, &held.certificate.to_pem())).await?
     }
 }

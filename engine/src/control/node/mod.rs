@@ -17,10 +17,8 @@ mod tests;
 mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,8 +26,8 @@ use tokio::sync::watch;
 
 use crate::types::{Health, Incarnation, Nanos, NodeId, Proposal, ProposalOutcome, ReplicaReport, VolumeId};
 
-use super::command::{Applied, ClusterOp};
-use super::environment::{Environment, System};
+use super::command::{Applied, ClusterOp, RequestId};
+use super::environment::{Environment, Pending, System};
 use super::error::{CallError, ControlError, SubmitError};
 use super::failover::Reports;
 use super::lease::{LeaseSnapshot, LeaseView};
@@ -103,7 +101,7 @@ impl ControlOptions {
 }
 
 /// Answers admin calls of other nodes.
-pub type AdminHandler = Arc<dyn Fn(Vec<u8>) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send>> + Send + Sync>;
+pub type AdminHandler = Arc<dyn Fn(Vec<u8>) -> Pending<'static, Vec<u8>> + Send + Sync>;
 
 /// What only the leader knows, for status.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -147,7 +145,14 @@ pub async fn start(options: ControlOptions, now: fn() -> Nanos) -> Result<Contro
 ///
 /// # Errors
 /// As there.
-pub async fn start_in(options: ControlOptions, env: Arc<dyn Environment>) -> Result<Control, ControlError> {
+pub fn start_in(
+    options: ControlOptions,
+    env: Arc<dyn Environment>,
+) -> Pending<'static, Result<Control, ControlError>> {
+    Box::pin(open_and_run(options, env))
+}
+
+async fn open_and_run(options: ControlOptions, env: Arc<dyn Environment>) -> Result<Control, ControlError> {
     inner::check_options(&options)?;
     let opened = store::open(env.as_ref(), &options.dir, options.me)?;
     let listener = env
@@ -235,8 +240,8 @@ impl Control {
 
     /// Whom this node needs and does not find, and where it looks: founders until the cluster is formed, then the
     /// voters. Takes as long as the slowest of them, up to half a second.
-    pub async fn missing(&self) -> Vec<Missing> {
-        self.inner().missing().await
+    pub fn missing(&self) -> Pending<'_, Vec<Missing>> {
+        Box::pin(self.inner().missing())
     }
 
     /// How long the disk of the control store takes for a flush as a rule; zero until that is known.
@@ -266,15 +271,18 @@ impl Control {
     /// # Errors
     /// [`SubmitError::Refused`] with the reason, or [`SubmitError::Unknown`] if no leader answered in time.
     pub async fn submit(&self, op: ClusterOp) -> Result<Applied, SubmitError> {
-        let request = self.inner().next_request();
-        self.inner().submit(request, op).await
+        self.submit_as(self.inner().next_request(), op).await
+    }
+
+    fn submit_as(&self, request: RequestId, op: ClusterOp) -> Pending<'_, Result<Applied, SubmitError>> {
+        Box::pin(self.inner().submit(request, op))
     }
 
     /// Carries out a replica's proposal. When it says `Applied`, the state that shows it has been published
     /// here before.
     pub async fn propose(&self, proposal: Proposal) -> ProposalOutcome {
-        let request = super::command::RequestId::of_proposal(&proposal);
-        match self.inner().submit(request, ClusterOp::Propose(proposal)).await {
+        let request = RequestId::of_proposal(&proposal);
+        match self.submit_as(request, ClusterOp::Propose(proposal)).await {
             Ok(_) => ProposalOutcome::Applied,
             Err(SubmitError::Refused(why)) => ProposalOutcome::Refused(why),
             Err(SubmitError::Unknown(_)) => ProposalOutcome::Unknown,
@@ -301,7 +309,16 @@ impl Control {
     ///
     /// # Errors
     /// It could not be reached, refused, or did not answer in time; then its effect is not known.
-    pub async fn call(&self, node: NodeId, request: Vec<u8>, sent: Sent) -> Result<Vec<u8>, CallError> {
+    pub fn call(
+        &self,
+        node: NodeId,
+        request: Vec<u8>,
+        sent: Sent,
+    ) -> Pending<'_, Result<Vec<u8>, CallError>> {
+        Box::pin(self.send_call(node, request, sent))
+    }
+
+    async fn send_call(&self, node: NodeId, request: Vec<u8>, sent: Sent) -> Result<Vec<u8>, CallError> {
         if request.len() > ADMIN_BYTES_MAX {
             let reason = format!("an admin request has at most {ADMIN_BYTES_MAX} bytes");
             return Err(CallError::Refused { node, reason });
