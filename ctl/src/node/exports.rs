@@ -160,7 +160,15 @@ impl Exports for NodeExports {
 
     fn list(&self) -> Vec<String> {
         let Ok(node) = self.node() else { return Vec::new() };
-        let mut names: Vec<String> = self.allowed(&node.state()).iter().map(|v| v.name.clone()).collect();
+        let state = node.state();
+        let mut volumes = self.allowed(&state);
+        // `nbdinfo --list` opens each export, and fails at the first that is refused. A node that is primary of none
+        // has nothing to lose by that, and the refusal names the primary.
+        let is_here = |v: &&VolumeRecord| v.primary.is_some_and(|primary| primary.node == node.config.id);
+        if volumes.iter().any(is_here) {
+            volumes.retain(is_here);
+        }
+        let mut names: Vec<String> = volumes.iter().map(|v| v.name.clone()).collect();
         names.sort();
         names
     }

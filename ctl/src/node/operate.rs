@@ -432,7 +432,8 @@ fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a VolumeRecord, Ref
         if let Some(renamed) = rename::from(state, name).next() {
             return RefusalKind::NotFound.with(format!("volume {name} is named {} now", renamed.name));
         }
-        let known: Vec<&str> = state.volumes.values().map(|v| v.name.as_str()).collect();
+        let mut known: Vec<&str> = state.volumes.values().map(|v| v.name.as_str()).collect();
+        known.sort_unstable();
         RefusalKind::NotFound.with(if known.is_empty() {
             format!("no volume is named '{name}'; there are none yet (blkrepl volume create)")
         } else {
