@@ -2,7 +2,7 @@
 //! with the default timing, a verifying load, kill -9. Fails if a failover takes twice as long as a lease: the
 //! promised 3 s of 1.5 s. Prints what the nodes hold in memory, too.
 //!
-//! `cargo bench -p blkrepl-benches --bench failover`; `-- --test` makes no difference.
+//! `cargo bench --profile dist -p blkrepl-benches --bench failover`; `-- --test` makes no difference.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -27,8 +27,9 @@ fn main() -> ExitCode {
 
 fn run() -> Result<()> {
     let lease_ms = Some(u64::try_from(LEASE.as_millis())?);
-    let mut cluster = Cluster::start(ClusterOptions { lease_ms, ..ClusterOptions::sized(SIZE) })?;
-    let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
+    let mut cluster = Cluster::start(ClusterOptions { lease_ms, ..ClusterOptions::dev(SIZE) })?;
+    let mut verifier =
+        Verifier::new(cluster.targets()?, VerifierOptions { eases: false, ..VerifierOptions::default() });
     let mut outages = Vec::new();
     for _ in 0..ROUNDS {
         let load = verifier.start();

@@ -1,7 +1,7 @@
 //! The pieces of the hot path that stand alone: peer frames, checksums, bitmaps and the intent map, the core's steps of
 //! a request, requests and replies of NBD.
 //!
-//! `cargo bench -p blkrepl-benches --bench micro`; with `-- --test` each runs once, as a smoke test.
+//! `cargo bench --profile dist -p blkrepl-benches --bench micro`; with `-- --test` each runs once, as a smoke test.
 
 use std::hint::black_box;
 

@@ -1,7 +1,7 @@
 //! Writes through NBD over TCP on loopback: 4 KiB and 64 KiB at random places, 1 MiB one after the other, with 1
 //! to 128 in flight, to small, large and fresh volumes on real processes. Prints one table at the end.
 //!
-//! `cargo bench -p blkrepl-benches --bench nbd`; with `-- --test` each runs once, as a smoke test.
+//! `cargo bench --profile dist -p blkrepl-benches --bench nbd`; with `-- --test` each runs once, as a smoke test.
 
 use std::cell::RefCell;
 use std::process::ExitCode;

@@ -102,7 +102,7 @@ impl Fixture {
     /// Where the cluster does not come up.
     pub fn start(smoke: bool) -> Result<Self> {
         let cluster =
-            Cluster::start(ClusterOptions { create_volume: false, ..ClusterOptions::by_hand(SMALL, 2) })?;
+            Cluster::start(ClusterOptions { create_volume: false, ..ClusterOptions::plain(SMALL, 2) })?;
         // Two large volumes have four copies; a fifth of the room stays free.
         let fits = (compare::room(cluster.dir())? / 5) >> 20 << 20;
         let (small, large) = if smoke { (SMOKE, SMOKE) } else { (SMALL, fits.clamp(SMALL, LARGE)) };

@@ -1,6 +1,9 @@
-//! Where the `blkrepl` under test is: `BLKREPL_BIN` if set, else the release build of this workspace,
-//! which is brought up to date with cargo once per test process.
+//! Where the `blkrepl` under test is: the one that cargo built with the test, which only `quick` has; else the one that
+//! `BLKREPL_BIN` names; else an optimised build of this workspace, brought up to date once per process.
 
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
@@ -10,8 +13,8 @@ use anyhow::{Context, Result, anyhow, bail};
 
 use crate::proc;
 
-/// Longest time that a release build from nothing may take.
-const BUILD_LIMIT: Duration = Duration::from_secs(1200);
+/// Longest time that a build from nothing may take.
+const BUILD_LIMIT: Duration = Duration::from_secs(2400);
 
 /// The workspace's top directory.
 #[must_use]
@@ -25,7 +28,7 @@ pub fn workspace() -> &'static Path {
 /// If the executable does not lie in one (`target/PROFILE/deps/NAME`, or `target/PROFILE/NAME`).
 pub fn target_dir() -> Result<PathBuf> {
     let exe = std::env::current_exe().context("find the test executable")?;
-    let in_deps = exe.parent().is_some_and(|dir| dir.ends_with("deps"));
+    let in_deps = exe.parent().is_some_and(|dir| dir.ends_with("deps") || dir.ends_with("examples"));
     exe.ancestors()
         .nth(if in_deps { 3 } else { 2 })
         .map(Path::to_path_buf)
@@ -45,6 +48,9 @@ pub fn blkrepl() -> Result<&'static Path> {
 }
 
 fn find() -> Result<PathBuf> {
+    if let Some(path) = std::env::var_os("CARGO_BIN_EXE_blkrepl") {
+        return Ok(path.into());
+    }
     if let Some(path) = std::env::var_os("BLKREPL_BIN") {
         let path = PathBuf::from(path);
         if !path.is_file() {
@@ -52,13 +58,54 @@ fn find() -> Result<PathBuf> {
         }
         return path.canonicalize().context("resolve BLKREPL_BIN");
     }
+    optimised("blkrepl", "blkrepl")
+}
+
+/// Builds a program of a package: with the profile `dist` if this executable has it, else with `release`.
+///
+/// # Errors
+/// If the build fails.
+pub fn optimised(package: &str, program: &str) -> Result<PathBuf> {
     let target = target_dir()?;
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut build = Command::new(cargo);
-    build
-        .args(["build", "--release", "--package", "blkrepl", "--target-dir"])
-        .arg(&target)
-        .current_dir(workspace());
+    let profile = if std::env::current_exe()?.starts_with(target.join("dist")) { "dist" } else { "release" };
+    let mut build = in_workspace("cargo")?;
+    build.args(["build", "--profile", profile, "--package", package, "--bin", program]);
     proc::run(&mut build, BUILD_LIMIT)?.ok()?;
-    Ok(target.join("release/blkrepl"))
+    Ok(target.join(profile).join(program))
+}
+
+/// A command in the workspace's top directory that runs cargo, or is cargo.
+///
+/// # Errors
+/// As [`target_dir`].
+pub fn in_workspace(program: impl AsRef<OsStr>) -> Result<Command> {
+    let mut command = Command::new(program);
+    command.current_dir(workspace()).env("CARGO_TARGET_DIR", target_dir()?);
+    // What cargo tells a test about its package. Build scripts watch some of it, and would have all built again.
+    let is_of_package =
+        |name: &str| ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"].iter().any(|of| name.starts_with(of));
+    for (name, _) in std::env::vars_os().filter(|(name, _)| is_of_package(&name.to_string_lossy())) {
+        command.env_remove(name);
+    }
+    Ok(command)
+}
+
+/// A file that is made of `source` by a shell script, which gets the two as `$0` and `$1`. It is kept below the target
+/// directory: many tests need the same one.
+///
+/// # Errors
+/// If the script fails.
+pub fn derived(source: &Path, script: &str) -> Result<PathBuf> {
+    let found = fs::metadata(source).with_context(|| format!("look at {}", source.display()))?;
+    let name = source.file_name().unwrap_or_default().display();
+    let dir = target_dir()?.join("derived");
+    let made = dir.join(format!("{name}-{}-{}.{}", found.len(), found.mtime(), found.mtime_nsec()));
+    if !made.exists() {
+        fs::create_dir_all(&dir)?;
+        let own = tempfile::tempdir_in(&dir)?;
+        let unfinished = own.path().join("file");
+        proc::run(Command::new("sh").args(["-c", script]).arg(source).arg(&unfinished), BUILD_LIMIT)?.ok()?;
+        fs::rename(unfinished, &made)?;
+    }
+    Ok(made)
 }

@@ -30,6 +30,11 @@ impl Random {
         self.next() % limit
     }
 
+    /// So many bytes, a multiple of 8.
+    pub fn bytes(&mut self, len: usize) -> Vec<u8> {
+        (0..len / 8).flat_map(|_| self.next().to_le_bytes()).collect()
+    }
+
     /// True in `part` of `whole` cases.
     pub fn chance(&mut self, part: u64, whole: u64) -> bool {
         self.below(whole) < part
@@ -40,14 +45,4 @@ impl Random {
 #[must_use]
 pub fn mix(value: u64) -> u64 {
     Random::new(value.wrapping_sub(STEP)).next()
-}
-
-/// A seed that differs from run to run, from the clock; `BLKREPL_SEED` overrides it.
-#[must_use]
-pub fn fresh_seed() -> u64 {
-    let given = std::env::var("BLKREPL_SEED").ok().and_then(|text| text.parse().ok());
-    given.unwrap_or_else(|| {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-        mix(u64::try_from(now.as_nanos()).unwrap_or(1)) >> 16
-    })
 }

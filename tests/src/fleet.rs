@@ -1,5 +1,5 @@
-//! Machines that are set up as an operator does it, with `init --listen` and `join`. Each is a loopback address with a
-//! directory of its own.
+//! Machines that are set up as an operator does it, with `init --listen` and `join`. Each is an address with a
+//! directory of its own: on loopback, or on a host of a switch.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,30 +10,43 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::binary::blkrepl;
+use crate::claims::loopback_network;
 use crate::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT, STOP_LIMIT, SYNC_LIMIT, scratch_dir};
+use crate::neighbours::{self, NEIGHBOURS};
+use crate::netns::Bridge;
 use crate::proc::{self, Finished, Proc};
-use crate::status::Status;
+use crate::status::{Status, VolumeStatus};
+use crate::verify::connect_any;
 use crate::wait::wait_for;
 use crate::{evidence, files};
 
-/// The volume of the first machine.
+/// The volume that a test is about. The first machine has its [neighbours](crate::neighbours), too.
 pub const VOLUME: &str = "vol0";
 /// Its size in bytes.
 pub const SIZE: u64 = 32 << 20;
 
+/// Names and sizes of the volumes that the first machine has.
+pub fn volumes() -> impl Iterator<Item = (&'static str, u64)> {
+    NEIGHBOURS.into_iter().chain([(VOLUME, SIZE)])
+}
+
 /// Machines, by the names of their nodes. The number in a name is the last part of its address.
 pub struct Fleet {
-    dir: TempDir,
     /// The processes of those that run.
     pub running: BTreeMap<String, Proc>,
+    /// The switch that they are on, if they are not on loopback.
+    pub bridge: Option<Bridge>,
     /// A node at another address than its name says, and that address.
     pub elsewhere: Option<(&'static str, &'static str)>,
+    network: String,
+    dir: TempDir,
 }
 
 impl Fleet {
     /// None yet.
     pub fn new() -> Result<Self> {
-        Ok(Self { dir: scratch_dir()?, running: BTreeMap::new(), elsewhere: None })
+        let (network, dir) = (loopback_network()?, scratch_dir()?);
+        Ok(Self { running: BTreeMap::new(), bridge: None, elsewhere: None, network, dir })
     }
 
     /// The directory of a node.
@@ -41,10 +54,25 @@ impl Fleet {
         self.dir.path().join(node)
     }
 
-    /// Its address, unless it is elsewhere.
-    pub fn address(node: &str) -> String {
-        let number: String = node.chars().filter(char::is_ascii_digit).collect();
-        format!("127.0.41.{number}")
+    /// The number in a node's name.
+    pub fn number(node: &str) -> u8 {
+        node.trim_start_matches(|c: char| !c.is_ascii_digit()).parse().unwrap_or_default()
+    }
+
+    fn address(&self, node: &str) -> String {
+        match (self.elsewhere, &self.bridge) {
+            (Some((other, listen)), _) if other == node => listen.to_owned(),
+            (_, Some(_)) => Bridge::addr(Self::number(node)).to_string(),
+            (_, None) => format!("{}.{}", self.network, Self::number(node)),
+        }
+    }
+
+    /// Runs `body` in the network of a node.
+    fn on_host<T: Send>(&self, node: &str, body: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        match &self.bridge {
+            Some(bridge) => bridge.host(Self::number(node)).within(body),
+            None => body(),
+        }
     }
 
     /// Runs `blkrepl`.
@@ -57,12 +85,9 @@ impl Fleet {
         let home = self.home(node);
         let config = home.join("node.toml");
         let (home, config) = (home.to_string_lossy(), config.to_string_lossy());
-        let listen = match self.elsewhere {
-            Some((other, listen)) if other == node => listen.to_owned(),
-            _ => Self::address(node),
-        };
+        let listen = self.address(node);
         let args = [first, &["--listen", &listen, "--config", &config, "--dir", &home]].concat();
-        self.run(&args)
+        self.on_host(node, || self.run(&args))
     }
 
     /// Runs a command against a node.
@@ -73,30 +98,53 @@ impl Fleet {
 
     /// `status --json` as a node sees it.
     pub fn status(&self, node: &str) -> Result<Status> {
-        let done = self.ask(node, &["status", "--json"])?.ok()?;
-        serde_json::from_str(&done.stdout).context("parse the status")
+        Status::of(&self.home(node).join("admin.sock"))
     }
 
     /// Starts a node.
     pub fn serve(&mut self, node: &str) -> Result<()> {
         let config = self.home(node).join("node.toml");
         let log = self.dir.path().join(format!("{node}.log"));
-        let child =
-            Proc::spawn(node, Command::new(blkrepl()?).arg("serve").arg("--config").arg(config), &log)?;
+        let mut command = Command::new(blkrepl()?);
+        command.arg("serve").arg("--config").arg(config);
+        let child = self.on_host(node, || Proc::spawn(node, &mut command, &log))?;
         self.running.insert(node.into(), child);
         Ok(())
     }
 
-    /// A first machine with a volume.
+    /// A first machine with three volumes.
     pub fn found(&mut self, node: &str) -> Result<()> {
         self.set_up(node, &["init", "--name", node])?.ok()?;
         self.serve(node)?;
-        let size = SIZE.to_string();
-        wait_for("the first volume", FAILOVER_LIMIT, || {
+        for (volume, size) in volumes() {
             // Each address counts as a machine of its own, and the one client here reaches them all.
-            self.ask(node, &["volume", "create", VOLUME, "--size", &size, "--sharing", "shared"])?.ok()
-        })?;
-        Ok(())
+            let create = ["volume", "create", volume, "--size", &size.to_string(), "--sharing", "shared"];
+            wait_for("a first volume", FAILOVER_LIMIT, || self.ask(node, &create)?.ok())?;
+        }
+        neighbours::fill(|volume| connect_any(&self.targets_of(volume, &[node]), FAILOVER_LIMIT))
+    }
+
+    /// Gives a node a replica of each of the three volumes, and makes it the primary of one neighbour.
+    pub fn spread(&self, asked: &str, to: &str) -> Result<()> {
+        for (volume, _) in volumes() {
+            self.ask(asked, &["volume", "add-replica", volume, "--on", to])?.ok()?;
+        }
+        self.ask(asked, &["move", NEIGHBOURS[0].0, "--to", to])?.ok().map(drop)
+    }
+
+    /// db1 and db2 with a replica of each volume, and the witness wit3.
+    pub fn found_three(&mut self) -> Result<()> {
+        self.found("db1")?;
+        self.join("db2", "db1", &[])?;
+        self.spread("db1", "db2")?;
+        self.join("wit3", "db1", &["--witness"])?;
+        self.wait_whole("db1").map(drop)
+    }
+
+    /// Sends a node's process a signal, and waits for its end.
+    pub fn end(&mut self, node: &str, signal: Signal) -> Result<()> {
+        let mut child = self.running.remove(node).ok_or_else(|| anyhow!("{node} does not run"))?;
+        child.end(signal, STOP_LIMIT).map(drop)
     }
 
     /// Lets a new machine join, and waits until it takes part.
@@ -117,9 +165,8 @@ impl Fleet {
 
     /// Gives a machine an address in another network, as its operator does: in the config, between two runs.
     pub fn readdress(&mut self, node: &str) -> Result<String> {
-        let mut child = self.running.remove(node).ok_or_else(|| anyhow!("{node} does not run"))?;
-        child.end(Signal::TERM, STOP_LIMIT)?;
-        let (old, new) = (Self::address(node), Self::address(node).replace("127.0.41.", "127.0.42."));
+        self.end(node, Signal::TERM)?;
+        let (old, new) = (self.address(node), self.address(node).replace("127.41.", "127.42."));
         let config = self.home(node).join("node.toml");
         let text = std::fs::read_to_string(&config).context("read the config")?;
         ensure!(text.contains(&old), "{old} is not in the config of {node}: {text}");
@@ -128,36 +175,48 @@ impl Fleet {
         Ok(new)
     }
 
-    /// Waits until three nodes vote and both replicas are in sync, as `asked` sees it.
+    /// Waits until three nodes vote and all replicas are in sync, as `asked` sees it.
     pub fn wait_whole(&self, asked: &str) -> Result<Status> {
-        wait_for("three votes and two copies in sync", SYNC_LIMIT, || {
+        wait_for("three votes and all copies in sync", SYNC_LIMIT, || {
             let status = self.status(asked)?;
             let ready = status.nodes.iter().filter(|n| n["votes"] == true && n["reachable"] == true).count();
             ensure!(ready == 3, "{ready} voters answer");
-            status.volume(VOLUME)?.all_in_sync()?;
+            status.volumes.iter().try_for_each(VolumeStatus::all_in_sync)?;
             Ok(status)
         })
     }
 
     /// Ends a machine for good.
     pub fn destroy(&mut self, node: &str) -> Result<()> {
-        let mut child = self.running.remove(node).ok_or_else(|| anyhow!("{node} does not run"))?;
-        child.end(Signal::KILL, STOP_LIMIT)?;
+        self.end(node, Signal::KILL)?;
         std::fs::remove_dir_all(self.home(node)).context("throw its disk away")
     }
 
     /// Where a client looks for the volume, on whichever of these it is.
     pub fn targets(&self, nodes: &[&str]) -> Vec<String> {
+        self.targets_of(VOLUME, nodes)
+    }
+
+    /// The same for any volume.
+    pub fn targets_of(&self, volume: &str, nodes: &[&str]) -> Vec<String> {
         let socket = |node: &&str| {
-            format!("nbd+unix:///{VOLUME}?socket={}", self.home(node).join("nbd.sock").display())
+            format!("nbd+unix:///{volume}?socket={}", self.home(node).join("nbd.sock").display())
         };
         nodes.iter().map(socket).collect()
     }
 
-    /// Checks that two replicas of the volume are equal.
+    /// Checks that two replicas of a volume are equal.
+    pub fn compare_volume(&self, volume: &str, one: &str, other: &str) -> Result<()> {
+        let data = |node: &str| self.home(node).join(format!("{volume}.data"));
+        files::compare(&data(one), &data(other), std::fs::metadata(data(one))?.len())
+    }
+
+    /// Checks that two nodes have equal replicas of all three volumes, and that the neighbours are whole.
     pub fn compare(&self, one: &str, other: &str) -> Result<()> {
-        let data = |node: &str| self.home(node).join(format!("{VOLUME}.data"));
-        files::compare(&data(one), &data(other), SIZE)
+        volumes().try_for_each(|(volume, _)| self.compare_volume(volume, one, other))?;
+        neighbours::check_served(|volume| {
+            connect_any(&self.targets_of(volume, &[one, other]), FAILOVER_LIMIT)
+        })
     }
 }
 

@@ -1,26 +1,28 @@
 //! Harness of the process tests: clusters of real `blkrepl` processes, faults, verifying clients.
 //!
 //! What is here is used by `tests/tests` and by the benches. It drives the binary only through
-//! what docs/cli.md promises to tools: the command line, `cluster.json`, `status --json`, NBD.
+//! what docs/cli.md promises to tools: the command line, `cluster.json`, the admin socket, NBD.
 //! It knows nothing of the inside of a node, never repairs what it observes, and ends no process but
 //! those that it started itself or that the cluster's own `cluster.json` names.
 
 pub mod binary;
 pub mod bits;
+pub mod claims;
 pub mod client;
 pub mod cluster;
 pub mod counters;
+pub mod depth;
 pub mod disk;
 pub mod evidence;
 pub mod faults;
 pub mod features;
 pub mod files;
 pub mod fleet;
-pub mod guest;
 pub mod ledger;
 pub mod mapped;
 pub mod mount;
 pub mod nbd;
+pub mod neighbours;
 pub mod netns;
 pub mod plan;
 pub mod postgres;
@@ -29,9 +31,11 @@ pub mod proxy;
 pub mod qemu;
 pub mod released;
 pub mod report;
+pub mod resize;
 pub mod scenario;
 pub mod services;
 pub mod status;
+pub mod stored;
 pub mod usage;
 pub mod verify;
 pub mod vm;

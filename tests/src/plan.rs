@@ -1,4 +1,4 @@
-//! Where each node of a cluster configured by hand listens, where the others and the clients reach it, and
+//! Where each node of a cluster listens, where the others and the clients reach it, and
 //! the `node.toml` that says so. Every directed way between two nodes has an address of its own, so that a
 //! test can put a proxy on it: control addresses are taken from the dialing node's config if nobody is where
 //! the other one registered, the peer address is the one that the node itself registers.
@@ -107,10 +107,10 @@ impl NodePlan {
         SocketAddr::new(self.listen, self.nbd)
     }
 
-    /// Its `node.toml`, in a cluster of `all`; `timing` is the `[timing]` table or nothing.
+    /// Its `node.toml`, with a list of these founders; `timing` is the `[timing]` table or nothing.
     #[must_use]
-    pub fn config(&self, all: &[Self], timing: &str, volume: &str) -> String {
-        let founders: String = all.iter().map(|other| other.founder(self.id)).collect();
+    pub fn config(&self, founders: &[Self], timing: &str, volume: &str) -> String {
+        let founders: String = founders.iter().map(|other| other.founder(self.id)).collect();
         let mut text = format!("{}{timing}{founders}", self.own());
         if let Some(data) = &self.data_path {
             text += &format!("[volume.{volume}]\ndata = \"{}\"\n", data.display());

@@ -1,31 +1,45 @@
 //! What a test has to tell beside pass and fail: that it could not run here, and what it measured.
 //!
-//! Both go straight to standard error, past the capture of the test runner, and as lines to the file
-//! that `BLKREPL_REPORT` names, where `tests/run` counts them. Nothing is ever skipped silently, and
-//! a measured time is printed, never asserted.
+//! Both go to standard error, and as lines to the file that `BLKREPL_REPORT` names, where `tests/run` finds them.
+//! Nothing is ever skipped silently, and a measured time is printed, never asserted.
+//!
+//! In CI a skip fails its test, unless the file that `BLKREPL_ALLOWED_SKIPS` names has it.
 
-use std::fs::OpenOptions;
+use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::time::Duration;
 
 /// Says that `name` cannot run on this machine, and why. The caller returns right after.
 pub fn skipped(name: &str, reason: &str) {
-    emit(&format!("SKIPPED {name}: {reason}"));
+    skip(&format!("{name}: {reason}"));
 }
 
 /// Says that a part of `name` cannot be done on this machine, and why; the rest goes on.
 pub fn skipped_part(name: &str, reason: &str) {
-    emit(&format!("SKIPPED part of {name}: {reason}"));
+    skip(&format!("part of {name}: {reason}"));
+}
+
+fn skip(what: &str) {
+    if let Ok(path) = std::env::var("BLKREPL_ALLOWED_SKIPS") {
+        let list = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{path}: {e}"));
+        assert!(list.lines().any(|line| line == what), "{path} does not allow this skip:\n{what}");
+    }
+    let line = format!("SKIPPED {what}");
+    // Past the capture of the test runner. A closed standard error must not fail a test.
+    let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
+    record(&line);
 }
 
 /// Prints something that was measured.
 pub fn measured(name: &str, text: &str) {
-    emit(&format!("MEASURED {name}: {text}"));
+    let line = format!("MEASURED {name}: {text}");
+    eprintln!("{line}");
+    record(&line);
 }
 
-/// Prints a step of a long test, so that a reader sees where it is.
+/// Prints a step of a long test, so that the reader of a failure sees where it was.
 pub fn step(name: &str, text: &str) {
-    emit(&format!("STEP {name}: {text}"));
+    eprintln!("STEP {name}: {text}");
 }
 
 /// A duration as a reader wants it.
@@ -38,15 +52,10 @@ pub fn human(time: Duration) -> String {
     }
 }
 
-fn emit(line: &str) {
-    // One write call per line, so that lines of parallel tests do not mix. A closed standard error
-    // must not fail a test.
-    let text = format!("{line}\n");
-    let _ = io::stderr().write_all(text.as_bytes());
-    let Ok(path) = std::env::var("BLKREPL_REPORT") else {
-        return;
-    };
-    if let Ok(mut file) = OpenOptions::new().create(true).append(true).open(&path) {
-        let _ = file.write_all(text.as_bytes());
+fn record(line: &str) {
+    let open = |path| OpenOptions::new().create(true).append(true).open(path).ok();
+    if let Some(mut file) = std::env::var_os("BLKREPL_REPORT").and_then(open) {
+        // One write call per line, so that lines of parallel tests do not mix.
+        let _ = file.write_all(format!("{line}\n").as_bytes());
     }
 }

@@ -1,5 +1,5 @@
-//! The frame around one process test: a cluster for the body, evidence if the body fails, and a clean
-//! stop that must work if it does not.
+//! The frame around one process test: a cluster for the body, and evidence if the body fails. If it does not, the
+//! neighbours must be whole and a clean stop must work.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Instant;
@@ -39,7 +39,7 @@ pub fn scenario(
         Ok(cluster) => cluster,
         Err(reason) => fail(name, None, &told(&reason)),
     };
-    match catch_unwind(AssertUnwindSafe(|| body(&mut cluster))) {
+    match catch_unwind(AssertUnwindSafe(|| body(&mut cluster).and_then(|()| cluster.check_neighbours()))) {
         Ok(Ok(())) => {}
         Ok(Err(reason)) => fail(name, Some(&cluster), &told(&reason)),
         Err(panic) => {

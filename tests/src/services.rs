@@ -1,6 +1,6 @@
 //! Three hosts in network namespaces whose data nodes run services, and what tests ask about those.
 //!
-//! Nodes and NBD ports take only TLS.
+//! Nodes and NBD ports take only TLS. Beside the services of a test runs the service [`NEIGHBOUR`].
 //!
 //! Each node sees a /run/blkrepl of its own. No host has a watchdog: that would be the one of this machine.
 
@@ -27,6 +27,14 @@ use crate::wait::{wait_for, wait_until};
 pub const HTTP_PORT: u16 = 7080;
 /// Longest wait for a service to get somewhere.
 pub const SERVICE_LIMIT: Duration = Duration::from_secs(90);
+/// A service on the volume `archive` that tests do not ask for. It must never run twice, and run at their end.
+pub const NEIGHBOUR: &str = "worker";
+const NEIGHBOUR_FILE: &str = r"
+volume = 'archive'
+map = false
+restarts = 10
+start = 'daemon:exec 9>$DIR/worker.lock; flock -n 9 || touch $DIR/worker.twice; exec sleep 3600'
+";
 const NODES: [&str; 2] = ["n1", "n2"];
 
 /// Where supervisors keep their control groups.
@@ -43,7 +51,7 @@ pub fn host_of(node: &str) -> u8 {
 }
 
 /// Runs `body` with n1 and n2, which run services, and the witness n3. Skips it where that cannot be had. The calling
-/// thread moves to where the switch is. Such tests wait most of the time, and may run beside each other.
+/// thread moves to where the switch is.
 pub fn with_hosts(name: &str, options: ClusterOptions, body: impl FnOnce(&mut Hosts<'_>) -> Result<()>) {
     if let Some(reason) = netns::unavailable().or_else(|| cgroups().is_none().then(|| "no cgroup v2".into()))
     {
@@ -56,19 +64,24 @@ pub fn with_hosts(name: &str, options: ClusterOptions, body: impl FnOnce(&mut Ho
         rustix::fs::statvfs(&memory).is_ok_and(|fs| !fs.f_flag.contains(StatVfsMountFlags::NOEXEC));
     let options =
         ClusterOptions { base: options.base.clone().or(runs_programs.then_some(memory)), ..options };
-    let make = || Cluster::prepare_in(None, options, |plans| NodePlan::on_hosts(plans, &bridge));
+    let make = || Cluster::prepare_wired(options, |plans| NodePlan::on_hosts(plans, &bridge));
     scenario(name, make, |cluster| {
         let mut hosts = Hosts { cluster, bridge: &bridge };
         NODES.iter().try_for_each(|node| hosts.prepare(node))?;
         hosts.cluster.start_all()?;
-        wait_for("the nodes to use TLS", SERVICE_LIMIT, || hosts.cluster.cli("n1", &["secure"])?.ok())?;
         // The answer to this says whether a node has offered to run services.
         wait_for("the nodes to run services", SERVICE_LIMIT, || {
             hosts.service("create probe --start exec:true --stopped")?;
             NODES.iter().try_for_each(|node| hosts.must(&format!("move probe --to {node}")))
         })?;
         hosts.must("delete probe")?;
+        hosts.create(NEIGHBOUR, NEIGHBOUR_FILE)?.ok()?;
+        hosts.wait_on(NEIGHBOUR, "n2")?;
         body(&mut hosts)?;
+        if hosts.cluster.runs("n3")? {
+            hosts.wait(NEIGHBOUR, |shown| shown["state"] == "running")?;
+        }
+        ensure!(!hosts.cluster.dir().join("worker.twice").exists(), "{NEIGHBOUR} ran twice");
         NODES.iter().try_for_each(|node| hosts.power_off(node))
     });
 }

@@ -2,11 +2,33 @@
 //! promises it. Keys that are not known here are kept aside, so that more may be added.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use serde::Deserialize;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+
+/// What a node answers on its admin socket.
+///
+/// # Errors
+/// If it does not answer, or refuses.
+pub fn ask<T: DeserializeOwned>(socket: &Path, request: &Value) -> Result<T> {
+    let mut stream =
+        UnixStream::connect(socket).with_context(|| format!("connect to {}", socket.display()))?;
+    stream.set_read_timeout(Some(ANSWER_LIMIT))?;
+    stream.write_all(format!("{request}\n").as_bytes())?;
+    let mut line = String::new();
+    BufReader::new(stream).read_line(&mut line)?;
+    let told = || format!("{} answers {request} with {line}", socket.display());
+    let mut answer: BTreeMap<String, Value> = serde_json::from_str(&line).with_context(told)?;
+    serde_json::from_value(answer.remove("ok").with_context(told)?).with_context(told)
+}
 
 /// `DIR/cluster.json`.
 #[derive(Clone, Debug, Deserialize)]
@@ -102,6 +124,14 @@ pub struct Status {
 }
 
 impl Status {
+    /// As the node with that admin socket sees it. Tests poll this, so it starts no program.
+    ///
+    /// # Errors
+    /// If the node does not answer.
+    pub fn of(socket: &Path) -> Result<Self> {
+        ask(socket, &json!({"op": "status"}))
+    }
+
     /// The volume of that name.
     ///
     /// # Errors
@@ -153,11 +183,11 @@ impl VolumeStatus {
     pub fn all_in_sync(&self) -> Result<()> {
         let primary = self.primary.as_deref().ok_or_else(|| anyhow!("{} has no primary", self.name))?;
         for replica in &self.replicas {
-            let (node, state) = (&replica.node, &replica.state);
+            let (node, state) = (&replica.node, format!("{} in {}", replica.state, self.name));
             if !self.in_sync.contains(node) {
                 return Err(anyhow!("{node} is not in the in-sync set {:?} ({state})", self.in_sync));
             }
-            if state != "in_sync" {
+            if replica.state != "in_sync" {
                 return Err(anyhow!("{node} is {state}, primary is {primary}"));
             }
             let dirty_bytes = replica.dirty_bytes.unwrap_or(0);

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// How often a condition is looked at.
-const POLL: Duration = Duration::from_millis(50);
+/// The pause between two looks, at first and in the end. A look costs the nodes time that the tests beside us lack.
+const POLL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(200));
 
 /// Polls `look` until it yields a value.
 ///
 /// # Errors
 /// After `limit`, naming `what` and the last reason that `look` gave.
 pub fn wait_for<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + limit;
+    let (deadline, mut pause) = (Instant::now() + limit, POLL.0);
     loop {
         let reason = match look() {
             Ok(value) => return Ok(value),
@@ -22,7 +22,8 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Result
         if Instant::now() >= deadline {
             bail!("waited {limit:?} for {what}; at last: {reason:#}");
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(pause);
+        pause = (pause * 5 / 4).min(POLL.1);
     }
 }
 

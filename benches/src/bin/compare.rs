@@ -1,6 +1,6 @@
 //! `compare`: blkrepl beside the floor and other NBD servers. What it does: `blkrepl_benches::compare`.
 //!
-//! `cargo run --release -p blkrepl-benches --bin compare -- --help`
+//! `cargo run --profile dist -p blkrepl-benches --bin compare -- --help`
 
 use std::path::PathBuf;
 use std::process::ExitCode;

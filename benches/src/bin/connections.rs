@@ -1,7 +1,7 @@
 //! `connections`: several connections to a volume, and two volumes at once. What it does:
 //! `blkrepl_benches::connections`.
 //!
-//! `cargo run --release -p blkrepl-benches --bin connections -- --help`
+//! `cargo run --profile dist -p blkrepl-benches --bin connections -- --help`
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! `fair`: what a well-behaved client notices of one that is greedy or stalled. What it does: `blkrepl_benches::fair`.
 //!
-//! `cargo run --release -p blkrepl-benches --bin fair -- --help`
+//! `cargo run --profile dist -p blkrepl-benches --bin fair -- --help`
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! `resync`: how fast a replica gets what it lacks, and what clients notice of it. What it does:
 //! `blkrepl_benches::compare::resync`.
 //!
-//! `cargo run --release -p blkrepl-benches --bin resync -- --help`
+//! `cargo run --profile dist -p blkrepl-benches --bin resync -- --help`
 
 use std::path::PathBuf;
 use std::process::ExitCode;

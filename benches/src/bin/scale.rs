@@ -1,7 +1,7 @@
 //! `scale`: what blkrepl costs against volume size, depth, dirty blocks and number of volumes. What it does:
 //! `blkrepl_benches::scale`.
 //!
-//! `cargo run --release -p blkrepl-benches --bin scale -- --help`
+//! `cargo run --profile dist -p blkrepl-benches --bin scale -- --help`
 
 use std::path::PathBuf;
 use std::process::ExitCode;

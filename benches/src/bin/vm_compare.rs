@@ -14,8 +14,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use blkrepl_tests::vm::Kind;
 use blkrepl_benches::vm_compare::{Options, PARTS, compare, writer};
+use blkrepl_tests::vm::Kind;
 
 const USAGE: &str = "vm_compare [--kind uml|qemu] [--seconds N] [--rounds N] [--size MIB] [--only NAME]... \
                      [--part loads|connections|faults|resyncs]... [--quick]";

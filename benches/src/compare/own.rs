@@ -7,14 +7,14 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_engine::tls;
 use blkrepl_nbd::NbdUri;
-use blkrepl_tests::binary::{target_dir, workspace};
-use blkrepl_tests::cluster::{START_LIMIT, SYNC_LIMIT, free_ports};
-use blkrepl_tests::proc::{self, Proc};
+use blkrepl_tests::binary::optimised;
+use blkrepl_tests::claims::free_ports;
+use blkrepl_tests::cluster::{START_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::proc::Proc;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions};
 
@@ -31,7 +31,6 @@ pub(super) const TLS_NAMES: [&str; 3] = ["blkrepl-tls-peers", "blkrepl-tls-all",
 /// The volume of another blkrepl program, like the first of [`BLKREPL_NAMES`].
 pub(super) const BEFORE_NAME: &str = "blkrepl-before";
 
-const BUILD_LIMIT: Duration = Duration::from_secs(1200);
 /// The node that serves all volumes.
 const PRIMARY: &str = "n1";
 /// The node that is stopped.
@@ -40,18 +39,8 @@ const STOPPED: &str = "n3";
 /// The floor program, built once if need be.
 fn floor_binary() -> Result<&'static Path> {
     static FOUND: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let found = FOUND.get_or_init(|| build_floor().map_err(|e| format!("{e:#}")));
+    let found = FOUND.get_or_init(|| optimised("blkrepl-benches", "floor").map_err(|e| format!("{e:#}")));
     found.as_deref().map_err(|reason| anyhow!("no floor program: {reason}"))
-}
-
-fn build_floor() -> Result<PathBuf> {
-    let target = target_dir()?;
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut build = Command::new(cargo);
-    build.args(["build", "--release", "--package", "blkrepl-benches", "--bin", "floor", "--target-dir"]);
-    build.arg(&target).current_dir(workspace());
-    proc::run(&mut build, BUILD_LIMIT)?.ok()?;
-    Ok(target.join("release/floor"))
 }
 
 /// Starts the floor, or one of its variants.
@@ -71,7 +60,7 @@ pub(super) fn start_floor(name: &'static str, dir: &Path, options: &CompareOptio
         "floor" => {
             data_file(&data, options)?;
             data_file(&peer_data, options)?;
-            let listen = format!("127.0.0.1:{}", free_ports(1)?[0]);
+            let listen = format!("127.0.0.1:{}", free_ports::<1>()?[0]);
             let mut peer = Command::new(binary);
             peer.arg("peer").args(["--listen", &listen]).arg("--data").arg(&peer_data);
             let peer = Proc::spawn("floor peer", &mut peer, &dir.join("floor-peer.log"))?;
@@ -113,7 +102,7 @@ pub(super) fn start_blkrepl(
     let mut cluster = Cluster::start(ClusterOptions {
         create_volume: false,
         base: Some(base),
-        ..ClusterOptions::by_hand(options.size, 3)
+        ..ClusterOptions::plain(options.size, 3)
     })?;
     for (volume, replicas) in BLKREPL_NAMES.into_iter().zip([&["n1", "n2"][..], &["n1", "n3"], &["n1"]]) {
         cluster.create_volume(volume, options.size, replicas)?;
@@ -135,10 +124,10 @@ pub(super) fn start_tls(
     ensure!(!kernel || tls::kernel::is_loaded(), "the kernel has no TLS; try `modprobe tls`");
     let base = cluster_dir(dir, if kernel { "kernel-tls" } else { "tls" })?;
     let folder = base.join("client");
-    let mut cluster = Cluster::prepare_beside(ClusterOptions {
+    let mut cluster = Cluster::prepare(ClusterOptions {
         create_volume: false,
         base: Some(base),
-        ..ClusterOptions::by_hand(options.size, 2)
+        ..ClusterOptions::plain(options.size, 2)
     })?;
     for node in cluster.nodes()? {
         let text = std::fs::read_to_string(&node.config)?;
@@ -165,10 +154,10 @@ pub(super) fn start_tls(
 /// Starts a second cluster, which runs `program`, with a replicated volume.
 pub(super) fn start_before(dir: &Path, options: &CompareOptions, program: &Path) -> Result<Subject> {
     let base = cluster_dir(dir, "before")?;
-    let mut cluster = Cluster::prepare_beside(ClusterOptions {
+    let mut cluster = Cluster::prepare(ClusterOptions {
         create_volume: false,
         base: Some(base),
-        ..ClusterOptions::by_hand(options.size, 2)
+        ..ClusterOptions::plain(options.size, 2)
     })?;
     for node in cluster.nodes()? {
         cluster.install(&node.name, Some(program));

@@ -116,7 +116,7 @@ pub(super) struct Address {
 
 impl Address {
     pub(super) fn new(name: &str, dir: &Path, transport: Transport) -> Result<Self> {
-        let port = blkrepl_tests::cluster::free_ports(1)?[0];
+        let port = blkrepl_tests::claims::free_ports::<1>()?[0];
         Ok(Self { socket: dir.join(format!("{name}.sock")), port, transport })
     }
 

@@ -46,7 +46,7 @@ impl Bed {
         let mut cluster = Cluster::prepare(ClusterOptions {
             create_volume: false,
             base: Some(dir.path().to_owned()),
-            ..ClusterOptions::by_hand(1 << 30, data_nodes)
+            ..ClusterOptions::plain(1 << 30, data_nodes)
         })?;
         cluster.start_all()?;
         wait_for("every node in the cluster", START_LIMIT, || {

@@ -1,4 +1,4 @@
-//! blkrepl beside DRBD, and beside an NBD server without replication, in one machine of [`blkrepl_tests::vm`]: the same disks,
+//! blkrepl beside DRBD, and beside an NBD server without replication, in one guest machine: the same disks,
 //! the same loads, the same writer while something is done to them. What it says of them: docs/performance.md.
 //!
 //! ```text
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use blkrepl_tests::binary::blkrepl;
-use blkrepl_tests::cluster::free_ports;
+use blkrepl_tests::claims::free_ports;
 use blkrepl_tests::plan::NodePlan;
 use blkrepl_tests::report::{human, step};
 use blkrepl_tests::vm::{DiskKind, Kind, Vm, VmOptions, unavailable};
@@ -110,7 +110,7 @@ impl Guest {
             fs::write(self.vm.share().join(name), text).with_context(|| format!("write {name}"))
         };
         put("compare.sh", GUEST)?;
-        let ports = free_ports(9)?;
+        let ports = free_ports::<9>()?;
         let plans: Vec<NodePlan> =
             (1..=3).zip(ports.chunks_exact(3)).map(|(id, p)| self.node(id, p)).collect();
         for plan in &plans {

@@ -152,8 +152,6 @@ fn end_by(beginning: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use super::*;
 
     #[test]
@@ -175,19 +173,15 @@ mod tests {
 
     #[test]
     fn a_file_system_says_where_it_ends() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("image");
-        for (size, block) in [(7 << 20, "1024"), ((7 << 20) + 3072, "1024"), ((7 << 20) + 3072, "4096")] {
-            File::create(&path).unwrap().set_len(size).unwrap();
-            let mut mkfs = Command::new("mkfs.ext4");
-            mkfs.env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin").args(["-q", "-b", block]).arg(&path);
-            let Ok(made) = mkfs.output() else { return eprintln!("SKIPPED ends: no mkfs.ext4") };
-            assert!(made.status.success(), "{made:?}");
-            let block = block.parse::<u64>().unwrap();
-            let beginning = beginning_of(&mut File::open(&path).unwrap()).unwrap();
+        // What `mkfs.ext4 -b BLOCK` of e2fsprogs 1.47 wrote to the beginning of a file of that size.
+        for (size, block, beginning) in [
+            (7 << 20, 1024, include_bytes!("measure/ext4-7340032-1024.bin")),
+            ((7 << 20) + 3072, 1024, include_bytes!("measure/ext4-7343104-1024.bin")),
+            ((7 << 20) + 3072, 4096, include_bytes!("measure/ext4-7343104-4096.bin")),
+        ] {
             // It takes whole pages.
-            assert_eq!(end_by(&beginning), Some(size / 4096 * 4096));
-            assert_eq!(u64::from(block_size_by(&beginning)), block);
+            assert_eq!(end_by(beginning), Some(size / 4096 * 4096));
+            assert_eq!(block_size_by(beginning), block);
         }
         let xfs = [&b"XFSB"[..], &4096_u32.to_be_bytes(), &5000_u64.to_be_bytes()].concat();
         assert_eq!(end_by(&xfs), Some(4096 * 5000));

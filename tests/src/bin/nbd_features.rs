@@ -13,7 +13,7 @@ fn main() -> Result<()> {
     if let Some(reason) = missing(&["nbdinfo", "nbdkit", "qemu-nbd"]) {
         bail!("{reason}");
     }
-    let mut cluster = Cluster::start(ClusterOptions::sized(SIZE))?;
+    let mut cluster = Cluster::start(ClusterOptions::dev(SIZE))?;
     let primary = cluster.node(&cluster.wait_primary(SYNC_LIMIT)?)?;
     let mut servers = vec![("blkrepl".to_owned(), features(primary.unix()?)?)];
     let scratch = scratch_dir()?;

@@ -87,28 +87,3 @@ impl Drop for Device {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::os::unix::fs::FileExt;
-
-    #[test]
-    fn a_block_device_fails_as_its_disk_is_told() {
-        if let Some(reason) = unavailable() {
-            crate::report::skipped("disk::device", &reason);
-            return;
-        }
-        let dir = tempfile::tempdir().unwrap();
-        let device = Device::new(dir.path(), "d", 1 << 20, 1).unwrap();
-        let file = fs::File::options().read(true).write(true).open(device.path()).unwrap();
-        file.write_all_at(&[5; 8192], 0).unwrap();
-        file.sync_all().unwrap();
-        assert!(device.disk().counts().flushes > 0, "a flush of the device reaches its disk");
-        device.disk().set(Sickness { flushes: true, ..Default::default() });
-        file.write_all_at(&[6; 4096], 0).unwrap();
-        assert!(file.sync_all().is_err());
-        device.disk().set(Sickness::default());
-        drop(file);
-    }
-}

@@ -4,17 +4,17 @@
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::claims;
 use crate::proc::{self, run_ok};
 use crate::wait::wait_until;
 
 const STEP_LIMIT: Duration = Duration::from_secs(20);
-/// Numbers of loop devices from here on are not given out by `losetup --find`.
-const NUMBER_MIN: u32 = 1000;
+/// Numbers of loop devices far above those that `losetup --find` makes.
+const NUMBERS: std::ops::Range<u32> = 1000..600_000;
 
 /// A disk: a file, and the loop device that shows it, if one does. The device goes when this is dropped.
 pub struct LoopDisk {
@@ -34,12 +34,12 @@ impl LoopDisk {
         proc::missing(&["losetup"]).or(missing)
     }
 
-    /// A disk of `len` bytes that reads as zeroes, under a number that no test has had; its file lies in `dir`.
+    /// A disk of `len` bytes that reads as zeroes, under a number that no other test has; its file lies in `dir`.
     ///
     /// # Errors
     /// Where a step fails.
     pub fn new(dir: &Path, name: &str, len: u64) -> Result<Self> {
-        Self::numbered(dir, name, len, Self::new_number())
+        Self::numbered(dir, name, len, Self::new_number()?)
     }
 
     /// The same under this number.
@@ -54,11 +54,13 @@ impl LoopDisk {
         Ok(disk)
     }
 
-    /// A number that no test has had.
-    #[must_use]
-    pub fn new_number() -> u32 {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        NUMBER_MIN + std::process::id() % 10_000 * 64 + NEXT.fetch_add(1, Ordering::Relaxed)
+    /// A number that no other test has.
+    ///
+    /// # Errors
+    /// If all are taken.
+    pub fn new_number() -> Result<u32> {
+        let is_unbound = |number| !Path::new(&format!("/sys/block/loop{number}/loop")).exists();
+        claims::number("loop device", NUMBERS, is_unbound)
     }
 
     /// Shows it under this number.

@@ -54,7 +54,7 @@ pub struct Arena {
 }
 
 fn options() -> ClusterOptions {
-    ClusterOptions { lease_ms: Some(LEASE_MS), ..ClusterOptions::by_hand(SIZE, 2) }
+    ClusterOptions { lease_ms: Some(LEASE_MS), ..ClusterOptions::sized(SIZE) }
 }
 
 /// Three replicas and no witness.
@@ -80,9 +80,10 @@ impl Arena {
         Self::linked(three(), seed)
     }
 
+    /// Only a list of founders gives each way between two nodes an address of its own.
     fn linked(options: ClusterOptions, seed: u64) -> Result<(Self, Cluster)> {
         let mut arena = Self::default();
-        let cluster = Cluster::prepare_wired(options, |plans| {
+        let cluster = Cluster::prepare_wired(options.listed(), |plans| {
             arena.links = proxies(plans, seed)?;
             Ok(())
         })?;

@@ -5,8 +5,8 @@
 //! of this worker are in order. A finding ends the worker at once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::history::{Access, HistoryOp};
@@ -19,18 +19,40 @@ use crate::client::{Answer, Link, LinkError, Request};
 /// Longest time to find a primary that accepts us.
 const RECONNECT_LIMIT: Duration = Duration::from_secs(180);
 
+/// A load runs at its full rate while its test waits for it and for this long afterwards, which is when faults strike.
+const FULL_RATE_FOR: Duration = Duration::from_millis(300);
+/// Least pause at other times. The tests beside it need the processors, too.
+const PAUSE_AT_EASE: Duration = Duration::from_millis(10);
+
 /// What all workers have in common.
 pub(super) struct Shared {
     pub(super) pattern: Pattern,
     ticks: AtomicU64,
     numbers: AtomicU64,
     flushed_before: AtomicU64,
+    /// When the test last waited for the load.
+    watched: Mutex<Instant>,
 }
 
 impl Shared {
     pub(super) fn new(pattern: Pattern) -> Self {
         let one = || AtomicU64::new(1);
-        Self { pattern, ticks: one(), numbers: one(), flushed_before: AtomicU64::new(0) }
+        Self {
+            pattern,
+            ticks: one(),
+            numbers: one(),
+            flushed_before: AtomicU64::new(0),
+            watched: Mutex::new(Instant::now()),
+        }
+    }
+
+    fn watched(&self) -> MutexGuard<'_, Instant> {
+        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has the load run at its full rate for a while.
+    pub(super) fn watch(&self) {
+        *self.watched() = Instant::now();
     }
 
     /// The next moment; no two are equal.
@@ -190,7 +212,12 @@ impl Worker {
             let answer = link.next(self.options.answer_limit).map_err(Trouble::from)?;
             self.on_answer(answer)?;
             if !stopping && !self.options.pause.is_zero() {
-                std::thread::sleep(self.options.pause);
+                let is_at_ease = self.options.eases && self.shared.watched().elapsed() > FULL_RATE_FOR;
+                std::thread::sleep(self.options.pause.max(if is_at_ease {
+                    PAUSE_AT_EASE
+                } else {
+                    Duration::ZERO
+                }));
             }
         }
     }

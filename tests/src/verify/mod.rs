@@ -23,8 +23,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
-use crate::bits::fresh_seed;
 use crate::client::{Link, LinkError};
+use crate::depth;
 use crate::wait::wait_until;
 use history::{Access, HistoryOp};
 use load::{Shared, Worker, WorkerEnd};
@@ -52,6 +52,8 @@ pub struct VerifierOptions {
     pub request_units_max: u64,
     /// Pause of a worker between requests, to make a mild load.
     pub pause: Duration,
+    /// Whether a load with a pause slows down while its test does not wait for it. Not in long runs.
+    pub eases: bool,
     /// Longest wait for one answer on a connection that looks alive; then it is reset and replayed.
     pub answer_limit: Duration,
     /// Longest time for connecting to one node.
@@ -61,7 +63,7 @@ pub struct VerifierOptions {
 impl Default for VerifierOptions {
     fn default() -> Self {
         Self {
-            seed: fresh_seed(),
+            seed: depth::seed(),
             workers: 4,
             depth: 8,
             unit_len: 4096,
@@ -70,6 +72,7 @@ impl Default for VerifierOptions {
             offset: 0,
             request_units_max: 16,
             pause: Duration::from_micros(200),
+            eases: depth::rounds(1) == 1,
             answer_limit: Duration::from_secs(40),
             connect_limit: Duration::from_secs(5),
         }
@@ -132,7 +135,7 @@ impl Verifier {
     /// A verifier of an area that was never written (reads as zeroes).
     #[must_use]
     pub fn new(targets: Vec<String>, options: VerifierOptions) -> Self {
-        let shared = Arc::new(Shared::new(Pattern::new(options.seed, options.unit_len)));
+        let shared = Arc::new(Shared::new(Pattern::new(options.seed ^ options.offset, options.unit_len)));
         let model = vec![UnitModel::default(); usize::try_from(options.private_units).unwrap_or(0)];
         let models = vec![model; usize::try_from(options.workers).unwrap_or(0)];
         let base = vec![Value::Zero; usize::try_from(options.shared_units).unwrap_or(0)];
@@ -145,6 +148,7 @@ impl Verifier {
         let stop = Arc::new(AtomicBool::new(false));
         let acked = Arc::new(AtomicU64::new(0));
         self.rounds += 1;
+        self.shared.watch();
         let mut threads = Vec::new();
         for (index, models) in self.models.iter_mut().enumerate() {
             let worker = Worker::new(
@@ -268,6 +272,7 @@ impl Running<'_> {
     pub fn wait_progress(&self, more: u64, limit: Duration) -> Result<()> {
         let goal = self.acked() + more;
         wait_until(&format!("{more} more acknowledged requests"), limit, || {
+            self.verifier.shared.watch();
             self.acked() >= goal || self.threads.iter().any(std::thread::JoinHandle::is_finished)
         })?;
         // A worker that ended by itself has a finding; stop() tells it.

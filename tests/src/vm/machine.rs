@@ -65,13 +65,19 @@ impl Machine {
         }
     }
 
-    /// Ends all of its processes at once, and waits until none of them runs.
-    pub(super) fn kill(&mut self) -> Result<()> {
+    /// Ends all of its processes at once.
+    pub(super) fn send_kill(&mut self) -> Result<()> {
         // Its first process is not reaped before, so the group's number is nobody else's.
         if self.exited()?.is_none() {
             let group = Pid::from_child(&self.child);
             kill_process_group(group, Signal::KILL).context("kill a machine")?;
         }
+        Ok(())
+    }
+
+    /// The same, and waits until none of them runs.
+    pub(super) fn kill(&mut self) -> Result<()> {
+        self.send_kill()?;
         self.wait(KILL_LIMIT)?;
         let (group, deadline) = (self.child.id(), Instant::now() + KILL_LIMIT);
         while group_runs(group) {

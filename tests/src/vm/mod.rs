@@ -2,7 +2,8 @@
 //! PostgreSQL, DRBD. Each boots the same root file system (`tests/vm/build`) under an overlay of its own.
 //!
 //! Commands run as root. The directory [`Vm::share`] is `/host` in the machine, and `/host/bin` is first in its PATH.
-//! A machine has its loopback interface and no other network. Its kernel's log goes to [`Vm::console`], what
+//! A machine has its loopback interface, and a card only if it has [ports](VmOptions::ports).
+//! Its kernel's log goes to [`Vm::console`], what
 //! programs write to `/dev/vm-log` to [`Vm::log`], both at once, so that they are there after a crash.
 //!
 //! Disks and the overlay outlive cuts of power; dropping the [`Vm`] ends the machine and removes all. Nothing of
@@ -39,6 +40,10 @@ pub const BOOT_LIMIT: Duration = Duration::from_secs(180);
 pub const COMMAND_LIMIT: Duration = Duration::from_secs(180);
 /// Longest time of a clean end.
 pub const SHUT_DOWN_LIMIT: Duration = Duration::from_secs(90);
+/// The address that the card of a machine with ports has to get.
+pub const GUEST_ADDRESS: &str = "10.0.2.15";
+/// Where such a machine finds our loopback.
+pub const HOST_ADDRESS: &str = "10.0.2.2";
 /// What a machine may need beyond a command's limit to tell its end.
 const GRACE: Duration = Duration::from_secs(30);
 const STEP_LIMIT: Duration = Duration::from_secs(60);
@@ -239,6 +244,16 @@ impl Vm {
             }
             std::thread::sleep(POLL);
         }
+    }
+
+    /// Cuts the power of several machines, as nearly at once as can be: none runs any more when the first disk loses
+    /// what was not flushed.
+    ///
+    /// # Errors
+    /// If one of them is off.
+    pub fn cut_power_of_all(machines: &mut [&mut Self]) -> Result<()> {
+        machines.iter().try_for_each(|vm| vm.machine()?.send_kill())?;
+        machines.iter_mut().try_for_each(|vm| vm.cut_power())
     }
 
     /// Cuts its power: all of it ends at once, and disks with a volatile cache lose what was not flushed.

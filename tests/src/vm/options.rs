@@ -58,13 +58,23 @@ pub struct VmOptions {
     pub disks: Vec<(u64, DiskKind)>,
     /// More words for its kernel's command line.
     pub words: Vec<String>,
+    /// Ports of our loopback that lead to the same ports of the machine; qemu only. With any, it has a network card.
+    pub ports: Vec<u16>,
 }
 
 impl VmOptions {
     /// A machine with a quick boot, 1 GiB of memory, two processors and no further disks.
     #[must_use]
     pub fn new(kind: Kind) -> Self {
-        Self { kind, init: Init::Quick, memory_mib: 1024, cpus: 2, disks: Vec::new(), words: Vec::new() }
+        Self {
+            kind,
+            init: Init::Quick,
+            memory_mib: 1024,
+            cpus: 2,
+            disks: Vec::new(),
+            words: Vec::new(),
+            ports: Vec::new(),
+        }
     }
 
     /// With systemd.

@@ -1,5 +1,6 @@
 //! The command that runs a machine under qemu.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -7,14 +8,26 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::image::Image;
-use super::{Drive, Files, VmOptions};
-use crate::guest::accelerators;
+use super::{Drive, Files, GUEST_ADDRESS, VmOptions};
 use crate::proc::run;
 
 /// Second and third serial line of the machine; the first is its console.
 pub(super) const REQUESTS: &str = "ttyS1";
 pub(super) const LOG: &str = "ttyS2";
 const STEP_LIMIT: Duration = Duration::from_secs(60);
+
+/// What qemu is to run a guest with, best first. Emulated throughout where the processor has no virtualisation of its
+/// own: a /dev/kvm without it may be there and not work.
+fn accelerators() -> &'static [&'static str] {
+    if has_virtualisation() { &["kvm", "tcg"] } else { &["tcg"] }
+}
+
+fn has_virtualisation() -> bool {
+    let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let able =
+        cpu.lines().any(|line| line.starts_with("flags") && (line.contains(" vmx") || line.contains(" svm")));
+    able && fs::File::options().read(true).write(true).open("/dev/kvm").is_ok()
+}
 
 fn overlay(dir: &Path) -> PathBuf {
     dir.join("root.qcow2")
@@ -64,6 +77,13 @@ pub(super) fn command(
             }
         });
         command.args(["-device", &format!("virtio-blk-pci,drive=d{index},write-cache=on")]);
+    }
+    if !options.ports.is_empty() {
+        let forward = |port| format!(",hostfwd=tcp:127.0.0.1:{port}-{GUEST_ADDRESS}:{port}");
+        command
+            .arg("-netdev")
+            .arg(format!("user,id=n0,ipv6=off{}", options.ports.iter().map(forward).collect::<String>()));
+        command.args(["-device", "virtio-net-pci,netdev=n0,romfile="]);
     }
     command.args(["-device", "virtio-rng-pci", "-virtfs"]);
     command.arg(format!(

@@ -1,15 +1,14 @@
 //! The command that runs a machine as Linux as a program.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
 use super::image::Image;
 use super::{Drive, Files, VmOptions};
+use crate::claims::Claim;
 
 /// First and second serial line of the machine.
 pub(super) const REQUESTS: &str = "ttyS0";
@@ -28,33 +27,31 @@ pub(super) fn overlay(dir: &Path) -> PathBuf {
     dir.join("root.cow")
 }
 
-/// How many of this process's machines have each processor.
-static TAKEN: Mutex<BTreeMap<usize, u32>> = Mutex::new(BTreeMap::new());
+/// Most machines on one processor.
+const MACHINES_MAX: u32 = 64;
 
 /// The processor that a machine runs on, of those that this process may use the one with the fewest machines. A
 /// machine's kernel and its programs are processes that take turns: each system call of a program is two changes from
 /// one to the other. Between two processors each of them wakes an idle one, which under a hypervisor costs many times
 /// the call.
-pub(super) struct Processor(usize);
+pub(super) struct Processor {
+    number: usize,
+    _claim: Claim,
+}
 
 impl Processor {
     pub(super) fn take() -> Result<Self> {
-        let allowed = sched_getaffinity(None).context("ask for the processors of this process")?;
-        let mut taken = TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
-        let usable = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
-        let free = usable.min_by_key(|cpu| taken.get(cpu).copied().unwrap_or(0));
-        let free = free.context("this process may use no processor")?;
-        *taken.entry(free).or_default() += 1;
-        Ok(Self(free))
+        Self::take_as("processor")
     }
-}
 
-impl Drop for Processor {
-    fn drop(&mut self) {
-        let mut taken = TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = taken.get_mut(&self.0) {
-            *count -= 1;
-        }
+    fn take_as(kind: &str) -> Result<Self> {
+        let allowed = sched_getaffinity(None).context("ask for the processors of this process")?;
+        let usable = || (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
+        let mut places = (0..MACHINES_MAX).flat_map(|place| usable().map(move |number| (number, place)));
+        let take = |(number, place)| {
+            Some(Self { number, _claim: Claim::take(&format!("{kind}/{number}/{place}"))? })
+        };
+        places.find_map(take).context("all processors have too many machines")
     }
 }
 
@@ -72,7 +69,7 @@ pub(super) fn command(
     let mut command = Command::new("sh");
     command.args(["-c", "exec \"$@\" 3>>\"$0\""]).arg(&files.log);
     if let Some(processor) = processor {
-        command.args(["taskset", "--cpu-list", &processor.0.to_string()]);
+        command.args(["taskset", "--cpu-list", &processor.number.to_string()]);
     }
     command.arg(program);
     command.env("LD_PRELOAD", preload);
@@ -98,12 +95,13 @@ mod tests {
 
     #[test]
     fn machines_are_spread_over_the_processors() {
-        // No other test of this program has a machine.
+        // Not among the real machines of other tests.
+        let take = || Processor::take_as(&format!("processor of {}", std::process::id())).unwrap();
         let allowed = sched_getaffinity(None).unwrap();
         let usable: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).collect();
-        let mut all: Vec<Processor> = usable.iter().map(|_| Processor::take().unwrap()).collect();
-        assert_eq!(all.iter().map(|processor| processor.0).collect::<Vec<_>>(), usable);
-        let last = all.pop().map(|processor| processor.0);
-        assert_eq!(Some(Processor::take().unwrap().0), last);
+        let mut all: Vec<Processor> = usable.iter().map(|_| take()).collect();
+        assert_eq!(all.iter().map(|processor| processor.number).collect::<Vec<_>>(), usable);
+        let last = all.pop().map(|processor| processor.number);
+        assert_eq!(Some(take().number), last);
     }
 }

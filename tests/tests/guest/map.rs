@@ -1,6 +1,6 @@
 //! `blkrepl map` on a real kernel's /dev/nbdN, with a file system and databases on it: the primary is killed, moved,
 //! restarted, the keeper is killed, power is cut, the volume grows. File system and databases see pauses, no error;
-//! nothing that was reported is lost. `VM_ROUNDS` says how often each is done (1), `VM_KIND=qemu` has it done by an
+//! nothing that was reported is lost. `VM_KIND=qemu` has it done by an
 //! emulated machine with two processors. Skipped where machines cannot be booted.
 
 use std::fs;
@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_tests::binary::blkrepl;
-use blkrepl_tests::bits::{Random, fresh_seed};
+use blkrepl_tests::bits::Random;
+use blkrepl_tests::depth;
 use blkrepl_tests::evidence::keep_tree;
 use blkrepl_tests::report::{human, measured, skipped, step};
 use blkrepl_tests::scenario::fail;
@@ -26,7 +27,7 @@ const DISK: u64 = 2 << 30;
 const MEMORY_MIB: u32 = 1536;
 
 fn rounds() -> u32 {
-    std::env::var("VM_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(1)
+    depth::rounds(1).try_into().unwrap_or(u32::MAX)
 }
 
 fn kind() -> Kind {
@@ -136,7 +137,7 @@ fn reported(log: &Path) -> u64 {
 
 /// Cuts the power of one machine in each round, as `cut` does it with chance; what it says of that is told.
 fn cuts_of_power(name: &str, cut: impl Fn(&mut Vm, u32, &mut Random) -> Result<String>) {
-    let seed = fresh_seed();
+    let seed = depth::seed();
     with_machine(name, |vm| {
         step(name, &format!("seed {seed}"));
         let mut random = Random::new(seed);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use blkrepl_nbd::{ClientOptions, NbdUri, list_exports};
 use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::claims::free_ports;
 use blkrepl_tests::wait::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -22,8 +23,8 @@ const AS_A_MANAGER: &str = r#"exec 3<&0 </dev/null; LISTEN_PID=$$; export LISTEN
 
 /// A cluster of one node, which has a store but has never run.
 fn node(dir: &Path) -> PathBuf {
-    let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let listen = format!("control = \"{}\"\npeer = \"{}\"\n", free(), free());
+    let [control, peer] = free_ports().unwrap();
+    let listen = format!("control = \"127.0.0.1:{control}\"\npeer = \"127.0.0.1:{peer}\"\n");
     let config = dir.join("node.toml");
     let me = "id = 1\nname = \"n1\"\nkind = \"data\"\n";
     fs::write(&config, format!("[node]\n{me}[listen]\n{listen}[[cluster]]\n{me}{listen}")).unwrap();

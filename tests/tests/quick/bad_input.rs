@@ -1,5 +1,5 @@
 //! Wrong input and a hostile environment: each gets an error that names file, key, address or peer and
-//! the next step, and loses nothing. What concerns data and metadata on disk is in `bad_disk.rs`.
+//! the next step, and loses nothing. What concerns data and metadata on disk is in `system::bad_disk`.
 
 use std::fs;
 use std::net::TcpListener;
@@ -12,7 +12,7 @@ use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::proc::{refused, run};
 use blkrepl_tests::verify::connect_any;
-use blkrepl_tests::wait::{wait_for, wait_until};
+use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, scenario, with_cluster};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -23,7 +23,7 @@ const REFUSAL: Duration = Duration::from_secs(15);
 
 #[test]
 fn a_bad_config_is_refused_by_file_line_and_key() {
-    let make = || Cluster::prepare(ClusterOptions::by_hand(SIZE, 2));
+    let make = || Cluster::prepare(ClusterOptions::plain(SIZE, 2));
     scenario("bad_config", make, |cluster| {
         let config = cluster.node("n1")?.config;
         let good = fs::read_to_string(&config)?;
@@ -59,7 +59,7 @@ fn a_bad_config_is_refused_by_file_line_and_key() {
 
 #[test]
 fn init_does_not_overwrite_a_store() {
-    with_cluster("init_twice", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("init_twice", ClusterOptions::sized(SIZE).listed(), |cluster| {
         cluster.stop()?;
         let config = cluster.node("n1")?.config;
         let done = cluster.command(&["init".as_ref(), "--config".as_ref(), config.as_os_str()])?;
@@ -71,7 +71,7 @@ fn init_does_not_overwrite_a_store() {
 
 #[test]
 fn a_port_in_use_is_named() {
-    with_cluster("port_in_use", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("port_in_use", ClusterOptions::sized(SIZE), |cluster| {
         let node = cluster.node("n2")?;
         let text = fs::read_to_string(&node.config)?;
         let config: toml::Table = toml::from_str(&text)?;
@@ -90,7 +90,7 @@ fn a_port_in_use_is_named() {
 
 #[test]
 fn a_second_daemon_on_a_directory_is_locked_out() {
-    with_cluster("second_daemon", ClusterOptions::sized(SIZE), |cluster| {
+    with_cluster("second_daemon", ClusterOptions::dev(SIZE), |cluster| {
         let before = cluster.volume_status()?;
         let mut link = connect_any(&cluster.targets()?, FAILOVER_LIMIT)?;
         link.write(0, &[0x11; 4096])?;
@@ -109,41 +109,10 @@ fn a_second_daemon_on_a_directory_is_locked_out() {
     });
 }
 
-#[test]
-fn a_kernel_that_forbids_io_uring_is_explained() {
-    with_cluster("no_io_uring", ClusterOptions::by_hand(SIZE, 2), |cluster| {
-        let node = cluster.secondary()?;
-        let mut link = connect_any(&cluster.targets()?, FAILOVER_LIMIT)?;
-        link.write(0, &[0x11; 4096])?;
-        cluster.kill(&node)?;
-        link.write(4096, &[0x22; 4096])?;
-        cluster.restart_under(&node, Path::new(env!("CARGO_BIN_EXE_no_io_uring")))?;
-        // Either the whole node refuses to start, or it runs and reports its replica as failed; in both
-        // cases the text names the switch.
-        wait_until("the reason in the node's log", FAILOVER_LIMIT, || {
-            let log = cluster.log(&node);
-            log.contains("io_uring") && log.contains("kernel.io_uring_disabled")
-        })
-        .with_context(|| format!("log of {node}: {}", cluster.log(&node)))?;
-        ensure!(!cluster.log(&node).contains("panicked"), "a panic is no error: {}", cluster.log(&node));
-        if cluster.runs(&node)? {
-            let status = cluster.status_of(&node)?;
-            let replica = status.volume(cluster.volume())?.replica(&node)?.clone();
-            ensure!(replica.state == "failed", "{node} is {}", replica.state);
-            cluster.signal(&node, Signal::KILL)?;
-        }
-        ensure!(link.read(4096, 4096)? == [0x22; 4096], "the primary does not serve on");
-        wait_until("the end of the node", FAILOVER_LIMIT, || !cluster.runs(&node).unwrap_or(true))?;
-        cluster.restart(&node)?;
-        cluster.wait_in_sync(SYNC_LIMIT)?;
-        cluster.compare_replicas()
-    });
-}
-
 /// What is refused has no effect, also where only one of several changes is.
 #[test]
 fn of_changes_that_are_asked_for_together_all_are_made_or_none() {
-    with_cluster("together", ClusterOptions::by_hand(64 << 20, 2), |cluster| {
+    with_cluster("together", ClusterOptions::sized(64 << 20), |cluster| {
         let before = cluster.volume_status()?.more;
         let asked = ["volume", "set", "vol0", "--sharing", "shared", "--peer-timeout", "1"];
         refused(&cluster.cli("n1", &asked)?, &["peer_timeout"])?;
@@ -165,7 +134,7 @@ fn of_changes_that_are_asked_for_together_all_are_made_or_none() {
 /// What programs branch on: each kind comes with the refusal that its name says.
 #[test]
 fn a_refusal_has_its_kind_with_json() {
-    with_cluster("refusal_kinds", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("refusal_kinds", ClusterOptions::sized(SIZE), |cluster| {
         let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
         let check = |cluster: &Cluster, node: &str, asked: &str, kind: &str| {
             let args: Vec<&str> = asked.split_whitespace().chain(["--json"]).collect();
@@ -212,7 +181,7 @@ fn a_creation_that_ended_uncertain_is_repeated_by_the_steps_that_its_refusals_na
         witness: false,
         create_volume: false,
         lease_ms: Some(20_000),
-        ..ClusterOptions::by_hand(SIZE, 3)
+        ..ClusterOptions::with_data_nodes(SIZE, 3)
     };
     scenario(
         "uncertain_creation",

@@ -1,6 +1,6 @@
 //! kill -9 of the primary, of the secondary, of the witness, each under a verifying write load: no
 //! acknowledged write lost, no torn block, replicas byte-identical after resync, the former primary
-//! stays secondary. Rounds from `ROUNDS` (6 by default; `tests/run --rounds 100`).
+//! stays secondary.
 //!
 //! The lease is short, so that many rounds fit into a run; the bench `failover` has the default timing.
 
@@ -10,15 +10,11 @@ use anyhow::{Result, ensure};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::report::{human, measured, step};
 use blkrepl_tests::verify::{Verifier, VerifierOptions};
-use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
+use blkrepl_tests::{Cluster, ClusterOptions, depth, with_cluster};
 
 const SIZE: u64 = 64 << 20;
 
-fn rounds() -> u32 {
-    std::env::var("ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(6)
-}
-
-/// Kills the node that `victim` picks, in the middle of a load, `ROUNDS` times.
+/// Kills the node that `victim` picks, in the middle of a load, round after round.
 fn kill_rounds(name: &str, options: ClusterOptions, victim: fn(&Cluster) -> Result<String>) {
     with_cluster(name, options, |cluster| {
         let area = VerifierOptions { unit_len: 4096, ..Default::default() };
@@ -31,7 +27,7 @@ fn kill_rounds(name: &str, options: ClusterOptions, victim: fn(&Cluster) -> Resu
         };
         let mut verifiers =
             [Verifier::new(cluster.targets()?, area), Verifier::new(cluster.targets()?, partial)];
-        for round in 1..=rounds() {
+        for round in 1..=depth::rounds(6) {
             one_round(name, cluster, &mut verifiers, victim(cluster)?)
                 .map_err(|reason| reason.context(format!("round {round}")))?;
         }

@@ -3,7 +3,6 @@
 
 mod activation;
 mod bad_input;
-mod conformance;
 mod example_config;
 mod kills;
 mod pause;
@@ -12,5 +11,6 @@ mod rejoin;
 mod replace;
 mod resize;
 mod roles;
+mod stored;
 mod three_replicas;
 mod tidy;

@@ -19,7 +19,7 @@ const BLOCK: u64 = 4096;
 /// What the last resync into `node` moved, by the event that the primary recorded.
 fn moved_bytes(cluster: &Cluster, primary: &str, node: &str) -> Result<u64> {
     wait_for("the event that ends the resync", Duration::from_secs(5), || {
-        let events = cluster.events(primary)?;
+        let events = cluster.volume_events(primary)?;
         let last = events.iter().rev().find(|e| e["kind"] == "resync_finished" && e["data"]["peer"] == node);
         let last = last.ok_or_else(|| anyhow!("{primary} has no resync_finished for {node}"))?;
         numbers_named(last, "moved_bytes").pop().ok_or_else(|| anyhow!("no moved_bytes in {last}"))

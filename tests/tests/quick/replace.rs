@@ -1,20 +1,16 @@
 //! A cluster that changes while it serves: machines join, are replaced for good, are drained and leave; replicas come
 //! and go.
 
-use std::net::TcpListener;
-use std::time::Duration;
-
 use anyhow::{Context, anyhow, ensure};
-use blkrepl_tests::cluster::{FAILOVER_LIMIT, STOP_LIMIT, SYNC_LIMIT};
-use blkrepl_tests::fleet::{SIZE, VOLUME, with_fleet};
-use blkrepl_tests::report::{human, measured, skipped_part};
-use blkrepl_tests::status::Status;
+use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::fleet::{Fleet, SIZE, VOLUME, with_fleet};
+use blkrepl_tests::neighbours;
+use blkrepl_tests::proc::refused;
+use blkrepl_tests::report::{human, measured};
+use blkrepl_tests::status::{Status, VolumeStatus};
 use blkrepl_tests::verify::{Verifier, VerifierOptions, connect_any};
 use blkrepl_tests::wait::{self, wait_for};
 use rustix::process::Signal;
-
-/// The longest pause of a client while nothing fails.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 fn names(status: &Status) -> Vec<&str> {
     status.nodes.iter().filter_map(|node| node["name"].as_str()).collect()
@@ -30,16 +26,18 @@ fn one_server_becomes_three_and_none_of_them_is_left_in_the_end() {
         let load = verifier.start();
         load.wait_progress(200, FAILOVER_LIMIT)?;
         fleet.join("db2", "db1", &[])?;
-        fleet.ask("db1", &["volume", "add-replica", VOLUME, "--on", "db2"])?.ok()?;
+        fleet.spread("db1", "db2")?;
         fleet.join("wit3", "db1", &["--witness"])?;
         load.wait_progress(200, FAILOVER_LIMIT)?;
         let grown = load.stop()?;
         measured("replace", &format!("clients stalled {} while machines joined", human(grown.stall_max)));
+        // Either would have been a pause, though nothing failed.
         ensure!(
-            grown.stall_max < PAUSE_MAX,
-            "clients waited for {:?} though nothing failed",
-            grown.stall_max
+            grown.connects == VerifierOptions::default().workers,
+            "clients had to connect again: {grown:?}"
         );
+        let events = fleet.ask("db1", &["events", "--json"])?.ok()?.stdout;
+        ensure!(!events.contains("lease_lost"), "db1 has lost its lease: {events}");
 
         let load = verifier.start();
         for (old, new, asked, kind) in [
@@ -60,7 +58,7 @@ fn one_server_becomes_three_and_none_of_them_is_left_in_the_end() {
         ensure!(names(&status) == ["db4", "wit6", "db5"], "nodes are {:?}", names(&status));
         let voters = status.nodes.iter().filter(|node| node["votes"] == true).count();
         ensure!(voters == 3, "{voters} nodes vote");
-        wait_for("both copies in sync", SYNC_LIMIT, || fleet.status("db5")?.volume(VOLUME)?.all_in_sync())?;
+        fleet.wait_whole("db5")?;
         verifier.verify()?;
         fleet.compare("db4", "db5")
     });
@@ -70,11 +68,7 @@ fn one_server_becomes_three_and_none_of_them_is_left_in_the_end() {
 #[test]
 fn all_three_machines_get_new_addresses_one_after_the_other() {
     with_fleet("new_addresses", |fleet| {
-        fleet.found("db1")?;
-        fleet.join("db2", "db1", &[])?;
-        fleet.ask("db1", &["volume", "add-replica", VOLUME, "--on", "db2"])?.ok()?;
-        fleet.join("wit3", "db1", &["--witness"])?;
-        fleet.wait_whole("db1")?;
+        fleet.found_three()?;
         let mut verifier = Verifier::new(fleet.targets(&["db1", "db2"]), VerifierOptions::default());
         let load = verifier.start();
         for (node, asked) in [("db1", "db2"), ("wit3", "db1"), ("db2", "db1")] {
@@ -96,11 +90,7 @@ fn all_three_machines_get_new_addresses_one_after_the_other() {
         // Whoever starts again finds the others where they are now, and takes over from one that dies.
         let load = verifier.start();
         let primary = fleet.status("wit3")?.volume(VOLUME)?.primary.clone().context("no primary")?;
-        fleet
-            .running
-            .remove(&primary)
-            .ok_or_else(|| anyhow!("{primary} does not run"))?
-            .end(Signal::KILL, STOP_LIMIT)?;
+        fleet.end(&primary, Signal::KILL)?;
         load.wait_progress(200, FAILOVER_LIMIT)?;
         fleet.serve(&primary)?;
         fleet.wait_whole("wit3")?;
@@ -120,7 +110,7 @@ fn a_node_is_drained_and_removed_and_told_so_when_it_comes_back() {
         ensure!(last.code() == 1 && last.stderr.contains("last good copy"), "{}", last.text());
         let alive = fleet.ask("db2", &["node", "remove", "db1", "--lost"])?;
         ensure!(alive.code() == 1 && alive.stderr.contains("db1 answers"), "{}", alive.text());
-        fleet.ask("db1", &["volume", "add-replica", VOLUME, "--on", "db2"])?.ok()?;
+        fleet.spread("db1", "db2")?;
 
         let mut verifier = Verifier::new(fleet.targets(&["db1", "db2"]), VerifierOptions::default());
         let load = verifier.start();
@@ -133,11 +123,7 @@ fn a_node_is_drained_and_removed_and_told_so_when_it_comes_back() {
         load.wait_progress(200, FAILOVER_LIMIT)?;
 
         // It is away while it is removed.
-        fleet
-            .running
-            .remove("db1")
-            .ok_or_else(|| anyhow!("db1 does not run"))?
-            .end(Signal::TERM, STOP_LIMIT)?;
+        fleet.end("db1", Signal::TERM)?;
         let two = fleet.ask("db2", &["node", "remove", "db1", "--lost"])?.ok()?;
         ensure!(two.stdout.contains("has two nodes"), "{}", two.text());
         load.stop()?;
@@ -153,37 +139,53 @@ fn a_node_is_drained_and_removed_and_told_so_when_it_comes_back() {
     });
 }
 
-/// Its 8 bitmap slots are no limit.
 #[test]
-fn a_volume_gets_its_replicas_replaced_a_hundred_times() {
-    with_fleet("hundred_replicas", |fleet| {
-        fleet.found("db1")?;
-        fleet.join("db2", "db1", &[])?;
-        fleet.join("db3", "db1", &[])?;
-        let mut link = connect_any(&fleet.targets(&["db1"]), FAILOVER_LIMIT)?;
-        let (mut first, mut last) = (Duration::ZERO, Duration::ZERO);
-        for round in 0..100u64 {
-            let (new, old) = if round % 2 == 0 { ("db2", "db3") } else { ("db3", "db2") };
-            link.write(round % 64 * 4096, &[round as u8; 4096])?;
-            let begun = std::time::Instant::now();
-            fleet.ask("db1", &["volume", "add-replica", VOLUME, "--on", new])?.ok()?;
-            fleet.ask("db1", &["volume", "remove-replica", VOLUME, "--on", old])?.ok()?;
-            last = begun.elapsed();
-            if round == 0 {
-                first = last;
-            }
-            wait::wait_until("the old files to go", SYNC_LIMIT, || {
-                !fleet.home(old).join(format!("{VOLUME}.data")).exists()
-            })?;
+fn a_node_with_five_volumes_is_drained_replaced_and_removed_each_by_one_command() {
+    with_fleet("five_volumes", |fleet| {
+        fleet.found_three()?;
+        let must = |fleet: &Fleet, line: &str| fleet.ask("wit3", &line.split(' ').collect::<Vec<_>>())?.ok();
+        must(fleet, "volume create x --size 1MiB --replicas db1,db2")?;
+        must(fleet, "volume create y --size 5MiB --replicas db1,db2")?;
+        // All five have their primary there, and their replicas on these.
+        let all_are = |fleet: &Fleet, primary: &str, replicas: &[&str]| {
+            let volumes = fleet.status(primary)?.volumes;
+            let is_so = |v: &VolumeStatus| {
+                v.primary.as_deref() == Some(primary) && v.replicas.iter().map(|r| &r.node).eq(replicas)
+            };
+            ensure!(volumes.len() == 5 && volumes.iter().all(is_so), "{volumes:#?}");
+            Ok(())
+        };
+        fleet.wait_whole("db1")?;
+        let mut verifier = Verifier::new(fleet.targets(&["db1", "db2", "db4"]), VerifierOptions::default());
+        let load = verifier.start();
+        load.wait_progress(200, FAILOVER_LIMIT)?;
+
+        must(fleet, "node drain db1")?;
+        wait_for("db2 to serve all", FAILOVER_LIMIT, || all_are(fleet, "db2", &["db1", "db2"]))?;
+        must(fleet, "node undrain db1")?;
+        must(fleet, "node drain db2")?;
+        fleet.join("db4", "db1", &[])?;
+        must(fleet, "node replace db1 --by db4")?;
+        wait_for("db4 to serve all", FAILOVER_LIMIT, || all_are(fleet, "db4", &["db2", "db4"]))?;
+        load.wait_progress(200, FAILOVER_LIMIT)?;
+        load.stop()?;
+        fleet.wait_whole("db4")?;
+        fleet.compare("db2", "db4")?;
+
+        // A node that has to stay for one volume keeps its replicas of the others.
+        for place in ["a", "b", "c"] {
+            must(fleet, &format!("volume create {place} --size 1MiB --replicas db4"))?;
+            refused(&fleet.ask("wit3", &["node", "remove", "db4"])?, &["last good copy of volume", place])?;
+            must(fleet, &format!("volume delete {place}"))?;
         }
-        measured(
-            "replace",
-            &format!("the first replica took {}, the hundredth {}", human(first), human(last)),
-        );
-        let most = first * 5 + Duration::from_secs(1);
-        ensure!(last <= most, "the hundredth replica took {last:?}, the first {first:?}");
-        link.flush()?;
-        fleet.compare("db1", "db3")
+        wait_for("all to be as before", FAILOVER_LIMIT, || all_are(fleet, "db4", &["db2", "db4"]))?;
+        let load = verifier.start();
+        must(fleet, "node remove db4")?;
+        wait_for("db2 to be alone", FAILOVER_LIMIT, || all_are(fleet, "db2", &["db2"]))?;
+        load.wait_progress(200, FAILOVER_LIMIT)?;
+        load.stop()?;
+        verifier.verify()?;
+        neighbours::check_served(|volume| connect_any(&fleet.targets_of(volume, &["db2"]), FAILOVER_LIMIT))
     });
 }
 
@@ -209,26 +211,6 @@ fn a_volume_is_deleted_only_when_nobody_uses_it() {
         ensure!(link.read(0, 4096)? == [0; 4096], "the new volume holds the old one's content");
         Ok(())
     });
-}
-
-/// Both who founds a cluster and who joins it.
-#[test]
-fn a_machine_is_set_up_by_its_host_name_or_by_ipv6() {
-    for listen in ["localhost", "[::1]"] {
-        if let Err(error) = TcpListener::bind(format!("{listen}:0")) {
-            skipped_part("replace", &format!("nobody can listen on {listen}: {error}"));
-            continue;
-        }
-        for node in ["db1", "db2"] {
-            with_fleet("listen", |fleet| {
-                fleet.elsewhere = Some((node, listen));
-                fleet.found("db1")?;
-                fleet.join("db2", "db1", &[])?;
-                fleet.ask("db1", &["volume", "add-replica", VOLUME, "--on", "db2"])?.ok()?;
-                Ok(())
-            });
-        }
-    }
 }
 
 #[test]

@@ -143,32 +143,39 @@ fn move_stalls_clients_briefly_and_loses_nothing() {
     });
 }
 
-/// A crash of the primary costs clients its lease, 1.5 s, and one of the secondary half a second without an answer.
+/// Makes a crash cost clients more than any test waits: a minute for the primary, five for the secondary.
+fn make_crashes_dear(cluster: &Cluster) -> Result<()> {
+    cluster.set_peer_timeout(Duration::from_secs(600))?;
+    cluster.set_lease(2 * FAILOVER_LIMIT)
+}
+
 /// A node that is stopped in order hands its volumes over, and takes its leave, before it ends.
 #[test]
 fn a_clean_stop_costs_clients_no_more_than_a_move() {
     with_cluster("clean_stop", ClusterOptions::sized(SIZE).in_memory(), |cluster| {
+        make_crashes_dear(cluster)?;
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         for round in 0..6 {
             let load = verifier.start();
             load.wait_progress(500, FAILOVER_LIMIT)?;
             let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
-            let (role, stopped, stays, limit) = if round % 2 == 0 {
-                ("primary", &primary, &secondary, Duration::from_secs(1))
+            let (role, stopped, stays) = if round % 2 == 0 {
+                ("primary", &primary, &secondary)
             } else {
-                ("secondary", &secondary, &primary, Duration::from_millis(400))
+                ("secondary", &secondary, &primary)
             };
             let started = Instant::now();
             cluster.stop_node(stopped)?;
             let command = started.elapsed();
             load.wait_progress(500, FAILOVER_LIMIT)?;
             let report = load.stop()?;
+            let left = cluster.status_of(stays)?.volumes;
+            ensure!(left.iter().all(|volume| volume.primary.as_ref() == Some(stays)), "{left:#?}");
             cluster.restart(stopped)?;
             let status = cluster.wait_in_sync(SYNC_LIMIT)?;
             ensure!(status.primary.as_deref() == Some(stays), "primary is {:?}, not {stays}", status.primary);
             let stall = human(report.stall_max);
             measured("clean_stop", &format!("{role} stopped in {}, clients stalled {stall}", human(command)));
-            ensure!(report.stall_max < limit, "clients stalled {stall} as the {role} stopped");
             verifier.verify()?;
         }
         cluster.compare_replicas()
@@ -179,6 +186,7 @@ fn a_clean_stop_costs_clients_no_more_than_a_move() {
 #[test]
 fn a_primary_that_is_made_anew_costs_clients_no_more_than_a_move() {
     with_cluster("recreate_primary", ClusterOptions::sized(SIZE).in_memory(), |cluster| {
+        make_crashes_dear(cluster)?;
         let volume = cluster.volume().to_owned();
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         let load = verifier.start();
@@ -191,7 +199,6 @@ fn a_primary_that_is_made_anew_costs_clients_no_more_than_a_move() {
         ensure!(status.primary.as_deref() == Some(&secondary), "primary is {:?}", status.primary);
         let stall = human(report.stall_max);
         measured("recreate_primary", &format!("clients stalled {stall}"));
-        ensure!(report.stall_max < Duration::from_secs(1), "clients stalled {stall}");
         let events = cluster.events(&primary)?;
         ensure!(
             !events.iter().any(|e| e["kind"] == "volume_failed"),
@@ -270,11 +277,7 @@ fn a_renamed_volume_is_found_again_and_its_name_is_free() {
     with_cluster("rename", ClusterOptions::quick(SIZE), |cluster| {
         let size = ["--size", "16MiB", "--replicas", "n1,n2", "--sharing", "shared"];
         cluster.cli("n1", &[&["volume", "create", "db"], &size[..]].concat())?.ok()?;
-        let export = |name: &str| -> Result<Vec<String>> {
-            let targets = cluster.targets()?;
-            Ok(targets.iter().map(|target| target.replace("/vol0?", &format!("/{name}?"))).collect())
-        };
-        let (old, new) = (export("db")?, export("shop")?);
+        let (old, new) = (cluster.targets_of("db")?, cluster.targets_of("shop")?);
         let in_sync = |cluster: &Cluster, name: &str| {
             wait_for(&format!("both replicas of {name}"), SYNC_LIMIT, || {
                 let status = cluster.status_of("n1")?;

@@ -10,7 +10,7 @@ use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
 const SIZE: u64 = 64 << 20;
 
 fn three(lease_ms: u64) -> ClusterOptions {
-    ClusterOptions { witness: false, lease_ms: Some(lease_ms), ..ClusterOptions::by_hand(SIZE, 3) }
+    ClusterOptions { witness: false, lease_ms: Some(lease_ms), ..ClusterOptions::with_data_nodes(SIZE, 3) }
 }
 
 /// A round in which `victim` is killed under load and comes back.

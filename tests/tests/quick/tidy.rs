@@ -72,11 +72,31 @@ impl Source {
         parts.iter().any(test) || parts.first() == Some(&"benches")
     }
 
-    /// Lines before the trailing test module.
+    /// The lines outside of test modules, with their numbers.
     fn production(&self) -> impl Iterator<Item = (usize, &str)> {
-        let end = self.text.find("\n#[cfg(test)]\nmod ").unwrap_or(self.text.len());
-        self.text[..end].lines().enumerate().map(|(index, line)| (index + 1, line))
+        let (mut after_attribute, mut inside) = (false, false);
+        let is_production = move |(_, line): &(usize, &str)| {
+            let was_inside = inside;
+            // `mod tests;` has its lines in another file.
+            inside = if inside {
+                *line != "}"
+            } else {
+                after_attribute && line.contains("mod ") && line.ends_with('{')
+            };
+            after_attribute = line.starts_with("#[cfg(test)]") || after_attribute && line.starts_with("#[");
+            !inside && !was_inside
+        };
+        (1..).zip(self.text.lines()).filter(is_production)
     }
+}
+
+#[test]
+fn only_test_modules_are_left_out_of_production() {
+    let text =
+        "a\n#[cfg(test)]\nmod model;\nb\n#[cfg(test)]\nmod tests {\n    c\n    }\n}\nd\nmod e {\n    f\n}\n";
+    let source = Source { path: PathBuf::new(), text: text.into() };
+    let numbers: Vec<usize> = source.production().map(|(number, _)| number).collect();
+    assert_eq!(numbers, [1, 2, 3, 4, 5, 10, 11, 12, 13]);
 }
 
 fn sources() -> Vec<Source> {
@@ -325,6 +345,7 @@ fn the_top_level_is_the_agreed_one() {
         "tests",
         "docs",
         "README.md",
+        "CHANGELOG.md",
         "SECURITY.md",
         "LICENSE-MIT",
         "LICENSE-APACHE",
@@ -364,7 +385,7 @@ fn the_folders_of_ctl_use_each_other_in_one_direction() {
         let Some(rest) = name.strip_prefix("ctl/src/") else { continue };
         let folder = rest.split(['/', '.']).next().unwrap_or_default();
         let Some(place) = order.iter().position(|name| *name == folder) else { continue };
-        let production = source.text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
+        let production: String = source.production().flat_map(|(_, line)| [line, "\n"]).collect();
         for used in production.split("crate::").skip(1) {
             let used = used.split(|c: char| !c.is_ascii_lowercase()).next().unwrap_or_default();
             uses += 1;

@@ -60,7 +60,7 @@ fn strangers_are_refused_logged_and_counted(cluster: &Cluster) -> Result<()> {
     }
     proc::refused(&ask(cluster, STRANGER, "n1", "events --follow")?, &["uid 54321 may not"])?;
     let status = answer(cluster, ROOT, "n1", "status")?;
-    ensure!(status["volumes"][0]["demoted"] == false, "a refused command was carried out: {status}");
+    ensure!(cluster.volume_status()?.more["demoted"] == false, "a refused command was carried out: {status}");
     ensure!(status["nodes"][0]["refusals"]["admin_denied"] == 19, "refusals are not counted: {status}");
     let logged = cluster.log("n1").matches("uid 54321").count();
     ensure!((1..19).contains(&logged), "19 refusals left {logged} lines in the log");
@@ -168,7 +168,7 @@ fn the_admin_socket_knows_who_calls() {
         return skipped(name, &reason);
     }
     let prepare = || {
-        let cluster = Cluster::prepare(ClusterOptions::by_hand(16 << 20, 2))?;
+        let cluster = Cluster::prepare(ClusterOptions::sized(16 << 20))?;
         fs::set_permissions(cluster.dir(), PermissionsExt::from_mode(0o755))?;
         // Others may be unable to reach the build.
         fs::copy(blkrepl()?, cluster.dir().join("blkrepl"))?;

@@ -1,5 +1,5 @@
 //! Files and disks that have content become volumes in place, and former disks of DRBD's do, which get back what DRBD
-//! needs. DRBD's metadata is made here, as its tools make it; DRBD itself is in `vm_drbd`.
+//! needs. DRBD's metadata is made here, as its tools make it; DRBD itself is in `guest::drbd`.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -24,7 +24,7 @@ const STEP_LIMIT: Duration = Duration::from_secs(30);
 /// Two data nodes and a witness without a volume, and a directory for disks, which outlives them.
 fn with_nodes(name: &str, body: impl FnOnce(&mut Cluster, &Path) -> Result<()>) {
     let scratch = scratch_dir().unwrap_or_else(|reason| panic!("{reason:#}"));
-    let options = ClusterOptions { create_volume: false, ..ClusterOptions::by_hand(SIZE, 2) };
+    let options = ClusterOptions { create_volume: false, ..ClusterOptions::sized(SIZE) };
     scenario(
         name,
         || Cluster::prepare(options),
@@ -64,7 +64,7 @@ fn told(done: &Finished, words: &[&str]) -> Result<()> {
 
 /// Bytes that the first resync moved.
 fn moved(cluster: &Cluster, name: &str) -> Result<u64> {
-    let events = cluster.events(&cluster.wait_primary(FAILOVER_LIMIT)?)?;
+    let events = cluster.volume_events(&cluster.wait_primary(FAILOVER_LIMIT)?)?;
     let resync = events.iter().find(|event| event["kind"] == "resync_finished").context("no resync")?;
     let number = |key| numbers_named(resync, key).pop().context("a number");
     let (total, moved) = (number("total_bytes")?, number("moved_bytes")?);
@@ -103,7 +103,7 @@ fn a_file_becomes_a_volume_as_it_is() {
         refused(&adopt(cluster, "n3", &source, &["--size", "32MiB"])?, &["--size", "67108864 bytes"])?;
         refused(&adopt(cluster, "n3", &on("n3", &image), &[])?, &["n3 gets no replica"])?;
         refused(&adopt(cluster, "n3", &on("n1", &dir.join("no such")), &[])?, &["n1: there is no "])?;
-        cluster.check_without_volumes()?;
+        cluster.check_without_vol0()?;
         let done = adopt(cluster, "n3", &source, &["--size", "64MiB"])?.ok()?;
         let meta = cluster.node("n1")?.meta()?.display().to_string();
         told(&done, &["64 MiB", &image.display().to_string(), &meta])?;
@@ -139,7 +139,7 @@ fn a_file_that_is_odd_or_in_use_is_refused_and_stays() {
         reader.kill()?;
         reader.wait()?;
         refused(&done?, &["in use", "sleep", &reader.id().to_string()])?;
-        cluster.check_without_volumes()?;
+        cluster.check_without_vol0()?;
         // Something is in the metadata's place, on the first node or the second.
         let in_the_way = cluster.node("n1")?.meta()?.to_owned();
         fs::create_dir(&in_the_way)?;
@@ -151,7 +151,7 @@ fn a_file_that_is_odd_or_in_use_is_refused_and_stays() {
         ensure!(fs::read(&in_the_way)? == b"precious", "it was overwritten");
         fs::remove_file(in_the_way)?;
         ensure!(fs::metadata(&image)?.len() == 4 * MIB + 4096, "the file is gone");
-        cluster.check_without_volumes()
+        cluster.check_without_vol0()
     });
 }
 
@@ -166,7 +166,7 @@ fn a_file_outlives_the_volume_that_was_made_of_it() {
             adopt(cluster, "n1", &on("n1", &image), &[])?.ok()?;
             cluster.wait_in_sync(SYNC_LIMIT)?;
             cluster.cli("n2", &["volume", "delete", "vol0"])?.ok()?;
-            wait_for("the removal of all but the file", STEP_LIMIT, || cluster.check_without_volumes())?;
+            wait_for("the removal of all but the file", STEP_LIMIT, || cluster.check_without_vol0())?;
             files::compare(&image, &kept, SIZE)?;
         }
         Ok(())
@@ -185,7 +185,7 @@ fn a_disk_becomes_a_volume_and_another_one_is_overwritten_only_if_its_node_is_na
         let places = ["--disk", &other];
         refused(&adopt(cluster, "n2", &source, &places)?, &["n2: ", "precious", "--overwrite n2"])?;
         refused(&adopt(cluster, "n2", &other, &["--disk", &other])?, &["one replica"])?;
-        cluster.check_without_volumes()?;
+        cluster.check_without_vol0()?;
         adopt(cluster, "n2", &source, &[&places[..], &["--overwrite", "n2"]].concat())?.ok()?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
         moved(cluster, "adopted_disk")?;
@@ -313,7 +313,7 @@ fn a_pair_of_drbd_is_taken_over_without_a_copy_and_given_back() {
         told(&done, &["vol0 is created", "n2 gets what differs"])?;
         let volume = cluster.wait_in_sync(SYNC_LIMIT)?;
         ensure!(volume.size == METADATA, "it has {} bytes", volume.size);
-        let events = cluster.events("n1")?;
+        let events = cluster.volume_events("n1")?;
         let resync = events.iter().find(|event| event["kind"] == "resync_finished").context("no resync")?;
         measured("drbd_pair", &resync["text"].to_string());
         ensure!(numbers_named(resync, "moved_bytes") == [0], "equal sides were copied: {resync}");
@@ -351,7 +351,7 @@ fn of_unequal_sides_the_newer_one_counts_and_the_other_is_not_overwritten_unaske
         )?;
         let words = ["n2: 1048576 of 67067904 bytes differ", "--overwrite n2"];
         refused(&adopt(cluster, "n1", &newer, &["--disk", &older])?, &words)?;
-        cluster.check_without_volumes()?;
+        cluster.check_without_vol0()?;
         ensure!(side(&disks[0])?.is_some() && side(&disks[1])?.is_some(), "DRBD lost its metadata");
         adopt(cluster, "n1", &newer, &["--disk", &older, "--overwrite", "n2"])?.ok()?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
@@ -389,7 +389,7 @@ fn a_volume_goes_back_only_whole_and_unused() {
         cluster.wait_in_sync(SYNC_LIMIT)?;
         wait_for("the client's attachment to end", FAILOVER_LIMIT, || {
             let status = cluster.status_of("n1")?;
-            let attached = status.volumes.first().and_then(|volume| volume.more.get("attached"));
+            let attached = status.volume("vol0")?.more.get("attached");
             ensure!(attached.is_some_and(serde_json::Value::is_null), "attached: {attached:?}");
             Ok(())
         })?;
@@ -417,7 +417,7 @@ fn disks_that_were_never_drbds_are_left_with_what_to_type() {
         told(&release("vol0")?.ok()?, &["create-md", "--clear-bitmap"])?;
         let paths: [PathBuf; 2] = [disks[0].device()?, disks[1].device()?];
         paths.iter().try_for_each(|disk| files::compare(disk, &kept, SIZE))?;
-        ensure!(cluster.status_of("n2")?.volumes.len() == 1, "vol0 is still there");
+        ensure!(cluster.status_of("n2")?.volume("vol0").is_err(), "vol0 is still there");
         Ok(())
     });
 }

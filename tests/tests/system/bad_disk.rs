@@ -47,7 +47,7 @@ fn with_damaged_secondary(
     damage: impl FnOnce(&Cluster, &str) -> Result<()>,
     then: impl FnOnce(&mut Cluster, &str) -> Result<()>,
 ) {
-    with_cluster(name, ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster(name, ClusterOptions::sized(SIZE), |cluster| {
         write_blocks(cluster, 0, 64, 0x11)?;
         let node = cluster.secondary()?;
         cluster.kill(&node)?;
@@ -73,7 +73,7 @@ fn recreate(cluster: &Cluster, node: &str) -> Result<()> {
 
 #[test]
 fn another_volumes_metadata_is_refused() {
-    with_cluster("wrong_metadata", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("wrong_metadata", ClusterOptions::sized(SIZE), |cluster| {
         cluster.cli("n1", &["volume", "create", "vol1", "--size", &SIZE.to_string()])?.ok()?;
         wait_for("vol1 in sync", SYNC_LIMIT, || cluster.status_of("n1")?.volume("vol1")?.all_in_sync())?;
         write_blocks(cluster, 0, 64, 0x11)?;
@@ -166,7 +166,7 @@ fn one_damaged_superblock_copy_heals_two_are_refused() {
 /// Invariant 9: damage of the bitmaps costs a longer resync, never a shorter one.
 #[test]
 fn damaged_bitmap_pages_make_the_resync_longer() {
-    with_cluster("damaged_bitmap", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("damaged_bitmap", ClusterOptions::sized(SIZE), |cluster| {
         write_blocks(cluster, 0, 512, 0x11)?;
         let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
         let away = cluster.secondary()?;
@@ -182,7 +182,7 @@ fn damaged_bitmap_pages_make_the_resync_longer() {
         ensure!(again == primary, "{again} was promoted, which was not in sync");
         cluster.restart(&away)?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
-        let events = cluster.events(&primary)?;
+        let events = cluster.volume_events(&primary)?;
         let started =
             events.iter().find(|e| e["kind"] == "resync_started" && e["data"]["peer"] == away.as_str());
         let bytes = started.map(|e| numbers_named(e, "bytes")).unwrap_or_default();
@@ -229,7 +229,7 @@ fn on_a_small_disk(name: &str, node: &str, whole: bool, body: impl FnOnce(&mut C
         let disk = SmallDisk::mount(&scratch.path().join("image"), 48 * MIB, &scratch.path().join("small"))?;
         let dir = disk.path().to_owned();
         small = Some(disk);
-        Cluster::prepare_wired(ClusterOptions::by_hand(256 * MIB, 2), |plans| {
+        Cluster::prepare_wired(ClusterOptions::sized(256 * MIB), |plans| {
             let plan = plans.iter_mut().find(|plan| plan.name == node).context("no such node")?;
             if whole {
                 plan.dir = dir;
@@ -324,7 +324,7 @@ fn a_full_disk_takes_neither_its_node_nor_another_volume_along() {
 /// The node's log goes to a full disk, too: what cannot be logged is lost, and nothing else.
 #[test]
 fn a_log_that_cannot_be_written_changes_nothing() {
-    with_cluster("full_log", ClusterOptions::by_hand(64 * MIB, 2), |cluster| {
+    with_cluster("full_log", ClusterOptions::sized(64 * MIB), |cluster| {
         let script = cluster.dir().join("full-log");
         fs::write(&script, "#!/bin/sh\nexec \"$@\" 2>/dev/full\n")?;
         fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;

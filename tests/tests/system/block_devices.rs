@@ -48,7 +48,7 @@ fn make_disks(dir: &Path) -> Result<Vec<Placed>> {
 }
 
 fn start(disks: &[Placed]) -> Result<Cluster> {
-    let mut cluster = Cluster::prepare(ClusterOptions::by_hand(SIZE, 2))?;
+    let mut cluster = Cluster::prepare(ClusterOptions::sized(SIZE))?;
     for (name, volume, disk) in disks {
         let mut file = OpenOptions::new().append(true).open(cluster.node(name)?.config)?;
         write!(file, "\n[volume.{volume}]\ndata = \"{}\"\n", disk.device()?.display())?;
@@ -211,7 +211,7 @@ fn a_disk_with_another_number_or_more_room_is_the_same() {
         machines.cluster.stop()?;
         for name in NODES {
             machines.disk(name, "vol0")?.unplug()?;
-            machines.disk(name, "vol0")?.plug(LoopDisk::new_number())?;
+            machines.disk(name, "vol0")?.plug(LoopDisk::new_number()?)?;
             machines.disk(name, "vol1")?.extend(2 * SIZE)?;
         }
         machines.cluster.start_all()?;
@@ -266,7 +266,7 @@ fn a_replica_is_not_made_anew_on_the_disk_that_got_its_name() {
     with_machines("recreate_on_another_disk", |machines| {
         machines.cluster.stop_node("n2")?;
         let number = machines.disk("n2", "vol0")?.unplug()?;
-        machines.disk("n2", "vol0")?.plug(LoopDisk::new_number())?;
+        machines.disk("n2", "vol0")?.plug(LoopDisk::new_number()?)?;
         let other = LoopDisk::numbered(machines.cluster.dir(), "other", SIZE, number)?;
         machines.cluster.restart("n2")?;
         machines.in_sync()?;

@@ -1,18 +1,21 @@
-//! What scripts rely on works as with the released program: both run side by side, and what they answer is compared.
+//! What scripts rely on works as with each released program: both run side by side, and what they answer is compared.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::claims::free_ports;
 use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT};
-use blkrepl_tests::proc;
-use blkrepl_tests::released::{NODES, SIZE, with_released, with_released_program};
+use blkrepl_tests::proc::{self, Finished};
+use blkrepl_tests::released::{NODES, Release, SIZE, with_released, with_released_program};
+use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, scenario};
 use serde_json::Value;
@@ -59,9 +62,8 @@ fn named_in_help(program: &Path) -> Result<BTreeSet<String>> {
     Ok(named)
 }
 
-#[test]
-fn each_command_flag_and_value_in_the_released_help_is_still_there() {
-    with_released_program("compatible_help", |program| {
+fn each_command_flag_and_value_in_the_released_help_is_still_there(release: Release) {
+    with_released_program(release, "compatible_help", |program| {
         let (before, now) = (named_in_help(program)?, named_in_help(blkrepl()?)?);
         ensure!(before.contains(" volume create --durability VALUE always"), "help is not read: {before:#?}");
         let lost: Vec<&String> = before.difference(&now).collect();
@@ -73,6 +75,17 @@ fn each_command_flag_and_value_in_the_released_help_is_still_there() {
 /// What the harness leaves out of a `node.toml`, but for the paths of a volume.
 const LIMITS: &str = "[nbd]\nconnections_max = 64\nconnections_per_client_max = 32\n\
                       handshake_timeout_s = 10\nidle_timeout_s = 3600\n\n";
+
+/// What the second release added. A node with `[services]` needs root, so that section is only read.
+const SECTIONS: &str = "[admin]\ngroup = ''\nothers_may_look = true\n[tls]\nnbd = 'on'\ninsecure = true\n\
+                        names = ['db.example']\ncertificate_lifetime = '30d'\nkernel = false\n";
+const SERVICES: &str = "[services]\nwatchdog = '/dev/watchdog1'\n";
+
+/// A config with `listen.http`, and that address.
+fn with_http(config: &str) -> Result<(String, String)> {
+    let address = format!("127.0.0.1:{}", free_ports::<1>()?[0]);
+    Ok((config.replace("[listen]", &format!("[listen]\nhttp = '{address}'")), address))
+}
 
 /// Requires that a config has every key that a program knows: it names them when it refuses another one.
 fn has_every_key(config: &Path, program: &Path) -> Result<()> {
@@ -87,7 +100,9 @@ fn has_every_key(config: &Path, program: &Path) -> Result<()> {
         ("[[cluster]]", &whole["cluster"][0]),
         ("[volume.vol0]", &whole["volume"]["vol0"]),
     ];
-    for (header, table) in tables {
+    let later = ["[admin]", "[tls]", "[services]"]
+        .map(|header| Some((header, whole.get(header.trim_matches(['[', ']']))?)));
+    for (header, table) in tables.into_iter().chain(later.into_iter().flatten()) {
         fs::write(config, text.replacen(header, &format!("{header}\nnone = 1\n"), 1))?;
         let done = proc::run(Command::new(program).args(["init", "--config"]).arg(config), COMMAND_LIMIT)?;
         let refusal = done.stderr.split_once("unknown field `none`, expected ");
@@ -100,11 +115,10 @@ fn has_every_key(config: &Path, program: &Path) -> Result<()> {
     Ok(fs::write(config, text)?)
 }
 
-#[test]
-fn a_config_with_every_released_key_starts_both_programs() {
+fn a_config_with_every_released_key_starts_both_programs(release: Release) {
     const NAME: &str = "compatible_config";
-    with_released_program(NAME, |program| {
-        let alone = ClusterOptions { witness: false, ..ClusterOptions::by_hand(SIZE, 1) };
+    with_released_program(release, NAME, |program| {
+        let alone = ClusterOptions { witness: false, ..ClusterOptions::plain(SIZE, 1) };
         let options = ClusterOptions { lease_ms: Some(900), ..alone };
         let make = || Cluster::prepare(options);
         scenario(NAME, make, |cluster| {
@@ -112,8 +126,16 @@ fn a_config_with_every_released_key_starts_both_programs() {
             let [data, meta] = ["other.data", "other.meta"].map(|name| cluster.dir().join(name));
             let paths = format!("data = \"{}\"\nmeta = \"{}\"\n", data.display(), meta.display());
             let text = fs::read_to_string(&config)?;
-            fs::write(&config, format!("{text}{LIMITS}[volume.vol0]\n{paths}"))?;
+            let mut text = format!("{text}{LIMITS}[volume.vol0]\n{paths}");
+            let mut only_read = "";
+            if release != Release::FIRST {
+                text = with_http(&text)?.0 + SECTIONS;
+                only_read = SERVICES;
+            }
+            fs::write(&config, format!("{text}{only_read}"))?;
             has_every_key(&config, program)?;
+            cluster.command(&["config".as_ref(), "check".as_ref(), config.as_os_str()])?.ok()?;
+            fs::write(&config, text)?;
             cluster.install("n1", Some(program));
             cluster.start_all()?;
             cluster.stop()?;
@@ -244,14 +266,15 @@ fn lost_fields(at: &str, before: &Value, now: &Value, lost: &mut Vec<String>) {
     }
 }
 
-#[test]
-fn what_programs_read_with_json_is_still_there() {
-    with_released("compatible_json", |cluster, program| {
-        // First, since refusals name the volumes that there are.
+fn what_programs_read_with_json_is_still_there(release: Release) {
+    with_released(release, "compatible_json", |cluster, program| {
         let changed = changes(cluster, "vol1")?;
         let (before, codes) = answers(cluster)?;
         let lines = |cluster: &Cluster| {
-            REFUSED_LINES.iter().map(|line| answer_line(cluster, "n1", line)).collect::<Result<Vec<_>>>()
+            // What follows the reason is advice, which names volumes and the version.
+            let reason =
+                |line| Ok(answer_line(cluster, "n1", line)?.split(';').next().unwrap_or_default().to_owned());
+            REFUSED_LINES.into_iter().map(reason).collect::<Result<Vec<_>>>()
         };
         let lines_before = lines(cluster)?;
         ensure!(lines_before.iter().all(|line| line.starts_with(r#"{"error":""#)), "{lines_before:?}");
@@ -264,7 +287,8 @@ fn what_programs_read_with_json_is_still_there() {
         let (old, new) = (ask(program)?, ask(blkrepl()?)?);
         ensure!((new.code(), &new.stderr) == (old.code(), &old.stderr), "{}\n{}", old.text(), new.text());
         let told: Value = serde_json::from_str(&new.stdout).context(new.text())?;
-        ensure!(told["error"]["kind"] == "failed", "{told}");
+        let kind = if release == Release::FIRST { "failed" } else { "not_found" };
+        ensure!(told["error"]["kind"] == kind, "{told}");
         cluster.wait_in_sync(SYNC_LIMIT)?;
         cluster.stop()?;
         NODES.iter().for_each(|node| cluster.install(node, None));
@@ -280,7 +304,8 @@ fn what_programs_read_with_json_is_still_there() {
         let lines_now = lines(cluster)?;
         ensure!(lines_before == lines_now, "refusals {lines_before:?} are {lines_now:?} now");
         let refused = ask(program)?;
-        ensure!((refused.code(), &refused.stderr) == (old.code(), &old.stderr), "{}", refused.text());
+        let reason = |done: &Finished| (done.code(), done.stderr.split(';').next().map(str::to_owned));
+        ensure!(reason(&refused) == reason(&old), "{}", refused.text());
         let changed_now = changes(cluster, "vol2")?;
         for ((what, before), (_, now)) in changed.iter().zip(&changed_now) {
             lost_fields(what, before, now, &mut lost);
@@ -289,3 +314,83 @@ fn what_programs_read_with_json_is_still_there() {
         Ok(())
     });
 }
+
+/// What programs ask of the second release beyond that.
+const ASKED_OF_SECOND: [&str; 11] = [
+    "why vol0",
+    "doctor",
+    "check",
+    "log",
+    "volume verify vol0",
+    "service list",
+    "service show job",
+    "client list",
+    "notify show",
+    "node drain n3",
+    "node undrain n3",
+];
+
+/// The answers to those, and to HTTP; and each series of the metrics, by its name and the names of its labels.
+fn answers_of_second(cluster: &Cluster, http: &str) -> Result<(Value, BTreeSet<String>)> {
+    let get = |path: &str| -> Result<String> {
+        let (mut stream, mut answer) = (TcpStream::connect(http)?, String::new());
+        stream.set_read_timeout(Some(FAILOVER_LIMIT))?;
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {http}\r\n\r\n").as_bytes())?;
+        stream.read_to_string(&mut answer)?;
+        let (head, body) = answer.split_once("\r\n\r\n").context("no HTTP")?;
+        Ok(format!("{} {body}", head.split(' ').nth(1).unwrap_or_default()))
+    };
+    cluster.cli("n1", &["move", "vol0", "--to", "n1"])?.ok()?;
+    connect_any(&cluster.targets()?, FAILOVER_LIMIT)?.write(0, &[1; 4096])?;
+    let mut answers = serde_json::Map::new();
+    for asked in ASKED_OF_SECOND {
+        let done = cluster.cli("n1", &asked.split(' ').chain(["--json"]).collect::<Vec<_>>())?;
+        let answer: Value = serde_json::from_str(&done.stdout).context(done.text())?;
+        ensure!(!answer["error"].is_object(), "{asked}: {answer}");
+        answers.insert(asked.into(), answer);
+    }
+    let mut named = BTreeSet::new();
+    for path in ["/", "/services", "/services/job", "/services/job/here", "/services/none", "/metrics"] {
+        let answer = get(path)?;
+        let (code, body) = answer.split_once(' ').unwrap_or_default();
+        named.insert(format!("{path} answers {code}"));
+        answers.insert(path.into(), serde_json::from_str(body).unwrap_or_default());
+        for line in body.lines().filter(|line| path == "/metrics" && !line.starts_with('#')) {
+            // Every second piece is a label's value.
+            let series = line.rsplit_once(' ').unwrap_or_default().0;
+            named.insert(series.split('"').step_by(2).collect());
+        }
+    }
+    Ok((answers.into(), named))
+}
+
+#[test]
+fn what_monitors_read_of_the_second_release_is_still_there() {
+    with_released(Release::SECOND, "compatible_monitors", |cluster, _| {
+        let client = cluster.dir().join("client").display().to_string();
+        cluster.cli("n1", &["client", "add", "web", "--volume", "vol0", "--dir", &client])?.ok()?;
+        cluster.cli("n1", &["service", "create", "job", "--start", "exec:true", "--stopped"])?.ok()?;
+        cluster.cli("n1", &["notify", "set", "--command", "true"])?.ok()?;
+        cluster.stop()?;
+        let config = cluster.node("n1")?.config;
+        let (text, http) = with_http(&fs::read_to_string(&config)?)?;
+        fs::write(config, text)?;
+        cluster.start_all()?;
+        let (before, named) = answers_of_second(cluster, &http)?;
+        ensure!(named.len() > 40, "the metrics are not read: {named:#?}");
+        cluster.stop()?;
+        NODES.iter().for_each(|node| cluster.install(node, None));
+        cluster.start_all()?;
+        let (now, named_now) = answers_of_second(cluster, &http)?;
+        let mut lost: Vec<String> = named.difference(&named_now).cloned().collect();
+        lost_fields("", &before, &now, &mut lost);
+        ensure!(lost.is_empty(), "lost: {lost:#?}");
+        Ok(())
+    });
+}
+
+blkrepl_tests::test_each_release!(
+    each_command_flag_and_value_in_the_released_help_is_still_there,
+    a_config_with_every_released_key_starts_both_programs,
+    what_programs_read_with_json_is_still_there,
+);

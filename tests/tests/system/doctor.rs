@@ -13,7 +13,7 @@ use blkrepl_tests::disk::{self, Device, Sickness};
 use blkrepl_tests::netns::{self, Bridge};
 use blkrepl_tests::plan::NodePlan;
 use blkrepl_tests::proc::{self, Finished, refused, run_ok};
-use blkrepl_tests::released::with_released;
+use blkrepl_tests::released::{Release, with_released};
 use blkrepl_tests::report::{skipped, skipped_part};
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, scenario};
@@ -107,7 +107,7 @@ fn faults_of_machines_are_found(cluster: &mut Cluster, bridge: &Bridge) -> Resul
         "problem io_uring [n2]",
         "problem watchdog [n2]...watchdog-gone",
         "warning config [] timing.heartbeat_ms differs (100 on n1, n3; 150 on n2)",
-        "warning volumes [] degraded: vol0",
+        "warning volumes [] degraded: archive, vol0, wal",
         "warning mtu [n3] the MTU towards n1 is 1500, and 9000",
         "problem mtu [n1] small packets reach n2",
     ];
@@ -140,7 +140,10 @@ fn nodes_that_are_away_are_findings(cluster: &mut Cluster) -> Result<()> {
     let alone = cluster.cli("n2", &["doctor", "--json", "--config", &config.to_string_lossy()])?;
     has(&findings(&alone)?, &["problem nodes [] only this machine", "problem watchdog [n2]"])?;
     let report: Value = serde_json::from_str(&alone.stdout)?;
-    ensure!(report["nodes"][0]["storage"]["disks"][0]["volumes"][0] == "vol0", "{report}");
+    ensure!(
+        report["nodes"][0]["storage"]["disks"][0]["volumes"] == serde_json::json!(["archive", "vol0", "wal"]),
+        "{report}"
+    );
     Ok(())
 }
 
@@ -151,7 +154,7 @@ fn faults_of_hosts_and_their_network() -> Result<()> {
         return Ok(());
     }
     let bridge = Bridge::new(3)?;
-    let options = ClusterOptions::by_hand(4 << 20, 2).in_memory();
+    let options = ClusterOptions::sized(4 << 20).listed().in_memory();
     let make = || Cluster::prepare_wired(options, |plans| NodePlan::on_hosts(plans, &bridge));
     scenario("doctor_hosts", make, |cluster| {
         ["n1", "n2", "n3"].iter().try_for_each(|node| append(cluster, node, "[tls]\ninsecure = true\n"))?;
@@ -176,10 +179,11 @@ fn faults_of_disks() -> Result<()> {
         run_ok("mkfs.ext4", &["-qL".as_ref(), "client".as_ref(), device.path().as_os_str()], COMMAND_LIMIT)?;
     }
     let slow = Sickness { delay: Duration::from_millis(110), ..Sickness::default() };
-    let options = ClusterOptions { witness: false, create_volume: false, ..ClusterOptions::by_hand(size, 1) };
+    let options =
+        ClusterOptions { witness: false, create_volume: false, ..ClusterOptions::with_data_nodes(size, 1) };
     scenario(
         "doctor_disks",
-        || Cluster::prepare_beside(options.in_memory()),
+        || Cluster::prepare(options.in_memory()),
         |cluster| {
             cluster.start_all()?;
             let disk = replica.path().display().to_string();
@@ -225,7 +229,7 @@ fn faults_of_disks() -> Result<()> {
 
 #[test]
 fn a_node_of_an_earlier_release_is_a_finding_and_is_explained_all_the_same() {
-    with_released("doctor_released", |cluster, _| {
+    with_released(Release::FIRST, "doctor_released", |cluster, _| {
         cluster.stop_node("n3")?;
         cluster.install("n3", None);
         cluster.restart("n3")?;

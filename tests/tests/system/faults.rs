@@ -2,15 +2,13 @@
 //! pauses, operator commands, and what the place has: links through proxies, hosts with cables, disks that
 //! fail. Then everything is healed, and no acknowledged write is lost, no block is torn, no read went back,
 //! the replicas are byte-identical, and nobody has taken a role back by itself.
-//!
-//! `FAULT_ROUNDS` rounds in all (10), shared out among the places; `BLKREPL_SEED` repeats the draws of a run.
 
 use std::cell::OnceCell;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use blkrepl_tests::bits::fresh_seed;
 use blkrepl_tests::cluster::FAILOVER_LIMIT;
+use blkrepl_tests::depth;
 use blkrepl_tests::faults::{Arena, Faults};
 use blkrepl_tests::report::{human, measured, skipped, step};
 use blkrepl_tests::verify::{Verifier, VerifierOptions};
@@ -20,9 +18,8 @@ use blkrepl_tests::{Cluster, scenario};
 const FAULTS: u32 = 50;
 
 /// This place's part of all rounds: `part` of 15.
-fn rounds(part: u32) -> u32 {
-    let all = std::env::var("FAULT_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(10_u32);
-    (all * part).div_ceil(15)
+fn rounds(part: u64) -> u64 {
+    (depth::rounds(10) * part).div_ceil(15)
 }
 
 /// One load of whole blocks, one of parts of blocks, side by side. A place whose disks are slow gets a mild one:
@@ -84,8 +81,8 @@ enum Tls {
     NodesAndClients,
 }
 
-fn run(name: &str, part: u32, disks: bool, tls: Tls, make: impl FnOnce(u64) -> Result<(Arena, Cluster)>) {
-    let seed = fresh_seed();
+fn run(name: &str, part: u64, disks: bool, tls: Tls, make: impl FnOnce(u64) -> Result<(Arena, Cluster)>) {
+    let seed = depth::seed();
     step(name, &format!("seed of the faults {seed}"));
     // Outlives the cluster: disks cannot go before the nodes that hold them.
     let place = OnceCell::new();

@@ -33,7 +33,7 @@ fn falls_silent(cluster: &Cluster, nodes: &[&str]) -> Result<()> {
 
 #[test]
 fn an_outage_takes_few_lines_however_long_it_lasts() {
-    with_cluster("logs_outage", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("logs_outage", ClusterOptions::sized(SIZE), |cluster| {
         // The level that is named must be as quiet as the one that is not.
         for node in NODES {
             cluster.stop_node(node)?;
@@ -73,7 +73,7 @@ fn an_outage_takes_few_lines_however_long_it_lasts() {
 
 #[test]
 fn levels_change_for_a_while_and_lines_come_as_json() {
-    with_cluster("logs_levels", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("logs_levels", ClusterOptions::sized(SIZE), |cluster| {
         cluster.stop_node("n2")?;
         cluster.restart_with("n2", &[("BLKREPL_LOG_FORMAT", "JSON"), ("BLKREPL_LOG", "loud")])?;
         cluster.wait_in_sync(SYNC_LIMIT)?;

@@ -5,15 +5,14 @@
 //! A quarter as many requests again while the secondary is killed and comes back, over and over. And clients that
 //! hoard: they ask for the longest replies and take none, or announce the longest payloads and send none. The nodes'
 //! memory stays within what docs/limits.md says, and others are served.
-//!
-//! `BLKREPL_SEED` repeats a run; `BLKREPL_NBD_ROUNDS=N` makes N times as many of both.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use blkrepl_tests::bits::{Random, fresh_seed, mix};
+use blkrepl_tests::bits::{Random, mix};
 use blkrepl_tests::cluster::SYNC_LIMIT;
+use blkrepl_tests::depth;
 use blkrepl_tests::nbd::spec::{NBD_CMD_READ, NBD_CMD_WRITE_ZEROES, NBD_FLAG_SEND_FAST_ZERO};
 use blkrepl_tests::nbd::{Address, Form, Load, Outcome, Request, Session, Talk, negotiate};
 use blkrepl_tests::report::{human, measured, step};
@@ -45,11 +44,6 @@ const HOARDED: u64 = 64;
 const PAYLOAD_MAX: u64 = 32 * MIB;
 /// Client bytes of a volume, free buffers, and the rest of the node.
 const HOARD_MAX: u64 = (256 + 64) * MIB + RESIDENT_MAX;
-
-/// How many times as much as usual is wanted.
-fn rounds() -> u64 {
-    std::env::var("BLKREPL_NBD_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(1)
-}
 
 /// Runs `body` for each number below `count`, each on a thread of its own.
 fn at_once<T: Send>(count: u64, body: impl Fn(u64) -> Result<T> + Sync) -> Result<Vec<T>> {
@@ -86,15 +80,13 @@ fn check_processes(cluster: &Cluster, before: &[(String, u32, u64)], when: &str,
             &format!("{name} after {when}: at most {:.1} MiB resident", *peak as f64 / MIB as f64),
         );
         ensure!(*peak <= most, "{name} after {when}: {peak} bytes resident, at most {most}");
-        let log = cluster.node(name)?.config.with_file_name("log");
-        let text = std::fs::read_to_string(&log).with_context(|| format!("read {}", log.display()))?;
-        ensure!(!text.contains("panicked"), "{name} panicked; see {}", log.display());
+        ensure!(!cluster.log(name).contains("panicked"), "{name} panicked");
     }
     Ok(())
 }
 
 fn negotiations(addresses: &[(Address, String); 2], seed: u64) -> Result<()> {
-    let count = NEGOTIATIONS * rounds() / TALKERS;
+    let count = depth::rounds(NEGOTIATIONS) / TALKERS;
     at_once(TALKERS, |number| {
         let (address, export) = &addresses[(number % 2) as usize];
         let mut random = Random::new(mix(seed ^ number));
@@ -151,7 +143,7 @@ fn still_serves(addresses: &[(Address, String); 2]) -> Result<()> {
 #[test]
 fn whatever_clients_say_the_volume_is_served_correctly() {
     with_cluster(NAME, ClusterOptions::sized(SIZE), |cluster| {
-        let seed = fresh_seed();
+        let seed = depth::seed();
         step(NAME, &format!("seed {seed}"));
         let primary = cluster.node(&cluster.wait_primary(SYNC_LIMIT)?)?;
         let addresses = [Address::parse(primary.unix()?)?, Address::parse(primary.tcp()?)?];
@@ -159,7 +151,7 @@ fn whatever_clients_say_the_volume_is_served_correctly() {
 
         let started = Instant::now();
         negotiations(&addresses, seed)?;
-        let count = NEGOTIATIONS * rounds();
+        let count = depth::rounds(NEGOTIATIONS);
         measured(NAME, &format!("seed {seed}: {count} negotiations in {}", human(started.elapsed())));
         // Noise may turn out to be a request for 32 MiB, in all of them at once.
         let most = RESIDENT_MAX + TALKERS * PAYLOAD_MAX;
@@ -168,9 +160,9 @@ fn whatever_clients_say_the_volume_is_served_correctly() {
         clear(&addresses[0])?;
 
         let started = Instant::now();
-        let outcome = requests(&addresses, seed, REQUESTS * rounds(), &AtomicBool::new(true))?;
+        let outcome = requests(&addresses, seed, depth::rounds(REQUESTS), &AtomicBool::new(true))?;
         let Outcome { answered, refused, compared, connections } = outcome;
-        ensure!(answered >= REQUESTS * rounds(), "{answered} requests answered");
+        ensure!(answered >= depth::rounds(REQUESTS), "{answered} requests answered");
         ensure!(refused > answered / 20, "{refused} of {answered} requests refused: too few were wrong");
         ensure!(compared > answered * 256, "{compared} bytes compared: too few for {answered} requests");
         let rate = answered as f64 / started.elapsed().max(Duration::from_millis(1)).as_secs_f64();
@@ -201,14 +193,14 @@ fn lose_for_a_while(cluster: &mut Cluster, away: &str) -> Result<()> {
 fn random_requests_are_answered_correctly_while_the_secondary_goes_and_comes() {
     let name = "nbd_random_loss";
     with_cluster(name, ClusterOptions::sized(SIZE), |cluster| {
-        let seed = fresh_seed();
+        let seed = depth::seed();
         step(name, &format!("seed {seed}"));
         let primary = cluster.node(&cluster.wait_primary(SYNC_LIMIT)?)?;
         let away = cluster.secondary()?;
         let addresses = [Address::parse(primary.unix()?)?, Address::parse(primary.tcp()?)?];
         let stop = AtomicBool::new(false);
         let outcome = std::thread::scope(|scope| {
-            let load = scope.spawn(|| requests(&addresses, seed, REQUESTS / 4 * rounds(), &stop));
+            let load = scope.spawn(|| requests(&addresses, seed, depth::rounds(REQUESTS / 4), &stop));
             let lost = (0..LOSSES).try_for_each(|_| lose_for_a_while(cluster, &away));
             // The loads end in any case, or this would wait for them for ever.
             stop.store(true, Ordering::Relaxed);

@@ -58,7 +58,7 @@ fn with_disks(name: &str, nodes: &[&str], body: impl FnOnce(&mut Cluster, &[Loop
     let disks = disks.unwrap_or_else(|reason| panic!("{reason:#}"));
     let data_paths = nodes.iter().zip(&disks).map(|(node, disk)| Ok(((*node).to_owned(), disk.device()?)));
     let data_paths = data_paths.collect::<Result<_>>().unwrap_or_else(|reason| panic!("{reason:#}"));
-    let options = ClusterOptions { data_paths, create_volume: false, ..ClusterOptions::by_hand(SIZE, 2) };
+    let options = ClusterOptions { data_paths, create_volume: false, ..ClusterOptions::sized(SIZE) };
     scenario(
         name,
         || Cluster::prepare(options),
@@ -107,7 +107,7 @@ fn a_disk_with_a_file_system_is_overwritten_only_if_its_node_is_named() {
         // Somebody else's word does not count.
         refused(&create(cluster, "n1", &["--overwrite", "n1"])?, &["n1 is the first replica"])?;
         refused(&create(cluster, "n1", &["--overwrite", "n3"])?, &["n3 gets no replica"])?;
-        cluster.check_without_volumes()?;
+        cluster.check_without_vol0()?;
         is_as(disk, &kept)?;
         let done = create(cluster, "n3", &["--overwrite", "n2"])?.ok()?;
         ensure!(done.stdout.trim() == "volume vol0 is created", "{}", done.stdout);
@@ -124,7 +124,7 @@ fn what_the_first_disk_holds_becomes_the_volume() {
         let kept = keep(&disks[0])?;
         let words = ["n1: ", &shown(&disks[0])?, "ext4", "would start from that", "first in --replicas"];
         refused(&create(cluster, "n2", &[])?, &words)?;
-        cluster.check_without_volumes()?;
+        cluster.check_without_vol0()?;
         let done = create(cluster, "n2", &["--replicas", "n1,n2"])?.ok()?;
         for word in [&shown(&disks[0])?, "on n1", "copied to n2", "ext4", "precious"] {
             ensure!(done.stdout.contains(word), "the answer lacks {word:?}: {}", done.stdout);
@@ -156,7 +156,7 @@ fn a_disk_that_somebody_uses_is_refused_whoever_is_named() {
         let done = create(cluster, "n1", &["--overwrite", "n2"]);
         run_ok("umount", &[at.as_os_str()], STEP_LIMIT)?;
         refused(&done?, &["n2: ", &shown(disk)?, "mounted at", &at.display().to_string()])?;
-        cluster.check_without_volumes()
+        cluster.check_without_vol0()
     });
 }
 
@@ -174,7 +174,7 @@ fn the_disk_of_another_volume_is_refused_whoever_is_named() {
         let size = SIZE.to_string();
         let done = cluster.cli("n1", &["volume", "create", "vol1", "--size", &size, "--overwrite", "n2"])?;
         refused(&done, &["n2: ", &shown(&disks[0])?, "belongs to volume vol0"])?;
-        ensure!(cluster.status_of("n1")?.volumes.len() == 1, "vol1 was created");
+        ensure!(cluster.status_of("n1")?.volume("vol1").is_err(), "vol1 was created");
         Ok(())
     });
 }
@@ -349,7 +349,7 @@ fn a_disk_that_lay_idle_is_looked_at_again_before_anything_is_copied_to_it() {
 #[test]
 fn a_missing_device_is_no_file_in_memory() {
     let data_paths = [("n2".to_owned(), PathBuf::from("/dev/blkrepl-no-such-disk"))].into();
-    let options = ClusterOptions { data_paths, create_volume: false, ..ClusterOptions::by_hand(SIZE, 2) };
+    let options = ClusterOptions { data_paths, create_volume: false, ..ClusterOptions::sized(SIZE) };
     scenario(
         "missing_device",
         || Cluster::prepare(options),
@@ -358,7 +358,7 @@ fn a_missing_device_is_no_file_in_memory() {
             cluster.wait_formed()?;
             let words = ["n2: there is no device /dev/blkrepl-no-such-disk"];
             refused(&create(cluster, "n1", &[])?, &words)?;
-            cluster.check_without_volumes()
+            cluster.check_without_vol0()
         },
     );
 }
@@ -366,7 +366,7 @@ fn a_missing_device_is_no_file_in_memory() {
 /// The disk of a secondary is set back to last week while its node is down: the node cannot know.
 #[test]
 fn a_restored_copy_is_compared_and_gets_what_differs() {
-    with_cluster("restored_copy", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("restored_copy", ClusterOptions::sized(SIZE), |cluster| {
         write(cluster, 0, 48, 0x11)?;
         let (primary, node) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
         refused(
@@ -387,7 +387,7 @@ fn a_restored_copy_is_compared_and_gets_what_differs() {
         ensure!(done.stdout.contains("compared in full"), "{}", done.stdout);
         cluster.wait_in_sync(SYNC_LIMIT)?;
         cluster.compare_replicas()?;
-        let events = cluster.events(&primary)?;
+        let events = cluster.volume_events(&primary)?;
         let last = events.iter().rev().find(|e| e["kind"] == "resync_finished");
         let last = last.ok_or_else(|| anyhow!("no resync"))?;
         let numbers = |name| numbers_named(last, name).pop().unwrap_or_default();
@@ -401,7 +401,7 @@ fn a_restored_copy_is_compared_and_gets_what_differs() {
 /// As a mount does that found the client's file system on the disk of a replica.
 #[test]
 fn what_was_written_past_a_closed_replica_is_noticed_and_given_up() {
-    with_cluster("written_past", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("written_past", ClusterOptions::sized(SIZE), |cluster| {
         write(cluster, 0, 48, 0x11)?;
         let node = cluster.secondary()?;
         let data = cluster.node(&node)?.data()?.clone();
@@ -415,7 +415,7 @@ fn what_was_written_past_a_closed_replica_is_noticed_and_given_up() {
         cluster.restart(&node)?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
         cluster.compare_replicas()?;
-        let events = cluster.events(&node)?;
+        let events = cluster.volume_events(&node)?;
         let told =
             |e: &&serde_json::Value| e["text"].as_str().is_some_and(|t| t.contains("past the replication"));
         ensure!(events.iter().find(told).is_some(), "no event tells of it");
@@ -426,7 +426,7 @@ fn what_was_written_past_a_closed_replica_is_noticed_and_given_up() {
 /// All nodes stop at once, and the disks of all replicas are mounted by the UUID of the client's file system.
 #[test]
 fn replicas_that_were_all_written_past_go_on_with_one_content() {
-    with_cluster("all_written_past", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("all_written_past", ClusterOptions::sized(SIZE), |cluster| {
         write(cluster, 0, 48, 0x11)?;
         wait_for_no_intents(cluster)?;
         cluster.stop()?;
@@ -444,7 +444,7 @@ fn replicas_that_were_all_written_past_go_on_with_one_content() {
 /// The config of a node was changed, so that one volume's replica would be made anew in the file of another.
 #[test]
 fn a_replica_is_not_made_anew_over_another_volume() {
-    with_cluster("recreate_over_another", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("recreate_over_another", ClusterOptions::sized(SIZE), |cluster| {
         cluster.create_volume("vol1", SIZE, &["n1", "n2"])?;
         cluster.wait_volumes_in_sync("n1", &["vol0", "vol1"], SYNC_LIMIT)?;
         let node = cluster.node("n2")?;
@@ -465,7 +465,7 @@ fn a_replica_is_not_made_anew_over_another_volume() {
 
 #[test]
 fn a_refused_recreation_leaves_the_failure_and_the_files() {
-    with_cluster("refused_recreation", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("refused_recreation", ClusterOptions::sized(SIZE), |cluster| {
         let node = cluster.secondary()?;
         let data = cluster.node(&node)?.data()?.clone();
         cluster.kill(&node)?;
@@ -504,7 +504,7 @@ fn a_volume_that_is_larger_than_the_disk_is_told_of_and_one_without_room_refused
             data_paths,
             base,
             create_volume: false,
-            ..ClusterOptions::by_hand(SIZE, 2)
+            ..ClusterOptions::sized(SIZE)
         })
     };
     scenario(NAME, make, |cluster| {
@@ -512,7 +512,7 @@ fn a_volume_that_is_larger_than_the_disk_is_told_of_and_one_without_room_refused
         cluster.wait_formed()?;
         let size = |size| cluster.cli("n1", &["volume", "create", "vol0", "--size", size]);
         refused(&size("1TiB")?, &["n1: ", "n2: ", "metadata alone needs", "free some space"])?;
-        cluster.check_without_volumes()?;
+        cluster.check_without_vol0()?;
         let done = size("256MiB")?.ok()?;
         for word in ["n1: ", "n2: ", "may grow to 256 MiB"] {
             ensure!(done.stdout.contains(word), "the answer lacks {word:?}: {}", done.stdout);
@@ -537,7 +537,7 @@ fn a_replica_without_space_goes_on_by_itself_when_there_is_some() {
         files::make_random(&ballast, 80 * MIB, 1)?;
         let data_paths = [("n2".to_owned(), disk.path().join("vol0.data"))].into();
         small = Some(disk);
-        Cluster::prepare(ClusterOptions { data_paths, ..ClusterOptions::by_hand(SIZE, 2) })
+        Cluster::prepare(ClusterOptions { data_paths, ..ClusterOptions::sized(SIZE) })
     };
     scenario(NAME, make, |cluster| {
         cluster.start_all()?;
@@ -553,7 +553,7 @@ fn a_replica_without_space_goes_on_by_itself_when_there_is_some() {
         fs::remove_file(&ballast)?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
         cluster.compare_replicas()?;
-        let events = cluster.events("n1")?;
+        let events = cluster.volume_events("n1")?;
         let last = events.iter().rev().find(|e| e["kind"] == "resync_started");
         let bytes = last.and_then(|e| numbers_named(e, "bytes").pop());
         measured(NAME, &format!("resync of {bytes:?} bytes"));

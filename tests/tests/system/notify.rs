@@ -154,7 +154,7 @@ fn a_test_message_arrives_or_says_why_not_and_secrets_stay_hidden() {
     if let Some(reason) = proc::missing(&["curl"]) {
         return skipped(name, &reason);
     }
-    with_cluster(name, ClusterOptions::by_hand(4 << 20, 2), |cluster| {
+    with_cluster(name, ClusterOptions::sized(4 << 20), |cluster| {
         let (mail, hook) = (Server::start(Server::smtp)?, Server::start(Server::http)?);
         let keys = format!(
             "mail = ['gone@localhost', 'ops@localhost']\nsmtp = 'smtp://{}'\nwebhook = 'http://{}/s3cret[1-2]'\n\
@@ -199,42 +199,49 @@ fn the_leader_dies_with_the_primary_and_each_event_arrives_once() {
     if let Some(reason) = proc::missing(&["curl"]) {
         return skipped(name, &reason);
     }
-    with_cluster(name, ClusterOptions { witness: false, ..ClusterOptions::by_hand(4 << 20, 3) }, |cluster| {
-        let (mail, hook) = (Server::start(Server::smtp)?, Server::start(Server::http)?);
-        let (smtp, url) = (format!("smtp://{}", mail.address), format!("http://{}", hook.address));
-        set(cluster, &["--mail", "ops@localhost", "--smtp", &smtp, "--webhook", &url, "--interval", "1"])?;
-        let wait_mail = |words: String| wait_text(&words, || Ok(mail.text()));
-        let leader = wait_for("a leader", LIMIT, || {
-            let status: Value = serde_json::from_str(&cluster.cli("n1", &["status", "--json"])?.stdout)?;
-            status["leader"].as_str().map(String::from).context("none")
-        })?;
-        let other = if leader == "n1" { "n2" } else { "n1" };
-        if cluster.wait_primary(LIMIT)? != leader {
-            cluster.cli(&leader, &["move", "vol0", "--to", &leader])?.ok()?;
-        }
-        hook.inbox().refusal = Some(503);
-        cluster.kill(&leader)?;
-        wait_mail(format!("volume vol0 failed over from {leader} to "))?;
-        wait_mail(format!("volume vol0 is degraded: {leader} is out"))?;
-        wait_text("error: 503", || Ok(cluster.cli(other, &["notify", "show"])?.stdout))?;
-        hook.inbox().refusal = None;
+    with_cluster(
+        name,
+        ClusterOptions { witness: false, ..ClusterOptions::with_data_nodes(4 << 20, 3) },
+        |cluster| {
+            let (mail, hook) = (Server::start(Server::smtp)?, Server::start(Server::http)?);
+            let (smtp, url) = (format!("smtp://{}", mail.address), format!("http://{}", hook.address));
+            set(
+                cluster,
+                &["--mail", "ops@localhost", "--smtp", &smtp, "--webhook", &url, "--interval", "1"],
+            )?;
+            let wait_mail = |words: String| wait_text(&words, || Ok(mail.text()));
+            let leader = wait_for("a leader", LIMIT, || {
+                let status: Value = serde_json::from_str(&cluster.cli("n1", &["status", "--json"])?.stdout)?;
+                status["leader"].as_str().map(String::from).context("none")
+            })?;
+            let other = if leader == "n1" { "n2" } else { "n1" };
+            if cluster.wait_primary(LIMIT)? != leader {
+                cluster.cli(&leader, &["move", "vol0", "--to", &leader])?.ok()?;
+            }
+            hook.inbox().refusal = Some(503);
+            cluster.kill(&leader)?;
+            wait_mail(format!("volume vol0 failed over from {leader} to "))?;
+            wait_mail(format!("volume vol0 is degraded: {leader} is out"))?;
+            wait_text("error: 503", || Ok(cluster.cli(other, &["notify", "show"])?.stdout))?;
+            hook.inbox().refusal = None;
 
-        fs::File::options().write(true).open(cluster.node(&leader)?.data()?)?.set_len(4096)?;
-        cluster.restart(&leader)?;
-        wait_mail(format!("the disk of volume vol0 on {leader} is failing: "))?;
-        cluster.cli(&leader, &["volume", "recreate", "vol0", "--discard-data"])?.ok()?;
-        cluster.wait_in_sync(SYNC_LIMIT)?;
-        wait_mail(format!("volume vol0 is in sync on {leader}"))?;
-        wait_sent(cluster, other)?;
+            fs::File::options().write(true).open(cluster.node(&leader)?.data()?)?.set_len(4096)?;
+            cluster.restart(&leader)?;
+            wait_mail(format!("the disk of volume vol0 on {leader} is failing: "))?;
+            cluster.cli(&leader, &["volume", "recreate", "vol0", "--discard-data"])?.ok()?;
+            cluster.wait_in_sync(SYNC_LIMIT)?;
+            wait_mail(format!("volume vol0 is in sync on {leader}"))?;
+            wait_sent(cluster, other)?;
 
-        // A busy machine may add a failover of its own, but no event may come twice.
-        let ids = posted(&hook.text(), "id");
-        let numbers = ids.iter().filter_map(|id| id.split_once('.')?.1.parse::<usize>().ok());
-        ensure!(numbers.eq(1..=ids.len()), "{ids:?}");
-        ensure!(posted(&hook.text(), "kind").iter().filter(|kind| *kind == "disk_failing").count() == 1);
-        ensure!(posted(&hook.text(), "text") == mailed(&mail.text()), "{}\n{}", hook.text(), mail.text());
-        Ok(())
-    });
+            // A busy machine may add a failover of its own, but no event may come twice.
+            let ids = posted(&hook.text(), "id");
+            let numbers = ids.iter().filter_map(|id| id.split_once('.')?.1.parse::<usize>().ok());
+            ensure!(numbers.eq(1..=ids.len()), "{ids:?}");
+            ensure!(posted(&hook.text(), "kind").iter().filter(|kind| *kind == "disk_failing").count() == 1);
+            ensure!(posted(&hook.text(), "text") == mailed(&mail.text()), "{}\n{}", hook.text(), mail.text());
+            Ok(())
+        },
+    );
 }
 
 /// Five nodes without a volume. Their `sendmail` appends to the file `mailbox`. `config` is added to their
@@ -243,8 +250,13 @@ fn five_nodes(config: &str, under: &str) -> Result<Cluster> {
     // In memory: a disk that others keep busy would cost leases, and so add events.
     let runs_programs = statvfs("/dev/shm").is_ok_and(|fs| !fs.f_flag.contains(StatVfsMountFlags::NOEXEC));
     let base = runs_programs.then(|| "/dev/shm".into());
-    let options =
-        ClusterOptions { base, witness: false, create_volume: false, ..ClusterOptions::by_hand(0, 5) };
+    let options = ClusterOptions {
+        base,
+        witness: false,
+        create_volume: false,
+        neighbours: false,
+        ..ClusterOptions::with_data_nodes(0, 5)
+    };
     let mut cluster = Cluster::prepare(options)?;
     let (dir, program) = (cluster.dir().display().to_string(), cluster.dir().join("blkrepl"));
     script(

@@ -9,12 +9,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use blkrepl_tests::binary::{blkrepl, target_dir, workspace};
+use blkrepl_tests::binary::{blkrepl, in_workspace, target_dir, workspace};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::proc::{Proc, is_root, missing, run};
 use blkrepl_tests::report::{human, measured, skipped_part, step};
 use blkrepl_tests::wait::wait_until;
-use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
+use blkrepl_tests::{Cluster, ClusterOptions, depth, with_cluster};
 use rustix::process::Signal;
 
 /// The example directory of the README.
@@ -26,8 +26,8 @@ const EXAMPLE_BINARY: &str = "target/release/blkrepl";
 /// Where the README finds the package, below the target directory.
 const PACKAGE: &str = "debian/blkrepl.deb";
 const LIMIT: Duration = Duration::from_secs(120);
-/// The demo on a machine that is busy with a first build.
-const DEMO_LIMIT: Duration = Duration::from_secs(900);
+/// A first build on a busy machine.
+const BUILD_LIMIT: Duration = Duration::from_secs(3600);
 
 /// The commands in the fenced shell blocks of a document, continuation lines joined.
 fn commands(text: &str) -> Vec<String> {
@@ -71,8 +71,10 @@ fn readme() -> Result<Vec<String>> {
 enum Kind {
     /// By itself: builds, the demo.
     Alone,
-    /// Installs the package: only in a machine, by `vm_package`.
+    /// Installs the package: only in a machine, by `guest::package`.
     Install,
+    /// Runs tests that `tests/run` runs, too.
+    CargoTest,
     /// Is what runs this test.
     TestsRun,
     /// Is how the test cluster was started.
@@ -94,6 +96,8 @@ fn kind(command: &str) -> Option<Kind> {
         Some(Kind::Alone)
     } else if command == format!("dpkg -i target/{PACKAGE}") {
         Some(Kind::Install)
+    } else if command == "cargo test" {
+        Some(Kind::CargoTest)
     } else if starts("tests/run") {
         Some(Kind::TestsRun)
     } else if starts(&format!("{EXAMPLE_BINARY} dev ")) {
@@ -132,12 +136,17 @@ fn commands_that_need_no_cluster_run() -> Result<()> {
             Some(Kind::Alone) => {
                 let started = Instant::now();
                 // Not where BLKREPL_BIN points: the README's user has cargo build it.
-                let mut shell = shell(&command);
-                shell.env("CARGO_TARGET_DIR", &target).env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
-                let done = run(&mut shell, DEMO_LIMIT)?.ok()?;
+                let mut shell = in_workspace("sh")?;
+                shell.args(["-c", &command]).env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
+                if command == "ctl/dist/package" && depth::rounds(1) == 1 {
+                    // Its own build takes a quarter of an hour: that is for `tests/run --long`.
+                    shell = in_workspace(workspace().join(&command))?;
+                    shell.arg("--program").arg(blkrepl()?).env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
+                }
+                let done = run(&mut shell, BUILD_LIMIT)?.ok()?;
                 measured("readme", &format!("`{command}` took {}", human(started.elapsed())));
                 if command.contains("demo") {
-                    println!("{}", done.stdout);
+                    ensure!(done.stdout.contains("everything held"), "{}", done.text());
                 }
             }
             Some(Kind::Install) => ensure!(target.join(PACKAGE).is_file(), "nothing has made {PACKAGE}"),
@@ -148,19 +157,17 @@ fn commands_that_need_no_cluster_run() -> Result<()> {
     Ok(())
 }
 
-/// It cannot run itself; its options and the names of its steps can be looked at.
+/// It cannot run itself; `runner` tries it with a stand-in for cargo.
 fn check_tests_run(command: &str) -> Result<()> {
     let script = workspace().join("tests/run");
     let mode = fs::metadata(&script)?.permissions().mode();
     ensure!(mode & 0o111 == 0o111, "tests/run is not executable");
-    let list = run(shell(&format!("{command} --list")).env_remove("BLKREPL_REPORT"), LIMIT)?.ok()?;
-    ensure!(list.stdout.lines().any(|line| line == "readme"), "tests/run does not run this test");
-    Ok(())
+    run(&mut shell(&format!("{command} --help")), LIMIT)?.ok().map(drop)
 }
 
 #[test]
 fn commands_against_a_cluster_run() {
-    with_cluster("readme", ClusterOptions::sized(1 << 30), |cluster| {
+    with_cluster("readme", ClusterOptions::dev(1 << 30), |cluster| {
         // The README says "n1 here".
         if cluster.wait_primary(FAILOVER_LIMIT)? != "n1" {
             cluster.cli("n1", &["move", "vol0", "--to", "n1"])?.ok()?;
@@ -172,7 +179,7 @@ fn commands_against_a_cluster_run() {
                 .replace(EXAMPLE_DIR, &cluster.dir().display().to_string())
                 .replace(EXAMPLE_BINARY, &blkrepl()?.display().to_string());
             match kind {
-                Kind::Alone | Kind::Install | Kind::TestsRun => {}
+                Kind::Alone | Kind::Install | Kind::CargoTest | Kind::TestsRun => {}
                 Kind::Dev => check_dev(cluster, &command)?,
                 Kind::Plain => run_plain(&ready)?,
                 Kind::Nbdfuse => run_nbdfuse(cluster.dir(), &ready)?,
@@ -256,7 +263,7 @@ fn run_nbd_client(command: &str) -> Result<()> {
     run(Command::new("nbd-client").args(["-d", device]), LIMIT)?.ok().map(drop)
 }
 
-/// What it does on a kernel with the module, and through failovers: `vm_map`.
+/// What it does on a kernel with the module, and through failovers: `guest::map`.
 fn run_map(scratch: &Path, command: &str) -> Result<()> {
     if let Some(reason) = (!is_root()).then_some("it needs root") {
         skipped_part("readme", &format!("`blkrepl map`: {reason}"));

@@ -1,86 +1,97 @@
-//! `tests/run` itself: what it makes of steps that fail, that run nothing, or that cannot run here. cargo and the
-//! simulator are scripts that say what each case needs; all else is the script as it is.
+//! `tests/run` and `.ci/run` themselves: what they make of tests that fail, that are skipped or that are none, and of a
+//! machine that lacks a program. cargo is a script that says what each case needs; all else is as it is.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use blkrepl_tests::binary::workspace;
-use blkrepl_tests::proc::run;
+use blkrepl_tests::proc::{Finished, run, run_ok};
+use blkrepl_tests::report::skipped;
 
-const LIMIT: Duration = Duration::from_secs(60);
-const OK: &str = "echo 'test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 2 filtered out'";
-const NONE: &str = "echo 'test result: ok. 0 passed; 0 failed; 0 ignored; 0 measured; 9 filtered out'";
-const BAD: &str =
-    "echo 'test result: FAILED. 1 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out'; exit 101";
-/// Hashes of as many seeds as are asked for.
-const SAME: &str = "seq 50";
+const LIMIT: Duration = Duration::from_secs(120);
+const OK: &str = "echo '     Summary [   1.000s] 3 tests run: 3 passed (1 slow), 2 skipped'";
 
-fn script(path: &Path, text: &str) -> Result<()> {
-    fs::write(path, format!("#!/bin/sh\n{text}\n")).with_context(|| format!("write {}", path.display()))?;
-    Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
-}
-
-/// Runs one step with a cargo that does this and a simulator that does that; exit code, and the last line.
-fn outcome(step: &str, cargo: &str, simulator: &str) -> Result<(i32, String)> {
+/// Runs a script of the workspace with a cargo that does `build` to build, and `nextest` to run tests. Programs that
+/// are `hidden` are not in PATH.
+fn outcome(script: &str, build: &str, nextest: &str, hidden: &str) -> Result<Finished> {
     let scratch = tempfile::tempdir()?;
-    let (programs, target) = (scratch.path().join("bin"), scratch.path().join("target"));
-    fs::create_dir_all(&programs)?;
-    fs::create_dir_all(target.join("debug"))?;
-    script(&programs.join("cargo"), &format!("case $* in *--version* | *--no-run*) exit ;; esac\n{cargo}"))?;
-    script(&target.join("debug/sim"), simulator)?;
-    script(&target.join("debug/sim-control"), simulator)?;
-    let path = std::env::var("PATH").unwrap_or_default();
-    let mut command = Command::new(workspace().join("tests/run"));
-    command.args(["--no-install", "--only", step]);
-    command.env("PATH", format!("{}:{path}", programs.display())).env("CARGO_TARGET_DIR", &target);
-    let done = run(&mut command, LIMIT)?;
-    let last = done.stdout.lines().last().unwrap_or_default().to_owned();
-    Ok((done.status.code().context("tests/run was killed")?, last))
-}
-
-#[test]
-fn tests_are_counted_and_a_step_without_any_fails() -> Result<()> {
-    let skip = format!("{OK}; echo 'SKIPPED one: no disk' >>$BLKREPL_REPORT");
-    let part = format!("{OK}; echo 'SKIPPED part of one: no disk' >>$BLKREPL_REPORT");
-    for (cargo, expected) in [
-        (OK, (0, "3 passed, 0 failed, 0 skipped")),
-        (skip.as_str(), (0, "2 passed, 0 failed, 1 skipped")),
-        (part.as_str(), (0, "3 passed, 0 failed, 1 skipped")),
-        (BAD, (1, "1 passed, 2 failed, 0 skipped")),
-        (NONE, (1, "0 passed, 1 failed, 0 skipped")),
-        ("true", (1, "0 passed, 1 failed, 0 skipped")),
-        ("exit 101", (1, "0 passed, 1 failed, 0 skipped")),
-    ] {
-        for step in ["tidy", "models"] {
-            let (code, last) = outcome(step, cargo, SAME)?;
-            assert_eq!((code, last.as_str()), expected, "{step}, cargo: {cargo}");
+    let programs = scratch.path().join("bin");
+    fs::create_dir(&programs)?;
+    let cargo = format!("#!/bin/sh\ncase $* in *--no-run*) {build} ;; 'nextest run'*) {nextest} ;; esac\n");
+    // Written by another process: a file that a thread here has open while another forks cannot be run.
+    let write = [
+        "-c",
+        "printf %s \"$1\" >\"$0\"/cargo && chmod +x \"$0\"/cargo",
+        &programs.to_string_lossy(),
+        &cargo,
+    ];
+    run_ok("sh", &write, LIMIT)?;
+    for dir in std::env::split_paths(&std::env::var_os("PATH").context("no PATH")?) {
+        for entry in
+            fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| entry.file_name() != hidden)
+        {
+            let _first_wins = std::os::unix::fs::symlink(entry.path(), programs.join(entry.file_name()));
         }
     }
+    let mut command = Command::new(workspace().join(script));
+    command.arg("--no-install").env("PATH", programs).env("CARGO_TARGET_DIR", scratch.path().join("target"));
+    run(command.env_remove("BLKREPL_ALLOWED_SKIPS"), LIMIT)
+}
+
+fn ends(done: &Finished, code: i32, line: &str) -> Result<()> {
+    ensure!(done.code() == code && done.stdout.lines().last() == Some(line), "not {line}: {}", done.text());
     Ok(())
 }
 
 #[test]
-fn two_runs_are_compared_only_if_both_were_made() -> Result<()> {
-    // The first call runs seeds; each one after it is to repeat what the one before said.
-    let differs = "echo $$; seq 50";
-    let dies = "case $* in *--hashes* | *--seed\\ *) seq 50; exit 1 ;; esac";
-    let silent = "true";
-    for (simulator, good) in
-        [(SAME, true), (differs, false), (dies, false), (silent, false), ("exit 1", false)]
-    {
-        for step in ["sim", "lockstep"] {
-            let (code, last) = outcome(step, "true", simulator)?;
-            let expected = if good {
-                (0, "1 passed, 0 failed, 0 skipped")
-            } else {
-                (1, "0 passed, 1 failed, 0 skipped")
-            };
-            assert_eq!((code, last.as_str()), expected, "{step}, simulator: {simulator}");
-        }
+fn tests_are_counted_and_a_run_in_which_none_passed_fails() -> Result<()> {
+    let skips = |lines: &str| format!("{OK}; printf '{lines}' >>$BLKREPL_REPORT");
+    let bad =
+        "echo '     Summary [   1.000s] 4 tests run: 1 passed, 2 failed, 1 timed out, 0 skipped'; exit 100";
+    let none = "echo '     Summary [   0.000s] 0 tests run: 0 passed, 9 skipped'; exit 4";
+    for (nextest, code, line) in [
+        (OK, 0, "3 passed, 0 failed, 0 skipped"),
+        (&skips("SKIPPED one: no disk\\n"), 0, "2 passed, 0 failed, 1 skipped"),
+        (&skips("SKIPPED part of one: no disk\\n"), 0, "3 passed, 0 failed, 1 skipped"),
+        (&skips(&"SKIPPED one: no disk\\n".repeat(3)), 1, "0 passed, 0 failed, 3 skipped"),
+        (bad, 1, "1 passed, 3 failed, 0 skipped"),
+        (none, 1, "0 passed, 1 failed, 0 skipped"),
+        (&format!("{OK}; exit 1"), 1, "3 passed, 1 failed, 0 skipped"),
+        ("true", 1, "0 passed, 0 failed, 0 skipped"),
+    ] {
+        ends(&outcome("tests/run", "true", nextest, "")?, code, line).context(nextest.to_owned())?;
+    }
+    ends(&outcome("tests/run", "exit 101", OK, "")?, 1, "0 passed, 1 failed, 0 skipped")
+}
+
+#[test]
+fn a_missing_program_is_named_to_a_user_and_fails_ci() -> Result<()> {
+    let (by_user, in_ci) = (outcome("tests/run", "true", OK, "fio")?, outcome(".ci/run", "true", OK, "fio")?);
+    for done in [&by_user, &in_ci] {
+        let missing = done.stdout.lines().find(|line| line.contains("apt-get install"));
+        ensure!(missing.is_some_and(|line| line.contains(" fio")), "{}", done.text());
+    }
+    ends(&by_user, 0, "3 passed, 0 failed, 0 skipped")?;
+    ends(&in_ci, 1, "0 passed, 1 failed, 0 skipped")
+}
+
+#[test]
+#[ignore = "a_skip_fails_in_ci_unless_the_list_has_it runs it"]
+fn skips() {
+    skipped("one", "no disk");
+}
+
+#[test]
+fn a_skip_fails_in_ci_unless_the_list_has_it() -> Result<()> {
+    let list = tempfile::NamedTempFile::new()?;
+    for (text, code) in [("# Why.\none: no disk\n", 0), ("one: no root\n", 101), ("", 101)] {
+        fs::write(&list, text)?;
+        let mut test = Command::new(std::env::current_exe()?);
+        test.args(["--ignored", "--exact", "runner::skips"]).env_remove("BLKREPL_REPORT");
+        let done = run(test.env("BLKREPL_ALLOWED_SKIPS", list.path()), LIMIT)?;
+        ensure!(done.code() == code && done.text().contains("one: no disk"), "{text}: {}", done.text());
     }
     Ok(())
 }

@@ -1,12 +1,17 @@
 //! As many volumes as a cluster takes, on one node, with 256 client connections at once: all are served, and an
-//! idle volume costs next to no memory.
+//! idle volume costs next to no memory. And a volume that has had a hundred replicas.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use blkrepl_tests::client::{Link, Request};
-use blkrepl_tests::cluster::SYNC_LIMIT;
-use blkrepl_tests::report::measured;
+use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::fleet::{VOLUME, with_fleet};
+use blkrepl_tests::report::{human, measured};
+use blkrepl_tests::verify::connect_any;
+use blkrepl_tests::wait::wait_until;
 use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
 
 /// The most that a cluster takes.
@@ -56,7 +61,7 @@ fn use_all(links: &mut [Link]) -> Result<()> {
 
 #[test]
 fn sixty_four_volumes_and_256_connections_on_one_node() {
-    let options = ClusterOptions { create_volume: false, ..ClusterOptions::by_hand(SIZE, 2) };
+    let options = ClusterOptions { create_volume: false, neighbours: false, ..ClusterOptions::sized(SIZE) };
     with_cluster("scale", options, |cluster| {
         let names: Vec<String> = (0..VOLUMES).map(name).collect();
         for volume in &names {
@@ -84,5 +89,41 @@ fn sixty_four_volumes_and_256_connections_on_one_node() {
         ensure!(refused.code() == 1, "a volume too many ended with {}", refused.code());
         ensure!(refused.stderr.contains("64"), "it is not told why: {}", refused.stderr);
         Ok(())
+    });
+}
+
+/// Its 8 bitmap slots are no limit.
+#[test]
+fn a_volume_gets_its_replicas_replaced_a_hundred_times() {
+    with_fleet("hundred_replicas", |fleet| {
+        fleet.found("db1")?;
+        fleet.join("db2", "db1", &[])?;
+        fleet.join("db3", "db1", &[])?;
+        let mut link = connect_any(&fleet.targets(&["db1"]), FAILOVER_LIMIT)?;
+        let (mut first, mut last) = (Duration::ZERO, Duration::ZERO);
+        // What would make each replacement dearer than the one before: a bitmap for each replica that there ever was.
+        let metadata =
+            || anyhow::Ok(fs::metadata(fleet.home("db1").join(format!("{VOLUME}.meta")))?.blocks());
+        let mut early = 0;
+        for round in 0..100u64 {
+            let (new, old) = if round % 2 == 0 { ("db2", "db3") } else { ("db3", "db2") };
+            link.write(round % 64 * 4096, &[round as u8; 4096])?;
+            let begun = std::time::Instant::now();
+            fleet.ask("db1", &["volume", "add-replica", VOLUME, "--on", new])?.ok()?;
+            fleet.ask("db1", &["volume", "remove-replica", VOLUME, "--on", old])?.ok()?;
+            last = begun.elapsed();
+            match round {
+                0 => first = last,
+                3 => early = metadata()?,
+                _ => {}
+            }
+            wait_until("the old files to go", SYNC_LIMIT, || {
+                !fleet.home(old).join(format!("{VOLUME}.data")).exists()
+            })?;
+        }
+        measured("scale", &format!("the first replica took {}, the hundredth {}", human(first), human(last)));
+        ensure!(metadata()? == early, "the metadata grew from {early} to {} sectors", metadata()?);
+        link.flush()?;
+        fleet.compare_volume(VOLUME, "db1", "db3")
     });
 }

@@ -93,7 +93,7 @@ fn a_volume_without_a_primary_says_why_nobody_takes_over() {
 /// Whichever cable is out.
 #[test]
 fn a_volume_is_shown_as_served_by_a_node_that_does_not_reach_its_primary() {
-    with_hosts("status_cut_off", ClusterOptions::by_hand(SIZE, 2), |cluster, bridge| {
+    with_hosts("status_cut_off", ClusterOptions::sized(SIZE), |cluster, bridge| {
         let primary = cluster.volume_status()?.primary.context("a primary")?;
         let leader = wait_for("a leader", FAILOVER_LIMIT, || leader(cluster, "n1"))?;
         // Without its leader the primary would have to end.
@@ -120,7 +120,7 @@ fn whoever_reaches_the_leader_alone_can_be_promoted() {
         data_nodes: 5,
         witness: false,
         create_volume: false,
-        ..ClusterOptions::by_hand(SIZE, 5)
+        ..ClusterOptions::with_data_nodes(SIZE, 5)
     };
     with_hosts("promote_by_leader", options, |cluster, bridge| {
         let leader = wait_for("a leader", START_LIMIT, || leader(cluster, "n1"))?;
@@ -180,7 +180,7 @@ fn a_promotion_without_a_quorum_names_who_is_missing() {
 /// Each new connection would cost a TLS handshake, and whoever watches asks every second.
 #[test]
 fn status_asks_other_nodes_over_connections_that_are_there() {
-    with_cluster("status_connections", ClusterOptions::by_hand(SIZE, 2), |cluster| {
+    with_cluster("status_connections", ClusterOptions::sized(SIZE), |cluster| {
         let status = cluster.status_of("n1")?;
         let control = status.nodes[1]["control"].as_str().and_then(|address| address.rsplit_once(':'));
         let port = format!(":{:04X} ", control.context("an address")?.1.parse::<u16>()?);
@@ -201,7 +201,7 @@ fn a_volume_is_created_on_a_node_whose_start_the_leader_learns_late() {
         data_nodes: 3,
         witness: false,
         create_volume: false,
-        ..ClusterOptions::by_hand(SIZE, 3)
+        ..ClusterOptions::with_data_nodes(SIZE, 3)
     };
     with_hosts("create_after_start", options, |cluster, bridge| {
         let leader = wait_for("a leader", START_LIMIT, || leader(cluster, "n1"))?;

@@ -1,24 +1,28 @@
 //! What people type and save: host names, files from other editors, sizes and lists in the form at hand, on a terminal.
 
 use std::fs;
+use std::net::TcpListener;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::claims::Claim;
 use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT, scratch_dir};
+use blkrepl_tests::fleet::with_fleet;
 use blkrepl_tests::proc::{missing, refused, run};
 use blkrepl_tests::report::skipped;
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, scenario};
+use rustix::process::Signal;
 
 /// 10 MB in whole blocks of 4096 bytes.
 const SIZE: u64 = 10_002_432;
 
 #[test]
 fn a_cluster_is_made_with_host_names_and_files_of_other_editors() {
-    let options = ClusterOptions { create_volume: false, ..ClusterOptions::by_hand(SIZE, 2) };
+    let options = ClusterOptions { create_volume: false, ..ClusterOptions::sized(SIZE) };
     scenario(
         "host_names",
         || Cluster::prepare(options),
@@ -85,4 +89,34 @@ fn a_node_is_set_up_with_bare_file_names_and_a_full_disk_is_told_with_the_next_s
     sh("init --listen 127.0.0.1 --name n1 --dir node --config node.toml")?.ok()?;
     sh("config check node.toml")?.ok()?;
     refused(&sh("config check node.toml >/dev/full")?, &["No space left", "free some space"])
+}
+
+/// Both who founds a cluster and who joins it.
+fn set_up_by(listen: &'static str) {
+    let name = format!("listen on {listen}");
+    if let Err(error) = TcpListener::bind(format!("{listen}:0")) {
+        return skipped(&name, &error.to_string());
+    }
+    for node in ["db1", "db2"] {
+        with_fleet(&name, |fleet| {
+            fleet.elsewhere = Some((node, listen));
+            // The ports are the usual ones, and the address is everybody's.
+            let _turn =
+                wait_for("the address", SYNC_LIMIT, || Claim::take("localhost").context("it is taken"))?;
+            fleet.found("db1")?;
+            fleet.join("db2", "db1", &[])?;
+            fleet.spread("db1", "db2")?;
+            fleet.end(node, Signal::TERM)
+        });
+    }
+}
+
+#[test]
+fn a_machine_is_set_up_by_its_host_name() {
+    set_up_by("localhost");
+}
+
+#[test]
+fn a_machine_is_set_up_by_ipv6() {
+    set_up_by("[::1]");
 }

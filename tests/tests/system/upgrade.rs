@@ -1,4 +1,4 @@
-//! The program under test beside the released one, whose data and clusters it has to take over: opened whole, served
+//! The program under test beside each released one, whose data and clusters it has to take over: opened whole, served
 //! together, upgraded node by node under load, and back again until the cluster uses what the old one does not know.
 
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::Cluster;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT};
-use blkrepl_tests::released::{NODES, SIZE, with_released};
+use blkrepl_tests::released::{NODES, Release, SIZE, with_released};
 use blkrepl_tests::report::{human, measured, step};
 use blkrepl_tests::verify::{Running, Verifier, VerifierOptions};
 use blkrepl_tests::wait::wait_for;
@@ -60,9 +60,8 @@ fn progress(load: &Running<'_>) -> Result<()> {
     load.wait_progress(200, FAILOVER_LIMIT)
 }
 
-#[test]
-fn what_the_released_program_wrote_opens_whole_when_all_nodes_are_replaced_at_once() {
-    with_released("upgrade_at_once", |cluster, program| {
+fn what_the_released_program_wrote_opens_whole_when_all_nodes_are_replaced_at_once(release: Release) {
+    with_released(release, "upgrade_at_once", |cluster, program| {
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         let load = verifier.start();
         progress(&load)?;
@@ -79,10 +78,11 @@ fn what_the_released_program_wrote_opens_whole_when_all_nodes_are_replaced_at_on
         cluster.compare_replicas()?;
         wait_level(cluster, "n1")?;
 
-        // There is no way back from here, and the released program says so.
+        // There is a way back while the feature level is one that the released program knows. Else it says so.
+        let has_risen = level(cluster, "n1")? > release.level;
         cluster.stop()?;
-        for node in NODES {
-            cluster.install(node, Some(program));
+        NODES.iter().for_each(|node| cluster.install(node, Some(program)));
+        for node in NODES.into_iter().filter(|_| has_risen) {
             let refused = cluster.serve_until_end(node, Duration::from_secs(20))?;
             ensure!(refused.code() != 0, "the released program serves {node}");
             ensure!(refused.text().contains("run one release on all nodes"), "{}", refused.text());
@@ -93,9 +93,8 @@ fn what_the_released_program_wrote_opens_whole_when_all_nodes_are_replaced_at_on
     });
 }
 
-#[test]
-fn nodes_are_upgraded_one_after_the_other_under_load_and_back_until_the_last_one() {
-    with_released("upgrade_rolling", |cluster, program| {
+fn nodes_are_upgraded_one_after_the_other_under_load_and_back_until_the_last_one(release: Release) {
+    with_released(release, "upgrade_rolling", |cluster, program| {
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         let load = verifier.start();
         progress(&load)?;
@@ -114,7 +113,7 @@ fn nodes_are_upgraded_one_after_the_other_under_load_and_back_until_the_last_one
             progress(&load)?;
             start_again(cluster, &primary, before)?;
         }
-        ensure!(level(cluster, "n2")? == 0, "n1 does not know that level");
+        ensure!(level(cluster, "n2")? == release.level, "n1 does not know that level");
         replace(cluster, "n2", Some(program)).context("back again")?;
         progress(&load)?;
         for node in ["n2", "n1"] {
@@ -124,7 +123,8 @@ fn nodes_are_upgraded_one_after_the_other_under_load_and_back_until_the_last_one
         wait_level(cluster, "n1")?;
         progress(&load)?;
         step("upgrade_rolling", "all upgraded; changes over to TLS, and fails over with it");
-        ensure!(cluster.status_of("n1")?.more["tls"]["on"] == false, "an upgrade alone has changed over");
+        let had_tls = release != Release::FIRST;
+        ensure!(cluster.status_of("n1")?.more["tls"]["on"] == had_tls, "an upgrade alone has changed TLS");
         cluster.secure()?;
         progress(&load)?;
         let primary = cluster.wait_primary(FAILOVER_LIMIT)?;
@@ -143,7 +143,7 @@ fn nodes_are_upgraded_one_after_the_other_under_load_and_back_until_the_last_one
 /// Its own store says nothing of the new level, so the others have to.
 #[test]
 fn a_node_that_was_away_when_the_level_rose_is_refused_with_the_released_program() {
-    with_released("upgrade_refused", |cluster, program| {
+    with_released(Release::FIRST, "upgrade_refused", |cluster, program| {
         for node in ["n3", "n2"] {
             replace(cluster, node, None)?;
         }
@@ -188,3 +188,8 @@ fn a_node_that_was_away_when_the_level_rose_is_refused_with_the_released_program
         Ok(())
     });
 }
+
+blkrepl_tests::test_each_release!(
+    what_the_released_program_wrote_opens_whole_when_all_nodes_are_replaced_at_once,
+    nodes_are_upgraded_one_after_the_other_under_load_and_back_until_the_last_one,
+);

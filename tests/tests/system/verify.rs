@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use blkrepl_tests::binary::{blkrepl, workspace};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::proc::{Proc, refused};
-use blkrepl_tests::released::with_released;
+use blkrepl_tests::released::{Release, with_released};
 use blkrepl_tests::verify::{Verifier, VerifierOptions, connect_any};
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
@@ -86,7 +86,7 @@ fn patient(cluster: &Cluster, more: &[&str]) -> Result<()> {
 }
 
 fn options(size: u64, data_nodes: u64) -> ClusterOptions {
-    ClusterOptions { lease_ms: Some(4000), ..ClusterOptions::by_hand(size, data_nodes) }
+    ClusterOptions { lease_ms: Some(4000), ..ClusterOptions::with_data_nodes(size, data_nodes) }
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn planted_differences_and_no_others_are_found_under_load_and_repaired() {
             "{}",
             text.stdout
         );
-        let last = &cluster.status_of(&cluster.witness()?)?.volumes[0].more["verify"]["last"];
+        let last = cluster.status_of(&cluster.witness()?)?.volume("vol0")?.more["verify"]["last"].clone();
         ensure!(last["differing_bytes"] == 71 * BLOCK && last["time"].as_u64() > Some(0), "{last}");
 
         check_ranges(&verify(cluster, "n3", &["--repair"], 0)?, true, &planted)?;
@@ -147,7 +147,7 @@ fn the_timers_of_all_nodes_verify_once_and_the_operator_chooses_the_right_copy()
         cluster.wait_volumes_in_sync("n1", &["other"], SYNC_LIMIT)?;
         plant(cluster, "n1", 300, &[ROTTEN])?;
         // Nobody listens there: the notice waits in the outbox.
-        let hook = format!("http://127.0.0.1:{}/", blkrepl_tests::cluster::free_ports(1)?[0]);
+        let hook = format!("http://127.0.0.1:{}/", blkrepl_tests::claims::free_ports::<1>()?[0]);
         cluster.cli("n1", &["notify", "set", "--webhook", &hook])?.ok()?;
 
         let unit = fs::read_to_string(workspace().join("ctl/dist/blkrepl-verify.service"))?;
@@ -157,14 +157,18 @@ fn the_timers_of_all_nodes_verify_once_and_the_operator_chooses_the_right_copy()
         for node in ["n3", "n1", "n2"] {
             let done = cluster.cli(node, &args)?;
             let all: Value = serde_json::from_str(&done.stdout)?;
-            let found = [0, 1].map(|at| all[at]["run"]["differing_bytes"].clone());
-            ensure!(done.code() == 1 && found == [0, BLOCK], "{}", done.text());
+            // archive, other, vol0, wal.
+            let found = [0, 1, 2, 3].map(|at| all[at]["run"]["differing_bytes"].clone());
+            ensure!(done.code() == 1 && found == [0, 0, BLOCK, 0], "{}", done.text());
         }
         let ends = |node| -> Result<Vec<Value>> {
             let kinds = cluster.events(node)?.into_iter().map(|event| event["kind"].clone());
             Ok(kinds.filter(|kind| kind == "verified" || kind == "copies_differ").collect())
         };
-        ensure!(json!([ends("n1")?, ends("n2")?]) == json!([["copies_differ"], ["verified"]]));
+        ensure!(
+            json!([ends("n1")?, ends("n2")?])
+                == json!([["copies_differ", "verified"], ["verified", "verified"]])
+        );
         wait_for("a notice", LIMIT, || {
             let shown: Value =
                 serde_json::from_str(&cluster.cli("n1", &["--json", "notify", "show"])?.stdout)?;
@@ -293,7 +297,7 @@ fn a_run_goes_on_after_a_stop_and_a_failover_but_a_repair_keeps_its_source() {
 
 #[test]
 fn a_secondary_of_the_released_program_is_verified_and_repaired_once_it_is_upgraded() {
-    with_released("verify_released", |cluster, _| {
+    with_released(Release::FIRST, "verify_released", |cluster, _| {
         cluster.stop_node("n2")?;
         cluster.install("n2", None);
         cluster.restart("n2")?;

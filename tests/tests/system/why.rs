@@ -9,7 +9,7 @@ use blkrepl_tests::proc::refused;
 use blkrepl_tests::services::with_hosts;
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
-use blkrepl_tests::{Cluster, ClusterOptions, scenario};
+use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
 use serde_json::{Value, json};
 
 /// Long enough that a busy machine moves nothing by itself.
@@ -17,13 +17,7 @@ const LEASE: Duration = Duration::from_millis(2500);
 
 fn options(data_nodes: u64) -> ClusterOptions {
     let lease_ms = u64::try_from(LEASE.as_millis()).ok();
-    ClusterOptions { lease_ms, ..ClusterOptions::by_hand(4 << 20, data_nodes) }.in_memory()
-}
-
-/// These tests wait most of the time, and may run beside each other.
-fn with_cluster(name: &str, options: ClusterOptions, body: impl FnOnce(&mut Cluster) -> Result<()>) {
-    let start = |cluster: &mut Cluster| cluster.start_all().and_then(|()| body(cluster));
-    scenario(name, || Cluster::prepare_beside(options), start);
+    ClusterOptions { lease_ms, ..ClusterOptions::with_data_nodes(4 << 20, data_nodes) }.in_memory()
 }
 
 fn why(cluster: &Cluster, asked: &str) -> Result<Value> {
@@ -99,7 +93,7 @@ fn each_death_in_a_healthy_pair_and_a_second_one() {
         );
         let text = cluster.cli("n3", &["why", "vol0", "n1"])?.ok()?.stdout;
         ensure!(text.contains("If n1 dies now: n2 takes over") && !text.contains("If n2"), "{text}");
-        refused(&cluster.cli("n3", &["why", "vol"])?, &["there are: vol0"])?;
+        refused(&cluster.cli("n3", &["why", "vol"])?, &["there are: archive, vol0, wal"])?;
         refused(&cluster.cli("n3", &["why", "vol0", "n9"])?, &["there are: n1, n2, n3"])?;
         for victim in ["n1", "n1", "n3"] {
             ensure!(dies_as_foretold(cluster, victim)?["served_by"] == "n2");

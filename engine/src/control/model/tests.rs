@@ -61,38 +61,38 @@ fn model_of_the_control_plane_in_small() {
 }
 
 #[test]
-#[ignore = "many states: step `models` of tests/run"]
+#[ignore = "many states: tests/run"]
 fn model_of_the_control_plane_with_a_crash() {
     exhaust("a crash", Bounds { crashes: 1, promotions: 1, ..NONE });
 }
 
 #[test]
-#[ignore = "many states: step `models` of tests/run"]
+#[ignore = "many states: tests/run"]
 fn model_of_the_control_plane_with_two_leaders() {
     exhaust("two leaders", Bounds { elections: 1, promotions: 1, ..NONE });
     exhaust("a removal", Bounds { removals: 1, promotions: 1, ..NONE });
 }
 
 #[test]
-#[ignore = "too many states for each run"]
+#[ignore = "wide bounds: tests/run --long"]
 fn model_of_the_control_plane_with_two_crashes_in_wide_bounds() {
     exhaust("two crashes", Bounds { crashes: 2, ..NONE });
 }
 
 #[test]
-#[ignore = "too many states for each run"]
+#[ignore = "wide bounds: tests/run --long"]
 fn model_of_the_control_plane_with_a_crash_and_two_leaders_in_wide_bounds() {
     exhaust("a crash and two leaders", Bounds { crashes: 1, elections: 1, ..NONE });
 }
 
 #[test]
-#[ignore = "too many states for each run"]
+#[ignore = "wide bounds: tests/run --long"]
 fn model_of_the_control_plane_with_two_leaders_and_a_removal_in_wide_bounds() {
     exhaust("two leaders and a removal", Bounds { elections: 1, removals: 1, ..NONE });
 }
 
 #[test]
-#[ignore = "many states: step `models` of tests/run"]
+#[ignore = "many states: tests/run"]
 fn model_of_the_control_plane_fails_without_each_part() {
     use Without as W;
     let quiet = Bounds { promotions: 1, ..NONE };

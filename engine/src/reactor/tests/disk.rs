@@ -284,7 +284,8 @@ fn a_hung_write_keeps_its_buffer_although_the_core_released_it() {
 
 #[test]
 fn o_direct_is_given_up_when_a_request_is_refused_for_it() {
-    let dir = tempfile::tempdir().unwrap();
+    // /tmp is often in memory, where there may be no O_DIRECT.
+    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let files = files(&dir, 1 << 20, true);
     if !files.is_direct() {
         let name = "o_direct_is_given_up_when_a_request_is_refused_for_it";

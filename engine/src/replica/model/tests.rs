@@ -104,26 +104,26 @@ fn model_of_the_data_path_in_small() {
 }
 
 #[test]
-#[ignore = "millions of states: step `models` of tests/run"]
+#[ignore = "millions of states: tests/run"]
 fn model_of_the_data_path_with_two_nodes() {
     exhaust("two nodes", TWO);
 }
 
 #[test]
-#[ignore = "millions of states: step `models` of tests/run"]
+#[ignore = "millions of states: tests/run"]
 fn model_of_the_data_path_with_three_nodes() {
     exhaust("three nodes", THREE);
 }
 
 #[test]
-#[ignore = "too many states for each run"]
+#[ignore = "wide bounds: tests/run --long"]
 fn model_of_the_data_path_in_wide_bounds() {
     exhaust("two nodes, wide", Bounds { writes: 3, powers: 2, kills: 2, removals: 2, lapses: 2, ..TWO });
     exhaust("three nodes, wide", Bounds { powers: 1, kills: 1, removals: 2, lapses: 1, ..THREE });
 }
 
 #[test]
-#[ignore = "millions of states: step `models` of tests/run"]
+#[ignore = "millions of states: tests/run"]
 fn model_of_the_data_path_fails_without_each_rule() {
     use Without as W;
     let rules = [

@@ -173,14 +173,16 @@ fn run_with(seed: u64, replicas: u64, steps: u32, mut also: impl FnMut(&mut Worl
     world.acked_writes
 }
 
+/// So many seeds from `first` on. `BLKREPL_SEED` names another first one, and `BLKREPL_ROUNDS` multiplies the count.
+fn range(first: u64, count: u64) -> std::ops::Range<u64> {
+    let number = |name, usual| std::env::var(name).map_or(usual, |n| n.parse().expect("a number"));
+    let first = number("BLKREPL_SEED", first);
+    first..first + count * number("BLKREPL_ROUNDS", 1)
+}
+
 fn seeds(first: u64, count: u64, replicas: u64, steps: u32) {
-    if let Ok(seed) = std::env::var("BLKREPL_SEED") {
-        one_run(seed.parse().expect("a number"), replicas, steps);
-        return;
-    }
-    let count = std::env::var("BLKREPL_SEED_COUNT").map_or(count, |n| n.parse().expect("a number"));
-    let mut acked = 0;
-    for seed in first..first + count {
+    let (seeds, mut acked) = (range(first, count), 0);
+    for seed in seeds.clone() {
         let run = std::panic::catch_unwind(|| one_run(seed, replicas, steps));
         match run {
             Ok(n) => acked += n,
@@ -190,7 +192,7 @@ fn seeds(first: u64, count: u64, replicas: u64, steps: u32) {
             }
         }
     }
-    assert!(acked > count * 5, "the workload gets through: {acked} writes in {count} runs");
+    assert!(acked > (seeds.end - seeds.start) * 5, "the workload gets through: {acked} writes in {seeds:?}");
 }
 
 #[test]
@@ -205,11 +207,10 @@ fn three_replicas_under_random_faults_lose_nothing() {
 
 #[test]
 fn verify_under_random_faults_finds_no_difference_and_loses_nothing() {
-    let count = std::env::var("BLKREPL_SEED_COUNT").map_or(40, |n| n.parse().expect("a number"));
-    let mut passes = 0;
-    for seed in 20_001..20_001 + count {
+    let (seeds, mut passes) = (range(20_001, 40), 0);
+    for seed in seeds.clone() {
         eprintln!("seed {seed}");
         run_with(seed, 2 + seed % 2, 200, |world| passes += verify(world));
     }
-    assert!(passes > count * 5, "{passes} passes got through in {count} runs");
+    assert!(passes > (seeds.end - seeds.start) * 5, "{passes} passes got through in {seeds:?}");
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::depth;
 use blkrepl_tests::report::{human, measured, skipped, step};
 use blkrepl_tests::scenario::fail;
 use blkrepl_tests::vm::{Kind, Vm, VmOptions, unavailable};
@@ -59,8 +60,7 @@ impl Script {
 }
 
 fn clients(way: &str) {
-    Script::new(&format!("clients_{way}"), &format!("way={way}"), include_str!("clients.sh"))
-        .test(&[]);
+    Script::new(&format!("clients_{way}"), &format!("way={way}"), include_str!("clients.sh")).test(&[]);
 }
 
 #[test]
@@ -83,16 +83,13 @@ fn what_a_user_runs_into_ends_with_words() {
     Script::new("traps", "", include_str!("traps.sh")).test(&[]);
 }
 
-/// `BLKREPL_SEED` runs one order of the faults again, and `NBD_SECONDS` goes on for so long (5).
 #[test]
 fn what_is_sent_again_undoes_nothing() {
-    let given = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
-    let seed = given("BLKREPL_SEED").unwrap_or_else(|| std::process::id() % 32768);
-    let seconds = given("NBD_SECONDS").unwrap_or(5);
+    // bash draws from 15 bits.
+    let (seed, seconds) = (depth::seed() % 32768, depth::rounds(5));
     step("vm_nbd_once", &format!("seed {seed}"));
-    let mut script =
-        Script::new("once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"));
-    script.limit += Duration::from_secs(seconds.into());
+    let mut script = Script::new("once", &format!("seed={seed} seconds={seconds}"), include_str!("once.sh"));
+    script.limit += Duration::from_secs(seconds);
     script.test(&[Path::new(env!("CARGO_BIN_EXE_counters"))]);
 }
 

@@ -1,5 +1,5 @@
 //! The Debian package on a machine with systemd and udev that never had it: from the installation to the purge, and an
-//! upgrade from a package of the released program. Skipped where machines cannot be booted.
+//! upgrade from a package of each released program. Skipped where machines cannot be booted.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use anyhow::Result;
 use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::mapped::dist;
 use blkrepl_tests::proc::missing;
-use blkrepl_tests::released;
+use blkrepl_tests::released::Release;
 use blkrepl_tests::report::skipped;
 use blkrepl_tests::scenario::fail;
 use blkrepl_tests::vm::{Kind, Vm, VmOptions, unavailable};
@@ -43,10 +43,11 @@ fn after_use_and_purge_nothing_is_left_but_the_data() {
     in_machine("vm_package", None, include_str!("life.sh"));
 }
 
-#[test]
-fn an_upgrade_from_the_release_restarts_nothing_and_keeps_the_data() {
-    match released::packed() {
+fn an_upgrade_from_the_release_restarts_nothing_and_keeps_the_data(release: Release) {
+    match release.packed() {
         Ok(old) => in_machine("vm_package_upgrade", Some(&old), include_str!("upgrade.sh")),
         Err(reason) => skipped("vm_package_upgrade", &reason),
     }
 }
+
+blkrepl_tests::test_each_release!(an_upgrade_from_the_release_restarts_nothing_and_keeps_the_data,);

@@ -61,6 +61,8 @@ impl Libvirt {
         hosts.cluster.wait_in_sync(COMMAND_LIMIT)?;
         hosts.cluster.install(node, Some(&wrapper));
         hosts.cluster.kill(node)?;
+        // One that runs a service would stay, with the old /run.
+        let _idle = hosts.kill_supervisor(node);
         hosts.cluster.restart(node)?;
 
         let xml = include_str!("domain.xml")

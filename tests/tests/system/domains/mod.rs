@@ -139,11 +139,11 @@ impl Rig<'_, '_> {
             ensure!(self.wait_guest()? == boots, "the guest has booted: {}", self.hosts.show("vm")?);
             self.repair()?;
             wait_for("the volume to be exclusive", SERVICE_LIMIT, || {
-                let status = self.hosts.cluster.cli(self.active.node, &["status", "--json"])?.ok()?.stdout;
-                let volume = &serde_json::from_str::<serde_json::Value>(&status)?["volumes"][0];
+                let status = self.hosts.cluster.status_of(self.active.node)?;
+                let volume = &status.volume("vol0")?.more;
                 ensure!(
                     volume["sharing"] == "exclusive" && volume["attached"] == self.active.node,
-                    "{volume}"
+                    "{volume:?}"
                 );
                 Ok(())
             })?;
@@ -227,7 +227,7 @@ fn with_guest(name: &str, body: impl FnOnce(&mut Rig<'_, '_>, &Tmpfs) -> Result<
     let scratch = scratch_dir()?;
     let room = Tmpfs::mount(&scratch.path().join("room"))?;
     let data_paths = [("n1".to_owned(), room.path().join("vol0.data"))].into();
-    let options = ClusterOptions { data_paths, ..ClusterOptions::by_hand(guest::DISK_BYTES, 2) };
+    let options = ClusterOptions { data_paths, ..ClusterOptions::sized(guest::DISK_BYTES) };
     with_hosts(name, options, |hosts| run(hosts, |rig| body(rig, &room)));
     Ok(())
 }

@@ -189,7 +189,7 @@ fn nodes_die(cluster: &mut Cluster, watch: &mut Watch) -> Result<()> {
 fn a_disk_fails_and_hangs(cluster: &Cluster, watch: &mut Watch, data: &Device) -> Result<()> {
     serve_on_n1(cluster)?;
     let mut link = connect_any(&cluster.targets()?, LIMIT)?;
-    watch.prometheus.wait(r#"blkrepl_volume_serving{node="n1"} == 1"#)?;
+    watch.prometheus.wait(r#"blkrepl_volume_serving{node="n1",volume="vol0"} == 1"#)?;
     watch.prometheus.wait(r#"blkrepl_failovers_total{node="n1"} == 0"#).context("a move is no failover")?;
     let sick = Sick::new(data, Sickness { reads: true, ..Sickness::default() });
     ensure!(link.read(0, 4096)? == [7; 4096], "n2 supplies the block");
@@ -261,6 +261,6 @@ fn a_service_waits_and_a_certificate_ends(
 fn a_demoted_volume_is_no_alarm(cluster: &Cluster, watch: &mut Watch) -> Result<()> {
     must(cluster, "n1", "demote vol0")?;
     // For so long that the rules have seen it.
-    watch.prometheus.wait("max(max_over_time(blkrepl_volume_serving[2s])) == 0")?;
+    watch.prometheus.wait("max(max_over_time(blkrepl_volume_serving{volume='vol0'}[2s])) == 0")?;
     watch.quiet()
 }

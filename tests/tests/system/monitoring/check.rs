@@ -10,7 +10,7 @@ use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{LIMIT, calm, must};
+use super::{LIMIT, calm};
 
 /// Waits until `check` with these arguments ends with that code, and its line holds these words.
 fn says(cluster: &Cluster, node: &str, args: &[&str], code: u8, words: &str) -> Result<()> {
@@ -31,7 +31,7 @@ fn says(cluster: &Cluster, node: &str, args: &[&str], code: u8, words: &str) -> 
 #[test]
 fn the_check_has_a_line_and_a_code_for_each_state_and_status_ends_with_0() {
     with_cluster("monitoring_check", calm(), |cluster| {
-        says(cluster, "n3", &[], 0, "nodes up: 3 | volumes=1;;;0 unserved=0;;0;0;1 ")?;
+        says(cluster, "n3", &[], 0, "nodes up: 3 | volumes=3;;;0 unserved=0;;0;0;3 ")?;
         says(cluster, "n3", &["vol0"], 0, "replicas in sync: 2 of 2 | in_sync=2;2:;;0;2 lag=0B;;;0")?;
         says(cluster, "n3", &["vol9"], 3, "no volume is named 'vol9'")?;
         for wrong in [&["vol0", "vol1"][..], &["--warning", "1"], &["-t", "0"], &["--timeout"]] {
@@ -44,11 +44,17 @@ fn the_check_has_a_line_and_a_code_for_each_state_and_status_ends_with_0() {
         says(cluster, "n2", &["-t", "1"], 3, "did not answer within 1 s")?;
         cluster.kill("n2")?;
         says(cluster, "n2", &[], 3, "cannot reach a node")?;
-        says(cluster, "n1", &[], 1, "node unreachable: n2; degraded: vol0; see `blkrepl status`")?;
+        says(
+            cluster,
+            "n1",
+            &[],
+            1,
+            "node unreachable: n2; degraded: archive, vol0, wal; see `blkrepl status`",
+        )?;
         says(cluster, "n1", &["vol0"], 1, "1 of 2; n2 is disconnected")?;
 
         cluster.kill("n3")?;
-        says(cluster, "n1", &[], 2, "no quorum: n1 reaches 1 of 3 voters; not served: vol0")?;
+        says(cluster, "n1", &[], 2, "no quorum: n1 reaches 1 of 3 voters; not served: archive, vol0, wal")?;
         says(cluster, "n1", &["vol0"], 2, "vol0 is not served")?;
         let json = cluster.cli("n1", &["check", "--json"])?;
         let told: Value = serde_json::from_str(&json.stdout)?;
@@ -56,7 +62,7 @@ fn the_check_has_a_line_and_a_code_for_each_state_and_status_ends_with_0() {
         cluster.cli("n1", &["status"])?.ok()?;
 
         cluster.start_all()?;
-        says(cluster, "n2", &[], 0, "in sync: 1;")
+        says(cluster, "n2", &[], 0, "in sync: 3;")
     });
 }
 
@@ -79,14 +85,15 @@ fn beside_a_slow_primary(cluster: &mut Cluster, args: &[&str]) -> Result<Finishe
 fn a_slow_primary_is_no_alarm_and_one_that_stays_silent_is() {
     // Nothing fails over.
     with_cluster("monitoring_slow", ClusterOptions { lease_ms: Some(60_000), ..calm() }, |cluster| {
-        must(cluster, "n1", "volume set vol0 --peer-timeout 30000")?;
+        cluster.set_peer_timeout(LIMIT)?;
         let line = beside_a_slow_primary(cluster, &["check", "--timeout", "60"])?.ok()?.stdout;
-        ensure!(line.contains("served and in sync: 1; nodes up: 3"), "{line}");
+        ensure!(line.contains("served and in sync: 3; nodes up: 3"), "{line}");
 
         let primary = cluster.wait_primary(LIMIT)?;
         cluster.signal(&primary, Signal::STOP)?;
         // Within the default limit, or it would be UNKNOWN.
-        let told = says(cluster, "n3", &[], 2, &format!("not served: vol0; node unreachable: {primary}"));
+        let told =
+            says(cluster, "n3", &[], 2, &format!("not served: vol0, wal; node unreachable: {primary}"));
         cluster.signal(&primary, Signal::CONT)?;
         told
     });
@@ -100,6 +107,6 @@ fn a_failover_while_the_check_waits_is_not_taken_for_an_unserved_volume() {
         let done = cluster.cli("n3", &["check", "--timeout", "32"])?;
         ensure!(done.code() == 1 && done.stdout.contains(" unserved=0;"), "{}", done.text());
         cluster.start_all()?;
-        says(cluster, "n3", &[], 0, "in sync: 1;")
+        says(cluster, "n3", &[], 0, "in sync: 3;")
     });
 }

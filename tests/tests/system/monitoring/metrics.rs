@@ -48,7 +48,7 @@ fn expect(node: SocketAddr, wanted: &[(&str, &str, Option<u32>)]) -> Result<Stri
 fn the_metrics_count_what_clients_did_and_stay_small_with_50_volumes() {
     scenario(
         NAME,
-        || Cluster::prepare(ClusterOptions { lease_ms: None, ..calm() }),
+        || Cluster::prepare(ClusterOptions { lease_ms: None, neighbours: false, ..calm() }),
         |cluster| {
             for node in cluster.nodes()? {
                 fs::write(&node.config, fs::read_to_string(&node.config)? + TIMING)?;

@@ -13,7 +13,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_tests::cluster::free_ports;
+use blkrepl_tests::claims::free_ports;
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions};
@@ -23,11 +23,11 @@ const SIZE: u64 = 4 << 20;
 
 /// n1, n2 and the witness n3. Memory and a long lease keep a busy machine from moving anything by itself.
 fn calm() -> ClusterOptions {
-    ClusterOptions { lease_ms: Some(3000), ..ClusterOptions::by_hand(SIZE, 2) }.in_memory()
+    ClusterOptions { lease_ms: Some(3000), ..ClusterOptions::sized(SIZE) }.in_memory()
 }
 
 fn loopback() -> Result<SocketAddr> {
-    Ok(([127, 0, 0, 1], free_ports(1)?[0]).into())
+    Ok(([127, 0, 0, 1], free_ports::<1>()?[0]).into())
 }
 
 /// Starts a cluster whose nodes serve HTTP; their addresses.

@@ -1,4 +1,4 @@
-//! The Debian package as a file, and the help that it brings. `vm_package` installs it.
+//! The Debian package as a file, and the help that it brings. `guest::package` installs it.
 //!
 //! - `deb`: what `ctl/dist/package` makes and refuses, and what lintian says
 //! - `pages`: the man pages, as `man` shows them

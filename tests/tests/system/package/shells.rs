@@ -29,8 +29,8 @@ fn offered(admin: &Path, line: &str) -> Result<String> {
 
 fn answers(admin: &Path) -> Result<()> {
     for (line, wanted) in [
-        ("volume show ", "vol0"),
-        ("map ", "vol0"),
+        ("volume show ", "archive vol0 wal"),
+        ("map ", "archive vol0 wal"),
         ("move vol0 --to ", "n1 n2 n3"),
         ("move vol0 --t", "--to"),
         ("node drain ", "n1 n2 n3"),
@@ -39,7 +39,7 @@ fn answers(admin: &Path) -> Result<()> {
         ("volume create x --durability ", "flush always"),
         ("volume set vol0 --allow other,", "other,backup"),
         ("client remove ", "backup"),
-        ("client add x --volume ", "vol0"),
+        ("client add x --volume ", "archive vol0 wal"),
         ("service stop ", "web"),
         ("service create x --after ", "web"),
         ("serve --config ", ":files"),
@@ -133,7 +133,7 @@ fn typed(shell: &str, admin: &Path) -> Result<()> {
     let (terminal, mut marks) = (Terminal::open(shell, home.path(), admin)?, 0);
     for (typed, wanted) in [
         ("prom", "promote "),
-        ("--admin a.sock move ", "--admin a.sock move vol0 "),
+        ("--admin a.sock move v", "--admin a.sock move vol0 "),
         ("--admin=~/a.sock move vol0 --to=n2", "--admin=~/a.sock move vol0 --to=n2 "),
         ("--admin 'a.sock' service stop w", "--admin 'a.sock' service stop web "),
         (

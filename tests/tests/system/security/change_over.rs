@@ -21,13 +21,13 @@ fn plain_ports(cluster: &Cluster) -> Result<Vec<bool>> {
 }
 
 fn sessions(cluster: &Cluster) -> Result<usize> {
-    let events = cluster.events("n2")?;
+    let events = cluster.volume_events("n2")?;
     Ok(events.iter().filter(|event| event["text"] == "session to n1 is up").count())
 }
 
 #[test]
 fn a_cluster_changes_over_under_load_also_after_a_try_that_failed() {
-    with_cluster("security_change_over", ClusterOptions::by_hand(16 << 20, 2).in_memory(), |cluster| {
+    with_cluster("security_change_over", ClusterOptions::sized(16 << 20).listed().in_memory(), |cluster| {
         ensure!(
             cluster.cli("n1", &["status"])?.ok()?.stdout.contains("`blkrepl secure`"),
             "status is silent"

@@ -12,7 +12,7 @@ use blkrepl_engine::tls::{
 };
 use blkrepl_engine::types::{ClusterId, Incarnation, NodeId, VolumeId};
 use blkrepl_engine::wire::{Hello, LocalEnd, VersionRange};
-use blkrepl_tests::cluster::{FAILOVER_LIMIT, STOP_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::fleet::{Fleet, VOLUME, with_fleet};
 use blkrepl_tests::proc::refused;
 use blkrepl_tests::verify::{Verifier, VerifierOptions, connect_any};
@@ -189,10 +189,6 @@ fn connections_that_never_prove_themselves_end_and_keep_no_node_out() {
     });
 }
 
-fn stop(fleet: &mut Fleet, node: &str) -> Result<()> {
-    fleet.running.remove(node).context("it does not run")?.end(Signal::TERM, STOP_LIMIT).map(drop)
-}
-
 #[test]
 fn a_token_counts_once_and_in_time_and_a_removed_node_is_shut_out_at_once() {
     with_fleet("security_tokens", |fleet| {
@@ -248,7 +244,7 @@ fn a_node_that_was_away_learns_the_key_of_a_leader_that_joined_meanwhile() {
         fleet.found("db1")?;
         fleet.join("db2", "db1", &[])?;
         fleet.join("db3", "db1", &[])?;
-        stop(fleet, "db3")?;
+        fleet.end("db3", Signal::TERM)?;
         fleet.join("db4", "db1", &[])?;
         fleet.join("db5", "db1", &[])?;
         let leader = |fleet: &Fleet| {
@@ -267,7 +263,7 @@ fn a_node_that_was_away_learns_the_key_of_a_leader_that_joined_meanwhile() {
                 break;
             }
             ensure!(round < 30, "no new node comes to lead");
-            stop(fleet, &known)?;
+            fleet.end(&known, Signal::TERM)?;
             leader(fleet)?;
             fleet.serve(&known)?;
             wait_for("it to be back", FAILOVER_LIMIT, || {
@@ -287,12 +283,8 @@ fn a_node_that_was_away_learns_the_key_of_a_leader_that_joined_meanwhile() {
 #[test]
 fn a_node_whose_old_companions_are_gone_is_told_of_the_new_ones_as_the_manual_says() {
     with_fleet("security_left_behind", |fleet| {
-        fleet.found("db1")?;
-        fleet.join("db2", "db1", &[])?;
-        fleet.ask("db1", &["volume", "add-replica", VOLUME, "--on", "db2"])?.ok()?;
-        fleet.join("wit3", "db1", &["--witness"])?;
-        fleet.wait_whole("db1")?;
-        stop(fleet, "wit3")?;
+        fleet.found_three()?;
+        fleet.end("wit3", Signal::TERM)?;
         fleet.join("db4", "db2", &[])?;
         fleet.ask("db2", &["node", "replace", "db1", "--by", "db4"])?.ok()?;
         wait_for("db4 to know all", FAILOVER_LIMIT, || {
@@ -305,7 +297,7 @@ fn a_node_whose_old_companions_are_gone_is_told_of_the_new_ones_as_the_manual_sa
             ensure!(fleet.running["wit3"].output().contains("A node that was away"), "the log has none");
             Ok(())
         })?;
-        stop(fleet, "wit3")?;
+        fleet.end("wit3", Signal::TERM)?;
         std::fs::copy(
             fleet.home("db4").join("tls/members.json"),
             fleet.home("wit3").join("tls/members.json"),
@@ -352,7 +344,7 @@ fn a_node_without_its_keys_says_so_and_a_recovered_one_keeps_them() {
     with_fleet("security_lost_keys", |fleet| {
         fleet.found("db1")?;
         fleet.join("db2", "db1", &[])?;
-        stop(fleet, "db1")?;
+        fleet.end("db1", Signal::TERM)?;
         fleet.destroy("db2")?;
         let (keys, aside) = (fleet.home("db1").join("tls"), fleet.home("aside"));
         let config = fleet.home("db1").join("node.toml").to_string_lossy().into_owned();

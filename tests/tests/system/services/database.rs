@@ -1,6 +1,6 @@
 //! PostgreSQL with its address, under pgbench, at default times, through every kind of failure.
 //!
-//! The hosts share a kernel, which need not have NBD: the file system lies on nbdfuse. `vm_first` has real devices.
+//! The hosts share a kernel, which need not have NBD: the file system lies on nbdfuse. `guest::first` has real devices.
 
 use std::fs;
 use std::process::Command;
@@ -140,7 +140,7 @@ fn r28_postgresql_runs_once_and_loses_nothing() -> Result<()> {
     let scratch = scratch_dir()?;
     let room = Tmpfs::mount(&scratch.path().join("room"))?;
     let data_paths = [("n1".to_owned(), room.path().join("vol0.data"))].into();
-    with_hosts(NAME, ClusterOptions { data_paths, ..ClusterOptions::by_hand(94 << 20, 2) }, |hosts| {
+    with_hosts(NAME, ClusterOptions { data_paths, ..ClusterOptions::sized(94 << 20) }, |hosts| {
         fs::write(hosts.cluster.dir().join("database.sh"), include_str!("database.sh"))?;
         let bin = postgres::bin_dir().context("no PostgreSQL")?;
         hosts.create("db", &SERVICE.replace("$BIN", &bin.to_string_lossy()))?.ok()?;

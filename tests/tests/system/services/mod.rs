@@ -3,8 +3,6 @@
 mod database;
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -28,13 +26,8 @@ check = { exec = "cd $DIR; kill -0 $(cat $BLKREPL_SERVICE.pid) && ! cat sick 2>&
 
 /// The long lease keeps a busy machine from moving anything by itself.
 fn with_calm_hosts(name: &str, body: impl FnOnce(&mut Hosts<'_>) -> Result<()>) {
-    with_hosts(name, ClusterOptions::by_hand(16 << 20, 2), |hosts| {
-        let (mut admin, mut answer) = (UnixStream::connect(hosts.cluster.node("n3")?.admin)?, String::new());
-        writeln!(admin, r#"{{"op": "set_lease", "ms": {}}}"#, LEASE.as_millis())?;
-        BufReader::new(admin).read_line(&mut answer)?;
-        ensure!(answer.starts_with(r#"{"ok""#), "{answer}");
-        // Some renewals, so that every node has it.
-        std::thread::sleep(Duration::from_secs(2));
+    with_hosts(name, ClusterOptions::sized(16 << 20), |hosts| {
+        hosts.cluster.set_lease(LEASE)?;
         body(hosts)
     });
 }

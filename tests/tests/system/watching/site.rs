@@ -9,8 +9,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use blkrepl_tests::claims::free_ports;
 use blkrepl_tests::client::Link;
-use blkrepl_tests::cluster::{SYNC_LIMIT, free_ports};
+use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::{Cluster, ClusterOptions, scenario};
 
 /// For anything that a view is to show.
@@ -25,9 +26,9 @@ pub(crate) fn with_site(
     body: impl FnOnce(&mut Cluster, &[String]) -> Result<()>,
 ) {
     let size = volumes.iter().map(|(_, size)| size).sum();
-    let options = ClusterOptions { create_volume: false, ..ClusterOptions::by_hand(size, 2) };
+    let options = ClusterOptions { create_volume: false, neighbours: false, ..ClusterOptions::sized(size) };
     let start = |cluster: &mut Cluster| {
-        let addresses: Vec<_> = free_ports(3)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let addresses: Vec<_> = free_ports::<3>()?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         for (node, address) in cluster.nodes()?.iter().zip(&addresses) {
             let listen = format!("[listen]\nhttp = \"{address}\"");
             fs::write(&node.config, fs::read_to_string(&node.config)?.replace("[listen]", &listen))?;

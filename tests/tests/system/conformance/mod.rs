@@ -156,36 +156,42 @@ fn run_during_resync(cluster: &mut Cluster, primary: &str, away: &str) -> Result
 
 #[test]
 fn every_rule_holds_on_a_healthy_a_degraded_and_a_resyncing_volume() {
-    with_cluster("conformance", ClusterOptions::sized(SIZE), |cluster| {
-        let primary = cluster.wait_primary(SYNC_LIMIT)?;
-        let started = Instant::now();
-        let asked = run_all(cluster, "healthy", &primary)?;
-        report("healthy", asked, started);
+    // The empty name of an export stands for a node's only volume.
+    with_cluster(
+        "conformance",
+        ClusterOptions { neighbours: false, ..ClusterOptions::sized(SIZE) },
+        |cluster| {
+            let primary = cluster.wait_primary(SYNC_LIMIT)?;
+            let started = Instant::now();
+            let asked = run_all(cluster, "healthy", &primary)?;
+            report("healthy", asked, started);
 
-        let away = cluster.secondary()?;
-        let entry = cluster.node(&away)?;
-        for uri in [entry.unix()?, entry.tcp()?] {
-            let (address, export) = Address::parse(uri)?;
-            handshake::refuses_by_policy(&address, &export).with_context(|| format!("{away}, no primary"))?;
-        }
-        cluster.kill(&away)?;
-        wait_for("the volume to be degraded", FAILOVER_LIMIT, || {
-            let status = cluster.volume_status()?;
-            ensure!(!status.in_sync.contains(&away), "{away} is in sync");
-            Ok(())
-        })?;
-        let started = Instant::now();
-        let asked = run_all(cluster, "degraded", &primary)?;
-        report("degraded", asked, started);
+            let away = cluster.secondary()?;
+            let entry = cluster.node(&away)?;
+            for uri in [entry.unix()?, entry.tcp()?] {
+                let (address, export) = Address::parse(uri)?;
+                handshake::refuses_by_policy(&address, &export)
+                    .with_context(|| format!("{away}, no primary"))?;
+            }
+            cluster.kill(&away)?;
+            wait_for("the volume to be degraded", FAILOVER_LIMIT, || {
+                let status = cluster.volume_status()?;
+                ensure!(!status.in_sync.contains(&away), "{away} is in sync");
+                Ok(())
+            })?;
+            let started = Instant::now();
+            let asked = run_all(cluster, "degraded", &primary)?;
+            report("degraded", asked, started);
 
-        run_during_resync(cluster, &primary, &away)?;
-        let volume = cluster.volume().to_owned();
-        let quick = ["volume", "set", &volume, "--resync-window", "4194304", "--resync-latency", "100"];
-        cluster.cli(&primary, &quick)?.ok()?;
-        let status = cluster.wait_in_sync(SYNC_LIMIT.max(Duration::from_secs(180)))?;
-        ensure!(status.primary.as_deref() == Some(&primary), "the primary moved");
-        cluster.compare_replicas()
-    });
+            run_during_resync(cluster, &primary, &away)?;
+            let volume = cluster.volume().to_owned();
+            let quick = ["volume", "set", &volume, "--resync-window", "4194304", "--resync-latency", "100"];
+            cluster.cli(&primary, &quick)?.ok()?;
+            let status = cluster.wait_in_sync(SYNC_LIMIT.max(Duration::from_secs(180)))?;
+            ensure!(status.primary.as_deref() == Some(&primary), "the primary moved");
+            cluster.compare_replicas()
+        },
+    );
 }
 
 /// The table of the rules says which case shows what, and none is forgotten there.

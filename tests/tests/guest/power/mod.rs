@@ -2,14 +2,19 @@
 //! flushed is there after both were cut at once; what was acknowledged is there after one was; the replicas
 //! converge. Skipped where guests cannot be booted.
 
+mod cluster;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use blkrepl_tests::bits::{Random, fresh_seed};
-use blkrepl_tests::guest::{self, BOOT_LIMIT, GuestCluster, SYNC_LIMIT};
+use blkrepl_tests::bits::Random;
+use blkrepl_tests::depth;
 use blkrepl_tests::report::{human, measured, skipped, step};
 use blkrepl_tests::scenario::fail;
 use blkrepl_tests::verify::{Verifier, VerifierOptions, connect_any};
+use blkrepl_tests::vm::{BOOT_LIMIT, Kind, unavailable};
+
+use self::cluster::{GuestCluster, SYNC_LIMIT};
 
 const NAME: &str = "vm_power";
 const SIZE: u64 = 32 << 20;
@@ -44,9 +49,7 @@ fn cut_both(cluster: &mut GuestCluster, verifier: &mut Verifier, random: &mut Ra
     // From here on workers only replay: a read of what is left would not know of the loss.
     load.halt();
     let begun = Instant::now();
-    for name in &names {
-        cluster.boot(name)?;
-    }
+    cluster.boot(&names)?;
     cluster.wait_in_sync(SYNC_LIMIT)?;
     measured(NAME, &format!("in sync {} after a cut of both", human(begun.elapsed())));
     load.stop().context("replay after the loss")?;
@@ -63,7 +66,7 @@ fn cut_one(cluster: &mut GuestCluster, verifier: &mut Verifier, of_primary: bool
     load.wait_progress(300, BOOT_LIMIT)?;
     cluster.cut_power(std::slice::from_ref(&victim))?;
     load.wait_progress(300, BOOT_LIMIT)?;
-    cluster.boot(&victim)?;
+    cluster.boot(std::slice::from_ref(&victim))?;
     let volume = cluster.wait_in_sync(SYNC_LIMIT)?;
     let survivor = if of_primary { &other } else { &primary };
     ensure!(volume.primary.as_ref() == Some(survivor), "{:?} is primary, not {survivor}", volume.primary);
@@ -85,9 +88,7 @@ fn cut_in_quiet(cluster: &mut GuestCluster, primary: &str, names: &[String], fil
     drop(link);
     std::thread::sleep(INTENT_PAUSE);
     cluster.cut_power(names)?;
-    for name in names {
-        cluster.boot(name)?;
-    }
+    cluster.boot(names)?;
     cluster.wait_in_sync(SYNC_LIMIT)?;
     for name in cluster.names() {
         cluster.move_to(&name)?;
@@ -116,8 +117,8 @@ fn run(cluster: &mut GuestCluster, seed: u64) -> Result<()> {
         cut_in_quiet(cluster, primary, &names, fill + 1)?;
     }
     cluster.compare_replicas()?;
-    let lost: u64 = cluster.guests().iter().flat_map(|g| g.disks()).map(|d| d.counts().lost).sum();
-    let kept: u64 = cluster.guests().iter().flat_map(|g| g.disks()).map(|d| d.counts().kept).sum();
+    let lost: u64 = cluster.disks().map(|d| d.counts().lost).sum();
+    let kept: u64 = cluster.disks().map(|d| d.counts().kept).sum();
     measured(NAME, &format!("sectors not flushed at the cuts: {lost} lost, {kept} kept"));
     ensure!(lost > 0, "no cut lost anything: nothing was shown");
     Ok(())
@@ -125,11 +126,11 @@ fn run(cluster: &mut GuestCluster, seed: u64) -> Result<()> {
 
 #[test]
 fn flushed_writes_outlive_a_cut_of_both_and_acknowledged_ones_a_cut_of_one() {
-    if let Some(reason) = guest::unavailable() {
+    if let Some(reason) = unavailable(Kind::Qemu) {
         skipped(NAME, &reason);
         return;
     }
-    let seed = fresh_seed();
+    let seed = depth::seed();
     step(NAME, &format!("seed {seed}"));
     let started = Instant::now();
     let mut consoles = String::new();

@@ -1,0 +1,280 @@
+//! What tests ask a cluster, and what they wait for.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::json;
+
+use super::{COMMAND_LIMIT, Cluster, FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT};
+use crate::proc::{self, Finished};
+use crate::status::{self, Status, VolumeStatus};
+use crate::wait::wait_for;
+use crate::{neighbours, verify};
+
+impl Cluster {
+    /// Checks that no data node knows `vol0`, or has files of it.
+    ///
+    /// # Errors
+    /// What there is.
+    pub fn check_without_vol0(&self) -> Result<()> {
+        for node in self.data_nodes()? {
+            ensure!(self.status_of(&node.name)?.volume("vol0").is_err(), "{} knows vol0", node.name);
+            let dir = node.config.parent().context("a directory")?;
+            let made =
+                fs::read_dir(dir)?.filter_map(|e| Some(e.ok()?.file_name().to_string_lossy().into_owned()));
+            let made: Vec<String> = made.filter(|name| name.starts_with("vol0")).collect();
+            ensure!(made.is_empty(), "{} has {made:?}", node.name);
+        }
+        Ok(())
+    }
+
+    /// Runs `blkrepl --admin SOCKET ARGS` against a node.
+    ///
+    /// # Errors
+    /// Only if it cannot be run or hangs; look at the exit code.
+    pub fn cli(&self, node: &str, args: &[&str]) -> Result<Finished> {
+        let entry = self.node(node)?;
+        let mut command = Command::new(self.program(node)?);
+        command.arg("--admin").arg(&entry.admin).args(args);
+        proc::run(&mut command, COMMAND_LIMIT)
+    }
+
+    /// `status --json` as that node sees it.
+    ///
+    /// # Errors
+    /// If the node does not answer or answers something else.
+    pub fn status_of(&self, node: &str) -> Result<Status> {
+        Status::of(&self.node(node)?.admin)
+    }
+
+    /// The volume's status as the primary sees it; where there is none, as the first node that answers.
+    ///
+    /// # Errors
+    /// If no node answers.
+    pub fn volume_status(&self) -> Result<VolumeStatus> {
+        let mut last = anyhow!("no node in the cluster");
+        let mut fallback = None;
+        for node in self.nodes()? {
+            if !self.answers(&node.name) {
+                continue;
+            }
+            let seen = self.status_of(&node.name).and_then(|s| s.volume(&self.volume).cloned());
+            match seen {
+                Ok(volume) if volume.primary.as_deref() == Some(&node.name) => return Ok(volume),
+                Ok(volume) => {
+                    // The newest view wins among those that are not the primary's own.
+                    if fallback.as_ref().is_none_or(|f: &VolumeStatus| f.epoch < volume.epoch) {
+                        fallback = Some(volume);
+                    }
+                }
+                Err(reason) => last = reason,
+            }
+        }
+        fallback.ok_or(last)
+    }
+
+    /// All events that a node keeps, as JSON values.
+    ///
+    /// # Errors
+    /// If the node does not answer, or not with JSON (one array, or one value per line).
+    pub fn events(&self, node: &str) -> Result<Vec<serde_json::Value>> {
+        let done = self.cli(node, &["events", "--json"])?.ok()?;
+        let mut events = Vec::new();
+        for value in serde_json::Deserializer::from_str(&done.stdout).into_iter::<serde_json::Value>() {
+            match value.with_context(|| format!("parse events of {node}"))? {
+                serde_json::Value::Array(items) => events.extend(items),
+                other => events.push(other),
+            }
+        }
+        Ok(events)
+    }
+
+    /// Those of them that concern `vol0`.
+    ///
+    /// # Errors
+    /// As [`Self::events`].
+    pub fn volume_events(&self, node: &str) -> Result<Vec<serde_json::Value>> {
+        Ok(self.events(node)?.into_iter().filter(|event| event["volume"] == self.volume()).collect())
+    }
+
+    /// Waits until a primary is named that runs and accepts an NBD client; its name.
+    ///
+    /// # Errors
+    /// After `limit`.
+    pub fn wait_primary(&self, limit: Duration) -> Result<String> {
+        wait_for("a primary that serves", limit, || {
+            let volume = self.volume_status()?;
+            let primary = volume.primary.ok_or_else(|| anyhow!("no primary at epoch {}", volume.epoch))?;
+            ensure!(self.runs(&primary)?, "primary {primary} does not run");
+            let entry = self.node(&primary)?;
+            // From where the other clients are: those on the node's own machine are another client host.
+            let address = if self.netns.contains_key(&primary) { entry.tcp()? } else { entry.unix()? };
+            crate::client::Link::connect(address, Duration::from_secs(2))
+                .map_err(|e| anyhow!("{primary} refuses: {e}"))?;
+            Ok(primary)
+        })
+    }
+
+    /// Waits until every replica, of the neighbours too, is in the in-sync set and lacks nothing; the status of `vol0`.
+    ///
+    /// # Errors
+    /// After `limit`, with what was missing and the logs of processes that died.
+    pub fn wait_in_sync(&self, limit: Duration) -> Result<VolumeStatus> {
+        wait_for("every replica in sync", limit, || {
+            let volume = self.volume_status()?;
+            volume.all_in_sync()?;
+            if let Some(primary) = volume.primary.as_ref().filter(|_| self.has_neighbours) {
+                let status = self.status_of(primary)?;
+                neighbours::names().try_for_each(|name| status.volume(name)?.all_in_sync())?;
+            }
+            Ok(volume)
+        })
+        .map_err(|reason| match &self.supervisor {
+            Some(dev) => reason.context(format!("dev said: {}", proc::tail(&dev.output()))),
+            None => reason,
+        })
+    }
+
+    /// Creates a volume with its first member on the first of `replicas`, once the cluster accepts it; nothing
+    /// if it exists.
+    ///
+    /// # Errors
+    /// After [`START_LIMIT`].
+    pub fn create_volume(&self, volume: &str, size: u64, replicas: &[&str]) -> Result<()> {
+        let first = replicas.first().ok_or_else(|| anyhow!("a volume without replicas"))?;
+        let (size, replicas) = (size.to_string(), replicas.join(","));
+        wait_for("the cluster to accept a volume", START_LIMIT, || {
+            if self.status_of(first)?.volume(volume).is_err() {
+                let args = ["volume", "create", volume, "--size", &size, "--replicas", &replicas];
+                self.cli(first, &args)?.ok()?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Waits until every node knows the whole cluster, which need not have a volume.
+    ///
+    /// # Errors
+    /// After [`START_LIMIT`].
+    pub fn wait_formed(&self) -> Result<()> {
+        wait_for("the cluster to form", START_LIMIT, || {
+            for node in self.nodes()? {
+                let status = self.status_of(&node.name)?;
+                let registered = status.nodes.iter().all(|n| n["boot"] != 0);
+                let knows_all = status.more["cluster"].is_string() && registered;
+                ensure!(knows_all, "{} knows no whole cluster yet", node.name);
+            }
+            Ok(())
+        })
+    }
+
+    /// Waits until every replica of these volumes is in sync, as `node` sees it.
+    ///
+    /// # Errors
+    /// After `limit`, with what was missing.
+    pub fn wait_volumes_in_sync(&self, node: &str, volumes: &[&str], limit: Duration) -> Result<()> {
+        wait_for("the volumes in sync", limit, || {
+            let status = self.status_of(node)?;
+            volumes.iter().try_for_each(|volume| status.volume(volume)?.all_in_sync())
+        })
+    }
+
+    /// Waits until a node is no member of these volumes any more, as `seen_by` sees it.
+    ///
+    /// # Errors
+    /// After `limit`.
+    pub fn wait_removed(&self, seen_by: &str, volumes: &[&str], node: &str, limit: Duration) -> Result<()> {
+        wait_for("the member to be removed", limit, || {
+            let status = self.status_of(seen_by)?;
+            for volume in volumes {
+                let members = &status.volume(volume)?.in_sync;
+                ensure!(!members.iter().any(|member| member == node), "{node} is still a member of {volume}");
+            }
+            Ok(())
+        })
+    }
+
+    /// Waits until a node reports its replica of a volume as failed, with a reason that holds all `words`; the reason.
+    ///
+    /// # Errors
+    /// After [`FAILOVER_LIMIT`].
+    pub fn wait_failed(&self, node: &str, volume: &str, words: &[&str]) -> Result<String> {
+        wait_for(&format!("{node} to report a failed replica"), FAILOVER_LIMIT, || {
+            let replica = self.status_of(node)?.volume(volume)?.replica(node)?.clone();
+            ensure!(replica.state == "failed", "{node} is {}", replica.state);
+            let reason = replica.failure.context("failed without a reason")?;
+            for word in words {
+                ensure!(reason.contains(word), "the reason lacks {word:?}: {reason}");
+            }
+            Ok(reason)
+        })
+    }
+
+    /// The data node that is not primary.
+    ///
+    /// # Errors
+    /// If there is no primary.
+    pub fn secondary(&self) -> Result<String> {
+        let volume = self.volume_status()?;
+        let primary = volume.primary.ok_or_else(|| anyhow!("no primary"))?;
+        let other = volume.replicas.into_iter().map(|r| r.node).find(|n| *n != primary);
+        other.ok_or_else(|| anyhow!("no replica beside {primary}"))
+    }
+
+    /// Changes a cluster that was founded by a list over to TLS.
+    ///
+    /// # Errors
+    /// After [`START_LIMIT`].
+    pub fn secure(&self) -> Result<()> {
+        wait_for("the change-over to TLS", START_LIMIT, || self.cli("n1", &["secure"])?.ok()).map(drop)
+    }
+
+    /// Changes the length of leases.
+    ///
+    /// # Errors
+    /// If the cluster refuses.
+    pub fn set_lease(&self, lease: Duration) -> Result<()> {
+        let request = json!({"op": "set_lease", "ms": u64::try_from(lease.as_millis())?});
+        status::ask::<serde_json::Value>(&self.node("n1")?.admin, &request)?;
+        // Some renewals, so that every node has it.
+        std::thread::sleep(Duration::from_secs(2));
+        Ok(())
+    }
+
+    /// Has each volume wait so long for a silent secondary.
+    ///
+    /// # Errors
+    /// If the cluster refuses.
+    pub fn set_peer_timeout(&self, timeout: Duration) -> Result<()> {
+        let ms = timeout.as_millis().to_string();
+        for volume in self.status_of("n1")?.volumes {
+            self.cli("n1", &["volume", "set", &volume.name, "--peer-timeout", &ms])?.ok()?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the neighbours have what they were given: on each disk, and for clients if all nodes run.
+    ///
+    /// # Errors
+    /// What one of them lacks.
+    pub fn check_neighbours(&self) -> Result<()> {
+        if !self.has_neighbours {
+            return Ok(());
+        }
+        let nodes = self.nodes()?;
+        if nodes.iter().all(|node| self.answers(&node.name)) {
+            self.wait_volumes_in_sync("n1", &neighbours::names().collect::<Vec<_>>(), SYNC_LIMIT)?;
+            neighbours::check_served(|volume| {
+                verify::connect_any(&self.targets_of(volume)?, FAILOVER_LIMIT)
+            })?;
+        }
+        nodes.iter().filter_map(|node| node.config.parent()).try_for_each(neighbours::check_stored)
+    }
+
+    /// Whether a node's process runs, and is not paused.
+    fn answers(&self, node: &str) -> bool {
+        self.runs(node).unwrap_or(false) && !self.process(node).is_ok_and(proc::pid_stopped)
+    }
+}
