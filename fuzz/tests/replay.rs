@@ -1,9 +1,9 @@
 //! Runs every target on stable Rust, without instrumentation: over its corpus, then over random changes of
-//! the seeds, for a bounded time. An input that makes a target panic is kept under `fuzz/artifacts` and
+//! the seeds. An input that makes a target panic is kept under `fuzz/artifacts` and
 //! named in the failure.
 //!
-//! `BLKREPL_FUZZ_SEED` chooses another sequence of random inputs, `BLKREPL_FUZZ_SECONDS` how long each target
-//! goes on (without it at most [`INPUTS`] inputs and [`TIME_MAX`]).
+//! `BLKREPL_SEED` chooses another sequence of random inputs. Each target gets [`INPUTS`] of them, or goes on for
+//! `BLKREPL_FUZZ_SECONDS`.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,7 +14,8 @@ use blkrepl_fuzz::mutate::Rng;
 use blkrepl_fuzz::{TARGETS, Target, Verdict, seeds};
 
 const INPUTS: u64 = 5000;
-const TIME_MAX: Duration = Duration::from_secs(8);
+/// Of `tls_handshake`, where each takes a signature.
+const HANDSHAKES: u64 = 1000;
 
 fn dir(of: &str, target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(of).join(target)
@@ -59,11 +60,12 @@ fn run(name: &str) {
     for (path, bytes) in &files {
         assert!(!panics(target, bytes), "{name} panics on {}", path.display());
     }
-    let seed = number("BLKREPL_FUZZ_SEED").unwrap_or(0xb10c);
+    let seed = number("BLKREPL_SEED").unwrap_or(0xb10c);
     let seconds = number("BLKREPL_FUZZ_SECONDS").map(Duration::from_secs);
+    let most = if name == "tls_handshake" { HANDSHAKES } else { INPUTS };
     let inputs: Vec<Vec<u8>> = files.into_iter().map(|(_, bytes)| bytes).collect();
     let (mut rng, started, mut done, mut accepted) = (Rng::new(seed), Instant::now(), 0_u64, 0_u64);
-    while started.elapsed() < seconds.unwrap_or(TIME_MAX) && (seconds.is_some() || done < INPUTS) {
+    while seconds.map_or(done < most, |time| started.elapsed() < time) {
         let input = rng.input(&inputs);
         match catch_unwind(AssertUnwindSafe(|| target(&input))) {
             Ok(verdict) => accepted += u64::from(verdict == Verdict::Accepted),

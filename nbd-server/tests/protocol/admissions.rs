@@ -6,13 +6,13 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::common::{TestServer, quick};
 use blkrepl_engine::reactor::{ClientSession, Permission};
 use blkrepl_nbd::proto::*;
 use blkrepl_nbd::{
     Admission, Admitting, Applicant, Attached, ExportInfo, ExportRefusal, Exports, Gate, Grant, NbdError,
     NbdUri, Peer, RefusalKind, Replies, connect_in_tenure, connect_session, connect_to_read,
 };
-use crate::common::{TestServer, quick};
 
 const SESSION: ClientSession = ClientSession { id: 3, generation: 4 };
 /// The present tenure of every volume.

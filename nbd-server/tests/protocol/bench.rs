@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::common::{Manner, Memory, TestServer, Volume};
 use blkrepl_nbd::NbdError;
 use blkrepl_nbd::bench::{BenchOptions, Job, Pattern, run};
-use crate::common::{Manner, Memory, TestServer, Volume};
 
 const SIZE: usize = 4 << 20;
 

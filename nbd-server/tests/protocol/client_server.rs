@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use crate::common::{Manner, Memory, TestServer, Volume, pattern, quick};
 use blkrepl_engine::reactor::ClientSession;
 use blkrepl_nbd::proto::*;
 use blkrepl_nbd::{
@@ -14,7 +15,6 @@ use blkrepl_nbd::{
     Peer, Place, RefusalKind, Request, ServerOptions, admit_with, connect_session, keepalive, list_exports,
     places,
 };
-use crate::common::{Manner, Memory, TestServer, Volume, pattern, quick};
 use proptest::prelude::*;
 
 const MIB: usize = 1 << 20;

@@ -6,9 +6,9 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::common::{Manner, Memory, TestServer, Volume, quick};
 use blkrepl_nbd::proto::*;
 use blkrepl_nbd::{ConnectionLimits, NbdClient, NbdErrno, NbdError, RefusalKind, Request, ServerOptions};
-use crate::common::{Manner, Memory, TestServer, Volume, quick};
 
 const MIB: usize = 1 << 20;
 

@@ -2,23 +2,17 @@
 //! and has to be found, by the simulator within so many seeds where the rule lives in what it runs, and always
 //! by the unit tests that the table names. Exits 1 if one survives, or if anything is found without one.
 //!
-//! Built without the feature `mutations` it runs cargo again with it, so that `cargo run --bin
-//! mutants` is all that one has to know. Never part of production: nothing else turns that feature on.
+//! It is an example, so that only the dev-dependencies turn the engine's feature `mutations` on.
 
-#[cfg(feature = "mutations")]
 mod named;
-#[cfg(feature = "mutations")]
 mod seeds;
-#[cfg(feature = "mutations")]
 mod table;
 
 use std::process::ExitCode;
 
-#[cfg(feature = "mutations")]
 use clap::Parser;
 
 /// Switches deliberate faults on, one after the other, and shows what finds each of them.
-#[cfg(feature = "mutations")]
 #[derive(Debug, Parser)]
 struct Args {
     /// Seeds that are tried for each at most.
@@ -50,7 +44,6 @@ struct Args {
     list: bool,
 }
 
-#[cfg(feature = "mutations")]
 fn main() -> ExitCode {
     match run(&Args::parse()) {
         Ok(true) => ExitCode::SUCCESS,
@@ -63,7 +56,6 @@ fn main() -> ExitCode {
 }
 
 /// True if every mutation was found and nothing without one.
-#[cfg(feature = "mutations")]
 fn run(args: &Args) -> anyhow::Result<bool> {
     use table::{By, TABLE};
 
@@ -121,23 +113,4 @@ fn run(args: &Args) -> anyhow::Result<bool> {
         }
     );
     Ok(good)
-}
-
-/// Runs itself again, built with the feature.
-#[cfg(not(feature = "mutations"))]
-fn main() -> ExitCode {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let status = std::process::Command::new(cargo)
-        .args(["run", "--locked", "--quiet", "-p", "blkrepl-sim", "--features", "mutations"])
-        .args(["--bin", "mutants", "--"])
-        .args(std::env::args_os().skip(1))
-        .status();
-    match status {
-        Ok(status) if status.success() => ExitCode::SUCCESS,
-        Ok(_) => ExitCode::FAILURE,
-        Err(e) => {
-            eprintln!("mutants: cannot run cargo, which builds this with the feature mutations: {e}");
-            ExitCode::FAILURE
-        }
-    }
 }

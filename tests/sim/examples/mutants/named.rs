@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use blkrepl_tests::binary::in_workspace;
 
 use super::table::Row;
 
@@ -33,20 +34,9 @@ impl Verdict {
 impl TestBinary {
     /// Builds it.
     pub(crate) fn build() -> Result<Self> {
-        let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        let output = Command::new(cargo)
-            .args([
-                "test",
-                "--locked",
-                "-p",
-                "blkrepl-engine",
-                "--features",
-                "mutations",
-                "--lib",
-                "--no-run",
-            ])
-            // The few named tests are short, and optimising all the others takes minutes.
-            .args(["--config", "profile.dev.package.blkrepl-engine.opt-level=0"])
+        // Of all packages, as `cargo test` has built them: the engine alone would get other features.
+        let output = in_workspace("cargo")?
+            .args(["test", "--locked", "--lib", "--no-run"])
             .args(["--message-format", "json-render-diagnostics"])
             .stderr(Stdio::inherit())
             .output()
@@ -56,7 +46,8 @@ impl TestBinary {
         }
         let text = String::from_utf8_lossy(&output.stdout);
         let artifact = text.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-        let executable = artifact.filter_map(|v| v["executable"].as_str().map(PathBuf::from)).next_back();
+        let of_engine = artifact.filter(|v| v["target"]["name"] == "blkrepl_engine");
+        let executable = of_engine.filter_map(|v| v["executable"].as_str().map(PathBuf::from)).next_back();
         executable.map(Self).context("cargo names no test binary")
     }
 

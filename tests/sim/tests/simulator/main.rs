@@ -1,0 +1,4 @@
+//! What the simulators are run with.
+
+mod kept;
+mod seeds;

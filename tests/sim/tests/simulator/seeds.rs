@@ -1,0 +1,97 @@
+//! Seeds of the simulators, run by their programs: a failure prints how to replay its seed.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use blkrepl_tests::{depth, proc};
+
+const SIM: &str = env!("CARGO_BIN_EXE_sim");
+const SIM_CONTROL: &str = env!("CARGO_BIN_EXE_sim-control");
+/// They get what other tests leave of the processors.
+const LIMIT: Duration = Duration::from_secs(3600);
+
+fn output(program: &str, words: &str) -> Result<String> {
+    Ok(proc::run(Command::new(program).args(words.split_whitespace()), LIMIT)?.ok()?.stdout)
+}
+
+/// Each round has a process of its own, since a seed with real Raft leaves 2 MB behind.
+fn seeds(program: &str, words: &str, count: u64) -> Result<()> {
+    (0..depth::rounds(1)).try_for_each(|round| {
+        let first = depth::seed() + round * count;
+        output(program, &format!("{words} --first {first} --seeds {count}")).map(drop)
+    })
+}
+
+/// Two processes print the same, in at least so many lines.
+fn same_twice(program: &str, words: &str, lines: usize) -> Result<()> {
+    let (one, two) = (output(program, words)?, output(program, words)?);
+    ensure!(one.lines().count() >= lines, "fewer than {lines} lines of {words}: {one}");
+    ensure!(
+        one == two,
+        "two processes differ in {words}: {:?}",
+        one.lines().zip(two.lines()).find(|(a, b)| a != b)
+    );
+    Ok(())
+}
+
+fn same_traces(program: &str, words: &str) -> Result<()> {
+    (depth::seed()..).take(50).try_for_each(|seed| same_twice(program, &format!("{words} --seed {seed}"), 1))
+}
+
+#[test]
+fn some_seeds_of_each_simulator_are_clean() -> Result<()> {
+    seeds(SIM, "", 100)?;
+    seeds(SIM, "--services --ops 50", 5)?;
+    seeds(SIM, "--lockstep", 10)?;
+    seeds(SIM_CONTROL, "", 10)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn whole_clusters() -> Result<()> {
+    seeds(SIM, "", 2000)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn large_volumes() -> Result<()> {
+    seeds(SIM, "--blocks 1024", 500)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn services_and_lulls() -> Result<()> {
+    seeds(SIM, "--services --ops 50", 100)?;
+    seeds(SIM, "--lulls --ops 50", 200)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn the_control_plane_with_real_raft() -> Result<()> {
+    seeds(SIM_CONTROL, "", 300)?;
+    seeds(SIM_CONTROL, "--services", 20)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn whole_clusters_with_real_raft() -> Result<()> {
+    seeds(SIM, "--lockstep", 300)?;
+    seeds(SIM, "--lockstep --services --ops 50", 20)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn a_seed_is_the_same_run_in_another_process() -> Result<()> {
+    same_twice(SIM, &format!("--first {} --hashes 50", depth::seed()), 50)?;
+    same_traces(SIM_CONTROL, "")?;
+    same_traces(SIM, "--lockstep")
+}
+
+#[test]
+fn processes_that_differ_fail_or_say_nothing_do_not_count_as_the_same() {
+    same_twice("seq", "50", 50).unwrap();
+    for (program, words) in [("cat", "/proc/self/stat"), ("false", ""), ("true", "")] {
+        assert!(same_twice(program, words, 1).is_err(), "{program}");
+    }
+}
