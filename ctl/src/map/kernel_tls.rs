@@ -102,7 +102,17 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_a_trial_need_no_network() {
-        throwaway_keys().unwrap();
+    fn the_keys_of_a_trial_need_no_network_and_are_new_each_time() {
+        const PLAIN: &[u8] = b"what a client writes";
+        let sealed = || {
+            let mut record = Vec::new();
+            throwaway_keys().unwrap().seal(&mut record, |out| out.extend_from_slice(PLAIN)).unwrap();
+            record
+        };
+        let record = sealed();
+        // Application data of TLS 1.3: a header, the content with its type, a tag.
+        assert_eq!((&record[..3], record.len()), (&[23, 3, 3][..], 5 + PLAIN.len() + 1 + 16));
+        assert!(!record.windows(PLAIN.len()).any(|part| part == PLAIN));
+        assert_ne!(record, sealed());
     }
 }
