@@ -1,4 +1,4 @@
-# What tests/src/vm_compare does in its machine: sourced by every command that it runs there. Each function does one
+# What benches/src/vm_compare does in its machine: sourced by every command that it runs there. Each function does one
 # step of one system (plain, own, drbd) and fails where the step does. The sizes and the disks are in /host/compare.env.
 set -eu -o pipefail
 . /host/compare.env

@@ -1,6 +1,6 @@
 //! `blkrepl map` and replication over kernel TLS, in machines of their own.
 //!
-//! `vm_tls/folder.sh` has a device with the folder of a client; `node.sh` one with the certificate of its machine's
+//! `folder.sh` has a device with the folder of a client; `node.sh` one with the certificate of its machine's
 //! node; `stock.sh` runs on Debian's own kernel, the one with WireGuard. Skipped where no machine can be booted.
 
 use std::path::Path;
