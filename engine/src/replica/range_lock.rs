@@ -140,16 +140,19 @@ impl<O: Copy> RangeLocks<O> {
     /// True if no two granted entries conflict, and the counts are those of the entries. For the invariant
     /// check.
     pub(super) fn is_consistent(&self) -> bool {
+        const ZEROS: &[u32] = &[0; 128];
         let granted = || self.all().filter(|e| e.granted);
         let apart = granted()
             .enumerate()
             .all(|(n, a)| granted().skip(n + 1).all(|b| !a.conflicts(&b.range, b.exclusive)));
         let long = self.all().filter(|e| e.range.count > COUNTED_MAX).count();
         let blocks: u64 = self.all().map(|e| e.range.count).filter(|count| *count <= COUNTED_MAX).sum();
+        // Tests ask after each step of the core. Nearly all counts are zero, and comparing is quicker than adding.
+        let in_use = self.counts.chunks(ZEROS.len()).filter(|part| *part != ZEROS);
         apart
             && self.waiting == self.all().filter(|e| !e.granted).count()
             && self.uncounted == long
-            && self.counts.iter().map(|n| u64::from(*n)).sum::<u64>() == blocks
+            && in_use.flatten().map(|n| u64::from(*n)).sum::<u64>() == blocks
     }
 
     fn all(&self) -> impl Iterator<Item = &Entry<O>> {
