@@ -204,7 +204,17 @@ pub enum VolumeCommand {
     /// Remove a replica from a volume. Another replica has to be in sync.
     RemoveReplica(RemoveReplicaArgs),
     /// Delete a volume that is not in use, with the files of its replicas. Disks keep their content.
-    Delete(VolumeArg),
+    Delete(VolumeDeleteArgs),
+}
+
+/// `blkrepl volume delete`.
+#[derive(Debug, Args)]
+pub struct VolumeDeleteArgs {
+    /// Name of the volume.
+    pub volume: String,
+    /// Confirms that the node with the last good copy is gone for good. Refused while that node answers.
+    #[arg(long)]
+    pub lost: bool,
 }
 
 /// `blkrepl volume add-replica`.

@@ -300,7 +300,9 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
         VolumeCommand::RemoveReplica(args) => {
             change(cli, &Request::ReplicaRemove { volume: args.volume.clone(), on: args.on.clone() })
         }
-        VolumeCommand::Delete(args) => change(cli, &Request::VolumeDelete { volume: args.volume.clone() }),
+        VolumeCommand::Delete(args) => {
+            change(cli, &Request::VolumeDelete { volume: args.volume.clone(), lost: args.lost })
+        }
         VolumeCommand::List => {
             let view = ask_status(cli)?;
             print(cli, &view.volumes, || render::volumes(&view.volumes))
@@ -382,7 +384,7 @@ fn ask_status(cli: &Cli) -> Result<StatusView, Refusal> {
 /// it is.
 fn change(cli: &Cli, request: &Request) -> anyhow::Result<()> {
     let (mut said, mut pause) = (String::new(), STEP_PAUSE.0);
-    let mut first = None;
+    let (mut first, mut reached) = (None, (None, None));
     loop {
         let done: Done = ask(cli, request)?;
         if !done.again {
@@ -392,8 +394,11 @@ fn change(cli: &Cli, request: &Request) -> anyhow::Result<()> {
             eprintln!("{}", done.text);
             said = done.text;
         }
+        // Only waiting makes the pauses longer: a node with many volumes takes many steps.
+        let at = (done.volume, done.epoch);
+        pause = if at == reached { (pause * 2).min(STEP_PAUSE.1) } else { STEP_PAUSE.0 };
+        reached = at;
         std::thread::sleep(pause);
-        pause = (pause * 2).min(STEP_PAUSE.1);
         // Somebody may give the volume's name to another volume.
         if let Some(name) = volume_of_steps(request) {
             let now = ask_status(cli)?.volumes.into_iter().find(|volume| volume.name == name);

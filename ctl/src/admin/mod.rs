@@ -280,6 +280,9 @@ pub enum Request {
     VolumeDelete {
         /// Its name.
         volume: String,
+        /// The node with its last good copy never comes back.
+        #[serde(default, skip_serializing_if = "is_false")]
+        lost: bool,
     },
 }
 

@@ -272,7 +272,7 @@ impl AdminApi for Ops {
                     replicas::add(&node, &volume, &on, overwrite).await
                 }
                 Request::ReplicaRemove { volume, on } => replicas::remove(&node, &volume, &on).await,
-                Request::VolumeDelete { volume } => replicas::delete(&node, &volume).await,
+                Request::VolumeDelete { volume, lost } => replicas::delete(&node, &volume, lost).await,
             };
             match result {
                 Ok(done) => to_reply(&done),

@@ -1,11 +1,14 @@
 //! A cluster that changes while it serves: machines join, are replaced for good, are drained and leave; replicas come
 //! and go.
 
+use std::process::Command;
+
 use anyhow::{Context, anyhow, ensure};
+use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::fleet::{Fleet, SIZE, VOLUME, with_fleet};
 use blkrepl_tests::neighbours;
-use blkrepl_tests::proc::refused;
+use blkrepl_tests::proc::{Proc, refused};
 use blkrepl_tests::report::{human, measured};
 use blkrepl_tests::status::{Status, VolumeStatus};
 use blkrepl_tests::verify::{Verifier, VerifierOptions, connect_any};
@@ -180,12 +183,79 @@ fn a_node_with_five_volumes_is_drained_replaced_and_removed_each_by_one_command(
         }
         wait_for("all to be as before", FAILOVER_LIMIT, || all_are(fleet, "db4", &["db2", "db4"]))?;
         let load = verifier.start();
-        must(fleet, "node remove db4")?;
+        let removed = must(fleet, "node remove db4")?;
+        let warning = removed.stdout.split_once("only one copy of ").context("no word of single copies")?.1;
+        ensure!(warning.contains(", x, y;"), "{}", removed.text());
         wait_for("db2 to be alone", FAILOVER_LIMIT, || all_are(fleet, "db2", &["db2"]))?;
         load.wait_progress(200, FAILOVER_LIMIT)?;
         load.stop()?;
         verifier.verify()?;
         neighbours::check_served(|volume| connect_any(&fleet.targets_of(volume, &["db2"]), FAILOVER_LIMIT))
+    });
+}
+
+#[test]
+fn a_volume_that_is_lost_with_its_node_holds_up_no_other() {
+    with_fleet("held_up", |fleet| {
+        fleet.found_three()?;
+        let ask = |fleet: &Fleet, line: &str| fleet.ask("db2", &line.split(' ').collect::<Vec<_>>());
+        for volume in ["a", "b"] {
+            ask(fleet, &format!("volume create {volume} --size 1MiB --replicas db1"))?.ok()?;
+        }
+        refused(&ask(fleet, "volume delete a --lost")?, &["db1 answers"])?;
+        fleet.destroy("db1")?;
+        fleet.join("db4", "db2", &[])?;
+        let held = ask(fleet, "node replace db1 --by db4 --lost")?;
+        refused(&held, &["volume delete a --lost", "Also held up: b"])?;
+        for volume in fleet.status("db2")?.volumes {
+            // An empty replica of a lost volume could be promoted.
+            let nodes = if volume.name.len() == 1 { &["db1"][..] } else { &["db2", "db4"] };
+            ensure!(volume.replicas.iter().map(|r| &r.node).eq(nodes), "{volume:#?}");
+        }
+        for volume in ["a", "b"] {
+            refused(&ask(fleet, &format!("volume delete {volume}"))?, &["add --lost"])?;
+            ask(fleet, &format!("volume delete {volume} --lost"))?.ok()?;
+        }
+        let replaced = ask(fleet, "node replace db1 --by db4 --lost")?.ok()?;
+        ensure!(!replaced.stdout.contains("only one copy"), "{}", replaced.text());
+        fleet.wait_whole("db2")?;
+        fleet.compare("db2", "db4")
+    });
+}
+
+#[test]
+fn a_drain_goes_round_a_node_that_has_just_died() {
+    with_fleet("drain_beside_death", |fleet| {
+        fleet.found_three()?;
+        fleet.join("db4", "db1", &[])?;
+        let must = |fleet: &Fleet, line: &str| fleet.ask("wit3", &line.split(' ').collect::<Vec<_>>())?.ok();
+        let primary = |fleet: &Fleet, volume: &str| -> anyhow::Result<String> {
+            fleet.status("db1")?.volume(volume)?.primary.clone().context("no primary")
+        };
+        must(fleet, "volume create x --size 1MiB --replicas db1,db4")?;
+        fleet.wait_whole("db1")?;
+        fleet.end("db4", Signal::KILL)?;
+        let mut drain = Command::new(blkrepl()?);
+        drain.arg("--admin").arg(fleet.home("db1").join("admin.sock")).args(["node", "drain", "db1"]);
+        let mut drain = Proc::spawn("drain", &mut drain, &fleet.home("drain.log"))?;
+        wait_for("all volumes but x to move", SYNC_LIMIT, || {
+            let said = drain.output();
+            ensure!(
+                said.contains("serves x: no other replica is in sync yet; db4 does not answer"),
+                "{said}"
+            );
+            Ok(())
+        })?;
+        fleet.serve("db4")?;
+        drain.wait(SYNC_LIMIT)?;
+        ensure!(drain.output().contains("db1 serves nothing"), "{}", drain.output());
+        ensure!(primary(fleet, "x")? == "db4", "x has not moved");
+
+        must(fleet, "volume create y --size 1MiB")?;
+        wait_for("a new volume to start on a node that is not drained", FAILOVER_LIMIT, || {
+            ensure!(primary(fleet, "y")? == "db2", "y is elsewhere");
+            Ok(())
+        })
     });
 }
 

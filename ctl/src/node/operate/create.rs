@@ -195,6 +195,7 @@ pub(super) fn replicas(state: &ClusterState, named: &[String]) -> Result<(NodeId
     let mut nodes = named.iter().map(|name| find_node(state, name)).collect::<Result<Vec<_>, _>>()?;
     if nodes.is_empty() {
         nodes = state.nodes.values().filter(|n| n.kind == NodeKind::Data).map(|n| n.id).collect();
+        nodes.sort_by_key(|node| !state.does_full_part(*node));
     }
     let first = *nodes.first().ok_or("there is no data node")?;
     nodes.sort_unstable();

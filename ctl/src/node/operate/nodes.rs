@@ -11,8 +11,8 @@ use blkrepl_engine::control::{
 use blkrepl_engine::types::{Fingerprint, NodeId};
 
 use super::{
-    NodeAnswer, NodeCall, STATUS_CALL_TIMEOUT, call, find_node, no_quorum, random_id, replicas, security,
-    submit,
+    NodeAnswer, NodeCall, STATUS_CALL_TIMEOUT, call, find_node, gather, no_quorum, random_id, replicas,
+    security, submit,
 };
 use crate::admin::events::NewEvent;
 use crate::admin::{Done, Invited, Refusal, RefusalKind};
@@ -160,7 +160,9 @@ pub(super) async fn remove(node: &Arc<Node>, name: &str, lost: bool) -> Result<D
     check_removal(node, &state, id, name, lost).await?;
     let here = || state.volumes.values().filter(|v| v.replica(id).is_some());
     // All are checked first: a node that has to stay for one volume keeps its copies of the others.
-    here().try_for_each(|record| replicas::check_removable(&state, record, id).map(drop))?;
+    let held =
+        here().filter_map(|record| Some((record, replicas::check_removable(&state, record, id).err()?)));
+    replicas::none_held_up(held)?;
     if let Some(record) = here().next() {
         return Ok(replicas::remove_from(node, &state, record, id).await?.going());
     }
@@ -207,8 +209,20 @@ async fn leave(node: &Arc<Node>, state: &ClusterState, id: NodeId, name: &str) -
     submit(node, ClusterOp::RemoveNode { node: id }).await?;
     let text = format!("{name} is no longer part of the cluster");
     node.events.record(None, NewEvent::new("node_removed", text.clone()));
-    let meaning = meaning(&node.state()).map_or_else(String::new, |meaning| format!(". {meaning}"));
-    Ok(Done::of_cluster(text + &meaning))
+    let state = node.state();
+    let sentences: Vec<String> =
+        [Some(text), single_copies(&state), meaning(&state)].into_iter().flatten().collect();
+    Ok(Done::of_cluster(sentences.join(". ")))
+}
+
+/// Names the volumes that the loss of one disk would end.
+fn single_copies(state: &ClusterState) -> Option<String> {
+    let single = state.volumes.values().filter(|v| v.replicas.len() == 1);
+    let mut names: Vec<&str> = single.map(|v| v.name.as_str()).collect();
+    names.sort_unstable();
+    let text =
+        format!("There is only one copy of {}; `blkrepl volume add-replica` makes another", names.join(", "));
+    (!names.is_empty()).then_some(text)
 }
 
 /// Copies a node's replicas to another one, then takes it out.
@@ -229,17 +243,11 @@ pub(super) async fn replace(node: &Arc<Node>, old: &str, by: &str, lost: bool) -
         let text = format!("{by} has not run yet; start it (`systemctl enable --now blkrepl` there)");
         return Err(RefusalKind::Unreachable.with(text));
     }
-    let Some(record) = state.volumes.values().find(|v| v.replica(id).is_some()) else {
-        super::services::pass_on(node, old, by).await?;
-        return leave(node, &state, id, old).await;
-    };
-    let has_copy = record.member(new.id).is_some_and(|member| state.is_newest(member));
-    let step = if has_copy {
-        replicas::remove_from(node, &state, record, id).await
-    } else {
-        replicas::add_on(node, &state, record, new.id, false).await
-    };
-    Ok(step?.going())
+    if let Some(step) = replicas::pass_on(node, &state, id, new.id, lost).await? {
+        return Ok(step.going());
+    }
+    super::services::pass_on(node, old, by).await?;
+    leave(node, &state, id, old).await
 }
 
 /// Moves what a node serves to others, and lets it take over nothing while they can.
@@ -255,9 +263,13 @@ pub(super) async fn drain(node: &Arc<Node>, name: &str) -> Result<Done, Refusal>
         return Ok(step);
     }
     let here = || state.volumes.values().filter(|v| v.primary.is_some_and(|primary| primary.node == id));
+    // The replica of an idle volume counts as in sync for some seconds after its node has died.
+    let nodes = gather::status(node).await.nodes;
+    let is_silent = |other: NodeId| nodes.iter().any(|n| n.id == other.0 && !n.reachable);
     for record in here() {
         // Never to a node that is drained, too: they would pass it to and fro.
-        let successor = replicas::successor(&state, record, id).filter(|m| state.does_full_part(m.node));
+        let successor = replicas::successor(&state, record, id);
+        let successor = successor.filter(|m| state.does_full_part(m.node) && !is_silent(m.node));
         if let (Some(successor), Some(primary)) = (successor, record.primary) {
             return Ok(replicas::hand_over(node, record, primary, successor.node).await?.going());
         }
@@ -268,7 +280,12 @@ pub(super) async fn drain(node: &Arc<Node>, name: &str) -> Result<Done, Refusal>
     let others = |v: &VolumeRecord| v.replicas.iter().any(|r| r.node != id && state.does_full_part(r.node));
     let (waiting, stuck) = (names(&others), names(&|v| !others(v)));
     if !waiting.is_empty() {
-        let text = format!("{name} still serves {waiting}: no other replica is in sync yet");
+        let mut text = format!("{name} still serves {waiting}: no other replica is in sync yet");
+        for other in
+            state.nodes.values().filter(|n| is_silent(n.id) && here().any(|v| v.replica(n.id).is_some()))
+        {
+            text += &format!("; {} does not answer, start it", other.name);
+        }
         return Ok(Done::of_cluster(text).going());
     }
     if !stuck.is_empty() {

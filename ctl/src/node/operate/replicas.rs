@@ -12,7 +12,7 @@ use super::{
     find, find_node, gather, is_served, not_shown, submit, wait_for, wait_served,
 };
 use crate::admin::events::NewEvent;
-use crate::admin::{Done, Refusal, RefusalKind, ReplicaView};
+use crate::admin::{Done, Refusal, RefusalKind, ReplicaView, StatusView};
 use crate::node::daemon::Node;
 use crate::node::status::node_name;
 use crate::node::target::Findings;
@@ -69,6 +69,89 @@ pub(super) async fn add_on(
     Ok(done(node, id, format!("volume {name} is copied to {on_name}{how_far}")).going())
 }
 
+/// One step of moving the replicas of the node `old` to `new`; `None` when it has none. A volume that cannot go on
+/// holds up no other one: after a loss, each of them waits with a copy less.
+pub(super) async fn pass_on(
+    node: &Arc<Node>,
+    state: &ClusterState,
+    old: NodeId,
+    new: NodeId,
+    lost: bool,
+) -> Result<Option<Done>, Refusal> {
+    let serves = |view: &StatusView, record: &VolumeRecord| {
+        view.volumes.iter().any(|v| v.name == record.name && v.serving)
+    };
+    let mut view = gather::status(node).await;
+    let here = state.volumes.values().filter(|v| v.replica(old).is_some());
+    let (served, unserved): (Vec<_>, Vec<_>) = here.partition(|record| serves(&view, record));
+    let mut held = Vec::new();
+    for record in served {
+        let step = if record.member(new).is_some_and(|member| state.is_newest(member)) {
+            remove_from(node, state, record, old).await
+        } else {
+            add_on(node, state, record, new, false).await
+        };
+        match step {
+            // The other kinds are about a node or the cluster, and each volume would meet them.
+            Err(refusal) if matches!(refusal.kind, RefusalKind::InUse | RefusalKind::Failed) => {
+                held.push((record, refusal));
+            }
+            step => return step.map(Some),
+        }
+    }
+    // A failover may be under way.
+    let give_up = Instant::now() + SERVICE_PATIENCE;
+    while !unserved.is_empty() && Instant::now() < give_up {
+        tokio::time::sleep(RETRY_PAUSE).await;
+        view = gather::status(node).await;
+        let now = node.state();
+        let is_over = |v: &VolumeRecord| now.volumes.get(&v.id).is_none_or(|now| serves(&view, now));
+        if let Some(record) = unserved.iter().find(|record| is_over(record)) {
+            return Ok(Some(done(node, record.id, format!("volume {} is changing", record.name))));
+        }
+    }
+    for record in unserved {
+        let (name, old_name) = (&record.name, node_name(state, old));
+        let note = view.volumes.iter().find(|v| v.name == *name).and_then(|v| v.note.as_ref());
+        let mut text = format!("volume {name} cannot leave {old_name} while no node serves it");
+        text.extend(note.map(|note| format!(": {note}")));
+        if lost && successor(state, record, old).is_none() {
+            text += &format!(". {}", after_loss(record, &old_name));
+        }
+        held.push((record, text.into()));
+    }
+    none_held_up(held).map(|()| None)
+}
+
+/// The refusal of the first volume, with the names of the others.
+pub(super) fn none_held_up<'a>(
+    held: impl IntoIterator<Item = (&'a VolumeRecord, Refusal)>,
+) -> Result<(), Refusal> {
+    let mut held: Vec<_> = held.into_iter().collect();
+    held.sort_by_key(|(record, _)| record.name.as_str());
+    let others: Vec<&str> = held.iter().skip(1).map(|(record, _)| record.name.as_str()).collect();
+    match held.into_iter().next() {
+        None => Ok(()),
+        Some((_, refusal)) if others.is_empty() => Err(refusal),
+        Some((_, refusal)) => {
+            Err(refusal.reworded(|why| format!("{why}. Also held up: {}", others.join(", "))))
+        }
+    }
+}
+
+/// What to do with a volume whose last good copy was on a node that is lost.
+fn after_loss(record: &VolumeRecord, lost: &str) -> String {
+    let name = &record.name;
+    if record.replicas.len() == 1 {
+        return format!(
+            "If {lost} is gone for good, so is the volume: `blkrepl volume delete {name} --lost`"
+        );
+    }
+    format!(
+        "If {lost} is gone for good, `blkrepl promote {name} --force` on another node continues with that node's copy"
+    )
+}
+
 /// How far a replica is with its resync.
 fn how_far(replica: &ReplicaView) -> String {
     if let Some(resync) = replica.resync {
@@ -109,8 +192,8 @@ async fn examine(
         }
         NodeAnswer::Found(Findings { content: Some(content), .. }) if !overwrite => {
             Err(RefusalKind::InUse.with(format!(
-                "{on_name}: {content}, and would be overwritten with volume {name}. Nothing was changed. To give up \
-                 what is there: `blkrepl volume add-replica {name} --on {on_name} --overwrite`"
+                "{on_name}: {content}, and would be overwritten with volume {name}. Nothing was changed there. To \
+                 give up what is there: `blkrepl volume add-replica {name} --on {on_name} --overwrite`"
             )))
         }
         NodeAnswer::Found(Findings { warning, .. }) => {
@@ -183,8 +266,8 @@ pub(super) fn check_removable(
     let successor = successor(state, record, on).ok_or_else(|| {
         RefusalKind::NotInSync.with(format!(
             "{on_name} has the last good copy of volume {name}. Wait until another replica is in sync, or add one: \
-             `blkrepl volume add-replica {name} --on NODE`. If {on_name} is gone for good, `blkrepl promote {name} \
-             --force` on another node continues with that node's copy"
+             `blkrepl volume add-replica {name} --on NODE`. {}",
+            after_loss(record, &on_name)
         ))
     })?;
     let Some(primary) = record.primary else {
@@ -219,16 +302,33 @@ async fn begin_drop(
     }
 }
 
-/// Moves a volume, and waits until it is served again.
+/// Moves a volume, and waits until it is served again. If its config changes first, another look at it is due.
 pub(super) async fn hand_over(
     node: &Arc<Node>,
     record: &VolumeRecord,
     primary: Member,
     to: NodeId,
 ) -> Result<Done, Refusal> {
-    let moved = do_move(node, record, primary, to).await?;
-    wait_served(node, record.id, SERVICE_PATIENCE).await;
-    Ok(moved)
+    let (id, name) = (record.id, &record.name);
+    let give_up = Instant::now() + SERVICE_PATIENCE;
+    loop {
+        match do_move(node, record, primary, to).await {
+            Ok(moved) => {
+                wait_served(node, id, SERVICE_PATIENCE).await;
+                return Ok(moved);
+            }
+            Err(refusal) if refusal.kind != RefusalKind::Failed => return Err(refusal),
+            Err(refusal) if Instant::now() >= give_up => {
+                let to = node_name(&node.state(), to);
+                return Err(refusal.reworded(|why| format!("volume {name} cannot move to {to}: {why}")));
+            }
+            // The primary may have another change under way, or have just lost its connection to the successor.
+            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+        }
+        if node.state().volumes.get(&id).is_none_or(|v| v.epoch != record.epoch) {
+            return Ok(done(node, id, format!("volume {name} is changing")));
+        }
+    }
 }
 
 /// A member on another node that runs, rather one that does its full part.
@@ -237,23 +337,29 @@ pub(super) fn successor(state: &ClusterState, record: &VolumeRecord, than: NodeI
     others.min_by_key(|m| (!state.does_full_part(m.node), record.primary != Some(**m), m.node)).copied()
 }
 
-/// Deletes a volume that nobody uses. Its nodes remove the files of their replicas.
-pub(super) async fn delete(node: &Arc<Node>, name: &str) -> Result<Done, Refusal> {
+/// Deletes a volume that nobody uses. Its nodes remove the files of their replicas. `lost`: its primary never comes
+/// back, and cannot say who uses it.
+pub(super) async fn delete(node: &Arc<Node>, name: &str, lost: bool) -> Result<Done, Refusal> {
     let state = node.state();
     let record = find(&state, name)?;
     let mut users: Vec<String> = record.holder().map(str::to_owned).into_iter().collect();
     if let Some(primary) = record.primary {
+        let primary_name = node_name(&state, primary.node);
+        let is_last = successor(&state, record, primary.node).is_none();
         match call(node, primary.node, NodeCall::Writers { volume: record.id }, CALL_TIMEOUT).await {
+            Ok(_) if lost => {
+                let text = format!("{primary_name} answers, so volume {name} is not lost; leave --lost out");
+                return Err(RefusalKind::Invalid.with(text));
+            }
+            Err(refusal) if lost && is_last && refusal.kind == RefusalKind::Unreachable => {}
             Ok(NodeAnswer::Writers(writers)) => {
                 users.extend(writers.into_iter().filter(|writer| record.holder() != Some(writer)));
             }
             Ok(other) => return Err(format!("the primary does not say who uses {name}: {other:?}").into()),
             Err(refusal) => {
+                let advice = if is_last { "add --lost" } else { "promote another replica first" };
                 return Err(refusal.reworded(|why| {
-                    format!(
-                        "its primary has to say who uses volume {name}: {why}. If it is gone for good, promote \
-                         another replica first"
-                    )
+                    format!("its primary has to say who uses volume {name}: {why}. If it is gone for good, {advice}")
                 }));
             }
         }
