@@ -224,36 +224,7 @@ fn client_command(cli: &Cli, command: &ClientCommand) -> anyhow::Result<()> {
 
 fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
     match command {
-        VolumeCommand::Create(args) => {
-            config::check_name(&args.volume).map_err(|why| RefusalKind::Invalid.with(why))?;
-            if let Some(adopt) = &args.adopt {
-                return patiently(
-                    cli,
-                    &args.volume,
-                    &Request::VolumeAdopt(Adoption {
-                        volume: args.volume.clone(),
-                        adopt: adopt.clone(),
-                        disks: args.disk.clone(),
-                        size: args.size.unwrap_or_default(),
-                        replicas: args.replicas.clone(),
-                        durability: args.durability,
-                        sharing: args.sharing,
-                        overwrite: args.overwrite.clone(),
-                    }),
-                );
-            }
-            change(
-                cli,
-                &Request::VolumeCreate {
-                    volume: args.volume.clone(),
-                    size: args.size.unwrap_or_default(),
-                    replicas: args.replicas.clone(),
-                    durability: args.durability,
-                    sharing: args.sharing,
-                    overwrite: args.overwrite.clone(),
-                },
-            )
-        }
+        VolumeCommand::Create(args) => create(cli, args),
         VolumeCommand::Set(args) => {
             let wanted = SettingsChange {
                 peer_timeout_ms: args.peer_timeout,
@@ -323,6 +294,21 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
             print(cli, volume, || render::volume(volume))
         }
     }
+}
+
+fn create(cli: &Cli, args: &crate::cli::VolumeCreateArgs) -> anyhow::Result<()> {
+    config::check_name(&args.volume).map_err(|why| RefusalKind::Invalid.with(why))?;
+    let (volume, replicas, overwrite) = (args.volume.clone(), args.replicas.clone(), args.overwrite.clone());
+    let (size, durability, sharing) = (args.size.unwrap_or_default(), args.durability, args.sharing);
+    let Some(adopt) = args.adopt.clone() else {
+        return change(
+            cli,
+            &Request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite },
+        );
+    };
+    let disks = args.disk.clone();
+    let adoption = Adoption { volume, adopt, disks, size, replicas, durability, sharing, overwrite };
+    patiently(cli, &args.volume, &Request::VolumeAdopt(adoption))
 }
 
 fn verify(cli: &Cli, args: &crate::verify::VerifyArgs) -> anyhow::Result<()> {
