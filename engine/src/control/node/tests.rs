@@ -3,6 +3,8 @@
 mod level;
 
 use std::net::{SocketAddr, TcpListener as StdListener};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr as UnixAddr, UnixListener};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
@@ -41,9 +43,16 @@ fn free_addrs(n: usize) -> Vec<SocketAddr> {
     let candidates =
         (0..8000_u16).map(|_| 12_000 + start.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % 8000);
     let addrs = candidates.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    let free: Vec<_> = addrs.filter(|addr| StdListener::bind(addr).is_ok()).take(n).collect();
+    let free: Vec<_> =
+        addrs.filter(|addr| claim(addr.port()) && StdListener::bind(addr).is_ok()).take(n).collect();
     assert_eq!(free.len(), n, "no free ports on loopback");
     free
+}
+
+/// Keeps other tests from a port until this process ends, by the names of `tests/src/claims.rs`.
+fn claim(port: u16) -> bool {
+    let name = UnixAddr::from_abstract_name(format!("blkrepl-tests/port/{port}")).unwrap();
+    UnixListener::bind_addr(&name).map(std::mem::forget).is_ok()
 }
 
 fn kind(id: u64) -> NodeKind {
