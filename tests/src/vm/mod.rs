@@ -146,6 +146,9 @@ impl Vm {
             }
             std::thread::sleep(POLL);
         }
+        if self.options.kind == Kind::Qemu && self.options.cpus > 1 {
+            self.ok(qemu::START_PROCESSORS)?;
+        }
         Ok(begun.elapsed())
     }
 

@@ -143,6 +143,8 @@ fn quick(kind: Kind, disk: DiskKind) -> Result<()> {
     measured(NAME, &format!("{} booted in {}", kind.name(), human(vm.boot()?)));
     let result = (|| {
         part(kind, "commands", || commands(&vm))?;
+        let processors = if kind == Kind::Qemu { "2" } else { "1" };
+        ensure!(vm.ok("getconf _NPROCESSORS_ONLN")?.trim() == processors, "not {processors} processors");
         part(kind, "clocks", || clocks(&vm))?;
         part(kind, "NBD", || vm.ok(NBD).map(drop))?;
         part(kind, "DRBD", || vm.ok(DRBD).map(drop))?;
