@@ -22,7 +22,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// `None` if somebody has it.
+    /// `None` if another test has it.
     #[must_use]
     pub fn take(what: &str) -> Option<Self> {
         let name = SocketAddr::from_abstract_name(format!("blkrepl-tests/{what}")).ok()?;
@@ -49,7 +49,7 @@ pub fn number(kind: &str, range: Range<u32>, is_usable: impl Fn(u32) -> bool) ->
     Ok(number)
 }
 
-/// Ports of 127.0.0.1 that nobody listens on, and that no other test gets.
+/// Ports of 127.0.0.1 that no process listens on, and that no other test gets.
 ///
 /// # Errors
 /// If there are not so many.

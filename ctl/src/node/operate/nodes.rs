@@ -268,8 +268,8 @@ pub(super) async fn drain(node: &Arc<Node>, name: &str) -> Result<Done, Refusal>
     let is_silent = |other: NodeId| nodes.iter().any(|n| n.id == other.0 && !n.reachable);
     for record in here() {
         // Never to a node that is drained, too: they would pass it to and fro.
-        let successor = replicas::successor(&state, record, id);
-        let successor = successor.filter(|m| state.does_full_part(m.node) && !is_silent(m.node));
+        let mut successors = replicas::successors(&state, record, id).into_iter();
+        let successor = successors.find(|m| state.does_full_part(m.node) && !is_silent(m.node));
         if let (Some(successor), Some(primary)) = (successor, record.primary) {
             return Ok(replicas::hand_over(node, record, primary, successor.node).await?.going());
         }

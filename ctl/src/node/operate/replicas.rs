@@ -228,7 +228,8 @@ pub(super) async fn remove_from(
         return Ok(hand_over(node, record, primary, successor.node).await?.going());
     }
     if record.member(on).is_some() {
-        if !begin_drop(node, record, primary, on).await? {
+        let begin = || begin_at_primary(node, record, primary, NodeCall::Drop { volume: id, node: on });
+        if insist(node, record, |_| true, begin).await?.is_none() {
             return Ok(done(node, id, format!("volume {name} is changing")).going());
         }
     } else {
@@ -278,26 +279,22 @@ pub(super) fn check_removable(
     Ok((primary, successor))
 }
 
-/// Has the primary begin to take a member out. False if the volume's config has changed meanwhile: then another look at
-/// it is due.
-async fn begin_drop(
+/// Asks a volume's primary until it agrees: it may have only just taken over, or have another change under way. `None`
+/// if the volume's config has changed meanwhile: then another look at it is due.
+async fn insist<T, F: Future<Output = Result<T, Refusal>>>(
     node: &Arc<Node>,
     record: &VolumeRecord,
-    primary: Member,
-    on: NodeId,
-) -> Result<bool, Refusal> {
+    may_pass: fn(&Refusal) -> bool,
+    ask: impl Fn() -> F,
+) -> Result<Option<T>, Refusal> {
     let give_up = Instant::now() + SERVICE_PATIENCE;
     loop {
-        // It may have only just taken over, or have another change under way.
-        let begun =
-            begin_at_primary(node, record, primary, NodeCall::Drop { volume: record.id, node: on }).await;
-        match begun {
-            Ok(()) => return Ok(true),
-            Err(why) if Instant::now() >= give_up => return Err(why),
-            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+        match ask().await {
+            Err(why) if may_pass(&why) && Instant::now() < give_up => tokio::time::sleep(RETRY_PAUSE).await,
+            answer => return answer.map(Some),
         }
         if node.state().volumes.get(&record.id).is_none_or(|v| v.epoch != record.epoch) {
-            return Ok(false);
+            return Ok(None);
         }
     }
 }
@@ -310,34 +307,34 @@ pub(super) async fn hand_over(
     to: NodeId,
 ) -> Result<Done, Refusal> {
     let (id, name) = (record.id, &record.name);
-    let give_up = Instant::now() + SERVICE_PATIENCE;
-    loop {
-        match do_move(node, record, primary, to).await {
-            Ok(moved) => {
-                wait_served(node, id, SERVICE_PATIENCE).await;
-                return Ok(moved);
-            }
-            Err(refusal) if refusal.kind != RefusalKind::Failed => return Err(refusal),
-            Err(refusal) if Instant::now() >= give_up => {
-                let to = node_name(&node.state(), to);
-                return Err(refusal.reworded(|why| format!("volume {name} cannot move to {to}: {why}")));
-            }
-            // The primary may have another change under way, or have just lost its connection to the successor.
-            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+    let may_pass = |refusal: &Refusal| refusal.kind == RefusalKind::Failed;
+    match insist(node, record, may_pass, || do_move(node, record, primary, to)).await {
+        Ok(Some(moved)) => {
+            wait_served(node, id, SERVICE_PATIENCE).await;
+            Ok(moved)
         }
-        if node.state().volumes.get(&id).is_none_or(|v| v.epoch != record.epoch) {
-            return Ok(done(node, id, format!("volume {name} is changing")));
+        Ok(None) => Ok(done(node, id, format!("volume {name} is changing"))),
+        Err(refusal) if may_pass(&refusal) => {
+            let to = node_name(&node.state(), to);
+            Err(refusal.reworded(|why| format!("volume {name} cannot move to {to}: {why}")))
         }
+        Err(refusal) => Err(refusal),
     }
 }
 
-/// A member on another node that runs, rather one that does its full part.
-pub(super) fn successor(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Option<Member> {
-    let others = record.in_sync.iter().filter(|m| m.node != than && state.is_newest(**m));
-    others.min_by_key(|m| (!state.does_full_part(m.node), record.primary != Some(**m), m.node)).copied()
+/// The members on other nodes that run, best first: rather one that does its full part.
+pub(super) fn successors(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Vec<Member> {
+    let mut others: Vec<Member> =
+        record.in_sync.iter().filter(|m| m.node != than && state.is_newest(**m)).copied().collect();
+    others.sort_by_key(|m| (!state.does_full_part(m.node), record.primary != Some(*m), m.node));
+    others
 }
 
-/// Deletes a volume that nobody uses. Its nodes remove the files of their replicas. `lost`: its primary never comes
+fn successor(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Option<Member> {
+    successors(state, record, than).first().copied()
+}
+
+/// Deletes a volume that no client uses. Its nodes remove the files of their replicas. `lost`: its primary never comes
 /// back, and cannot say who uses it.
 pub(super) async fn delete(node: &Arc<Node>, name: &str, lost: bool) -> Result<Done, Refusal> {
     let state = node.state();
