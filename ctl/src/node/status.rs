@@ -236,12 +236,13 @@ impl Gathered<'_> {
                 None if member && is_primary => Some(0),
                 None => self.dirty_by_others(v, node).or(member.then_some(0)),
             },
-            resync: seen.and_then(|s| s.resync).map(|p| ResyncView {
+            resync: seen.and_then(|s| Some((s.resync?, s.dirty_bytes))).map(|(p, lacking)| ResyncView {
                 done_bytes: p.done_bytes,
                 total_bytes: p.total_bytes,
                 moved_bytes: p.moved_bytes,
                 bytes_per_s: p.bytes_per_s,
-                eta_s: p.total_bytes.saturating_sub(p.done_bytes).checked_div(p.bytes_per_s),
+                // What clients have overwritten meanwhile has reached the replica, and is not left to do.
+                eta_s: p.total_bytes.saturating_sub(p.done_bytes).min(lacking).checked_div(p.bytes_per_s),
             }),
             resync_waits: seen
                 .and_then(|s| s.resync_waits.clone())
@@ -449,7 +450,7 @@ pub(super) mod tests {
     #[test]
     fn the_primarys_word_counts_whoever_is_asked() {
         let state = cluster(&[1]);
-        let progress = ResyncProgress { done_bytes: 10, total_bytes: 30, moved_bytes: 10, bytes_per_s: 10 };
+        let progress = ResyncProgress { done_bytes: 10, total_bytes: 90, moved_bytes: 10, bytes_per_s: 10 };
         let peer = PeerStatus {
             node: NodeId(2),
             connected: true,

@@ -3,8 +3,8 @@
 //! The volume's one knob is the setting `resync_latency_budget`: while a replica is resynced, at most one
 //! client request in a hundred should take longer. What may be in flight shrinks by half when more do and grows by
 //! one chunk when no more do, as congestion control does (additive increase, multiplicative decrease: Chiu and
-//! Jain, 1989). It never goes below one chunk a tick, so that a resync ends whatever the clients do; without
-//! clients it goes up to the whole window.
+//! Jain, 1989). It never goes below its floor of one batch a tick, so that a resync ends whatever the clients do;
+//! without clients it goes up to the whole window.
 //!
 //! It never decides what is copied, only when the next piece may begin.
 
@@ -21,12 +21,16 @@ const IDLE_AFTER: Duration = Duration::from_secs(1);
 const ANSWERS_MIN: u32 = 100;
 /// Chunks in flight when clients come back, or are there when a resync begins.
 const START: usize = 2;
+/// At the floor, so many answers to clients earn one more chunk: a disk that does much for them can do that, too.
+const ANSWERS_PER_CHUNK: u64 = 8;
 
 /// See the module's head.
 #[derive(Debug)]
 pub(super) struct Budget {
-    /// Chunks that may be in flight. 0: one may begin a tick.
+    /// Chunks that may be in flight. 0: the floor.
     limit: usize,
+    /// All answers so far.
+    served: u64,
     /// Answers since the last judgement, and how many of them exceeded the budget.
     answers: u32,
     late: u32,
@@ -37,7 +41,7 @@ pub(super) struct Budget {
 
 impl Budget {
     pub(super) fn new(now: Nanos) -> Self {
-        Self { limit: usize::MAX, answers: 0, late: 0, judged: now, asked: None }
+        Self { limit: usize::MAX, served: 0, answers: 0, late: 0, judged: now, asked: None }
     }
 
     /// A client's request has come.
@@ -51,6 +55,7 @@ impl Budget {
 
     /// A client's request took `latency`, of at most `budget`.
     pub(super) fn answered(&mut self, latency: Duration, budget: Duration) {
+        self.served += 1;
         self.answers = self.answers.saturating_add(1);
         self.late = self.late.saturating_add(u32::from(latency > budget));
     }
@@ -85,6 +90,17 @@ impl Budget {
     /// Chunks that may be in flight, of at most `window`; 0: one may begin now and then.
     pub(super) fn limit(&self, window: usize) -> usize {
         self.limit.min(window)
+    }
+
+    /// How many requests of clients were answered so far.
+    pub(super) fn served(&self) -> u64 {
+        self.served
+    }
+
+    /// Most chunks of a batch at the floor, if the last chunk began when so many requests were `served`.
+    pub(super) fn batch(&self, served: u64, window: usize) -> usize {
+        let earned = self.served.saturating_sub(served) / ANSWERS_PER_CHUNK;
+        usize::try_from(1 + earned).map_or(window, |chunks| chunks.min(window))
     }
 
     fn is_idle(&self, now: Nanos) -> bool {

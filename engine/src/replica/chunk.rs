@@ -43,15 +43,24 @@ pub(super) struct Chunk {
     pub(super) wanted: Option<Nanos>,
 }
 
+/// What may begin now: further chunks, until either is used up.
+#[derive(Default)]
+struct Room {
+    chunks: usize,
+    blocks: u64,
+}
+
 impl Replica {
     /// Keeps full what may be in flight.
     pub(super) fn pump_chunks(&mut self, node: NodeId) {
         while let Some(range) = self.awaited_range(node) {
             self.begin_chunk(node, range);
         }
-        while self.chunk_may_begin(node) {
+        let Room { mut chunks, mut blocks } = self.room(node).unwrap_or_default();
+        while chunks > 0 && blocks > 0 {
             let Some(range) = self.next_range(node) else { return };
             self.begin_chunk(node, range);
+            (chunks, blocks) = (chunks - 1, blocks.saturating_sub(range.count));
         }
     }
 
@@ -63,17 +72,24 @@ impl Replica {
     }
 
     /// The window bounds what is in flight, and the clients' latency budget while they are served.
-    fn chunk_may_begin(&self, node: NodeId) -> bool {
+    ///
+    /// Random writes leave runs of a block or two, and a chunk is one run. So the floor is a batch of chunks: one
+    /// chunk a tick would be 80 KiB a second.
+    fn room(&self, node: NodeId) -> Option<Room> {
         let window = self.chunk_window();
-        let Some(primary) = &self.primary else { return false };
-        let Some(target) = primary.targets.get(&node) else { return false };
+        let primary = self.primary.as_ref()?;
+        let target = primary.targets.get(&node)?;
         let phase = matches!(target.phase, TargetPhase::Copying | TargetPhase::Draining);
+        if !phase || self.now < target.paused_until || !target.owed.is_empty() {
+            return None;
+        }
         let limit = if primary.serving() { primary.budget.limit(window) } else { window };
-        let room = match limit {
-            0 => target.chunks.is_empty() && target.chunk_begun.after(TICK) <= self.now,
-            limit => target.chunks.len() < limit,
-        };
-        phase && room && self.now >= target.paused_until && target.owed.is_empty()
+        if limit > 0 {
+            return Some(Room { chunks: limit.saturating_sub(target.chunks.len()), blocks: u64::MAX });
+        }
+        let (begun, served) = target.chunk_begun;
+        let is_due = target.chunks.is_empty() && begun.after(TICK) <= self.now;
+        is_due.then(|| Room { chunks: primary.budget.batch(served, window), blocks: CHUNK_BLOCKS })
     }
 
     /// What a client's read waits for until it is equal, and what comes after it: compared at once, whatever the budget
@@ -142,7 +158,7 @@ impl Replica {
             wanted: None,
         };
         target.chunks.insert(id, chunk);
-        target.chunk_begun = self.now;
+        target.chunk_begun = (self.now, primary.budget.served());
         if granted {
             self.chunk_granted(node, id);
         }

@@ -87,8 +87,8 @@ pub(super) struct Target {
     /// A block that it lacks could not be read here.
     pub(super) unreadable: bool,
     pub(super) chunks: BTreeMap<ChunkId, Chunk>,
-    /// When the last one began.
-    pub(super) chunk_begun: Nanos,
+    /// When the last one began, and how many requests of clients were answered by then.
+    pub(super) chunk_begun: (Nanos, u64),
     pub(super) requests: BTreeMap<u64, Request>,
     /// What it was asked and nobody waits for any more, and since when. The answers count for nothing; until they
     /// have come it is asked nothing new.
@@ -344,7 +344,7 @@ impl Replica {
             rounds: 0,
             unreadable: false,
             chunks: BTreeMap::new(),
-            chunk_begun: self.now,
+            chunk_begun: (self.now, self.primary.as_ref().map_or(0, |primary| primary.budget.served())),
             requests: BTreeMap::new(),
             owed: BTreeMap::new(),
             live: BTreeMap::new(),

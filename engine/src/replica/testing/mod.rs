@@ -13,6 +13,7 @@ mod intended;
 mod power;
 mod random;
 mod scenarios;
+mod scenarios_budget;
 mod scenarios_equal;
 mod scenarios_extents;
 mod scenarios_faults;
