@@ -27,10 +27,10 @@ pub struct VerifyArgs {
     /// Every volume, one after the other.
     #[arg(long)]
     all: bool,
-    /// Give the other replicas the primary's content where they differ.
+    /// Make the copies equal. Among three the majority decides, between two the primary.
     #[arg(long)]
     repair: bool,
-    /// The node whose copy is right. It becomes primary first, and stays so.
+    /// The node whose copy is right, whatever a majority holds. It becomes primary first, and stays so.
     #[arg(long, value_name = "NODE", requires = "repair", conflicts_with_all = ["all", "max_age", "status", "stop"])]
     from: Option<String>,
     /// Begin at the first block, also if an earlier run is unfinished.
@@ -120,15 +120,25 @@ fn one(socket: &Path, args: &VerifyArgs, name: &str) -> Result<Outcome, Refusal>
     }
     let view = ask(socket, &request)?;
     let view = if waits { watch(socket, view)? } else { view };
+    let has_majority =
+        || status(socket).is_ok_and(|all| all.volumes.iter().any(|v| v.name == name && v.replicas.len() > 2));
     let failure = view.run.as_ref().filter(|_| waits || args.status).and_then(|run| match run.state {
         RunState::Running if waits => Some(format!(
             "the run on {name} makes no progress, and goes on by itself when it can; see `blkrepl status`"
         )),
         RunState::Stopped if waits => Some(format!("the run on {name} was stopped before its end")),
         _ if !run.found.remains() => None,
+        _ if run.by_majority && run.found.differing_bytes > 0 => Some(format!(
+            "blocks of {name} without a majority are left as they are. Find out which copy is right, then: `blkrepl \
+             volume verify {name} --repair --from NODE`"
+        )),
         _ if run.repair_from.is_some() => Some(format!(
             "the repair of {name} did not mend everything; replace the disk of the node that is named, or restore \
              these ranges from a backup"
+        )),
+        _ if has_majority() => Some(format!(
+            "the copies of {name} are not right. Where all secondaries differ, suspect the primary. `blkrepl volume \
+             verify {name} --repair` lets the majority decide for each block; `--repair --from NODE` overrules it"
         )),
         _ => Some(format!(
             "the copies of {name} are not right. Decide which one is, then: `blkrepl volume verify {name} --repair \

@@ -20,7 +20,8 @@ pub struct Wanted {
     /// Make the copies equal.
     #[serde(default)]
     pub repair: bool,
-    /// Name of the node whose copy is right, and which becomes primary for that; `null`: the primary.
+    /// Name of the node whose copy is right, and which becomes primary for that; `null`: the majority's copy, and
+    /// the primary's where there is a tie.
     #[serde(default)]
     pub from: Option<String>,
     /// Begin at the first block, whatever an earlier run has done.
@@ -50,7 +51,7 @@ pub enum RunState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FlawWord {
-    /// It is not what the primary holds.
+    /// It is not what the primary holds. Of the primary: not what the majority holds.
     Differs,
     /// The disk reports an error for it.
     Unreadable,
@@ -93,6 +94,9 @@ pub struct Run {
     pub note: Option<String>,
     /// Name of the node whose copy the others get; `null`: nothing is written.
     pub repair_from: Option<String>,
+    /// More than half of the replicas overrule that node, which is whichever is primary.
+    #[serde(default)]
+    pub by_majority: bool,
     /// Seconds since 1970 of its beginning.
     pub started: u64,
     /// The same of its last progress, or its end.
@@ -138,6 +142,9 @@ pub struct Summary {
     pub state: RunState,
     /// How far that is.
     pub done_bytes: u64,
+    /// What it has found so far.
+    #[serde(default)]
+    pub found: Found,
     /// `null`: none has finished yet.
     pub last: Option<Last>,
 }
@@ -146,6 +153,11 @@ impl Summary {
     /// The last run that finished has left something wrong.
     pub fn copies_differ(&self) -> bool {
         self.last.is_some_and(|last| last.found.remains())
+    }
+
+    /// What the newest run has left wrong, or else the last one that finished.
+    pub fn flaws(&self) -> Option<Found> {
+        [Some(self.found), self.last.map(|last| last.found)].into_iter().flatten().find(Found::remains)
     }
 }
 
@@ -178,8 +190,11 @@ impl Found {
 impl Run {
     /// In one line.
     pub fn line(&self) -> String {
-        let what =
-            self.repair_from.as_ref().map_or_else(|| "verification".into(), |n| format!("repair from {n}"));
+        let what = match &self.repair_from {
+            None => "verification".into(),
+            Some(_) if self.by_majority => "repair by majority".into(),
+            Some(node) => format!("repair from {node}"),
+        };
         let (done, total) = (self.done_bytes, self.total_bytes);
         let far = format!("{} of {} ({} %)", bytes(done), bytes(total), percent(done, total));
         let state = match self.state {
@@ -199,6 +214,7 @@ impl VerifyView {
         let mut out = format!("{}: {}\n", self.volume, run.line());
         let row = |range: &RangeView| {
             let flaw = match range.flaw {
+                FlawWord::Differs if range.node == range.primary => "differs from the majority".into(),
                 FlawWord::Differs => format!("differs from {}", range.primary),
                 FlawWord::Unreadable => "unreadable".into(),
             };
@@ -234,6 +250,7 @@ fn percent(done: u64, total: u64) -> u64 {
     (done.saturating_mul(100) / total.max(1)).min(100)
 }
 
-fn date(seconds: u64) -> String {
+/// Seconds since 1970, as a date and time in UTC.
+pub fn date(seconds: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.min(TIME_MAX))).to_string()
 }

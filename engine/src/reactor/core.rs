@@ -1,6 +1,6 @@
 //! What the reactor drives: the sans-IO core of one volume.
 
-use crate::replica::{ClientInput, DiskDone, Lease, Output, PeerInput, Replica};
+use crate::replica::{ClientInput, DiskDone, Lease, Output, PeerInput, Replica, VerifyMode};
 use crate::types::{
     BlockRange, ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, ReplicaReport, ReplicaStatus,
 };
@@ -55,7 +55,7 @@ pub trait Core {
     ///
     /// # Errors
     /// Why it cannot.
-    fn begin_verify(&mut self, now: Nanos, ranges: Vec<BlockRange>, repair: bool) -> Result<(), String>;
+    fn begin_verify(&mut self, now: Nanos, ranges: Vec<BlockRange>, mode: VerifyMode) -> Result<(), String>;
     /// Begins a clean stop, which ends with [`Output::Stopped`].
     fn begin_stop(&mut self, now: Nanos);
     /// The next thing to be done.
@@ -109,8 +109,8 @@ impl Core for Replica {
     fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), String> {
         Self::begin_grow(self, now, size)
     }
-    fn begin_verify(&mut self, now: Nanos, ranges: Vec<BlockRange>, repair: bool) -> Result<(), String> {
-        Self::begin_verify(self, now, ranges, repair)
+    fn begin_verify(&mut self, now: Nanos, ranges: Vec<BlockRange>, mode: VerifyMode) -> Result<(), String> {
+        Self::begin_verify(self, now, ranges, mode)
     }
     fn begin_stop(&mut self, now: Nanos) {
         Self::begin_stop(self, now);

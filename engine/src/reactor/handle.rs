@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::EventfdFlags;
 
-use crate::replica::{Event, Lease, Verified};
+use crate::replica::{Event, Lease, Verified, VerifyMode};
 use crate::tls::Channel;
 use crate::types::{
     BlockRange, ConfigView, Incarnation, LogIndex, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome,
@@ -130,7 +130,7 @@ pub(super) enum Command {
     Force(bool, ForceReply),
     EndForce,
     Grow(u64, CommandReply),
-    Verify(Vec<BlockRange>, bool, VerifyReply),
+    Verify(Vec<BlockRange>, VerifyMode, VerifyReply),
     Stop,
 }
 
@@ -370,15 +370,15 @@ impl VolumeHandle {
         self.send(Command::Grow(size, Box::new(reply)));
     }
 
-    /// Compares blocks with the other members for a second or so, and with `repair` gives them this copy's content. To
-    /// be asked of the primary. `reply` gets the end of that, or why it cannot begin; it is dropped if the volume ends.
+    /// Compares blocks with the other members for a second or so, and repairs them as `mode` says. To be asked of the
+    /// primary. `reply` gets the end of that, or why it cannot begin; it is dropped if the volume ends.
     pub fn verify(
         &self,
         ranges: Vec<BlockRange>,
-        repair: bool,
+        mode: VerifyMode,
         reply: impl FnOnce(Result<Verified, String>) + Send + 'static,
     ) {
-        self.send(Command::Verify(ranges, repair, Box::new(reply)));
+        self.send(Command::Verify(ranges, mode, Box::new(reply)));
     }
 
     /// Begins a clean stop: flush, mark clean, close everything, end the thread.

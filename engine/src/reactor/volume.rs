@@ -312,7 +312,7 @@ impl<C: Core> Volume<C> {
             Command::Force(discard, reply) => reply(self.core.begin_force(now, discard)),
             Command::EndForce => self.core.end_force(now),
             Command::Grow(size, reply) => reply(self.core.begin_grow(now, size)),
-            Command::Verify(ranges, repair, reply) => match self.core.begin_verify(now, ranges, repair) {
+            Command::Verify(ranges, mode, reply) => match self.core.begin_verify(now, ranges, mode) {
                 Ok(()) => self.verifying = Some(reply),
                 Err(why) => reply(Err(why)),
             },

@@ -195,7 +195,7 @@ impl Replica {
     fn lock_range(&mut self, id: OpId) {
         let op = &self.primary.as_ref().expect(IS_PRIMARY).ops[&id];
         let (read, blocks) = (matches!(op.request.op, ClientOp::Read), op.blocks);
-        let waits = read && self.may_differ(blocks);
+        let (waits, read) = (read && self.may_differ(blocks), read && op.repair.is_none());
         let primary = self.primary.as_mut().expect(IS_PRIMARY);
         if waits {
             return primary.unequal_reads.push(id);
@@ -226,6 +226,7 @@ impl Replica {
         let Some(op) = self.primary.as_ref().and_then(|p| p.ops.get(&id)) else { return };
         debug_assert_eq!(op.stage, Stage::Lock, "a range lock was granted to a request that waits for none");
         match op.request.op {
+            ClientOp::Read if op.repair.is_some() => self.begin_take(id),
             ClientOp::Read => self.begin_read(id),
             ClientOp::Write(_) | ClientOp::Zero => self.begin_write(id),
             op @ (ClientOp::Flush | ClientOp::Extents { .. }) => unreachable!("{op:?} takes no range lock"),

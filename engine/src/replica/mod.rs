@@ -83,7 +83,7 @@ pub use io::{
     ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskDone, DiskErrorKind,
     DiskOp, DiskOpId, DiskRequest, DiskResult, Event, Lease, Output, PeerInput, ReplyData, Stretch,
 };
-pub use verify::{Finding, Flaw, Verified};
+pub use verify::{Finding, Flaw, Verified, VerifyMode};
 
 use disk::DiskBook;
 use flusher::Flusher;

@@ -18,6 +18,7 @@ use super::io::{
     ClientError, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskErrorKind, DiskOp, DiskResult, Event,
     ReplyData,
 };
+use super::node_set::NodeSet;
 use super::primary::{IS_PRIMARY, LockOwner, Op, OpId, Plan, Planned, Primary, Stage};
 
 /// How often what was mended piece by piece is read again before the disk is given up.
@@ -38,11 +39,21 @@ pub(super) struct Repair {
     waiting: bool,
     /// The plan of a write whose edges could not be filled, to go on with; `None` for a read.
     resume: Option<Plan>,
+    /// The blocks are readable here, and a majority holds something else.
+    pub(super) outvoted: bool,
 }
 
 impl Repair {
     fn new(blocks: BlockRange, resume: Option<Plan>) -> Self {
-        Self { blocks, later: Vec::new(), tried: Vec::new(), request: None, waiting: false, resume }
+        Self {
+            blocks,
+            later: Vec::new(),
+            tried: Vec::new(),
+            request: None,
+            waiting: false,
+            resume,
+            outvoted: false,
+        }
     }
 
     /// Goes on with other blocks, which nobody was asked for.
@@ -88,6 +99,25 @@ impl Replica {
     /// Reads blocks for nobody: what can't be read here is then mended as it is for a client [R20]. Does
     /// nothing without another member, or while the same is under way.
     pub(super) fn mend(&mut self, blocks: BlockRange) {
+        self.read_as_orphan(blocks, None);
+    }
+
+    /// Rewrites blocks with what one of `majority` holds, as if they could not be read here. A client's write that
+    /// comes first does no harm: it has reached that member by then.
+    pub(super) fn take_from(&mut self, blocks: BlockRange, majority: NodeSet) {
+        let acks = &self.primary.as_ref().expect(IS_PRIMARY).acks;
+        let tried = acks.keys().copied().filter(|node| !majority.contains(*node)).collect();
+        self.read_as_orphan(blocks, Some(Repair { tried, outvoted: true, ..Repair::new(blocks, None) }));
+    }
+
+    /// The exclusive lock for [`Self::take_from`] is held.
+    pub(super) fn begin_take(&mut self, id: OpId) {
+        let primary = self.primary.as_mut().expect(IS_PRIMARY);
+        primary.ops.get_mut(&id).expect("a granted request exists").stage = Stage::Repair;
+        self.ask_for_repair(id);
+    }
+
+    fn read_as_orphan(&mut self, blocks: BlockRange, repair: Option<Repair>) {
         let id = OpId(self.request_id());
         let block_size = u64::from(self.geometry.block_size());
         let primary = self.primary.as_mut().expect(IS_PRIMARY);
@@ -104,7 +134,7 @@ impl Replica {
         };
         primary.enqueue(id, request, blocks, self.now);
         if let Some(op) = primary.ops.get_mut(&id) {
-            op.orphan = true;
+            (op.orphan, op.repair) = (true, repair);
         }
     }
 
@@ -368,7 +398,7 @@ impl Replica {
         let op = primary.ops.get_mut(&id).expect("a repaired request exists");
         let payload = op.plan[0].payload.expect("a repair has content");
         let repair = op.repair.as_ref().expect("a repair is under way");
-        let blocks = repair.blocks;
+        let (blocks, outvoted) = (repair.blocks, repair.outvoted);
         let whole = repair.resume.is_none() && blocks == op.blocks;
         if whole {
             op.repair = None;
@@ -376,7 +406,9 @@ impl Replica {
             op.stage = Stage::Repair;
             op.plan.clear();
         }
-        self.event(Event::Repaired { blocks });
+        if !outvoted {
+            self.event(Event::Repaired { blocks });
+        }
         if whole {
             return self.answer_read(id, payload, false);
         }

@@ -14,6 +14,11 @@
 //!
 //! A repair copies, flushes and compares again. Only what is equal after that counts as repaired. Its copies are marked
 //! as repairs and leave no trace in an intent map, so no failover turns their direction (`follow.rs`).
+//!
+//! Where most replicas differ from the primary, a repair [by majority](VerifyMode::Majority) holds a *vote*: the
+//! members send their content, and its checksums tell who agrees. The primary takes what more than half of the replicas
+//! hold, as it takes a block that it cannot read, but without an intent. Without such a majority the block stays as it
+//! is on every replica.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,6 +30,7 @@ use super::chunk::CHUNK_BLOCKS;
 use super::disk::Purpose;
 use super::flusher::FlushTicket;
 use super::io::{Digest, DiskErrorKind, DiskOp, DiskResult, Output};
+use super::node_set::NodeSet;
 use super::primary::{IS_PRIMARY, LockOwner};
 use super::range_lock::LockId;
 use super::{Replica, TICK};
@@ -38,10 +44,21 @@ const BUDGET_KEPT: Duration = Duration::from_secs(10);
 /// A block that is unreadable here gets its content in the first repair, and can be copied in the second.
 const REPAIRS_MAX: u8 = 2;
 
+/// What a pass does where the copies differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VerifyMode {
+    /// It writes nothing.
+    Look,
+    /// The other members get the primary's content.
+    Primary,
+    /// The same, but for blocks in which most replicas differ from the primary: there a vote decides.
+    Majority,
+}
+
 /// What is wrong with blocks of a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Flaw {
-    /// They are not what the primary holds.
+    /// They are not what the primary holds. Of the primary: not what the majority holds.
     Differs,
     /// The disk reports an error for them.
     Unreadable,
@@ -88,6 +105,10 @@ enum Step {
     },
     /// Blocks that can't be read here are fetched from a member [R20].
     Mend(BlockRange),
+    /// A comparison in which the members send their content, too.
+    Vote(BlockRange),
+    /// The blocks are fetched from one of these members.
+    Take(BlockRange, NodeSet),
     Flush,
 }
 
@@ -110,6 +131,8 @@ struct Doing {
     open: BTreeMap<u64, (NodeId, Question)>,
     differ: BTreeMap<NodeId, Vec<bool>>,
     unreadable: Vec<NodeId>,
+    /// Of the content that members have sent.
+    checksums: BTreeMap<NodeId, u32>,
 }
 
 /// By copy and block.
@@ -131,7 +154,7 @@ struct Piece {
 /// A pass under way.
 #[derive(Debug)]
 pub(super) struct Pass {
-    repair: bool,
+    mode: VerifyMode,
     members: BTreeMap<NodeId, SessionId>,
     left: VecDeque<BlockRange>,
     end: u64,
@@ -145,6 +168,12 @@ impl Pass {
     fn wants_more(&self, now: Nanos) -> bool {
         let in_time = self.begun.is_none_or(|at| now.since(at) < PASS_TIME);
         in_time && !self.left.is_empty() && self.findings.len() < FINDINGS_MAX
+    }
+
+    /// How many members overrule the primary: more than half of the replicas.
+    fn quorum(&self) -> usize {
+        let replicas = self.members.len() + 1;
+        if self.mode == VerifyMode::Majority { replicas / 2 + 1 } else { usize::MAX }
     }
 
     fn next_blocks(&mut self) -> Option<BlockRange> {
@@ -175,8 +204,32 @@ impl Piece {
         self.flaws.extend(done.unreadable.iter().map(|node| ((*node, blocks.start.0), Flaw::Unreadable)));
     }
 
-    fn plan_repair(&mut self, me: NodeId) {
-        let flaws = std::mem::take(&mut self.flaws);
+    /// Takes the answers to a vote: `quorum` members that agree overrule the primary. Each block may have its own.
+    fn count_votes(&mut self, blocks: BlockRange, me: NodeId, quorum: usize, done: &Doing) {
+        let mut parties: BTreeMap<u32, Vec<NodeId>> = BTreeMap::new();
+        for (node, checksum) in &done.checksums {
+            if done.differ.get(node).is_some_and(|flags| flags.iter().all(|differs| *differs)) {
+                parties.entry(*checksum).or_default().push(*node);
+            }
+        }
+        if let Some(majority) = parties.into_values().find(|party| party.len() >= quorum) {
+            self.steps.push_front(Step::Take(blocks, majority.into_iter().collect()));
+            self.earlier.extend(blocks.iter().map(|block| ((me, block.0), Flaw::Differs)));
+        } else if blocks.count > 1 {
+            blocks.iter().for_each(|start| self.steps.push_front(Step::Vote(BlockRange { start, count: 1 })));
+        }
+    }
+
+    /// A block in which `quorum` members differ goes to a vote, and is copied to none of them.
+    fn plan_repair(&mut self, me: NodeId, quorum: usize) {
+        let mut flaws = std::mem::take(&mut self.flaws);
+        let against = |block: u64| {
+            flaws.iter().filter(|((_, at), flaw)| *at == block && **flaw == Flaw::Differs).count()
+        };
+        let disputed = self.blocks.iter().filter(|block| against(block.0) >= quorum);
+        let disputed: Flaws = disputed.map(|block| ((me, block.0), Flaw::Differs)).collect();
+        flaws.retain(|(_, block), _| !disputed.contains_key(&(me, *block)));
+        self.steps.extend(findings(&disputed, false).into_iter().map(|run| Step::Vote(run.blocks)));
         for Finding { node, blocks, .. } in findings(&flaws, false) {
             self.steps.push_back(if node == me {
                 Step::Mend(blocks)
@@ -193,7 +246,11 @@ impl Piece {
         // A block that can't be read here was compared with nobody.
         let stays =
             |(node, block): (NodeId, u64)| [node, me].iter().any(|n| self.flaws.contains_key(&(*n, block)));
-        self.earlier.retain(|key, _| !stays(*key));
+        // An outvoted primary that has not got the majority's content shows as members that differ.
+        let is_disputed = |block: u64| self.flaws.keys().any(|(_, at)| *at == block);
+        self.earlier.retain(|&(node, block), flaw| {
+            !(stays((node, block)) || (node == me && *flaw == Flaw::Differs && is_disputed(block)))
+        });
         [findings(&self.earlier, true), findings(&self.flaws, false)].concat()
     }
 }
@@ -212,12 +269,16 @@ fn findings(flaws: &Flaws, repaired: bool) -> Vec<Finding> {
 }
 
 impl Replica {
-    /// Begins a pass over these blocks, which ascend. With `repair`, members get this copy's content where they differ.
-    /// Ends with [`Output::Verified`], often before the blocks do.
+    /// Begins a pass over these blocks, which ascend. Ends with [`Output::Verified`], often before the blocks do.
     ///
     /// # Errors
     /// A sentence that says why this can't be done now.
-    pub fn begin_verify(&mut self, now: Nanos, ranges: Vec<BlockRange>, repair: bool) -> Result<(), String> {
+    pub fn begin_verify(
+        &mut self,
+        now: Nanos,
+        ranges: Vec<BlockRange>,
+        mode: VerifyMode,
+    ) -> Result<(), String> {
         self.advance(now, true);
         let members = self.members_to_verify()?;
         let inside = ranges.iter().all(|range| range.count > 0 && self.geometry.contains_blocks(*range));
@@ -233,7 +294,7 @@ impl Replica {
         }
         let end = ranges.last().map_or(0, BlockRange::end);
         let (left, pieces) = (ranges.into(), BTreeMap::new());
-        primary.pass = Some(Pass { repair, members, left, end, begun: None, pieces, findings: Vec::new() });
+        primary.pass = Some(Pass { mode, members, left, end, begun: None, pieces, findings: Vec::new() });
         self.maintain();
         Ok(())
     }
@@ -306,15 +367,18 @@ impl Replica {
         let me = self.me.node;
         while !self.piece_waits(id) {
             let Some(pass) = self.pass() else { return };
+            let quorum = pass.quorum();
             let Some(piece) = pass.pieces.get_mut(&id) else { return };
-            if let Some(done) = piece.doing.take()
-                && let Step::Compare { blocks, probe } = done.step
-            {
-                piece.judge(blocks, probe, &done);
+            if let Some(done) = piece.doing.take() {
+                match done.step {
+                    Step::Compare { blocks, probe } => piece.judge(blocks, probe, &done),
+                    Step::Vote(blocks) => piece.count_votes(blocks, me, quorum, &done),
+                    _ => {}
+                }
             }
-            if piece.steps.is_empty() && pass.repair && !piece.flaws.is_empty() && piece.repairs < REPAIRS_MAX
-            {
-                piece.plan_repair(me);
+            let may_repair = pass.mode != VerifyMode::Look && piece.repairs < REPAIRS_MAX;
+            if piece.steps.is_empty() && may_repair && !piece.flaws.is_empty() {
+                piece.plan_repair(me, quorum);
             }
             let Some(step) = piece.steps.pop_front() else {
                 let ended = pass.pieces.remove(&id);
@@ -328,7 +392,9 @@ impl Replica {
         let Some(primary) = &self.primary else { return false };
         let doing = primary.pass.as_ref().and_then(|pass| pass.pieces.get(&id)?.doing.as_ref());
         doing.is_some_and(|doing| match doing.step {
-            Step::Mend(blocks) => primary.ops.values().any(|op| op.orphan && op.blocks == blocks),
+            Step::Mend(blocks) | Step::Take(blocks, _) => {
+                primary.ops.values().any(|op| op.orphan && op.blocks == blocks)
+            }
             _ => {
                 let flushes = doing.flush.is_some_and(|ticket| !self.flusher.redeemed(ticket));
                 flushes || doing.lock.is_some() || !doing.open.is_empty()
@@ -340,16 +406,17 @@ impl Replica {
         let primary = self.primary.as_mut().expect(IS_PRIMARY);
         let (mut lock, mut granted, mut flush) = (None, false, None);
         match step {
-            Step::Compare { blocks, .. } | Step::Copy { blocks, .. } => {
+            Step::Compare { blocks, .. } | Step::Vote(blocks) | Step::Copy { blocks, .. } => {
                 let (held, at_once) = primary.locks.acquire(blocks, false, LockOwner::Piece(id));
                 (lock, granted) = (Some(held), at_once);
             }
             Step::Mend(blocks) => self.mend(blocks),
+            Step::Take(blocks, majority) => self.take_from(blocks, majority),
             Step::Flush => flush = Some(self.flusher.request()),
         }
         if let Some(piece) = self.piece(id) {
-            let (open, differ, unreadable) = Default::default();
-            piece.doing = Some(Doing { step, lock, flush, open, differ, unreadable });
+            let (open, differ, unreadable, checksums) = Default::default();
+            piece.doing = Some(Doing { step, lock, flush, open, differ, unreadable, checksums });
         }
         if granted {
             self.piece_granted(id);
@@ -363,7 +430,9 @@ impl Replica {
     /// The range lock is held: read.
     pub(super) fn piece_granted(&mut self, id: PieceId) {
         let op = match self.doing(id).map(|doing| doing.step) {
-            Some(Step::Compare { blocks, .. }) => DiskOp::Read { blocks, digest: Digest::Hashes },
+            Some(Step::Compare { blocks, .. } | Step::Vote(blocks)) => {
+                DiskOp::Read { blocks, digest: Digest::Hashes }
+            }
             Some(Step::Copy { blocks, .. }) => DiskOp::Read { blocks, digest: Digest::Checksum },
             _ => return,
         };
@@ -390,10 +459,10 @@ impl Replica {
     fn send_step(&mut self, piece: PieceId, step: Step, content: Option<Payload>, hashes: &[BlockHash]) {
         let reign = self.reign();
         match step {
-            Step::Compare { blocks, probe } => {
+            Step::Compare { blocks, .. } | Step::Vote(blocks) => {
                 let compare = |id| PeerMsg::Compare { reign, id, blocks, hashes: hashes.to_vec() };
                 self.ask_members(piece, None, Question::Compare, compare);
-                if probe {
+                if !matches!(step, Step::Compare { probe: false, .. }) {
                     self.ask_members(piece, None, Question::Probe, |id| PeerMsg::ReadRequest {
                         reign,
                         id,
@@ -407,7 +476,7 @@ impl Replica {
                     None => PeerMsg::CopyZero { reign, id, blocks },
                 })
             }
-            Step::Mend(_) | Step::Flush => {}
+            Step::Mend(_) | Step::Take(..) | Step::Flush => {}
         }
     }
 
@@ -445,7 +514,7 @@ impl Replica {
         };
         doing.open.remove(request);
         match (msg, doing.step) {
-            (PeerMsg::CompareResult { differ, .. }, Step::Compare { blocks, .. }) => {
+            (PeerMsg::CompareResult { differ, .. }, Step::Compare { blocks, .. } | Step::Vote(blocks)) => {
                 if differ.len() as u64 == blocks.count {
                     doing.differ.insert(node, differ.clone());
                 } else {
@@ -453,6 +522,9 @@ impl Replica {
                 }
             }
             (PeerMsg::ReadReply { payload: None, .. }, _) => doing.unreadable.push(node),
+            (PeerMsg::ReadReply { payload: Some(content), .. }, _) => {
+                _ = doing.checksums.insert(node, content.crc)
+            }
             _ => {}
         }
         true

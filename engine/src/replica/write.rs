@@ -165,6 +165,10 @@ impl Replica {
         let max = u64::from(self.settings().intent_regions_max);
         let primary = self.primary.as_mut().expect(IS_PRIMARY);
         let op = primary.ops.get_mut(&id).expect("a request waiting for its intent exists");
+        // An intent would have the next resync spread what is still wrong here in the rest of the region.
+        if op.repair.as_ref().is_some_and(|repair| repair.outvoted) {
+            return true;
+        }
         let (intents, store) = (&mut self.intents, &mut self.store);
         if !op.intent {
             // Nothing is cleared before all members are equal, and what waits for room would keep them from that.
@@ -378,10 +382,12 @@ impl Replica {
         let alone = self.may_be_alone();
         let primary = self.primary.as_mut().expect(IS_PRIMARY);
         let op = primary.ops.get_mut(&id).expect("a committed request exists");
-        op.intent = false;
+        let intended = std::mem::take(&mut op.intent);
         let (blocks, last, error, durable) = (op.blocks, op.last_seq, op.error, op.durable);
         let repair = op.repair.is_some();
-        self.intents.end(&self.store, blocks, last, false);
+        if intended {
+            self.intents.end(&self.store, blocks, last, false);
+        }
         if let Some(error) = error {
             self.finish(id, Err(error));
         } else if repair {

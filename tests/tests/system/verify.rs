@@ -117,7 +117,7 @@ fn planted_differences_and_no_others_are_found_under_load_and_repaired() {
             check_ranges(&verify(cluster, node, &[], 1)?, false, &planted)?;
         }
         let text = cluster.cli("n2", &["volume", "verify", cluster.volume(), "--status"])?;
-        refused(&text, &["--repair --from NODE"])?;
+        refused(&text, &["--repair` lets the majority decide", "--repair --from NODE"])?;
         ensure!(
             text.stdout.contains("284 KiB different") && text.stdout.contains("differs from n1"),
             "{}",
@@ -126,14 +126,25 @@ fn planted_differences_and_no_others_are_found_under_load_and_repaired() {
         let last = cluster.status_of(&cluster.witness()?)?.volume("vol0")?.more["verify"]["last"].clone();
         ensure!(last["differing_bytes"] == 71 * BLOCK && last["time"].as_u64() > Some(0), "{last}");
 
-        check_ranges(&verify(cluster, "n3", &["--repair"], 0)?, true, &planted)?;
+        // The primary is outvoted in block 519.
+        let wrong = [(0, 1, "n2"), (63, 66, "n2"), (129, 1, "n3"), (519, 1, "n1"), (LAST, 1, "n3")];
+        check_ranges(&verify(cluster, "n3", &["--repair"], 0)?, true, &wrong)?;
         check_ranges(&verify(cluster, "n1", &[], 0)?, false, &[])?;
         load.stop()?;
         verifier.verify()?;
         for node in ["n1", "n2", "n3"] {
             let bytes = [0, 128, 129, 519, LAST].map(|block| first_byte(cluster, node, block).ok());
-            ensure!(bytes == [GOOD, GOOD, GOOD, ROTTEN, 0].map(Some), "{node}: {bytes:?}");
+            ensure!(bytes == [GOOD, GOOD, GOOD, 0, 0].map(Some), "{node}: {bytes:?}");
         }
+
+        plant(cluster, "n1", 5, &[ROTTEN])?;
+        plant(cluster, "n2", 5, &[0])?;
+        let text = cluster.cli("n2", &["volume", "verify", cluster.volume(), "--repair"])?;
+        refused(&text, &["without a majority", "--from NODE"])?;
+        let bytes = |cluster: &Cluster| ["n1", "n2", "n3"].map(|node| first_byte(cluster, node, 5).ok());
+        ensure!(bytes(cluster) == [ROTTEN, 0, GOOD].map(Some), "{:?}", bytes(cluster));
+        verify(cluster, "n2", &["--repair", "--from", "n3"], 0)?;
+        ensure!(bytes(cluster) == [Some(GOOD); 3], "{:?}", bytes(cluster));
         Ok(())
     });
 }

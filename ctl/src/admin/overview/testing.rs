@@ -57,5 +57,5 @@ pub(crate) fn event(kind: &str, volume: Option<&str>, text: &str) -> EventRecord
 /// A verification that has found a difference.
 pub(crate) fn flawed() -> Summary {
     let found = Found { differing_bytes: 4096, ..Found::default() };
-    Summary { state: RunState::Finished, done_bytes: 4096, last: Some(Last { time: 1, found }) }
+    Summary { state: RunState::Finished, done_bytes: 4096, found, last: Some(Last { time: 1, found }) }
 }

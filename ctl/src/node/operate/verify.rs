@@ -24,7 +24,7 @@ use crate::admin::{Refusal, RefusalKind, Reply};
 use crate::node::daemon::Node;
 use crate::node::status::node_name;
 use crate::node::verify::allocation::Allocation;
-use crate::node::verify::record::{Record, next_run};
+use crate::node::verify::record::{Record, Shape, next_run};
 use crate::notify::message::now;
 use crate::process::task;
 
@@ -95,7 +95,7 @@ pub(super) async fn begin(node: &Arc<Node>, wanted: Wanted) -> Result<VerifyView
         primary = find_node(&state, from)?;
         // What the new primary would refuse moves nothing.
         ask(node, primary, volume.id, Question::Show).await?;
-        next_run(show(node, &name).await?.run.as_ref(), &wanted, from, 0, now())?;
+        next_run(show(node, &name).await?.run.as_ref(), &wanted, from, shape(volume), now())?;
         move_to(node, &name, from).await?;
     }
     ask_primary(node, volume, primary, Question::Begin(wanted)).await
@@ -133,6 +133,10 @@ pub(super) async fn show(node: &Arc<Node>, name: &str) -> Result<VerifyView, Ref
 fn view(volume: &VolumeRecord, record: Option<Record>) -> VerifyView {
     let version = record.as_ref().map(|record| record.version).unwrap_or_default();
     VerifyView { volume: volume.name.clone(), version, run: record.map(|record| record.run) }
+}
+
+fn shape(volume: &VolumeRecord) -> Shape {
+    Shape { size: volume.geometry.size(), replicas: volume.replicas.len() }
 }
 
 fn primary_of(volume: &VolumeRecord) -> Result<NodeId, Refusal> {
@@ -249,7 +253,7 @@ async fn begin_here(node: &Arc<Node>, id: VolumeId, wanted: &Wanted) -> Result<(
     catch_up(node, &volume).await?;
     let before = node.verifications.get(id);
     let earlier = before.as_ref().map(|record| &record.run);
-    if let Some(run) = next_run(earlier, wanted, &node.config.name, volume.geometry.size(), now())? {
+    if let Some(run) = next_run(earlier, wanted, &node.config.name, shape(&volume), now())? {
         change(node, &volume, before.as_ref(), run);
         publish(node, &volume).await;
     }

@@ -35,7 +35,8 @@ impl Record {
 
     /// For `status`.
     pub fn summary(&self) -> Summary {
-        Summary { state: self.run.state, done_bytes: self.run.done_bytes, last: self.last }
+        let Run { state, done_bytes, found, .. } = self.run;
+        Summary { state, done_bytes, found, last: self.last }
     }
 }
 
@@ -46,6 +47,7 @@ impl Run {
             state: RunState::Running,
             note: None,
             repair_from,
+            by_majority: false,
             started: now,
             updated: now,
             done_bytes: 0,
@@ -83,7 +85,16 @@ impl Run {
     }
 }
 
-/// The run that a request begins or goes on with, where `primary` serves `size` bytes. `None`: `before` is the answer.
+/// What a run needs to know of its volume.
+#[derive(Clone, Copy, Debug)]
+pub struct Shape {
+    /// Bytes.
+    pub size: u64,
+    /// How many copies it has.
+    pub replicas: usize,
+}
+
+/// The run that a request begins or goes on with, where `primary` serves the volume. `None`: `before` is the answer.
 ///
 /// # Errors
 /// The request would undo what an operator has chosen before.
@@ -91,12 +102,14 @@ pub fn next_run(
     before: Option<&Run>,
     wanted: &Wanted,
     primary: &str,
-    size: u64,
+    shape: Shape,
     now: u64,
 ) -> Result<Option<Run>, Refusal> {
     let (name, source) = (&wanted.volume, wanted.repair.then(|| primary.to_owned()));
-    let Some(run) = before.filter(|_| !wanted.restart) else { return Ok(Some(Run::new(source, size, now))) };
-    let is_same = run.repair_from == source;
+    let by_majority = wanted.repair && wanted.from.is_none() && shape.replicas > 2;
+    let new = Run { by_majority, ..Run::new(source, shape.size, now) };
+    let Some(run) = before.filter(|_| !wanted.restart) else { return Ok(Some(new)) };
+    let is_same = if run.by_majority { by_majority } else { run.repair_from == new.repair_from };
     match (run.state, &run.repair_from) {
         (RunState::Running, _) if is_same || !wanted.repair => Ok(None),
         (RunState::Running, _) => Err(RefusalKind::InUse.with(format!(
@@ -113,7 +126,7 @@ pub fn next_run(
                  right: `--from {earlier}` goes on, `--from {primary}` begins anew"
             )))
         }
-        _ => Ok(Some(Run::new(source, size, now))),
+        _ => Ok(Some(new)),
     }
 }
 
@@ -151,12 +164,30 @@ mod tests {
     }
 
     #[test]
+    fn a_majority_decides_among_three_unless_a_copy_is_named() {
+        let repair = Wanted { repair: true, ..Wanted::default() };
+        let named = Wanted { from: Some("n2".into()), ..repair.clone() };
+        let next = |before: Option<&Run>, wanted: &Wanted, replicas| {
+            let next = next_run(before, wanted, "n2", Shape { size: 9, replicas }, 150);
+            next.map(|run| run.map(|run| (run.by_majority, run.done_bytes))).map_err(|refusal| refusal.kind)
+        };
+        assert_eq!(next(None, &repair, 3), Ok(Some((true, 0))));
+        assert_eq!(next(None, &repair, 2), Ok(Some((false, 0))));
+        assert_eq!(next(None, &named, 3), Ok(Some((false, 0))));
+        let running = Run { by_majority: true, done_bytes: 7, ..Run::new(Some("n2".into()), 9, 100) };
+        assert_eq!(next(Some(&running), &named, 3), Err(RefusalKind::InUse));
+        let stopped = Run { state: RunState::Stopped, repair_from: Some("n1".into()), ..running };
+        assert_eq!(next(Some(&stopped), &repair, 3), Ok(Some((true, 7))), "whoever is primary");
+        assert_eq!(next(Some(&stopped), &named, 3), Ok(Some((false, 0))));
+    }
+
+    #[test]
     fn a_request_joins_resumes_begins_or_is_refused() {
         use RunState::{Finished, Running, Stopped};
         // Where the run stands after the request at n2, if it changes.
         let next = |state, from: Option<&str>, wanted: &Wanted| {
             let before = Run { state, done_bytes: 7, ..Run::new(from.map(str::to_owned), 9, 100) };
-            let next = next_run(Some(&before), wanted, "n2", 9, 150);
+            let next = next_run(Some(&before), wanted, "n2", Shape { size: 9, replicas: 2 }, 150);
             next.map(|run| run.map(|run| run.done_bytes)).map_err(|refusal| refusal.kind)
         };
         let (look, repair) = (Wanted::default(), Wanted { repair: true, ..Wanted::default() });

@@ -29,7 +29,7 @@ use super::*;
 use crate::meta::Superblock;
 use crate::replica::{
     ClientError, ClientInput, ClientOp, ClientRequest, Cookie, Digest, DiskDone, DiskOp, DiskOpId,
-    DiskRequest, DiskResult, Event, Lease, Output, PeerInput, ReplyData, Stretch,
+    DiskRequest, DiskResult, Event, Lease, Output, PeerInput, ReplyData, Stretch, VerifyMode,
 };
 use crate::types::*;
 use crate::wire::{BaseContent, BufId, PeerMsg, SessionId};
@@ -299,7 +299,12 @@ impl Core for TestCore {
         Ok(())
     }
 
-    fn begin_verify(&mut self, _now: Nanos, _ranges: Vec<BlockRange>, _repair: bool) -> Result<(), String> {
+    fn begin_verify(
+        &mut self,
+        _now: Nanos,
+        _ranges: Vec<BlockRange>,
+        _mode: VerifyMode,
+    ) -> Result<(), String> {
         Err("this core has no members".into())
     }
 

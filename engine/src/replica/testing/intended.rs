@@ -1,10 +1,10 @@
 //! The world's check of design invariant 5: an intent is on the disk before its blocks are sent or written.
 
 use crate::meta::Image;
-use crate::types::{BlockRange, NodeId};
+use crate::types::{BlockIndex, BlockRange, NodeId};
 use crate::wire::{PeerMsg, REPAIR};
 
-use super::World;
+use super::{ROTTEN, World};
 
 impl World {
     /// No block is sent unless the sender's own intent map durably covers it.
@@ -20,9 +20,11 @@ impl World {
         }
     }
 
-    /// The same of what is written, unless it is a repair that was sent.
+    /// The same of what is written, unless it is a repair that was sent, or one of blocks that went bad.
     pub(super) fn check_write_is_intended(&self, id: NodeId, blocks: BlockRange) {
-        if !self.repairs.contains(&blocks) {
+        let is_rotten =
+            |block: BlockIndex| self.nodes[&id].disk.data[usize::try_from(block.0).unwrap()] == ROTTEN;
+        if !self.repairs.contains(&blocks) && !blocks.iter().all(is_rotten) {
             self.assert_intent_on_disk(id, blocks);
         }
     }

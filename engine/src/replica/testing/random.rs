@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::types::{BlockRange, Nanos};
 
-use super::super::Flaw;
+use super::super::{Flaw, VerifyMode};
 use super::world::BLOCK;
 use super::{Options, World, node};
 
@@ -119,9 +119,10 @@ fn request(world: &mut World, primary: crate::types::NodeId) {
 /// Returns how many passes have got through.
 fn verify(world: &mut World) -> u64 {
     if let Some(primary) = world.serving() {
-        let (now, repair) = (Nanos(world.now), world.rng.chance(50));
+        let now = Nanos(world.now);
+        let mode = if world.rng.chance(50) { VerifyMode::Majority } else { VerifyMode::Look };
         let all = BlockRange::between(0, world.replica(primary).geometry().blocks());
-        let _not_now = world.replica(primary).begin_verify(now, vec![all], repair);
+        let _not_now = world.replica(primary).begin_verify(now, vec![all], mode);
         world.collect(primary);
     }
     let ended: Vec<_> = world.nodes.values_mut().flat_map(|n| std::mem::take(&mut n.verified)).collect();

@@ -7,7 +7,7 @@ use crate::types::{BlockRange, Nanos};
 
 use super::super::io::DiskOp;
 use super::super::verify::FINDINGS_MAX;
-use super::super::{Flaw, Verified};
+use super::super::{Flaw, Verified, VerifyMode};
 use super::world::{BLOCK, Hang};
 use super::{Options, ROTTEN, World, node, until_sent};
 
@@ -38,8 +38,12 @@ fn hang(world: &mut World, on: u64, hangs: &[Hang]) {
 }
 
 fn begin(world: &mut World, from: u64, repair: bool) -> Result<(), String> {
+    begin_in(world, from, if repair { VerifyMode::Majority } else { VerifyMode::Look })
+}
+
+fn begin_in(world: &mut World, from: u64, mode: VerifyMode) -> Result<(), String> {
     let (now, end) = (Nanos(world.now), world.config.geometry.blocks());
-    let begun = world.replica(node(1)).begin_verify(now, vec![BlockRange::between(from, end)], repair);
+    let begun = world.replica(node(1)).begin_verify(now, vec![BlockRange::between(from, end)], mode);
     world.collect(node(1));
     begun
 }
@@ -99,6 +103,87 @@ fn verify_tells_unreadable_blocks_from_their_neighbours_and_repairs_them() {
     assert_eq!(verify(&mut world, true), expected(true));
     assert!(world.disks_work());
     world.converge();
+}
+
+fn data(world: &World) -> Vec<Vec<u64>> {
+    world.nodes.values().map(|n| n.disk.data.clone()).collect()
+}
+
+#[test]
+fn verify_gives_an_outvoted_primary_the_content_of_the_majority() {
+    for replicas in [3, 5] {
+        let mut world = filled(replicas, 1);
+        let right = data(&world);
+        let on_one: Vec<u64> = [3, 4].into_iter().chain(64..128).collect();
+        on_one.iter().for_each(|block| plant(&mut world, 1, *block, ROTTEN));
+        plant(&mut world, 2, 5, ROTTEN);
+        let mut expected = &found(1, on_one, Flaw::Differs, true) | &found(2, [5], Flaw::Differs, true);
+        if replicas == 5 {
+            // The first member that could be asked is as wrong as the primary.
+            plant(&mut world, 2, 3, ROTTEN);
+            expected.extend(found(2, [3], Flaw::Differs, true));
+        }
+        assert_eq!(verify(&mut world, true), expected);
+        assert!(data(&world) == right && world.nodes[&node(1)].disk.stable == right[0]);
+        world.converge();
+    }
+}
+
+#[test]
+fn verify_overwrites_no_block_without_a_majority_unless_the_primary_is_named() {
+    let mut world = filled(3, 1);
+    let right = data(&world)[0].clone();
+    (3..6).for_each(|block| plant(&mut world, 1, block, ROTTEN));
+    plant(&mut world, 2, 4, ROTTEN + 1);
+    let left = &found(2, [4], Flaw::Differs, false) | &found(3, [4], Flaw::Differs, false);
+    assert_eq!(verify(&mut world, true), &left | &found(1, [3, 5], Flaw::Differs, true));
+    let block = |world: &World, at: usize| data(world).iter().map(|disk| disk[at]).collect::<Vec<_>>();
+    assert_eq!((block(&world, 3), block(&world, 4)), (vec![right[3]; 3], vec![ROTTEN, ROTTEN + 1, right[4]]));
+
+    plant(&mut world, 3, 4, ROTTEN + 1);
+    begin_in(&mut world, 0, VerifyMode::Primary).unwrap();
+    world.run(4);
+    assert_eq!(block(&world, 4), [ROTTEN; 3]);
+}
+
+#[test]
+fn verify_takes_nothing_from_the_majority_over_a_newer_write() {
+    for steps in 0..60 {
+        let mut world = filled(3, steps + 1);
+        plant(&mut world, 1, 3, ROTTEN);
+        begin(&mut world, 0, true).unwrap();
+        (0..steps).for_each(|_| _ = world.step());
+        let tag = world.write(node(1), 3, false);
+        world.run(4);
+        assert!(ended(&mut world).unwrap().findings.iter().all(|finding| finding.repaired));
+        assert!(data(&world).iter().all(|disk| disk[3] == tag), "after {steps} steps");
+        world.converge();
+    }
+}
+
+#[test]
+fn verify_cut_short_by_the_loss_of_a_secondary_lets_no_resync_spread_what_is_wrong_on_the_primary() {
+    // In one region, and each a vote of its own.
+    const PLANTED: [u64; 4] = [3, 5, 7, 9];
+    let mut left = BTreeSet::new();
+    for round in 0..50 {
+        let mut world = filled(3, round + 1);
+        let right = data(&world);
+        PLANTED.into_iter().for_each(|block| plant(&mut world, 1, block, ROTTEN));
+        begin(&mut world, 0, true).unwrap();
+        (0..round * 4).for_each(|_| _ = world.step());
+        world.crash(node(2));
+        world.run(20);
+        world.start(node(2));
+        world.run(100);
+        assert!(world.all_in_sync(), "{:#?}", world.summary());
+        assert!(data(&world)[1..] == right[1..], "round {round}: a secondary has lost good blocks");
+        left.insert(data(&world)[0].iter().filter(|tag| **tag == ROTTEN).count());
+        ended(&mut world);
+        verify(&mut world, true);
+        assert!(data(&world) == right, "round {round}");
+    }
+    assert!(left.contains(&4) && left.len() > 2, "the cuts span the repair: {left:?}");
 }
 
 #[test]
@@ -256,8 +341,8 @@ fn verify_needs_every_replica_and_says_how_far_it_got() {
     assert_eq!(begin(&mut world, 0, false).unwrap_err(), "a replica is not in sync");
     world.converge();
     let (now, outside) = (Nanos(world.now), vec![BlockRange::between(0, BLOCKS + 1)]);
-    assert!(world.replica(node(1)).begin_verify(now, outside, false).is_err());
-    assert!(world.replica(node(2)).begin_verify(now, Vec::new(), false).is_err());
+    assert!(world.replica(node(1)).begin_verify(now, outside, VerifyMode::Look).is_err());
+    assert!(world.replica(node(2)).begin_verify(now, Vec::new(), VerifyMode::Look).is_err());
 }
 
 #[test]

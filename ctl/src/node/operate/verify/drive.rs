@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_engine::control::VolumeRecord;
-use blkrepl_engine::replica::{Finding, Flaw, Verified};
+use blkrepl_engine::replica::{Finding, Flaw, Verified, VerifyMode};
 use blkrepl_engine::types::{BlockRange, Reign, VolumeId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -100,6 +100,9 @@ impl Driver {
         let run = before.as_ref().map(|record| record.run.clone());
         let Some(mut run) = run.filter(|run| run.state == RunState::Running) else { return Ok(()) };
         let (mut is_news, mut interrupted) = (true, None);
+        if run.by_majority && volume.replicas.len() > 2 {
+            run.repair_from = Some(node.config.name.clone());
+        }
         if let Some(source) = run.repair_from.as_ref().filter(|source| **source != node.config.name) {
             // Going on would overwrite the copy that was chosen.
             let again = format!("`blkrepl volume verify {} --repair --from {source}` goes on", volume.name);
@@ -138,7 +141,12 @@ impl Driver {
         let last = ranges.last().map_or(0, BlockRange::end);
         let gone = || format!("the volume does not run on {}", node.config.name);
         let (reply, mut ended) = tokio::sync::oneshot::channel();
-        node.handle(self.id).ok_or_else(gone)?.verify(ranges, run.repair_from.is_some(), move |pass| {
+        let mode = match run.repair_from {
+            None => VerifyMode::Look,
+            Some(_) if run.by_majority => VerifyMode::Majority,
+            Some(_) => VerifyMode::Primary,
+        };
+        node.handle(self.id).ok_or_else(gone)?.verify(ranges, mode, move |pass| {
             let _stopping = reply.send(pass);
         });
         let pass = if let Ok(pass) = timeout(PASS_PATIENCE, &mut ended).await {
