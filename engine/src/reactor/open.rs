@@ -19,7 +19,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -421,7 +421,7 @@ fn make(
     // The lock on the file that becomes the metadata file keeps a second creator away.
     let making = durable::with_suffix(&paths.meta, ".new");
     let mut options = OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false);
+    options.read(true).write(true).create(true).truncate(false).mode(durable::PRIVATE);
     let meta = options.open(&making).map_err(failed("making", &making))?;
     lock(&meta, &making, Part::Meta, lock_wait)?;
     // Another creator may have finished while this one waited for the lock: what is open here is then the
@@ -613,7 +613,7 @@ fn make_data(path: &Path, size: u64, lock_wait: Duration) -> Result<File, OpenEr
         Err(error) => return Err(failed("examining", path)(error)),
     }
     let mut options = OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false);
+    options.read(true).write(true).create(true).truncate(false).mode(durable::PRIVATE);
     let file = options.open(path).map_err(failed("making", path))?;
     lock(&file, path, Part::Data, lock_wait)?;
     check_is_at(&file, path, Part::Data)?;
@@ -698,8 +698,21 @@ pub fn fit_data(path: &Path, size: u64, lock_wait: Duration) -> Result<(), OpenE
     Ok(())
 }
 
+/// Takes all rights from the group and from others. A file of an earlier release, or an adopted one, may give them
+/// some. Those of a device are udev's.
+fn keep_private(file: &File) -> io::Result<()> {
+    let found = file.metadata()?;
+    if found.is_file() && found.mode() & 0o077 != 0 {
+        file.set_permissions(std::fs::Permissions::from_mode(found.mode() & 0o700))?;
+    }
+    Ok(())
+}
+
 /// Switches to O_DIRECT if that works, and makes the file ready for the ring.
 fn finish(file: File, path: &Path) -> Result<OpenFile, OpenError> {
+    if let Err(error) = keep_private(&file) {
+        tracing::warn!(file = %path.display(), %error, "cannot keep other users from reading this replica");
+    }
     let fd = OwnedFd::from(file);
     let direct = try_direct(&fd).map_err(failed("switching to O_DIRECT", path))?;
     if !direct {

@@ -1,6 +1,6 @@
 //! Making, opening, locking and checking the files of a replica.
 
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 
 use super::*;
 use crate::meta::{Area, PagedBitmap};
@@ -29,6 +29,19 @@ fn made() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     drop(make(&dir, SIZE));
     dir
+}
+
+#[test]
+fn only_their_owner_reads_the_files_of_a_replica_also_those_of_an_earlier_release() {
+    let dir = made();
+    let VolumePaths { data, meta } = paths(&dir);
+    let modes = || [&data, &meta].map(|path| path.metadata().unwrap().permissions().mode() & 0o777);
+    assert_eq!(modes(), [0o600; 2]);
+    for path in [&data, &meta] {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o644)).unwrap();
+    }
+    assert!(!reopen(&dir).unwrap().identity_changed);
+    assert_eq!(modes(), [0o600; 2]);
 }
 
 #[test]
