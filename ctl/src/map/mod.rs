@@ -26,6 +26,7 @@ pub mod keeper;
 pub mod kernel;
 pub mod kernel_tls;
 pub mod locator;
+pub mod loops;
 pub mod mounts;
 pub mod netlink;
 pub mod patience;

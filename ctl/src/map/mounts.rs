@@ -3,10 +3,10 @@
 //! Reads procfs only, and nothing there that asks a file system: one whose server is dead holds up whoever asks it.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
+
+use crate::process::system_text::{self, unescape};
 
 /// A mount: proc(5), `/proc/PID/mountinfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,20 +44,6 @@ impl Mount {
     }
 }
 
-/// Blanks, tabs, line ends and backslashes are written as three octal digits.
-fn unescape(text: &str) -> OsString {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(&byte) = bytes.get(at) {
-        let digits = bytes.get(at + 1..at + 4).filter(|_| byte == b'\\');
-        let code = digits.and_then(|d| u8::from_str_radix(std::str::from_utf8(d).ok()?, 8).ok());
-        out.push(code.unwrap_or(byte));
-        at += if code.is_some() { 4 } else { 1 };
-    }
-    OsString::from_vec(out)
-}
-
 /// The mounts in a table, in the order in which they were made.
 fn parse(table: &str) -> Vec<Mount> {
     table.lines().filter_map(Mount::parse).collect()
@@ -65,7 +51,7 @@ fn parse(table: &str) -> Vec<Mount> {
 
 /// What this process sees mounted.
 pub fn own() -> Vec<Mount> {
-    parse(&fs::read_to_string("/proc/self/mountinfo").unwrap_or_default())
+    parse(&system_text::read("/proc/self/mountinfo").unwrap_or_default())
 }
 
 /// What is mounted in whichever namespace of this machine has a process.
@@ -87,7 +73,7 @@ impl Tables {
         });
         for process in whole.into_iter().chain(parts) {
             let Some(namespace) = namespace(&process) else { continue };
-            let table = || parse(&fs::read_to_string(process.join("mountinfo")).unwrap_or_default());
+            let table = || parse(&system_text::read(process.join("mountinfo")).unwrap_or_default());
             tables.entry(namespace).or_insert_with(table);
         }
         Self(tables)
@@ -114,7 +100,7 @@ fn namespace(process: &Path) -> Option<PathBuf> {
 }
 
 /// The mount that a path is on: the innermost, and of those in one place the newest.
-fn at<'a>(table: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+pub(super) fn at<'a>(table: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     table.iter().filter(|mount| path.starts_with(&mount.at)).max_by_key(|mount| mount.at.components().count())
 }
 
@@ -129,15 +115,22 @@ pub fn descriptors(process: &Path) -> impl Iterator<Item = (PathBuf, u64)> {
     let fds = process.join("fd");
     let entries = fs::read_dir(process.join("fdinfo")).into_iter().flatten().filter_map(Result::ok);
     entries.filter_map(move |entry| {
-        let info = fs::read_to_string(entry.path()).ok()?;
+        let info = system_text::read(entry.path()).ok()?;
         let mount = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim().parse().ok()?;
         Some((fds.join(entry.file_name()), mount))
     })
 }
 
+/// The files and devices that are swapped to.
+pub fn swaps() -> Vec<PathBuf> {
+    let table = system_text::read("/proc/swaps").unwrap_or_default();
+    let paths = table.lines().skip(1).filter_map(|line| line.split_ascii_whitespace().next());
+    paths.map(|path| unescape(path).into()).collect()
+}
+
 /// The name of a process.
 pub fn name_of(process: &Path) -> String {
-    fs::read_to_string(process.join("comm")).unwrap_or_default().trim().to_owned()
+    system_text::read(process.join("comm")).unwrap_or_default().trim().to_owned()
 }
 
 #[cfg(test)]
@@ -156,7 +149,14 @@ mod tests {
         let Mount { id, number, at, kind, source } = &mounts[1];
         let seen = (*id, number.as_str(), at.to_str(), kind.as_str(), source.as_str());
         assert_eq!(seen, (36, "43:0", Some("/a b\\c"), "ext4", "/dev/nbd0"));
-        assert_eq!(unescape("\\9\\04"), "\\9\\04");
+    }
+
+    #[test]
+    fn a_mount_point_that_is_not_utf8_hides_no_mount() {
+        let table = b"1 0 8:1 / /caf\xe9 rw - ext4 /dev/sda1 rw\n2 1 43:0 / /srv rw - ext4 /dev/nbd0 rw\n";
+        let mounts = parse(&system_text::escape(table));
+        let places: Vec<&[u8]> = mounts.iter().map(|mount| mount.at.as_os_str().as_encoded_bytes()).collect();
+        assert_eq!(places, [&b"/caf\xe9"[..], b"/srv"]);
     }
 
     /// A container that was left over on a volume must not have every process of the machine ended.

@@ -14,6 +14,7 @@ use std::time::Duration;
 use rustix::fs::{Mode, OFlags};
 
 use super::device::{self, Mapped};
+use super::loops;
 use super::mounts::{self, Mount};
 
 /// How long a device may take to be opened. Who opens a fresh one reads its table of partitions, and waits for a
@@ -93,18 +94,24 @@ impl Tree {
 
     /// Whether a descriptor is of one of the devices. Looks at the file itself.
     pub fn is_open_as(&self, fd: &Path) -> bool {
-        let number =
-            |m: &fs::Metadata| format!("{}:{}", rustix::fs::major(m.rdev()), rustix::fs::minor(m.rdev()));
-        fs::metadata(fd).is_ok_and(|m| m.file_type().is_block_device() && self.numbers.contains(&number(&m)))
+        fs::metadata(fd).is_ok_and(|found| self.has_node(&found))
+    }
+
+    fn has_node(&self, found: &fs::Metadata) -> bool {
+        let number = format!("{}:{}", rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()));
+        found.file_type().is_block_device() && self.numbers.contains(&number)
+    }
+
+    /// Whether a path is the kernel's name of one of the devices.
+    fn has_name(&self, path: &Path) -> bool {
+        path.to_str()
+            .and_then(|path| path.strip_prefix("/dev/"))
+            .is_some_and(|name| self.names.contains(name))
     }
 
     /// Names of those that are swapped to.
     pub fn swaps(&self) -> Vec<PathBuf> {
-        let table = fs::read_to_string("/proc/swaps").unwrap_or_default();
-        let paths = table.lines().filter_map(|line| line.split_whitespace().next());
-        let ours =
-            paths.filter(|path| path.strip_prefix("/dev/").is_some_and(|name| self.names.contains(name)));
-        ours.map(PathBuf::from).collect()
+        mounts::swaps().into_iter().filter(|path| self.has_name(path)).collect()
     }
 }
 
@@ -144,12 +151,8 @@ fn built_on(disk: &Path, tree: &Tree) -> Option<String> {
 
 /// A loop device that shows it, or a partition of it: the kernel has it open then, and no process.
 fn loop_device(tree: &Tree) -> Option<String> {
-    let shows = |device: &PathBuf| {
-        let backing = fs::read_to_string(device.join("loop/backing_file")).unwrap_or_default();
-        backing.trim_end().strip_prefix("/dev/").is_some_and(|shown| tree.names.contains(shown))
-    };
-    let found = entries(Path::new("/sys/block")).find(shows)?;
-    Some(format!("/dev/{} shows it", found.file_name()?.to_string_lossy()))
+    let name = loops::showing(|path, found| tree.has_name(path) || found.is_some_and(|f| tree.has_node(f)))?;
+    Some(format!("/dev/{name} shows it"))
 }
 
 /// A process that has it open. Device nodes are on file systems in memory, in containers, too; no other file is looked

@@ -1,24 +1,33 @@
 //! What `/etc/fstab` does with a disk when the machine starts. Once the disk is a replica, that would write past the
 //! volume.
 
-use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::drbd::disk;
 use super::files::is_block_device;
 use super::target::is_same;
+use crate::process::system_text::{self, unescape};
 
 /// Where links to disks are, by what names them in fstab.
-const LINKS: [(&str, &str); 4] = [
+const LINKS: [(&str, &str); 5] = [
     ("UUID=", "/dev/disk/by-uuid"),
     ("LABEL=", "/dev/disk/by-label"),
     ("PARTUUID=", "/dev/disk/by-partuuid"),
     ("PARTLABEL=", "/dev/disk/by-partlabel"),
+    ("ID=", "/dev/disk/by-id"),
 ];
 
 /// Why a file or disk must not become a replica of `volume` yet: the machine uses it when it starts.
 pub fn of(data: &Path, volume: &str) -> Option<String> {
-    let table = fs::read_to_string("/etc/fstab").ok()?;
+    let table = match system_text::read("/etc/fstab") {
+        Ok(table) => table,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        Err(error) => {
+            return Some(format!("/etc/fstab may use {}, and cannot be read: {error}", data.display()));
+        }
+    };
     let beginning = is_block_device(data).then(|| disk::read(data, 0).ok()).flatten().unwrap_or_default();
     let links = links_to(&beginning);
     let would_be = |named: &Path| links.iter().any(|link| link == named) && !named.exists();
@@ -33,9 +42,11 @@ pub fn of(data: &Path, volume: &str) -> Option<String> {
 /// The first line that uses a disk without being asked to: what names the disk, and where it is mounted.
 fn use_in(table: &str, is_it: impl Fn(&Path) -> bool) -> Option<(&str, &str)> {
     let lines = table.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
-    lines.map(|line| line.split_whitespace().collect::<Vec<_>>()).find_map(|fields| {
-        let [named, at, _, options, ..] = fields[..] else { return None };
-        let waits = options.split(',').any(|option| option == "noauto");
+    lines.map(|line| line.split_ascii_whitespace().collect::<Vec<_>>()).find_map(|fields| {
+        let [named, at, ..] = fields[..] else { return None };
+        let has =
+            |wanted: &str| fields.get(3).is_some_and(|all| all.split(',').any(|option| option == wanted));
+        let waits = has("noauto") && !has("x-systemd.automount");
         (!waits && is_it(&path_of(named))).then_some((named, at))
     })
 }
@@ -58,7 +69,7 @@ fn links_to(beginning: &[u8]) -> Vec<PathBuf> {
     let label = label.split(|byte| *byte == 0).next().unwrap_or_default();
     let mut links = vec![Path::new(LINKS[0].1).join(id)];
     if !label.is_empty() {
-        links.push(Path::new(LINKS[1].1).join(&*String::from_utf8_lossy(label)));
+        links.push(Path::new(LINKS[1].1).join(link_name(label)));
     }
     links
 }
@@ -66,9 +77,21 @@ fn links_to(beginning: &[u8]) -> Vec<PathBuf> {
 fn path_of(named: &str) -> PathBuf {
     let link = LINKS.iter().find_map(|(tag, dir)| {
         let value = named.strip_prefix(tag)?;
-        Some(Path::new(dir).join(value.trim_matches('"')))
+        Some(Path::new(dir).join(link_name(unescape(value.trim_matches(['"', '\''])).as_bytes())))
     });
-    link.unwrap_or_else(|| named.into())
+    link.unwrap_or_else(|| unescape(named).into())
+}
+
+/// A label as udev names its link: a blank, for example, becomes `\x20`.
+fn link_name(label: &[u8]) -> String {
+    let hex = |byte: u32| format!("\\x{byte:02x}");
+    let stays = |c: char| !c.is_ascii() || c.is_ascii_alphanumeric() || "#+-.:=@_".contains(c);
+    let mut name = String::new();
+    for chunk in label.utf8_chunks() {
+        name.extend(chunk.valid().chars().map(|c| if stays(c) { c.into() } else { hex(c.into()) }));
+        name.extend(chunk.invalid().iter().map(|byte| hex((*byte).into())));
+    }
+    name
 }
 
 #[cfg(test)]
@@ -101,5 +124,22 @@ mod tests {
         assert_eq!(found("/dev/vg0/web"), Some(("/dev/vg0/web", "/web")));
         assert_eq!(found("/dev/vg0/db"), None, "somebody has to ask for it");
         assert_eq!(found("/old"), None);
+    }
+
+    #[test]
+    fn short_lines_other_encodings_and_escapes_hide_no_disk() {
+        let table = system_text::escape(
+            b"# f\xfcr die Datenbank\r\n/dev/a /a ext4\r\n/srv/my\\040disk /b ext4 loop\n\
+              LABEL='my\\040d\xe4ta' /c xfs rw\nID=wwn-1 /d xfs rw\n/dev/e /e xfs noauto,x-systemd.automount\n",
+        );
+        let disks = [
+            "/dev/a",
+            "/srv/my disk",
+            r"/dev/disk/by-label/my\x20d\xe4ta",
+            "/dev/disk/by-id/wwn-1",
+            "/dev/e",
+        ];
+        let at = disks.map(|disk| use_in(&table, |named| named == Path::new(disk)).map(|(_, at)| at));
+        assert_eq!(at, ["/a", "/b", "/c", "/d", "/e"].map(Some));
     }
 }

@@ -6,33 +6,28 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-use crate::map::mounts;
+use crate::map::{loops, mounts};
+use crate::process::system_text;
 
 /// Who else than this process uses a file or disk, in words.
 pub fn user_of(path: &Path) -> Option<String> {
     let found = fs::metadata(path).ok()?;
     let path = fs::canonicalize(path).ok()?;
-    loop_device(&path)
+    loops::showing(|shown, there| shown == path || there.is_some_and(|there| is_same(there, &found)))
         .map(|name| format!("/dev/{name} shows it; `losetup --detach /dev/{name}` ends that"))
-        .or_else(|| is_swap(&path).then(|| "it is swapped to".to_owned()))
+        .or_else(|| mounts::swaps().contains(&path).then(|| "it is swapped to".to_owned()))
         .or_else(|| match found.file_type().is_block_device() {
             true => writer(&found),
             false => opener(&path, &found),
         })
 }
 
-fn loop_device(path: &Path) -> Option<String> {
-    let shows = |entry: &fs::DirEntry| {
-        let shown = fs::read_to_string(entry.path().join("loop/backing_file")).unwrap_or_default();
-        Path::new(shown.trim_end_matches('\n')) == path
-    };
-    let device = fs::read_dir("/sys/block").ok()?.flatten().find(shows)?;
-    Some(device.file_name().to_string_lossy().into_owned())
-}
-
-fn is_swap(path: &Path) -> bool {
-    let table = fs::read_to_string("/proc/swaps").unwrap_or_default();
-    table.lines().filter_map(|line| line.split_whitespace().next()).any(|swap| Path::new(swap) == path)
+/// The same file, or nodes of the same disk.
+fn is_same(one: &Metadata, other: &Metadata) -> bool {
+    match [one, other].map(|found| found.file_type().is_block_device()) {
+        [true, true] => one.rdev() == other.rdev(),
+        _ => (one.dev(), one.ino()) == (other.dev(), other.ino()),
+    }
 }
 
 /// A process that has it open. No file on another file system is looked at: that may hang.
@@ -46,8 +41,7 @@ fn opener(path: &Path, found: &Metadata) -> Option<String> {
     let shows =
         |mount: &&mounts::Mount| mount.number == number || around.is_some_and(|a| a.number == mount.number);
     let ids: BTreeSet<u64> = mounts::everywhere().iter().filter(shows).map(|mount| mount.id).collect();
-    let is_it =
-        |fd: &Path| fs::metadata(fd).is_ok_and(|open| (open.dev(), open.ino()) == (found.dev(), found.ino()));
+    let is_it = |fd: &Path| fs::metadata(fd).is_ok_and(|open| is_same(&open, found));
     process_with(&ids, is_it)
 }
 
@@ -58,15 +52,15 @@ fn writer(found: &Metadata) -> Option<String> {
     let is_local = |mount: &mounts::Mount| mount.is_in_memory() || !mount.number.starts_with("0:");
     let ids = mounts::everywhere().iter().filter(|mount| is_local(mount)).map(|mount| mount.id).collect();
     let is_it = |fd: &Path| {
-        let is_disk = |open: Metadata| open.file_type().is_block_device() && open.rdev() == found.rdev();
-        fs::metadata(fd).is_ok_and(is_disk) && info_of(fd).is_some_and(|info| may_write(&info))
+        fs::metadata(fd).is_ok_and(|open| is_same(&open, found))
+            && info_of(fd).is_some_and(|info| may_write(&info))
     };
     process_with(&ids, is_it)
 }
 
 /// What procfs says of an open descriptor, `/proc/PID/fd/N`.
 fn info_of(fd: &Path) -> Option<String> {
-    fs::read_to_string(fd.parent()?.with_file_name("fdinfo").join(fd.file_name()?)).ok()
+    system_text::read(fd.parent()?.with_file_name("fdinfo").join(fd.file_name()?)).ok()
 }
 
 fn may_write(info: &str) -> bool {

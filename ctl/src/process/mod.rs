@@ -11,6 +11,7 @@ pub mod random;
 pub mod sandbox;
 pub mod signals;
 pub mod size;
+pub mod system_text;
 pub mod table;
 pub mod task;
 pub mod tool;

@@ -110,7 +110,7 @@ fn read_pid(file: &mut File) -> Option<u32> {
 
 /// True if the process exists and is not a zombie.
 pub fn is_running(pid: u32) -> bool {
-    let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
+    let Ok(stat) = super::system_text::read(format!("/proc/{pid}/stat")) else { return false };
     // The state letter follows the command name, which ends with the last closing parenthesis.
     stat.rsplit(')')
         .next()

@@ -4,6 +4,7 @@
 //! that group after [`Job::abort`] has ended all of them, whatever the runner's thread is doing.
 
 use std::collections::VecDeque;
+use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, PipeReader, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -187,7 +188,7 @@ impl Job {
     }
 
     /// Starts a program in a control group below that of the run.
-    pub(super) fn spawn(&self, group: &str, words: &[&str]) -> Result<Program> {
+    pub(super) fn spawn(&self, group: &str, words: &[impl AsRef<OsStr>]) -> Result<Program> {
         let (output, writer) = std::io::pipe()?;
         let mut command = Command::new("/bin/sh");
         // The shell waits for a line, which comes once it is in the group.
@@ -215,7 +216,7 @@ impl Job {
     }
 
     /// Runs a short command, which has to succeed. What it leaves behind stays until the run ends.
-    pub(super) fn command(&self, limit: Limit, words: &[&str]) -> Result<()> {
+    pub(super) fn command(&self, limit: Limit, words: &[impl AsRef<OsStr>]) -> Result<()> {
         let mut program = self.spawn(TOOLS, words)?;
         let ended = self.wait(limit, || program.succeeded());
         program.kill();
@@ -223,13 +224,14 @@ impl Job {
     }
 
     /// The same of a command of ours, which holds no secret: the error names it.
-    pub(super) fn tool(&self, limit: Limit, words: &[&str]) -> Result<()> {
-        self.command(limit, words).with_context(|| words.join(" "))
+    pub(super) fn tool(&self, limit: Limit, words: &[impl AsRef<OsStr>]) -> Result<()> {
+        let line = || words.iter().map(|word| word.as_ref().to_string_lossy()).collect::<Vec<_>>().join(" ");
+        self.command(limit, words).with_context(line)
     }
 }
 
 /// Runs a tool outside any run, and returns its output. For what only looks, and for the fence.
-pub(super) fn ask(program: &str, args: &[&str]) -> Result<String> {
+pub(super) fn ask(program: &str, args: &[impl AsRef<OsStr>]) -> Result<String> {
     let args: Vec<_> = args.iter().map(AsRef::as_ref).collect();
     let said = tool::ask(program, &args, ASK_LIMIT).with_context(|| format!("cannot run {program}"))?;
     ensure!(said.status.success(), "{program}: {}", said.err.trim());

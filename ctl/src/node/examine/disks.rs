@@ -14,6 +14,7 @@ use blkrepl_engine::reactor::VolumePaths;
 use super::super::boot_mounts;
 use super::super::signature::signatures;
 use crate::admin::facts::{Content, Disk, Storage, micros};
+use crate::process::system_text;
 
 /// Flushes that are timed on one disk.
 const FLUSHES: usize = 5;
@@ -81,11 +82,11 @@ fn block_device(disk: &mut Disk, number: u64, volume: &str) -> io::Result<()> {
     disk.flush_us = Some(median(|| device.sync_data())?);
     let found = signatures(&disk.path).map_err(io::Error::other)?;
     let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
-    let udev = fs::read_to_string(format!("/run/udev/data/b{major}:{minor}")).unwrap_or_default();
+    let udev = system_text::read(format!("/run/udev/data/b{major}:{minor}")).unwrap_or_default();
     disk.content = (!found.is_empty()).then(|| Content {
         signatures: found.to_string(),
         hidden: is_hidden(&udev),
-        blkid_asks_udev: asks_udev(&fs::read_to_string("/etc/blkid.conf").unwrap_or_default()),
+        blkid_asks_udev: asks_udev(&system_text::read("/etc/blkid.conf").unwrap_or_default()),
         fstab: boot_mounts::of(&disk.path, volume),
     });
     Ok(())
@@ -105,7 +106,7 @@ fn median(flush: impl Fn() -> io::Result<()>) -> io::Result<u64> {
 /// By udev's record of a device: the rule has marked it, and no other rule has looked into it.
 fn is_hidden(record: &str) -> bool {
     let has = |start: &str| record.lines().any(|line| line.starts_with(start));
-    has("E:BLKREPL_VOLUME=") && !has("E:ID_FS_UUID=") && !has("E:ID_PART_TABLE_TYPE=")
+    has("E:BLKREPL_VOLUME=") && !has("E:ID_FS_UUID") && !has("E:ID_PART_TABLE_TYPE=")
 }
 
 /// By the text of blkid.conf.
