@@ -1,6 +1,6 @@
 //! A message: one or more notices, as JSON or as mail.
 
-use blkrepl_engine::control::notice::{Notice, Outbox, Queue};
+use blkrepl_engine::control::notice::{Kind, Notice, Outbox, Queue};
 use serde::Serialize;
 
 use crate::admin::events::{format_wall, wall_ms};
@@ -65,6 +65,21 @@ impl Message {
         Self { sender: sender.into(), subject, text, events, dropped }
     }
 
+    /// It is that of `notify test`.
+    pub(super) fn is_test(&self) -> bool {
+        self.events.iter().any(|event| event.notice.kind == Kind::Test)
+    }
+
+    /// For a webhook. Chats show `text` and read markup in it, and it may hold what a service has printed: Slack takes
+    /// `<!channel>` for a call to everybody, Mattermost `@channel`. The events stay as they are.
+    pub(super) fn for_chat(&self) -> Self {
+        let mut text = self.text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        for group in ["all", "channel", "everyone", "here"] {
+            text = text.replace(&format!("@{group}"), &format!("@\u{200b}{group}"));
+        }
+        Self { text, ..self.clone() }
+    }
+
     /// As one line of JSON.
     pub(super) fn json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default() + "\n"
@@ -102,9 +117,16 @@ fn mail_date(seconds: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_engine::control::notice::Kind;
-
     use super::*;
+
+    #[test]
+    fn a_chat_gets_no_markup() {
+        let said = "<!channel> & <https://x|y> @here, getty@tty1";
+        let message = Message::direct("n1", Notice::new(Kind::Failover, "db", said, Some(1))).for_chat();
+        let shown = "&lt;!channel&gt; &amp; &lt;https://x|y&gt; @\u{200b}here, getty@tty1\n";
+        assert!(message.text.ends_with(shown), "{}", message.text);
+        assert_eq!(message.events[0].notice.text, said);
+    }
 
     #[test]
     fn a_message_leads_with_the_gravest_event_and_counts_the_dropped() {

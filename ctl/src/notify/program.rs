@@ -2,27 +2,21 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{CWD, MemfdFlags, Mode, memfd_create, mkfifoat};
+use rustix::fs::{CWD, Mode, mkfifoat};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::process::sandbox::{self, quoted};
+use crate::process::tool::in_memory;
 
 /// Where the files of a program outside the sandbox are, in memory.
 const RUN_DIR: &str = "/run/blkrepl";
 /// How much of a program's standard error is kept.
 const SAID_BYTES_MAX: usize = 300;
-
-/// A file without a name.
-pub(super) fn in_memory(content: &str) -> io::Result<File> {
-    let file = File::from(memfd_create("notify", MemfdFlags::CLOEXEC)?);
-    file.write_all_at(content.as_bytes(), 0)?;
-    Ok(file)
-}
 
 /// Runs a program with this standard input. Blocks. After `limit` the program is killed, with its process group.
 pub(super) fn run(command: &mut Command, input: &str, limit: Duration) -> io::Result<()> {

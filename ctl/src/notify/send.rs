@@ -7,9 +7,9 @@ use std::time::Duration;
 use blkrepl_engine::control::notice::{Channel, Settings, url_parts};
 
 use super::message::Message;
-use super::program::{in_memory, run, run_unconfined};
+use super::program::{run, run_unconfined};
 use crate::config::NodeConfig;
-use crate::process::tool;
+use crate::process::tool::{self, in_memory};
 
 /// How long one try may take.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(20);
@@ -43,7 +43,7 @@ pub fn send(config: &NodeConfig, settings: &Settings, channel: Channel, message:
             if let Some(token) = &settings.webhook_token {
                 options += &option("header", &format!("Authorization: Bearer {}", token.0));
             }
-            curl(&settings.webhook.as_ref().ok_or_else(unset)?.0, options, &message.json())
+            curl(&settings.webhook.as_ref().ok_or_else(unset)?.0, options, &message.for_chat().json())
         }
         Channel::Mail => {
             let from = settings.from.as_ref().or(settings.mail.first()).ok_or_else(unset)?;
@@ -55,17 +55,37 @@ pub fn send(config: &NodeConfig, settings: &Settings, channel: Channel, message:
                     SEND_TIMEOUT,
                 );
             };
-            // One address that is gone must not silence the others.
-            let mut options = "proto = \"=smtp,smtps\"\nupload-file = -\nmail-rcpt-allowfails\n".to_owned();
-            options += &option("mail-from", from);
-            options.extend(settings.mail.iter().map(|to| option("mail-rcpt", to)));
-            if let (Some(user), Some(password)) = (&settings.smtp_user, &settings.smtp_password) {
-                options += "ssl-reqd\n";
-                options += &option("user", &format!("{user}:{}", password.0));
+            if !message.is_test() {
+                return smtp(settings, server, from, &settings.mail, &mail);
             }
-            curl(server, options, &mail.replace('\n', "\r\n"))
+            // curl does not tell of a refused address if another one is taken.
+            let mut refused = Vec::new();
+            for to in settings.mail.chunks(1) {
+                match smtp(settings, server, from, to, &mail) {
+                    Err(error) if error.to_string().contains("RCPT failed") => {
+                        refused.push(format!("{} is refused: {error}", to[0]));
+                    }
+                    other => other?,
+                }
+            }
+            if refused.is_empty() { Ok(()) } else { Err(io::Error::other(refused.join("; "))) }
         }
     }
+}
+
+fn smtp(settings: &Settings, server: &str, from: &str, to: &[String], mail: &str) -> io::Result<()> {
+    // One address that is gone must not silence the others.
+    let mut options = "proto = \"=smtp,smtps\"\nupload-file = -\nmail-rcpt-allowfails\n".to_owned();
+    options += &option("mail-from", from);
+    options.extend(to.iter().map(|to| option("mail-rcpt", to)));
+    if let (Some(user), Some(password)) = (&settings.smtp_user, &settings.smtp_password) {
+        options += "ssl-reqd\n";
+        options += &option("user", &format!("{user}:{}", password.0));
+    } else if matches!(url_parts(server), Some(("smtp", _))) {
+        // As between mail servers: a certificate that cannot be checked is no worse than plain text.
+        options += "ssl\ninsecure\n";
+    }
+    curl(server, options, &mail.replace('\n', "\r\n"))
 }
 
 fn program(name: &str) -> Command {

@@ -25,6 +25,8 @@ struct Inbox {
     text: String,
     /// The webhook answers with this status, and takes nothing.
     refusal: Option<u16>,
+    /// The mail server names STARTTLS.
+    offers_tls: bool,
 }
 
 #[derive(Clone)]
@@ -62,10 +64,11 @@ impl Server {
                 said = read_through(&mut reader, "\r\n.\r\n")?;
             }
             self.inbox().text += &said;
-            stream.write_all(if said.starts_with("RCPT TO:<gone") {
-                b"550 no\r\n"
-            } else {
-                b"250 ok\r\n"
+            stream.write_all(match said.split([' ', '@', '\r']).take(2).collect::<Vec<_>>()[..] {
+                ["RCPT", "TO:<gone"] => b"550 no\r\n",
+                ["EHLO", _] if self.inbox().offers_tls => b"250-ok\r\n250 STARTTLS\r\n",
+                ["STARTTLS", _] => b"454 not now\r\n",
+                _ => b"250 ok\r\n",
             })?;
         }
     }
@@ -162,7 +165,7 @@ fn a_test_message_arrives_or_says_why_not_and_secrets_stay_hidden() {
             mail.address, hook.address
         );
         set_table(cluster, &keys)?;
-        cluster.cli("n1", &["notify", "test"])?.ok()?;
+        test_fails(cluster, "gone@localhost is refused")?;
         let both = mail.text() + &hook.text();
         for words in [
             "TO:<ops@localhost>",
@@ -172,8 +175,17 @@ fn a_test_message_arrives_or_says_why_not_and_secrets_stay_hidden() {
         ] {
             ensure!(both.contains(words), "no {words} in {both}");
         }
+        set_table(cluster, &keys.replace("'gone@localhost', ", ""))?;
+        cluster.cli("n1", &["notify", "test"])?.ok()?;
         hook.inbox().refusal = Some(302);
         test_fails(cluster, "redirects")?;
+
+        // The server offers TLS, and then cannot: without a login the mail goes all the same.
+        let offering = Server::start(Server::smtp)?;
+        offering.inbox().offers_tls = true;
+        set_table(cluster, &format!("mail = ['ops@localhost']\nsmtp = 'smtp://{}'\n", offering.address))?;
+        cluster.cli("n1", &["notify", "test"])?.ok()?;
+        ensure!(offering.text().contains("STARTTLS\r\nMAIL FROM"), "{}", offering.text());
 
         let ran = cluster.dir().join("ran");
         set_table(
