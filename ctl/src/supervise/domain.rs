@@ -24,8 +24,15 @@ fn process(domain: &str) -> Option<u32> {
     let pid = fs::read_to_string(format!("/run/libvirt/qemu/{domain}.pid")).ok()?.trim().parse().ok()?;
     // The file may be older than the process with this id.
     let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let named = format!("guest={},", domain.replace(',', ",,"));
-    line.split(|byte| *byte == 0).any(|word| word.starts_with(named.as_bytes())).then_some(pid)
+    names(&line, domain).then_some(pid)
+}
+
+/// True if a command line of qemu names the domain. Further options may follow after a comma; a comma in a name is
+/// doubled.
+fn names(line: &[u8], domain: &str) -> bool {
+    let named = format!("guest={}", domain.replace(',', ",,"));
+    let mut rests = line.split(|byte| *byte == 0).filter_map(|word| word.strip_prefix(named.as_bytes()));
+    rests.any(|rest| rest.is_empty() || (rest.starts_with(b",") && !rest.starts_with(b",,")))
 }
 
 /// Its state with the reason, such as `paused (I/O error)`.
@@ -150,4 +157,16 @@ pub(super) fn kill(spec: &ServiceSpec) -> Result<()> {
 /// Has libvirt forget the guest, and end one whose start it was still working on.
 pub(super) fn clear(spec: &ServiceSpec) {
     let _not_running = spec.domain.as_ref().map(|domain| ask("virsh", &[CONNECT, "destroy", domain]));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_is_known_by_its_whole_name_with_or_without_further_options() {
+        let is = |name: &str, domain| names(format!("qemu\0-name\0{name}\0-S\0").as_bytes(), domain);
+        assert!(is("guest=vm,debug-threads=on", "vm") && is("guest=vm", "vm") && is("guest=a,,b", "a,b"));
+        assert!(!is("guest=vm2", "vm") && !is("guest=vm,,b,debug-threads=on", "vm"));
+    }
 }

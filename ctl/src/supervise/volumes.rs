@@ -1,5 +1,6 @@
 //! The volumes of a service: mapped, checked and mounted, or behind a socket.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -26,9 +27,15 @@ const LINKS: &str = "/dev/blkrepl";
 const KEEP: &str = r#""$@"; while [ $? -gt 128 ]; do sleep 0.2; "$@"; done; exit 1"#;
 /// Exit codes of `fsck` below 4 say that the file system is sound now.
 const FSCK: &str = r#"fsck -T -a "$0" || [ $? -lt 4 ]"#;
-/// `blkid` exits with 2, and says nothing, if it finds no file system.
-const PROBE: &str = r#"blkid -p -u filesystem "$0" || {
-    [ $? = 2 ] && echo "no file system is found on it; a new volume needs blkrepl map and mkfs first"; exit 1; }"#;
+/// `blkid` exits with 2, and says nothing, if it finds no file system. Only `$1` bytes of zeroes are a new volume.
+const PROBE: &str = r#"blkid -p -u filesystem "$0" && exit; [ $? = 2 ] || exit 1
+    other=$(blkid -p -o value -s TYPE -s PTTYPE "$0")
+    if [ -n "$other" ]; then echo "it holds" $other "and no file system; leave mount out, and open it in a step"
+    elif cmp -s -n "$1" "$0" /dev/zero; then echo "it is empty; a new volume needs blkrepl map and mkfs first"
+    else echo "it holds data, but no file system is found; that may be damaged: map the volume, and try fsck -n"
+    fi; exit 1"#;
+/// So much is looked at for that. An ext4 has the first copy of its superblock within 128 MiB.
+const PROBED_BYTES: u64 = 129 << 20;
 /// How long the users of a device are spared in an orderly stop: udev opens it for a moment.
 const SPARE_TIME: Duration = Duration::from_secs(2);
 /// How long an ended device is waited for. The kernel keeps it until its last user has gone.
@@ -140,7 +147,9 @@ impl Volumes {
     fn mount(&mut self, job: &Job, limit: Limit, used: &VolumeUse) -> Result<()> {
         let mut mapped = self.map(job, limit, &used.name, &[])?;
         let Some(at) = &used.mount else { return Ok(()) };
-        job.command(limit, &["sh", "-c", PROBE, &mapped.node().to_string_lossy()]).context("blkid")?;
+        let probed = mapped.size.min(PROBED_BYTES).to_string();
+        job.command(limit, &["sh", "-c", PROBE, &mapped.node().to_string_lossy(), &probed])
+            .context("blkid")?;
         if needs_small_blocks(&mapped)? {
             self.unmap_last(job, limit, &mapped)?;
             mapped = self.map(job, limit, &used.name, &["--block-size", "512"])?;
@@ -163,7 +172,9 @@ impl Volumes {
             job.retry(limit, || {
                 let mut mounts = machine.mounts().into_iter().rev();
                 mounts
-                    .try_for_each(|at| job.tool(limit, &["umount", "--recursive", &at.to_string_lossy()]))
+                    .try_for_each(|at| {
+                        job.tool(limit, &[OsStr::new("umount"), "--recursive".as_ref(), at.as_ref()])
+                    })
                     .and_then(|()| unmap(&mapped))
                     .inspect_err(|_| {
                         let busy_for = busy_since.get_or_insert_with(Instant::now).elapsed();
@@ -233,10 +244,36 @@ pub(super) fn clear(spec: &ServiceSpec) {
         let mut machine = ThisMachine::new(&mapped);
         kill_users(&mut machine);
         for at in machine.mounts().iter().rev() {
-            if let Err(error) = ask("umount", &["--lazy", "--no-canonicalize", &at.to_string_lossy()]) {
+            if let Err(error) =
+                ask("umount", &[OsStr::new("--lazy"), "--no-canonicalize".as_ref(), at.as_ref()])
+            {
                 tracing::warn!("{error:#}");
             }
         }
     }
     wait_gone(spec, || true);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn only_a_volume_of_zeroes_is_to_get_a_new_file_system() {
+        let advice = |signature: &str, last: u8| {
+            let disk = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&disk, [&[0; 8191][..], &[last]].concat()).unwrap();
+            let blkid = format!("blkid() {{ [ \"$2\" = -u ] || printf '{signature}'; return 2; }}\n{PROBE}");
+            let said = Command::new("sh").args(["-c", &blkid]).arg(disk.path()).arg("8192").output().unwrap();
+            assert_eq!(said.status.code(), Some(1));
+            String::from_utf8(said.stdout).unwrap()
+        };
+        assert!(advice("", 0).contains("mkfs"));
+        for (said, word) in [(advice("crypto_LUKS", 1), "holds crypto_LUKS and"), (advice("", 1), "fsck -n")]
+        {
+            assert!(said.contains(word) && !said.contains("mkfs"), "{said}");
+        }
+    }
 }
