@@ -144,34 +144,32 @@ fn write(device: &Path, at: u64, bytes: &[u8]) -> io::Result<()> {
 
 /// The device and place where DRBD's config has the metadata of a disk, if that is not on the disk itself.
 fn elsewhere(data: &Path) -> Result<Option<(PathBuf, u64)>, String> {
-    let Some(disks) = configured("sh-ll-dev", data)? else { return Ok(None) };
     let is_it = |disk: &str| number_of(Path::new(disk)).is_some_and(|number| number_of(data) == Some(number));
-    if !disks.iter().any(|disk| is_it(disk)) {
-        return Ok(None);
-    }
-    let [devices, places] = ["sh-md-dev", "sh-md-idx"].map(|what| configured(what, data));
-    let place = place_of(&disks, &devices?.unwrap_or_default(), &places?.unwrap_or_default(), is_it);
-    place.ok_or_else(|| unknown(data, "`drbdadm sh-md-idx all` says something new"))
+    place_of(is_it, configured).map_err(|why| unknown(data, &why))
 }
 
-/// Finds a disk in what DRBD's tool lists: one line for each disk of all resources. `None`: nobody can tell.
+/// Finds a disk among those of all resources. For its metadata DRBD's tool is asked of that disk alone: the same
+/// question of all fails if one resource has no disk on this machine.
 fn place_of(
-    disks: &[String],
-    devices: &[String],
-    places: &[String],
     is_it: impl Fn(&str) -> bool,
-) -> Option<Option<(PathBuf, u64)>> {
-    if [devices.len(), places.len()] != [disks.len(); 2] {
-        return None;
-    }
-    let mut all = disks.iter().zip(devices).zip(places);
-    let ((_, device), place) = all.find(|((disk, _), _)| is_it(disk))?;
-    let share = match place.as_str() {
-        "internal" => return Some(None),
-        "flexible" => 0,
-        number => number.parse::<u32>().ok()?,
+    ask: impl Fn(&str, &str) -> Result<Vec<String>, String>,
+) -> Result<Option<(PathBuf, u64)>, String> {
+    let disks = ask("sh-ll-dev", "all")?;
+    let Some(at) = disks.iter().position(|disk| is_it(disk)) else { return Ok(None) };
+    let is_new = |what: &str| format!("`drbdadm {what}` says something new");
+    let minors = ask("sh-minor", "all")?;
+    let minor =
+        minors.get(at).filter(|_| minors.len() == disks.len()).ok_or_else(|| is_new("sh-minor all"))?;
+    let one = |what: &str| match &ask(what, &format!("minor-{minor}"))?[..] {
+        [line] => Ok(line.clone()),
+        _ => Err(is_new(what)),
     };
-    Some(Some((device.into(), u64::from(share) * SHARE)))
+    let share = match one("sh-md-idx")?.as_str() {
+        "internal" => return Ok(None),
+        "flexible" => 0,
+        number => number.parse::<u32>().map_err(|_| is_new("sh-md-idx"))?,
+    };
+    Ok(Some((one("sh-md-dev")?.into(), u64::from(share) * SHARE)))
 }
 
 fn number_of(path: &Path) -> Option<u64> {
@@ -187,17 +185,17 @@ fn unknown(data: &Path, why: &str) -> String {
     )
 }
 
-/// What DRBD's tool says of all its disks; `None` where there is no DRBD.
-fn configured(what: &str, data: &Path) -> Result<Option<Vec<String>>, String> {
-    match tool::ask("drbdadm", &[what.as_ref(), "all".as_ref()], CONFIG_TIMEOUT) {
+/// What DRBD's tool says, a line for each volume; nothing where there is no DRBD.
+fn configured(what: &str, of: &str) -> Result<Vec<String>, String> {
+    match tool::ask("drbdadm", &[what.as_ref(), of.as_ref()], CONFIG_TIMEOUT) {
         // A resource that has no disk on this machine has a line, too.
-        Ok(said) if said.status.success() => Ok(Some(said.out.lines().map(str::to_owned).collect())),
+        Ok(said) if said.status.success() => Ok(said.out.lines().map(str::to_owned).collect()),
         Ok(said) if ["no resources defined", "Can not open"].iter().any(|none| said.err.contains(none)) => {
-            Ok(None)
+            Ok(Vec::new())
         }
-        Ok(said) => Err(unknown(data, &said.err)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(unknown(data, &error.to_string())),
+        Ok(said) => Err(said.err),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -205,18 +203,32 @@ fn configured(what: &str, data: &Path) -> Result<Option<Vec<String>>, String> {
 mod tests {
     use super::*;
 
+    /// As drbd-utils 9.22 answers, with a diskless resource in second place.
+    fn drbdadm(what: &str, of: &str) -> Result<Vec<String>, String> {
+        let lines = match (what, of) {
+            ("sh-ll-dev", "all") => "/dev/a none /dev/b /dev/c /dev/d",
+            ("sh-minor", "all") => "1 2 7 4 5",
+            ("sh-md-idx", "minor-1") => "internal",
+            ("sh-md-idx", "minor-7") => "3",
+            ("sh-md-idx", "minor-4") => "flexible",
+            ("sh-md-idx", "minor-5") => "new",
+            ("sh-md-dev", "minor-7") => "/dev/m",
+            ("sh-md-dev", "minor-4") => "/dev/n",
+            _ => return Err("the command requires a local disk".into()),
+        };
+        Ok(lines.split(' ').map(str::to_owned).collect())
+    }
+
     #[test]
     fn metadata_on_another_disk_is_where_the_config_has_it() {
-        let lines = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let disks = lines("/dev/a none /dev/b /dev/c /dev/d");
-        let (devices, places) =
-            (lines("/dev/a none /dev/m /dev/n /dev/o"), lines("internal internal 3 flexible new"));
-        let of = |disk: &str| place_of(&disks, &devices, &places, |line| line == disk);
-        assert_eq!(of("/dev/a"), Some(None));
-        assert_eq!(of("/dev/b"), Some(Some(("/dev/m".into(), 3 * SHARE))));
-        assert_eq!(of("/dev/c"), Some(Some(("/dev/n".into(), 0))));
-        assert_eq!([of("/dev/d"), of("/dev/e")], [None, None], "the whole disk must not pass for content");
-        assert_eq!(place_of(&disks, &devices[1..], &places, |line| line == "/dev/a"), None);
+        let of = |disk: &str| place_of(|line| line == disk, drbdadm);
+        assert_eq!([of("/dev/a"), of("/dev/e")], [Ok(None), Ok(None)]);
+        assert_eq!(of("/dev/b"), Ok(Some(("/dev/m".into(), 3 * SHARE))));
+        assert_eq!(of("/dev/c"), Ok(Some(("/dev/n".into(), 0))));
+        assert!(of("/dev/d").is_err(), "the whole disk must not pass for content");
+        let short =
+            |what: &str, of: &str| if what == "sh-minor" { Ok(vec!["1".into()]) } else { drbdadm(what, of) };
+        assert!(place_of(|line| line == "/dev/a", short).is_err());
     }
 
     #[test]
