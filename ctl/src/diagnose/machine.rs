@@ -198,7 +198,7 @@ fn raw_replica(disk: &Disk, content: &Content, found: &mut Findings) {
     if !content.hidden {
         let text =
             format!("{shows}: while the node is stopped, the system may mount it past the replication");
-        let fix = "install the udev rule 12-blkrepl-replicas.rules, which needs systemd 252, then `udevadm trigger \
+        let fix = "install the udev rules *-blkrepl-replicas.rules, which need systemd 252, then `udevadm trigger \
                    --subsystem-match=block` (docs/replica-disks.md)";
         found.warning(Check::RawReplica, text, fix);
     } else if !content.blkid_asks_udev {

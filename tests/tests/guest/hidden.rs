@@ -50,6 +50,19 @@ mkfs.ext4 -q -L client -U 11111111-2222-3333-4444-555555555555 $DISK
 blkrepl init --config /etc/blkrepl/new.toml
 mv /etc/blkrepl/new.toml /etc/blkrepl/node.toml"#;
 
+/// A second volume, on a device of the device mapper. The machine lacks LVM, so a rule of that number clears the flag
+/// as LVM's does on Debian.
+const LOGICAL_VOLUME: &str = r#"set -e
+echo 'ENV{DM_UUID}=="LVM-*", ENV{DM_NOSCAN}=""' >/etc/udev/rules.d/56-lvm.rules
+udevadm control --reload
+truncate -s 32M /var/tmp/lv
+mkfs.ext4 -q -L guest /var/tmp/lv
+dmsetup create lv --uuid LVM-test --table "0 65536 linear $(losetup --find --show /var/tmp/lv) 0"
+udevadm settle
+udevadm info /dev/mapper/lv | grep -q by-label/guest
+printf '[volume.lv]\ndata = "/dev/mapper/lv"\n' >>/etc/blkrepl/node.toml
+systemctl start blkrepl"#;
+
 fn ok(vm: &Vm, command: &str) -> Result<String> {
     vm.ok(&command.replace("$DISK", &vm.device(0)))
 }
@@ -75,7 +88,7 @@ fn hidden(vm: &Vm) -> Result<()> {
     ensure!(created.contains("ext4") && created.contains("client"), "{created}");
     ok(vm, "! mount $DISK /mnt").context("the node holds its disk")?;
     ok(vm, "systemctl stop blkrepl")?;
-    ok(vm, "install -m 644 /host/12-blkrepl-replicas.rules /etc/udev/rules.d/")?;
+    ok(vm, "install -m 644 /host/*-blkrepl-replicas.rules /etc/udev/rules.d/")?;
     look_again(vm)?;
     ok(vm, &format!("test ! -e {LINK}")).context("it is found by its UUID")?;
     let known = ok(vm, "udevadm info $DISK")?;
@@ -88,7 +101,14 @@ fn hidden(vm: &Vm) -> Result<()> {
     wait_node(vm)?;
     let events = ok(vm, "blkrepl --admin /var/lib/blkrepl/admin.sock events")?;
     ensure!(events.contains("was written to while the node was down"), "{events}");
-    ok(vm, "systemctl stop blkrepl").map(drop)
+    ok(vm, "systemctl stop blkrepl")?;
+    ok(vm, LOGICAL_VOLUME)?;
+    wait_node(vm)?;
+    ok(vm, "blkrepl --admin /var/lib/blkrepl/admin.sock volume create lv --size 32MiB --replicas n1")?;
+    ok(vm, "set -e; systemctl stop blkrepl; udevadm trigger --settle /dev/mapper/lv")?;
+    let known = ok(vm, "udevadm info /dev/mapper/lv")?;
+    ensure!(known.contains("BLKREPL_VOLUME=lv") && !known.contains("by-label"), "{known}");
+    Ok(())
 }
 
 #[test]
