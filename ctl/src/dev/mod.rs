@@ -56,6 +56,7 @@ impl DevCluster {
         timing: &TimingArgs,
         interrupt: &Interrupt,
     ) -> anyhow::Result<Self> {
+        blkrepl_engine::reactor::probe()?;
         durable::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
         let lock = DirLock::take(&dir, DEV_LOCK, "dev")?;

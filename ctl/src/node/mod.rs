@@ -114,6 +114,12 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
         .doubts()
         .iter()
         .for_each(|doubt| tracing::warn!("{doubt}; clients on other machines may not find it"));
+    if config.kind == NodeKind::Data
+        && let Err(error) = blkrepl_engine::reactor::probe()
+    {
+        // It goes on, since the others may need its vote.
+        tracing::error!("this node only votes, and can hold no replica: {error}");
+    }
     let events = Arc::new(EventLog::new(&config.name));
     let trust = Trust::open(&config)?;
     let exports = Arc::new(NodeExports::new(Arc::clone(&trust)));

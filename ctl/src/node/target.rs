@@ -38,6 +38,9 @@ pub struct Findings {
     /// What DRBD says of its side, if the disk is DRBD's.
     #[serde(default)]
     pub drbd: Option<drbd::Side>,
+    /// node.toml names no place, so the replica would be a file in the node's directory.
+    #[serde(default)]
+    pub is_unnamed: bool,
 }
 
 /// Another volume with a replica on this node, and its place.
@@ -56,7 +59,9 @@ pub fn places(neighbours: &[Neighbour]) -> Vec<(String, VolumePaths)> {
 /// Looks at a place. `others`: how many other replicas the volume has. Blocks.
 pub fn examine(place: &Place, geometry: &Geometry, others: usize, neighbours: &[Neighbour]) -> Findings {
     let mut findings = Findings::default();
-    let looked = check_free(place, neighbours)
+    let looked = reactor::probe()
+        .map_err(|error| error.to_string())
+        .and_then(|()| check_free(place, neighbours))
         .and_then(|()| look_at_data(&place.paths().data, geometry, &mut findings))
         .and_then(|()| look_for_room(place, geometry, others, &mut findings));
     findings.refusal = looked.err();

@@ -10,9 +10,10 @@ use thiserror::Error;
 pub enum ReactorError {
     /// The system forbids io_uring.
     #[error(
-        "io_uring is forbidden here (io_uring_setup: {0}). Allow it: `sysctl kernel.io_uring_disabled=0` on \
-         the host (with 1, this user must be in the group that kernel.io_uring_group names); in a container, \
-         use a seccomp profile that permits io_uring_setup, io_uring_enter and io_uring_register"
+        "io_uring is forbidden here (io_uring_setup: {0}). Allow it on the host: put the line \
+         kernel.io_uring_disabled=0 into /etc/sysctl.d/90-blkrepl.conf, and type `sysctl --system` (with 1, this user \
+         must be in the group that kernel.io_uring_group names). In a container, use a seccomp profile that permits \
+         io_uring_setup, io_uring_enter and io_uring_register"
     )]
     Forbidden(#[source] io::Error),
     /// The kernel has no io_uring, or one that is too old.

@@ -140,9 +140,17 @@ fn build(entries: u32) -> io::Result<IoUring> {
     }
 }
 
+/// True if a seccomp filter judges the system calls of this thread.
+fn is_filtered() -> bool {
+    let status = std::fs::read("/proc/thread-self/status").unwrap_or_default();
+    status.split(|byte| *byte == b'\n').any(|line| line == b"Seccomp:\t2")
+}
+
 fn setup_error(error: io::Error) -> ReactorError {
     match error.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => ReactorError::Forbidden(error),
+        // Podman's filter answers as if the kernel lacked the call.
+        Some(libc::ENOSYS) if is_filtered() => ReactorError::Forbidden(error),
         Some(libc::ENOSYS) => ReactorError::Unsupported("it has no io_uring".into()),
         Some(libc::ENOMEM) => ReactorError::Memory(error),
         _ => ReactorError::Io { action: "setting up an io_uring ring", source: error },
@@ -678,14 +686,14 @@ mod tests {
     /// The kernel's refusal, produced for this thread alone by a seccomp filter.
     #[test]
     fn a_kernel_that_forbids_io_uring_is_reported_with_what_to_do() {
-        fn forbid_io_uring_setup() {
+        fn forbid_io_uring_setup(answer: i32) {
             let load_number = libc::sock_filter { code: 0x20, jt: 0, jf: 0, k: 0 };
             let is_setup = libc::sock_filter { code: 0x15, jt: 0, jf: 1, k: libc::SYS_io_uring_setup as u32 };
             let refuse = libc::sock_filter {
                 code: 0x06,
                 jt: 0,
                 jf: 0,
-                k: libc::SECCOMP_RET_ERRNO | libc::EPERM as u32,
+                k: libc::SECCOMP_RET_ERRNO | answer.cast_unsigned(),
             };
             let allow = libc::sock_filter { code: 0x06, jt: 0, jf: 0, k: libc::SECCOMP_RET_ALLOW };
             let mut filter = [load_number, is_setup, refuse, allow];
@@ -697,13 +705,15 @@ mod tests {
                 assert_eq!(libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program), 0);
             }
         }
-        let refused = std::thread::spawn(|| {
-            forbid_io_uring_setup();
-            probe().unwrap_err()
-        });
-        let error = refused.join().unwrap();
-        assert!(matches!(error, ReactorError::Forbidden(_)), "{error}");
-        assert!(error.to_string().contains("kernel.io_uring_disabled=0"));
-        assert!(error.to_string().contains("seccomp"));
+        for answer in [libc::EPERM, libc::ENOSYS] {
+            let refused = std::thread::spawn(move || {
+                forbid_io_uring_setup(answer);
+                probe().unwrap_err()
+            });
+            let error = refused.join().unwrap();
+            assert!(matches!(error, ReactorError::Forbidden(_)), "{error}");
+            assert!(error.to_string().contains("kernel.io_uring_disabled=0"));
+            assert!(error.to_string().contains("seccomp"));
+        }
     }
 }

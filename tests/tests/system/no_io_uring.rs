@@ -1,9 +1,12 @@
 //! A node on a machine that forbids io_uring says so, and harms nobody.
 
 use std::path::Path;
+use std::process::Command;
 
-use anyhow::{Context, ensure};
-use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
+use anyhow::{Context, Result, ensure};
+use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::proc::{refused, run};
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_until;
 use blkrepl_tests::{ClusterOptions, with_cluster};
@@ -32,6 +35,8 @@ fn a_kernel_that_forbids_io_uring_is_explained() {
             let status = cluster.status_of(&node)?;
             let replica = status.volume(cluster.volume())?.replica(&node)?.clone();
             ensure!(replica.state == "failed", "{node} is {}", replica.state);
+            let created = cluster.cli(&node, &["volume", "create", "new", "--size", "1MiB"])?;
+            refused(&created, &[&format!("{node}: io_uring is forbidden"), "/etc/sysctl.d"])?;
             cluster.signal(&node, Signal::KILL)?;
         }
         ensure!(link.read(4096, 4096)? == [0x22; 4096], "the primary does not serve on");
@@ -40,4 +45,10 @@ fn a_kernel_that_forbids_io_uring_is_explained() {
         cluster.wait_in_sync(SYNC_LIMIT)?;
         cluster.compare_replicas()
     });
+}
+
+#[test]
+fn the_demo_says_so_at_once() -> Result<()> {
+    let mut demo = Command::new(env!("CARGO_BIN_EXE_no_io_uring"));
+    refused(&run(demo.arg(blkrepl()?).arg("demo"), COMMAND_LIMIT)?, &["io_uring is forbidden"])
 }
