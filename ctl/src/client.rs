@@ -49,7 +49,8 @@ pub struct AddArgs {
     /// How long the certificate is valid, such as 90d [default: until the client is removed].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     valid: Option<Duration>,
-    /// Give an existing client a new key. The old one is shut out at once.
+    /// Give an existing client a new key. The old one is shut out at once. Without --valid, the new certificate ends
+    /// when the old one would have.
     #[arg(long)]
     replace: bool,
 }

@@ -124,7 +124,17 @@ pub(super) async fn add_client(node: &Arc<Node>, new: NewClient) -> Result<Clien
     let ids = volumes.iter().map(|(volume, access)| Ok((find(&state, volume)?.id, *access)));
     let volumes = ids.collect::<Result<_, Refusal>>()?;
     let key = Key::new().map_err(failed)?;
-    let end = valid_s.map(|seconds| SystemTime::now() + Duration::from_secs(seconds));
+    let mut end = valid_s.map(|seconds| SystemTime::now() + Duration::from_secs(seconds));
+    if replace {
+        // With a mistyped name, the key that was to be shut out would stay valid.
+        check_clients(node, [&name].into_iter()).await?;
+        let before = state.security.as_ref().and_then(|all| all.clients.get(&name)?.expires);
+        end = end.or(before.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds))));
+        if valid_s.is_none() && end.is_some_and(|end| end <= SystemTime::now()) {
+            let text = format!("the certificate of {name} has ended; give the new one its time with --valid");
+            return Err(RefusalKind::Invalid.with(text));
+        }
+    }
     let certificate = held.authority.issue(Subject::Client(&name), &key, end).map_err(failed)?;
     let expires = end.map(|end| end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
     let client = Client { key: key.fingerprint(), expires, volumes };

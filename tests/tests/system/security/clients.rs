@@ -200,6 +200,23 @@ fn a_client_gets_its_own_volumes_as_it_is_allowed_and_nobody_else_gets_any() {
             Link::connect(&uri("other", &db), LIMIT)?.read(0, 4096)? == [5; 4096],
             "the new key is refused"
         );
+        let replace = |name: &str| {
+            let dir = fleet.home("replaced").display().to_string();
+            fleet.ask("db1", &["client", "add", name, "--replace", "--dir", &dir])
+        };
+        refused(&replace("bd")?, &["no client is named 'bd'"])?;
+        refused(&replace("late")?, &["has ended", "--valid"])?;
+        add(fleet, "late", &["--replace", "--valid", "90d"])?;
+        let list = || -> Result<serde_json::Value> {
+            Ok(serde_json::from_str(&fleet.ask("db1", &["--json", "client", "list"])?.ok()?.stdout)?)
+        };
+        let before = list()?[1].clone();
+        replace("late")?.ok()?;
+        let (after, ends) = (list()?[1].clone(), &before["certificate_ends"]);
+        ensure!(
+            ends.is_string() && after["certificate_ends"] == *ends && after["key"] != before["key"],
+            "{after}"
+        );
         let listed = fleet.ask("db1", &["client", "list"])?.ok()?.stdout;
         ensure!(listed.contains("other:ro") && !listed.contains("backup"), "{listed}");
         Ok(())
