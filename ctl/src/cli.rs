@@ -14,6 +14,7 @@ use crate::admin::settings::parse_regions;
 use crate::admin::{Durability, NodePath, SharingWord};
 use crate::bench::BenchArgs;
 use crate::client::ClientCommand;
+use crate::confirm::Care;
 use crate::dev::{DemoArgs, DevArgs};
 use crate::diagnose::{ConfigCommand, DoctorArgs, WhyArgs};
 use crate::map::{self, MapArgs, MappedArgs, UnmapArgs};
@@ -154,7 +155,11 @@ pub struct InitArgs {
 #[derive(Debug, Args)]
 pub struct JoinArgs {
     /// What `blkrepl node add` printed.
-    pub token: Token,
+    #[arg(required_unless_present = "token_file")]
+    pub token: Option<Token>,
+    /// Read the token from a file, or with `-` from standard input. Other users can see a command line.
+    #[arg(long, value_name = "FILE", value_parser = path(), conflicts_with = "token")]
+    pub token_file: Option<PathBuf>,
     /// Address or name at which other machines reach this one.
     #[arg(long, value_name = "ADDRESS")]
     pub listen: String,
@@ -215,6 +220,9 @@ pub struct VolumeDeleteArgs {
     /// Confirms that the node with the last good copy is gone for good. Refused while that node answers.
     #[arg(long)]
     pub lost: bool,
+    /// Whether it asks first.
+    #[command(flatten)]
+    pub care: Care,
 }
 
 /// `blkrepl volume add-replica`.
@@ -228,6 +236,12 @@ pub struct AddReplicaArgs {
     /// Overwrite what the node's disk or files hold.
     #[arg(long)]
     pub overwrite: bool,
+    /// Make a file in the node's directory, although the volume's other replicas are on disks.
+    #[arg(long)]
+    pub as_file: bool,
+    /// Copy the primary's content although `volume verify` has found that the copies are not equal.
+    #[arg(long)]
+    pub copy_differing: bool,
 }
 
 /// `blkrepl volume remove-replica`.
@@ -238,6 +252,12 @@ pub struct RemoveReplicaArgs {
     /// Name of the node.
     #[arg(long, value_name = "NODE")]
     pub on: String,
+    /// Give a copy up although `volume verify` has found that the copies are not equal.
+    #[arg(long)]
+    pub discard_differing: bool,
+    /// Whether it asks first.
+    #[command(flatten)]
+    pub care: Care,
 }
 
 /// `blkrepl volume create`.
@@ -334,6 +354,9 @@ pub struct VolumeRecreateArgs {
     /// Compare the whole replica with the primary, and copy only what differs. For a disk that was restored.
     #[arg(long, conflicts_with = "discard_data")]
     pub compare: bool,
+    /// With --compare: although `volume verify` has found that the copies are not equal.
+    #[arg(long, requires = "compare")]
+    pub discard_differing: bool,
 }
 
 /// `blkrepl volume release`.
@@ -435,6 +458,12 @@ pub struct NodeRemoveArgs {
     /// Confirms that the node is gone for good. Refused while it answers.
     #[arg(long)]
     pub lost: bool,
+    /// Give a copy up although `volume verify` has found that the copies are not equal.
+    #[arg(long)]
+    pub discard_differing: bool,
+    /// Print what would be done, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 /// `blkrepl node replace`.
@@ -448,6 +477,12 @@ pub struct NodeReplaceArgs {
     /// Confirms that the old node is gone for good. Refused while it answers.
     #[arg(long)]
     pub lost: bool,
+    /// Give a copy up although `volume verify` has found that the copies are not equal.
+    #[arg(long)]
+    pub discard_differing: bool,
+    /// Make a file in the node's directory, although the volume's other replicas are on disks.
+    #[arg(long)]
+    pub as_file: bool,
 }
 
 /// `blkrepl events`.

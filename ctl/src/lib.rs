@@ -19,6 +19,7 @@ pub mod check;
 pub mod cli;
 pub mod client;
 pub mod config;
+pub mod confirm;
 pub mod dev;
 pub mod diagnose;
 pub mod help;

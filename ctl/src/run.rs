@@ -20,10 +20,11 @@ use crate::admin::{
     Adoption, Done, Invited, Refusal, RefusalKind, Reply, Request, SettingsChange, StatusView, VolumeView,
 };
 use crate::cli::{
-    Cli, ClusterCommand, Command, EXIT_DONE, EXIT_FAILED, EventsArgs, InitArgs, LogArgs, NodeCommand,
-    VolumeCommand,
+    AddReplicaArgs, Cli, ClusterCommand, Command, EXIT_DONE, EXIT_FAILED, EventsArgs, InitArgs, LogArgs,
+    NodeCommand, NodeRemoveArgs, NodeReplaceArgs, VolumeCommand,
 };
 use crate::client::ClientCommand;
+use crate::confirm::{self, Care};
 use crate::dev::demo;
 use crate::map::MappedArgs;
 use crate::node::init;
@@ -75,7 +76,8 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             log::set_up("warn");
             let site =
                 Site { listen: &args.listen, config: &args.config, dir: &args.dir, insecure: args.insecure };
-            let made = setup::join(&args.token, &site)?;
+            let token = args.token.clone().map_or_else(|| setup::token_in(args.token_file.as_deref()), Ok)?;
+            let made = setup::join(&token, &site)?;
             print(cli, &made, || made.text.clone())
         }
         Command::Dev(args) => {
@@ -197,11 +199,13 @@ fn node_command(cli: &Cli, command: &NodeCommand) -> anyhow::Result<()> {
             print(cli, &invited, || invited.token.clone())
         }
         NodeCommand::Remove(args) => {
-            change(cli, &Request::NodeRemove { node: args.node.clone(), lost: args.lost })
+            let NodeRemoveArgs { lost, discard_differing, dry_run, .. } = *args;
+            change(cli, &Request::NodeRemove { node: args.node.clone(), lost, discard_differing, dry_run })
         }
         NodeCommand::Replace(args) => {
+            let NodeReplaceArgs { lost, discard_differing, as_file, .. } = *args;
             let (node, by) = (args.node.clone(), args.by.clone());
-            change(cli, &Request::NodeReplace { node, by, lost: args.lost })
+            change(cli, &Request::NodeReplace { node, by, lost, discard_differing, as_file })
         }
         NodeCommand::Drain(args) => change(cli, &Request::NodeDrain { node: args.node.clone() }),
         NodeCommand::Undrain(args) => change(cli, &Request::NodeUndrain { node: args.node.clone() }),
@@ -253,6 +257,7 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
                 volume: args.volume.clone(),
                 discard_data: args.discard_data,
                 compare: args.compare,
+                discard_differing: args.discard_differing,
             },
         ),
         VolumeCommand::Release(args) => {
@@ -266,14 +271,18 @@ fn volume(cli: &Cli, command: &VolumeCommand) -> anyhow::Result<()> {
         }
         VolumeCommand::AddReplica(args) => {
             let (volume, on) = (args.volume.clone(), args.on.clone());
-            change(cli, &Request::ReplicaAdd { volume, on, overwrite: args.overwrite })
+            let AddReplicaArgs { overwrite, as_file, copy_differing, .. } = *args;
+            change(cli, &Request::ReplicaAdd { volume, on, overwrite, as_file, copy_differing })
         }
-        VolumeCommand::RemoveReplica(args) => {
-            change(cli, &Request::ReplicaRemove { volume: args.volume.clone(), on: args.on.clone() })
-        }
-        VolumeCommand::Delete(args) => {
-            change(cli, &Request::VolumeDelete { volume: args.volume.clone(), lost: args.lost })
-        }
+        VolumeCommand::RemoveReplica(args) => destroy(cli, args.care, |dry_run| {
+            let (volume, on) = (args.volume.clone(), args.on.clone());
+            Request::ReplicaRemove { volume, on, discard_differing: args.discard_differing, dry_run }
+        }),
+        VolumeCommand::Delete(args) => destroy(cli, args.care, |dry_run| Request::VolumeDelete {
+            volume: args.volume.clone(),
+            lost: args.lost,
+            dry_run,
+        }),
         VolumeCommand::List => {
             let view = ask_status(cli)?;
             print(cli, &view.volumes, || render::volumes(&view.volumes))
@@ -396,6 +405,20 @@ fn change(cli: &Cli, request: &Request) -> anyhow::Result<()> {
             }
         }
     }
+}
+
+/// As [`change`], after a question on a terminal. `request` is told whether it is a dry run.
+fn destroy(cli: &Cli, care: Care, request: impl Fn(bool) -> Request) -> anyhow::Result<()> {
+    if care.asks() {
+        match ask(cli, &request(true)) {
+            Ok(Done { size: None, .. }) => {}
+            Ok(Done { text, .. }) => confirm::ask(&text)?,
+            // The node still runs an earlier release, which knows no dry run.
+            Err(refusal) if refusal.text.contains("`dry_run`") => confirm::ask("this deletes data")?,
+            Err(refusal) => return Err(refusal.into()),
+        }
+    }
+    change(cli, &request(care.dry_run))
 }
 
 /// The volume that a change in steps names. A change of a node names none: its steps go through all of its volumes.

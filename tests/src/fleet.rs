@@ -59,7 +59,8 @@ impl Fleet {
         node.trim_start_matches(|c: char| !c.is_ascii_digit()).parse().unwrap_or_default()
     }
 
-    fn address(&self, node: &str) -> String {
+    /// Where a node listens.
+    pub fn address(&self, node: &str) -> String {
         match (self.elsewhere, &self.bridge) {
             (Some((other, listen)), _) if other == node => listen.to_owned(),
             (_, Some(_)) => Bridge::addr(Self::number(node)).to_string(),
@@ -154,6 +155,11 @@ impl Fleet {
         })?;
         self.set_up(node, &["join", token.stdout.trim()])?.ok()?;
         self.serve(node)?;
+        self.wait_part(node)
+    }
+
+    /// Waits until a new node takes part.
+    pub fn wait_part(&self, node: &str) -> Result<()> {
         wait_for("the new node to take part", FAILOVER_LIMIT, || {
             let status = self.status(node)?;
             let me =

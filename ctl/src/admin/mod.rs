@@ -184,6 +184,9 @@ pub enum Request {
         /// Keep what is equal to the volume's content.
         #[serde(default, skip_serializing_if = "is_false")]
         compare: bool,
+        /// Although a verification has found that the copies differ.
+        #[serde(default, skip_serializing_if = "is_false")]
+        discard_differing: bool,
     },
     /// Make the asked node primary.
     Promote {
@@ -238,6 +241,12 @@ pub enum Request {
         /// It never comes back.
         #[serde(default)]
         lost: bool,
+        /// Although a verification has found that the copies differ.
+        #[serde(default, skip_serializing_if = "is_false")]
+        discard_differing: bool,
+        /// Only judge, and say what would be done.
+        #[serde(default, skip_serializing_if = "is_false")]
+        dry_run: bool,
     },
     /// Give a node's replicas and its vote to another one, and take it out.
     NodeReplace {
@@ -248,6 +257,12 @@ pub enum Request {
         /// The old one never comes back.
         #[serde(default)]
         lost: bool,
+        /// Although a verification has found that the copies differ.
+        #[serde(default, skip_serializing_if = "is_false")]
+        discard_differing: bool,
+        /// As a file in the node's directory, although other replicas are on disks.
+        #[serde(default, skip_serializing_if = "is_false")]
+        as_file: bool,
     },
     /// Move what is served on a node away, so that it can be serviced.
     NodeDrain {
@@ -268,6 +283,12 @@ pub enum Request {
         /// Whatever its disk holds.
         #[serde(default)]
         overwrite: bool,
+        /// As a file in the node's directory, although other replicas are on disks.
+        #[serde(default, skip_serializing_if = "is_false")]
+        as_file: bool,
+        /// Although a verification has found that the copies differ.
+        #[serde(default, skip_serializing_if = "is_false")]
+        copy_differing: bool,
     },
     /// Take a replica out of a volume.
     ReplicaRemove {
@@ -275,6 +296,12 @@ pub enum Request {
         volume: String,
         /// Name of the node.
         on: String,
+        /// Although a verification has found that the copies differ.
+        #[serde(default, skip_serializing_if = "is_false")]
+        discard_differing: bool,
+        /// Only judge, and say what would be done.
+        #[serde(default, skip_serializing_if = "is_false")]
+        dry_run: bool,
     },
     /// Delete a volume and the files of its replicas.
     VolumeDelete {
@@ -283,6 +310,9 @@ pub enum Request {
         /// The node with its last good copy never comes back.
         #[serde(default, skip_serializing_if = "is_false")]
         lost: bool,
+        /// Only judge, and say what would be done.
+        #[serde(default, skip_serializing_if = "is_false")]
+        dry_run: bool,
     },
 }
 
@@ -431,7 +461,7 @@ pub struct Done {
     pub epoch: Option<u64>,
     /// Its primary afterwards.
     pub primary: Option<String>,
-    /// Bytes of the volume, after `volume resize`.
+    /// Bytes of the volume, after `volume resize`, and after a dry run that would delete a copy of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
     /// For people.

@@ -42,6 +42,7 @@ fn request() -> impl Strategy<Value = Request> {
         any::<(String, bool, bool)>().prop_map(|(volume, discard_data, compare)| Request::VolumeRecreate {
             volume,
             discard_data,
+            discard_differing: compare,
             compare,
         }),
         any::<(String, bool, bool)>().prop_map(|(volume, force, discard_inconsistent)| Request::Promote {

@@ -6,10 +6,12 @@
 //! control plane and the core check again and have the last word.
 
 mod adopt;
+mod again;
 mod clients;
 mod create;
 mod doctor;
 mod gather;
+mod giving_up;
 mod log;
 mod nodes;
 mod release;
@@ -19,6 +21,7 @@ mod resize;
 mod security;
 mod services;
 mod settings;
+mod stored;
 pub mod verify;
 mod ways;
 mod why;
@@ -39,7 +42,7 @@ use crate::admin::events::NewEvent;
 use crate::admin::security::ClientView;
 use crate::admin::server::{AdminApi, ReplyFuture, to_reply};
 use crate::admin::{Done, Refusal, RefusalBody, RefusalKind, Request, SharingWord};
-use crate::node::daemon::{Node, OldCopy, Opening};
+use crate::node::daemon::{Node, Opening};
 use crate::node::notices::requests as notify;
 use crate::node::status::{OwnReplicas, node_name};
 use crate::node::target::Findings;
@@ -50,8 +53,11 @@ pub use create::NewVolume;
 pub use nodes::{Newcomer, admission, admit, admitted};
 pub use resize::{Growing, Task as GrowTask};
 
+use again::while_overtaken;
 pub use gather::status;
 use gather::{no_quorum, patient_status};
+use giving_up::Terms;
+use replicas::Placing;
 use ways::Way;
 
 /// How long another node may take to say how its replicas are.
@@ -141,6 +147,8 @@ pub enum NodeCall {
     },
     /// About the verification of a volume; a node of an earlier release refuses.
     Verify(VolumeId, verify::Question),
+    /// Where is your replica, and when was it written? Answer: [`NodeAnswer::Stored`]; an earlier release refuses.
+    Stored(VolumeId),
     /// Which keys do you have? Make your own if you lack it. Answer: [`NodeAnswer::Keys`].
     Keys,
     /// Get the authority that cluster state names.
@@ -179,6 +187,8 @@ pub enum NodeAnswer {
     Growing(Box<Growing>),
     /// To [`NodeCall::Verify`].
     Verify(Result<verify::Answer, Refusal>),
+    /// To [`NodeCall::Stored`].
+    Stored(stored::Stored),
     /// Their fingerprints.
     Keys(security::Keys),
     /// Refused.
@@ -196,6 +206,7 @@ impl AdminApi for Ops {
     fn handle(&self, request: Request) -> ReplyFuture {
         let node = Arc::clone(&self.0);
         Box::pin(async move {
+            let with_services = |done| services::remark(&node.state(), done);
             let result = match request {
                 Request::Status {} => return to_reply(&status(&node).await),
                 Request::PatientStatus { wait_ms } => {
@@ -234,7 +245,8 @@ impl AdminApi for Ops {
                 }
                 Request::VolumeRelease { volume, to_drbd } => release::release(&node, &volume, to_drbd).await,
                 Request::VolumeSet { volume, change, sharing, allow } => {
-                    settings::set(&node, &volume, change, sharing, allow).await
+                    let set = || settings::set(&node, &volume, change, sharing, allow.clone());
+                    while_overtaken(&node, &volume, set).await
                 }
                 Request::Secure {} => security::secure(&node).await,
                 Request::ClientAdd(new) => match security::add_client(&node, new).await {
@@ -248,14 +260,14 @@ impl AdminApi for Ops {
                 Request::VerifyStop { volume } => return verify::reply(verify::stop(&node, &volume).await),
                 Request::VerifyShow { volume } => return verify::reply(verify::show(&node, &volume).await),
                 Request::VolumeRename { volume, to } => rename::rename(&node, &volume, &to).await,
-                Request::VolumeRecreate { volume, discard_data, compare } => {
-                    recreate(&node, &volume, discard_data, compare).await
+                Request::VolumeRecreate { volume, discard_data, compare, discard_differing } => {
+                    replicas::recreate(&node, &volume, discard_data, compare, discard_differing).await
                 }
                 Request::Promote { volume, force, discard_inconsistent } => {
-                    promote(&node, &volume, force, discard_inconsistent).await
+                    promote(&node, &volume, force, discard_inconsistent).await.map(with_services)
                 }
-                Request::Demote { volume } => demote(&node, &volume).await,
-                Request::Move { volume, to } => move_to(&node, &volume, &to).await,
+                Request::Demote { volume } => demote(&node, &volume).await.map(with_services),
+                Request::Move { volume, to } => move_to(&node, &volume, &to).await.map(with_services),
                 Request::Detach { volume, client } => clients::detach(&node, &volume, &client).await,
                 Request::SetLease { ms } => set_lease(&node, ms).await,
                 Request::NodeAdd { node: name, witness, valid_s } => {
@@ -264,15 +276,27 @@ impl AdminApi for Ops {
                         Err(reason) => Err(reason),
                     }
                 }
-                Request::NodeRemove { node: name, lost } => nodes::remove(&node, &name, lost).await,
-                Request::NodeReplace { node: old, by, lost } => nodes::replace(&node, &old, &by, lost).await,
+                Request::NodeRemove { node: name, lost, discard_differing, dry_run } => {
+                    nodes::remove(&node, &name, Terms { lost, discard_differing, dry_run }).await
+                }
+                Request::NodeReplace { node: old, by, lost, discard_differing, as_file } => {
+                    let terms = Terms { lost, discard_differing, dry_run: false };
+                    nodes::replace(&node, &old, &by, terms, as_file).await
+                }
                 Request::NodeDrain { node: name } => nodes::drain(&node, &name).await,
                 Request::NodeUndrain { node: name } => nodes::undrain(&node, &name).await,
-                Request::ReplicaAdd { volume, on, overwrite } => {
-                    replicas::add(&node, &volume, &on, overwrite).await
+                Request::ReplicaAdd { volume, on, overwrite, as_file, copy_differing } => {
+                    let placing = Placing { overwrite, as_file };
+                    let add = || replicas::add(&node, &volume, &on, placing, copy_differing);
+                    while_overtaken(&node, &volume, add).await
                 }
-                Request::ReplicaRemove { volume, on } => replicas::remove(&node, &volume, &on).await,
-                Request::VolumeDelete { volume, lost } => replicas::delete(&node, &volume, lost).await,
+                Request::ReplicaRemove { volume, on, discard_differing, dry_run } => {
+                    replicas::remove(&node, &volume, &on, Terms { lost: false, discard_differing, dry_run })
+                        .await
+                }
+                Request::VolumeDelete { volume, lost, dry_run } => {
+                    while_overtaken(&node, &volume, || replicas::delete(&node, &volume, lost, dry_run)).await
+                }
             };
             match result {
                 Ok(done) => to_reply(&done),
@@ -347,6 +371,7 @@ async fn carry_out(node: &Arc<Node>, call: NodeCall) -> NodeAnswer {
         NodeCall::Verify(volume, question) => {
             NodeAnswer::Verify(verify::answer(node, volume, question).await)
         }
+        NodeCall::Stored(volume) => stored::here(node, volume).await.map_or_else(refused, NodeAnswer::Stored),
         NodeCall::Keys => security::keys(node).await.map_or_else(refused, NodeAnswer::Keys),
         NodeCall::Enrol { from, index } => {
             security::enrol(node, from, index).await.map_or_else(refused, |()| NodeAnswer::Ok)
@@ -541,25 +566,6 @@ async fn wait_served(node: &Arc<Node>, volume: VolumeId, limit: Duration) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-}
-
-async fn recreate(node: &Arc<Node>, name: &str, discard: bool, compare: bool) -> Result<Done, Refusal> {
-    let old_copy = match (discard, compare) {
-        (true, true) => return Err(RefusalKind::Invalid.with("a copy is given up or compared, not both")),
-        (true, false) => OldCopy::Discarded,
-        (false, true) => OldCopy::Compared,
-        (false, false) => OldCopy::Lost,
-    };
-    let state = node.state();
-    let id = find(&state, name)?.id;
-    node.recreate(id, old_copy).await?;
-    let what = match old_copy {
-        OldCopy::Compared => "is compared in full with the primary's; the resync copies what differs",
-        OldCopy::Discarded | OldCopy::Lost => "is recreated; the resync copies everything to it",
-    };
-    let text = format!("the replica of {name} on {} {what}", node.config.name);
-    node.events.record(Some(name), NewEvent::new("recreated", text.clone()));
-    Ok(done(node, id, text))
 }
 
 async fn demote(node: &Arc<Node>, name: &str) -> Result<Done, Refusal> {

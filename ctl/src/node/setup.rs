@@ -1,6 +1,9 @@
 //! Setting up a machine in one command: its config file, its store, and, if it joins a cluster, its admission.
 
+use std::io::Read;
+use std::net::{TcpListener, TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use blkrepl_engine::control::join::{self, Answer, Token};
@@ -22,6 +25,9 @@ pub const DIR_DEFAULT: &str = "/var/lib/blkrepl";
 const RUN_DIR: &str = "/run/blkrepl";
 /// Ports of control plane, peers and NBD.
 const PORTS: [u16; 3] = [7100, 7200, 10809];
+
+/// No more of a file with a token is read.
+const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
 /// Where a new node is.
 pub struct Site<'a> {
@@ -95,6 +101,73 @@ fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> a
     ))
 }
 
+/// Fails unless this machine has the address. A node with another one would never start.
+fn check_own(listen: &str) -> anyhow::Result<()> {
+    let address = Address::on(listen, PORTS[0]).map_err(anyhow::Error::msg)?;
+    let (host, advice) =
+        (address.host(), "give --listen one of the addresses that `ip -brief address` shows");
+    if host != host_name() && Path::new("/sys/class/net").join(host).exists() {
+        bail!("{host} is an interface; {advice}");
+    }
+    let found = address.as_str().to_socket_addrs();
+    let mut found = found
+        .map_err(|error| anyhow::anyhow!("no address is known for the name {host} ({error}); {advice}"))?;
+    // A socket can be bound to an address of multicast or broadcast, too, but no route leads there.
+    let is_reached = |listener: TcpListener| {
+        let tried =
+            listener.local_addr().and_then(|addr| TcpStream::connect_timeout(&addr, Duration::from_secs(1)));
+        !tried.is_err_and(|error| error.kind() == std::io::ErrorKind::NetworkUnreachable)
+    };
+    let is_own = found.any(|addr| TcpListener::bind((addr.ip(), 0)).is_ok_and(is_reached));
+    anyhow::ensure!(is_own, "{host} is no address of this machine; {advice}");
+    Ok(())
+}
+
+/// The token in a file. `-`, or no file, is the standard input.
+///
+/// # Errors
+/// It cannot be read, or holds something else.
+pub fn token_in(file: Option<&Path>) -> anyhow::Result<Token> {
+    let file = file.filter(|file| *file != Path::new("-"));
+    let name = file.map_or_else(|| "the standard input".into(), |file| file.display().to_string());
+    let mut bytes = Vec::new();
+    match file {
+        Some(file) => std::fs::File::open(file).and_then(|f| f.take(TOKEN_BYTES_MAX).read_to_end(&mut bytes)),
+        None => std::io::stdin().take(TOKEN_BYTES_MAX).read_to_end(&mut bytes),
+    }
+    .with_context(|| format!("cannot read {name}"))?;
+    // A token is ASCII, whatever an editor has put around and between its letters.
+    let text: String = bytes.into_iter().filter(u8::is_ascii_graphic).map(char::from).collect();
+    text.parse().map_err(|why| anyhow::anyhow!("{name}: {why}"))
+}
+
+/// Lets a `join` be corrected: takes back the config of an earlier one for this name, if nobody has edited it and its
+/// node has never run. With the same token the store stays, since the cluster may know it.
+fn take_back(token: &Token, site: &Site<'_>) -> anyhow::Result<()> {
+    let Ok(old) = config::load(site.config) else { return Ok(()) };
+    let found = std::fs::read(site.config)?;
+    let is_as_written = [false, true].into_iter().any(|insecure| {
+        let earlier = Site { listen: old.control.host(), insecure, ..*site };
+        let written = text(&earlier, old.id, &token.name, old.kind, token.authority.is_some());
+        written.is_ok_and(|text| text.as_bytes() == found)
+    });
+    if !is_as_written
+        || !join::is_unused(&old.dir, old.id)
+        || join::store_of(&old.dir, old.id, token.cluster).is_err()
+    {
+        return Ok(());
+    }
+    // A name is given out again only while no node has it, and each time with a higher id.
+    if old.id < token.node {
+        join::remove_unused(&old.dir, old.id)?;
+    }
+    if old.id <= token.node {
+        std::fs::remove_file(site.config)
+            .with_context(|| format!("cannot remove {}", site.config.display()))?;
+    }
+    Ok(())
+}
+
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let fail = || format!("cannot write {}", path.display());
     // That of a bare file name is empty.
@@ -131,6 +204,7 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
             site.config.display()
         );
     }
+    check_own(site.listen)?;
     let text = text(site, NodeId(1), &name, NodeKind::Data, true)?;
     let config = config::parse(&std::path::absolute(site.config)?, &text)?;
     // The config last: without it this command may be repeated. No other makes a store for a config without a list.
@@ -153,11 +227,11 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
 /// As [`alone`]; the cluster does not answer, or refuses. After a refusal nothing is left here.
 pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
     let text = text(site, token.node, &token.name, token.kind, token.authority.is_some())?;
-    config::parse(&std::path::absolute(site.config)?, &text)?;
-    if !site.config.exists() {
-        write(site.config, &text)?;
-    }
-    let config = config::load(site.config)?;
+    let new = config::parse(&std::path::absolute(site.config)?, &text)?;
+    check_own(site.listen)?;
+    take_back(token, site)?;
+    let is_new = !site.config.exists();
+    let config = if is_new { new } else { config::load(site.config)? };
     let file = config.file.display();
     if (config.id, &config.name, config.kind) != (token.node, &token.name, token.kind) {
         bail!(
@@ -178,6 +252,10 @@ pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
         Ok(store) => keys.remove().map(|()| Ok(store))?,
         failed => failed,
     }?;
+    // Only now, so that a wrong directory leaves no config that names it.
+    if is_new {
+        write(site.config, &text)?;
+    }
     let remark = match ask(token, &config, store)? {
         Ok(remark) => remark,
         Err(refusal) => {

@@ -4,6 +4,8 @@
 mod activation;
 mod bad_input;
 mod example_config;
+mod giving_up;
+mod joining;
 mod kills;
 mod pause;
 mod power;

@@ -282,25 +282,3 @@ fn a_volume_is_deleted_only_when_nobody_uses_it() {
         Ok(())
     });
 }
-
-#[test]
-fn what_cannot_join_is_told_why() {
-    with_fleet("refused_joins", |fleet| {
-        fleet.found("db1")?;
-        let token = fleet.ask("db1", &["node", "add", "db2"])?.ok()?.stdout;
-        let later = fleet.ask("db1", &["node", "add", "db2"])?.ok()?.stdout;
-        let old = fleet.set_up("db2", &["join", token.trim()])?;
-        ensure!(old.code() == 1 && old.stderr.contains("used up"), "{}", old.text());
-        ensure!(!fleet.home("db2").join("node.toml").exists(), "a refused join left its config behind");
-        // Cut short after it was let in, and typed again.
-        fleet.set_up("db2", &["join", later.trim()])?.ok()?;
-        fleet.set_up("db2", &["join", later.trim()])?.ok()?;
-        let twice = fleet.set_up("db3", &["join", later.trim()])?;
-        ensure!(twice.code() == 1 && twice.stderr.contains("used up"), "{}", twice.text());
-        let nonsense = fleet.set_up("db3", &["join", "blkrepl-abc"])?;
-        ensure!(nonsense.code() == 2 && nonsense.stderr.contains("node add"), "{}", nonsense.text());
-        let again = fleet.set_up("db1", &["init", "--name", "db1"])?;
-        ensure!(again.code() == 1 && again.stderr.contains("exists"), "{}", again.text());
-        Ok(())
-    });
-}

@@ -204,6 +204,36 @@ fn a_disk_becomes_a_volume_and_another_one_is_overwritten_only_if_its_node_is_na
     });
 }
 
+#[test]
+fn a_volume_on_a_disk_gets_a_replica_in_a_file_only_on_request() {
+    with_disks("disk_to_file", |cluster, disks| {
+        adopt(cluster, "n1", &on("n1", &disks[0].device()?), &["--replicas", "n1"])?.ok()?;
+        let add = ["volume", "add-replica", "vol0", "--on", "n2"];
+        for command in [add, ["node", "replace", "n1", "--by", "n2"]] {
+            refused(&cluster.cli("n3", &command)?, &["on a disk on n1", "[volume.vol0]", "--as-file"])?;
+        }
+        ensure!(!cluster.node("n2")?.data()?.exists(), "n2 has made a file");
+        cluster.cli("n3", &[&add[..], &["--as-file"]].concat())?.ok()?;
+        files::compare(&disks[0].device()?, cluster.node("n2")?.data()?, SIZE)
+    });
+}
+
+/// As the kubelet holds the disk of a pod.
+#[test]
+fn a_disk_that_a_loop_device_holds_by_a_path_outside_dev_is_in_use() {
+    with_disks("held_by_another_path", |cluster, disks| {
+        let (disk, bound) = (disks[0].device()?, disks[0].image().with_extension("bound"));
+        File::create(&bound)?;
+        run_ok("mount", &["--bind".as_ref(), disk.as_os_str(), bound.as_os_str()], STEP_LIMIT)?;
+        let holder = format!("/dev/loop{}", LoopDisk::new_number()?);
+        let held = run_ok("losetup", &[holder.as_ref(), bound.as_os_str()], STEP_LIMIT);
+        let done = adopt(cluster, "n1", &on("n1", &disk), &["--replicas", "n1"]);
+        let freed = held.and_then(|_| run_ok("losetup", &["--detach", &holder], STEP_LIMIT));
+        run_ok("umount", &["--lazy".as_ref(), bound.as_os_str()], STEP_LIMIT).and(freed)?;
+        refused(&done?, &[&format!("{holder} shows it")])
+    });
+}
+
 /// node.toml counts more, and nobody's disk is taken in silence.
 #[test]
 fn a_place_that_node_toml_contradicts_is_told_of() {

@@ -80,12 +80,40 @@ fn a_command_says_the_same_on_a_terminal() -> Result<()> {
 }
 
 #[test]
+fn a_terminal_is_asked_before_data_is_deleted() {
+    if let Some(reason) = missing(&["script"]) {
+        return skipped("asked_before_deleting", &reason);
+    }
+    with_fleet("asked_before_deleting", |fleet| {
+        fleet.found_three()?;
+        let program =
+            format!("{} --admin {}", blkrepl()?.display(), fleet.home("db1").join("admin.sock").display());
+        let typed = |line: &str, answer: &str| {
+            let script = format!("echo {answer} | script -qec '{program} {line}' /dev/null");
+            run(Command::new("sh").args(["-c", &script]), COMMAND_LIMIT)
+        };
+        let has = |node: &str| fleet.home(node).join("archive.data").exists();
+        for line in ["volume delete archive", "volume remove-replica archive --on db2"] {
+            let done = typed(line, "n")?;
+            let is_asked = done.stdout.contains("last written") && done.stdout.contains("Go on?");
+            ensure!(done.code() == 1 && is_asked && has("db1") && has("db2"), "{}", done.text());
+        }
+        typed("volume remove-replica archive --on db2", "Yes")?.ok()?;
+        ensure!(has("db1") && !has("db2"), "the replica stays");
+        let done = typed("volume delete archive --yes", "n")?.ok()?;
+        ensure!(!done.stdout.contains("Go on?") && !has("db1"), "{}", done.text());
+        Ok(())
+    });
+}
+
+#[test]
 fn a_node_is_set_up_with_bare_file_names_and_a_full_disk_is_told_with_the_next_step() -> Result<()> {
     let dir = scratch_dir()?;
     let sh = |words: &str| {
         let mut command = Command::new("sh");
         run(command.args(["-c", &format!("\"$0\" {words}")]).arg(blkrepl()?).current_dir(&dir), COMMAND_LIMIT)
     };
+    refused(&sh("init --listen lo --name n1 --dir node --config node.toml")?, &["lo is an interface"])?;
     sh("init --listen 127.0.0.1 --name n1 --dir node --config node.toml")?.ok()?;
     sh("config check node.toml")?.ok()?;
     refused(&sh("config check node.toml >/dev/full")?, &["No space left", "free some space"])

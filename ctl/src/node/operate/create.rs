@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use blkrepl_engine::control::{ClusterOp, ClusterState, NodeKind};
 use blkrepl_engine::types::{
-    BLOCK_SIZE_DEFAULT, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, VolumeId, VolumeSettings,
+    BLOCK_SIZE_DEFAULT, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, REPLICAS_MAX, VolumeId,
+    VolumeSettings,
 };
 use serde::{Deserialize, Serialize};
 
@@ -206,6 +207,13 @@ pub(super) fn replicas(state: &ClusterState, named: &[String]) -> Result<(NodeId
         let text = format!("{} is a witness and stores no blocks; name data nodes", witness.name);
         return Err(RefusalKind::Invalid.with(text));
     }
+    if nodes.len() > REPLICAS_MAX {
+        let count = nodes.len();
+        return Err(RefusalKind::Invalid.with(format!(
+            "the volume would have {count} replicas, and at most {REPLICAS_MAX} are possible; name its nodes with \
+             --replicas, two or three as a rule"
+        )));
+    }
     Ok((first, nodes))
 }
 
@@ -368,7 +376,8 @@ pub(super) async fn examine(node: &Arc<Node>, new: NewVolume, overwrite: bool) -
         ));
     }
     let (place, neighbours) = (new.place(node), node.neighbours(new.home()));
-    let id = new.id;
+    let (id, is_unnamed) =
+        (new.id, node.config.volumes.get(new.home()).is_none_or(|paths| paths.data.is_none()));
     let looking = task::spawn_blocking(move || {
         let removed = orphan_files::remove(&place, cluster, me.node, &state);
         tracing::debug!(volume = %new.name, ?removed, "files of an earlier creation");
@@ -383,7 +392,7 @@ pub(super) async fn examine(node: &Arc<Node>, new: NewVolume, overwrite: bool) -
     if overwrite && findings.refusal.is_none() {
         node.give_up_content(id);
     }
-    findings
+    Findings { is_unnamed: is_unnamed && findings.device.is_none(), ..findings }
 }
 
 /// Makes the files of the first member.
@@ -428,7 +437,25 @@ pub(super) async fn discard(node: &Arc<Node>, new: NewVolume) -> Result<(), Refu
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_engine::control::{NodeAddrs, NodeRecord, StoreId};
+
     use super::*;
+
+    #[test]
+    fn more_data_nodes_than_a_volume_can_have_are_refused_before_any_is_asked() {
+        let of = |count: u64| {
+            let node = |id: NodeId| {
+                let (name, kind, addrs) = (format!("n{}", id.0), NodeKind::Data, NodeAddrs::default());
+                (id, NodeRecord { id, name, kind, addrs, store: StoreId(1), incarnation: None, os_boot: 0 })
+            };
+            let state = ClusterState {
+                nodes: (1..=count).map(NodeId).map(node).collect(),
+                ..ClusterState::default()
+            };
+            replicas(&state, &[]).map(|(_, nodes)| nodes.len()).map_err(|refusal| refusal.kind)
+        };
+        assert_eq!([of(8), of(9)], [Ok(8), Err(RefusalKind::Invalid)]);
+    }
 
     #[test]
     fn a_node_that_does_not_look_has_to_be_named_where_others_have_disks() {

@@ -10,6 +10,7 @@ use blkrepl_engine::control::{
 };
 use blkrepl_engine::types::{Fingerprint, NodeId};
 
+use super::giving_up::{self, Terms};
 use super::{
     NodeAnswer, NodeCall, STATUS_CALL_TIMEOUT, call, find_node, gather, no_quorum, random_id, replicas,
     security, submit,
@@ -111,6 +112,26 @@ pub async fn admit(node: &Arc<Node>, new: Newcomer) -> Result<String, Refusal> {
     if !is_known && has_expired(&state, id, now()) {
         return refuse("late_token", RefusalKind::Failed, "this token has expired");
     }
+    // A new node waits to be called, at the address with which it was let in.
+    let waiting = state.nodes.get(&id).filter(|known| known.incarnation.is_none());
+    if let Some(NodeRecord { name, addrs: old, .. }) =
+        waiting.filter(|known| known.addrs.control != addrs.control)
+    {
+        return Err(RefusalKind::Exists.with(format!(
+            "{name} has joined with the address {}. For another one, type `blkrepl node remove {name} --lost` and \
+             `blkrepl node add {name}` on a node of the cluster, and join with the new token",
+            old.control
+        )));
+    }
+    // The address of a lost node is free for the machine that replaces it.
+    for other in state.nodes.values().filter(|other| !is_known && other.addrs.control == addrs.control) {
+        if call(node, other.id, NodeCall::Replicas, STATUS_CALL_TIMEOUT * 2).await.is_ok() {
+            return Err(RefusalKind::InUse.with(format!(
+                "{} runs at {}; repeat the command with this machine's own address. The token is still valid",
+                other.name, addrs.control
+            )));
+        }
+    }
     submit(node, ClusterOp::Admit { node: id, key, store, addrs, public_key }).await?;
     let state = node.state();
     if !is_known {
@@ -154,19 +175,35 @@ async fn check_presence(node: &Arc<Node>, id: NodeId, name: &str, lost: bool) ->
 }
 
 /// Takes a node out, with its replicas.
-pub(super) async fn remove(node: &Arc<Node>, name: &str, lost: bool) -> Result<Done, Refusal> {
+pub(super) async fn remove(node: &Arc<Node>, name: &str, terms: Terms) -> Result<Done, Refusal> {
     let state = node.state();
     let id = find_node(&state, name)?;
-    check_removal(node, &state, id, name, lost).await?;
-    let here = || state.volumes.values().filter(|v| v.replica(id).is_some());
-    // All are checked first: a node that has to stay for one volume keeps its copies of the others.
-    let held =
-        here().filter_map(|record| Some((record, replicas::check_removable(&state, record, id).err()?)));
+    check_removal(node, &state, id, name, terms.lost).await?;
+    // All is judged first: a node that has to stay for one volume or service keeps all its copies.
+    let here = volumes_on(&state, id);
+    let held = here.iter().filter_map(|v| Some((*v, replicas::check_removable(&state, v, id).err()?)));
     replicas::none_held_up(held)?;
-    if let Some(record) = here().next() {
+    giving_up::check_equal(node, &here, name, terms).await?;
+    let services = if terms.lost { Vec::new() } else { super::services::plan_move_off(&state, id)? };
+    if terms.dry_run {
+        let mut lines = Vec::new();
+        for record in here {
+            lines.push(replicas::plan(node, &state, record, id).await?);
+        }
+        lines.extend(services.into_iter().chain([format!("{name} would leave the cluster")]));
+        return Ok(Done::of_cluster(lines.join("\n")));
+    }
+    if let Some(record) = here.first() {
         return Ok(replicas::remove_from(node, &state, record, id).await?.going());
     }
     leave(node, &state, id, name).await
+}
+
+/// The volumes that have a replica on a node, by name.
+fn volumes_on(state: &ClusterState, id: NodeId) -> Vec<&VolumeRecord> {
+    let mut here: Vec<_> = state.volumes.values().filter(|v| v.replica(id).is_some()).collect();
+    here.sort_by_key(|record| &record.name);
+    here
 }
 
 async fn check_removal(
@@ -226,8 +263,14 @@ fn single_copies(state: &ClusterState) -> Option<String> {
 }
 
 /// Copies a node's replicas to another one, then takes it out.
-pub(super) async fn replace(node: &Arc<Node>, old: &str, by: &str, lost: bool) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(super) async fn replace(
+    node: &Arc<Node>,
+    old: &str,
+    by: &str,
+    terms: Terms,
+    as_file: bool,
+) -> Result<Done, Refusal> {
+    let (state, lost) = (node.state(), terms.lost);
     let new = state.node_by_name(by).ok_or_else(|| {
         RefusalKind::NotFound.with(format!(
             "no node is named {by}; let it join first: `blkrepl node add {by}` here, then `blkrepl join TOKEN \
@@ -243,7 +286,8 @@ pub(super) async fn replace(node: &Arc<Node>, old: &str, by: &str, lost: bool) -
         let text = format!("{by} has not run yet; start it (`systemctl enable --now blkrepl` there)");
         return Err(RefusalKind::Unreachable.with(text));
     }
-    if let Some(step) = replicas::pass_on(node, &state, id, new.id, lost).await? {
+    giving_up::check_equal(node, &volumes_on(&state, id), old, terms).await?;
+    if let Some(step) = replicas::pass_on(node, &state, id, new.id, lost, as_file).await? {
         return Ok(step.going());
     }
     super::services::pass_on(node, old, by).await?;

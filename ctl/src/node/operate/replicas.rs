@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use blkrepl_engine::control::{ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_engine::types::{Member, NodeId};
 
+use super::giving_up::{self, Terms};
 use super::{
     CALL_TIMEOUT, CHANGE_TIMEOUT, NewVolume, NodeAnswer, NodeCall, begin_at_primary, call, do_move, done,
-    find, find_node, gather, is_served, not_shown, submit, wait_for, wait_served,
+    find, find_node, gather, is_served, not_shown, stored, submit, wait_for, wait_served,
 };
 use crate::admin::events::NewEvent;
 use crate::admin::{Done, Refusal, RefusalKind, ReplicaView, StatusView};
-use crate::node::daemon::Node;
+use crate::node::daemon::{Node, OldCopy};
 use crate::node::status::node_name;
 use crate::node::target::Findings;
 use crate::process::size;
@@ -23,28 +24,55 @@ const SERVICE_PATIENCE: Duration = Duration::from_secs(10);
 /// Pause between two tries.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// What an operator allows at the place of a new replica.
+#[derive(Clone, Copy)]
+pub(super) struct Placing {
+    /// What is there is given up.
+    pub(super) overwrite: bool,
+    /// It may be a file in the node's directory, although other replicas are on disks.
+    pub(super) as_file: bool,
+}
+
 /// Adds a replica, and says how far it is until it is in sync.
-pub(super) async fn add(node: &Arc<Node>, volume: &str, on: &str, overwrite: bool) -> Result<Done, Refusal> {
+pub(super) async fn add(
+    node: &Arc<Node>,
+    volume: &str,
+    on: &str,
+    placing: Placing,
+    copy_differing: bool,
+) -> Result<Done, Refusal> {
     let state = node.state();
     let on = find_node(&state, on)?;
     let record = find(&state, volume)?;
-    add_on(node, &state, record, on, overwrite).await
+    // Without all replicas no repair can run, and another copy is needed more.
+    let may_be_repaired = record.replicas.len() > 1 && record.in_sync.len() == record.replicas.len();
+    if may_be_repaired
+        && !copy_differing
+        && record.replica(on).is_none()
+        && let Some(flaws) = giving_up::flaws(node, &[record]).await
+    {
+        return Err(RefusalKind::NotInSync.with(format!(
+            "{flaws}. A new replica is a copy of the primary's, and would vote for it in a repair, right or wrong. To \
+             add it all the same, add --copy-differing"
+        )));
+    }
+    add_on(node, &state, record, on, placing).await
 }
 
 /// As [`add`], for whoever has looked the names up.
-pub(super) async fn add_on(
+async fn add_on(
     node: &Arc<Node>,
     state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
-    overwrite: bool,
+    placing: Placing,
 ) -> Result<Done, Refusal> {
     let (id, name, on_name) = (record.id, &record.name, node_name(state, on));
     if record.member(on).is_some_and(|member| state.is_newest(member)) {
         return Ok(done(node, id, format!("volume {name} has a replica in sync on {on_name}")));
     }
     if record.replica(on).is_none() {
-        let warning = examine(node, state, record, on, overwrite).await?;
+        let warning = examine(node, state, record, on, placing).await?;
         submit(node, ClusterOp::AddReplica { volume: id, expected_epoch: record.epoch, node: on }).await?;
         if !wait_for(node, id, CHANGE_TIMEOUT, |v| v.replica(on).is_some()).await {
             return Err(not_shown(name, "the new replica"));
@@ -77,6 +105,7 @@ pub(super) async fn pass_on(
     old: NodeId,
     new: NodeId,
     lost: bool,
+    as_file: bool,
 ) -> Result<Option<Done>, Refusal> {
     let serves = |view: &StatusView, record: &VolumeRecord| {
         view.volumes.iter().any(|v| v.name == record.name && v.serving)
@@ -89,7 +118,7 @@ pub(super) async fn pass_on(
         let step = if record.member(new).is_some_and(|member| state.is_newest(member)) {
             remove_from(node, state, record, old).await
         } else {
-            add_on(node, state, record, new, false).await
+            add_on(node, state, record, new, Placing { overwrite: false, as_file }).await
         };
         match step {
             // The other kinds are about a node or the cluster, and each volume would meet them.
@@ -172,9 +201,10 @@ async fn examine(
     state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
-    overwrite: bool,
+    placing: Placing,
 ) -> Result<Option<String>, Refusal> {
     let (name, on_name) = (&record.name, node_name(state, on));
+    let Placing { overwrite, as_file } = placing;
     let mut replicas: Vec<NodeId> = record.replicas.iter().map(|r| r.node).chain([on]).collect();
     replicas.sort_unstable();
     let new = NewVolume {
@@ -196,7 +226,18 @@ async fn examine(
                  give up what is there: `blkrepl volume add-replica {name} --on {on_name} --overwrite`"
             )))
         }
-        NodeAnswer::Found(Findings { warning, .. }) => {
+        NodeAnswer::Found(Findings { warning, is_unnamed, .. }) => {
+            if is_unnamed && !as_file
+                && let Some((other, _)) = stored::of_members(node, record).await.iter().find(|(_, s)| s.on_device)
+            {
+                return Err(format!(
+                    "volume {name} is on a disk on {}, but would be a file in the directory of {on_name}. Name a disk \
+                     as `data` under [volume.{}] in node.toml of {on_name}, and restart that node; or add --as-file",
+                    node_name(state, *other),
+                    record.home()
+                )
+                .into());
+            }
             Ok(warning.map(|warning| format!("{on_name}: {warning}")))
         }
         NodeAnswer::Refused(refusal) => Err(refusal.into()),
@@ -205,11 +246,44 @@ async fn examine(
 }
 
 /// Takes a replica out, whatever its role.
-pub(super) async fn remove(node: &Arc<Node>, volume: &str, on: &str) -> Result<Done, Refusal> {
+pub(super) async fn remove(
+    node: &Arc<Node>,
+    volume: &str,
+    on_name: &str,
+    terms: Terms,
+) -> Result<Done, Refusal> {
     let state = node.state();
-    let on = find_node(&state, on)?;
+    let on = find_node(&state, on_name)?;
     let record = find(&state, volume)?;
+    if record.replica(on).is_some() {
+        check_removable(&state, record, on)?;
+        giving_up::check_equal(node, &[record], on_name, terms).await?;
+        if terms.dry_run {
+            return Ok(dry_run(node, record, plan(node, &state, record, on).await?));
+        }
+    }
     remove_from(node, &state, record, on).await
+}
+
+/// What [`remove_from`] would do.
+pub(super) async fn plan(
+    node: &Arc<Node>,
+    state: &ClusterState,
+    record: &VolumeRecord,
+    on: NodeId,
+) -> Result<String, Refusal> {
+    let (primary, successor) = check_removable(state, record, on)?;
+    let left = record.replicas.iter().filter(|r| r.node != on).map(|r| node_name(state, r.node));
+    let left = left.collect::<Vec<_>>().join(", ");
+    let mut text = giving_up::describe(node, record).await;
+    if primary.node == on {
+        text += &format!(" would move to {}, and", node_name(state, successor.node));
+    }
+    Ok(format!("{text} would lose its copy on {}; left: {left}", node_name(state, on)))
+}
+
+fn dry_run(node: &Arc<Node>, record: &VolumeRecord, text: String) -> Done {
+    Done { size: Some(record.geometry.size()), ..done(node, record.id, text) }
 }
 
 /// As [`remove`], for whoever has looked the names up.
@@ -252,7 +326,8 @@ pub(super) async fn remove_from(
         // Another change may have come first.
         return Ok(done(node, id, format!("volume {name} still has a replica on {on_name}")).going());
     }
-    let text = format!("volume {name} has no replica on {on_name} any more");
+    let late = giving_up::wait_gone(node, id, &[on]).await;
+    let text = format!("volume {name} has no replica on {on_name} any more{late}");
     node.events.record(Some(name), NewEvent::new("replica_removed", text.clone()));
     Ok(done(node, id, text))
 }
@@ -334,9 +409,39 @@ fn successor(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Optio
     successors(state, record, than).first().copied()
 }
 
+/// Makes the replica on this node anew.
+pub(super) async fn recreate(
+    node: &Arc<Node>,
+    name: &str,
+    discard: bool,
+    compare: bool,
+    discard_differing: bool,
+) -> Result<Done, Refusal> {
+    let old_copy = match (discard, compare) {
+        (true, true) => return Err(RefusalKind::Invalid.with("a copy is given up or compared, not both")),
+        (true, false) => OldCopy::Discarded,
+        (false, true) => OldCopy::Compared,
+        (false, false) => OldCopy::Lost,
+    };
+    let state = node.state();
+    let record = find(&state, name)?;
+    if compare && record.replica(node.config.id).is_some() {
+        let terms = Terms { lost: false, discard_differing, dry_run: false };
+        giving_up::check_equal(node, &[record], &node.config.name, terms).await?;
+    }
+    node.recreate(record.id, old_copy).await?;
+    let what = match old_copy {
+        OldCopy::Compared => "is compared in full with the primary's; the resync copies what differs",
+        OldCopy::Discarded | OldCopy::Lost => "is recreated; the resync copies everything to it",
+    };
+    let text = format!("the replica of {name} on {} {what}", node.config.name);
+    node.events.record(Some(name), NewEvent::new("recreated", text.clone()));
+    Ok(done(node, record.id, text))
+}
+
 /// Deletes a volume that no client uses. Its nodes remove the files of their replicas. `lost`: its primary never comes
 /// back, and cannot say who uses it.
-pub(super) async fn delete(node: &Arc<Node>, name: &str, lost: bool) -> Result<Done, Refusal> {
+pub(super) async fn delete(node: &Arc<Node>, name: &str, lost: bool, is_dry: bool) -> Result<Done, Refusal> {
     let state = node.state();
     let record = find(&state, name)?;
     let mut users: Vec<String> = record.holder().map(str::to_owned).into_iter().collect();
@@ -368,12 +473,18 @@ pub(super) async fn delete(node: &Arc<Node>, name: &str, lost: bool) -> Result<D
             users.join(", ")
         )));
     }
+    let nodes: Vec<NodeId> = record.replicas.iter().map(|r| r.node).collect();
+    if is_dry {
+        let on: Vec<String> = nodes.iter().map(|id| node_name(&state, *id)).collect();
+        let text = giving_up::describe(node, record).await;
+        return Ok(dry_run(node, record, format!("{text} would be deleted on {}", on.join(", "))));
+    }
     let answers = gather::status(node).await;
     let away = record.replicas.iter().map(|r| node_name(&state, r.node));
     let away: Vec<String> =
         away.filter(|name| answers.nodes.iter().any(|n| n.name == *name && !n.reachable)).collect();
     submit(node, ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch }).await?;
-    let mut text = format!("volume {name} is deleted");
+    let mut text = format!("volume {name} is deleted{}", giving_up::wait_gone(node, record.id, &nodes).await);
     if !away.is_empty() {
         text +=
             &format!("; its files stay on {}, which did not answer: remove them by hand", away.join(", "));

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use blkrepl_engine::control::service::ServiceOp;
+use blkrepl_engine::control::service::{Service, ServiceOp};
 use blkrepl_engine::control::{ClusterOp, ClusterState, Level};
 use blkrepl_engine::types::NodeId;
 
@@ -13,6 +13,7 @@ use crate::admin::{Done, Refusal, RefusalKind};
 use crate::config::check_name;
 use crate::node::daemon::Node;
 use crate::node::services::has_lease;
+use crate::node::status::node_name;
 
 /// The services, unless this node is cut off: then what it knows of them is wrong.
 pub(super) async fn list(node: &Node) -> Result<Vec<ServiceView>, Refusal> {
@@ -83,6 +84,37 @@ pub(super) async fn pass_on(node: &Node, old: &str, new: &str) -> Result<(), Ref
     Ok(())
 }
 
+/// After a volume's primary has changed, says what that means to a service that uses the volume. `blkrepl move db` is
+/// easily typed for `blkrepl service move db`.
+pub(super) fn remark(state: &ClusterState, mut done: Done) -> Done {
+    let Some(volume) = done.volume.as_ref() else { return done };
+    let uses = |service: &Service| service.spec.volumes.iter().any(|used| used.name == *volume);
+    for (name, _, run) in state.services.runs().filter(|(_, service, _)| uses(service)) {
+        let on = node_name(state, run.node);
+        done.text += &match &done.primary {
+            Some(primary) if *primary == on => continue,
+            Some(primary) => format!(
+                ". Service {name} stays on {on}, and reaches the volume over the network; `blkrepl service move {name} \
+                 --to {primary}` moves the service"
+            ),
+            None => format!(". Service {name} on {on} uses the volume, and waits for it"),
+        };
+    }
+    done
+}
+
+/// What [`move_off`] would do, a line for each service. Fails if no other node may run one of them.
+pub(super) fn plan_move_off(state: &ClusterState, from: NodeId) -> Result<Vec<String>, Refusal> {
+    let may_go =
+        |name: &str| state.hosts_of_group(name).iter().any(|to| *to != from && state.does_full_part(*to));
+    let names = state.services.runs_on(from).map(|(name, ..)| name.as_str());
+    let (going, stuck): (Vec<_>, Vec<_>) = names.partition(|name| may_go(name));
+    if !stuck.is_empty() {
+        return Err(no_taker(&stuck, &state.node_label(from)));
+    }
+    Ok(going.iter().map(|name| format!("service {name} would move to another node")).collect())
+}
+
 /// One step of moving the services off a node. `None` when it runs none.
 pub(super) async fn move_off(node: &Arc<Node>, from: NodeId) -> Result<Option<Done>, Refusal> {
     let state = node.state();
@@ -130,9 +162,13 @@ pub(super) async fn move_off(node: &Arc<Node>, from: NodeId) -> Result<Option<Do
             on_its_way.map(|(name, _)| Done::of_cluster(format!("service {name} starts elsewhere")).going())
         );
     }
-    Err(RefusalKind::InUse.with(format!(
+    Err(no_taker(&stuck, &label))
+}
+
+fn no_taker(stuck: &[&str], label: &str) -> Refusal {
+    RefusalKind::InUse.with(format!(
         "no other node can take over {} from {label}. See `blkrepl service show`, move or stop what is left, and \
          repeat the command",
         stuck.join(", ")
-    )))
+    ))
 }

@@ -51,6 +51,24 @@ fn get(hosts: &Hosts<'_>, host: u8, path: &str) -> Result<String> {
 }
 
 #[test]
+fn commands_on_volumes_and_nodes_mind_the_services() {
+    with_calm_hosts("services_minded", |hosts| {
+        hosts.create("db", "volume = 'vol0'\nmap = false\nstart = 'exec:true'\n")?.ok()?;
+        hosts.must("create pinned --start exec:true --nodes n1")?;
+        hosts.must("move db --to n1")?;
+        hosts.wait_on("pinned", "n1")?;
+        refused(&hosts.cluster.cli("n3", &["node", "remove", "n1"])?, &["take over pinned"])?;
+        let volumes = hosts.cluster.status_of("n3")?.volumes;
+        ensure!(volumes.iter().all(|volume| volume.replicas.len() == 2), "copies are gone: {volumes:?}");
+        let moved = hosts.cluster.cli("n3", &["move", "vol0", "--to", "n2"])?.ok()?.stdout;
+        ensure!(moved.contains("db stays on n1") && moved.contains("service move db --to n2"), "{moved}");
+        let back = hosts.cluster.cli("n3", &["move", "vol0", "--to", "n1"])?.ok()?.stdout;
+        ensure!(!back.contains("Service"), "{back}");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_group_moves_in_order_and_never_back() {
     with_calm_hosts("services_group", |hosts| {
         hosts.create("db", NOTING)?.ok()?;

@@ -1,0 +1,25 @@
+//! A command names the epoch of the volume that it has judged. A replica that joins meanwhile makes a new epoch, as
+//! happens right after a creation, and the cluster refuses the command. That is no reason to trouble an operator.
+
+use crate::admin::{Done, Refusal, RefusalKind};
+use crate::node::daemon::Node;
+
+/// Changes come in bursts of a few.
+const TRIES: usize = 8;
+
+/// Carries a command out, and again, judging anew, as long as it fails while its volume changes.
+pub(super) async fn while_overtaken<F: Future<Output = Result<Done, Refusal>>>(
+    node: &Node,
+    volume: &str,
+    command: impl Fn() -> F,
+) -> Result<Done, Refusal> {
+    let standing = || node.state().volume_by_name(volume).map(|record| (record.id, record.epoch));
+    for _ in 1..TRIES {
+        let (before, result) = (standing(), command().await);
+        let has_changed = before.zip(standing()).is_some_and(|(old, new)| old.0 == new.0 && old.1 != new.1);
+        if !(has_changed && result.as_ref().is_err_and(|refusal| refusal.kind == RefusalKind::Failed)) {
+            return result;
+        }
+    }
+    command().await
+}

@@ -1,0 +1,92 @@
+//! Commands that give up a copy of a volume: they judge first, tell what they would do, and are done when they end.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use anyhow::{Result, ensure};
+use blkrepl_tests::fleet::{Fleet, VOLUME, volumes, with_fleet};
+use blkrepl_tests::neighbours::NEIGHBOURS;
+use blkrepl_tests::proc::{Finished, refused};
+
+fn ask(fleet: &Fleet, line: &str) -> Result<Finished> {
+    fleet.ask("wit3", &line.split(' ').collect::<Vec<_>>())
+}
+
+fn copies_on(fleet: &Fleet, node: &str) -> usize {
+    volumes().filter(|(name, _)| fleet.home(node).join(format!("{name}.data")).exists()).count()
+}
+
+#[test]
+fn while_copies_differ_none_is_given_up_without_a_flag() {
+    with_fleet("differing_copies", |fleet| {
+        fleet.found_three()?;
+        fleet.join("db4", "db1", &[])?;
+        let wrong = File::options().write(true).open(fleet.home("db1").join(format!("{VOLUME}.data")))?;
+        wrong.write_all_at(&[0xbd; 8192], 0)?;
+        wrong.sync_all()?;
+        ensure!(ask(fleet, &format!("volume verify {VOLUME}"))?.code() == 1, "no difference is found");
+        let remove = format!("volume remove-replica {VOLUME} --on db2");
+        for line in ["node replace db2 --by db4", "node remove db2", "node remove db2 --dry-run", &remove] {
+            refused(&ask(fleet, line)?, &[VOLUME, "8 KiB different", "--discard-differing"])?;
+        }
+        ensure!(
+            (copies_on(fleet, "db2"), copies_on(fleet, "db4")) == (3, 0),
+            "a refused command did its work"
+        );
+
+        refused(&fleet.ask("db2", &["volume", "recreate", VOLUME, "--compare"])?, &["--discard-differing"])?;
+        refused(&ask(fleet, &format!("volume add-replica {VOLUME} --on db4"))?, &["--copy-differing"])?;
+
+        ask(fleet, &format!("volume remove-replica {} --on db2", NEIGHBOURS[1].0))?.ok()?;
+        ask(fleet, "node replace db2 --by db4 --discard-differing")?.ok()?;
+        ensure!(copies_on(fleet, "db4") == 2, "db4 has {} copies", copies_on(fleet, "db4"));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_dry_run_tells_the_whole_plan_and_changes_nothing() {
+    with_fleet("dry_runs", |fleet| {
+        fleet.found_three()?;
+        let epochs = |fleet: &Fleet| -> Result<Vec<u64>> {
+            Ok(fleet.status("wit3")?.volumes.iter().map(|volume| volume.epoch).collect())
+        };
+        let (before, moved) = (epochs(fleet)?, NEIGHBOURS[0].0);
+        let plan = ask(fleet, "node remove db2 --dry-run")?.ok()?.stdout;
+        let line =
+            plan.lines().find(|line| line.starts_with(&format!("volume {moved} ("))).unwrap_or_default();
+        ensure!(
+            line.contains("last written 2") && line.contains("would move to db1, and would lose"),
+            "{plan}"
+        );
+        ensure!(plan.matches("left: db1").count() == 3 && plan.contains("db2 would leave"), "{plan}");
+        let plan = ask(fleet, &format!("volume delete {VOLUME} --dry-run"))?.ok()?.stdout;
+        ensure!(plan.contains("MiB, empty) would be deleted on db1, db2"), "{plan}");
+        ask(fleet, &format!("volume remove-replica {VOLUME} --on db1 --dry-run"))?.ok()?;
+        ensure!(epochs(fleet)? == before && copies_on(fleet, "db2") == 3, "a dry run has changed something");
+        Ok(())
+    });
+}
+
+#[test]
+fn what_was_given_up_can_be_made_again_at_once() {
+    with_fleet("made_again", |fleet| {
+        fleet.found_three()?;
+        for _ in 0..5 {
+            // What follows a creation meets the epoch in which the second replica joins.
+            let (create, delete) = ("volume create x --size 1MiB", "volume delete x");
+            for line in [create, delete, create, "volume set x --peer-timeout 5000", delete] {
+                ask(fleet, line)?.ok()?;
+            }
+            ask(fleet, create)?.ok()?;
+            for _ in 0..2 {
+                ask(fleet, "volume add-replica x --on db2")?.ok()?;
+                ask(fleet, "volume remove-replica x --on db2")?.ok()?;
+                ensure!(!fleet.home("db2").join("x.data").exists(), "the removed replica is still there");
+            }
+            ask(fleet, delete)?.ok()?;
+            ensure!(!fleet.home("db1").join("x.data").exists(), "the deleted volume is still there");
+        }
+        Ok(())
+    });
+}
