@@ -41,7 +41,7 @@ use crate::admin::events::NewEvent;
 
 use crate::admin::security::ClientView;
 use crate::admin::server::{AdminApi, ReplyFuture, to_reply};
-use crate::admin::{Done, Refusal, RefusalBody, RefusalKind, Request, SharingWord};
+use crate::admin::{Done, Refusal, RefusalBody, RefusalKind, Reply, Request, SharingWord};
 use crate::node::daemon::{Node, Opening};
 use crate::node::notices::requests as notify;
 use crate::node::status::{OwnReplicas, node_name};
@@ -212,15 +212,9 @@ impl AdminApi for Ops {
                 Request::PatientStatus { wait_ms } => {
                     return to_reply(&patient_status(&node, Duration::from_millis(wait_ms)).await);
                 }
-                Request::Services {} => match services::list(&node).await {
-                    Ok(all) => return to_reply(&all),
-                    Err(refusal) => Err(refusal),
-                },
+                Request::Services {} => return reply(services::list(&node).await),
                 Request::Why { volume, node: only } => {
-                    match why::why(&node, &volume, only.as_deref()).await {
-                        Ok(view) => return to_reply(&view),
-                        Err(refusal) => Err(refusal),
-                    }
+                    return reply(why::why(&node, &volume, only.as_deref()).await);
                 }
                 Request::Doctor {} => return to_reply(&doctor::survey(&node).await),
                 Request::Service { name, action } => services::change(&node, &name, action).await,
@@ -229,10 +223,7 @@ impl AdminApi for Ops {
                 Request::NotifyOff {} => notify::off(&node).await,
                 Request::NotifyTest {} => notify::test(&node).await,
                 Request::Events { .. } => Err("events are answered by the admin server".into()),
-                Request::Log { levels, for_s } => match log::levels(levels.as_deref(), for_s) {
-                    Ok(view) => return to_reply(&view),
-                    Err(refusal) => Err(refusal),
-                },
+                Request::Log { levels, for_s } => return reply(log::levels(levels.as_deref(), for_s)),
                 Request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite } => {
                     let (name, replicas, overwrite) = (&volume, &replicas, &overwrite);
                     let wanted = create::Wanted { name, size, replicas, durability, overwrite };
@@ -249,16 +240,13 @@ impl AdminApi for Ops {
                     while_overtaken(&node, &volume, set).await
                 }
                 Request::Secure {} => security::secure(&node).await,
-                Request::ClientAdd(new) => match security::add_client(&node, new).await {
-                    Ok(files) => return to_reply(&files),
-                    Err(refusal) => Err(refusal),
-                },
+                Request::ClientAdd(new) => return reply(security::add_client(&node, new).await),
                 Request::Clients {} => return to_reply(&ClientView::all(&node.state())),
                 Request::ClientRemove { client } => security::remove_client(&node, client).await,
                 Request::VolumeResize { volume, size } => resize::resize(&node, &volume, size).await,
-                Request::Verify(wanted) => return verify::reply(verify::begin(&node, wanted).await),
-                Request::VerifyStop { volume } => return verify::reply(verify::stop(&node, &volume).await),
-                Request::VerifyShow { volume } => return verify::reply(verify::show(&node, &volume).await),
+                Request::Verify(wanted) => return reply(verify::begin(&node, wanted).await),
+                Request::VerifyStop { volume } => return reply(verify::stop(&node, &volume).await),
+                Request::VerifyShow { volume } => return reply(verify::show(&node, &volume).await),
                 Request::VolumeRename { volume, to } => rename::rename(&node, &volume, &to).await,
                 Request::VolumeRecreate { volume, discard_data, compare, discard_differing } => {
                     replicas::recreate(&node, &volume, discard_data, compare, discard_differing).await
@@ -271,10 +259,7 @@ impl AdminApi for Ops {
                 Request::Detach { volume, client } => clients::detach(&node, &volume, &client).await,
                 Request::SetLease { ms } => set_lease(&node, ms).await,
                 Request::NodeAdd { node: name, witness, valid_s } => {
-                    match nodes::add(&node, &name, witness, valid_s).await {
-                        Ok(invited) => return to_reply(&invited),
-                        Err(reason) => Err(reason),
-                    }
+                    return reply(nodes::add(&node, &name, witness, valid_s).await);
                 }
                 Request::NodeRemove { node: name, lost, discard_differing, dry_run } => {
                     nodes::remove(&node, &name, Terms { lost, discard_differing, dry_run }).await
@@ -298,12 +283,13 @@ impl AdminApi for Ops {
                     while_overtaken(&node, &volume, || replicas::delete(&node, &volume, lost, dry_run)).await
                 }
             };
-            match result {
-                Ok(done) => to_reply(&done),
-                Err(refusal) => refusal.into(),
-            }
+            reply(result)
         })
     }
+}
+
+fn reply(result: Result<impl Serialize, Refusal>) -> Reply {
+    result.map_or_else(Reply::from, |value| to_reply(&value))
 }
 
 /// After a creation, the volume is opened to several client hosts if that is asked for.

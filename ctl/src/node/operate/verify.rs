@@ -18,9 +18,8 @@ use tokio::task::JoinSet;
 
 use super::{NodeAnswer, NodeCall, call, find, find_node, move_to};
 use crate::admin::events::NewEvent;
-use crate::admin::server::to_reply;
 use crate::admin::verify::{Run, RunState, VerifyView, Wanted};
-use crate::admin::{Refusal, RefusalKind, Reply};
+use crate::admin::{Refusal, RefusalKind};
 use crate::node::daemon::Node;
 use crate::node::status::node_name;
 use crate::node::verify::allocation::Allocation;
@@ -66,11 +65,6 @@ impl Answer {
             Self::Allocation(_) => None,
         }
     }
-}
-
-/// The answer to a request.
-pub(super) fn reply(result: Result<VerifyView, Refusal>) -> Reply {
-    result.map_or_else(Reply::from, |view| to_reply(&view))
 }
 
 /// Begins a run or goes on with one, and does not wait for it.
