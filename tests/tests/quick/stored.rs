@@ -79,9 +79,13 @@ fn check_later_features(cluster: &Cluster, answers: &Value) -> Result<()> {
         let words: Vec<&str> = line.split(' ').chain(["--json"]).collect();
         let now: Value = serde_json::from_str(&cluster.cli("n1", &words)?.ok()?.stdout)?;
         for place in places {
-            let before = answers[line].pointer(place);
+            let (before, mut found) = (answers[line].pointer(place), now.pointer(place).cloned());
+            // A later release may add fields.
+            if let (Some(Value::Object(before)), Some(Value::Object(found))) = (before, &mut found) {
+                found.retain(|field, _| before.contains_key(field));
+            }
             ensure!(
-                before.is_some() && before == now.pointer(place),
+                before.is_some() && before == found.as_ref(),
                 "{line}, {place}: {} is {now}",
                 answers[line]
             );
