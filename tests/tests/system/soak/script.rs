@@ -153,8 +153,11 @@ fn life_of_a_service(operator: &mut Operator<'_>) -> Result<()> {
 fn clients_and_notices(operator: &mut Operator<'_>) -> Result<()> {
     let (VolumeStatus { name, .. }, ..) = volume(operator)?;
     let dir = operator.fleet.home("client");
-    let add = format!("client add web --replace --volume {name} --dir {}", dir.display());
-    for line in [&add, "client list", "secure", "notify set --command true", "notify show", "notify off"] {
+    // If the answer is lost, nothing is written there.
+    fs::create_dir_all(&dir)?;
+    let add = format!("client add web --volume {name} --dir {}", dir.display());
+    operator.must(&add, Lasting(&|s| is(s, &name, |v| !v.more["allow"]["web"].is_null())))?;
+    for line in ["client list", "secure", "notify set --command true", "notify show", "notify off"] {
         operator.must(line, Unseen)?;
     }
     operator.must("client remove web", Lasting(&|s| is(s, &name, |v| v.more["allow"]["web"].is_null())))?;
