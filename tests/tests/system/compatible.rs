@@ -330,6 +330,16 @@ const ASKED_OF_SECOND: [&str; 11] = [
     "node undrain n3",
 ];
 
+/// Has n1 turn a token away. The series of refusals appears with the first one, which may come by chance at a start.
+fn be_refused(cluster: &Cluster) -> Result<()> {
+    let token = cluster.cli("n1", &["node", "add", "late"])?.ok()?.stdout;
+    cluster.cli("n1", &["node", "add", "late"])?.ok()?;
+    let dir = cluster.dir().join("late");
+    let mut join = Command::new(blkrepl()?);
+    join.args(["join", token.trim(), "--listen", "127.0.0.1", "--dir"]).arg(&dir);
+    proc::refused(&proc::run(join.arg("--config").arg(dir.join("node.toml")), COMMAND_LIMIT)?, &["used up"])
+}
+
 /// The answers to those, and to HTTP; and each series of the metrics, by its name and the names of its labels.
 fn answers_of_second(cluster: &Cluster, http: &str) -> Result<(Value, BTreeSet<String>)> {
     let get = |path: &str| -> Result<String> {
@@ -349,6 +359,7 @@ fn answers_of_second(cluster: &Cluster, http: &str) -> Result<(Value, BTreeSet<S
         ensure!(!answer["error"].is_object(), "{asked}: {answer}");
         answers.insert(asked.into(), answer);
     }
+    be_refused(cluster)?;
     let mut named = BTreeSet::new();
     for path in ["/", "/services", "/services/job", "/services/job/here", "/services/none", "/metrics"] {
         let answer = get(path)?;
@@ -377,6 +388,7 @@ fn what_monitors_read_of_the_second_release_is_still_there() {
         fs::write(config, text)?;
         cluster.start_all()?;
         let (before, named) = answers_of_second(cluster, &http)?;
+        ensure!(named.contains("blkrepl_refusals_total{node=,reason=}"), "no refusal is counted: {named:#?}");
         ensure!(named.len() > 40, "the metrics are not read: {named:#?}");
         cluster.stop()?;
         NODES.iter().for_each(|node| cluster.install(node, None));
