@@ -100,7 +100,7 @@ fn namespace(process: &Path) -> Option<PathBuf> {
 }
 
 /// The mount that a path is on: the innermost, and of those in one place the newest.
-pub(super) fn at<'a>(table: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+pub fn at<'a>(table: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     table.iter().filter(|mount| path.starts_with(&mount.at)).max_by_key(|mount| mount.at.components().count())
 }
 

@@ -23,7 +23,7 @@ pub fn user_of(path: &Path) -> Option<String> {
 }
 
 /// The same file, or nodes of the same disk.
-fn is_same(one: &Metadata, other: &Metadata) -> bool {
+pub(super) fn is_same(one: &Metadata, other: &Metadata) -> bool {
     match [one, other].map(|found| found.file_type().is_block_device()) {
         [true, true] => one.rdev() == other.rdev(),
         _ => (one.dev(), one.ino()) == (other.dev(), other.ino()),
@@ -35,8 +35,7 @@ fn opener(path: &Path, found: &Metadata) -> Option<String> {
     let number = format!("{}:{}", rustix::fs::major(found.dev()), rustix::fs::minor(found.dev()));
     let own = mounts::own();
     // A btrfs has another number than its files.
-    let around = own.iter().filter(|mount| path.starts_with(&mount.at));
-    let around = around.max_by_key(|mount| mount.at.components().count());
+    let around = mounts::at(&own, path);
     // A mount has another id in each namespace, and a node in its sandbox has a namespace of its own.
     let shows =
         |mount: &&mounts::Mount| mount.number == number || around.is_some_and(|a| a.number == mount.number);

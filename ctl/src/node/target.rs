@@ -3,7 +3,7 @@
 //!
 //! Changes nothing. A disk may change hands after it was looked at, so it is looked at again when its replica is made.
 
-use std::fs::{self, File, Metadata, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -168,12 +168,8 @@ pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, String> {
 
 /// Two paths lead to the same file or device, or would.
 pub(super) fn is_same(a: &Path, b: &Path) -> bool {
-    let key = |found: Metadata| {
-        let is_device = found.file_type().is_block_device();
-        if is_device { (true, found.rdev(), 0) } else { (false, found.dev(), found.ino()) }
-    };
     match (fs::metadata(a), fs::metadata(b)) {
-        (Ok(a), Ok(b)) => key(a) == key(b),
+        (Ok(a), Ok(b)) => file_users::is_same(&a, &b),
         _ => a == b,
     }
 }
