@@ -141,8 +141,8 @@ pub fn token_in(file: Option<&Path>) -> anyhow::Result<Token> {
     text.parse().map_err(|why| anyhow::anyhow!("{name}: {why}"))
 }
 
-/// Lets a `join` be corrected: takes back the config of an earlier one for this name, if nobody has edited it and its
-/// node has never run. With the same token the store stays, since the cluster may know it.
+/// Lets a `join` be corrected: takes back the config of an earlier one for this name, if it is unedited and its node
+/// has never run. With the same token the store stays, since the cluster may know it.
 fn take_back(token: &Token, site: &Site<'_>) -> anyhow::Result<()> {
     let Ok(old) = config::load(site.config) else { return Ok(()) };
     let found = std::fs::read(site.config)?;

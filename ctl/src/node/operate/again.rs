@@ -7,7 +7,7 @@ use crate::node::daemon::Node;
 /// Changes come in bursts of a few.
 const TRIES: usize = 8;
 
-/// Carries a command out, and again, judging anew, as long as it fails while its volume changes.
+/// Runs a command, and repeats it with its checks as long as it fails while the volume's epoch changes.
 pub(super) async fn while_overtaken<F: Future<Output = Result<Done, Refusal>>>(
     node: &Node,
     volume: &str,

@@ -409,7 +409,7 @@ fn successor(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Optio
     successors(state, record, than).first().copied()
 }
 
-/// Makes the replica on this node anew.
+/// Recreates the replica on this node.
 pub(super) async fn recreate(
     node: &Arc<Node>,
     name: &str,

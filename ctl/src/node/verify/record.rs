@@ -177,7 +177,7 @@ mod tests {
         let running = Run { by_majority: true, done_bytes: 7, ..Run::new(Some("n2".into()), 9, 100) };
         assert_eq!(next(Some(&running), &named, 3), Err(RefusalKind::InUse));
         let stopped = Run { state: RunState::Stopped, repair_from: Some("n1".into()), ..running };
-        assert_eq!(next(Some(&stopped), &repair, 3), Ok(Some((true, 7))), "whoever is primary");
+        assert_eq!(next(Some(&stopped), &repair, 3), Ok(Some((true, 7))), "also under another primary");
         assert_eq!(next(Some(&stopped), &named, 3), Ok(Some((false, 0))));
     }
 
