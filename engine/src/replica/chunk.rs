@@ -230,8 +230,12 @@ impl Replica {
                  over, mend the disk and restart the node, it will be resynced"
             ));
         }
-        (target.paused_until, target.unreadable) = (until, true);
         let blocks = target.chunks[&id].blocks;
+        (target.paused_until, target.unreadable) = (until, Some(blocks));
+        if blocks.count > 1 {
+            // The next round brings the good ones among them.
+            target.one_by_one = blocks;
+        }
         let (first, last) = (blocks.start.0, blocks.end() - 1);
         let reason =
             format!("its resync waits: blocks {first} to {last} can't be read at the source ({kind})");

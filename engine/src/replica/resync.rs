@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use crate::mutation::{Mutation, mutated};
 use crate::types::{
     BlockRange, ConfigView, Epoch, Incarnation, Member, Nanos, NodeId, RegionIndex, Reign, ReplicaSlot,
-    ResyncProgress, SuperblockTrust,
+    ResyncProgress, ResyncWait, SuperblockTrust,
 };
 use crate::wire::{BaseContent, PeerMsg, PeerReport, RunsKind, WriteSeq};
 
@@ -84,8 +84,8 @@ pub(super) struct Target {
     pub(super) cursor: u64,
     /// How often the cursor has come round to a block that was left behind.
     pub(super) rounds: u32,
-    /// A block that it lacks could not be read here.
-    pub(super) unreadable: bool,
+    /// The last blocks that it lacked and that could not be read here.
+    pub(super) unreadable: Option<BlockRange>,
     pub(super) chunks: BTreeMap<ChunkId, Chunk>,
     /// When the last one began, and how many requests of clients were answered by then.
     pub(super) chunk_begun: (Nanos, u64),
@@ -101,7 +101,7 @@ pub(super) struct Target {
     joins_after: WriteSeq,
     /// It gets no live writes until it has answered those under way; then it enters the ack set.
     pub(super) catching_up: bool,
-    /// What was to be one chunk and kept a client waiting.
+    /// What was to be one chunk and kept a client waiting, or could not be read.
     pub(super) one_by_one: BlockRange,
     /// How often it was taken out of the ack set again because clients waited for it.
     pub(super) let_go: u32,
@@ -144,7 +144,7 @@ impl Target {
     /// What it still lacks shrinks only if clients wait for it. A block that can't be read is no reason for that:
     /// waiting does not bring it.
     fn must_be_waited_for(&self) -> bool {
-        self.rounds >= ROUNDS_MAX && !self.unreadable && !self.member
+        self.rounds >= ROUNDS_MAX && self.unreadable.is_none() && !self.member
     }
 
     fn copies(&self) -> bool {
@@ -297,6 +297,12 @@ impl Replica {
                 return self.event(Event::Refused { node, reason });
             }
         };
+        // The bitmap of an added replica names blocks that were never written. Copied as they come, the zeroes
+        // between the others would take space there.
+        let slot = self.peers[&node].slot;
+        if report.base == BaseContent::Zero && self.dirty_bytes(node) == self.geometry.size() {
+            self.suspects.suspect_all(slot);
+        }
         self.add_target(node, false, everything, TargetPhase::Preparing);
         if let Some(target) = self.primary.as_mut().and_then(|p| p.targets.get_mut(&node)) {
             target.resumed = resumed;
@@ -342,7 +348,7 @@ impl Replica {
             compare,
             cursor: 0,
             rounds: 0,
-            unreadable: false,
+            unreadable: None,
             chunks: BTreeMap::new(),
             chunk_begun: (self.now, self.primary.as_ref().map_or(0, |primary| primary.budget.served())),
             requests: BTreeMap::new(),
@@ -393,6 +399,18 @@ impl Replica {
         }
         let bytes = count * u64::from(self.geometry.block_size());
         self.event(Event::Discarding { node, bytes });
+    }
+
+    /// What a resync that has begun cannot get past.
+    pub(super) fn obstacle(&self, target: &Target) -> Option<ResyncWait> {
+        let (blocks, bitmap) = (target.unreadable?, self.store.dirty(target.slot)?);
+        let block = bitmap.next_set(blocks.start.0).filter(|block| *block < blocks.end())?;
+        let size = u64::from(self.geometry.block_size());
+        let (len, offset) = ((blocks.end() - block) * size, block * size);
+        let reason = format!(
+            "the primary cannot read {len} bytes at offset {offset} of the volume; a client's write there mends them"
+        );
+        Some(ResyncWait { reason, seconds_left: None })
     }
 
     pub(super) fn dirty_bytes(&self, node: NodeId) -> u64 {

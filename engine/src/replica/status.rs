@@ -119,7 +119,7 @@ impl Replica {
             resync_waits: if target.is_none() && state == ReplicaState::Resyncing {
                 self.resync_wait(node)
             } else {
-                None
+                target.and_then(|target| self.obstacle(target))
             },
         }
     }

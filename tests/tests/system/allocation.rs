@@ -1,6 +1,7 @@
 //! Holes and space: what clients give up takes no space on either replica, what they are told of it is true,
 //! also after a resync and at the next primary, and they see what a missing replica lacks.
 
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -8,7 +9,8 @@ use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::proc::{missing, run_ok};
 use blkrepl_tests::report::{measured, skipped};
-use blkrepl_tests::{ClusterOptions, with_cluster};
+use blkrepl_tests::verify::connect_any;
+use blkrepl_tests::{ClusterOptions, files, with_cluster};
 
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 96 * MIB;
@@ -92,5 +94,25 @@ fn what_is_given_up_is_a_hole_on_both_replicas_after_a_resync_and_after_a_move()
         ensure!(after == before, "{after:?} at the new primary, {before:?} at the old one");
         cluster.wait_in_sync(SYNC_LIMIT)?;
         cluster.compare_replicas()
+    });
+}
+
+#[test]
+fn a_new_replica_of_a_thin_volume_is_thin() {
+    with_cluster("thin_replica", ClusterOptions::sized(SIZE), |cluster| {
+        cluster.create_volume("thin", SIZE, &["n1"])?;
+        let mut link = connect_any(&cluster.targets_of("thin")?, FAILOVER_LIMIT)?;
+        (0..SIZE).step_by(256 << 10).try_for_each(|at| link.write(at, &[7; 4096]))?;
+        link.flush()?;
+        drop(link);
+        // What is in the intent map is compared in any case.
+        cluster.stop_node("n1")?;
+        cluster.restart("n1")?;
+        connect_any(&cluster.targets_of("thin")?, FAILOVER_LIMIT)?;
+        cluster.cli("n1", &["volume", "add-replica", "thin", "--on", "n2"])?.ok()?;
+        let [old, new] = ["n1", "n2"].map(|node| cluster.dir().join(node).join("thin.data"));
+        let taken = new.metadata()?.blocks() * 512;
+        ensure!(taken < 4 * MIB, "1.5 MiB of data take {taken} bytes");
+        files::compare(&old, &new, SIZE)
     });
 }

@@ -87,7 +87,8 @@ impl Replica {
         detail.extend(lacks.filter(|lacks| *lacks > 0).map(|lacks| format!("lacks {}", bytes(lacks))));
         if let Some(resync) = view.resync {
             detail.push(format!("{}/s", bytes(resync.bytes_per_s)));
-        } else if let Some(waits) = &view.resync_waits {
+        }
+        if let Some(waits) = &view.resync_waits {
             let left = waits.seconds_left.map_or_else(String::new, |left| format!(" {}", span(left)));
             detail.push(format!("resync waits{left}: {}", waits.reason));
         }

@@ -185,7 +185,8 @@ fn after_loss(record: &VolumeRecord, lost: &str) -> String {
 fn how_far(replica: &ReplicaView) -> String {
     if let Some(resync) = replica.resync {
         let percent = (resync.done_bytes * 100).checked_div(resync.total_bytes).unwrap_or(100).min(100);
-        let left = resync.eta_s.map_or_else(String::new, |s| format!(", {s} s left"));
+        let waits = replica.resync_waits.as_ref().map(|waits| format!(", waits: {}", waits.reason));
+        let left = waits.or(resync.eta_s.map(|s| format!(", {s} s left"))).unwrap_or_default();
         return format!(": {percent} % of {}{left}", size::bytes(resync.total_bytes));
     }
     match &replica.resync_waits {

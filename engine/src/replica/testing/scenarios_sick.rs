@@ -115,6 +115,24 @@ fn status_and_an_event_say_how_long_a_resync_waits_and_why() {
     world.converge();
 }
 
+#[test]
+fn a_resync_names_the_block_that_it_cannot_read_and_copies_those_beside_it() {
+    let mut world = two();
+    world.crash(node(2));
+    world.run(20);
+    for block in 0..8 {
+        world.write(node(1), block, false);
+    }
+    world.run(60);
+    world.nodes.get_mut(&node(1)).unwrap().disk.bad = vec![5];
+    world.start(node(2));
+    time_until(&mut world, |w| (0..8).all(|block| lacks(w, block) == (block == 5)));
+    let offset = format!("at offset {}", 5 * world.config.geometry.block_size());
+    time_until(&mut world, |w| waits(w).is_some_and(|wait| wait.reason.contains(&offset)));
+    world.write(node(1), 5, false);
+    time_until(&mut world, |w| is_member(w, 2));
+}
+
 /// A service manager starts it again each time.
 #[test]
 fn whoever_crashes_again_and_again_waits_for_some_seconds() {

@@ -225,10 +225,10 @@ impl Case {
         let seen = self.seen(volume, node);
         if let Some(why) = failure {
             format!("; it has failed: {why}")
-        } else if let Some(resync) = seen.and_then(|seen| seen.resync) {
-            format!("; its resync is at {} of {}", bytes(resync.done_bytes), bytes(resync.total_bytes))
         } else if let Some(waits) = seen.and_then(|seen| seen.resync_waits.as_ref()) {
             format!("; its resync waits: {}", waits.reason)
+        } else if let Some(resync) = seen.and_then(|seen| seen.resync) {
+            format!("; its resync is at {} of {}", bytes(resync.done_bytes), bytes(resync.total_bytes))
         } else if !self.answers.contains_key(&node) {
             "; it does not answer: start it, and a resync follows".into()
         } else if seen.is_some_and(|seen| !seen.connected) {
