@@ -187,15 +187,22 @@ impl Disk {
         good.then_some(((since, seq), &page[PAGE_HEADER_LEN..]))
     }
 
-    /// What the format says that this holds: the set bits, damaged pages, the highest number of a page.
-    fn expected(&self) -> (Vec<Run>, u32, u64) {
-        let (mut runs, mut damaged, mut seq_max) = (Runs::default(), 0, 0);
+    /// What the format says that this holds: the set bits; damaged pages, and those of them that are not reported; the
+    /// highest number of a page.
+    fn expected(&self) -> (Vec<Run>, [u32; 2], u64) {
+        let (mut runs, mut damaged, mut unreported, mut seq_max) = (Runs::default(), 0, 0, 0);
         let latest =
             (0..self.places()).filter_map(|place| self.valid(place)).map(|((since, _), _)| since).max();
         for group in 0..self.places() / (2 * PAGES_PER_GROUP) {
             let first = group * 2 * PAGES_PER_GROUP;
             let bytes = &self.bytes[first * META_PAGE_LEN..][..2 * META_GROUP_LEN];
             let unwritten = self.area != Area::Intent && bytes.iter().all(|byte| *byte == 0);
+            let first_slot: Option<Vec<u64>> =
+                (first..first + PAGES_PER_GROUP).map(|place| Some(self.valid(place)?.0.1)).collect();
+            let written_once = self.area != Area::Intent
+                && first_slot.is_some_and(|numbers| numbers.iter().max() == Some(&1))
+                && bytes[META_GROUP_LEN..].iter().all(|byte| *byte == 0);
+            unreported += u32::from(written_once) * PAGES_PER_GROUP as u32;
             for page in 0..PAGES_PER_GROUP {
                 let pair = [first, first + PAGES_PER_GROUP].map(|start| self.valid(start + page));
                 seq_max = pair.iter().flatten().fold(seq_max, |most, ((_, seq), _)| most.max(*seq));
@@ -214,7 +221,7 @@ impl Disk {
                 }
             }
         }
-        (runs.0, damaged, seq_max)
+        (runs.0, [damaged, unreported], seq_max)
     }
 }
 
@@ -257,11 +264,11 @@ pub fn metadata_pages(data: &[u8]) -> Verdict {
         let len = usize::from(input.u16());
         apply_record(&mut disk, place, kind % 5, input.take(len));
     }
-    let (expected, damaged, seq_max) = disk.expected();
+    let (expected, [damaged, unreported], seq_max) = disk.expected();
     let (mut bitmap, found) = disk.decode();
     let runs: Vec<Run> = bitmap.runs(0).collect();
     assert!(runs == expected, "other bits read set than the format says");
-    assert_eq!(found, damaged, "damaged pages");
+    assert_eq!(found, damaged - unreported, "damaged pages");
     assert_eq!(bitmap.count(), expected.iter().map(|run| run.count).sum::<u64>());
     assert_eq!(bitmap.unsaved_groups().count() > 0, damaged > 0);
     let written = disk.bytes.iter().any(|byte| *byte != 0);

@@ -151,7 +151,11 @@ impl PagedBitmap {
             self.short.insert(group);
         }
         self.groups[group as usize] = Group { bits, seq, slot_next, slots_bad: judged.slots_bad };
-        u32::try_from(damaged).expect("pages of a group")
+        // The first write of a group fills one slot, and the second may not have come before the replica was closed.
+        let is_half_made = self.area != Area::Intent
+            && (judged.seq, judged.slots_bad) == (1, 0b10)
+            && pair[META_GROUP_LEN..].iter().all(|byte| *byte == 0);
+        if is_half_made { 0 } else { u32::try_from(damaged).expect("pages of a group") }
     }
 
     fn judge(&self, group: u32, pair: &[u8]) -> Judged {

@@ -213,4 +213,18 @@ mod tests {
         assert_eq!(map.unsaved_groups().collect::<Vec<_>>(), [0, 1]);
         assert_eq!(map.unsaved_set_groups().count(), 0, "nobody has to wait for it");
     }
+
+    #[test]
+    fn the_bitmap_of_an_added_replica_is_not_damaged_after_its_first_write() {
+        let mut image = Image::fresh(blank(ReplicaSlot(1), geometry(100)), &[], true);
+        let mut file = File::new();
+        image.encode_all().for_each(|w| write(&mut file, w));
+        let mut map =
+            PagedBitmap::new_full(Area::Dirty(LATER), 100, image.superblock.volume, &image.layout());
+        map.clear_all();
+        write(&mut file, map.encode_group(0));
+        let found = read(&file, &[LATER]);
+        assert_eq!((found.damaged_pages, found.notes.len()), (0, 0));
+        assert_eq!(found.dirty[&LATER].count(), 100, "the other slot may have been lost");
+    }
 }

@@ -125,7 +125,11 @@ fn damage_is_counted_noted_and_unsaved() {
     let dirty = layout.area(Area::Dirty(OTHERS[1])).group_offset(1, 1);
     file.0.get_mut(&intent).unwrap()[512] ^= 1;
     file.0.remove(&dirty);
+    let half_made = file.read(&OTHERS).unwrap();
+    assert_eq!(half_made.damaged_pages, 1, "a group that was written only once looks like that");
+    file.0.insert(dirty, vec![1; 4096]);
     let read = file.read(&OTHERS).unwrap();
+    assert_eq!(half_made.dirty[&OTHERS[1]].count(), read.dirty[&OTHERS[1]].count());
     assert_eq!(read.damaged_pages, 9);
     assert_eq!(
         read.notes,
