@@ -54,8 +54,10 @@ pub enum Command {
     Serve(ConfigArg),
     /// Set up a node before its first start. With --listen it founds a cluster, otherwise its config file decides.
     Init(InitArgs),
-    /// Set up this machine as a new node of a cluster, with a token from `blkrepl node add`.
+    /// Set up this machine as a node of a cluster, with a token from `blkrepl node add` or `blkrepl node rejoin`.
     Join(JoinArgs),
+    /// Undo `init` or `join` on a stopped node that holds no data.
+    Uninit(UninitArgs),
     /// Run two data nodes and a witness on loopback until interrupted.
     Dev(DevArgs),
     /// Kill a primary under load and show that nothing is lost.
@@ -85,7 +87,7 @@ pub enum Command {
     #[command(subcommand)]
     Node(NodeCommand),
     /// Change a cluster without TLS over to it, also under load. Every node has to run.
-    Secure,
+    Secure(SecureArgs),
     /// Add, list and remove NBD clients that have a certificate.
     #[command(subcommand)]
     Client(ClientCommand),
@@ -140,6 +142,9 @@ pub struct InitArgs {
     /// Address or name at which other machines reach this one.
     #[arg(long, value_name = "ADDRESS")]
     pub listen: Option<String>,
+    /// Address or name at which they reach it instead, at the same ports, as behind NAT.
+    #[arg(long, value_name = "ADDRESS", requires = "listen")]
+    pub advertise: Option<String>,
     /// Name of the node [default: this machine's].
     #[arg(long, requires = "listen")]
     pub name: Option<String>,
@@ -154,15 +159,22 @@ pub struct InitArgs {
 /// `blkrepl join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// What `blkrepl node add` printed.
+    /// What `blkrepl node add` or `blkrepl node rejoin` printed.
     #[arg(required_unless_present = "token_file")]
     pub token: Option<Token>,
     /// Read the token from a file, or with `-` from standard input. Other users can see a command line.
     #[arg(long, value_name = "FILE", value_parser = path(), conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
-    /// Address or name at which other machines reach this one.
+    /// Address or name at which other machines reach this one. A node that rejoins with its config file needs none.
     #[arg(long, value_name = "ADDRESS")]
-    pub listen: String,
+    pub listen: Option<String>,
+    /// Address or name at which they reach it instead, at the same ports, as behind NAT.
+    #[arg(long, value_name = "ADDRESS", requires = "listen")]
+    pub advertise: Option<String>,
+    /// For a node that rejoins: compare each disk or file that has lost its metadata with its volume, and overwrite
+    /// what differs.
+    #[arg(long)]
+    pub compare: bool,
     /// The node's config file, which is written.
     #[arg(long, value_name = "FILE", value_parser = path(), default_value = map::CONFIG_DEFAULT)]
     pub config: PathBuf,
@@ -172,6 +184,31 @@ pub struct JoinArgs {
     /// Serve NBD clients of other machines also without TLS, whoever they are.
     #[arg(long)]
     pub insecure: bool,
+}
+
+/// `blkrepl uninit`.
+#[derive(Debug, Args)]
+pub struct UninitArgs {
+    /// The node's config file, which gets the ending .old.
+    #[arg(long, value_name = "FILE", value_parser = path(), default_value = map::CONFIG_DEFAULT)]
+    pub config: PathBuf,
+    /// Although the node belongs to a cluster with others, as far as it knows.
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// `blkrepl secure`.
+#[derive(Debug, Args)]
+pub struct SecureArgs {
+    /// Also serve only operators and `nbd.local_users` of a node's own machine without a certificate.
+    #[arg(long, conflicts_with = "rotate")]
+    pub local_users: bool,
+    /// Replace the authority of a cluster that has one.
+    #[arg(long)]
+    pub rotate: bool,
+    /// With --rotate: shut out the clients that still have a certificate of the old authority.
+    #[arg(long, requires = "rotate")]
+    pub force: bool,
 }
 
 /// Names a volume.
@@ -420,6 +457,12 @@ pub enum NodeCommand {
     List,
     /// Invite a new node, and print the token with which it joins. The token is a secret, and valid once.
     Add(NodeAddArgs),
+    /// Print the token with which a restored or reinstalled machine becomes its node again.
+    Rejoin(NodeRejoinArgs),
+    /// List the tokens that are valid.
+    Tokens,
+    /// End the token for a node that has not used it yet.
+    Revoke(NodeArg),
     /// Remove a node and its replicas from the cluster.
     Remove(NodeRemoveArgs),
     /// Replace a node by another one, which gets its replicas and its vote.
@@ -445,6 +488,19 @@ pub struct NodeAddArgs {
     /// Add a witness, which votes and stores no data.
     #[arg(long)]
     pub witness: bool,
+    /// Add a witness that has no other right: no key of the authority, no volume, no command that changes anything.
+    #[arg(long)]
+    pub vote_only: bool,
+    /// How long the token is valid, up to 7d [default: 1h].
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub valid: Option<std::time::Duration>,
+}
+
+/// `blkrepl node rejoin`.
+#[derive(Debug, Args)]
+pub struct NodeRejoinArgs {
+    /// Name of the node.
+    pub node: String,
     /// How long the token is valid, up to 7d [default: 1h].
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub valid: Option<std::time::Duration>,
@@ -575,6 +631,7 @@ mod tests {
             &["blkrepl", "move", "v"],
             &["blkrepl", "volume", "recreate", "v", "--compare", "--discard-data"],
             &["blkrepl", "serve"],
+            &["blkrepl", "secure", "--force"],
             &["blkrepl", "dev", "--dir", "d", "--size", "1 gigs"],
             &["blkrepl", "volume", "create", "v", "--size", "1G", "--replicas", "n1 n2"],
             &["blkrepl", "volume", "create", "v", "--size", "1G", "--replicas", ""],

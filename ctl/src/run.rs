@@ -15,13 +15,13 @@ use serde_json::json;
 use crate::admin::client::{self, ANSWER_TIMEOUT, AdminClient, AskError};
 use crate::admin::events::EventRecord;
 use crate::admin::render;
-use crate::admin::security::{self, ClientView};
+use crate::admin::security::{self, ClientView, TokenView};
 use crate::admin::{
     Adoption, Done, Invited, Refusal, RefusalKind, Reply, Request, SettingsChange, StatusView, VolumeView,
 };
 use crate::cli::{
-    AddReplicaArgs, Cli, ClusterCommand, Command, EXIT_DONE, EXIT_FAILED, EventsArgs, InitArgs, LogArgs,
-    NodeCommand, NodeRemoveArgs, NodeReplaceArgs, VolumeCommand,
+    AddReplicaArgs, Cli, ClusterCommand, Command, EXIT_DONE, EXIT_FAILED, EventsArgs, InitArgs, JoinArgs,
+    LogArgs, NodeCommand, NodeRemoveArgs, NodeReplaceArgs, VolumeCommand,
 };
 use crate::client::ClientCommand;
 use crate::confirm::{self, Care};
@@ -72,13 +72,11 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             node::run(config::load(&args.config)?, passed.map_err(anyhow::Error::msg)?)
         }
         Command::Init(args) => init_node(cli, args),
-        Command::Join(args) => {
-            log::set_up("warn");
-            let site =
-                Site { listen: &args.listen, config: &args.config, dir: &args.dir, insecure: args.insecure };
-            let token = args.token.clone().map_or_else(|| setup::token_in(args.token_file.as_deref()), Ok)?;
-            let made = setup::join(&token, &site)?;
-            print(cli, &made, || made.text.clone())
+        Command::Join(args) => join_node(cli, args),
+        Command::Uninit(args) => {
+            let config = config::load(&args.config)?;
+            let text = node::uninit::uninit(&config, args.force)?;
+            print(cli, &json!({"node": config.name, "text": text}), || text.clone())
         }
         Command::Dev(args) => {
             log::set_up("warn");
@@ -133,7 +131,9 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
             print(cli, &all, || map::table(&all))
         }
         Command::Node(command) => node_command(cli, command),
-        Command::Secure => change(cli, &Request::Secure {}),
+        Command::Secure(args) if args.rotate => change(cli, &Request::Rotate { force: args.force }),
+        Command::Secure(args) if args.local_users => change(cli, &Request::CheckLocalUsers {}),
+        Command::Secure(_) => change(cli, &Request::Secure {}),
         Command::Client(command) => client_command(cli, command),
         Command::Service(command) => {
             let (value, text) = service::run(&cli.admin_socket(), command)?;
@@ -168,22 +168,42 @@ fn show(cli: &Cli, told: diagnose::Told<impl Serialize>) -> anyhow::Result<()> {
 fn init_node(cli: &Cli, args: &InitArgs) -> anyhow::Result<()> {
     let file = args.config.as_deref().unwrap_or(Path::new(map::CONFIG_DEFAULT));
     if let Some(listen) = &args.listen {
-        let site = Site { listen, config: file, dir: &args.dir, insecure: args.insecure };
+        let site = Site {
+            listen,
+            advertise: args.advertise.as_deref(),
+            config: file,
+            dir: &args.dir,
+            insecure: args.insecure,
+        };
         let made = setup::alone(&site, args.name.as_deref())?;
         return print(cli, &made, || made.text.clone());
     }
     let config = config::load(file)?;
     anyhow::ensure!(
         config.has_list,
-        "{} has no [[cluster]] list: its node was set up by `init --listen` or `join`. If its store is lost, \
-                 let the machine join again as a new node, and type `blkrepl node replace {} --by NEW --lost` on \
-                 another one",
+        "{} has no [[cluster]] list: its node was set up by `init --listen` or `join`. If its store is lost, type \
+         `blkrepl node rejoin {}` on another node",
         file.display(),
         config.name
     );
     let store = init::create(&config)?;
     let text = format!("initialised {} in {}", config.name, config.dir.display());
     print(cli, &json!({"node": config.name, "dir": config.dir, "store": store}), || text)
+}
+
+fn join_node(cli: &Cli, args: &JoinArgs) -> anyhow::Result<()> {
+    log::set_up("warn");
+    let token = args.token.clone().map_or_else(|| setup::token_in(args.token_file.as_deref()), Ok)?;
+    let (listen, advertise) = (args.listen.as_deref().unwrap_or_default(), args.advertise.as_deref());
+    let site = Site { listen, advertise, config: &args.config, dir: &args.dir, insecure: args.insecure };
+    let wrong = |text| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, text).exit();
+    let made = match token.rejoins {
+        Some(starts) => setup::rejoin(&token, starts, &site, args.compare)?,
+        None if args.listen.is_none() => wrong("a new node needs its address: --listen <ADDRESS>\n"),
+        None if args.compare => wrong("--compare is for a token of `blkrepl node rejoin`\n"),
+        None => setup::join(&token, &site)?,
+    };
+    print(cli, &made, || made.text.clone())
 }
 
 fn node_command(cli: &Cli, command: &NodeCommand) -> anyhow::Result<()> {
@@ -194,10 +214,20 @@ fn node_command(cli: &Cli, command: &NodeCommand) -> anyhow::Result<()> {
         }
         NodeCommand::Add(args) => {
             let valid_s = args.valid.map(|time| time.as_secs());
-            let request = Request::NodeAdd { node: args.node.clone(), witness: args.witness, valid_s };
-            let invited: Invited = ask(cli, &request)?;
+            let (node, witness, vote_only) = (args.node.clone(), args.witness, args.vote_only);
+            let invited: Invited = ask(cli, &Request::NodeAdd { node, witness, vote_only, valid_s })?;
             print(cli, &invited, || invited.token.clone())
         }
+        NodeCommand::Rejoin(args) => {
+            let valid_s = args.valid.map(|time| time.as_secs());
+            let invited: Invited = ask(cli, &Request::NodeRejoin { node: args.node.clone(), valid_s })?;
+            print(cli, &invited, || invited.token.clone())
+        }
+        NodeCommand::Tokens => {
+            let tokens: Vec<TokenView> = ask(cli, &Request::Tokens {})?;
+            print(cli, &tokens, || security::tokens(&tokens))
+        }
+        NodeCommand::Revoke(args) => change(cli, &Request::TokenRevoke { node: args.node.clone() }),
         NodeCommand::Remove(args) => {
             let NodeRemoveArgs { lost, discard_differing, dry_run, .. } = *args;
             change(cli, &Request::NodeRemove { node: args.node.clone(), lost, discard_differing, dry_run })
@@ -368,7 +398,9 @@ fn events(cli: &Cli, args: &EventsArgs) -> anyhow::Result<()> {
 }
 
 fn ask<T: DeserializeOwned>(cli: &Cli, request: &Request) -> Result<T, Refusal> {
-    Ok(client::ask(&cli.admin_socket(), request, ANSWER_TIMEOUT)?)
+    let size = if let Request::VolumeCreate { size, .. } = request { *size } else { 0 };
+    // The metadata is made, and then opened.
+    Ok(client::ask(&cli.admin_socket(), request, ANSWER_TIMEOUT + client::time_to_create(size) * 2)?)
 }
 
 fn ask_status(cli: &Cli) -> Result<StatusView, Refusal> {

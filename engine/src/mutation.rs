@@ -1,4 +1,4 @@
-//! Mutations: deliberate faults, one for each rule [R1] to [R28] left out and some that a hasty change
+//! Mutations: deliberate faults, one for each rule [R1] to [R30] left out and some that a hasty change
 //! could bring, so that tests and simulator can show that they would find them.
 //!
 //! A point in the code asks [`mutated`] at the very place that enforces a rule. Without the feature
@@ -98,6 +98,10 @@ mutations! {
     R27 = "r27",
     /// R28: a run lapses before its node has had the time to end it (`Placer::decide`).
     R28 = "r28",
+    /// R29: a replica that was written less often than the cluster has noted is believed (`Image::went_back`).
+    R29 = "r29",
+    /// R30: nobody asks whether the registered run of a node is alive (`living_run`).
+    R30 = "r30",
     /// A write is acknowledged before the secondaries have committed it (`part_progress`).
     AckBeforeSecondary = "ack-before-secondary",
     /// A member leaves the ack set when its removal is proposed, not when it commits (`refresh_acks`).
@@ -142,6 +146,16 @@ mutations! {
     LeaseRevivesRun = "lease-revives-run",
     /// A run leaves the state when it is told to stop, not when it has stopped (`apply::services::settle`).
     StartBeforeStop = "start-before-stop",
+    /// A node that led when it ended leads on after its start (`store::open`).
+    ResumeLeading = "resume-leading",
+    /// A run on another machine is registered while the run before it has a lease (`replaced_elsewhere`).
+    RegisterAtOnce = "register-at-once",
+    /// The leader does not notice that a follower has lost entries (`Followers::has_lost`).
+    ShrunkLogBelieved = "shrunk-log-believed",
+    /// A node does not ask at its start whether others have entries that it has forgotten (`has_forgotten`).
+    StartsUnasked = "starts-unasked",
+    /// A leader that lacks committed entries is followed (`contradicts`).
+    ForgetfulLeaderFollowed = "forgetful-leader-followed",
 }
 
 impl Mutation {
@@ -225,7 +239,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 28 + 22);
+        assert_eq!(Mutation::ALL.len(), 30 + 27);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

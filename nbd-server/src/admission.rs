@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use blkrepl_engine::tls::{Proof, TlsError};
 
-use crate::export::{Admitting, ExportInfo, ExportRefusal, Exports, Peer, TlsPolicy};
+use crate::export::{Admitting, ExportInfo, ExportRefusal, Exports, LocalSocket, Looking, Peer, TlsPolicy};
 use crate::limits::{ClientHost, ConnectionLimits, Connections, Full, Ticket};
 use crate::misbehaviour::{Guest, Kind, Misbehaviour};
 
@@ -76,6 +76,13 @@ struct NoRoom {
 impl Exports for NoRoom {
     fn tls(&self, peer: Peer) -> TlsPolicy {
         self.exports.tls(peer)
+    }
+
+    fn for_local<'a>(&'a self, socket: LocalSocket<'a>) -> Looking<'a> {
+        Box::pin(async move {
+            let exports = self.exports.for_local(socket).await?;
+            Some(Arc::new(Self { exports, full: self.full }) as Arc<dyn Exports>)
+        })
     }
 
     fn for_client(&self, peer: Peer, proof: Proof) -> Option<Arc<dyn Exports>> {

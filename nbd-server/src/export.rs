@@ -82,12 +82,29 @@ pub struct TlsPolicy {
 /// What [`Exports::admit`] decides.
 pub type Admitting = Pin<Box<dyn Future<Output = Result<Box<dyn Admission>, ExportRefusal>> + Send>>;
 
+/// The socket of a client of this machine.
+#[derive(Clone, Copy, Debug)]
+pub enum LocalSocket<'a> {
+    /// Its path is in the file system.
+    Unix(&'a tokio::net::UnixStream),
+    /// Over loopback, or from an address of this machine.
+    Tcp(&'a tokio::net::TcpStream),
+}
+
+/// What [`Exports::for_local`] finds.
+pub type Looking<'a> = Pin<Box<dyn Future<Output = Option<Arc<dyn Exports>>> + Send + 'a>>;
+
 /// The volumes that are served, as the negotiation sees them. Called on the threads of the async runtime:
 /// no call may block.
 pub trait Exports: Send + Sync + 'static {
     /// What a client from `peer` is offered of TLS.
     fn tls(&self, _peer: Peer) -> TlsPolicy {
         TlsPolicy::default()
+    }
+
+    /// The exports as the user of this machine sees them who has connected. `None`: as anybody does.
+    fn for_local<'a>(&'a self, _socket: LocalSocket<'a>) -> Looking<'a> {
+        Box::pin(std::future::ready(None))
     }
 
     /// The exports as a client sees them that has shaken hands, whatever it has shown. `None`: as anybody does.

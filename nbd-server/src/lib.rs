@@ -42,8 +42,8 @@ pub use client::{
 };
 pub use context::{Contexts, MetaContext};
 pub use export::{
-    Admission, Admitting, Applicant, Attached, ExportInfo, ExportRefusal, Exports, Gate, Grant, Peer, Place,
-    Replies, TlsPolicy, admit_with,
+    Admission, Admitting, Applicant, Attached, ExportInfo, ExportRefusal, Exports, Gate, Grant, LocalSocket,
+    Looking, Peer, Place, Replies, TlsPolicy, admit_with,
 };
 pub use limits::{CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX, ConnectionLimits};
 pub use listen::{ListenAddr, ListenError};

@@ -22,7 +22,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::admission::ConnectionLimiter;
-use crate::export::{Admission, Attached, Exports, Peer};
+use crate::export::{Admission, Attached, Exports, LocalSocket, Peer};
 use crate::limits::{ClientHost, ConnectionLimits};
 use crate::listen::{Accepted, ListenAddr, ListenError, Listener};
 use crate::misbehaviour::{Guest, Kind, Misbehaviour};
@@ -233,6 +233,12 @@ async fn serve(
     guest: Guest,
 ) {
     let negotiation = async {
+        let own = match &stream {
+            Accepted::Tcp(_) if from.elsewhere().is_some() => None,
+            Accepted::Tcp(stream) => exports.for_local(LocalSocket::Tcp(stream)).await,
+            Accepted::Unix(stream) => exports.for_local(LocalSocket::Unix(stream)).await,
+        };
+        let exports = own.as_deref().unwrap_or(exports);
         match &mut stream {
             Accepted::Tcp(stream) => negotiate(stream, from, exports).await,
             Accepted::Unix(stream) => negotiate(stream, from, exports).await,

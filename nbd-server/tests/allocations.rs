@@ -194,6 +194,7 @@ fn connect(volume: &VolumeHandle) -> Client {
     let session = Box::new(Session::new(&ExportInfo::new("vol0", SIZE), Replies::Simple));
     let (theirs, guard) = (OwnedFd::from(there).into(), Box::new(|_| ()));
     volume.client_connected(NewClient {
+        reader: None,
         key: ClientKey(1),
         socket: theirs,
         session: None,

@@ -153,6 +153,16 @@ impl Gate {
         Some(user.name().to_string_lossy().into_owned())
     }
 
+    /// A caller of whom the kernel names only the user. The name service says which groups that one is in.
+    pub async fn caller_with(&self, uid: u32) -> Caller {
+        let mut caller = Caller { uid, pid: 0, groups: Vec::new() };
+        if !self.is_owner(&caller) {
+            let groups = self.ask_names(move || uzers::get_user_by_uid(uid)?.groups()).await.flatten();
+            caller.groups.extend(groups.iter().flatten().map(uzers::Group::gid));
+        }
+        caller
+    }
+
     /// `None`: no answer in time.
     async fn ask_names<T: Send + 'static>(&self, ask: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let asked = async {
@@ -228,8 +238,10 @@ pub fn without_secrets(request: &Request, reply: Reply) -> Reply {
 pub fn clean_service(service: &mut ServiceView) {
     service.spec = None;
     let stopping = service.reason.as_mut().filter(|_| service.state == ServiceState::Stopping);
-    for reason in service.history.iter_mut().map(|run| &mut run.reason).chain(stopping) {
-        if !PLAIN_REASONS.iter().any(|plain| reason.starts_with(plain)) {
+    // Why force was needed is the supervisor's word, too.
+    let past = service.history.iter_mut().map(|run| (&mut run.reason, run.forced));
+    for (reason, forced) in past.chain(stopping.map(|reason| (reason, false))) {
+        if forced || !PLAIN_REASONS.iter().any(|plain| reason.starts_with(plain)) {
             *reason = WITHHELD.into();
         }
     }

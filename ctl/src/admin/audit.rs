@@ -81,7 +81,13 @@ pub struct Entry<'a> {
 /// Whether a request leaves a line.
 pub fn is_command(request: &Request) -> bool {
     !only_looks(request)
-        && !matches!(request, Request::NotifyShow {} | Request::Doctor {} | Request::Log { levels: None, .. })
+        && !matches!(
+            request,
+            Request::NotifyShow {}
+                | Request::Tokens {}
+                | Request::Doctor {}
+                | Request::Log { levels: None, .. }
+        )
 }
 
 impl Audit {

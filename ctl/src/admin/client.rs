@@ -16,6 +16,11 @@ use super::{Refusal, RefusalBody, RefusalKind, Reply, Request, StatusView};
 
 /// How long an answer may take. Longer than the longest wait of a node on behalf of a request.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// How much longer than for a small volume a node may take to make or to open the metadata of one of this size.
+pub fn time_to_create(size: u64) -> Duration {
+    Duration::from_secs((size >> 40) * 10)
+}
 /// How long a status may take when a program polls for it.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 

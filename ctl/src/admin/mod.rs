@@ -139,6 +139,14 @@ pub enum Request {
     },
     /// Change the cluster over to TLS.
     Secure {},
+    /// The same, and serve only chosen users of a node's own machine without a certificate.
+    CheckLocalUsers {},
+    /// Replace the authority.
+    Rotate {
+        /// Although clients are shut out by that.
+        #[serde(default)]
+        force: bool,
+    },
     /// Let a client in: [`security::ClientFiles`].
     ClientAdd(security::NewClient),
     /// All clients. Answer: a list of [`security::ClientView`].
@@ -227,12 +235,30 @@ pub enum Request {
     NodeAdd {
         /// Its name.
         node: String,
-        /// It only votes.
+        /// It stores no data.
         #[serde(default)]
         witness: bool,
+        /// It is a witness that has no right but its vote.
+        #[serde(default, skip_serializing_if = "is_false")]
+        vote_only: bool,
         /// Seconds for which the token is valid; `null`: an hour.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         valid_s: Option<u64>,
+    },
+    /// Let a node come back with a new store: [`Invited`].
+    NodeRejoin {
+        /// Its name.
+        node: String,
+        /// Seconds for which the token is valid; `null`: an hour.
+        #[serde(default)]
+        valid_s: Option<u64>,
+    },
+    /// The tokens that are valid. Answer: a list of [`security::TokenView`].
+    Tokens {},
+    /// End a token.
+    TokenRevoke {
+        /// The name of the node that it is for.
+        node: String,
     },
     /// Take a node out of the cluster. This and what follows may have to be asked again: [`Done::again`].
     NodeRemove {
@@ -570,6 +596,9 @@ pub struct NodeView {
     /// It votes, as far as the asked node knows.
     #[serde(default)]
     pub votes: bool,
+    /// It has no right but its vote.
+    #[serde(default)]
+    pub vote_only: bool,
     /// Its certificate, and what it serves without TLS; `null` if it did not say.
     #[serde(default)]
     pub tls: Option<security::NodeTlsView>,
@@ -642,7 +671,7 @@ pub struct ReplicaView {
     pub dirty_bytes: Option<u64>,
     /// While it is being resynced, or compared after a change of primary.
     pub resync: Option<ResyncView>,
-    /// Why its resync has not begun yet.
+    /// Why its resync has not begun yet, or cannot end.
     #[serde(default)]
     pub resync_waits: Option<ResyncWaitView>,
     /// While it gets ready for a larger volume.

@@ -162,7 +162,7 @@ fn grants() -> impl Strategy<Value = BTreeMap<String, security::Access>> {
 prop_compose! {
     fn node()(
         (id, boot) in any::<(u64, u64)>(),
-        (reachable, leader, votes) in any::<(bool, bool, bool)>(),
+        (reachable, leader, votes, vote_only) in any::<(bool, bool, bool, bool)>(),
         (name, kind, control, peer, nbd) in any::<(String, String, String, String, String)>(),
         clients in option::of(btree_map(any::<String>(), any::<u64>(), 0..3)),
         control_flush_ms in any::<Option<u64>>(),
@@ -175,7 +175,7 @@ prop_compose! {
         });
         NodeView {
             id, name, kind, reachable, leader, boot, control, peer, nbd, clients, control_flush_ms, refused, duty,
-            votes, tls, refusals,
+            votes, vote_only, tls, refusals,
         }
     }
 }
@@ -239,7 +239,7 @@ prop_compose! {
         missing in vec(missing(), 0..2),
         (on, authority, digest) in any::<(bool, Option<String>, Option<String>)>(),
     ) -> StatusView {
-        let tls = security::TlsView { on, authority, digest };
+        let tls = security::TlsView { on, next_authority: digest.clone(), authority, digest, checks_local_users: on };
         StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing }
     }
 }

@@ -43,7 +43,7 @@ pub fn nodes(nodes: &[NodeView]) -> String {
             vec![
                 n.name.clone(),
                 n.id.to_string(),
-                n.kind.clone(),
+                if n.vote_only { "vote-only".into() } else { n.kind.clone() },
                 match &n.duty {
                     Some(duty) => format!("{}, {duty}", if n.reachable { "up" } else { "down" }),
                     None => if n.reachable { "up" } else { "down" }.to_string(),
@@ -158,9 +158,10 @@ fn replica_row(r: &ReplicaView) -> Vec<String> {
     });
     let growth = r.growth.map(|g| format!("makes room: {} of {}", bytes(g.done_bytes), bytes(g.total_bytes)));
     let resync = r.resync.map_or_else(
-        || growth.or(waits).unwrap_or_else(|| "-".to_string()),
+        || growth.or(waits.clone()).unwrap_or_else(|| "-".to_string()),
         |p| {
-            let eta = p.eta_s.map_or_else(String::new, |s| format!(", {s} s left"));
+            let left = p.eta_s.map(|s| format!("{s} s left"));
+            let eta = waits.clone().or(left).map_or_else(String::new, |end| format!(", {end}"));
             format!("{} of {} at {}/s{eta}", bytes(p.done_bytes), bytes(p.total_bytes), bytes(p.bytes_per_s))
         },
     );

@@ -1,4 +1,4 @@
-//! What the admin socket says and takes about TLS and clients.
+//! What the admin socket says and takes about TLS, clients and tokens.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -20,6 +20,43 @@ pub struct TlsView {
     pub authority: Option<String>,
     /// Stands for the keys of the authority and all nodes, as the asked node has them.
     pub digest: Option<String>,
+    /// Fingerprint of the authority that is about to replace the present one; `null` if there is none.
+    #[serde(default)]
+    pub next_authority: Option<String>,
+    /// Without a certificate, only chosen users of a node's own machine are served.
+    #[serde(default)]
+    pub checks_local_users: bool,
+}
+
+/// A token that is valid. Its secret is stored nowhere.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenView {
+    /// Name of the node that it lets in.
+    pub node: String,
+    /// `data` or `witness`.
+    pub kind: String,
+    /// That node has no right but its vote.
+    pub vote_only: bool,
+    /// That node belongs to the cluster, and comes back with a new store.
+    pub rejoins: bool,
+    /// Name of the node that has issued it; `null` if an earlier release has.
+    pub issued_by: Option<String>,
+    /// Seconds until it ends.
+    pub expires_s: u64,
+}
+
+/// `blkrepl node tokens`.
+pub fn tokens(tokens: &[TokenView]) -> String {
+    let row = |token: &TokenView| {
+        vec![
+            token.node.clone(),
+            if token.vote_only { "vote-only".into() } else { token.kind.clone() },
+            if token.rejoins { "rejoin" } else { "join" }.into(),
+            token.issued_by.clone().unwrap_or_else(|| "-".into()),
+            humantime::format_duration(Duration::from_secs(token.expires_s)).to_string(),
+        ]
+    };
+    table(&["NODE", "KIND", "TO", "ISSUED BY", "ENDS IN"], &tokens.iter().map(row).collect::<Vec<_>>())
 }
 
 /// What a node says of its own TLS.
@@ -137,11 +174,20 @@ pub fn list(clients: &[ClientView]) -> String {
     table(&["CLIENT", "VOLUMES", "ENDS"], &clients.iter().map(row).collect::<Vec<_>>())
 }
 
+/// What holds in a cluster that does not check local users.
+pub const EVERY_USER: &str = "every user of a node's machine may read and write every volume";
+
 /// What `status` says of all that is open without TLS.
 pub fn warnings(view: &StatusView) -> String {
     let mut out = String::new();
     if view.cluster.is_some() && !view.tls.on {
         out.push_str("  insecure: the nodes do not use TLS with each other; `blkrepl secure` changes that\n");
+    }
+    if view.tls.on && !view.tls.checks_local_users {
+        out.push_str(&format!("  insecure: {EVERY_USER}; `blkrepl secure --local-users` changes that\n"));
+    }
+    if view.tls.next_authority.is_some() {
+        out.push_str("  the authority is being replaced; `blkrepl secure --rotate` goes on with that\n");
     }
     for node in &view.nodes {
         if let Some(tls) = node.tls.as_ref().filter(|tls| !tls.insecure.is_empty()) {

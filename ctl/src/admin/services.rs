@@ -89,7 +89,7 @@ pub struct FailuresView {
     pub node: String,
     /// How many.
     pub count: u32,
-    /// The node does not get the service again before a reset.
+    /// The node does not get the service again until its failures are forgiven or reset.
     pub barred: bool,
 }
 

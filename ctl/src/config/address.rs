@@ -37,6 +37,15 @@ impl Address {
         Ok(address)
     }
 
+    /// The same port of another host.
+    ///
+    /// # Errors
+    /// As [`on`](Self::on).
+    pub fn at(&self, host: &str) -> Result<Self, String> {
+        let port = self.as_str().rsplit(':').next().and_then(|port| port.parse().ok());
+        Self::on(host, port.unwrap_or_default())
+    }
+
     /// It stands for every address of the machine, so nobody else can use it.
     #[must_use]
     pub fn is_unspecified(&self) -> bool {

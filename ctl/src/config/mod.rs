@@ -169,6 +169,8 @@ pub struct NodeConfig {
     pub timing: Timing,
     /// Limits on NBD clients.
     pub nbd: NbdLimits,
+    /// Users of this machine, by name or number, who need no certificate for NBD though they are no operators.
+    pub local_users: Vec<String>,
     /// TLS.
     pub tls: TlsConfig,
     /// Founders, by id.
@@ -223,6 +225,7 @@ struct RawListen {
     nbd_unix: Option<Spanned<PathBuf>>,
     admin: Option<Spanned<PathBuf>>,
     http: Option<Spanned<String>>,
+    advertise: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -242,6 +245,24 @@ struct RawNbd {
     connections_per_client_max: Option<Spanned<u64>>,
     handshake_timeout_s: Option<Spanned<u64>>,
     idle_timeout_s: Option<Spanned<u64>>,
+    #[serde(default)]
+    local_users: Vec<User>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "the name or the number of a user")]
+enum User {
+    Name(String),
+    Number(u32),
+}
+
+impl User {
+    fn text(&self) -> String {
+        match self {
+            Self::Name(name) => name.clone(),
+            Self::Number(uid) => uid.to_string(),
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -331,6 +352,7 @@ pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
         tls: at.tls(raw.tls, &raw.listen)?,
         timing: at.timing(&raw.timing)?,
         nbd: at.nbd(&raw.nbd)?,
+        local_users: raw.nbd.local_users.iter().map(User::text).collect(),
         founders,
         has_list: !raw.cluster.is_empty(),
         volumes,
@@ -442,13 +464,18 @@ impl Checker<'_> {
         Ok(path)
     }
 
-    /// A node without a list: others reach it where it listens.
+    /// A node without a list: others reach it where it listens, or at the same ports of `advertise`.
     fn lone_founder(&self, node: &RawNode, listen: &RawListen) -> Result<FounderConfig, ConfigError> {
         let reached = |key: &str, given: &Spanned<String>| {
-            let address = self.addr(key, given)?;
+            let (mut key, mut given, mut address) = (key, given, self.addr(key, given)?);
+            if let Some(host) = &listen.advertise {
+                (key, given) = ("listen.advertise", host);
+                address = address.at(host.get_ref()).or_else(|why| self.refuse(host, key, why))?;
+            }
             if address.is_unspecified() {
                 let problem = format!(
-                    "{address} is nowhere to reach this node at; give an address of its own, or a [[cluster]] list"
+                    "{address} is nowhere to reach this node at; give an address of its own, `advertise`, or a \
+                     [[cluster]] list"
                 );
                 return self.refuse(given, key, problem);
             }

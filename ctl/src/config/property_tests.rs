@@ -109,6 +109,7 @@ fn config() -> impl Strategy<Value = NodeConfig> {
                 nbd,
                 founders,
                 has_list: true,
+                local_users: Vec::new(),
                 volumes,
             }
         },

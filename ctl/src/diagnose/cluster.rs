@@ -77,7 +77,8 @@ fn votes(survey: &Survey, found: &mut Findings) {
     } else if !is_quorum(all - 1, all) {
         let names = voters.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(" or ");
         let text = format!("there is no witness: without {names} nothing is served, and nothing fails over");
-        found.warning(Check::Witness, text, "on a third machine: `blkrepl node add NAME --witness`");
+        let kind = if survey.status.tls.on { "--vote-only" } else { "--witness" };
+        found.warning(Check::Witness, text, &format!("on a third machine: `blkrepl node add NAME {kind}`"));
     } else {
         let voting = survey.nodes.iter().filter(|facts| voters.contains(&&facts.node));
         let machines = by_value(voting.map(|facts| (facts, &facts.kernel.boot_id)));
@@ -117,6 +118,13 @@ fn tls(survey: &Survey, found: &mut Findings) {
     if !status.tls.on && status.cluster.is_some() {
         let text = "the nodes do not use TLS: whoever reaches their ports can read and change the volumes";
         found.warning(Check::Tls, text, "`blkrepl secure` changes over, also under load");
+    }
+    if status.tls.on && !status.tls.checks_local_users {
+        found.warning(
+            Check::Tls,
+            crate::admin::security::EVERY_USER,
+            "`blkrepl secure --local-users` changes that",
+        );
     }
     for node in status.nodes.iter().filter(|_| status.tls.on) {
         if let Some(tls) = node.tls.as_ref().filter(|tls| !tls.insecure.is_empty()) {

@@ -30,8 +30,8 @@ fn sound() -> Survey {
             "links": NAMES.into_iter().filter(|to| *to != name).map(link).collect::<Vec<_>>(),
         })
     };
-    let status =
-        json!({"cluster": "c", "asked": "n1", "tls": {"on": true}, "nodes": NAMES.map(view), "volumes": []});
+    let status = json!({"cluster": "c", "asked": "n1", "tls": {"on": true, "checks_local_users": true},
+               "nodes": NAMES.map(view), "volumes": []});
     let survey = json!({"status": status, "lease_ms": 1500, "nodes": NAMES.map(facts), "unexamined": {}});
     serde_json::from_value(survey).unwrap()
 }
@@ -135,6 +135,7 @@ fn each_fault_between_nodes_is_found_once() {
     };
     assert_eq!(found(apart), [(Problem, ClockDrift)]);
     assert_eq!(found(|s| s.status.tls.on = false), [(Warning, Tls)]);
+    assert_eq!(found(|s| s.status.tls.checks_local_users = false), [(Warning, Tls)]);
     let open = |key: &'static str| {
         move |s: &mut Survey| {
             s.status.nodes.iter_mut().for_each(|n| n.tls.as_mut().unwrap().insecure.push(key.into()))

@@ -78,7 +78,8 @@ fn value_name(arg: &Arg) -> &str {
 }
 
 fn takes(path: &str, arg: &Arg) -> Option<Takes> {
-    let makes_it = matches!(path, "volume create" | "node add" | "client add" | "service create");
+    let makes_it =
+        matches!(path, "volume create" | "node add" | "node revoke" | "client add" | "service create");
     if !arg.get_action().takes_values() || (makes_it && arg.is_positional()) {
         return None;
     }

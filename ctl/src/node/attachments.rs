@@ -3,8 +3,8 @@
 //! A volume is attached to one client host at a time, unless it is shared. Who that is stands in cluster state, so
 //! that it outlives the primary; the connections stand here. Only who may write is attached. A kernel client may from
 //! its handshake on: it cannot be told anything later. A program that understands replies in chunks (qemu, those of
-//! libnbd) is attached with its first write, and let in to read while another host has the volume. The first write of a
-//! tenure is asked for, too, whoever writes it. Rules kept:
+//! libnbd) is attached with its first write, unless it is known as a writer, and let in to read while another host has
+//! the volume. The first write of a tenure is asked for, too, whoever writes it. Rules kept:
 //! - a connection that may write is handed to the volume's reactor, or a first write of one let go, only while cluster
 //!   state, as applied here, lets its client in; when it does no more, the connection is closed before any other
 //!   client's is handed over;
@@ -27,11 +27,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use blkrepl_engine::control::security::Access;
+use blkrepl_engine::control::security::{Access, Owner};
 use blkrepl_engine::control::{Applied, Attachment, ClusterOp, ClusterState, SubmitError, VolumeRecord};
 use blkrepl_engine::reactor::{ClientKey, End, NewClient, Permission};
 use blkrepl_engine::types::{Member, VolumeId};
-use blkrepl_nbd::{Admission, Applicant, Attached, ExportRefusal, Gate, Grant, Replies};
+use blkrepl_nbd::{Admission, Applicant, Attached, ConnectionLimits, ExportRefusal, Gate, Grant, Replies};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -148,6 +148,25 @@ impl Attachments {
         })
     }
 
+    /// Fails unless there is a place for one more connection that may only read. One client gets half of the places of
+    /// a host, and all of them three quarters of the node's: the rest is for those who write.
+    fn check_place_to_read(&self, client: &str, limits: ConnectionLimits) -> Result<(), String> {
+        let volumes = self.lock();
+        let readers = || volumes.values().flat_map(Connected::readers);
+        let (own_max, all_max) = (limits.per_client.div_ceil(2), limits.all - limits.all / 4);
+        if readers().filter(|reader| *reader == client).count() >= own_max {
+            return Err(format!(
+                "{client} has {own_max} connections that only read; close one of them first"
+            ));
+        }
+        if readers().count() >= all_max {
+            return Err(format!(
+                "{all_max} connections only read here, and the other places are kept for writers"
+            ));
+        }
+        Ok(())
+    }
+
     /// A connection that may still be served.
     fn connection(&self, volume: VolumeId, key: ClientKey) -> Option<Connection> {
         self.of(volume, |connected| connected.get(key).cloned())
@@ -186,12 +205,14 @@ impl Admission for Ticket {
             return tracing::debug!(peer = client.peer, "the volume went away");
         };
         let Attached { socket, protocol, session, peer } = client;
+        let connection = self.grant.read_only.as_ref().and_then(|_| node.attachments.connection(volume, key));
+        let reader = connection.map(|connection| connection.client);
         let mut ticket = self;
         let guard = Box::new(move |end| {
             ticket.end = end;
             drop(ticket);
         });
-        handle.client_connected(NewClient { key, socket, protocol, session, name: peer, guard });
+        handle.client_connected(NewClient { key, socket, protocol, session, name: peer, reader, guard });
     }
 }
 
@@ -317,12 +338,15 @@ fn let_read(
     client: String,
     why: String,
 ) -> Result<Box<dyn Admission>, ExportRefusal> {
+    node.attachments
+        .check_place_to_read(&client, node.config.nbd.connections)
+        .map_err(ExportRefusal::Policy)?;
     let session = applicant.session.map(|session| session.id);
     let needs = applicant.key.map(|key| (key, Access::ReadOnly));
     let key = node.attachments.register(
         node,
         volume,
-        Connection { needs, ..Connection::new(client, session, false) },
+        Connection { needs, only_reads: true, ..Connection::new(client, session, false) },
     );
     let key = key.ok_or_else(|| ExportRefusal::Unknown("the volume is gone".into()))?;
     let grant = Grant { read_only: Some(why), ..Grant::default() };
@@ -386,8 +410,17 @@ fn judge(
         }
         // One that comes back to its attachment goes on to hold it, whether it writes soon or not.
         let comes_back = record.lets_in(&client) && (record.shared || !connected.holds(&client));
-        Ok((client, tenure, !can_wait || comes_back))
+        let holds = !can_wait || comes_back || is_known_writer(state, record, &client, applicant);
+        Ok((client, tenure, holds))
     })
+}
+
+/// True of a client that has written to the volume last, or whose certificate is for writing it. It may be a guest that
+/// boots, and has only read so far.
+fn is_known_writer(state: &ClusterState, record: &VolumeRecord, client: &str, applicant: Applicant) -> bool {
+    let owner = applicant.key.and_then(|key| state.security.as_ref()?.owner(key));
+    let wrote_last = record.tenure.as_ref().is_some_and(|tenure| tenure.client.as_deref() == Some(client));
+    matches!(owner, Some(Owner::Client(..))) || (wrote_last && !record.is_unwritten())
 }
 
 async fn try_admit(node: &Arc<Node>, volume: VolumeId, applicant: Applicant) -> Result<Ticket, Turned> {

@@ -12,6 +12,7 @@
 mod recreate;
 mod retire;
 mod room;
+mod written;
 
 pub use recreate::OldCopy;
 
@@ -20,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use blkrepl_engine::control::{ClusterState, Control, LeaseSnapshot, VolumeRecord};
+use blkrepl_engine::control::{ClusterState, Control, LeaseSnapshot, Level, VolumeRecord};
 use blkrepl_engine::reactor::{self, VolumeHandle};
 use blkrepl_engine::replica::Lease;
 use blkrepl_engine::types::{
@@ -55,6 +56,9 @@ const GIVEN_UP_MAX: usize = 64;
 /// How long files that are being opened are waited for.
 const OPENING_PATIENCE: Duration = Duration::from_secs(5);
 
+/// In the node's directory: data whose metadata is lost is compared with its volume at the next start.
+pub const COMPARE_FILE: &str = "compare";
+
 /// The node.
 pub struct Node {
     /// Its config file.
@@ -83,6 +87,8 @@ pub struct Node {
     /// Verifications of the volumes here.
     pub verifications: Verifications,
     stopping: AtomicBool,
+    /// The node has rejoined with `--compare`, and has not looked at all its replicas since.
+    compares: AtomicBool,
 }
 
 /// One volume with a replica here.
@@ -126,6 +132,7 @@ pub enum Opening {
 struct Running {
     handle: VolumeHandle,
     nature: Nature,
+    count: written::Count,
     sessions: sessions::Redial,
     /// Carries what its thread says, until that has ended: to hand its role over it needs the control plane.
     pump: AbortHandle,
@@ -179,6 +186,7 @@ impl Node {
     ) -> Arc<Self> {
         Arc::new(Self {
             verifications: Verifications::load(&config.dir),
+            compares: AtomicBool::new(config.dir.join(COMPARE_FILE).exists()),
             config,
             control,
             refusals: Arc::clone(&trust.refusals),
@@ -338,7 +346,8 @@ impl Node {
                     }
                 }
                 Some(_) => {}
-                None if stopping => {}
+                // An older state may lack what the cluster has noted of the replica's disk [R29].
+                None if stopping || (!is_current && state.level >= Level::REJOINING) => {}
                 None => {
                     let (name, home) = (record.name.clone(), record.home().to_owned());
                     let (phase, failed, lacks_room) = (Phase::Opening, None, false);
@@ -346,6 +355,12 @@ impl Node {
                     task::spawn(Arc::clone(self).open(id, Opening::AsFound));
                 }
             }
+        }
+        let is_open = || !volumes.values().any(|slot| matches!(slot.phase, Phase::Opening));
+        if self.compares.load(Ordering::Relaxed) && is_current && !stopping && is_open() {
+            self.compares.store(false, Ordering::Relaxed);
+            let file = self.config.dir.join(COMPARE_FILE);
+            task::spawn_blocking(move || std::fs::remove_file(file));
         }
         // Volumes and replicas that are no more.
         volumes.retain(|id, slot| {
@@ -468,11 +483,21 @@ impl Node {
         let place = self.place(record);
         let (me, os_boot) = (self.me(), self.os_boot);
         let given_up = lock(&self.given_up).remove(&id);
+        let (noted, compares) = (state.written(id, me.node), self.compares.load(Ordering::Relaxed));
         let neighbours = self.neighbours(record.home());
         let opened = task::spawn_blocking(move || {
-            let wanted =
-                files::Wanted { view: &view, me, os_boot, neighbours, claimed: how == Opening::Claimed };
+            let wanted = files::Wanted {
+                view: &view,
+                me,
+                os_boot,
+                neighbours,
+                claimed: how == Opening::Claimed,
+                noted,
+            };
             match how {
+                Opening::AsFound if compares && place.lacks_metadata() => {
+                    files::open_doubted(&place, &wanted)
+                }
                 Opening::AsFound if given_up => {
                     target::check_free(&place, &wanted.neighbours).map_err(FilesError::Unfit)?;
                     files::remove(&place)?;
@@ -486,7 +511,7 @@ impl Node {
         .await
         .map_err(|e| anyhow::anyhow!("opening its files panicked: {e}"))?;
         let opened = opened?;
-        let nature = opened.nature;
+        let (nature, count) = (opened.nature, written::Count::new(opened.writes()));
         for note in &opened.notes {
             self.events.record(Some(&name), NewEvent::new("opened", note.clone()));
         }
@@ -499,7 +524,7 @@ impl Node {
         let handle = starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
         let redial = sessions::Redial::start(Arc::clone(self), id, handle.clone());
         let pump = task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), from_volume));
-        Ok(Running { handle, nature, sessions: redial, pump: pump.abort_handle() })
+        Ok(Running { handle, nature, count, sessions: redial, pump: pump.abort_handle() })
     }
 
     /// Carries what a volume's thread says to where it belongs.

@@ -4,8 +4,8 @@
 //! address; one that is attached by another client host, with a text that names that one. Connections that pass go
 //! straight to the volume's reactor; no request is seen here.
 //!
-//! A client with a certificate sees the volumes that it is allowed. Without one, a client of this machine sees all, and
-//! so does one of another machine where the config says `insecure`.
+//! A client with a certificate sees the volumes that it is allowed. Without one, a client of this machine sees all if
+//! its user may, and so does one of another machine where the config says `insecure`.
 
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
@@ -15,13 +15,16 @@ use blkrepl_engine::control::{ClusterState, VolumeRecord};
 use blkrepl_engine::tls::{Proof, TlsError};
 use blkrepl_engine::types::Fingerprint;
 use blkrepl_nbd::{
-    Admitting, Applicant, ExportInfo, ExportRefusal, Exports, Peer, Place, Replies, TlsPolicy,
+    Admitting, Applicant, ExportInfo, ExportRefusal, Exports, LocalSocket, Looking, Peer, Place, Replies,
+    TlsPolicy,
 };
 
 use super::attachments;
 use super::daemon::Node;
+use super::local_users::LocalUsers;
 use super::status::node_name;
 use super::tls::Trust;
+use crate::config::NodeConfig;
 use crate::config::tls::NbdTls;
 use crate::process::task;
 
@@ -30,14 +33,32 @@ use crate::process::task;
 pub struct NodeExports {
     node: Arc<OnceLock<Arc<Node>>>,
     trust: Arc<Trust>,
+    users: Arc<LocalUsers>,
     /// The key of the client that looks, if it has shown a certificate; or why it is refused.
     key: Result<Option<Fingerprint>, ExportRefusal>,
+    /// Why the client, a user of this machine, is not served without a certificate.
+    stranger: Option<String>,
 }
 
 impl NodeExports {
     /// As a client without TLS sees them.
-    pub fn new(trust: Arc<Trust>) -> Self {
-        Self { node: Arc::default(), trust, key: Ok(None) }
+    pub fn new(trust: Arc<Trust>, config: &NodeConfig) -> Self {
+        Self {
+            node: Arc::default(),
+            trust,
+            users: Arc::new(LocalUsers::new(config)),
+            key: Ok(None),
+            stranger: None,
+        }
+    }
+
+    fn view(
+        &self,
+        key: Result<Option<Fingerprint>, ExportRefusal>,
+        stranger: Option<String>,
+    ) -> Arc<dyn Exports> {
+        let (node, trust, users) = (Arc::clone(&self.node), Arc::clone(&self.trust), Arc::clone(&self.users));
+        Arc::new(Self { node, trust, users, key, stranger })
     }
 
     /// From now on `node` answers.
@@ -47,7 +68,7 @@ impl NodeExports {
         }
     }
 
-    fn node(&self) -> Result<&Arc<Node>, ExportRefusal> {
+    fn running(&self) -> Result<&Arc<Node>, ExportRefusal> {
         let node = self
             .node
             .get()
@@ -55,7 +76,18 @@ impl NodeExports {
         if node.is_stopping() {
             return Err(ExportRefusal::Shutdown);
         }
-        self.key.clone().map(|_| node)
+        Ok(node)
+    }
+
+    /// The node, for a client that may look at it.
+    fn node(&self) -> Result<&Arc<Node>, ExportRefusal> {
+        let node = self.running()?;
+        match (self.key.clone()?, &self.stranger) {
+            (None, Some(why)) if self.trust.checks_local_users() => {
+                Err(self.refuse("local_user", "on this machine", why.clone()))
+            }
+            _ => Ok(node),
+        }
     }
 
     fn key(&self) -> Option<Fingerprint> {
@@ -78,7 +110,7 @@ impl NodeExports {
                 return Err(self.refuse(error.reason().unwrap_or("bad_handshake"), peer, why));
             }
         };
-        let state = self.node()?.state();
+        let state = self.running()?.state();
         match (proof.key.and_then(|key| state.security.as_ref()?.owner(key)), named) {
             (Some(Owner::Client(..)), None) => Ok(proof.key),
             (Some(Owner::Node(owner)), Some(named)) if owner == named => Ok(proof.key),
@@ -150,8 +182,18 @@ impl Exports for NodeExports {
     }
 
     fn for_client(&self, peer: Peer, proof: Proof) -> Option<Arc<dyn Exports>> {
-        let (node, trust) = (Arc::clone(&self.node), Arc::clone(&self.trust));
-        Some(Arc::new(Self { node, trust, key: self.identify(peer, proof) }))
+        Some(self.view(self.identify(peer, proof), self.stranger.clone()))
+    }
+
+    fn for_local<'a>(&'a self, socket: LocalSocket<'a>) -> Looking<'a> {
+        Box::pin(async move {
+            // Until the node is there, its cluster state may know better than its files.
+            if self.node.get().is_some() && !self.trust.checks_local_users() {
+                return None;
+            }
+            let why = self.users.check(socket).await.err()?;
+            Some(self.view(Ok(None), Some(why)))
+        })
     }
 
     fn tls_failed(&self, peer: Peer, error: &TlsError) {

@@ -16,7 +16,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use blkrepl_engine::durable;
@@ -27,7 +28,7 @@ use blkrepl_engine::reactor::{
 };
 use blkrepl_engine::replica::{Boot, Replica};
 use blkrepl_engine::types::{
-    ClusterId, ConfigView, Epoch, Member, Nanos, NodeId, Reign, ReplicaSlot, VolumeId,
+    ClusterId, ConfigView, Epoch, Member, Nanos, NodeId, Reign, ReplicaSlot, VolumeId, Written,
 };
 use blkrepl_engine::wire::BaseContent;
 use thiserror::Error;
@@ -167,6 +168,11 @@ impl Place {
         &self.paths
     }
 
+    /// The data is there, and the metadata is not.
+    pub fn lacks_metadata(&self) -> bool {
+        self.paths.data.exists() && self.paths.meta.symlink_metadata().is_err()
+    }
+
     /// What is remembered of the DRBD that had its disk.
     pub fn drbd(&self) -> &drbd::Memory {
         &self.drbd
@@ -249,6 +255,8 @@ pub struct Wanted<'a> {
     pub neighbours: Vec<Neighbour>,
     /// An operator takes what a disk holds for the volume's content, if no other replica is in sync.
     pub claimed: bool,
+    /// How far the metadata was written, as the cluster has noted [R29].
+    pub noted: Option<Written>,
 }
 
 /// Files that are open and locked.
@@ -260,6 +268,13 @@ pub struct Opened {
     pub notes: Vec<String>,
     /// What clients are told of the data object.
     pub nature: Nature,
+}
+
+impl Opened {
+    /// Counts the durable writes of the metadata.
+    pub fn writes(&self) -> Arc<AtomicU64> {
+        self.volume.files.writes()
+    }
 }
 
 /// What lies under a volume's data.
@@ -333,8 +348,8 @@ fn open(place: &Place, wanted: &Wanted<'_>) -> Result<Opened, reactor::OpenError
         geometry: wanted.view.geometry,
         other_slots: others(wanted).into_iter().map(|(slot, _)| slot).collect(),
     };
-    let known =
-        Known { others: target::places(&wanted.neighbours), newest: place.memory.read(wanted.view.volume) };
+    let written = place.memory.read(wanted.view.volume).into_iter().chain(wanted.noted).collect();
+    let known = Known { others: target::places(&wanted.neighbours), written };
     let volume = reactor::open_knowing(&place.paths, &expected, &known, LOCK_WAIT_DEFAULT)?;
     // What is odd about the metadata is told by the core, as events.
     let (config, data) = (&place.paths.data, volume.files.data_path());

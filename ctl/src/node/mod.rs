@@ -20,6 +20,7 @@ pub mod hashes;
 pub mod http;
 pub mod init;
 pub mod lease_watch;
+pub mod local_users;
 pub mod measure;
 pub mod metrics;
 pub mod notices;
@@ -38,6 +39,7 @@ pub mod status;
 pub mod strangers;
 pub mod target;
 pub mod tls;
+pub mod uninit;
 pub mod verify;
 
 use std::net::SocketAddr;
@@ -107,9 +109,8 @@ fn end_with_any_panic() {
     }));
 }
 
-async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+/// Logs what is wrong, and does not keep the node from running.
+fn tell_doubts(config: &NodeConfig) {
     config
         .doubts()
         .iter()
@@ -120,9 +121,15 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
         // It goes on, since the others may need its vote.
         tracing::error!("this node only votes, and can hold no replica: {error}");
     }
+}
+
+async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    tell_doubts(&config);
     let events = Arc::new(EventLog::new(&config.name));
     let trust = Trust::open(&config)?;
-    let exports = Arc::new(NodeExports::new(Arc::clone(&trust)));
+    let exports = Arc::new(NodeExports::new(Arc::clone(&trust), &config));
     let sockets = Sockets::bind(&config, Arc::clone(&exports), passed).await?;
     let os_boot = os_boot_id()?;
     let listen = local_address("listen.control", &config.control, &config).await?;
@@ -134,9 +141,9 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     let clients = sockets.nbd.as_ref().map(|nbd| Arc::clone(nbd.misbehaviour()));
     let node = Node::new(config, control, trust, Arc::clone(&events), os_boot, clients);
     let asked = Arc::clone(&node);
-    node.control.set_admin_handler(Arc::new(move |call| {
+    node.control.set_admin_handler(Arc::new(move |from, call| {
         let node = Arc::clone(&asked);
-        Box::pin(operate::answer(node, call))
+        Box::pin(operate::answer(node, from, call))
     }));
     exports.set(Arc::clone(&node));
     events.record(
@@ -154,6 +161,7 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     tasks.spawn(tls::upkeep::run(Arc::clone(&node)));
     tasks.spawn(Arc::clone(&node).follow());
     tasks.spawn(Arc::clone(&node).await_room());
+    tasks.spawn(Arc::clone(&node).note_writes());
     tasks.spawn(attachments::sweep(Arc::clone(&node)));
     tasks.spawn(lease_watch::watch(Arc::clone(&node)));
     tasks.spawn(slow_disk::watch(Arc::clone(&node)));
@@ -172,6 +180,7 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
         _ = interrupt.recv() => None,
         // The control plane keeps its sender as long as it lives; a closed channel says nothing.
         Ok(reason) = failed.wait_for(Option::is_some) => reason.clone(),
+        () = node.trust.told_of_removal() => Some(control::removed(node.config.id)),
     };
     events.record(None, NewEvent::new("stopping", format!("{} stops", node.config.name)));
     leaving.send_replace(true);
@@ -182,8 +191,15 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     if let Some(nbd) = sockets.nbd {
         nbd.stop().await;
     }
+    if failure.is_none() {
+        node.note_last_writes().await;
+    }
+    let is_out = node.control.was_removed() || node.trust.was_removed();
     node.control.shutdown().await;
     tasks.shutdown().await;
+    if is_out {
+        node.trust.delete_keys();
+    }
     let removed = std::fs::remove_file(&node.config.admin);
     tracing::debug!("admin socket removed: {removed:?}");
     if let Some(reason) = failure {

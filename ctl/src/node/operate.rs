@@ -12,12 +12,14 @@ mod create;
 mod doctor;
 mod gather;
 mod giving_up;
+mod joining;
 mod log;
 mod nodes;
 mod release;
 mod rename;
 mod replicas;
 mod resize;
+mod rotate;
 mod security;
 mod services;
 mod settings;
@@ -32,7 +34,7 @@ use std::time::{Duration, Instant};
 use blkrepl_engine::control::security::SecurityOp;
 use blkrepl_engine::control::service::ServiceOp;
 use blkrepl_engine::control::{
-    Applied, ClusterOp, ClusterState, Level, NodeAddrs, Sent, StoreId, SubmitError, VolumeRecord,
+    Applied, ClusterOp, ClusterState, Level, NodeAddrs, Sent, StoreId, SubmitError, VolumeRecord, only_votes,
 };
 use blkrepl_engine::types::{LineageId, LogIndex, Member, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -50,7 +52,7 @@ use crate::notify::view::channels;
 use crate::process::random::random_id;
 use crate::process::size;
 pub use create::NewVolume;
-pub use nodes::{Newcomer, admission, admit, admitted};
+pub use joining::{Newcomer, admission, admit, admitted};
 pub use resize::{Growing, Task as GrowTask};
 
 use again::while_overtaken;
@@ -160,6 +162,13 @@ pub enum NodeCall {
     },
 }
 
+impl NodeCall {
+    /// It changes nothing, and costs little.
+    fn only_looks(&self) -> bool {
+        matches!(self, Self::Replicas | Self::ReplicasOf(_) | Self::Standing)
+    }
+}
+
 /// Answer to a [`NodeCall`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum NodeAnswer {
@@ -206,86 +215,109 @@ impl AdminApi for Ops {
     fn handle(&self, request: Request) -> ReplyFuture {
         let node = Arc::clone(&self.0);
         Box::pin(async move {
-            let with_services = |done| services::remark(&node.state(), done);
-            let result = match request {
-                Request::Status {} => return to_reply(&status(&node).await),
+            match request {
+                Request::Status {} => to_reply(&status(&node).await),
                 Request::PatientStatus { wait_ms } => {
-                    return to_reply(&patient_status(&node, Duration::from_millis(wait_ms)).await);
+                    to_reply(&patient_status(&node, Duration::from_millis(wait_ms)).await)
                 }
-                Request::Services {} => return reply(services::list(&node).await),
-                Request::Why { volume, node: only } => {
-                    return reply(why::why(&node, &volume, only.as_deref()).await);
+                Request::Services {} => reply(services::list(&node).await),
+                Request::Why { volume, node: only } => reply(why::why(&node, &volume, only.as_deref()).await),
+                Request::NotifyShow {} => to_reply(&channels(&node.state())),
+                Request::Events { .. } => Refusal::from("events are answered by the admin server").into(),
+                Request::Log { levels, for_s } => reply(log::levels(levels.as_deref(), for_s)),
+                Request::Clients {} => to_reply(&ClientView::all(&node.state())),
+                Request::Tokens {} => to_reply(&joining::tokens(&node.state())),
+                _ if node.trust.only_votes(node.config.id) => {
+                    RefusalKind::Denied.with(only_votes(&node.state(), node.config.id)).into()
                 }
-                Request::Doctor {} => return to_reply(&doctor::survey(&node).await),
-                Request::Service { name, action } => services::change(&node, &name, action).await,
-                Request::NotifySet { settings } => notify::set(&node, settings).await,
-                Request::NotifyShow {} => return to_reply(&channels(&node.state())),
-                Request::NotifyOff {} => notify::off(&node).await,
-                Request::NotifyTest {} => notify::test(&node).await,
-                Request::Events { .. } => Err("events are answered by the admin server".into()),
-                Request::Log { levels, for_s } => return reply(log::levels(levels.as_deref(), for_s)),
-                Request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite } => {
-                    let (name, replicas, overwrite) = (&volume, &replicas, &overwrite);
-                    let wanted = create::Wanted { name, size, replicas, durability, overwrite };
-                    let created = create::create(&node, wanted).await;
-                    and_share(&node, &volume, created, sharing).await
-                }
-                Request::VolumeAdopt(wanted) => {
-                    let (name, sharing) = (wanted.volume.clone(), wanted.sharing);
-                    and_share(&node, &name, adopt::create(&node, &wanted).await, sharing).await
-                }
-                Request::VolumeRelease { volume, to_drbd } => release::release(&node, &volume, to_drbd).await,
-                Request::VolumeSet { volume, change, sharing, allow } => {
-                    let set = || settings::set(&node, &volume, change, sharing, allow.clone());
-                    while_overtaken(&node, &volume, set).await
-                }
-                Request::Secure {} => security::secure(&node).await,
-                Request::ClientAdd(new) => return reply(security::add_client(&node, new).await),
-                Request::Clients {} => return to_reply(&ClientView::all(&node.state())),
-                Request::ClientRemove { client } => security::remove_client(&node, client).await,
-                Request::VolumeResize { volume, size } => resize::resize(&node, &volume, size).await,
-                Request::Verify(wanted) => return reply(verify::begin(&node, wanted).await),
-                Request::VerifyStop { volume } => return reply(verify::stop(&node, &volume).await),
-                Request::VerifyShow { volume } => return reply(verify::show(&node, &volume).await),
-                Request::VolumeRename { volume, to } => rename::rename(&node, &volume, &to).await,
-                Request::VolumeRecreate { volume, discard_data, compare, discard_differing } => {
-                    replicas::recreate(&node, &volume, discard_data, compare, discard_differing).await
-                }
-                Request::Promote { volume, force, discard_inconsistent } => {
-                    promote(&node, &volume, force, discard_inconsistent).await.map(with_services)
-                }
-                Request::Demote { volume } => demote(&node, &volume).await.map(with_services),
-                Request::Move { volume, to } => move_to(&node, &volume, &to).await.map(with_services),
-                Request::Detach { volume, client } => clients::detach(&node, &volume, &client).await,
-                Request::SetLease { ms } => set_lease(&node, ms).await,
-                Request::NodeAdd { node: name, witness, valid_s } => {
-                    return reply(nodes::add(&node, &name, witness, valid_s).await);
-                }
-                Request::NodeRemove { node: name, lost, discard_differing, dry_run } => {
-                    nodes::remove(&node, &name, Terms { lost, discard_differing, dry_run }).await
-                }
-                Request::NodeReplace { node: old, by, lost, discard_differing, as_file } => {
-                    let terms = Terms { lost, discard_differing, dry_run: false };
-                    nodes::replace(&node, &old, &by, terms, as_file).await
-                }
-                Request::NodeDrain { node: name } => nodes::drain(&node, &name).await,
-                Request::NodeUndrain { node: name } => nodes::undrain(&node, &name).await,
-                Request::ReplicaAdd { volume, on, overwrite, as_file, copy_differing } => {
-                    let placing = Placing { overwrite, as_file };
-                    let add = || replicas::add(&node, &volume, &on, placing, copy_differing);
-                    while_overtaken(&node, &volume, add).await
-                }
-                Request::ReplicaRemove { volume, on, discard_differing, dry_run } => {
-                    replicas::remove(&node, &volume, &on, Terms { lost: false, discard_differing, dry_run })
-                        .await
-                }
-                Request::VolumeDelete { volume, lost, dry_run } => {
-                    while_overtaken(&node, &volume, || replicas::delete(&node, &volume, lost, dry_run)).await
-                }
-            };
-            reply(result)
+                request => act(node, request).await,
+            }
         })
     }
+}
+
+/// Carries out what a node that only votes may not.
+async fn act(node: Arc<Node>, request: Request) -> Reply {
+    let with_services = |done| services::remark(&node.state(), done);
+    let result = match request {
+        Request::Doctor {} => return to_reply(&doctor::survey(&node).await),
+        Request::Service { name, action } => services::change(&node, &name, action).await,
+        Request::NotifySet { settings } => notify::set(&node, settings).await,
+        Request::NotifyOff {} => notify::off(&node).await,
+        Request::NotifyTest {} => notify::test(&node).await,
+        Request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite } => {
+            let (name, replicas, overwrite) = (&volume, &replicas, &overwrite);
+            let wanted = create::Wanted { name, size, replicas, durability, overwrite };
+            let created = create::create(&node, wanted).await;
+            and_share(&node, &volume, created, sharing).await
+        }
+        Request::VolumeAdopt(wanted) => {
+            let (name, sharing) = (wanted.volume.clone(), wanted.sharing);
+            and_share(&node, &name, adopt::create(&node, &wanted).await, sharing).await
+        }
+        Request::VolumeRelease { volume, to_drbd } => release::release(&node, &volume, to_drbd).await,
+        Request::VolumeSet { volume, change, sharing, allow } => {
+            let set = || settings::set(&node, &volume, change, sharing, allow.clone());
+            while_overtaken(&node, &volume, set).await
+        }
+        Request::Secure {} => security::secure(&node).await,
+        Request::CheckLocalUsers {} => security::check_local_users(&node).await,
+        Request::Rotate { force } => rotate::rotate(&node, force).await,
+        Request::ClientAdd(new) => return reply(security::add_client(&node, new).await),
+        Request::ClientRemove { client } => security::remove_client(&node, client).await,
+        Request::VolumeResize { volume, size } => resize::resize(&node, &volume, size).await,
+        Request::Verify(wanted) => return reply(verify::begin(&node, wanted).await),
+        Request::VerifyStop { volume } => return reply(verify::stop(&node, &volume).await),
+        Request::VerifyShow { volume } => return reply(verify::show(&node, &volume).await),
+        Request::VolumeRename { volume, to } => rename::rename(&node, &volume, &to).await,
+        Request::VolumeRecreate { volume, discard_data, compare, discard_differing } => {
+            replicas::recreate(&node, &volume, discard_data, compare, discard_differing).await
+        }
+        Request::Promote { volume, force, discard_inconsistent } => {
+            promote(&node, &volume, force, discard_inconsistent).await.map(with_services)
+        }
+        Request::Demote { volume } => demote(&node, &volume).await.map(with_services),
+        Request::Move { volume, to } => move_to(&node, &volume, &to).await.map(with_services),
+        Request::Detach { volume, client } => clients::detach(&node, &volume, &client).await,
+        Request::SetLease { ms } => set_lease(&node, ms).await,
+        Request::NodeAdd { node: name, witness, vote_only, valid_s } => {
+            return reply(joining::add(&node, &name, witness, vote_only, valid_s).await);
+        }
+        Request::NodeRejoin { node: name, valid_s } => {
+            return reply(joining::rejoin(&node, &name, valid_s).await);
+        }
+        Request::TokenRevoke { node: name } => joining::revoke(&node, &name).await,
+        Request::NodeRemove { node: name, lost, discard_differing, dry_run } => {
+            nodes::remove(&node, &name, Terms { lost, discard_differing, dry_run }).await
+        }
+        Request::NodeReplace { node: old, by, lost, discard_differing, as_file } => {
+            let terms = Terms { lost, discard_differing, dry_run: false };
+            nodes::replace(&node, &old, &by, terms, as_file).await
+        }
+        Request::NodeDrain { node: name } => nodes::drain(&node, &name).await,
+        Request::NodeUndrain { node: name } => nodes::undrain(&node, &name).await,
+        Request::ReplicaAdd { volume, on, overwrite, as_file, copy_differing } => {
+            let placing = Placing { overwrite, as_file };
+            let add = || replicas::add(&node, &volume, &on, placing, copy_differing);
+            while_overtaken(&node, &volume, add).await
+        }
+        Request::ReplicaRemove { volume, on, discard_differing, dry_run } => {
+            replicas::remove(&node, &volume, &on, Terms { lost: false, discard_differing, dry_run }).await
+        }
+        Request::VolumeDelete { volume, lost, dry_run } => {
+            while_overtaken(&node, &volume, || replicas::delete(&node, &volume, lost, dry_run)).await
+        }
+        Request::Status {}
+        | Request::PatientStatus { .. }
+        | Request::Services {}
+        | Request::Why { .. }
+        | Request::NotifyShow {}
+        | Request::Events { .. }
+        | Request::Log { .. }
+        | Request::Clients {}
+        | Request::Tokens {} => unreachable!("every node answers these"),
+    };
+    reply(result)
 }
 
 fn reply(result: Result<impl Serialize, Refusal>) -> Reply {
@@ -310,8 +342,11 @@ async fn and_share(
 }
 
 /// Answers another node.
-pub async fn answer(node: Arc<Node>, call: Vec<u8>) -> Vec<u8> {
+pub async fn answer(node: Arc<Node>, from: NodeId, call: Vec<u8>) -> Vec<u8> {
     let answer = match serde_json::from_slice::<NodeCall>(&call) {
+        Ok(call) if node.trust.only_votes(from) && !call.only_looks() => {
+            refused(RefusalKind::Denied.with(only_votes(&node.state(), from)))
+        }
         Ok(call) => carry_out(&node, call).await,
         Err(error) => refused(RefusalKind::Unsupported.with(format!(
             "{} does not understand the call ({error}); run one version of blkrepl on all nodes",
@@ -414,9 +449,8 @@ async fn call(node: &Arc<Node>, to: NodeId, call: NodeCall, limit: Duration) -> 
     let bytes = serde_json::to_vec(&call).map_err(|e| e.to_string())?;
     let name = node_name(&node.state(), to);
     let unreachable = |text| RefusalKind::Unreachable.with(text);
-    let only_looks = matches!(call, NodeCall::Replicas | NodeCall::ReplicasOf(_) | NodeCall::Standing);
-    let sent = if only_looks { Sent::Repeatably } else { Sent::Once };
-    match tokio::time::timeout(limit, node.control.call(to, bytes, sent)).await {
+    let sent = if call.only_looks() { Sent::Repeatably } else { Sent::Once };
+    match tokio::time::timeout(limit, node.control.call_within(to, bytes, sent, limit)).await {
         Err(_) => Err(unreachable(format!("{name} did not answer within {} ms", limit.as_millis()))),
         Ok(Err(error)) => Err(unreachable(format!("{name} cannot be reached: {error}"))),
         Ok(Ok(bytes)) => {

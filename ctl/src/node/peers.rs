@@ -21,7 +21,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::strangers;
-use super::tls::{Certified, Standing, Trust};
+use super::tls::{Standing, Trust};
 
 /// How long connecting and the handshake may take.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -114,7 +114,10 @@ async fn answer(
     socket.set_nodelay(true)?;
     let purpose = trust.peer_purpose();
     let (mut link, proof) = trust.answer(socket, purpose).await?;
-    let shown = proof.map(Certified::of).transpose()?;
+    let shown = proof.map(|proof| trust.certified(proof)).transpose()?;
+    if shown.is_some_and(|shown| trust.only_votes(shown.node())) {
+        return Err(TlsError::WrongName("a node with replicas".into()).into());
+    }
     let may_speak = |claimed| trust.judge(shown, claimed, from) == Standing::Member;
     if !may_speak(None) {
         return Ok(());

@@ -1,7 +1,9 @@
 //! Setting up a machine in one command: its config file, its store, and, if it joins a cluster, its admission.
 
+mod rejoin;
+
 use std::io::Read;
-use std::net::{TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,6 +20,7 @@ use super::{init, operate};
 use crate::config::address::Address;
 use crate::config::{self, NodeConfig};
 use crate::process::node_dir::{DirLock, PID_FILE};
+pub use rejoin::rejoin;
 
 /// A node's directory, unless another is asked for.
 pub const DIR_DEFAULT: &str = "/var/lib/blkrepl";
@@ -31,8 +34,10 @@ const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
 /// Where a new node is.
 pub struct Site<'a> {
-    /// The address or name at which others reach it.
+    /// The address or name at which it listens.
     pub listen: &'a str,
+    /// The one at which others reach it, if that is another one.
+    pub advertise: Option<&'a str>,
     /// Its config file.
     pub config: &'a Path,
     /// Its directory.
@@ -78,12 +83,20 @@ struct Listen {
     nbd_tcp: Option<String>,
     nbd_unix: PathBuf,
     admin: PathBuf,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    advertise: Option<String>,
 }
 
 /// The text of the config file. `tls`: the cluster uses it.
 fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> anyhow::Result<String> {
     let dir = std::path::absolute(site.dir)?;
-    let [control, peer, nbd] = PORTS.map(|port| Address::on(site.listen, port).map(|a| a.to_string()));
+    let [control, peer, nbd] =
+        PORTS.map(|port| match every_address(site.listen).filter(|_| site.advertise.is_some()) {
+            Some(ip) => Ok(SocketAddr::new(ip, port).to_string()),
+            None => Address::on(site.listen, port).map(|address| address.to_string()),
+        });
+    let advertise =
+        site.advertise.map(|host| Address::on(host, PORTS[0])).transpose().map_err(anyhow::Error::msg)?;
     // Where everything lies elsewhere, so do the sockets: another node may have the usual ones.
     let run = if site.dir == Path::new(DIR_DEFAULT) { PathBuf::from(RUN_DIR) } else { dir.clone() };
     let listen = Listen {
@@ -92,6 +105,7 @@ fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> a
         nbd_tcp: (kind == NodeKind::Data).then_some(nbd).transpose().map_err(anyhow::Error::msg)?,
         nbd_unix: run.join("nbd.sock"),
         admin: run.join("admin.sock"),
+        advertise: advertise.map(|address| address.host().to_owned()),
     };
     let file = File { node: Node { id: id.0, name, kind, dir: &dir }, listen };
     let tls = if tls && !site.insecure { "nbd = \"require\"" } else { "nbd = \"on\"\ninsecure = true" };
@@ -101,8 +115,16 @@ fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> a
     ))
 }
 
+/// `0.0.0.0` or `::`, if the text is one of them.
+fn every_address(listen: &str) -> Option<IpAddr> {
+    listen.trim().trim_matches(['[', ']']).parse().ok().filter(IpAddr::is_unspecified)
+}
+
 /// Fails unless this machine has the address. A node with another one would never start.
 fn check_own(listen: &str) -> anyhow::Result<()> {
+    if every_address(listen).is_some() {
+        return Ok(());
+    }
     let address = Address::on(listen, PORTS[0]).map_err(anyhow::Error::msg)?;
     let (host, advice) =
         (address.host(), "give --listen one of the addresses that `ip -brief address` shows");
@@ -119,7 +141,10 @@ fn check_own(listen: &str) -> anyhow::Result<()> {
         !tried.is_err_and(|error| error.kind() == std::io::ErrorKind::NetworkUnreachable)
     };
     let is_own = found.any(|addr| TcpListener::bind((addr.ip(), 0)).is_ok_and(is_reached));
-    anyhow::ensure!(is_own, "{host} is no address of this machine; {advice}");
+    anyhow::ensure!(
+        is_own,
+        "{host} is no address of this machine; {advice}. Behind NAT, give the outer one to --advertise"
+    );
     Ok(())
 }
 
@@ -146,8 +171,10 @@ pub fn token_in(file: Option<&Path>) -> anyhow::Result<Token> {
 fn take_back(token: &Token, site: &Site<'_>) -> anyhow::Result<()> {
     let Ok(old) = config::load(site.config) else { return Ok(()) };
     let found = std::fs::read(site.config)?;
-    let is_as_written = [false, true].into_iter().any(|insecure| {
-        let earlier = Site { listen: old.control.host(), insecure, ..*site };
+    let reached = old.founders.first().map(|me| me.control.host());
+    let choices = [(false, None), (true, None), (false, reached), (true, reached)];
+    let is_as_written = choices.into_iter().any(|(insecure, advertise)| {
+        let earlier = Site { listen: old.control.host(), advertise, insecure, ..*site };
         let written = text(&earlier, old.id, &token.name, old.kind, token.authority.is_some());
         written.is_ok_and(|text| text.as_bytes() == found)
     });
@@ -200,7 +227,7 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
     config::check_name(&name).map_err(|why| anyhow::anyhow!("{why}; choose one with --name"))?;
     if site.config.exists() {
         bail!(
-            "{} exists, so this machine has a node; move the file away if that is gone",
+            "{} exists, so this machine has a node; if that is not wanted, `blkrepl uninit` removes it",
             site.config.display()
         );
     }
@@ -236,7 +263,7 @@ pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
     if (config.id, &config.name, config.kind) != (token.node, &token.name, token.kind) {
         bail!(
             "{file} is that of {} with id {}, the token is for {} with id {}; give the new node a file of its own with \
-             --config, or move the old one away",
+             --config, or remove the old node with `blkrepl uninit`",
             config.name,
             config.id.0,
             token.name,
@@ -247,7 +274,7 @@ pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
         .with_context(|| format!("cannot create {}", config.dir.display()))?;
     let _lock = DirLock::take(&config.dir, PID_FILE, "join")?;
     let keys = Files::of(&config.dir);
-    let store = match join::init_joining(&config.dir, config.id, token.cluster) {
+    let store = match join::init_joining(&config.dir, config.id, token.cluster, 0) {
         Err(ControlError::Exists(_)) => join::store_of(&config.dir, config.id, token.cluster),
         Ok(store) => keys.remove().map(|()| Ok(store))?,
         failed => failed,
@@ -256,7 +283,7 @@ pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
     if is_new {
         write(site.config, &text)?;
     }
-    let remark = match ask(token, &config, store)? {
+    let remark = match ask(token, &config, store, &keys)? {
         Ok(remark) => remark,
         Err(refusal) => {
             let is_ours = std::fs::read_to_string(&config.file).is_ok_and(|found| found == text);
@@ -277,7 +304,12 @@ pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
 }
 
 /// Asks the cluster to let a node in. The inner error is a refusal; after the outer one nobody knows.
-fn ask(token: &Token, config: &NodeConfig, store: StoreId) -> anyhow::Result<Result<String, String>> {
+fn ask(
+    token: &Token,
+    config: &NodeConfig,
+    store: StoreId,
+    keys: &Files,
+) -> anyhow::Result<Result<String, String>> {
     let me = config
         .founders
         .iter()
@@ -287,7 +319,7 @@ fn ask(token: &Token, config: &NodeConfig, store: StoreId) -> anyhow::Result<Res
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let again = |why| anyhow::anyhow!("{why}; mend that and type the same command again");
     if let Some(authority) = token.authority {
-        let joined = runtime.block_on(enrol::join(token, authority, &Files::of(&config.dir), store, addrs));
+        let joined = runtime.block_on(enrol::join(token, authority, keys, store, addrs));
         return joined.map_err(|error| again(format!("{error:#}")));
     }
     let request = operate::admission(token, store, addrs).map_err(anyhow::Error::msg)?;
@@ -306,7 +338,28 @@ mod tests {
     use super::*;
 
     fn site(dir: &Path) -> Site<'_> {
-        Site { listen: "10.0.0.7", config: Path::new("/etc/blkrepl/node.toml"), dir, insecure: false }
+        Site {
+            listen: "10.0.0.7",
+            advertise: None,
+            config: Path::new("/etc/blkrepl/node.toml"),
+            dir,
+            insecure: false,
+        }
+    }
+
+    #[test]
+    fn a_node_behind_nat_listens_at_one_address_and_names_another() {
+        let site = Site { listen: "0.0.0.0", advertise: Some("2001:db8::7"), ..site(Path::new(DIR_DEFAULT)) };
+        let config =
+            config::parse(site.config, &text(&site, NodeId(4), "db4", NodeKind::Data, true).unwrap())
+                .unwrap();
+        let me = &config.founders[0];
+        assert_eq!(config.control.as_str(), "0.0.0.0:7100");
+        assert_eq!(
+            [me.control.as_str(), me.peer.as_str(), &me.nbd],
+            PORTS.map(|port| format!("[2001:db8::7]:{port}"))
+        );
+        check_own(site.listen).unwrap();
     }
 
     #[test]

@@ -126,6 +126,8 @@ impl Gathered<'_> {
                 on: security.required,
                 authority: Some(security.authority.to_string()),
                 digest: None,
+                next_authority: security.next.map(|next| next.to_string()),
+                checks_local_users: security.checks_local_users,
             }),
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),
             volumes,
@@ -156,6 +158,7 @@ impl Gathered<'_> {
                 word.to_string()
             }),
             votes: self.voters.contains(&n.id),
+            vote_only: self.state.only_votes(n.id),
             tls: self.answers.get(&n.id).and_then(|a| a.tls.clone()),
             refusals: self.answers.get(&n.id).map(|a| a.refusals.clone()).unwrap_or_default(),
         }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{
     ClusterId, Epoch, Fingerprint, Geometry, Incarnation, LineageId, LogIndex, Member, NodeId, Proposal,
-    ProposalKind, VolumeId, VolumeSettings,
+    ProposalKind, VolumeId, VolumeSettings, Written,
 };
 
 use super::codec;
@@ -287,6 +287,9 @@ pub enum ClusterOp {
         now: u64,
         /// When the token ends, likewise.
         expires: u64,
+        /// It will [only vote](super::state::ClusterState::only_votes).
+        #[serde(default, with = "codec::later", skip_serializing_if = "std::ops::Not::not")]
+        vote_only: bool,
     },
     /// Admit a node that was invited. Its invitation ends with that.
     Admit {
@@ -325,12 +328,41 @@ pub enum ClusterOp {
     Notice(#[serde(with = "codec::later::variant")] NoticeOp),
     /// A change of who is let in.
     Security(#[serde(with = "codec::later::variant")] SecurityOp),
+    /// A node says how often the metadata of its replicas was written [R29].
+    Wrote {
+        /// The node, with its newest run.
+        by: Member,
+        /// The replicas whose counts have changed.
+        replicas: Vec<(VolumeId, Written)>,
+    },
+    /// Let a node come back with a new store, by [`Self::Admit`]. The invitation ends if the old store starts again.
+    InviteAgain {
+        /// The node.
+        node: NodeId,
+        /// What the secret of its token hashes to.
+        key: u128,
+        /// When the token ends, in seconds since 1970.
+        expires: u64,
+    },
+    /// End an invitation.
+    Revoke {
+        /// The id that it keeps.
+        node: NodeId,
+    },
 }
 
 impl ClusterOp {
     /// The feature level from which on every node knows it, where its bytes do not tell.
     fn level(&self) -> Level {
         match self {
+            Self::Wrote { .. }
+            | Self::InviteAgain { .. }
+            | Self::Revoke { .. }
+            | Self::Invite { vote_only: true, .. }
+            | Self::Service(ServiceOp::Forgive { .. } | ServiceOp::SlowFence { .. })
+            | Self::Security(
+                SecurityOp::CheckLocalUsers | SecurityOp::Rotate(_) | SecurityOp::Switch { .. },
+            ) => Level::REJOINING,
             Self::Invite { .. } | Self::Admit { .. } | Self::SetDuty { .. } | Self::RenameVolume { .. } => {
                 Level::REPLACING
             }

@@ -11,6 +11,9 @@ use crate::types::{ClusterId, Incarnation, NodeId};
 use super::codec::CodecError;
 use super::state::StoreId;
 
+/// What to do about a node whose store is lost or refused.
+pub const REJOIN: &str = "let the node rejoin: type `blkrepl node rejoin NAME` on another node";
+
 /// Why the control plane cannot be created, opened or started.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -18,14 +21,14 @@ pub enum ControlError {
     /// `init` where a store is, or was. Names the file that is there.
     #[error(
         "{0} exists: this node has a control store, or had one, and a store is created once and never over \
-         another; start the node as it is; if its store is lost, replace this node (`blkrepl node replace`)"
+         another; start the node as it is; if its store is lost, {REJOIN}"
     )]
     Exists(PathBuf),
     /// `open` where none is. It is never created silently, since a node that lost its votes must not vote
     /// again [R13].
     #[error(
         "{0} does not exist; on a new node create it with `blkrepl init --config FILE`; if this node lost its \
-         disk, replace this node (`blkrepl node replace`)"
+         disk, {REJOIN}"
     )]
     Missing(PathBuf),
     /// Another process has it open.
@@ -44,7 +47,7 @@ pub enum ControlError {
     /// It is older than what this node has already run with [R13].
     #[error(
         "{path} was rolled back: it counts {store} starts, the file `boot` beside it {file}; it may have \
-         forgotten votes and is refused; replace this node (`blkrepl node replace`)"
+         forgotten votes and is refused; {REJOIN}"
     )]
     RolledBack {
         /// The store.
@@ -56,8 +59,9 @@ pub enum ControlError {
     },
     /// The cluster knows a newer run of it [R13].
     #[error(
-        "{path} was rolled back or copied: the cluster knows run {newest} of it, which it does not remember; it \
-         may have forgotten votes and is refused; replace this node (`blkrepl node replace`)"
+        "{path} was rolled back or copied: the cluster knows more of this node, as of run {newest}, than this \
+         store remembers. It may have forgotten votes and is refused. If the node runs on another machine, leave this \
+         copy off. Else {REJOIN}. If the other nodes have no quorum, see \"A restored machine\" in docs/operations.md"
     )]
     Outdated {
         /// The store.
@@ -66,7 +70,7 @@ pub enum ControlError {
         newest: Incarnation,
     },
     /// Damaged or not a control store [R13].
-    #[error("{path} is damaged ({what}) and is refused; replace this node (`blkrepl node replace`)")]
+    #[error("{path} is damaged ({what}) and is refused; {REJOIN}")]
     Damaged {
         /// The file.
         path: PathBuf,

@@ -60,6 +60,9 @@ pub struct Token {
     pub authority: Option<Fingerprint>,
     /// Nodes to turn to.
     pub contacts: Vec<Contact>,
+    /// The node belongs to the cluster already, and rejoins: how often it has started until now.
+    #[serde(default, with = "codec::later")]
+    pub rejoins: Option<u64>,
 }
 
 /// What the cluster keeps of a token's secret.
@@ -93,12 +96,17 @@ impl FromStr for Token {
     }
 }
 
-/// Creates the store of a node that joins `cluster`.
+/// Creates the store of a node that joins `cluster`. One that rejoins has had `starts` with its earlier stores.
 ///
 /// # Errors
 /// As [`init`](super::init).
-pub fn init_joining(dir: &Path, me: NodeId, cluster: ClusterId) -> Result<StoreId, ControlError> {
-    init_joining_in(&System::new(super::boot_time), dir, me, cluster)
+pub fn init_joining(
+    dir: &Path,
+    me: NodeId,
+    cluster: ClusterId,
+    starts: u64,
+) -> Result<StoreId, ControlError> {
+    init_joining_in(&System::new(super::boot_time), dir, me, cluster, starts)
 }
 
 /// As [`init_joining`], in another environment.
@@ -110,8 +118,17 @@ pub fn init_joining_in(
     dir: &Path,
     me: NodeId,
     cluster: ClusterId,
+    starts: u64,
 ) -> Result<StoreId, ControlError> {
-    store::create(env, dir, me, Some(cluster))
+    store::create(env, dir, me, Some(store::Joins { cluster, starts }))
+}
+
+/// Puts the store with which a node has rejoined in the place of its old one.
+///
+/// # Errors
+/// A file cannot be read or written.
+pub fn replace_store(dir: &Path, from: &Path) -> Result<(), ControlError> {
+    store::replace_by(dir, from)
 }
 
 /// The store in `dir` if it was made for that node of that cluster, by a try that was cut short or has succeeded.
@@ -143,6 +160,26 @@ pub fn remove_unused(dir: &Path, me: NodeId) -> Result<bool, ControlError> {
     store::remove_unused(&System::new(super::boot_time), dir, me)
 }
 
+/// The names of the other nodes that a stopped node knows in its cluster.
+///
+/// # Errors
+/// The store cannot be opened.
+pub fn other_nodes(dir: &Path, me: NodeId) -> Result<Vec<String>, ControlError> {
+    let env = System::new(super::boot_time);
+    let (db, ..) = store::open_uncounted(&env, dir, me)?;
+    let state = super::recover::committed(&db).map_err(|e| e.at(&store::store_path(&env, dir)))?.state;
+    let others = state.nodes.values().filter(|node| node.id != me && !state.retired.contains(&me));
+    Ok(others.map(|node| node.name.clone()).collect())
+}
+
+/// Removes the store of a stopped node, whatever it holds.
+///
+/// # Errors
+/// A file cannot be removed.
+pub fn remove_store(dir: &Path) -> Result<(), ControlError> {
+    store::remove(&System::new(super::boot_time), dir)
+}
+
 /// What the cluster says to a node that is about to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
@@ -162,7 +199,8 @@ pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<Answ
     let env = System::new(super::boot_time);
     let me = Sender {
         cluster: Some(token.cluster),
-        node: token.node,
+        // Under its own id nobody believes the new store of a node that rejoins.
+        node: if token.rejoins.is_some() { NodeId(u64::MAX) } else { token.node },
         store,
         // Before its first start.
         incarnation: Incarnation::default(),
@@ -226,6 +264,7 @@ mod tests {
             secret: u128::MAX - 5,
             authority: Some(Fingerprint([4; 32])),
             contacts: vec![contact],
+            rejoins: None,
         };
         let text = token.to_string();
         assert_eq!(text.parse::<Token>().as_ref(), Ok(&token));

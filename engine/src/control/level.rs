@@ -35,8 +35,11 @@ impl Level {
     pub const SERVICES: Self = Self(3);
     /// Nodes and clients have keys, and speak TLS.
     pub const SECURITY: Self = Self(4);
+    /// The cluster notes how often each replica's metadata was written. Nodes rejoin under their ids, or only vote.
+    /// Tokens are revoked, the authority is replaced, and failures of services age out.
+    pub const REJOINING: Self = Self(5);
     /// The highest that this release knows.
-    pub const NEWEST: Self = Self::SECURITY;
+    pub const NEWEST: Self = Self::REJOINING;
 }
 
 impl From<Level> for u32 {

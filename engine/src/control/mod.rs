@@ -24,6 +24,7 @@ pub mod failover;
 mod failover_tests;
 #[cfg(test)]
 mod fixture;
+mod followers;
 pub mod forecast;
 pub mod join;
 pub mod lease;
@@ -50,7 +51,7 @@ pub use command::{Applied, ClusterOp, Command, Leadership, Prepared, RequestId};
 pub use environment::{
     Accepted, Credentials, Environment, Listener, Pending, RawFile, StoreDir, StoreFile, Stream, System,
 };
-pub use error::{CallError, ControlError, SubmitError};
+pub use error::{CallError, ControlError, REJOIN, SubmitError};
 pub use failover::{Decisions, Failover, NodeReport, Reports, VolumeReport};
 pub use lease::{Grant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
@@ -60,7 +61,7 @@ pub use node::{
     start, start_in,
 };
 pub use recover::{RECOVERED_EPOCH_STEP, RecoverReport, RecoveredVolume, recover_force, recover_force_in};
-pub use rpc::ADMIN_BYTES_MAX;
+pub use rpc::{ADMIN_BYTES_MAX, only_votes, removed};
 pub use runtime::{Host, HostTask, enter};
 pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,

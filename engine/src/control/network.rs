@@ -28,11 +28,12 @@ use crate::types::{ClusterId, Incarnation, NodeId};
 use super::codec::CodecError;
 use super::environment::{Environment, Stream};
 use super::error::CallError;
+use super::followers::Followers;
 use super::level::Speaks;
 use super::lock;
 use super::raft::{RaftNode, Snapshot, TypeConfig, Vote};
 use super::rpc::{self, Reply, ReplyBody, Request, RequestBody, Sender};
-use super::runtime::{Instant, OwnLimit, timeout_at};
+use super::runtime::{Instant, OwnLimit, sleep, timeout_at};
 use super::state::{ClusterState, StoreId};
 
 /// Idle connections kept per node.
@@ -47,6 +48,11 @@ const SILENT: Duration = Duration::from_secs(5);
 const CONNECT_MAX: Duration = Duration::from_millis(300);
 /// How long a vote may take: the other side writes it down before it answers, and its disk may be slow.
 const VOTE_DEADLINE: Duration = Duration::from_secs(5);
+
+/// Entries are held back from a node that only votes while a node that has answered within this lacks them.
+const HELD_BACK_FOR: Duration = Duration::from_millis(300);
+/// And no longer than this.
+const HELD_BACK_MAX: Duration = Duration::from_secs(1);
 
 /// How often a request may arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,6 +95,7 @@ struct Inner {
     removed: watch::Sender<Option<String>>,
     /// A voter has refused this node's candidacy because its log goes further.
     outrun: AtomicBool,
+    followers: Mutex<Followers>,
 }
 
 /// The way to all other nodes. Clones share connections.
@@ -116,6 +123,7 @@ impl Peers {
             outdated: watch::channel(None).0,
             removed: watch::channel(None).0,
             outrun: AtomicBool::new(false),
+            followers: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -146,7 +154,7 @@ impl Peers {
 
     /// The way to a member of the Raft group.
     pub(super) fn voter(&self, target: u64, node: &RaftNode) -> Client {
-        Client { peers: self.clone(), target: NodeId(target), node: node.clone() }
+        Client { peers: self.clone(), target: NodeId(target), node: node.clone(), held_back: None }
     }
 
     /// Asks a node who it is. The answer is not checked.
@@ -177,7 +185,7 @@ impl Peers {
         let Some(store) = store else {
             return Err(unreachable(node, "", "it is not in the cluster state here"));
         };
-        self.call_store(node, store, None, body, sent, limit).await
+        Ok(self.call_store(node, store, None, body, sent, limit).await?.body)
     }
 
     /// Calls a node with the store that is expected there [R13]; `hint` is an address to use if no other is
@@ -190,7 +198,7 @@ impl Peers {
         body: RequestBody,
         sent: Sent,
         limit: Duration,
-    ) -> Result<ReplyBody, CallError> {
+    ) -> Result<Reply, CallError> {
         let request = Request { from: self.me(), to: Some((node, store)), body };
         let reply = self.exchange(node, hint, &request, limit, sent).await?;
         if (reply.from.node, reply.from.store) != (node, store) {
@@ -204,7 +212,7 @@ impl Peers {
         let known = rpc::check_sender(&self.inner.state.borrow(), &from);
         // The other side may have adopted its cluster in answering; a node without one answers nothing.
         let same = from.node == node && from.store == store && from.cluster == mine.cluster;
-        if !same || known.is_err() {
+        if !same || known.is_err() || self.is_refused(&from) {
             return Err(CallError::Impostor {
                 node,
                 expected: store,
@@ -212,6 +220,11 @@ impl Peers {
                 cluster: from.cluster,
                 what: known.err().unwrap_or_else(|| "its answer is not believed".into()),
             });
+        }
+        // The word of a node that only votes ends no other node.
+        let ends = matches!(reply.body, ReplyBody::Outdated(_) | ReplyBody::Removed(_));
+        if ends && self.inner.state.borrow().only_votes(node) {
+            return Err(CallError::Refused { node, reason: "it does not believe this node".into() });
         }
         if let ReplyBody::Outdated(newest) = reply.body {
             self.inner.outdated.send_replace(Some(newest));
@@ -223,7 +236,22 @@ impl Peers {
             self.inner.removed.send_replace(Some(reason.clone()));
             return Err(CallError::Refused { node, reason });
         }
-        Ok(reply.body)
+        Ok(reply)
+    }
+
+    /// True if this run of another node has lost entries that it had acknowledged [R13].
+    pub(super) fn is_refused(&self, sender: &Sender) -> bool {
+        lock(&self.inner.followers).is_refused(sender)
+    }
+
+    /// True if a node that could lead answers, and has not acknowledged the entry at `index` yet.
+    fn a_successor_lacks(&self, leader: Vote, index: u64) -> bool {
+        let state = Arc::clone(&self.inner.state.borrow());
+        let mut others = state.nodes.values().filter(|n| n.id != self.inner.node && !state.only_votes(n.id));
+        others.any(|node| {
+            let held = lock(&self.inner.followers).held(node.id, node.store, leader);
+            held < Some(index) && self.answered_within(node.id, HELD_BACK_FOR)
+        })
     }
 
     /// Turns to what a node of the cluster says once this one was removed from it.
@@ -429,6 +457,8 @@ pub(super) struct Client {
     peers: Peers,
     target: NodeId,
     node: RaftNode,
+    /// The entry that was held back last, and since when.
+    held_back: Option<(u64, Instant)>,
 }
 
 impl Client {
@@ -440,8 +470,27 @@ impl Client {
     }
 
     async fn call(&self, body: RequestBody, limit: Duration) -> Result<ReplyBody, CallError> {
+        Ok(self.ask(body, limit).await?.body)
+    }
+
+    async fn ask(&self, body: RequestBody, limit: Duration) -> Result<Reply, CallError> {
         let hint = Some(self.node.addr.as_str());
         self.peers.call_store(self.target, self.node.store, hint, body, Sent::Repeatably, limit).await
+    }
+
+    /// A node that only votes gets an entry last. If it alone had the entry when the leader dies, it would vote for
+    /// nobody, and it does not lead.
+    async fn hold_back(&mut self, leader: Vote, index: u64) {
+        if !self.peers.inner.state.borrow().only_votes(self.target) {
+            return;
+        }
+        // openraft gives up after a heartbeat, and asks again.
+        let earlier = self.held_back.filter(|(held, _)| *held <= index);
+        let (_, since) = *self.held_back.insert(earlier.unwrap_or((index, Instant::now())));
+        while since.elapsed() < HELD_BACK_MAX && self.peers.a_successor_lacks(leader, index) {
+            sleep(Duration::from_millis(2)).await;
+        }
+        self.held_back = None;
     }
 }
 
@@ -473,11 +522,32 @@ impl RaftNetwork<TypeConfig> for Client {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<u64>> {
-        match self.call(RequestBody::Append(rpc), option.hard_ttl()).await {
-            Ok(ReplyBody::Append(response)) => Ok(response),
-            Ok(other) => Err(RPCError::Unreachable(Unreachable::new(&unexpected(&other)))),
-            Err(e) => Err(failed(&e)),
+        let (leader, before) = (rpc.vote, rpc.prev_log_id.map(|id| id.index));
+        let last = rpc.entries.last().map(|entry| entry.log_id.index);
+        if let Some(last) = last {
+            self.hold_back(leader, last).await;
         }
+        let followers = &self.peers.inner.followers;
+        let held = lock(followers).held(self.target, self.node.store, leader);
+        let Reply { from, body } =
+            self.ask(RequestBody::Append(rpc), option.hard_ttl()).await.map_err(|e| failed(&e))?;
+        let ReplyBody::Append(response) = body else {
+            return Err(RPCError::Unreachable(Unreachable::new(&unexpected(&body))));
+        };
+        match (&response, last.or(before), before) {
+            (AppendEntriesResponse::Success, Some(index), _) => {
+                lock(followers).acknowledged(&from, leader, index)
+            }
+            (AppendEntriesResponse::Conflict, _, Some(index))
+                if lock(followers).has_lost(&from, index, held) =>
+            {
+                let reason = "it has lost entries of the log, so its store was rolled back or copied";
+                tracing::warn!(node = self.target.0, "refused a node: {reason}");
+                return Err(failed(&CallError::Refused { node: self.target, reason: reason.into() }));
+            }
+            _ => {}
+        }
+        Ok(response)
     }
 
     async fn vote(&mut self, rpc: VoteRequest<u64>, option: RPCOption) -> RpcResult<VoteResponse<u64>> {
@@ -514,16 +584,21 @@ impl RaftNetwork<TypeConfig> for Client {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
-        let data = snapshot.snapshot.into_inner();
+        let (data, last) = (snapshot.snapshot.into_inner(), snapshot.meta.last_log_id);
         let body = RequestBody::Snapshot { vote, meta: snapshot.meta, data };
         let answer = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
-            answer = self.call(body, option.hard_ttl()) => answer,
+            answer = self.ask(body, option.hard_ttl()) => answer,
         };
         match answer {
-            Ok(ReplyBody::Snapshot(vote)) => Ok(SnapshotResponse::new(vote)),
-            Ok(other) => Err(Unreachable::new(&unexpected(&other)).into()),
+            Ok(Reply { from, body: ReplyBody::Snapshot(follows) }) => {
+                if let Some(last) = last.filter(|_| follows == vote) {
+                    lock(&self.peers.inner.followers).acknowledged(&from, vote, last.index);
+                }
+                Ok(SnapshotResponse::new(follows))
+            }
+            Ok(other) => Err(Unreachable::new(&unexpected(&other.body)).into()),
             Err(e) => Err(Unreachable::new(&e).into()),
         }
     }

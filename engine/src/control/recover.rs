@@ -82,16 +82,14 @@ pub fn recover_force_in(
     let (db, _, boot) = store::open_uncounted(env, dir, me)?;
     let path = store::store_path(env, dir);
     let failed = |e: DbError| e.at(&path);
-    let mut machine = db.machine().map_err(failed)?;
-    // What was committed for certain counts as well. What only stands in the log may never have been.
-    let applied = machine.last_applied.map_or(0, |id| id.index);
-    let committed = db.committed().map_err(failed)?.map_or(0, |id| id.index);
-    let entries = db.entries(applied + 1..committed.max(applied) + 1).map_err(failed)?;
-    apply_offline(&mut machine, entries);
+    let mut machine = committed(&db).map_err(failed)?;
     if !machine.state.nodes.contains_key(&me) {
         return Err(ControlError::Options(format!(
             "{me} never belonged to a cluster, so there is nothing to recover; start it with its founders"
         )));
+    }
+    if machine.state.only_votes(me) {
+        return Err(ControlError::Options(format!("{me} only votes; recover the cluster on a data node")));
     }
     let last_term = db.last_entry().map_err(failed)?.map_or(0, |id| id.leader_id.term);
     let vote_term = db.vote().map_err(failed)?.map_or(0, |v| v.leader_id.term);
@@ -127,6 +125,15 @@ pub fn recover_force_in(
     Ok(report)
 }
 
+/// The state with all that was committed for certain. What only stands in the log may never have been.
+pub(super) fn committed(db: &store::Db) -> Result<Machine, DbError> {
+    let mut machine = db.machine()?;
+    let applied = machine.last_applied.map_or(0, |id| id.index);
+    let committed = db.committed()?.map_or(0, |id| id.index);
+    apply_offline(&mut machine, db.entries(applied + 1..committed.max(applied) + 1)?);
+    Ok(machine)
+}
+
 fn rewrite(
     machine: &mut Machine,
     cluster: ClusterId,
@@ -148,6 +155,7 @@ fn rewrite(
     state.invitations.clear();
     if let Some(security) = &mut state.security {
         security.nodes.retain(|node, _| *node == me);
+        security.vote_only.clear();
     }
     // No lease of this cluster keeps the old one from running them: only an operator can know that it does not [R28].
     state.services.hosts.retain(|node| *node == me);

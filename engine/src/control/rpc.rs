@@ -18,11 +18,12 @@ use crate::mutation::{Mutation, mutated};
 use crate::types::{ClusterId, Health, Incarnation, Member, NodeId, ReplicaReport, VolumeId};
 
 use super::codec::{self, CodecError, HEADER_LEN};
-use super::command::{Applied, Command};
+use super::command::{Applied, ClusterOp, Command};
+use super::error::REJOIN;
 use super::lease::Grant;
-use super::level::Speaks;
+use super::level::{Level, Speaks};
 use super::raft::{SnapshotMeta, TypeConfig, Vote};
-use super::state::{ClusterState, StoreId};
+use super::state::{ClusterState, NodeRecord, StoreId};
 
 /// Longest payload of an admin call or its answer, in bytes.
 pub const ADMIN_BYTES_MAX: usize = 1 << 20;
@@ -177,14 +178,13 @@ pub(super) fn check_sender(state: &ClusterState, from: &Sender) -> Result<(), St
     let Some(record) = state.nodes.get(&node) else { return Ok(()) };
     if record.store != from.store {
         return Err(format!(
-            "{node} is known with store {}, not {}; if it lost its disk, replace that node (`blkrepl node replace`)",
+            "{node} is known with store {}, not {}; if it lost its disk, {REJOIN}",
             record.store, from.store
         ));
     }
     match newer_run(state, from) {
         Some(newest) => Err(format!(
-            "{node} has run as {newest} already and speaks as {}: its store was rolled back or copied; \
-             replace that node (`blkrepl node replace`)",
+            "{node} has run as {newest} already and speaks as {}: its store was rolled back or copied; {REJOIN}",
             from.incarnation
         )),
         None => Ok(()),
@@ -192,9 +192,10 @@ pub(super) fn check_sender(state: &ClusterState, from: &Sender) -> Result<(), St
 }
 
 /// What a node is told that was removed.
-pub(super) fn removed(node: NodeId) -> String {
+#[must_use]
+pub fn removed(node: NodeId) -> String {
     format!(
-        "{node} was removed from the cluster; to use its machine again, move the files in its directory away, get a \
+        "{node} was removed from the cluster; to use its machine again, type `blkrepl uninit` there, get a \
          token with `blkrepl node add`, and type `blkrepl join`"
     )
 }
@@ -207,6 +208,37 @@ pub(super) fn newer_run(state: &ClusterState, from: &Sender) -> Option<Incarnati
     }
     let record = state.nodes.get(&from.node).filter(|record| record.store == from.store)?;
     record.incarnation.filter(|newest| *newest != from.incarnation && newest.boot >= from.incarnation.boot)
+}
+
+/// True if the sender may have rejoined while this node was away. It stands for election only once the cluster has
+/// made its new store a voter, and this node may need it to learn that.
+fn has_rejoined(state: &ClusterState, from: &Sender) -> bool {
+    let is_later = |known: &NodeRecord| {
+        known.store != from.store && known.incarnation.is_none_or(|run| run.boot < from.incarnation.boot)
+    };
+    state.level >= Level::REJOINING && state.nodes.get(&from.node).is_some_and(is_later)
+}
+
+/// A node that only votes registers, renews and asks. It neither stands for election nor leads.
+fn check_rights(state: &ClusterState, request: &Request) -> Result<(), String> {
+    let from = request.from.node;
+    let is_harmless = match &request.body {
+        RequestBody::Identify | RequestBody::Renew(_) | RequestBody::Admin(_) => true,
+        RequestBody::Submit(Command { request, op: ClusterOp::Register { node, .. }, .. }) => {
+            *node == from && request.node == from
+        }
+        RequestBody::Submit(_)
+        | RequestBody::Append(_)
+        | RequestBody::Vote(_)
+        | RequestBody::Snapshot { .. } => false,
+    };
+    if is_harmless || !state.only_votes(from) { Ok(()) } else { Err(only_votes(state, from)) }
+}
+
+/// What a node that only votes is told when it asks for more.
+#[must_use]
+pub fn only_votes(state: &ClusterState, node: NodeId) -> String {
+    format!("{} only votes; type the command on another node", state.node_label(node))
 }
 
 /// What a receiver knows of itself.
@@ -237,8 +269,10 @@ impl Receiver<'_> {
         }
         match (self.me.cluster, from.cluster) {
             (Some(mine), Some(theirs)) if mine == theirs || mutated(Mutation::R19) => {
-                check_sender(self.state, from)?;
-                Ok(None)
+                if !(request.body.is_raft() && has_rejoined(self.state, from)) {
+                    check_sender(self.state, from)?;
+                }
+                check_rights(self.state, request).map(|()| None)
             }
             (Some(mine), theirs) => {
                 let theirs = theirs.map_or("none".into(), |c| c.to_string());
@@ -256,9 +290,12 @@ impl Receiver<'_> {
 mod tests {
     use proptest::prelude::*;
 
+    use super::super::command::RequestId;
     use super::super::fixture::{Cluster, member, record};
-    use super::super::state::NodeKind;
+    use super::super::security::Security;
+    use super::super::state::{NodeAddrs, NodeKind};
     use super::*;
+    use crate::types::Fingerprint;
 
     fn sender(node: u64, boot: u64) -> Sender {
         let store = record(node, NodeKind::Data).store;
@@ -312,6 +349,38 @@ mod tests {
         check(blank, sender(8, 1), blank, vote()).unwrap_err();
         check(blank, sender(1, 2), blank, RequestBody::Admin(vec![])).unwrap_err();
         assert_eq!(check(blank, old, me, RequestBody::Identify), Ok(None));
+    }
+
+    #[test]
+    fn a_node_that_only_votes_neither_leads_nor_changes_anything() {
+        let mut c = Cluster::pair();
+        let mut security = Security::new(Fingerprint([0; 32]), true, [].into());
+        security.vote_only.insert(NodeId(3));
+        c.state.security = Some(security);
+        let me = sender(2, 1);
+        let may = |node, body| {
+            let request = Request { from: sender(node, 1), to: Some((me.node, me.store)), body };
+            Receiver { me, state: &c.state, contacts: &[] }.check(&request).is_ok()
+        };
+        let incarnation = member(3, 1).incarnation;
+        let submit = |op| {
+            let request = RequestId { node: NodeId(3), incarnation, volume: None, number: 1 };
+            RequestBody::Submit(Command { request, only_under: None, op })
+        };
+        let register =
+            |node| submit(ClusterOp::Register { node, incarnation, os_boot: 0, addrs: NodeAddrs::default() });
+        let vote_of_3 = Vote::new_committed(9, 3);
+        let append =
+            AppendEntriesRequest { vote: vote_of_3, prev_log_id: None, entries: vec![], leader_commit: None };
+        assert!(may(1, vote()) && may(3, register(NodeId(3))));
+        for body in [
+            vote(),
+            RequestBody::Append(append),
+            register(NodeId(1)),
+            submit(ClusterOp::Revoke { node: me.node }),
+        ] {
+            assert!(!may(3, body));
+        }
     }
 
     #[tokio::test]

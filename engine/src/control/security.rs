@@ -1,10 +1,11 @@
 //! Who belongs to a cluster that uses TLS: the keys of its nodes and clients, and what each client may do. Pure.
 //!
-//! Every node has the key of the authority, and so has a node that was removed. A certificate alone therefore lets
-//! nobody in: its key has to stand here, under that node or client. Nothing here is a secret.
+//! Every node has the key of the authority, unless it only votes, and a node that was removed may have kept it. A
+//! certificate alone therefore lets nobody in: its key has to stand here, under that node or client. Nothing here is a
+//! secret.
 //!
 //! Invariants: the nodes that have a key are those of the cluster; no two nodes or clients share a key or a name; TLS,
-//! once required, stays so under the same authority.
+//! once required, stays so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,6 +34,18 @@ pub struct Security {
     pub nodes: BTreeMap<NodeId, Fingerprint>,
     /// NBD clients by name.
     pub clients: BTreeMap<String, Client>,
+    /// Nodes that [only vote](ClusterState::only_votes). They have no certificate, and are known by their keys.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub vote_only: BTreeSet<NodeId>,
+    /// The authority that is about to replace the present one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<Fingerprint>,
+    /// The authority was replaced, or is about to be: a node may still show a certificate of an earlier one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rotated: bool,
+    /// A node asks which user a client on its own machine is, unless the client has a certificate.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub checks_local_users: bool,
 }
 
 /// An NBD client that has a certificate.
@@ -44,6 +57,9 @@ pub struct Client {
     pub expires: Option<u64>,
     /// The volumes that it may use.
     pub volumes: BTreeMap<VolumeId, Access>,
+    /// Who signed its certificate, if that was the [next](Security::next) authority.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed_by: Option<Fingerprint>,
 }
 
 /// What a client may do with a volume.
@@ -74,7 +90,7 @@ pub enum SecurityOp {
         authority: Fingerprint,
         /// The key of each node.
         nodes: BTreeMap<NodeId, Fingerprint>,
-        /// All have had the authority from their first start.
+        /// All have had the authority from their first start: the cluster is new.
         required: bool,
     },
     /// Every node has this authority: speak TLS only.
@@ -97,9 +113,43 @@ pub enum SecurityOp {
         /// Them, by name.
         clients: BTreeMap<String, Access>,
     },
+    /// See [`Security::checks_local_users`].
+    CheckLocalUsers,
+    /// Name the authority that is to replace the present one. Both count until the switch.
+    Rotate(Fingerprint),
+    /// Every node has the next authority: from now on it alone counts.
+    Switch {
+        /// That authority.
+        next: Fingerprint,
+        /// Also if clients have certificates of the old one, and are shut out.
+        force: bool,
+    },
 }
 
 impl Security {
+    /// Of a cluster with these nodes and no clients.
+    #[must_use]
+    pub fn new(authority: Fingerprint, required: bool, nodes: BTreeMap<NodeId, Fingerprint>) -> Self {
+        let (clients, vote_only) = Default::default();
+        Self {
+            authority,
+            required,
+            nodes,
+            clients,
+            vote_only,
+            next: None,
+            rotated: false,
+            checks_local_users: false,
+        }
+    }
+
+    /// The clients whose certificates end with the present authority, while it is being replaced.
+    pub fn clients_left_behind(&self) -> impl Iterator<Item = &str> {
+        let behind =
+            self.clients.iter().filter(|(_, client)| self.next.is_some() && client.signed_by != self.next);
+        behind.map(|(name, _)| name.as_str())
+    }
+
     /// Whose a key is, if anybody's.
     #[must_use]
     pub fn owner(&self, key: Fingerprint) -> Option<Owner<'_>> {
@@ -108,11 +158,11 @@ impl Security {
         node.or_else(|| client().map(|(name, client)| Owner::Client(name, client)))
     }
 
-    /// What the owner of a key may do with a volume. A node may do all.
+    /// What the owner of a key may do with a volume. A node may do all, unless it only votes.
     #[must_use]
     pub fn access(&self, key: Fingerprint, volume: VolumeId) -> Option<Access> {
         match self.owner(key)? {
-            Owner::Node(_) => Some(Access::ReadWrite),
+            Owner::Node(node) => (!self.vote_only.contains(&node)).then_some(Access::ReadWrite),
             Owner::Client(_, client) => client.volumes.get(&volume).copied(),
         }
     }
@@ -149,18 +199,34 @@ pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), Stri
     if state.level < Level::SECURITY {
         return Err(NOT_YET.into());
     }
-    let begins = matches!(op, SecurityOp::Begin { .. });
+    let begins = matches!(op, SecurityOp::Begin { .. } | SecurityOp::Rotate(_));
     let next = match (op, state.security.clone()) {
         (SecurityOp::Begin { .. }, Some(Security { required: true, .. })) => {
             return Err("the cluster uses TLS already".into());
         }
         (SecurityOp::Begin { authority, nodes, required }, _) => {
-            Security { authority, required, nodes, clients: BTreeMap::new() }
+            let checks_local_users = required && state.level >= Level::REJOINING;
+            Security { checks_local_users, ..Security::new(authority, required, nodes) }
+        }
+        (SecurityOp::CheckLocalUsers, Some(now @ Security { required: true, .. })) => {
+            Security { checks_local_users: true, ..now }
         }
         (SecurityOp::Require(authority), Some(now)) if now.authority == authority => {
             Security { required: true, ..now }
         }
         (SecurityOp::Require(_), _) => return Err("another `blkrepl secure` came first; try again".into()),
+        (SecurityOp::Rotate(next), Some(now @ Security { required: true, .. })) => {
+            Security { next: Some(next), rotated: true, ..now }
+        }
+        (SecurityOp::Switch { next, force }, Some(now)) if now.next == Some(next) => {
+            if let Some(client) = now.clients_left_behind().next().filter(|_| !force) {
+                return Err(format!("client {client} has a certificate of the old authority; try again"));
+            }
+            Security { authority: next, next: None, ..now }
+        }
+        (SecurityOp::Switch { .. }, _) => {
+            return Err("another `blkrepl secure --rotate` came first; try again".into());
+        }
         (op, Some(mut now @ Security { required: true, .. })) => {
             change_clients(state, &mut now.clients, op)?;
             now
@@ -170,7 +236,7 @@ pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), Stri
     next.check(state)?;
     state.security = Some(next);
     if begins {
-        // Their tokens name no authority.
+        // Their tokens name no authority, or the old one.
         state.invitations.values_mut().for_each(|invitation| invitation.expires = 0);
     }
     Ok(())
@@ -210,7 +276,11 @@ fn change_clients(
                 all.get_mut(&name).ok_or_else(|| unknown(&name))?.volumes.insert(volume, access);
             }
         }
-        SecurityOp::Begin { .. } | SecurityOp::Require(_) => unreachable!("they concern no client"),
+        SecurityOp::Begin { .. }
+        | SecurityOp::Require(_)
+        | SecurityOp::CheckLocalUsers
+        | SecurityOp::Rotate(_)
+        | SecurityOp::Switch { .. } => unreachable!("they concern no client"),
     }
     Ok(())
 }
@@ -220,6 +290,9 @@ pub(super) fn check_newcomer(state: &ClusterState, name: &str) -> Result<(), Str
     match &state.security {
         Some(Security { required: false, .. }) => {
             Err("the cluster is changing over to TLS; finish that first: `blkrepl secure`".into())
+        }
+        Some(Security { next: Some(_), .. }) => {
+            Err("the cluster is replacing its authority; finish that first: `blkrepl secure --rotate`".into())
         }
         Some(security) if security.clients.contains_key(name) => {
             Err(format!("a client named {name} exists; choose another name"))
@@ -258,13 +331,21 @@ mod tests {
         let client = Client {
             key: key(number),
             expires: None,
+            signed_by: None,
             volumes: access.map(|a| (VOL, a)).into_iter().collect(),
         };
         ClusterOp::Security(SecurityOp::AddClient { name: name.into(), client, replace })
     }
 
     fn invite(name: &str) -> ClusterOp {
-        ClusterOp::Invite { name: name.into(), kind: NodeKind::Data, key: 7, now: 0, expires: 3600 }
+        ClusterOp::Invite {
+            name: name.into(),
+            kind: NodeKind::Data,
+            key: 7,
+            now: 0,
+            expires: 3600,
+            vote_only: false,
+        }
     }
 
     fn admit(public_key: Option<u64>) -> ClusterOp {
@@ -309,6 +390,33 @@ mod tests {
     }
 
     #[test]
+    fn a_node_that_only_votes_may_use_no_volume() {
+        let mut c = secured();
+        c.must(ClusterOp::RaiseLevel(Level::REJOINING));
+        let (name, kind) = ("w".into(), NodeKind::Witness);
+        c.must(ClusterOp::Invite { name, kind, key: 7, now: 0, expires: 3600, vote_only: true });
+        c.must(admit(Some(4)));
+        assert!(c.state.only_votes(NodeId(4)) && !c.state.only_votes(NodeId(3)));
+        assert_eq!([3, 4].map(|key| access(&c, key)), [Some(Access::ReadWrite), None]);
+    }
+
+    #[test]
+    fn the_authority_is_replaced_once_no_client_depends_on_the_old_one() {
+        let mut c = secured();
+        c.must(ClusterOp::RaiseLevel(Level::REJOINING));
+        c.must(add("db", 10, None, false));
+        let switch = |next, force| ClusterOp::Security(SecurityOp::Switch { next: key(next), force });
+        c.must(ClusterOp::Security(SecurityOp::Rotate(key(101))));
+        assert!(c.refused(invite("n4")).contains("--rotate"));
+        assert!(c.refused(switch(101, false)).contains("client db"));
+        c.refused(switch(102, true));
+        let client = Client { key: key(11), expires: None, volumes: [].into(), signed_by: Some(key(101)) };
+        c.must(ClusterOp::Security(SecurityOp::AddClient { name: "db".into(), client, replace: true }));
+        c.must(switch(101, false));
+        assert_eq!(c.state.security.as_ref().map(|now| (now.authority, now.next)), Some((key(101), None)));
+    }
+
+    #[test]
     fn a_client_may_do_what_was_said_last() {
         let mut c = secured();
         c.must(add("db", 10, Some(Access::ReadWrite), false));
@@ -341,10 +449,10 @@ mod tests {
         for number in 0..CLIENTS_MAX {
             let volumes =
                 (0..GRANTS_MAX / CLIENTS_MAX).map(|n| (VolumeId(u128::MAX - n as u128), Access::ReadWrite));
-            let client =
-                Client { key: key(number as u64), expires: Some(u64::MAX), volumes: volumes.collect() };
+            let (key, expires) = (key(number as u64), Some(u64::MAX));
+            let client = Client { key, expires, volumes: volumes.collect(), signed_by: Some(key) };
             security.clients.insert(format!("{number:064}"), client);
         }
-        assert!(super::super::codec::named_len(&security).unwrap() < super::super::codec::BODY_LEN_MAX / 8);
+        assert!(super::super::codec::named_len(&security).unwrap() < super::super::codec::BODY_LEN_MAX / 6);
     }
 }

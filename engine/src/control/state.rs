@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{
     BLOCK_SIZE_DEFAULT, ClusterId, ConfigView, Epoch, Geometry, Incarnation, LineageFork, LineageId,
     LogIndex, Member, NodeId, Reign, ReplicaReport, ReplicaSlot, ReplicaView, SlotSet, VolumeId,
-    VolumeSettings, shared_epoch,
+    VolumeSettings, Written, shared_epoch,
 };
 
 use super::codec;
@@ -60,7 +60,7 @@ pub const REQUESTS_REMEMBERED_MAX: usize = 64;
 pub const PROPOSALS_REMEMBERED_MAX: usize = 4;
 
 /// Identity of a node's Raft state on disk, minted once when it is created. A node that lost its disk has
-/// another one and is refused until it is added as a new node [R13].
+/// another one and is refused until it rejoins [R13].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct StoreId(pub u128);
 
@@ -136,7 +136,7 @@ pub struct NodeRecord {
     pub os_boot: u128,
 }
 
-/// A place that is kept for a node which has not joined yet.
+/// A place that is kept for a node which has not joined yet, or which is to rejoin with a new store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     /// Its name.
@@ -147,6 +147,19 @@ pub struct Invitation {
     pub key: u128,
     /// When the token ends, in seconds since 1970.
     pub expires: u64,
+    /// The node that issued the token; `None` below [`Level::REJOINING`].
+    #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
+    pub by: Option<NodeId>,
+    /// The new node will [only vote](ClusterState::only_votes).
+    #[serde(default, with = "codec::later", skip_serializing_if = "std::ops::Not::not")]
+    pub vote_only: bool,
+}
+
+impl Invitation {
+    /// From now on the token lets nobody in, whatever a clock says. The id stays taken.
+    pub(super) fn revoke(&mut self) {
+        (self.key, self.expires) = (0, 0);
+    }
 }
 
 /// What an operator has a node do other than its full part.
@@ -414,6 +427,9 @@ pub struct ClusterState {
     pub duties: BTreeMap<NodeId, Duty>,
     /// Volumes.
     pub volumes: BTreeMap<VolumeId, VolumeRecord>,
+    /// How often the metadata of each replica was written at least [R29].
+    #[serde(default, with = "codec::later", skip_serializing_if = "BTreeMap::is_empty")]
+    pub written: BTreeMap<VolumeId, BTreeMap<NodeId, Written>>,
     /// Services.
     #[serde(default, with = "codec::later")]
     pub services: Services,
@@ -445,6 +461,7 @@ impl Default for ClusterState {
             invitations: BTreeMap::new(),
             duties: BTreeMap::new(),
             volumes: BTreeMap::new(),
+            written: BTreeMap::new(),
             services: Services::default(),
             outbox: None,
             security: None,
@@ -502,6 +519,24 @@ impl ClusterState {
     #[must_use]
     pub fn config_view(&self, volume: VolumeId) -> Option<ConfigView> {
         Some(self.volumes.get(&volume)?.view(self.cluster?))
+    }
+
+    /// How often the metadata of a replica was written at least, if that is on record [R29].
+    #[must_use]
+    pub fn written(&self, volume: VolumeId, node: NodeId) -> Option<Written> {
+        self.written.get(&volume)?.get(&node).copied()
+    }
+
+    /// True if a node only votes: it never leads, and changes nothing.
+    #[must_use]
+    pub fn only_votes(&self, node: NodeId) -> bool {
+        self.security.as_ref().is_some_and(|security| security.vote_only.contains(&node))
+    }
+
+    /// True if no other node than this one can lead the cluster.
+    #[must_use]
+    pub fn is_last_node(&self, node: NodeId) -> bool {
+        self.nodes.keys().all(|other| *other == node || self.only_votes(*other))
     }
 
     /// The volume with this name.
@@ -591,7 +626,8 @@ impl ClusterState {
         if let Some(id) = self.duties.keys().find(|id| !self.nodes.contains_key(id)) {
             return Err(format!("{id} has a duty and is no node"));
         }
-        if let Some(id) = self.invitations.keys().find(|id| self.nodes.contains_key(id)) {
+        let invited_again = self.invitations.keys().find(|id| self.nodes.contains_key(id));
+        if let Some(id) = invited_again.filter(|_| self.level < Level::REJOINING) {
             return Err(format!("{id} is invited, and a node"));
         }
         for (name, service) in &self.services.by_name {

@@ -11,7 +11,8 @@ use thiserror::Error;
 use super::bitmap::PagedBitmap;
 use super::layout::{Area, AreaLayout, Layout};
 use super::superblock::{SUPERBLOCK_LEN, Superblock, SuperblockCopy, SuperblockError, read_pair};
-use crate::types::{Epoch, ReplicaSlot, SlotSet, SuperblockTrust};
+use crate::mutation::{Mutation, mutated};
+use crate::types::{Epoch, ReplicaSlot, SlotSet, SuperblockTrust, Written};
 
 /// Reads from a metadata file: fills the buffer from the offset given, with zeroes for what lies beyond
 /// the file's end. Offsets and lengths are multiples of 4096; a length is 1 MiB at most.
@@ -161,6 +162,15 @@ impl Image {
     #[must_use]
     pub fn writes(&self) -> u64 {
         self.superblock.seq.saturating_add(self.intent.writes())
+    }
+
+    /// True if this is an earlier state than one that was on the disk before. Metadata that was made anew counts from
+    /// the start again, but a later run wrote it, or it has joined at a later epoch.
+    #[must_use]
+    pub fn went_back(&self, before: &Written) -> bool {
+        let Superblock { current, epoch, .. } = self.superblock;
+        let is_older = self.writes() < before.writes && current.boot <= before.boot && epoch <= before.epoch;
+        is_older && !mutated(Mutation::R29)
     }
 
     /// Where everything lies in the file.

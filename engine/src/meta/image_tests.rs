@@ -264,3 +264,15 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn r29_an_image_went_back_if_the_same_metadata_was_written_more_often_before() {
+    let geometry = Geometry::new(1 << 20, 4096, 1 << 16).unwrap();
+    let mut image = Image::fresh(blank(ReplicaSlot(0), geometry), &[], true);
+    (image.superblock.current.boot, image.superblock.epoch) = (4, Epoch(7));
+    let now = Written { boot: 4, epoch: Epoch(7), writes: image.writes() };
+    let later = Written { writes: now.writes + 1, ..now };
+    assert!(image.went_back(&later) && !image.went_back(&now));
+    assert!(!image.went_back(&Written { boot: 3, ..later }), "a later run has made it anew");
+    assert!(!image.went_back(&Written { epoch: Epoch(6), ..later }), "it was made anew, and has joined");
+}

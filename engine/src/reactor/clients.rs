@@ -14,6 +14,7 @@
 //! Never does: deciding when or whether a request is answered (the core's), or speaking a protocol (a
 //! [`ClientProtocol`]'s).
 
+mod sharing;
 mod timing;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -38,6 +39,7 @@ use super::ring::{Io, Span, Token};
 use super::sessions::ClientSessions;
 use super::socket::{Broken, Socket};
 use super::staging::{SHARED_LEN, STAGING_LEN};
+use sharing::Shares;
 
 /// Most client connections of one volume; further ones are closed at once.
 pub(super) const CONNECTIONS_MAX: usize = 1024;
@@ -100,6 +102,8 @@ struct Connection {
     protocol: Box<dyn ClientProtocol>,
     session: Option<ClientSession>,
     name: String,
+    /// As [`NewClient::reader`].
+    reader: Option<String>,
     state: State,
     requests: RisingMap<Cookie, Request>,
     /// Its client may change the volume, as far as was asked.
@@ -219,7 +223,7 @@ impl Clients {
 
     /// Takes over a negotiated connection. `None` if there are too many.
     pub(super) fn add(&mut self, io: &mut Io, client: NewClient) -> Option<ConnId> {
-        let NewClient { key, socket, mut protocol, session, name, guard } = client;
+        let NewClient { key, socket, mut protocol, session, name, reader, guard } = client;
         if self.connections.len() >= CONNECTIONS_MAX {
             // The protocol tells of it, as of all that clients do wrong: not as often as they do it.
             tracing::debug!(client = name, max = CONNECTIONS_MAX, "too many client connections: refused");
@@ -236,6 +240,7 @@ impl Clients {
             protocol,
             session,
             name,
+            reader,
             guard,
             state: State::Header,
             requests: RisingMap::new(),
@@ -466,7 +471,10 @@ impl Clients {
         let in_turn = self.first_in_turn(io).is_none_or(|(first, _)| first == conn);
         if fair::is_first_and_small(io.buffers.held(account), len) {
             io.buffers.reserve_beyond(account, len);
-        } else if !in_turn || !within_share(io, account, len) || !io.buffers.reserve(account, len) {
+        } else if !in_turn
+            || !Shares::of(self, io).allow(connection, len)
+            || !io.buffers.reserve(account, len)
+        {
             if !self.waiting.contains(&conn) {
                 self.waiting.push_back(conn);
             }
@@ -665,17 +673,6 @@ impl Clients {
         (len <= io.buffers.client_bytes_free()).then_some(conn)
     }
 
-    /// The first that waits for client bytes which others hold, and how many: one whose own share is used up waits
-    /// for nobody but itself, and holds up nobody.
-    fn first_in_turn(&self, io: &Io) -> Option<(ConnId, u64)> {
-        self.waiting.iter().find_map(|conn| {
-            let connection = self.connections.get(conn)?;
-            let State::Waiting(request) = connection.state else { return None };
-            let len = self.share(request);
-            within_share(io, connection.account, len).then_some((*conn, len))
-        })
-    }
-
     /// When the next connection will have been unread, stalled, or perhaps idle, for too long.
     pub(super) fn deadline(&self, io: &Io) -> Option<Nanos> {
         let (mut unread, mut owing): (Option<Nanos>, Option<Nanos>) = (None, None);
@@ -759,11 +756,6 @@ impl Clients {
 /// The address of a client without its port.
 fn host_of(name: &str) -> &str {
     name.rsplit_once(':').map_or(name, |(host, _)| host)
-}
-
-/// [`fair::within_share`], by what an account holds and what is free.
-fn within_share(io: &Io, account: Account, len: u64) -> bool {
-    fair::within_share(io.buffers.held(account), len, io.buffers.client_bytes_free())
 }
 
 /// Zeroes for a write: a buffer of the whole blocks that it touches, one reference for the core and one for the

@@ -4,9 +4,17 @@
 //! has all that it can use. Where several are at work, each has a window of requests, so that none finds more than
 //! that of every other before it; and what a connection holds of the client bytes is never more than what it
 //! leaves, so that however much the greedy ones hold, there is something for one that comes. What a connection asks
-//! for first, if it is small, it has in any case.
+//! for first, if it is small, it has in any case. Clients that may only read leave a reserve to the one that writes,
+//! however many connections they open.
 //!
 //! Pure: numbers in, a verdict out.
+
+use super::buffers::BUFFER_BYTES_MAX;
+
+/// Most client bytes of one client that may only read.
+const READER_BYTES_MAX: u64 = BUFFER_BYTES_MAX * 3 / 8;
+/// Most of all such clients.
+const READERS_BYTES_MAX: u64 = BUFFER_BYTES_MAX * 5 / 8;
 
 /// Most requests of one connection that are not answered (and the answer sent); then it is not read.
 pub(super) const REQUESTS_MAX: u32 = 256;
@@ -28,6 +36,11 @@ pub(super) fn window(busy: usize) -> u32 {
 pub(super) fn within_share(held: u64, len: u64, free: u64) -> bool {
     // Neither sum can overflow: each number is at most the volume's bound, or one request's length.
     held == 0 || held + len + len <= free
+}
+
+/// Whether a client that may only read, and holds `own` of the bytes that `all` such clients hold, may take `len` more.
+pub(super) fn reader_may_take(own: u64, all: u64, len: u64) -> bool {
+    own + len <= READER_BYTES_MAX && all + len <= READERS_BYTES_MAX
 }
 
 /// Whether a request is taken beyond the bound.

@@ -110,6 +110,8 @@ pub struct NewClient {
     pub session: Option<ClientSession>,
     /// Who it is, for logs.
     pub name: String,
+    /// Its client, if that may only read. All connections of such a client share one part of the buffers.
+    pub reader: Option<String>,
     /// Told when the connection is over (the volume takes no request from it any more) and how it ended; dropped
     /// untold if the volume ends before it has taken the connection, or fails.
     pub guard: ClientGuard,

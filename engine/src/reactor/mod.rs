@@ -62,8 +62,8 @@ pub use handle::{
 pub use holes::{makes_holes, stretches_of};
 pub use meters::Meters;
 pub use open::{
-    Expected, Known, LOCK_WAIT_DEFAULT, Newest, OpenError, OpenVolume, Part, VolumeFiles, VolumePaths, adopt,
-    create, data_path_now, fit_data, holds_nothing, is_below_root, names_device, open, open_knowing,
+    Expected, Known, LOCK_WAIT_DEFAULT, OpenError, OpenVolume, Part, VolumeFiles, VolumePaths, adopt, create,
+    data_path_now, fit_data, holds_nothing, is_below_root, names_device, open, open_knowing,
     remove_lone_metadata, superblock_of, volume_on,
 };
 pub use ring::probe;

@@ -33,7 +33,7 @@ use crate::meta::{
     read_pair,
 };
 use crate::mutation::{Mutation, mutated};
-use crate::types::{ClusterId, Epoch, Geometry, NodeId, ReplicaSlot, VolumeId};
+use crate::types::{ClusterId, Epoch, Geometry, NodeId, ReplicaSlot, VolumeId, Written};
 use crate::wire::BaseContent;
 
 use super::buffers::{ALIGN, Buffers};
@@ -155,26 +155,8 @@ impl std::fmt::Display for Part {
 pub struct Known {
     /// The other volumes of this node and their files: a disk of theirs is not taken for this one's.
     pub others: Vec<(String, VolumePaths)>,
-    /// What is remembered of this replica's metadata.
-    pub newest: Option<Newest>,
-}
-
-/// How far the metadata of a replica was written at least: remembered elsewhere than on its disk, and after the write
-/// was durable there.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Newest {
-    /// As [`Image::writes`] counts.
-    pub writes: u64,
-    /// Boot counter of the run that wrote.
-    pub boot: u64,
-}
-
-impl Newest {
-    /// True if the disk was set back to an earlier state. Metadata that was made anew counts from the start again, but
-    /// a later run wrote it.
-    fn was_lost(&self, found: &Image) -> bool {
-        found.writes() < self.writes && found.superblock.current.boot <= self.boot
-    }
+    /// What the node and the cluster remember of this replica's metadata.
+    pub written: Vec<Written>,
 }
 
 /// [`open_knowing`] without anything known.
@@ -212,7 +194,7 @@ pub fn open_knowing(
     })?;
     check_belongs(&image.superblock, expected, &paths.meta)?;
     let writes = image.writes();
-    let reverted = known.newest.filter(|newest| newest.was_lost(&image));
+    let reverted = known.written.iter().find(|before| image.went_back(before));
     let meta_len = meta.metadata().map_err(failed("examining", &paths.meta))?.len();
     if meta_len < image.layout().file_len() {
         image.notes.push(format!(

@@ -47,6 +47,14 @@ impl Identity {
         })
     }
 
+    /// The same, and trusts another authority, too.
+    ///
+    /// # Errors
+    /// That certificate is not usable.
+    pub fn trusting(self, authority: &Certificate) -> Result<Self, TlsError> {
+        Ok(Self { trusted: [self.trusted, anchors(&[authority.der()])?].concat().into(), ..self })
+    }
+
     /// Shows that it has `key`, and trusts no authority.
     ///
     /// # Errors

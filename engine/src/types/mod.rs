@@ -28,5 +28,5 @@ pub use ids::{
 pub use proposal::{Proposal, ProposalId, ProposalKind, ProposalOutcome};
 pub use status::{
     Growth, Health, PeerStatus, ReplicaReport, ReplicaState, ReplicaStatus, ResyncProgress, ResyncWait, Role,
-    SuperblockTrust,
+    SuperblockTrust, Written,
 };

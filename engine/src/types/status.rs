@@ -91,6 +91,18 @@ impl ReplicaReport {
     }
 }
 
+/// How far the metadata of a replica was written at least, as it is remembered elsewhere than on the replica's disk
+/// [R15, R29]. Of two, the greater one is the newer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Written {
+    /// Boot counter of the run that wrote.
+    pub boot: u64,
+    /// No superblock up to that write names a later epoch.
+    pub epoch: Epoch,
+    /// Durable writes of superblock and intent map.
+    pub writes: u64,
+}
+
 /// Progress of one resync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ResyncProgress {

@@ -293,6 +293,7 @@ impl World {
             // Of a replica outside the set that goes on from a member's content, the difference is known.
             let known = !member
                 && v.member(other).is_none()
+                && !self.is_set_back(other)
                 && b.superblocks.iter().all(|sb| {
                     sb.as_ref().is_some_and(|sb| {
                         sb.lineage == v.lineage

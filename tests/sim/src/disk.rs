@@ -21,7 +21,7 @@ use crate::content::{ANYTHING, ROT, SECTORS, at};
 use crate::rng::Rng;
 
 /// What is wrong with a disk at present.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Defects {
     pub(crate) slow_until: Time,
     pub(crate) slow_factor: u64,
@@ -49,7 +49,7 @@ struct Sector {
 pub(crate) type Snapshot = Vec<(u64, u64, u64)>;
 
 /// See the module's head.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Disk {
     /// What the superblock says.
     geometry: Geometry,

@@ -168,6 +168,7 @@ impl World {
     }
 
     pub(crate) fn read_mail(&mut self, id: NodeId) {
+        let restores = self.options.restores;
         match self.node(id).mail.pop_front() {
             Some(Mail::Update(state, lease)) => {
                 let n = self.node(id);
@@ -178,7 +179,9 @@ impl World {
                 if !here {
                     return self.leaves_volume(id);
                 }
-                if n.phase == Phase::Waiting {
+                // Only then does the state have the newest count of its writes [R29].
+                let is_registered = n.state.as_ref().is_some_and(|state| state.is_newest(n.me()));
+                if n.phase == Phase::Waiting && (is_registered || !restores) {
                     n.phase = Phase::Opening;
                     let wait = self.rng.skewed(MS, 80 * MS);
                     self.at_node(wait, id, NodeEvent::Open);
@@ -242,7 +245,9 @@ impl World {
         n.superblocks = n.disk.superblocks();
         match n.disk.image(&slots) {
             Ok(mut image) => {
-                let data_replaced = image.superblock.identity != n.disk.identity;
+                let noted = n.state.as_ref().and_then(|state| state.written(VOLUME, id));
+                let went_back = noted.is_some_and(|noted| image.went_back(&noted));
+                let data_replaced = went_back || image.superblock.identity != n.disk.identity;
                 if data_replaced && !mutated(Mutation::R15) {
                     // As `engine::reactor::open` does it [R15].
                     image.superblock.identity = n.disk.identity;

@@ -253,7 +253,8 @@ impl World {
 
     fn damage_disk(&mut self, kind: FaultKind, id: NodeId, rng: &mut Rng) -> bool {
         let sectors = self.node_ref(id).disk.sectors();
-        if !self.node_ref(id).disk.has_files() {
+        // Damage raises the count by which a disk that was set back is known.
+        if !self.node_ref(id).disk.has_files() || self.is_set_back(id) {
             return false;
         }
         match kind {

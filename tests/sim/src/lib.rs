@@ -34,6 +34,7 @@ mod outcome;
 mod peers;
 mod replace;
 mod resize;
+mod restore;
 mod rng;
 mod runner;
 mod services;

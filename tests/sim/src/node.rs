@@ -85,6 +85,8 @@ pub(crate) struct Node {
     pub(crate) phase: Phase,
     pub(crate) replica: Option<Replica>,
     pub(crate) disk: Disk,
+    /// An earlier state of it.
+    pub(crate) copy: Option<Disk>,
     pub(crate) superblocks: [Option<Superblock>; 2],
     pub(crate) pending: Vec<Pending>,
     pub(crate) bufs: BTreeMap<u32, Buf>,
@@ -140,6 +142,7 @@ impl Node {
             replica: None,
             superblocks: disk.superblocks(),
             disk,
+            copy: None,
             pending: Vec::new(),
             bufs: BTreeMap::new(),
             next_buf: 1,

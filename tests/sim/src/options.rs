@@ -33,6 +33,8 @@ pub struct Options {
     pub services: bool,
     /// Faults are spread over minutes, and clients are silent most of the time: replicas rest.
     pub lulls: bool,
+    /// Disks are copied while their nodes run, and set back to such copies.
+    pub restores: bool,
     /// Keep a readable trace.
     pub trace: bool,
 }
@@ -49,6 +51,7 @@ impl Default for Options {
             always: FaultSet::NONE,
             services: false,
             lulls: false,
+            restores: false,
             trace: false,
         }
     }
@@ -85,6 +88,9 @@ impl fmt::Display for Scenario {
         if o.lulls {
             f.write_str(" lulls=true")?;
         }
+        if o.restores {
+            f.write_str(" restores=true")?;
+        }
         for (name, set, unsaid) in [("faults", o.faults, FaultSet::ALL), ("always", o.always, FaultSet::NONE)]
         {
             if set != unsaid {
@@ -119,6 +125,7 @@ impl FromStr for Scenario {
                 "nodes" => options.data_nodes = Some(value.parse().map_err(|e| format!("{word}: {e}"))?),
                 "blocks" => options.blocks = Some(number()?),
                 "services" => options.services = value.parse().map_err(|e| format!("{word}: {e}"))?,
+                "restores" => options.restores = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "lulls" => options.lulls = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "faults" => options.faults = set(value)?,
                 "always" => options.always = set(value)?,
@@ -155,7 +162,7 @@ mod tests {
         for text in [
             "seed=5",
             "seed=7 ops=200 nodes=2 blocks=1024 faults=crash,move skip=3,4 strikes=9",
-            "seed=1 services=true lulls=true faults=",
+            "seed=1 services=true lulls=true restores=true faults=",
         ] {
             let scenario: Scenario = text.parse().unwrap();
             assert_eq!(scenario.to_string(), text);

@@ -63,6 +63,10 @@ impl World {
             self.queue.push(strike.at, Event::Strike(number));
         }
         self.start_clients();
+        if self.options.restores {
+            self.note_writes();
+            self.restore();
+        }
         self.tick_services();
     }
 

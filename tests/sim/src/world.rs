@@ -56,6 +56,10 @@ pub(crate) enum Event {
     Check,
     /// Supervisors, their nodes and the operator of services take a turn.
     Services,
+    /// The nodes say how often their metadata was written.
+    NoteWrites,
+    /// An operator copies a disk, or puts a copy back.
+    Restore,
 }
 
 /// A run of a node's process, and of the replica in it, which may be made anew while the process goes on.
@@ -390,6 +394,8 @@ impl World {
             Event::Start(id) => self.start(id),
             Event::Operator => self.operate(),
             Event::Resize(blocks, by) => self.resize(blocks, by),
+            Event::NoteWrites => self.note_writes(),
+            Event::Restore => self.restore(),
             Event::Check => self.check(),
             Event::Services => self.tick_services(),
         }

@@ -385,9 +385,15 @@ fn the_first_write_attaches(hosts: &Hosts<'_>) -> Result<()> {
     session.write(0, &[3; 4096])?;
     ensure!(hosts.attached()?.as_deref() == Some(THERE), "attached: {:?}", hosts.attached()?);
     refused(Link::connect(&hosts.address()?, LIMIT), THERE)?;
-    // An operator who takes the volume from a host need not know what that one has done so far.
     drop(session);
     hosts.wait_unattached()?;
+    // It is known as the writer now, and holds the volume before it writes again, like a guest that boots.
+    let (booting, _) = hosts.session_there()?;
+    refused(Link::connect(&hosts.address()?, LIMIT), THERE)?;
+    drop(booting);
+    hosts.link_here()?.write(0, &[4; 4096])?;
+    hosts.wait_unattached()?;
+    // An operator who takes the volume from a host need not know what that one has done so far.
     let (reader, _) = hosts.session_there()?;
     sent_away(hosts, reader)
 }

@@ -83,6 +83,7 @@ fn nothing_is_found_in_a_sound_cluster(cluster: &Cluster) -> Result<()> {
         &["warning tls [] the nodes do not use TLS", "warning witness [] n1, n2, n3 run on one"],
     )?;
     cluster.secure()?;
+    cluster.cli("n1", &["secure", "--local-users"])?.ok()?;
     let refusals = || Ok::<_, anyhow::Error>(cluster.status_of("n1")?.nodes[1]["refusals"].clone());
     wait_for("no finding, and no refusal for it", SYNC_LIMIT, || {
         let before = refusals()?;

@@ -25,6 +25,7 @@ mod pacemaker;
 mod package;
 mod readme;
 mod resize;
+mod restored;
 mod runner;
 mod scale;
 mod security;

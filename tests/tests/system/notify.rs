@@ -338,7 +338,7 @@ fn ten_failures_in_a_row_are_restarted_then_moved_then_given_up() {
         for (at, events) in (0..).step_by(2).zip(events.chunks(3)) {
             let expected = [
                 format!("failed on {} and is restarted", starts[at]),
-                format!("failed on {} and may not run there again", starts[at + 1]),
+                format!("failed on {} and is barred from that node", starts[at + 1]),
                 starts
                     .get(at + 2)
                     .map_or("is given up".into(), |to| format!("moved from {} to {to}", starts[at])),

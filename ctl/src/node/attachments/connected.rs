@@ -1,8 +1,7 @@
 //! Who is connected to one volume on its primary, who of them may write, and whether an attachment is over.
 //!
 //! Pure: cluster state and time come with each call. A client *holds* the volume while it has a connection that may
-//! write. Kernel clients have one from their handshake on, others from their first write on: whoever only reads holds
-//! nothing, and keeps nobody out.
+//! write. Kernel clients and known writers have one from their handshake on, others from their first write on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,6 +68,8 @@ pub(super) struct Connection {
     pub(super) tenure: Option<u64>,
     /// It may write.
     pub(super) writes: bool,
+    /// It was told that it never may.
+    pub(super) only_reads: bool,
     /// Another client was let in to write since it came: what it has read may be out of date.
     pub(super) outdated: bool,
     /// Its client may not be served any more.
@@ -80,7 +81,16 @@ pub(super) struct Connection {
 impl Connection {
     /// One that has just come.
     pub(super) fn new(client: String, session: Option<u128>, writes: bool) -> Self {
-        Self { client, session, tenure: None, writes, outdated: false, revoked: false, needs: None }
+        Self {
+            client,
+            session,
+            tenure: None,
+            writes,
+            only_reads: false,
+            outdated: false,
+            revoked: false,
+            needs: None,
+        }
     }
 
     /// Its certificate, if it has one, still allows what it was let in for.
@@ -124,6 +134,11 @@ impl Connected {
     /// `client` has a connection that only reads.
     pub(super) fn reads(&self, client: &str) -> bool {
         self.all().any(|c| !c.writes && c.client == client)
+    }
+
+    /// The client of each connection that may never write.
+    pub(super) fn readers(&self) -> impl Iterator<Item = &str> {
+        self.all().filter(|c| c.only_reads).map(|c| c.client.as_str())
     }
 
     /// The clients that may write.

@@ -22,14 +22,19 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use blkrepl_engine::durable;
-use blkrepl_engine::reactor::{Newest, VolumeHooks};
+use blkrepl_engine::reactor::VolumeHooks;
 use blkrepl_engine::replica::Event;
-use blkrepl_engine::types::{NodeId, Proposal, ReplicaStatus, VolumeId};
+use blkrepl_engine::types::{Epoch, NodeId, Proposal, ReplicaStatus, VolumeId, Written};
 
 /// Time until the number is remembered for the first time, twice as long each time after that.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Longest time between a write and when it is remembered.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// No epoch is remembered here: the number is forgotten before the metadata is made anew.
+fn written(writes: u64, boot: u64) -> Written {
+    Written { boot, epoch: Epoch(u64::MAX), writes }
+}
 
 /// Where the number of one replica is kept.
 #[derive(Clone, Debug)]
@@ -44,11 +49,11 @@ impl Memory {
     }
 
     /// What is remembered of the replica of this volume; nothing if that is damaged.
-    pub(super) fn read(&self, volume: VolumeId) -> Option<Newest> {
+    pub(super) fn read(&self, volume: VolumeId) -> Option<Written> {
         let text = fs::read_to_string(&self.path).ok()?;
         let [of, writes, boot] = text.split_whitespace().collect::<Vec<_>>()[..] else { return None };
         let of = VolumeId(u128::from_str_radix(of, 16).ok()?);
-        let newest = Newest { writes: writes.parse().ok()?, boot: boot.parse().ok()? };
+        let newest = written(writes.parse().ok()?, boot.parse().ok()?);
         (of == volume).then_some(newest)
     }
 
@@ -64,8 +69,8 @@ impl Memory {
         }
     }
 
-    fn write(&self, volume: VolumeId, newest: Newest) -> bool {
-        let Newest { writes, boot } = newest;
+    fn write(&self, volume: VolumeId, newest: Written) -> bool {
+        let Written { writes, boot, .. } = newest;
         let done = durable::replace(&self.path, format!("{:032x} {writes} {boot}\n", volume.0).as_bytes());
         if let Err(error) = &done {
             tracing::warn!(file = %self.path.display(), %error, "a disk that is set back may go unnoticed");
@@ -97,7 +102,7 @@ impl Keeper {
                 let more = matches!(ended.recv_timeout(pause), Err(RecvTimeoutError::Timeout));
                 pause = (pause * 2).min(PAUSE_MAX);
                 let now = writes.load(Ordering::Relaxed);
-                if known != now && memory.write(volume, Newest { writes: now, boot }) {
+                if known != now && memory.write(volume, written(now, boot)) {
                     known = now;
                 }
                 if !more {
@@ -155,7 +160,7 @@ mod tests {
         let keeper = Keeper::start(memory.clone(), VolumeId(7), 2, Arc::clone(&writes)).unwrap();
         writes.store(u64::MAX, Ordering::Relaxed);
         drop(keeper);
-        assert_eq!(memory.read(VolumeId(7)), Some(Newest { writes: u64::MAX, boot: 2 }));
+        assert_eq!(memory.read(VolumeId(7)), Some(written(u64::MAX, 2)));
         assert_eq!(memory.read(VolumeId(8)), None, "of another volume that had this name");
         fs::write(&memory.path, "7 x 2").unwrap();
         assert_eq!(memory.read(VolumeId(7)), None);
@@ -168,7 +173,7 @@ mod tests {
     fn a_run_that_wrote_nothing_leaves_the_number_of_the_one_before() {
         let dir = tempfile::tempdir().unwrap();
         let memory = Memory::new(dir.path(), "vol0");
-        let before = Newest { writes: 9, boot: 1 };
+        let before = written(9, 1);
         assert!(memory.write(VolumeId(7), before));
         drop(Keeper::start(memory.clone(), VolumeId(7), 2, Arc::new(AtomicU64::new(3))).unwrap());
         assert_eq!(memory.read(VolumeId(7)), Some(before), "the disk was set back, and does not say so yet");

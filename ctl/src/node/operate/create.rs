@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     CALL_TIMEOUT, NodeAnswer, NodeCall, call, done, find_node, no_quorum, random_id, submit, wait_served,
 };
+use crate::admin::client::time_to_create;
 use crate::admin::events::NewEvent;
 use crate::admin::{Done, Durability, Refusal, RefusalKind};
 use crate::config::check_name;
@@ -30,6 +31,9 @@ use crate::process::task;
 
 /// How long a new volume may take until it is served.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a node that does not answer is told that a creation was given up.
+const DISCARD_PATIENCE: Duration = Duration::from_secs(24 * 3600);
 
 /// A volume about to be created.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -156,7 +160,9 @@ pub(super) async fn make(
     durability: Durability,
 ) -> Result<(), Refusal> {
     let state = node.state();
-    let first = match call(node, first, NodeCall::Prepare(Box::new(new.clone())), CALL_TIMEOUT).await? {
+    let extra = time_to_create(new.geometry.size());
+    let prepared = call(node, first, NodeCall::Prepare(Box::new(new.clone())), CALL_TIMEOUT + extra).await;
+    let first = match prepared.inspect_err(|_| discard_later(node, first, &new))? {
         NodeAnswer::Prepared(member) => member,
         NodeAnswer::Refused(refusal) => {
             let name = node_name(&state, first);
@@ -180,15 +186,28 @@ pub(super) async fn make(
     if let Err(refusal) = submit(node, op).await {
         // Else its files stay: the volume may still appear.
         if refusal.kind != RefusalKind::Uncertain {
-            let undone = call(node, first.node, NodeCall::Discard(Box::new(new)), CALL_TIMEOUT).await;
+            let undone = call(node, first.node, NodeCall::Discard(Box::new(new.clone())), CALL_TIMEOUT).await;
             tracing::debug!("files of the refused volume: {undone:?}");
+            if undone.is_err() {
+                discard_later(node, first.node, &new);
+            }
         }
         return Err(refusal);
     }
-    wait_served(node, id, CREATE_TIMEOUT).await;
+    wait_served(node, id, CREATE_TIMEOUT + extra).await;
     let text = format!("volume of {} bytes created", geometry.size());
     node.events.record(Some(&name), NewEvent::new("created", text));
     Ok(())
+}
+
+/// Has a node that does not answer remove the files that it may have made, or is still making, once it is reached.
+fn discard_later(node: &Arc<Node>, on: NodeId, new: &NewVolume) {
+    let (node, discard) = (Arc::clone(node), NodeCall::Discard(Box::new(new.clone())));
+    task::spawn(tokio::time::timeout(DISCARD_PATIENCE, async move {
+        while call(&node, on, discard.clone(), CALL_TIMEOUT).await.is_err() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }));
 }
 
 /// The first member, and all nodes with a replica, ascending.

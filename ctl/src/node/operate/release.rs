@@ -533,7 +533,7 @@ fn take_leave(node: &Node, name: &str, volume: VolumeId) -> Result<Answer, Refus
         geometry: found.geometry,
         other_slots: Vec::new(),
     };
-    let known = Known { others: target::places(&node.neighbours(name)), newest: None };
+    let known = Known { others: target::places(&node.neighbours(name)), written: Vec::new() };
     // Its thread may still be closing it. As long as it is held here, DRBD does not get it.
     let open = reactor::open_knowing(place.paths(), &expected, &known, CLOSING_PATIENCE);
     let open = open.map_err(|error| error.to_string())?;

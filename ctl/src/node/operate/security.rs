@@ -26,9 +26,11 @@ const VALID_S_MAX: u64 = 100 * 365 * 24 * 3600;
 pub struct Keys {
     own: Fingerprint,
     authority: Option<Fingerprint>,
+    #[serde(default)]
+    pub(super) next: Option<Fingerprint>,
 }
 
-fn failed(error: impl std::fmt::Display) -> Refusal {
+pub(super) fn failed(error: impl std::fmt::Display) -> Refusal {
     format!("{error:#}").into()
 }
 
@@ -45,7 +47,8 @@ pub(super) async fn settled(node: &Node, level: Level) -> Arc<ClusterState> {
 /// Answers [`NodeCall::Keys`].
 pub(super) async fn keys(node: &Node) -> Result<Keys, Refusal> {
     let own = node.trust.key().await.map_err(failed)?.fingerprint();
-    Ok(Keys { own, authority: node.trust.held().map(|held| held.authority.key().fingerprint()) })
+    let (authority, next) = node.trust.held().map(|held| (held.present(), held.next())).unwrap_or_default();
+    Ok(Keys { own, authority, next })
 }
 
 /// Answers [`NodeCall::Enrol`].
@@ -53,11 +56,14 @@ pub(super) async fn enrol(node: &Node, from: NodeId, index: LogIndex) -> Result<
     if !node.applied(index, CALL_TIMEOUT / 2).await {
         return Err(RefusalKind::Unreachable.with("it lags behind the cluster"));
     }
-    node.trust.fetch_authority(from).await.map_err(failed)
+    let has = |key| node.trust.held().is_some_and(|held| held.authority(key).is_some());
+    let has_all =
+        node.state().security.as_ref().is_some_and(|now| has(now.authority) && now.next.is_none_or(has));
+    if has_all { node.trust.adopt([]).await } else { node.trust.fetch_authority(from).await }.map_err(failed)
 }
 
 /// Asks a node for its part of the change-over.
-async fn ask(node: &Arc<Node>, to: NodeId, question: NodeCall) -> Result<NodeAnswer, Refusal> {
+pub(super) async fn ask(node: &Arc<Node>, to: NodeId, question: NodeCall) -> Result<NodeAnswer, Refusal> {
     let answer = match call(node, to, question, CALL_TIMEOUT).await {
         Ok(NodeAnswer::Refused(refusal)) => Err(refusal.into()),
         answer => answer,
@@ -70,6 +76,33 @@ async fn ask(node: &Arc<Node>, to: NodeId, question: NodeCall) -> Result<NodeAns
     })
 }
 
+/// What each node has, unless it only votes.
+pub(super) async fn all_keys(
+    node: &Arc<Node>,
+    state: &ClusterState,
+) -> Result<BTreeMap<NodeId, Keys>, Refusal> {
+    let mut all = BTreeMap::new();
+    for &id in state.nodes.keys().filter(|id| !state.only_votes(**id)) {
+        let NodeAnswer::Keys(keys) = ask(node, id, NodeCall::Keys).await? else {
+            return Err(format!("{} does not name its key", state.node_label(id)).into());
+        };
+        all.insert(id, keys);
+    }
+    Ok(all)
+}
+
+/// From now on a client without a certificate is served on a node's own machine only if its user may.
+pub(super) async fn check_local_users(node: &Arc<Node>) -> Result<Done, Refusal> {
+    check_level(&*settled(node, Level::REJOINING).await, Level::REJOINING, "tell local users apart")?;
+    secure(node).await?;
+    if !node.trust.checks_local_users() {
+        submit(node, ClusterOp::Security(SecurityOp::CheckLocalUsers)).await?;
+    }
+    let text = "without a certificate, a node serves only its operators, and the users in `nbd.local_users` of its \
+                node.toml. Connections that are open go on";
+    Ok(Done::of_cluster(text.into()))
+}
+
 /// Gives every node a key and the authority, then has them speak TLS only. Goes on where an earlier try has ended.
 pub(super) async fn secure(node: &Arc<Node>) -> Result<Done, Refusal> {
     let state = settled(node, Level::SECURITY).await;
@@ -77,13 +110,7 @@ pub(super) async fn secure(node: &Arc<Node>) -> Result<Done, Refusal> {
         return Ok(Done::of_cluster("the nodes use TLS already".into()));
     }
     check_level(&state, Level::SECURITY, "use TLS")?;
-    let mut all = BTreeMap::new();
-    for &id in state.nodes.keys() {
-        let NodeAnswer::Keys(keys) = ask(node, id, NodeCall::Keys).await? else {
-            return Err(format!("{} does not name its key", state.node_label(id)).into());
-        };
-        all.insert(id, keys);
-    }
+    let all = all_keys(node, &state).await?;
     let nodes: BTreeMap<NodeId, Fingerprint> = all.iter().map(|(id, keys)| (*id, keys.own)).collect();
     let begun = state.security.as_ref().filter(|begun| begun.nodes == nodes).and_then(|begun| {
         let holder = all.iter().find(|(_, keys)| keys.authority == Some(begun.authority))?;
@@ -96,7 +123,7 @@ pub(super) async fn secure(node: &Arc<Node>) -> Result<Done, Refusal> {
             let authority = key.fingerprint();
             submit(node, ClusterOp::Security(SecurityOp::Begin { authority, nodes, required: false }))
                 .await?;
-            node.trust.adopt(key).await.map_err(failed)?;
+            node.trust.adopt([key]).await.map_err(failed)?;
             (authority, node.config.id)
         }
     };
@@ -120,7 +147,10 @@ pub(super) async fn add_client(node: &Arc<Node>, new: NewClient) -> Result<Clien
         return Err(RefusalKind::Invalid.with("a certificate is valid for one second to 100 years"));
     }
     let state = secured(node).await?;
+    let security = state.security.as_ref().ok_or("the cluster is not formed yet")?;
     let held = node.trust.held().ok_or("this node lacks the authority")?;
+    let authority = held.authority(security.next.unwrap_or(security.authority));
+    let authority = authority.ok_or("this node lacks the new authority; repeat `blkrepl secure --rotate`")?;
     let ids = volumes.iter().map(|(volume, access)| Ok((find(&state, volume)?.id, *access)));
     let volumes = ids.collect::<Result<_, Refusal>>()?;
     let key = Key::new().map_err(failed)?;
@@ -128,23 +158,22 @@ pub(super) async fn add_client(node: &Arc<Node>, new: NewClient) -> Result<Clien
     if replace {
         // With a mistyped name, the key that was to be shut out would stay valid.
         check_clients(node, [&name].into_iter()).await?;
-        let before = state.security.as_ref().and_then(|all| all.clients.get(&name)?.expires);
+        let before = security.clients.get(&name).and_then(|client| client.expires);
         end = end.or(before.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds))));
         if valid_s.is_none() && end.is_some_and(|end| end <= SystemTime::now()) {
             let text = format!("the certificate of {name} has ended; give the new one its time with --valid");
             return Err(RefusalKind::Invalid.with(text));
         }
     }
-    let certificate = held.authority.issue(Subject::Client(&name), &key, end).map_err(failed)?;
+    let certificate = authority.issue(Subject::Client(&name), &key, end).map_err(failed)?;
     let expires = end.map(|end| end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-    let client = Client { key: key.fingerprint(), expires, volumes };
+    let client = Client { key: key.fingerprint(), expires, volumes, signed_by: security.next };
     submit(node, ClusterOp::Security(SecurityOp::AddClient { name, client, replace })).await?;
-    let ca_cert = held.authority.certificate().to_pem();
-    Ok(ClientFiles { ca_cert, client_cert: certificate.to_pem(), client_key: key.to_pem() })
+    Ok(ClientFiles { ca_cert: held.trusted(), client_cert: certificate.to_pem(), client_key: key.to_pem() })
 }
 
 /// The state of a cluster that uses TLS.
-async fn secured(node: &Node) -> Result<Arc<ClusterState>, Refusal> {
+pub(super) async fn secured(node: &Node) -> Result<Arc<ClusterState>, Refusal> {
     if !node.trust.is_required() {
         return Err(
             RefusalKind::Unsupported.with("the cluster does not use TLS; type `blkrepl secure` first")

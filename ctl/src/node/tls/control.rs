@@ -13,16 +13,16 @@ use blkrepl_engine::control::{
     Accepted, Environment, Listener, Pending, StoreDir, StoreWorker, Stream, System, names,
 };
 use blkrepl_engine::reactor::boottime_now;
-use blkrepl_engine::tls::{Purpose, TlsError};
+use blkrepl_engine::tls::{Proof, Purpose, TlsError};
 use blkrepl_engine::types::{Nanos, NodeId};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::enrol::{self, Applicant};
-use super::{Certified, Link, Standing, Trust, lock};
+use super::{Link, Standing, Trust, lock};
 use crate::node::strangers;
 use crate::process::task;
 
@@ -66,12 +66,14 @@ impl Environment for Secured {
     }
 
     fn connect(&self, node: NodeId, addr: String) -> Pending<'static, io::Result<Box<dyn Stream>>> {
-        if !self.trust.is_required() {
-            let (plain, trust) = (self.system.connect(node, addr), Arc::clone(&self.trust));
-            return Box::pin(async { Ok(Box::new(UntilSecured(plain.await?, trust)) as Box<dyn Stream>) });
-        }
+        let plain = self.system.connect(node, addr.clone());
         let (trust, spares) = (Arc::clone(&self.trust), Arc::clone(&self.spares));
         Box::pin(async move {
+            // The control plane speaks as soon as it starts, and the members on file may be far older than its state.
+            trust.state.wait().await;
+            if !trust.is_required() {
+                return Ok(Box::new(UntilSecured(plain.await?, trust)) as Box<dyn Stream>);
+            }
             let spare = lock(&spares).remove(&node);
             if let Some((_, _, stream)) =
                 spare.filter(|(to, since, _)| *to == addr && since.elapsed() < SPARE_AGE_MAX)
@@ -132,17 +134,22 @@ async fn greet(
     applicants: &mpsc::Sender<Applicant>,
 ) -> Result<Option<Accepted>, TlsError> {
     socket.set_nodelay(true)?;
+    trust.state.wait().await;
     let (link, proof) = trust.answer(socket, Purpose::Plain).await?;
-    let key = proof.as_ref().and_then(|proof| proof.key);
-    let (shown, link) = match (proof.map(Certified::of).transpose(), link, key) {
-        (Ok(shown), link, _) => (shown, link),
-        (Err(foreign @ TlsError::Foreign(_)), Link::Tls(stream), Some(key)) => {
-            let applicant = enrol::hear(stream, key, from).await.ok_or(foreign)?;
-            // Whoever finds no room tries again.
-            let _crowded = applicants.try_send(applicant);
-            return Ok(None);
+    let (shown, stream): (_, Box<dyn Stream>) = match (proof, link) {
+        // Who asks a question shows no certificate. Nor does a node that only votes.
+        (Some(proof @ Proof { key: Some(key), certified: Err(TlsError::Foreign(_)) }), Link::Tls(stream)) => {
+            let mut stream = BufReader::new(stream);
+            if enrol::begins_line(&mut stream).await {
+                let no_question = || TlsError::Foreign("it has no certificate, and no question".into());
+                let applicant = enrol::hear(stream, key, from).await.ok_or_else(no_question)?;
+                // Whoever finds no room tries again.
+                let _crowded = applicants.try_send(applicant);
+                return Ok(None);
+            }
+            (Some(trust.certified(proof)?), Box::new(stream))
         }
-        (Err(error), ..) => return Err(error),
+        (proof, link) => (proof.map(|proof| trust.certified(proof)).transpose()?, boxed(link)),
     };
     if trust.judge(shown, None, from) == Standing::Refused {
         return Ok(None);
@@ -154,7 +161,7 @@ async fn greet(
         let outlived = shown.is_none() && trust.is_required();
         !outlived && trust.judge(shown, Some(claimed), from) != Standing::Refused
     });
-    Ok(Some(Accepted { stream: boxed(link), from: from.to_string(), credentials: Some(credentials) }))
+    Ok(Some(Accepted { stream, from: from.to_string(), credentials: Some(credentials) }))
 }
 
 /// A connection without TLS. It takes no request once the cluster requires TLS, whether the other end closes it or not.
@@ -211,6 +218,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_from_before_the_change_over_takes_no_request_after_it() {
         let (_dir, trust) = founder();
+        trust.follow(tokio::sync::watch::channel(Arc::default()).1, false).unwrap();
         let members: Option<Members> = lock(&trust.told).take();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let env = Secured::new(Arc::clone(&trust), mpsc::channel(1).0);

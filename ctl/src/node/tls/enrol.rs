@@ -2,7 +2,7 @@
 //!
 //! The node that asks shows its key without a certificate, and knows the key of the node that it asks. It is answered
 //! if it has a token's secret, or if its key is a member's. That serves a node that joins, the change-over of a cluster
-//! to TLS, and a node that was away while others joined.
+//! to TLS, and a node that was away while others joined. A node that only votes gets no authority, and is not asked.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,8 +12,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use blkrepl_engine::control::join::Token;
 use blkrepl_engine::control::security::Owner;
-use blkrepl_engine::control::{NodeAddrs, StoreId, names};
-use blkrepl_engine::tls::{self, Authority, Expect, Identity, Key, Purpose, TlsStream};
+use blkrepl_engine::control::{NodeAddrs, StoreId, names, removed};
+use blkrepl_engine::tls::{self, Expect, Identity, Key, Purpose, TlsStream};
 use blkrepl_engine::types::{Fingerprint, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::files::{Files, Members};
+use super::files::{AuthorityKeys, Files, Members};
 use super::{Trust, lock};
 use crate::admin::{Refusal, RefusalKind};
 use crate::node::daemon::Node;
@@ -57,12 +57,17 @@ pub enum Question {
     },
     /// The key that I have shown is a member's.
     Members,
+    /// The same of a node that only votes. The answer says so if it was removed.
+    MembersFor(NodeId),
 }
 
 /// Holds the authority's key, so it has no `Debug`.
 #[derive(Serialize, Deserialize)]
 struct Welcome {
-    authority: String,
+    authority: Option<String>,
+    /// The one that is about to replace it.
+    #[serde(default)]
+    next: Option<String>,
     members: Members,
     /// What the new node's operator should know.
     remark: String,
@@ -70,16 +75,21 @@ struct Welcome {
 
 /// A connection that has asked its question.
 pub struct Applicant {
-    stream: TlsStream<TcpStream>,
+    stream: BufReader<TlsStream<TcpStream>>,
     key: Fingerprint,
     from: SocketAddr,
     question: Question,
 }
 
+/// True if a line of JSON comes next, and no frame of the control plane.
+pub(super) async fn begins_line(stream: &mut BufReader<impl AsyncRead + Unpin>) -> bool {
+    matches!(stream.fill_buf().await, Ok([b'{' | b'"', ..]))
+}
+
 async fn read_line<T: DeserializeOwned>(stream: impl AsyncRead + Unpin, len_max: u64) -> Option<T> {
     let (mut reader, mut line) = (BufReader::new(stream.take(len_max)), Vec::new());
     // What a node of another cluster sends has no end of line.
-    if !matches!(reader.fill_buf().await.ok()?.first()?, b'{' | b'"') {
+    if !begins_line(&mut reader).await {
         return None;
     }
     reader.read_until(b'\n', &mut line).await.ok()?;
@@ -98,7 +108,7 @@ pub async fn read_question(stream: impl AsyncRead + Unpin) -> Option<Question> {
 
 /// The same of a connection. The caller bounds the time.
 pub(super) async fn hear(
-    mut stream: TlsStream<TcpStream>,
+    mut stream: BufReader<TlsStream<TcpStream>>,
     key: Fingerprint,
     from: SocketAddr,
 ) -> Option<Applicant> {
@@ -117,7 +127,7 @@ pub async fn serve(node: Arc<Node>, mut applicants: mpsc::Receiver<Applicant>) {
         let node = Arc::clone(&node);
         answering.spawn(timeout(JOIN_TIMEOUT, async move {
             let answer = answer(&node, key, from, question).await;
-            write_line(&mut stream, &answer).await
+            write_line(stream.get_mut(), &answer).await
         }));
     }
 }
@@ -133,7 +143,10 @@ async fn answer(
         Question::Join { node: id, secret, store, addrs } => {
             operate::admit(node, operate::Newcomer { id, secret, store, addrs, key: Some(key) }).await?
         }
-        Question::Members => String::new(),
+        Question::MembersFor(id) if node.state().retired.contains(&id) => {
+            return Err(RefusalKind::NotFound.with(removed(id)));
+        }
+        Question::Members | Question::MembersFor(_) => String::new(),
     };
     let is_member = |members: &Members| matches!(members.security.owner(key), Some(Owner::Node(_)));
     let Some(members) = trust.members().filter(is_member) else {
@@ -142,9 +155,14 @@ async fn answer(
             .note("unknown_node", format_args!("{from}: it asks for the members, and its key is not theirs"));
         return Err(RefusalKind::Uncertain.with("this key is not known here"));
     };
-    let held = trust.held().filter(|held| held.authority.key().fingerprint() == members.security.authority);
-    let held = held.ok_or_else(|| RefusalKind::Uncertain.with("this node lacks the authority"))?;
-    Ok(Welcome { authority: held.authority.key().to_pem(), members, remark })
+    let security = &members.security;
+    if matches!(security.owner(key), Some(Owner::Node(id)) if security.vote_only.contains(&id)) {
+        return Ok(Welcome { authority: None, next: None, members, remark });
+    }
+    let pem = |key| Some(trust.held()?.authority(key)?.key().to_pem());
+    let authority = pem(security.authority);
+    let authority = authority.ok_or_else(|| RefusalKind::Uncertain.with("this node lacks the authority"))?;
+    Ok(Welcome { authority: Some(authority), next: security.next.and_then(pem), members, remark })
 }
 
 /// Asks the node at `addr` that has the key `contact`. The inner error is its refusal.
@@ -166,10 +184,13 @@ async fn ask(
 }
 
 impl Welcome {
-    fn authority(&self, expected: Fingerprint) -> anyhow::Result<Key> {
-        let key = Key::from_pem(&self.authority)?;
-        anyhow::ensure!(key.fingerprint() == expected, "the answer has another authority than {expected}");
-        Ok(key)
+    fn keys(&self, expected: Fingerprint) -> anyhow::Result<AuthorityKeys> {
+        let [present, next] =
+            [&self.authority, &self.next].map(|pem| pem.as_deref().map(Key::from_pem).transpose());
+        let keys = AuthorityKeys { present: present?, next: next? };
+        let found = keys.present.as_ref().map_or(self.members.security.authority, Key::fingerprint);
+        anyhow::ensure!(found == expected, "the answer has another authority than {expected}");
+        Ok(keys)
     }
 }
 
@@ -192,7 +213,7 @@ pub async fn join(
         let key = contact.key.context("the token lacks a key")?;
         match ask(&contact.control, key, &own, &question, JOIN_TIMEOUT).await {
             Ok(Ok(welcome)) => {
-                files.save(&welcome.authority(authority)?, &welcome.members)?;
+                files.save(&welcome.keys(authority)?, &welcome.members)?;
                 return Ok(Ok(welcome.remark));
             }
             Ok(Err(Refusal { kind: RefusalKind::Uncertain, text })) => {
@@ -215,21 +236,6 @@ impl Trust {
         task::spawn_blocking(move || files.key()).await?
     }
 
-    /// From now on this node has `authority`, which cluster state names.
-    ///
-    /// # Errors
-    /// It names another one by now; a file cannot be written.
-    pub async fn adopt(&self, authority: Key) -> anyhow::Result<()> {
-        let _turn = self.adopting.lock().await;
-        let members = self.members().filter(|members| members.security.authority == authority.fingerprint());
-        let members = members.context("another `blkrepl secure` came first")?;
-        let (files, key) = (self.files.clone(), self.key().await?);
-        let save = move || files.save(&authority, &members).map(|()| authority);
-        let authority = task::spawn_blocking(save).await??;
-        self.hold(Arc::new(Authority::new(authority)?), Arc::new(key))?;
-        self.save_certificates().await
-    }
-
     /// Asks nodes for the members, all at once: where each has registered, and where this node's config has it.
     fn ask_members(
         &self,
@@ -240,10 +246,11 @@ impl Trust {
         let configured = self.config.founders.iter().map(|founder| (founder.id, founder.control.to_string()));
         let places: BTreeSet<(NodeId, String)> = known.addrs.clone().into_iter().chain(configured).collect();
         let mut asked = JoinSet::new();
-        for (id, addr) in places.into_iter().filter(|(id, _)| is_asked(*id)) {
+        for (id, addr) in places.into_iter().filter(|(id, _)| is_asked(*id) && !self.only_votes(*id)) {
             let (Some(&key), own) = (known.security.nodes.get(&id), own.clone()) else { continue };
-            asked
-                .spawn(async move { Ok(ask(&addr, key, &own, &Question::Members, MEMBERS_TIMEOUT).await??) });
+            let me = self.config.id;
+            let question = if self.only_votes(me) { Question::MembersFor(me) } else { Question::Members };
+            asked.spawn(async move { Ok(ask(&addr, key, &own, &question, MEMBERS_TIMEOUT).await??) });
         }
         asked
     }
@@ -258,7 +265,10 @@ impl Trust {
         let mut failures = Vec::new();
         while let Some(answer) = asked.join_next().await {
             match answer? {
-                Ok(welcome) => return self.adopt(welcome.authority(known.security.authority)?).await,
+                Ok(welcome) => {
+                    let AuthorityKeys { present, next } = welcome.keys(known.security.authority)?;
+                    return self.adopt([present, next].into_iter().flatten()).await;
+                }
                 Err(error) => failures.push(format!("{error:#}")),
             }
         }
@@ -270,7 +280,16 @@ impl Trust {
         let Some((known, held)) = self.members().zip(self.held()) else { return Ok(()) };
         let mut asked = self.ask_members(&known, &Identity::bare(&held.key)?, |id| id != self.config.id);
         while let Some(answer) = asked.join_next().await {
-            let Ok(Ok(Welcome { members, .. })) = answer else { continue };
+            let members = match answer {
+                Ok(Ok(welcome)) => welcome.members,
+                Ok(Err(error))
+                    if matches!(error.downcast_ref(), Some(Refusal { kind: RefusalKind::NotFound, .. })) =>
+                {
+                    self.removed.send_replace(true);
+                    continue;
+                }
+                _ => continue,
+            };
             let is_newer = |now: &Members| {
                 let same = now.cluster.is_none() || now.cluster == members.cluster;
                 same && members.security.required && members.index > now.index

@@ -18,6 +18,19 @@ use blkrepl_engine::types::{ClusterId, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 
 const MEMBERS: &str = "members.json";
+/// The key of the authority that is about to replace the present one.
+const NEXT_KEY: &str = "ca-key.next.pem";
+/// All that is left of a node that was removed from its cluster.
+const REMOVED: &str = "removed";
+
+/// The keys of authorities that a node has. A node that only votes has none.
+#[derive(Default)]
+pub struct AuthorityKeys {
+    /// The cluster's.
+    pub present: Option<Key>,
+    /// Of the one that is about to replace it.
+    pub next: Option<Key>,
+}
 
 /// The nodes of a cluster at one time: what a node goes by until its own cluster state is newer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,15 +48,17 @@ pub struct Members {
 impl Members {
     /// Those of a cluster state, if it has keys.
     pub fn of(state: &ClusterState) -> Option<Self> {
-        let Security { authority, required, nodes, .. } = state.security.as_ref()?;
+        let Security { authority, required, nodes, vote_only, next, rotated, checks_local_users, clients: _ } =
+            state.security.as_ref()?;
         Some(Self {
             cluster: state.cluster,
             index: state.applied,
             security: Security {
-                authority: *authority,
-                required: *required,
-                nodes: nodes.clone(),
-                clients: BTreeMap::new(),
+                vote_only: vote_only.clone(),
+                next: *next,
+                rotated: *rotated,
+                checks_local_users: *checks_local_users,
+                ..Security::new(*authority, *required, nodes.clone())
             },
             addrs: state.nodes.values().map(|node| (node.id, node.addrs.control.clone())).collect(),
         })
@@ -86,17 +101,21 @@ impl Files {
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// The node's key, the authority's key and the members; `None` if the node has no authority.
+    /// The keys of node and authorities, and the members; `None` if the node has not been told of any.
     ///
     /// # Errors
     /// A file is missing or damaged.
-    pub fn load(&self) -> anyhow::Result<Option<(Key, Key, Members)>> {
+    pub fn load(&self) -> anyhow::Result<Option<(Key, AuthorityKeys, Members)>> {
         let Some(members) = self.read(MEMBERS)? else { return Ok(None) };
-        let members = serde_json::from_str(&members)
+        let members: Members = serde_json::from_str(&members)
             .with_context(|| format!("cannot use {}", self.0.join(MEMBERS).display()))?;
         let key =
             |name| self.read_key(name)?.with_context(|| format!("{} is gone", self.0.join(name).display()));
-        Ok(Some((key(SERVER_KEY)?, key(CA_KEY)?, members)))
+        let (own, security) = (key(SERVER_KEY)?, &members.security);
+        let only_votes =
+            security.vote_only.iter().any(|id| security.nodes.get(id) == Some(&own.fingerprint()));
+        let present = (!only_votes).then(|| key(CA_KEY)).transpose()?;
+        Ok(Some((own, AuthorityKeys { present, next: self.read_key(NEXT_KEY)? }, members)))
     }
 
     /// The node's key; a new one if it has none.
@@ -112,13 +131,35 @@ impl Files {
         Ok(key)
     }
 
-    /// From now on the node has this authority.
+    /// From now on the node has these authorities.
     ///
     /// # Errors
     /// A file cannot be written.
-    pub fn save(&self, authority: &Key, members: &Members) -> anyhow::Result<()> {
-        self.write(CA_KEY, &authority.to_pem())?;
+    pub fn save(&self, keys: &AuthorityKeys, members: &Members) -> anyhow::Result<()> {
+        for (name, key) in [(CA_KEY, &keys.present), (NEXT_KEY, &keys.next)] {
+            key.iter().try_for_each(|key| self.write(name, &key.to_pem()))?;
+        }
+        self.save_members(members)?;
+        if keys.next.is_none() { self.remove_file(NEXT_KEY) } else { Ok(()) }
+    }
+
+    /// From now on the node goes by these members, until its cluster state is newer.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save_members(&self, members: &Members) -> anyhow::Result<()> {
         self.write(MEMBERS, &serde_json::to_string_pretty(members)?)
+    }
+
+    /// From now on the node has what `other` holds, and nothing else.
+    ///
+    /// # Errors
+    /// A file cannot be read or written.
+    pub fn copy_from(&self, other: &Self) -> anyhow::Result<()> {
+        self.remove()?;
+        let Some((own, keys, members)) = other.load()? else { return Ok(()) };
+        self.write(SERVER_KEY, &own.to_pem())?;
+        self.save(&keys, &members)
     }
 
     /// Writes the certificates of authority and node.
@@ -135,15 +176,39 @@ impl Files {
     /// # Errors
     /// A file cannot be removed.
     pub fn remove(&self) -> anyhow::Result<()> {
-        for path in [MEMBERS, CA_KEY, SERVER_KEY, CA_CERT, SERVER_CERT].map(|name| self.0.join(name)) {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                removed => removed.with_context(|| format!("cannot remove {}", path.display()))?,
-            }
-        }
+        self.remove_keys()?;
+        self.remove_file(REMOVED)?;
         // What somebody else has put there stays.
         let _not_empty = fs::remove_dir(&self.0);
         Ok(())
+    }
+
+    /// Deletes the keys of a node that was removed from its cluster, and leaves word of that.
+    ///
+    /// # Errors
+    /// A file cannot be written or removed.
+    pub fn retire(&self) -> anyhow::Result<()> {
+        // The keys go from a full disk, too.
+        let noted = if self.is_retired() { Ok(()) } else { self.write(REMOVED, "") };
+        self.remove_keys().and(noted)
+    }
+
+    /// The node was removed from its cluster.
+    pub fn is_retired(&self) -> bool {
+        self.0.join(REMOVED).exists()
+    }
+
+    fn remove_keys(&self) -> anyhow::Result<()> {
+        let names = [MEMBERS, CA_KEY, NEXT_KEY, SERVER_KEY, CA_CERT, SERVER_CERT];
+        names.into_iter().try_for_each(|name| self.remove_file(name))
+    }
+
+    fn remove_file(&self, name: &str) -> anyhow::Result<()> {
+        let path = self.0.join(name);
+        match fs::remove_file(&path).and_then(|()| durable::sync_directory_of(&path)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.with_context(|| format!("cannot remove {}", path.display())),
+        }
     }
 }
 
@@ -159,7 +224,8 @@ pub fn found(founders: &[(NodeId, Files)]) -> anyhow::Result<()> {
         nodes.insert(*id, files.key()?.fingerprint());
     }
     let security =
-        Security { authority: authority.fingerprint(), required: true, nodes, clients: BTreeMap::new() };
+        Security { checks_local_users: true, ..Security::new(authority.fingerprint(), true, nodes) };
+    let authority = AuthorityKeys { present: Some(authority), next: None };
     let members = Members { cluster: None, index: LogIndex(0), security, addrs: BTreeMap::new() };
     founders.iter().try_for_each(|(_, files)| files.save(&authority, &members))
 }

@@ -2,10 +2,12 @@
 //!
 //! Another node is let in if the cluster's authority has certified it under its id, and its key is the one that the
 //! cluster has for that id. A node takes TLS as soon as it has the authority. Once the cluster requires TLS, it dials
-//! with TLS and takes nothing else.
+//! with TLS and takes nothing else. The key alone counts where one end only votes, and so has no certificate, and once
+//! the authority was replaced.
 //!
 //! ```text
 //! files     keys and members on disk
+//! held      the keys that it has, and its certificate
 //! control   the control plane's connections
 //! enrol     how a node gets the authority and the newest members
 //! upkeep    renews the certificate, and looks after the members
@@ -14,36 +16,35 @@
 pub mod control;
 pub mod enrol;
 pub mod files;
+mod held;
 pub mod upkeep;
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
 use blkrepl_engine::control::ClusterState;
 use blkrepl_engine::control::security::Security;
 use blkrepl_engine::tls::{
-    self, Authority, Certificate, Channel, Expect, Identity, Key, Proof, Protection, Purpose, Subject,
-    TlsError, TlsStream, kernel,
+    self, Channel, Expect, Identity, Proof, Protection, Purpose, TlsError, TlsStream, kernel,
 };
 use blkrepl_engine::types::{Fingerprint, NodeId};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, SetOnce, watch};
 
 use super::refusals::Refusals;
 use crate::admin::security::NodeTlsView;
 use crate::config::NodeConfig;
-use crate::config::address::{host_of, is_loopback};
+use crate::config::address::is_loopback;
 use crate::config::tls::TlsConfig;
 use files::{Files, Members};
+use held::Authorities;
+pub use held::Held;
 
 /// What to do when the keys are lost.
-const RESTORE: &str = "restore the node's directory `tls`, or replace the node (`blkrepl node replace`)";
-
-/// A clock that shows less than this, the beginning of 2026, has not been set.
-const CLOCK_MIN: Duration = Duration::from_secs(1_767_225_600);
+const RESTORE: &str =
+    "restore the node's directory `tls`, or type `blkrepl node rejoin NAME` on another node";
 
 /// See the module's head.
 pub struct Trust {
@@ -51,7 +52,7 @@ pub struct Trust {
     files: Files,
     /// Who was turned away.
     pub refusals: Arc<Refusals>,
-    state: OnceLock<watch::Receiver<Arc<ClusterState>>>,
+    state: SetOnce<watch::Receiver<Arc<ClusterState>>>,
     held: Mutex<Option<Arc<Held>>>,
     /// From the files, or from another node.
     told: Mutex<Option<Members>>,
@@ -59,20 +60,12 @@ pub struct Trust {
     adopting: tokio::sync::Mutex<()>,
     /// A node has shown up that is not known here.
     unknown: Notify,
+    /// Another node has said that this one was removed.
+    removed: watch::Sender<bool>,
     /// NBD listens where other machines reach it.
     nbd_is_outside: AtomicBool,
     kernel_failed: AtomicBool,
     kernel_sessions: AtomicU64,
-}
-
-/// The keys, and the present certificate.
-pub struct Held {
-    /// The cluster's authority.
-    pub authority: Arc<Authority>,
-    key: Arc<Key>,
-    certificate: Certificate,
-    identity: Identity,
-    issued: SystemTime,
 }
 
 /// A node by its certificate.
@@ -115,17 +108,22 @@ impl Trust {
             config: config.clone(),
             files: Files::of(&config.dir),
             refusals: Arc::default(),
-            state: OnceLock::new(),
+            state: SetOnce::new(),
             held: Mutex::default(),
             told: Mutex::default(),
             adopting: tokio::sync::Mutex::default(),
             unknown: Notify::new(),
+            removed: watch::Sender::new(false),
             nbd_is_outside: AtomicBool::new(false),
             kernel_failed: AtomicBool::new(false),
             kernel_sessions: AtomicU64::new(0),
         };
-        if let Some((key, authority, members)) = trust.files.load().context(RESTORE)? {
-            trust.hold(Arc::new(Authority::new(authority)?), Arc::new(key))?;
+        if trust.files.is_retired() {
+            trust.delete_keys();
+            anyhow::bail!(blkrepl_engine::control::removed(config.id));
+        }
+        if let Some((key, authorities, members)) = trust.files.load().context(RESTORE)? {
+            trust.hold(Authorities::new(authorities)?, Arc::new(key))?;
             *lock(&trust.told) = Some(members);
         }
         Ok(Arc::new(trust))
@@ -140,14 +138,15 @@ impl Trust {
         state: watch::Receiver<Arc<ClusterState>>,
         nbd_is_outside: bool,
     ) -> anyhow::Result<()> {
-        self.state.get_or_init(|| state);
+        let _set_before = self.state.set(state);
         self.nbd_is_outside.store(nbd_is_outside, Ordering::Relaxed);
         let (config, held) = (&self.config, self.held());
-        let held = held.map(|held| (held.authority.key().fingerprint(), held.key.fingerprint()));
         let fits = |known: &Security| {
-            let own = known.nodes.get(&config.id);
-            held.is_some_and(|(authority, key)| {
-                authority == known.authority && own.is_none_or(|own| *own == key)
+            held.as_ref().is_some_and(|held| {
+                let mut named = [Some(known.authority), known.next].into_iter().flatten();
+                let has_authority = named.any(|key| held.authority(key).is_some());
+                let is_known = known.nodes.get(&config.id).is_none_or(|own| *own == held.key.fingerprint());
+                is_known && (has_authority || held.present().is_none())
             })
         };
         anyhow::ensure!(
@@ -170,30 +169,60 @@ impl Trust {
         Ok(())
     }
 
-    /// Issues this node a new certificate.
-    fn hold(&self, authority: Arc<Authority>, key: Arc<Key>) -> Result<(), TlsError> {
-        let config = &self.config;
-        let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let own = config.founders.iter().filter(|founder| founder.id == config.id);
-        let own = own.flat_map(|founder| [founder.control.host(), host_of(&founder.nbd)]);
-        let listens = config.nbd_tcp.iter().filter(|nbd| !nbd.is_unspecified()).map(|nbd| nbd.host());
-        let given = config.tls.names.iter().map(String::as_str);
-        let always = [config.name.as_str(), &machine, "localhost", "127.0.0.1", "::1"];
-        let mut hosts: Vec<String> = own.chain(listens).chain(given).chain(always).map(Into::into).collect();
-        hosts.sort();
-        hosts.dedup();
-        let issued = SystemTime::now();
-        let subject = Subject::Node { id: config.id, name: &config.name, hosts: &hosts };
-        let certificate = authority.issue(subject, &key, self.end_of(issued))?;
-        let identity = Identity::new(authority.certificate(), &certificate, &key)?;
-        *lock(&self.held) = Some(Arc::new(Held { authority, key, certificate, identity, issued }));
-        Ok(())
+    /// Deletes the keys of a node that was removed.
+    pub fn delete_keys(&self) {
+        if !self.files.dir().exists() {
+            return;
+        }
+        match self.files.retire() {
+            Ok(()) => tracing::info!("this node was removed, and has deleted its keys"),
+            Err(error) => tracing::warn!("this node was removed, and may still have keys: {error:#}"),
+        }
     }
 
-    /// When a certificate ends that is issued at this time. Without a clock it does not: the other nodes would take it
-    /// for expired. It is renewed as soon as the clock is set.
-    fn end_of(&self, issued: SystemTime) -> Option<SystemTime> {
-        (issued >= UNIX_EPOCH + CLOCK_MIN).then(|| issued + self.config.tls.certificate_lifetime)
+    /// Another node has said that this one, which has no certificate to ask with, was removed.
+    pub fn was_removed(&self) -> bool {
+        *self.removed.borrow()
+    }
+
+    /// Waits for that.
+    pub async fn told_of_removal(&self) {
+        let _sender_is_here = self.removed.subscribe().wait_for(|removed| *removed).await.is_ok();
+    }
+
+    /// True if a node only votes.
+    pub fn only_votes(&self, node: NodeId) -> bool {
+        self.known(|known| known.vote_only.contains(&node)) == Some(true)
+    }
+
+    /// True if a client of this machine without a certificate is asked which user it is.
+    pub fn checks_local_users(&self) -> bool {
+        self.known(|known| known.checks_local_users) == Some(true)
+    }
+
+    /// True if this node and another one need no certificates of each other.
+    fn goes_by_key(&self, other: NodeId) -> bool {
+        self.only_votes(other)
+            || self.only_votes(self.config.id)
+            || self.known(|known| known.rotated) == Some(true)
+    }
+
+    /// The node that a proof names.
+    ///
+    /// # Errors
+    /// Its certificate is not valid, or is a client's.
+    pub fn certified(&self, proof: Proof) -> Result<Certified, TlsError> {
+        let by_key = |key| {
+            let owner =
+                self.known(|known| known.nodes.iter().find(|(_, known)| **known == key).map(|(id, _)| *id));
+            owner.flatten().filter(|node| self.goes_by_key(*node))
+        };
+        let node = match proof.certified {
+            Err(foreign @ TlsError::Foreign(_)) => Some(proof.key.and_then(by_key).ok_or(foreign)?),
+            certified => certified?,
+        };
+        let certified = node.zip(proof.key).map(|(node, key)| Certified { node, key });
+        certified.ok_or_else(|| TlsError::WrongName("a node".into()))
     }
 
     /// Stands for all keys that this node goes by, with the one that it really has as its own. If every node says the
@@ -271,7 +300,8 @@ impl Trust {
             self.unknown.notify_one();
             return Err(TlsError::Material(format!("the key of {node} is not known here")));
         };
-        let connected = tls::connect(socket, &identity, purpose, Expect::Node(node, key)).await;
+        let expected = if self.goes_by_key(node) { Expect::Key(key) } else { Expect::Node(node, key) };
+        let connected = tls::connect(socket, &identity, purpose, expected).await;
         connected
             .map(Link::Tls)
             .inspect_err(|error| self.refused(format_args!("whoever answers for {node}"), error))
@@ -302,6 +332,10 @@ impl Trust {
 
     /// Counts and logs what TLS has refused, if the other end is at fault.
     pub fn refused(&self, who: impl Display, error: &TlsError) {
+        // A node may have joined or rejoined while this one was away.
+        if matches!(error, TlsError::Foreign(_) | TlsError::WrongName(_)) {
+            self.unknown.notify_one();
+        }
         match error.reason() {
             Some(reason) => self.refusals.note(reason, format_args!("{who}: {error}")),
             None => tracing::debug!("no connection with {who}: {error}"),
@@ -331,6 +365,7 @@ impl Trust {
         match self.known(|known| known.nodes.get(&node).copied()).flatten() {
             Some(known) if known == key => Standing::Member,
             Some(_) => {
+                self.unknown.notify_one();
                 refuse("wrong_name", &format_args!("its certificate names {node}, which has another key"))
             }
             None if self.state().is_some_and(|state| state.retired.contains(&node)) => {
@@ -404,7 +439,8 @@ impl Trust {
     /// For `status`.
     pub fn view(&self) -> NodeTlsView {
         let held = self.held();
-        let ends = held.as_ref().and_then(|held| self.end_of(held.issued));
+        let ends =
+            held.as_ref().filter(|held| held.present().is_some()).and_then(|held| self.end_of(held.issued));
         NodeTlsView {
             key: held.map(|held| held.key.fingerprint().to_string()),
             certificate_ends: ends.map(|end| humantime::format_rfc3339_seconds(end).to_string()),
@@ -415,13 +451,9 @@ impl Trust {
 }
 
 impl Certified {
-    /// The node that a proof names.
-    ///
-    /// # Errors
-    /// Its certificate is not valid, or is a client's.
-    pub fn of(proof: Proof) -> Result<Self, TlsError> {
-        let certified = proof.certified?.zip(proof.key).map(|(node, key)| Self { node, key });
-        certified.ok_or_else(|| TlsError::WrongName("a node".into()))
+    /// The node.
+    pub fn node(self) -> NodeId {
+        self.node
     }
 }
 
@@ -437,6 +469,8 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_engine::tls::Key;
+
     use super::*;
 
     /// A node as `init` leaves it.
@@ -448,19 +482,12 @@ mod tests {
         (dir, trust)
     }
 
-    #[test]
-    fn a_node_without_a_clock_issues_no_certificate_that_has_expired() {
-        let (trust, now) = (founder().1, SystemTime::now());
-        assert_eq!(trust.end_of(UNIX_EPOCH + Duration::from_secs(20)), None);
-        assert_eq!(trust.end_of(now), Some(now + Duration::from_secs(365 * 24 * 3600)));
-    }
-
     #[tokio::test]
     async fn a_node_takes_no_authority_but_the_one_of_its_cluster() {
         let (_dir, trust) = founder();
-        let before = trust.held().unwrap().authority.key().fingerprint();
-        trust.adopt(Key::new().unwrap()).await.unwrap_err();
-        assert_eq!(trust.files.load().unwrap().unwrap().1.fingerprint(), before);
+        let before = trust.held().unwrap().present();
+        trust.adopt([Key::new().unwrap()]).await.unwrap_err();
+        assert_eq!(trust.files.load().unwrap().unwrap().1.present.map(|key| key.fingerprint()), before);
     }
 
     #[test]

@@ -1,16 +1,16 @@
 //! What a node with TLS does by itself: it renews its certificate, enters the keys of a new cluster in cluster state,
-//! and asks about nodes that it does not know.
+//! switches to the next authority, and asks about nodes that it does not know.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_engine::control::security::{Security, SecurityOp};
 use blkrepl_engine::control::{ClusterOp, Level};
+use blkrepl_engine::reactor::boottime_now;
 use tokio::time::sleep;
 
 use super::Trust;
 use crate::node::daemon::Node;
-use crate::process::task;
 
 /// Longest time between two looks at the certificate. A clock that is set may make it invalid at once.
 const LOOK_PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -21,7 +21,13 @@ const ENTER_PAUSE: Duration = Duration::from_millis(50);
 
 /// Runs until the task is dropped.
 pub async fn run(node: Arc<Node>) {
-    tokio::join!(renew(&node.trust), enter_keys(&node), ask_about_unknown(&node.trust));
+    tokio::join!(
+        renew(&node.trust),
+        enter_keys(&node),
+        switch(&node),
+        ask_whether_removed(&node),
+        ask_about_unknown(&node.trust)
+    );
 }
 
 /// A certificate is renewed after a third of its life. Connections that are open go on.
@@ -29,10 +35,11 @@ async fn renew(trust: &Trust) {
     let period = trust.config.tls.certificate_lifetime / 3;
     let (mut saved, mut warned) = (false, false);
     loop {
+        let turn = trust.adopting.lock().await;
         if let Some(held) =
             trust.held().filter(|held| held.issued.elapsed().map_or(true, |age| age >= period))
         {
-            match trust.hold(Arc::clone(&held.authority), Arc::clone(&held.key)) {
+            match trust.hold(held.authorities.clone(), Arc::clone(&held.key)) {
                 Ok(()) => tracing::info!("renewed the node's certificate"),
                 Err(error) => tracing::warn!("cannot renew the node's certificate: {error}"),
             }
@@ -46,6 +53,7 @@ async fn renew(trust: &Trust) {
             }
             warned = !saved;
         }
+        drop(turn);
         sleep(LOOK_PAUSE_MAX.min(period / 4)).await;
     }
 }
@@ -69,6 +77,33 @@ async fn enter_keys(node: &Node) {
     }
 }
 
+/// Gives the old authority up as soon as the next one alone counts.
+async fn switch(node: &Node) {
+    let mut states = node.control.cluster_state();
+    loop {
+        let next = node.trust.held().and_then(|held| held.next());
+        if next.is_some()
+            && next == node.trust.known(|known| known.authority)
+            && let Err(error) = node.trust.adopt([]).await
+        {
+            tracing::warn!("cannot switch to the cluster's new authority: {error:#}");
+            sleep(LOOK_PAUSE_MAX).await;
+        } else if states.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The control plane tells a removed node so by its certificate. One that only votes has none, and has to ask.
+async fn ask_whether_removed(node: &Node) {
+    while node.trust.only_votes(node.config.id) {
+        sleep(REFRESH_PAUSE * 2).await;
+        if node.control.leases().borrow().until <= boottime_now() {
+            node.trust.unknown.notify_one();
+        }
+    }
+}
+
 async fn ask_about_unknown(trust: &Trust) {
     loop {
         trust.unknown.notified().await;
@@ -76,14 +111,5 @@ async fn ask_about_unknown(trust: &Trust) {
             tracing::warn!("cannot ask for the cluster's members: {error:#}");
         }
         sleep(REFRESH_PAUSE).await;
-    }
-}
-
-impl Trust {
-    /// Writes the present certificate for other programs of this machine.
-    pub(super) async fn save_certificates(&self) -> anyhow::Result<()> {
-        let Some(held) = self.held() else { return Ok(()) };
-        let (files, authority) = (self.files.clone(), held.authority.certificate().to_pem());
-        task::spawn_blocking(move || files.save_certificates(&authority, &held.certificate.to_pem())).await?
     }
 }

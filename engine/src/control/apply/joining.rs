@@ -13,6 +13,9 @@ pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Eff
     if state.node_by_name(&new.name).is_some() {
         return Err(format!("a node named {} exists; choose another name", new.name));
     }
+    if new.vote_only && state.security.is_none() {
+        return Err("only TLS can keep a node to voting; type `blkrepl secure` first".into());
+    }
     let mut kept = state.invitations.clone();
     kept.retain(|_, old| old.expires > now && old.name != new.name);
     if kept.len() >= INVITATIONS_MAX {
@@ -20,6 +23,26 @@ pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Eff
     }
     kept.insert(state.next_node(), new);
     state.invitations = kept;
+    Ok(None)
+}
+
+/// Lets a node rejoin. An earlier invitation of that node ends.
+pub(super) fn invite_again(
+    state: &mut ClusterState,
+    by: NodeId,
+    id: NodeId,
+    key: u128,
+    expires: u64,
+) -> Effect {
+    let node = state.nodes.get(&id).ok_or_else(|| format!("{id} is not in this cluster"))?;
+    security::check_newcomer(state, &node.name)?;
+    let (name, kind, vote_only) = (node.name.clone(), node.kind, state.only_votes(id));
+    state.invitations.insert(id, Invitation { name, kind, key, expires, by: Some(by), vote_only });
+    Ok(None)
+}
+
+pub(super) fn revoke(state: &mut ClusterState, id: NodeId) -> Effect {
+    state.invitations.get_mut(&id).ok_or("the token is used up already")?.revoke();
     Ok(None)
 }
 
@@ -38,17 +61,25 @@ pub(super) fn admit(
     }
     let Some(invitation) = state.invitations.get(&id).filter(|invitation| invitation.key == key) else {
         return Err(
-            "this token is used up, or a later one took its place; get a new one with `blkrepl node add`"
+            "this token is used up or revoked, or a later one took its place; get a new one with `blkrepl node add`"
                 .into(),
         );
     };
-    let (name, kind) = (invitation.name.clone(), invitation.kind);
-    let record = NodeRecord { id, name, kind, addrs, store, incarnation: None, os_boot: 0 };
-    nodes::check_new(state, &record)?;
+    let (name, kind, vote_only) = (invitation.name.clone(), invitation.kind, invitation.vote_only);
+    // The runs of a node that rejoins count on.
+    let record = NodeRecord { id, name, kind, addrs, store, incarnation: state.newest(id), os_boot: 0 };
+    if state.nodes.contains_key(&id) {
+        nodes::check_addrs(&record.addrs)?;
+    } else {
+        nodes::check_new(state, &record)?;
+    }
     security::check_newcomer(state, &record.name)?;
     match (&mut state.security, public_key) {
         (None, None) => {}
-        (Some(security), Some(key)) if security.owner(key).is_none() => drop(security.nodes.insert(id, key)),
+        (Some(security), Some(key)) if security.owner(key).is_none() => {
+            security.nodes.insert(id, key);
+            security.vote_only.extend(vote_only.then_some(id));
+        }
         _ => return Err("this node brings no key of its own; get a new token with `blkrepl node add`".into()),
     }
     state.invitations.remove(&id);
@@ -61,7 +92,7 @@ pub(super) fn set_duty(state: &mut ClusterState, node: NodeId, duty: Option<Duty
         return Err(format!("{node} is not in this cluster"));
     }
     match duty {
-        Some(Duty::Leaving) if state.nodes.len() == 1 => {
+        Some(Duty::Leaving) if state.is_last_node(node) => {
             return Err(format!("{} is the last node of the cluster", state.node_label(node)));
         }
         Some(duty) => drop(state.duties.insert(node, duty)),
@@ -85,7 +116,14 @@ mod tests {
     }
 
     fn invite(name: &str, key: u128, now: u64) -> ClusterOp {
-        ClusterOp::Invite { name: name.into(), kind: NodeKind::Data, key, now, expires: now + 3600 }
+        ClusterOp::Invite {
+            name: name.into(),
+            kind: NodeKind::Data,
+            key,
+            now,
+            expires: now + 3600,
+            vote_only: false,
+        }
     }
 
     fn admit(node: u64, key: u128, store: u128) -> ClusterOp {
@@ -123,6 +161,38 @@ mod tests {
         c.must(ClusterOp::RemoveNode { node: NodeId(6) });
         c.must(invite("a", 4, 5000));
         assert_eq!(c.state.invitations.keys().map(|id| id.0).collect::<Vec<_>>(), [7], "b's time is over");
+    }
+
+    #[test]
+    fn r13_a_node_rejoins_once_and_not_after_its_old_store_has_started() {
+        let mut c = cluster();
+        c.must(ClusterOp::RaiseLevel(Level::REJOINING));
+        let again = |key| ClusterOp::InviteAgain { node: NodeId(2), key, expires: 3600 };
+        c.must(again(7));
+        c.register(2, 2);
+        c.refused(admit(2, 7, 55));
+        c.must(again(8));
+        let before = c.vol().clone();
+        c.must(admit(2, 8, 55));
+        c.refused(admit(2, 8, 56));
+        let node = &c.state.nodes[&NodeId(2)];
+        assert_eq!((node.store, node.incarnation), (StoreId(55), Some(member(2, 2).incarnation)));
+        assert_eq!(*c.vol(), before);
+    }
+
+    #[test]
+    fn a_token_ends_when_it_is_revoked_and_with_the_node_that_issued_it() {
+        let mut c = cluster();
+        c.must(ClusterOp::RaiseLevel(Level::REJOINING));
+        for (name, key) in [("a", 1), ("b", 2), ("c", 3)] {
+            c.must(invite(name, key, 0));
+        }
+        c.must(ClusterOp::Revoke { node: NodeId(4) });
+        c.state.invitations.entry(NodeId(5)).and_modify(|invitation| invitation.by = Some(NodeId(3)));
+        c.must(ClusterOp::RemoveNode { node: NodeId(3) });
+        c.refused(admit(4, 1, 1));
+        c.refused(admit(5, 2, 1));
+        c.must(admit(6, 3, 1));
     }
 
     #[test]

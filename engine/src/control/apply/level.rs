@@ -4,8 +4,8 @@
 use crate::types::{LogIndex, VolumeSettings};
 
 use super::super::level::Level;
-use super::super::state::{ClusterState, Tenure};
-use super::{Effect, volumes};
+use super::super::state::{ClusterState, NodeKind, Tenure};
+use super::{Effect, Refusal, volumes};
 
 pub(super) fn raise(state: &mut ClusterState, index: LogIndex, level: Level) -> Effect {
     let old = state.level;
@@ -28,13 +28,30 @@ pub(super) fn raise(state: &mut ClusterState, index: LogIndex, level: Level) -> 
         }
     }
     state.level = level;
+    if begins(Level::REJOINING) {
+        forget_lost_replicas(state, index)?;
+    }
     Ok(None)
+}
+
+/// A recovery by the first release has left the replicas of the lost nodes on record. The next node that joined got
+/// them with its id, also a witness.
+fn forget_lost_replicas(state: &mut ClusterState, index: LogIndex) -> Result<(), Refusal> {
+    let can_hold = |node| state.nodes.get(&node).is_some_and(|known| known.kind == NodeKind::Data);
+    let replicas = state.volumes.values().flat_map(|v| v.replicas.iter().map(move |r| (v, r.node)));
+    let lost = replicas.filter(|(v, node)| !can_hold(*node) && v.member(*node).is_none());
+    for (volume, node) in lost.map(|(v, node)| (v.id, node)).collect::<Vec<_>>() {
+        let epoch = state.volumes[&volume].epoch;
+        volumes::change(state, index, volume, epoch, |state, v| volumes::remove_replica(state, v, node))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::super::command::ClusterOp;
     use super::super::super::fixture::{Cluster, VOL, member};
+    use super::super::super::state::NodeRecord;
     use super::*;
     use crate::types::{LineageId, NodeId, VolumeId};
 
@@ -53,6 +70,18 @@ mod tests {
             c.must(ClusterOp::RaiseLevel(Level::TENURES));
             assert_eq!(c.vol().settings.intent_regions_max, after);
             assert_eq!(c.state.default_settings(), VolumeSettings::default());
+        }
+    }
+
+    #[test]
+    fn replicas_that_a_recovery_by_the_first_release_has_left_go_with_the_upgrade() {
+        for heir in [None, Some(NodeKind::Witness), Some(NodeKind::Data)] {
+            let mut c = Cluster::pair();
+            c.state.volumes.get_mut(&VOL).unwrap().in_sync.retain(|member| member.node == NodeId(1));
+            let lost = c.state.nodes.remove(&NodeId(2)).unwrap();
+            c.state.nodes.extend(heir.map(|kind| (lost.id, NodeRecord { kind, ..lost })));
+            raise(&mut c.state, LogIndex(1000), Level::REJOINING).unwrap();
+            assert_eq!(c.vol().replica(NodeId(2)).is_some(), heir == Some(NodeKind::Data), "{heir:?}");
         }
     }
 

@@ -16,9 +16,10 @@ mod services;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod written;
 
 use crate::mutation::{Mutation, mutated};
-use crate::types::{Epoch, LogIndex, Reign};
+use crate::types::{Epoch, LogIndex, NodeId, Reign};
 
 use super::command::{Applied, ClusterOp, Command, Leadership, RequestId};
 use super::level::Level;
@@ -41,7 +42,7 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
         return applied.clone();
     }
     let before = notice::Before::of(state, &command.op);
-    let applied = match apply_op(state, index, command.op) {
+    let applied = match apply_op(state, index, request.node, command.op) {
         Ok(epoch) => Applied::Done { index, epoch },
         Err(reason) => Applied::Refused(reason),
     };
@@ -104,7 +105,8 @@ fn remember(state: &mut ClusterState, request: RequestId, applied: Applied) {
     results.push_back((request, applied));
 }
 
-fn apply_op(state: &mut ClusterState, index: LogIndex, op: ClusterOp) -> Effect {
+/// `origin` is the node that asks.
+fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: ClusterOp) -> Effect {
     if !matches!(op, ClusterOp::InitCluster { .. }) && state.cluster.is_none() {
         return Err("the cluster is not initialised yet; wait until its founders have met".into());
     }
@@ -116,9 +118,15 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, op: ClusterOp) -> Effect 
         ClusterOp::AddNode(record) => nodes::add(state, record),
         ClusterOp::RemoveNode { node } => nodes::remove(state, node),
         ClusterOp::SetLease { lease } => nodes::set_lease(state, lease),
-        ClusterOp::Invite { name, kind, key, now, expires } => {
-            joining::invite(state, now, Invitation { name, kind, key, expires })
+        ClusterOp::Invite { name, kind, key, now, expires, vote_only } => {
+            let by = (state.level >= Level::REJOINING).then_some(origin);
+            joining::invite(state, now, Invitation { name, kind, key, expires, by, vote_only })
         }
+        ClusterOp::InviteAgain { node, key, expires } => {
+            joining::invite_again(state, origin, node, key, expires)
+        }
+        ClusterOp::Revoke { node } => joining::revoke(state, node),
+        ClusterOp::Wrote { by, replicas } => written::note(state, by, replicas),
         ClusterOp::Admit { node, key, store, addrs, public_key } => {
             joining::admit(state, node, key, store, addrs, public_key)
         }

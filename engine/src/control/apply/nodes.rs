@@ -5,9 +5,11 @@ use std::time::Duration;
 use crate::types::{ClusterId, Incarnation, NodeId};
 
 use super::super::command::RequestId;
+use super::super::error::REJOIN;
 use super::super::level::Level;
 use super::super::state::{
-    ADDR_LEN_MAX, ClusterState, FIRST_NODES_MAX, LEASE_MAX, LEASE_MIN, NAME_LEN_MAX, NodeAddrs, NodeRecord,
+    ADDR_LEN_MAX, ClusterState, FIRST_NODES_MAX, Invitation, LEASE_MAX, LEASE_MIN, NAME_LEN_MAX, NodeAddrs,
+    NodeRecord,
 };
 use super::{Effect, Refusal};
 
@@ -22,7 +24,7 @@ pub(in super::super) fn check_name(what: &str, name: &str) -> Result<(), Refusal
     Ok(())
 }
 
-fn check_addrs(addrs: &NodeAddrs) -> Result<(), Refusal> {
+pub(super) fn check_addrs(addrs: &NodeAddrs) -> Result<(), Refusal> {
     if [&addrs.control, &addrs.peer, &addrs.nbd].iter().any(|a| a.len() > ADDR_LEN_MAX) {
         return Err(format!("an address is longer than {ADDR_LEN_MAX} bytes; check the node's config"));
     }
@@ -47,10 +49,7 @@ pub(super) fn check_new(state: &ClusterState, record: &NodeRecord) -> Result<(),
         return Err(format!("{id} was removed and an id is never reused; choose another id"));
     }
     if let Some(old) = state.nodes.get(&id) {
-        return Err(format!(
-            "{id} exists with store {}; if it lost its disk, replace that node (`blkrepl node replace`)",
-            old.store
-        ));
+        return Err(format!("{id} exists with store {}; if it lost its disk, {REJOIN}", old.store));
     }
     if state.node_by_name(&record.name).is_some() {
         return Err(format!("a node named {} exists; choose another name", record.name));
@@ -124,12 +123,14 @@ pub(super) fn register(
     {
         return Err(format!(
             "{node} registered run {newest} already, so run {incarnation} is from a store that was rolled \
-             back or copied; replace this node (`blkrepl node replace`)"
+             back or copied; {REJOIN}"
         ));
     }
     record.incarnation = Some(incarnation);
     record.os_boot = os_boot;
     record.addrs = addrs;
+    // A token to rejoin names the last run.
+    state.invitations.remove(&node);
     Ok(None)
 }
 
@@ -150,7 +151,7 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
     if let Some(volume) = state.volumes.values().find(|v| v.replica(node).is_some()) {
         return Err(format!("{node} holds a replica of volume {}; remove the replica first", volume.name));
     }
-    if state.nodes.len() == 1 {
+    if state.is_last_node(node) {
         return Err(format!("{node} is the last node of the cluster"));
     }
     if let Some((name, ..)) = state.services.runs_on(node).next() {
@@ -163,7 +164,10 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
     state.retired.insert(node);
     if let Some(security) = &mut state.security {
         security.nodes.remove(&node);
+        security.vote_only.remove(&node);
     }
+    state.invitations.remove(&node);
+    state.invitations.values_mut().filter(|token| token.by == Some(node)).for_each(Invitation::revoke);
     // Whoever had a volume attached there does not come back under that name.
     if let Some(name) = removed.map(|node| node.name).filter(|_| state.level >= Level::REPLACING) {
         for volume in state.volumes.values_mut().filter(|v| v.holder() == Some(&name)) {

@@ -1,11 +1,15 @@
 //! The rules about services [R28]. Each command is followed by [`settle`], which marks the runs that have to end.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::mutation::{Mutation, mutated};
 use crate::types::{LogIndex, Member, NodeId, VolumeId};
 
 use super::super::command::NOT_YET;
 use super::super::level::Level;
-use super::super::service::{PastRun, Phase, Progress, Run, SERVICES_MAX, Service, ServiceOp, ServiceSpec};
+use super::super::service::{
+    PastRun, Phase, Progress, Run, SERVICES_MAX, Service, ServiceOp, ServiceSpec, short_line,
+};
 use super::super::state::ClusterState;
 use super::nodes::check_name;
 use super::volumes::check_newest;
@@ -25,8 +29,11 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
             (service.enabled, service.stranded) = (enabled, false);
         }
         ServiceOp::Pause { name, paused } => {
+            // A long start, such as a crash recovery, is paused to keep its time-out from ending it.
+            let may_start = state.level >= Level::REJOINING;
             let service = find(state, &name)?;
-            if paused && (service.incoming.is_some() || service.run.is_some() && !service.is_up()) {
+            let is_steady = |run: &Run| run.ending.is_none() && (may_start || run.started.is_some());
+            if paused && (service.incoming.is_some() || !service.run.iter().all(is_steady)) {
                 return Err(format!("service {name} is starting, stopping or moving; pause it after that"));
             }
             service.paused = paused;
@@ -35,8 +42,11 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
             let service = find(state, &name)?;
             (service.failures, service.recent, service.pause_ms, service.stranded) = Default::default();
         }
+        ServiceOp::Forgive { name, nodes, aged } => forgive(find(state, &name)?, &nodes, aged),
         ServiceOp::Move { name, to } => move_group(state, index, &name, to, "by an operator")?,
-        ServiceOp::Regroup { name, .. } | ServiceOp::Strand { name } if !state.must_regroup(&name) => {
+        ServiceOp::Regroup { name, .. } | ServiceOp::Strand { name }
+            if !state.must_regroup(&name, &state.services.group(&name)) =>
+        {
             return Err("the group may stay by now".into());
         }
         ServiceOp::Strand { name } => find(state, &name)?.stranded = true,
@@ -47,6 +57,11 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
             check_newest(state, by)?;
             let hosts = &mut state.services.hosts;
             let _changed = if offers { hosts.insert(by.node) } else { hosts.remove(&by.node) };
+        }
+        ServiceOp::SlowFence { by, seconds } => {
+            check_newest(state, by)?;
+            state.services.slow_fences.insert(by.node, seconds);
+            state.services.slow_fences.retain(|_, seconds| *seconds > 0);
         }
         ServiceOp::Report { name, run, by, time, progress } => {
             report(state, &name, run, by, time, &progress)?
@@ -73,6 +88,16 @@ fn find_run<'s>(state: &'s mut ClusterState, name: &str, id: LogIndex) -> Result
         .ok_or_else(|| format!("run {id} of {name} is over"))
 }
 
+/// A node that has failed again since the leader looked is not forgiven. One that is, is barred by its next failure.
+fn forgive(service: &mut Service, nodes: &[(NodeId, u32)], aged: bool) {
+    service.failures.retain(|node, failures| {
+        let is_meant = nodes.contains(&(*node, failures.count));
+        failures.barred &= !is_meant;
+        !(is_meant && aged)
+    });
+    service.recent.retain(|(node, _)| service.failures.contains_key(node) || !aged);
+}
+
 fn check_not_paused(name: &str, service: &Service) -> Result<(), Refusal> {
     if service.paused {
         return Err(format!("service {name} is paused; `blkrepl service resume {name}` ends that"));
@@ -94,12 +119,16 @@ fn create(state: &mut ClusterState, name: String, spec: ServiceSpec, enabled: bo
 }
 
 fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(), Refusal> {
+    let times_change = state.level >= Level::REJOINING;
     let service = find(state, name)?;
     // A run is stopped by the description by which it was started.
-    let same = ServiceSpec { nodes: spec.nodes.clone(), restarts: spec.restarts, ..service.spec.clone() };
+    let mut same = ServiceSpec { nodes: spec.nodes.clone(), restarts: spec.restarts, ..service.spec.clone() };
+    if times_change {
+        (same.start_timeout_ms, same.stop_timeout_ms) = (spec.start_timeout_ms, spec.stop_timeout_ms);
+    }
     if service.run.is_some() && same != spec {
         return Err(format!(
-            "only `nodes` and `restarts` change while {name} runs; `blkrepl service stop {name}` first"
+            "only `nodes`, `restarts` and the time-outs change while {name} runs; `blkrepl service stop {name}` first"
         ));
     }
     check_spec(state, name, &spec)?;
@@ -124,13 +153,18 @@ fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<()
     if let Some(other) = services.downstream(name).keys().find(|other| spec.after.contains(other)) {
         return Err(format!("service {other} starts after {name}, so {name} cannot start after it"));
     }
-    let group: Vec<_> = spec.with.iter().flat_map(|other| services.group(other)).collect();
+    let mut group = BTreeMap::new();
+    for other in &spec.with {
+        if !group.contains_key(other) {
+            group.append(&mut services.group(other));
+        }
+    }
     let is_joined = services.by_name.values().any(|other| other.spec.with.iter().any(|n| n == name));
-    if group.iter().any(|(_, other)| other.spec.migrate.is_some()) || is_joined && spec.migrate.is_some() {
+    if group.values().any(|other| other.spec.migrate.is_some()) || is_joined && spec.migrate.is_some() {
         return Err("a service with `migrate` moves alone; leave `with` or `migrate` out".into());
     }
     let own = services.group(name);
-    let members = group.iter().map(|(_, member)| member).chain(own.values());
+    let members = group.values().chain(own.values());
     let nodes: Vec<_> = members.filter_map(|member| Some(member.run.as_ref()?.node)).collect();
     if nodes.iter().any(|node| *node != nodes[0]) {
         return Err("the services of its group run on several nodes; move them to one first".into());
@@ -199,12 +233,12 @@ fn move_group(
 }
 
 fn for_group(state: &mut ClusterState, name: &str, change: impl FnMut(&mut Service)) {
-    let group: Vec<String> = state.services.group(name).into_keys().cloned().collect();
+    let group: BTreeSet<String> = state.services.group(name).into_keys().cloned().collect();
     state
         .services
         .by_name
         .iter_mut()
-        .filter(|(name, _)| group.contains(name))
+        .filter(|(name, _)| group.contains(*name))
         .map(|(_, s)| s)
         .for_each(change);
 }
@@ -287,6 +321,16 @@ fn report(
     if progress.is_end() {
         finish(state, name, id, Some(time))?;
     }
+    // The first reason stays, and would make it look like a stop in order.
+    if let Progress::Aborted(why) = progress
+        && state.level >= Level::REJOINING
+        && let Some(past) = find(state, name)?.history.front_mut()
+    {
+        past.forced = true;
+        if past.reason != short_line(why) {
+            past.reason = short_line(&format!("{}; {why}", past.reason));
+        }
+    }
     if *progress == Progress::Stopped && !is_incoming {
         // Its connections are closed. A primary that moved now would wait a minute for them.
         for volume in attached_to(state, name, by.node) {
@@ -310,7 +354,8 @@ fn finish(state: &mut ClusterState, name: &str, id: LogIndex, ended: Option<u64>
         service.home = incoming.as_ref().map(|run| run.node).or(service.home);
         (service.run, service.former) = (incoming, Some(run.node));
     }
-    service.remember(PastRun { node, started: run.started, ended, reason: run.ending.unwrap_or_default() });
+    let reason = run.ending.unwrap_or_default();
+    service.remember(PastRun { node, started: run.started, ended, reason, forced: false });
     for volume in std::mem::take(&mut service.shared) {
         state.volumes.entry(volume).and_modify(|volume| volume.shared = false);
     }

@@ -70,6 +70,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Share { .. }
         | ClusterOp::SetLease { .. }
         | ClusterOp::Invite { .. }
+        | ClusterOp::InviteAgain { .. }
+        | ClusterOp::Revoke { .. }
+        | ClusterOp::Wrote { .. }
         | ClusterOp::Admit { .. }
         | ClusterOp::Security(_)
         | ClusterOp::SetDuty { .. }
@@ -291,7 +294,11 @@ fn add_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Resu
     Ok(())
 }
 
-fn remove_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Result<(), Refusal> {
+pub(super) fn remove_replica(
+    state: &ClusterState,
+    v: &mut VolumeRecord,
+    node: NodeId,
+) -> Result<(), Refusal> {
     if v.replica(node).is_none() {
         return Err(format!("{node} holds no replica of volume {}", v.name));
     }

@@ -40,6 +40,8 @@ pub struct LeaseTable {
     grants: BTreeMap<NodeId, Granted>,
     /// Exclusions held by proposals.
     proposals: BTreeMap<ExclusionId, Exclusion>,
+    /// Nodes that get no lease while a run of theirs on another machine is being registered.
+    replaced: BTreeMap<ExclusionId, NodeId>,
     /// Exclusions because the volume is unhealthy on the node.
     unhealthy: BTreeSet<(VolumeId, NodeId)>,
     /// End of the last grant that still covered an excluded volume. Present while excluded.
@@ -116,6 +118,9 @@ impl LeaseTable {
             // [R2]: an older run gets nothing, and its lease is over anyway.
             return Err(format!("{node} run {incarnation} is not the newest registered; register first"));
         }
+        if self.replaced.values().any(|replaced| *replaced == node) {
+            return Err(format!("another run of {node} is being registered; ask again"));
+        }
         let until = now.after(with_drift(state.lease));
         let granted = self.grants.entry(node).or_insert(Granted { incarnation, until });
         // A shorter length than before does not shorten what was granted.
@@ -166,8 +171,32 @@ impl LeaseTable {
         None
     }
 
+    /// Excludes a node from all grants until the fate of a registration is known, if its lease is over [R30].
+    pub fn exclude_node_if_over(
+        &mut self,
+        state: &ClusterState,
+        node: NodeId,
+        now: Nanos,
+    ) -> Option<ExclusionId> {
+        if !self.is_quiet(state, now) || self.grants.get(&node).is_some_and(|granted| now < granted.until) {
+            return None;
+        }
+        let id = ExclusionId(self.next_id);
+        self.next_id += 1;
+        self.replaced.insert(id, node);
+        Some(id)
+    }
+
+    /// True if every lease that an older leader granted is over.
+    fn is_quiet(&self, state: &ClusterState, now: Nanos) -> bool {
+        // What is not applied yet may hold a longer lease than the state knows.
+        let settled = self.leadership.is_some() && state.applied >= self.must_apply;
+        settled && now >= self.quiet_until(state.lease_longest)
+    }
+
     /// Lifts an exclusion whose entry was applied at or before `applied`, or was never handed to Raft.
     pub fn lift(&mut self, id: ExclusionId, applied: LogIndex) {
+        self.replaced.remove(&id);
         if let Some(e) = self.proposals.remove(&id) {
             self.floor = self.floor.max(applied);
             self.thaw(e.volume, e.node);
@@ -216,9 +245,7 @@ impl LeaseTable {
         if state.has_restarted(member) {
             return true;
         }
-        // What is not applied yet may hold a longer lease than the state knows.
-        let settled = self.leadership.is_some() && state.applied >= self.must_apply;
-        if !settled || now < self.quiet_until(state.lease_longest) {
+        if !self.is_quiet(state, now) {
             return false;
         }
         let granted = self.grants.get(&member.node).map_or(Nanos(0), |g| g.until);

@@ -131,16 +131,16 @@ pub(super) async fn stand(inner: Arc<Inner>) {
     let pause = inner.options.heartbeat;
     let leads = || inner.raft.metrics().borrow().state == ServerState::Leader;
     loop {
-        let voters: Vec<u64> = {
-            let metrics = inner.raft.metrics();
-            let metrics = metrics.borrow();
-            metrics.membership_config.membership().voter_ids().collect()
-        };
+        let stored = Arc::clone(&inner.raft.metrics().borrow().membership_config);
+        let voters: Vec<u64> = stored.voter_ids().collect();
+        // A node that has rejoined reads in the log that its old store voted [R13].
+        let is_named =
+            stored.membership().get_node(&inner.me.0).is_some_and(|n| n.store == inner.peers.me().store);
         let leader = leads();
         if leader {
             inner.signs.leader();
         }
-        if leader || !voters.contains(&inner.me.0) {
+        if leader || !voters.contains(&inner.me.0) || !is_named || inner.current().only_votes(inner.me) {
             sleep(pause).await;
             continue;
         }

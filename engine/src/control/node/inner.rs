@@ -19,7 +19,7 @@ use super::super::lease::{LeaseSnapshot, NodeLease, with_drift};
 use super::super::lock;
 use super::super::network::Peers;
 use super::super::raft::{Raft, Vote};
-use super::super::rpc::{ADMIN_BYTES_MAX, ReplyBody, RequestBody, Sender};
+use super::super::rpc::{ADMIN_BYTES_MAX, ReplyBody, RequestBody, Sender, only_votes};
 use super::super::rpc::{ENTRIES_PER_MESSAGE_MAX, HEALTH_TEXT_MAX};
 use super::super::runtime::{Instant, TaskSet, sleep, timeout_at};
 use super::super::state::{ClusterState, LEASE_MAX, LEASE_MIN, VOLUMES_MAX};
@@ -63,6 +63,8 @@ pub(super) struct Inner {
     pub(super) stands_by: Duration,
     /// When a leader or candidate was heard last.
     pub(super) signs: Signs,
+    /// The new run of each node for which its registered run was asked in vain, and when.
+    pub(super) silent: Mutex<BTreeMap<NodeId, (Incarnation, Instant)>>,
     store: Mutex<Option<StoreHandle>>,
     closed: Closed,
     admin: Mutex<Option<AdminHandler>>,
@@ -165,6 +167,7 @@ impl Inner {
             renew_now: Notify::new(),
             stands_by,
             signs: Signs::new(followed),
+            silent: Mutex::default(),
             store: Mutex::new(Some(store)),
             closed,
             admin: Mutex::default(),
@@ -249,8 +252,8 @@ impl Inner {
         });
     }
 
-    /// The cluster knows a newer run of this store, so it was rolled back or copied. It says so to every later
-    /// run: counting on, it would be believed again, and it has forgotten votes [R13].
+    /// The cluster knows more of this store than the store does, so it was rolled back or copied. It says so to every
+    /// later run: counting on, it would be believed again, and it has forgotten votes [R13].
     pub(super) async fn give_up(&self, newest: Incarnation) {
         if let Some(store) = self.store()
             && let Err(e) = store.run(move |db| db.set_outdated(newest)).await
@@ -297,12 +300,12 @@ impl Inner {
         *lock(&self.admin) = Some(handler);
     }
 
-    pub(super) async fn handle_admin(&self, request: Vec<u8>) -> ReplyBody {
+    pub(super) async fn handle_admin(&self, from: NodeId, request: Vec<u8>) -> ReplyBody {
         let handler = lock(&self.admin).clone();
         let Some(handler) = handler else {
             return ReplyBody::Failed(format!("{} is still starting; ask again", self.me));
         };
-        let answer = handler(request).await;
+        let answer = handler(from, request).await;
         if answer.len() > ADMIN_BYTES_MAX {
             return ReplyBody::Failed(format!("the answer has more than {ADMIN_BYTES_MAX} bytes"));
         }
@@ -332,6 +335,9 @@ impl Inner {
         let command = Command { request, only_under: None, op };
         if let Some(why) = command.unfit(self.current().level) {
             return Err(SubmitError::Refused(why));
+        }
+        if self.current().only_votes(self.me) && !matches!(command.op, ClusterOp::Register { .. }) {
+            return Err(SubmitError::Refused(only_votes(&self.current(), self.me)));
         }
         let slow = self.flush_time() * FLUSHES_OF_A_COMMAND;
         let mut attempt_limit = ATTEMPT_DEADLINE + slow;

@@ -24,6 +24,7 @@ use super::super::rpc::{HEALTH_TEXT_MAX, Renewal, ReplyBody};
 use super::super::runtime::{Instant, Ticker, sleep, timeout};
 use super::super::service::{Placer, ServiceOp};
 use super::super::state::ClusterState;
+use super::arrival::replaced_elsewhere;
 use super::elections::STALLED;
 use super::inner::Inner;
 
@@ -41,6 +42,9 @@ pub(super) const FLUSHES_OF_A_COMMAND: u32 = 12;
 const SETTLE_PAUSE: Duration = Duration::from_secs(1);
 /// How often a promotion that waits for a lease to run out looks.
 const LEASE_POLL: Duration = Duration::from_millis(10);
+
+/// Most commands about services that the leader has under way.
+const PLACING_MAX: usize = 8;
 
 /// The leader's side of a node.
 #[derive(Default)]
@@ -278,6 +282,11 @@ impl Inner {
         if matches!(command.op, ClusterOp::Service(ServiceOp::Lapse { .. })) {
             return ReplyBody::Declined("only the leader's own judgement lets a run lapse".into());
         }
+        // Nobody can keep a copy of the only voter from leading a cluster of its own.
+        let is_alone = |node| node == self.me && self.voters().into_iter().eq([node]);
+        if let Some(node) = replaced_elsewhere(&self.current(), &command).filter(|node| !is_alone(*node)) {
+            return self.register_elsewhere(node, command).await;
+        }
         let Some((volume, epoch)) = command.op.changes_primary() else {
             return self.write(command).await.1;
         };
@@ -324,6 +333,18 @@ impl Inner {
         let primary = v.primary.filter(|_| v.epoch == epoch);
         let id = primary.map(|p| lead.table.exclude(volume, p.node, epoch));
         Ok((Held { inner, id }, primary))
+    }
+
+    /// Gives a node no lease from here on, if its last one is over and its services are given away [R30].
+    pub(super) fn hold_node(&self, node: NodeId) -> Option<(Leadership, Held)> {
+        let inner = self.this.upgrade()?;
+        let mut lead = lock(&self.lead);
+        let (state, leadership) = (self.current(), lead.table.leadership()?);
+        if state.services.runs_on(node).next().is_some() {
+            return None;
+        }
+        let id = lead.table.exclude_node_if_over(&state, node, self.env.now())?;
+        Some((leadership, Held { inner, id: Some(id) }))
     }
 
     /// Second step: waits until the excluded primary's lease is over for certain, and looks whether the
@@ -476,6 +497,8 @@ impl Inner {
         let only_under = lead.table.leadership();
         let mut ops = lead.placer.decide(&self.current(), &lead.table, self.env.now());
         ops.retain(|op| !lead.placing.contains(op));
+        // Each is applied on the thread that grants leases, and Raft applies all that are ready in one go.
+        ops.truncate(PLACING_MAX.saturating_sub(lead.placing.len()));
         lead.placing.extend_from_slice(&ops);
         drop(guard);
         for op in ops {

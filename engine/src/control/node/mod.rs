@@ -4,6 +4,7 @@
 //! Runs on tokio and needs a runtime with I/O and time; disk writes happen on a thread of their own. It
 //! never touches block data, and knows of replicas only what their reactors report.
 
+mod arrival;
 mod bootstrap;
 mod counts;
 mod elections;
@@ -100,8 +101,8 @@ impl ControlOptions {
     }
 }
 
-/// Answers admin calls of other nodes.
-pub type AdminHandler = Arc<dyn Fn(Vec<u8>) -> Pending<'static, Vec<u8>> + Send + Sync>;
+/// Answers the admin call of a node.
+pub type AdminHandler = Arc<dyn Fn(NodeId, Vec<u8>) -> Pending<'static, Vec<u8>> + Send + Sync>;
 
 /// What only the leader knows, for status.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -159,14 +160,14 @@ async fn open_and_run(options: ControlOptions, env: Arc<dyn Environment>) -> Res
         .listen(options.listen)
         .await
         .map_err(|source| ControlError::Listen { addr: options.listen, source })?;
+    let remembers = opened.remembers;
     let inner = Inner::start(options, opened, env).await?;
     inner.spawn_vital("serve", server::serve(Arc::clone(&inner), listener));
     inner.spawn_vital("watch_raft", leader::watch_raft(Arc::clone(&inner)));
-    inner.spawn_vital("stand", elections::stand(Arc::clone(&inner)));
+    inner.spawn_vital("arrive", arrival::arrive(Arc::clone(&inner), remembers));
     inner.spawn_vital("speak_up", leader::speak_up(Arc::clone(&inner)));
     inner.spawn_vital("lead", leader::lead(Arc::clone(&inner)));
     inner.spawn_vital("keep_membership", leader::keep_membership(Arc::clone(&inner)));
-    inner.spawn_vital("renew", renew::renew(Arc::clone(&inner)));
     inner.spawn_vital("watch_outdated", renew::watch_outdated(Arc::clone(&inner)));
     inner.spawn_vital("watch_removed", renew::watch_removed(Arc::clone(&inner)));
     inner.spawn_vital("follow_applied", renew::follow_applied(Arc::clone(&inner)));
@@ -230,6 +231,13 @@ impl Control {
     #[must_use]
     pub fn failed(&self) -> watch::Receiver<Option<String>> {
         self.inner().failed.subscribe()
+    }
+
+    /// True if this node has learnt that it was removed from the cluster.
+    #[must_use]
+    pub fn was_removed(&self) -> bool {
+        let inner = self.inner();
+        inner.current().retired.contains(&inner.me) || inner.peers.removed().borrow().is_some()
     }
 
     /// The nodes that vote, as far as this node knows.
@@ -315,19 +323,36 @@ impl Control {
         request: Vec<u8>,
         sent: Sent,
     ) -> Pending<'_, Result<Vec<u8>, CallError>> {
-        Box::pin(self.send_call(node, request, sent))
+        self.call_within(node, request, sent, CALL_DEADLINE)
     }
 
-    async fn send_call(&self, node: NodeId, request: Vec<u8>, sent: Sent) -> Result<Vec<u8>, CallError> {
+    /// As [`call`](Self::call), for an answer that may take up to `limit`.
+    pub fn call_within(
+        &self,
+        node: NodeId,
+        request: Vec<u8>,
+        sent: Sent,
+        limit: Duration,
+    ) -> Pending<'_, Result<Vec<u8>, CallError>> {
+        Box::pin(self.send_call(node, request, sent, limit.max(CALL_DEADLINE)))
+    }
+
+    async fn send_call(
+        &self,
+        node: NodeId,
+        request: Vec<u8>,
+        sent: Sent,
+        limit: Duration,
+    ) -> Result<Vec<u8>, CallError> {
         if request.len() > ADMIN_BYTES_MAX {
             let reason = format!("an admin request has at most {ADMIN_BYTES_MAX} bytes");
             return Err(CallError::Refused { node, reason });
         }
         let inner = self.inner();
         let reply = if node == inner.me {
-            inner.handle_admin(request).await
+            inner.handle_admin(node, request).await
         } else {
-            inner.peers.call_as(node, RequestBody::Admin(request), sent, CALL_DEADLINE).await?
+            inner.peers.call_as(node, RequestBody::Admin(request), sent, limit).await?
         };
         match reply {
             ReplyBody::Admin(bytes) => Ok(bytes),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::types::Member;
+use crate::types::{Incarnation, Member};
 
 use super::super::command::ClusterOp;
 use super::super::error::SubmitError;
@@ -27,8 +27,8 @@ pub(super) async fn renew(inner: Arc<Inner>) {
         let pause = if state.retired.contains(&inner.me) {
             inner.fail(removed(inner.me));
             return;
-        } else if !state.nodes.contains_key(&inner.me) {
-            // The founding, or being added, is still to come.
+        } else if state.nodes.get(&inner.me).is_none_or(|known| known.store != inner.peers.me().store) {
+            // The founding, being added, or rejoining is still to come.
             RETRY
         } else if let Some(newest) = newer_run(&state, &inner.peers.me()) {
             inner.give_up(newest).await;
@@ -61,7 +61,12 @@ fn renewal_pause(wanted: Duration, lease: Duration) -> Duration {
 pub(super) async fn watch_outdated(inner: Arc<Inner>) {
     let mut outdated = inner.peers.outdated();
     // The sender lives as long as this node; without it there is nothing left to do.
-    let newest = outdated.wait_for(Option::is_some).await.ok().and_then(|newest| *newest);
+    let me = Member { node: inner.me, incarnation: inner.incarnation };
+    // A node that lags may have found an older run alive, which this one has replaced by now.
+    let counts = |run: &Option<Incarnation>| {
+        run.is_some_and(|run| run.boot >= me.incarnation.boot || !inner.current().is_newest(me))
+    };
+    let newest = outdated.wait_for(counts).await.ok().and_then(|newest| *newest);
     if let Some(newest) = newest {
         inner.give_up(newest).await;
     }

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
+use crate::types::Incarnation;
+
 use super::super::environment::{Accepted, Listener};
 use super::super::level::Speaks;
 use super::super::lock;
@@ -19,6 +21,7 @@ use super::super::raft::{Snapshot, TypeConfig};
 use super::super::rpc::{self, Receiver, Reply, ReplyBody, Request, RequestBody};
 use super::super::runtime::{AbortHandle, Instant, TaskSet, sleep, timeout};
 use super::super::store::decode_snapshot;
+use super::arrival::contradicts;
 use super::inner::Inner;
 
 /// Connections served at once; beyond, the most useless one is closed for a new one.
@@ -188,6 +191,11 @@ async fn handle(inner: &Arc<Inner>, request: Request, speaks: Speaks) -> ReplyBo
         inner.peers.heard(request.from.node, speaks);
         return ReplyBody::Declined(why);
     }
+    if let Some(run) = disproves(inner, &request).await {
+        let from = state.node_label(request.from.node);
+        tracing::warn!(node = inner.me.0, "refused a run of {from} whose store was rolled back or copied");
+        return ReplyBody::Outdated(run);
+    }
     match request.body {
         RequestBody::Identify => ReplyBody::Identity,
         RequestBody::Append(rpc) => append(inner, rpc).await,
@@ -207,8 +215,29 @@ async fn handle(inner: &Arc<Inner>, request: Request, speaks: Speaks) -> ReplyBo
         RequestBody::Submit(command) => inner.submit_here(command).await,
         RequestBody::Renew(renewal) if renewal.member.node == request.from.node => inner.grant(renewal).await,
         RequestBody::Renew(_) => ReplyBody::Refused("a node renews for itself alone".into()),
-        RequestBody::Admin(bytes) => inner.handle_admin(bytes).await,
+        RequestBody::Admin(bytes) => inner.handle_admin(request.from.node, bytes).await,
     }
+}
+
+/// The run by which this node knows that the sender's store was rolled back or copied, though it counts more starts.
+async fn disproves(inner: &Inner, request: &Request) -> Option<Incarnation> {
+    let applied = inner.raft.metrics().borrow().last_applied;
+    let is_forgetful = match &request.body {
+        RequestBody::Identify => return None,
+        // Only who leads now: a leader that was replaced may have entries that were never committed.
+        RequestBody::Append(rpc) if inner.follows(&rpc.vote) => {
+            let mut named = rpc.prev_log_id.into_iter().chain(rpc.entries.iter().map(|entry| entry.log_id));
+            named.any(|entry| contradicts(applied, entry))
+        }
+        RequestBody::Snapshot { vote, meta, .. } if inner.follows(vote) => {
+            meta.last_log_id.is_some_and(|last| contradicts(applied, last))
+        }
+        _ => false,
+    };
+    if is_forgetful || inner.peers.is_refused(&request.from) {
+        return Some(request.from.incarnation);
+    }
+    inner.living_run(&request.from).await
 }
 
 /// Entries of the leader, or word that it leads.

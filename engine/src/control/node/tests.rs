@@ -1,5 +1,6 @@
 //! Whole nodes over loopback TCP: founding, failover, restart, refusal of lost and foreign stores.
 
+mod copies;
 mod level;
 
 use std::net::{SocketAddr, TcpListener as StdListener};
@@ -387,9 +388,12 @@ async fn r13_a_leader_that_leaves_hands_its_vote_over_and_ends() {
     let asked = if old == 1 { 2 } else { 1 };
     g.wait(asked, "the feature level", |s| s.level == Level::NEWEST).await;
     let (name, kind, key) = ("n4".to_owned(), NodeKind::Data, 5);
-    g.node(asked).submit(ClusterOp::Invite { name, kind, key, now: 0, expires: 1 }).await.unwrap();
+    g.node(asked)
+        .submit(ClusterOp::Invite { name, kind, key, now: 0, expires: 1, vote_only: false })
+        .await
+        .unwrap();
     let cluster = g.node(asked).cluster_state().borrow().cluster.unwrap();
-    let store = init_joining(g.dirs[3].path(), NodeId(4), cluster).unwrap();
+    let store = init_joining(g.dirs[3].path(), NodeId(4), cluster, 0).unwrap();
     // It waits to be let in, and founds nothing although it is alone in its config.
     let mut options = g.options(4);
     options.founders = vec![g.founder(4)];
@@ -481,7 +485,7 @@ async fn without_a_quorum_nothing_is_promoted_and_no_lease_is_renewed() {
 async fn admin_calls_reach_the_handler_of_another_node_and_of_this_one() {
     let g = Group::new().await;
     assert!(g.node(1).call(NodeId(2), b"x".to_vec(), Sent::Once).await.is_err(), "nobody answers yet");
-    let handler: AdminHandler = Arc::new(|mut bytes| {
+    let handler: AdminHandler = Arc::new(|_, mut bytes| {
         bytes.reverse();
         Box::pin(async move { bytes })
     });

@@ -97,10 +97,15 @@ fn next_change(
         return Some(ChangeMembers::AddNodes([(new.id.0, node)].into()));
     }
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    if let Some(wanted) = wanted_voters(state, &voters, seen).filter(|wanted| *wanted != voters) {
+    // A node that has rejoined leaves the group with its old store, and enters it with the new one [R13].
+    let is_stale = |id: &u64| {
+        let stores = state.nodes.get(&NodeId(*id)).zip(membership.get_node(id));
+        stores.is_none_or(|(node, member)| node.store != member.store)
+    };
+    if let Some(wanted) = wanted_voters(state, &voters, is_stale, seen).filter(|wanted| *wanted != voters) {
         return Some(ChangeMembers::ReplaceAllVoters(wanted));
     }
-    let forgotten = |id: &u64| !voters.contains(id) && !state.nodes.contains_key(&NodeId(*id));
+    let forgotten = |id: &u64| !voters.contains(id) && is_stale(id);
     let gone: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).filter(forgotten).collect();
     (!gone.is_empty()).then_some(ChangeMembers::RemoveNodes(gone))
 }
@@ -109,10 +114,12 @@ fn next_change(
 fn wanted_voters(
     state: &ClusterState,
     voters: &BTreeSet<u64>,
+    is_stale: impl Fn(&u64) -> bool,
     seen: impl Fn(NodeId) -> Seen,
 ) -> Option<BTreeSet<u64>> {
     let votes = |node: &NodeRecord| voters.contains(&node.id.0);
-    let stays = |node: &&NodeRecord| state.duties.get(&node.id) != Some(&Duty::Leaving);
+    let stays =
+        |node: &&NodeRecord| state.duties.get(&node.id) != Some(&Duty::Leaving) && !is_stale(&node.id.0);
     let (mut able, coming): (Vec<_>, Vec<_>) =
         state.nodes.values().filter(stays).partition(|node| votes(node) || seen(node.id).follows);
     let count = match able.len() {
@@ -128,7 +135,13 @@ fn wanted_voters(
         let seen = seen(node.id);
         (!seen.answers, fails_alone(node), !seen.leads, !votes(node), !is_witness(node), node.id)
     });
-    let wanted: BTreeSet<u64> = able.iter().take(count).map(|node| node.id.0).collect();
+    // First a leader and its successor.
+    let able = able.iter().map(|node| node.id);
+    let leaders: Vec<NodeId> = able.clone().filter(|node| !state.only_votes(*node)).take(2).collect();
+    leaders.first()?;
+    let others = able.filter(|node| !leaders.contains(node));
+    let wanted: BTreeSet<u64> =
+        leaders.iter().copied().chain(others).take(count).map(|node| node.0).collect();
     // Rather than fewer for a moment, the same until the next one holds the log.
     let waits = wanted.len() < voters.len() && coming.iter().any(|node| seen(node.id).answers);
     let here = wanted.iter().filter(|id| seen(NodeId(**id)).is_here).count();
@@ -159,7 +172,7 @@ mod tests {
             leads: false,
         };
         let voters = voters.iter().copied().collect();
-        wanted_voters(state, &voters, seen).unwrap_or(voters).into_iter().collect()
+        wanted_voters(state, &voters, |_| false, seen).unwrap_or(voters).into_iter().collect()
     }
 
     #[test]
@@ -202,9 +215,9 @@ mod tests {
         // The leader has only just begun, and counts node 1, which is gone, among those that answer.
         let seen =
             |node: NodeId| Seen { follows: true, answers: true, is_here: node != NodeId(1), leads: false };
-        assert_eq!(wanted_voters(&three, &voters, seen), None);
+        assert_eq!(wanted_voters(&three, &voters, |_| false, seen), None);
         let seen = |node: NodeId| Seen { answers: node != NodeId(1), ..seen(node) };
-        assert_eq!(wanted_voters(&three, &voters, seen), Some([2].into()));
+        assert_eq!(wanted_voters(&three, &voters, |_| false, seen), Some([2].into()));
     }
 
     #[test]

@@ -116,9 +116,9 @@ fn of_service(state: &ClusterState, name: &str, before: &ServiceBefore) -> Vec<(
     if let Some(run) = &now.run {
         let node = state.node_label(run.node);
         if let Some(failures) = now.failures.get(&run.node)
-            && before.failures.get(&run.node) != Some(failures)
+            && before.failures.get(&run.node).map(|before| before.count) != Some(failures.count)
         {
-            let next = if failures.barred { "may not run there again" } else { "is restarted" };
+            let next = if failures.barred { "is barred from that node" } else { "is restarted" };
             let (count, why) = (failures.count, run.ending.as_deref().unwrap_or_default());
             changes
                 .push((Kind::ServiceFailed, format!("failed on {node} and {next} (failure {count}): {why}")));
@@ -133,7 +133,8 @@ fn of_service(state: &ClusterState, name: &str, before: &ServiceBefore) -> Vec<(
     }
     if !before.given_up && state.has_given_up(now) {
         let text = format!(
-            "is given up: no node is left for it; mend the cause, then `blkrepl service reset {name}`"
+            "is given up: no node is left for it, and it is tried again only slowly; mend the cause, then `blkrepl \
+             service reset {name}`"
         );
         changes.push((Kind::ServiceGivenUp, text));
     }

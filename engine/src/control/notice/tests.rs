@@ -101,11 +101,12 @@ fn a_service_tells_of_each_failure_and_move_once() {
     let expected = [
         "service db is down: n1 was lost",
         "service db failed on n1 and is restarted (failure 1): exit 1",
-        "service db failed on n1 and may not run there again (failure 2): exit 1",
+        "service db failed on n1 and is barred from that node (failure 2): exit 1",
         "service db moved from n1 to n2: exit 1",
         "service db failed on n2 and is restarted (failure 1): exit 1",
-        "service db failed on n2 and may not run there again (failure 2): exit 1",
-        "service db is given up: no node is left for it; mend the cause, then `blkrepl service reset db`",
+        "service db failed on n2 and is barred from that node (failure 2): exit 1",
+        "service db is given up: no node is left for it, and it is tried again only slowly; mend the cause, then \
+         `blkrepl service reset db`",
     ];
     assert_eq!(texts(&c), expected);
 }

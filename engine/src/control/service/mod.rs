@@ -2,7 +2,7 @@
 //!
 //! - `spec`: what an operator describes; `record`: what cluster state holds; `op`: the commands;
 //! - `relations`: what follows from `after`, `with`, `nodes` and failures;
-//! - `placer`: the leader's part, which needs to know who is alive.
+//! - `placer`: the leader's part, which needs to know who is alive; `forgiving`: when failures stop counting.
 //!
 //! Why no two nodes run one service [R28]:
 //!
@@ -15,6 +15,7 @@
 //!
 //! A new incarnation of a node ends no run: the programs of a service outlive the node's process.
 
+mod forgiving;
 mod op;
 mod placer;
 mod record;
@@ -31,6 +32,7 @@ use super::lease::LeaseSnapshot;
 
 pub use op::{Progress, ServiceOp};
 pub use placer::Placer;
+pub(super) use record::short_line;
 pub use record::{Failures, PastRun, Phase, Run, Service, Services};
 pub use spec::{Address, Check, Probe, ServiceSpec, Step, VolumeUse};
 

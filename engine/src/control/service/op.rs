@@ -26,6 +26,8 @@ pub enum ServiceOp {
     Move { name: String, to: NodeId },
     /// A node says whether it runs services.
     Offer { by: Member, offers: bool },
+    /// A node says by how many seconds its watchdog may be later than [`FENCE_TIME`](super::FENCE_TIME) [R28].
+    SlowFence { by: Member, seconds: u8 },
     /// A node says how far a run of its own is, at `time` in seconds since 1970. Saying it again changes nothing.
     Report { name: String, run: LogIndex, by: Member, time: u64, progress: Progress },
     /// The leader gives it to a node.
@@ -36,6 +38,9 @@ pub enum ServiceOp {
     Strand { name: String },
     /// The leader ends a run whose service lease is over. Holds only under the leadership that judged so [R28].
     Lapse { name: String, run: LogIndex },
+    /// The leader lets these nodes try again, each with the count of failures that it has seen. `aged`: the failures
+    /// are old, and are forgotten.
+    Forgive { name: String, nodes: Vec<(NodeId, u32)>, aged: bool },
 }
 
 /// What a node reports of a run.

@@ -1,11 +1,13 @@
 //! What cluster state holds of services. Times are seconds since 1970, as the reporting node had them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::{LogIndex, NodeId, VolumeId};
 
+use super::FENCE_TIME;
 use super::spec::{RESTARTS_MAX, ServiceSpec};
 
 /// Past runs that are remembered of a service.
@@ -13,7 +15,7 @@ pub(super) const HISTORY_MAX: usize = 10;
 /// Longest reason that is remembered, in bytes.
 pub(super) const REASON_BYTES_MAX: usize = 300;
 /// Failures count against `restarts` for so many seconds.
-const FAILURE_WINDOW: u64 = 3600;
+pub(super) const FAILURE_WINDOW: u64 = 3600;
 /// Longest pause before a restart.
 const RESTART_PAUSE_MAX_MS: u64 = 30_000;
 
@@ -24,6 +26,9 @@ pub struct Services {
     pub by_name: BTreeMap<String, Service>,
     /// The nodes that offer to run services.
     pub hosts: BTreeSet<NodeId>,
+    /// The seconds that the watchdogs of some nodes may be late.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub slow_fences: BTreeMap<NodeId, u8>,
 }
 
 /// One service.
@@ -95,7 +100,7 @@ pub enum Phase {
 pub struct Failures {
     /// How many.
     pub count: u32,
-    /// There were too many within an hour: the node does not get the service again.
+    /// There were too many within an hour: the node does not get the service until they are forgiven.
     pub barred: bool,
 }
 
@@ -110,6 +115,9 @@ pub struct PastRun {
     pub ended: Option<u64>,
     /// Why it ended.
     pub reason: String,
+    /// It was ended by force, and not stopped in order.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forced: bool,
 }
 
 impl Services {
@@ -123,6 +131,12 @@ impl Services {
         self.runs().filter(move |(_, _, run)| run.node == node)
     }
 
+    /// What a node has, after its service lease, to end its services or be reset.
+    #[must_use]
+    pub fn fence_time(&self, node: NodeId) -> Duration {
+        FENCE_TIME + Duration::from_secs(self.slow_fences.get(&node).copied().unwrap_or(0).into())
+    }
+
     /// Why a volume has to stay as it is called: a service has it.
     #[must_use]
     pub fn refusal(&self, volume: &str) -> Option<String> {
@@ -134,6 +148,7 @@ impl Services {
     /// Forgets a node that has no run and leaves the cluster.
     pub(in super::super) fn forget(&mut self, node: NodeId, name: &str) {
         self.hosts.remove(&node);
+        self.slow_fences.remove(&node);
         for service in self.by_name.values_mut() {
             service.failures.remove(&node);
             // An empty list would allow all.
@@ -195,7 +210,11 @@ impl Run {
 
     /// It has to end. The first reason stays, as one short line.
     pub(in super::super) fn end(&mut self, reason: &str) {
-        let line = || reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].replace(char::is_control, " ");
-        self.ending.get_or_insert_with(line);
+        self.ending.get_or_insert_with(|| short_line(reason));
     }
+}
+
+/// A reason as it is remembered.
+pub(in super::super) fn short_line(reason: &str) -> String {
+    reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].replace(char::is_control, " ")
 }

@@ -7,18 +7,21 @@ use crate::types::NodeId;
 use super::super::state::{ClusterState, VolumeRecord};
 use super::record::{Service, Services};
 
+/// Services by name.
+pub(super) type Group<'s> = BTreeMap<&'s String, &'s Service>;
+
 impl Services {
-    /// A service and all that it reaches over `leads`, which says whether one service leads to another.
-    fn reach(
-        &self,
-        name: &str,
-        leads: impl Fn((&String, &Service), (&String, &Service)) -> bool,
-    ) -> BTreeMap<&String, &Service> {
-        let mut open: Vec<_> = self.by_name.get_key_value(name).into_iter().collect();
-        let mut found: BTreeMap<_, _> = open.iter().copied().collect();
+    /// A service and all that it reaches over `edges`.
+    fn reach<'s>(&'s self, name: &str, edges: impl Iterator<Item = (&'s String, &'s String)>) -> Group<'s> {
+        let mut next: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
+        edges.for_each(|(from, to)| next.entry(from).or_default().push(to));
+        let mut found: Group<'_> = self.by_name.get_key_value(name).into_iter().collect();
+        let mut open: Vec<_> = found.keys().copied().collect();
         while let Some(from) = open.pop() {
+            let reached =
+                next.remove(from).into_iter().flatten().filter_map(|to| self.by_name.get_key_value(to));
             open.extend(
-                self.by_name.iter().filter(|to| leads(from, *to) && found.insert(to.0, to.1).is_none()),
+                reached.filter(|(to, service)| found.insert(to, service).is_none()).map(|(to, _)| to),
             );
         }
         found
@@ -26,13 +29,17 @@ impl Services {
 
     /// The services that run on one node with this one, which is among them.
     #[must_use]
-    pub fn group(&self, name: &str) -> BTreeMap<&String, &Service> {
-        self.reach(name, |a, b| a.1.spec.with.contains(b.0) || b.1.spec.with.contains(a.0))
+    pub fn group(&self, name: &str) -> Group<'_> {
+        let pairs =
+            self.by_name.iter().flat_map(|(a, service)| service.spec.with.iter().map(move |b| (a, b)));
+        self.reach(name, pairs.flat_map(|(a, b)| [(a, b), (b, a)]))
     }
 
     /// This service and all that start after it, directly or not.
-    pub(in super::super) fn downstream(&self, name: &str) -> BTreeMap<&String, &Service> {
-        self.reach(name, |first, then| then.1.spec.after.contains(first.0))
+    pub(in super::super) fn downstream(&self, name: &str) -> Group<'_> {
+        let edges =
+            self.by_name.iter().flat_map(|(then, s)| s.spec.after.iter().map(move |first| (first, then)));
+        self.reach(name, edges)
     }
 
     /// A service after this one that has yet to stop. One that is paused is not waited for.
@@ -66,17 +73,20 @@ impl ClusterState {
     /// The nodes that may run a service, and all of its group that is to run.
     #[must_use]
     pub fn hosts_of_group(&self, name: &str) -> Vec<NodeId> {
-        let mut group = self.services.group(name);
-        group.retain(|other, member| member.enabled || *other == name);
-        let suits = |node: &NodeId| group.values().all(|member| self.may_run(member, *node));
+        self.hosts_of(name, &self.services.group(name))
+    }
+
+    /// The same, with its `group` at hand.
+    pub(super) fn hosts_of(&self, name: &str, group: &Group<'_>) -> Vec<NodeId> {
+        let members = || group.iter().filter(|(other, member)| member.enabled || **other == name);
+        let suits = |node: &NodeId| members().all(|(_, member)| self.may_run(member, *node));
         self.services.hosts.iter().copied().filter(suits).collect()
     }
 
     /// True if a service waits because it may not run where its group is, and nothing of that is paused.
-    pub(in super::super) fn must_regroup(&self, name: &str) -> bool {
+    pub(in super::super) fn must_regroup(&self, name: &str, group: &Group<'_>) -> bool {
         let waits = |service: &&Service| service.enabled && service.run.is_none() && !service.stranded;
         let Some(service) = self.services.by_name.get(name).filter(waits) else { return false };
-        let group = self.services.group(name);
         let mut runs = group.values().filter_map(|member| member.run.as_ref());
         runs.any(|run| run.ending.is_none() && !self.may_run(service, run.node))
             && group.values().all(|member| !member.paused)
@@ -96,6 +106,11 @@ impl ClusterState {
     /// # Errors
     /// Why it cannot start anywhere.
     pub fn starts_on(&self, name: &str) -> Result<Vec<NodeId>, String> {
+        self.starts_with(name, &self.services.group(name))
+    }
+
+    /// The same, with its `group` at hand.
+    pub(super) fn starts_with(&self, name: &str, group: &Group<'_>) -> Result<Vec<NodeId>, String> {
         let services = &self.services;
         let service = services.by_name.get(name).ok_or("it does not exist")?;
         if service.run.is_some() || !service.enabled {
@@ -108,12 +123,16 @@ impl ClusterState {
             services.hosts.iter().copied().filter(|node| self.may_run(service, *node)).collect();
         if nodes.is_empty() && self.has_given_up(service) {
             return Err(format!(
-                "it failed too often on every node; mend the cause, then `blkrepl service reset {name}`"
+                "it failed too often on every node, and is tried again slowly; mend the cause, then `blkrepl service \
+                 reset {name}` tries at once"
             ));
         }
 
         if nodes.is_empty() {
-            return Err("none of its nodes runs services; each needs [services] in node.toml".into());
+            return Err(
+                "none of its nodes runs services; each needs [services] in node.toml, and a free watchdog"
+                    .into(),
+            );
         }
         if let Some(before) = services.missing_before(service) {
             return Err(format!("service {before} has to run first"));
@@ -121,7 +140,7 @@ impl ClusterState {
         if let Some(after) = services.running_after(name) {
             return Err(format!("service {after} has to stop first"));
         }
-        for (other, run) in services.group(name).iter().filter_map(|(n, s)| Some((n, s.run.as_ref()?))) {
+        for (other, run) in group.iter().filter_map(|(n, s)| Some((n, s.run.as_ref()?))) {
             nodes.retain(|node| *node == run.node && run.ending.is_none());
             if nodes.is_empty() {
                 let node = self.node_label(run.node);

@@ -208,6 +208,56 @@ fn ten_failures_restart_with_growing_pauses_then_move_then_give_up() {
 }
 
 #[test]
+fn a_service_for_which_no_node_is_left_is_tried_again_slowly_and_failures_age_out() {
+    let mut rig = Rig::with(&[("db", r#"{"restarts": 0}"#)]);
+    rig.c.must(ClusterOp::RaiseLevel(Level::REJOINING));
+    assert_eq!(rig.fail("db"), "-db@1 +db@2");
+    // Node 1 is barred, and node 2 is gone.
+    rig.must(ServiceOp::Offer { by: member(2, 1), offers: false });
+    assert_eq!(rig.settle(), "-db@2");
+    assert_eq!([rig.settle(), rig.settle()].concat(), "+db@1");
+    assert_eq!(rig.fail("db"), "-db@1");
+    let (waited, forgive) = rig.next_op();
+    assert_eq!(waited.as_secs(), 50, "a minute after the failure");
+    assert_eq!(rig.after(forgive), "+db@1");
+    assert_eq!(rig.service("db").failures[&NodeId(1)], Failures { count: 2, barred: false });
+    (0..360).for_each(|_| assert_eq!(rig.settle(), ""));
+    assert!(rig.service("db").failures.is_empty() && rig.service("db").recent.is_empty());
+}
+
+#[test]
+fn r28_a_run_lapses_later_on_a_node_whose_watchdog_is_slow() {
+    let lapses_after = |seconds| {
+        let mut rig = Rig::with(&[("db", "{}")]);
+        rig.must(ServiceOp::SlowFence { by: member(1, 1), seconds });
+        rig.alive.remove(&1);
+        rig.next_op().0
+    };
+    assert_eq!((lapses_after(4) - lapses_after(0)).as_secs(), 4);
+}
+
+#[test]
+fn a_stop_that_was_forced_is_remembered_as_one() {
+    let mut rig = Rig::with(&[("db", "{}")]);
+    rig.c.must(ClusterOp::RaiseLevel(Level::REJOINING));
+    rig.must(ServiceOp::Enable { name: "db".into(), enabled: false });
+    rig.report("db", Progress::Aborted("it hangs".into()));
+    let past = &rig.service("db").history[0];
+    assert_eq!((past.forced, past.reason.as_str()), (true, "stopped by an operator; it hangs"));
+}
+
+#[test]
+fn the_largest_group_starts_on_one_node() {
+    let names: Vec<String> = (0..SERVICES_MAX).map(|n| format!("s{n}")).collect();
+    let specs: Vec<String> =
+        (0..SERVICES_MAX).map(|n| format!(r#"{{"with": {:?}}}"#, &names[n.max(1) - 1..n])).collect();
+    let services: Vec<_> =
+        names.iter().zip(&specs).map(|(name, spec)| (name.as_str(), spec.as_str())).collect();
+    let rig = Rig::with(&services);
+    assert_eq!(rig.c.state.services.runs_on(rig.run("s0").node).count(), SERVICES_MAX);
+}
+
+#[test]
 fn failures_that_are_an_hour_apart_bar_no_node() {
     let mut service = Service { spec: *spec(r#"{"restarts": 1}"#), ..Service::default() };
     (0..5).for_each(|hour| service.count_failure(NodeId(1), hour * 3600));
@@ -355,7 +405,7 @@ fn the_largest_services_fit_beside_the_largest_state() {
     let mut run = Run::new(LogIndex(u64::MAX), NodeId(1000), 0);
     run.end(&"\u{1}\u{e4}".repeat(REASON_BYTES_MAX));
     let (node, reason) = ("n".repeat(NAME_LEN_MAX), run.ending.clone().unwrap());
-    let past = PastRun { node, started: Some(1 << 32), ended: Some(1 << 32), reason };
+    let past = PastRun { node, started: Some(1 << 32), ended: Some(1 << 32), reason, forced: true };
     let mut service = Service { run: Some(run.clone()), incoming: Some(run), ..Service::default() };
     (0..2 * HISTORY_MAX).for_each(|_| service.remember(past.clone()));
     (0..NODES_MAX as u64).for_each(|node| service.count_failure(NodeId(1000 + node), 1 << 32));

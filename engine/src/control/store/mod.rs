@@ -18,6 +18,7 @@ mod worker;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use crate::durable;
 use crate::mutation::{Mutation, mutated};
 use crate::types::{ClusterId, Incarnation, NodeId};
 
@@ -52,6 +53,22 @@ pub(super) struct Opened {
     pub(super) cluster: Option<ClusterId>,
     /// It was made for a node that joins a cluster, and founds none.
     pub(super) joins: bool,
+    pub(super) remembers: Remembers,
+}
+
+/// What a store knows of the Raft group when it is opened.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Remembers {
+    pub(super) vote: Vote,
+    pub(super) last_entry: Option<LogId>,
+}
+
+/// What the store of a node that joins begins with.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Joins {
+    pub(super) cluster: ClusterId,
+    /// Starts of the node's earlier stores.
+    pub(super) starts: u64,
 }
 
 /// Path of the store in a node's directory.
@@ -59,12 +76,12 @@ pub(super) fn store_path(env: &dyn Environment, dir: &Path) -> PathBuf {
     env.store_dir(dir).path(STORE_FILE)
 }
 
-/// Creates the store of a new node and mints its identity. `joins`: the cluster that it belongs to from the start.
+/// Creates the store of a new node and mints its identity.
 pub(super) fn create(
     env: &dyn Environment,
     dir: &Path,
     me: NodeId,
-    joins: Option<ClusterId>,
+    joins: Option<Joins>,
 ) -> Result<StoreId, ControlError> {
     let files = env.store_dir(dir);
     let files = files.as_ref();
@@ -90,8 +107,11 @@ pub(super) fn create(
         .map_err(ControlError::io(format!("cannot create {}", temp.display())))?;
     let failed = |e: DbError| e.at(&temp);
     let db = Db::create_on(Backend::new(file).map_err(failed)?, identity).map_err(failed)?;
-    if let Some(cluster) = joins {
+    if let Some(Joins { cluster, starts }) = joins {
         db.join_cluster(cluster).map_err(failed)?;
+        if starts > 0 {
+            db.set_boot(starts).map_err(failed)?;
+        }
     }
     drop(db);
     boot::write(files, identity.store, 0)?;
@@ -101,6 +121,17 @@ pub(super) fn create(
     Ok(identity.store)
 }
 
+/// Puts the store in `from`, which never started, in the place of whatever store `dir` has. Cut short, `dir` has its
+/// old store or a damaged one, and this can be repeated.
+pub(super) fn replace_by(dir: &Path, from: &Path) -> Result<(), ControlError> {
+    let (new, path) = (from.join(STORE_FILE), dir.join(STORE_FILE));
+    std::fs::read(from.join(boot::FILE))
+        .and_then(|bytes| durable::replace(&dir.join(boot::FILE), &bytes))
+        .and_then(|()| std::fs::rename(&new, &path))
+        .and_then(|()| durable::sync_directory_of(&path))
+        .map_err(ControlError::io(format!("cannot replace {}", path.display())))
+}
+
 /// Removes a store that never started: nobody has heard of it. True if it was one.
 pub(super) fn remove_unused(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<bool, ControlError> {
     let (db, _, boot) = open_uncounted(env, dir, me)?;
@@ -108,14 +139,18 @@ pub(super) fn remove_unused(env: &dyn Environment, dir: &Path, me: NodeId) -> Re
         return Ok(false);
     }
     drop(db);
-    let files = env.store_dir(dir);
-    // Alone and without a start, the file `boot` is in nobody's way.
-    for name in [STORE_FILE, boot::FILE] {
-        files
-            .remove(name)
-            .map_err(ControlError::io(format!("cannot remove {}", files.path(name).display())))?;
-    }
+    remove(env, dir)?;
     Ok(true)
+}
+
+/// Removes what there is of a store.
+pub(super) fn remove(env: &dyn Environment, dir: &Path) -> Result<(), ControlError> {
+    let files = env.store_dir(dir);
+    // Alone, the file `boot` is in nobody's way without a start, and keeps a new store from voting again after one.
+    [STORE_FILE, boot::FILE].into_iter().try_for_each(|name| match files.remove(name) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(ControlError::io(format!("cannot remove {}", files.path(name).display()))),
+    })
 }
 
 /// Opens the database of an existing store, checks that it was not rolled back, counts nothing.
@@ -179,9 +214,17 @@ pub(super) fn open(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<Open
     }
     let cluster = db.cluster().map_err(failed)?;
     let joins = db.joins().map_err(failed)?;
+    let mut vote = db.vote().map_err(failed)?.unwrap_or_default();
+    // openraft would lead on in the old term, also from a copy or a backup that lacks its last entries [R30].
+    if vote.is_committed() && vote.leader_id.node_id == me.0 && !mutated(Mutation::ResumeLeading) {
+        vote = Vote::new(vote.leader_id.term, me.0);
+        db.set_vote(&vote).map_err(failed)?;
+    }
+    let last_entry = db.last_entry().map_err(failed)?.max(db.purged().map_err(failed)?);
+    let remembers = Remembers { vote, last_entry };
     let random = env.random().map_err(ControlError::io("cannot draw a random number"))?;
     let nonce = random as u64;
-    Ok(Opened { db, identity, incarnation: Incarnation::of_start(boot, nonce), cluster, joins })
+    Ok(Opened { db, identity, incarnation: Incarnation::of_start(boot, nonce), cluster, joins, remembers })
 }
 
 /// Starts an existing store over under a new identity, in a new cluster [R13, R19].

@@ -230,3 +230,22 @@ fn a_connection_that_asks_nothing_is_closed_if_that_was_asked_for() {
     assert_eq!(waiting.reply(), (1, 0), "what is in flight is no idleness");
     assert!(waiting.is_closed());
 }
+
+#[test]
+fn a_client_that_may_only_read_leaves_the_writer_its_reserve_however_many_connections_it_has() {
+    let rig = Rig::new(64 << 20);
+    let hoard = |key| {
+        let (here, there) = UnixStream::pair().unwrap();
+        let client = new_client(OwnedFd::from(there), key, Box::new(|_| ()));
+        rig.volume.client_connected(NewClient { reader: Some("backup".into()), ..client });
+        let mut client = Client(here);
+        client.send(READ, 0, 0, 32 * MIB, &[]);
+        client
+    };
+    let _hoarders: Vec<_> = (1..=48).map(hoard).collect();
+    let begun = || (1..=48).map(|conn| rig.shared.count(&format!("request {conn} "))).sum::<usize>();
+    eventually("they are at work", || begun() >= 3);
+    let mut writer = rig.client();
+    writer.write(0, &pattern(32 << 20, 1));
+    assert_eq!(begun(), 3);
+}

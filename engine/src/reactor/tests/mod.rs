@@ -544,7 +544,15 @@ pub(super) struct Rig {
 /// A client of the toy protocol.
 pub(super) fn new_client(socket: OwnedFd, key: u64, guard: ClientGuard) -> NewClient {
     let (key, protocol) = (ClientKey(key), Box::new(Toy));
-    NewClient { key, socket: socket.into(), protocol, session: None, name: "test".into(), guard }
+    NewClient {
+        key,
+        socket: socket.into(),
+        protocol,
+        session: None,
+        name: "test".into(),
+        reader: None,
+        guard,
+    }
 }
 
 impl Rig {

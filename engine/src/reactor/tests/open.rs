@@ -7,6 +7,7 @@ use crate::meta::{Area, PagedBitmap};
 use crate::reactor::disk::MetaWrites;
 use crate::reactor::open::OpenFile;
 use crate::types::SuperblockTrust;
+use crate::types::Written;
 
 const SIZE: u64 = 1 << 20;
 
@@ -157,7 +158,8 @@ fn r15_a_replica_that_was_set_back_to_an_earlier_state_is_compared_whole() {
         counted.count(offset, bytes.len());
     };
     let reopen = |writes, boot| {
-        let known = Known { newest: Some(Newest { writes, boot }), ..Known::default() };
+        let known =
+            Known { written: vec![Written { writes, boot, epoch: Epoch(u64::MAX) }], ..Known::default() };
         open_knowing(&paths(&dir), &expected(), &known, Duration::ZERO).unwrap()
     };
     for round in 0..6 {

@@ -47,6 +47,9 @@ struct Cli {
     /// Spread the faults over minutes, in which clients are mostly silent and replicas rest.
     #[arg(long)]
     lulls: bool,
+    /// Disks are copied while their nodes run, and set back to such copies.
+    #[arg(long)]
+    restores: bool,
     /// Threads; one per processor unless told otherwise.
     #[arg(long)]
     jobs: Option<usize>,
@@ -85,6 +88,7 @@ fn main() -> anyhow::Result<ExitCode> {
         blocks: cli.blocks,
         services: cli.services,
         lulls: cli.lulls,
+        restores: cli.restores,
         ..Options::default()
     };
     if let Some(names) = &cli.faults {

@@ -60,6 +60,11 @@ impl Checks {
         self.applied_entry(node, state)
     }
 
+    /// A node has another disk from here on.
+    pub(crate) fn forget(&mut self, node: u64) {
+        self.applied.retain(|(id, _), _| id.0 != node);
+    }
+
     /// A node applied an entry, and this is the state after it. It may not be durable there yet.
     pub(crate) fn applied_entry(&mut self, node: u64, state: &Arc<ClusterState>) -> Result<(), Broken> {
         let (Some(cluster), index) = (state.cluster, state.applied) else { return Ok(()) };
@@ -103,7 +108,8 @@ fn compare(old: &ClusterState, new: &ClusterState) -> Result<Vec<&'static str>, 
             }
             continue;
         };
-        if later.store != node.store {
+        let may_have_rejoined = old.invitations.contains_key(id) || new.applied.0 > old.applied.0 + 1;
+        if later.store != node.store && !may_have_rejoined {
             return broken("R13", format!("{at}: {id} has another store"));
         }
         let boots = (node.incarnation.map(|i| i.boot), later.incarnation.map(|i| i.boot));

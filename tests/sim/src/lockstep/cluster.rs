@@ -31,6 +31,9 @@ pub(crate) const POWER_CUT: &str = "the power was cut";
 /// Most polls without time going on: more is a livelock.
 const POLLS_MAX: u32 = 200_000;
 
+/// A machine with an id above this is a clone of the node whose id is that much lower.
+pub(crate) const CLONES: u64 = 1000;
+
 type Starting = Arc<Mutex<Option<Result<Control, ControlError>>>>;
 
 /// A started process of a node.
@@ -128,8 +131,8 @@ impl Cluster {
         self.machines.insert(id, machine);
     }
 
-    /// Adds a machine whose store was made to join a cluster.
-    pub(crate) fn add_joining(&mut self, id: u64, clock: Clock, cluster: ClusterId) {
+    /// Adds a machine whose store was made to join a cluster, after so many starts of the node's earlier stores.
+    pub(crate) fn add_joining(&mut self, id: u64, clock: Clock, cluster: ClusterId, starts: u64) {
         let disk = Disk::default();
         let mut machine = Machine {
             id,
@@ -144,7 +147,7 @@ impl Cluster {
             nonce: None,
         };
         let env = self.env(&machine);
-        let made = init_joining_in(&env, Path::new("/sim"), NodeId(id), cluster);
+        let made = init_joining_in(&env, Path::new("/sim"), NodeId(id), cluster, starts);
         machine.store = made.expect("a new disk takes a store");
         machine.disk.drop_process();
         self.machines.insert(id, machine);
@@ -167,6 +170,14 @@ impl Cluster {
             nonce: None,
         };
         self.machines.insert(id, machine);
+    }
+
+    /// Starts a copy of a machine's disk on another machine, and gives that one's id.
+    pub(crate) fn start_clone(&mut self, id: u64) -> u64 {
+        let Machine { disk, clock, store, .. } = &self.machines[&id];
+        self.add_with(CLONES + id, *clock, disk.image(), *store);
+        self.start(CLONES + id);
+        CLONES + id
     }
 
     /// Gives a machine an empty disk with a new store.
@@ -193,13 +204,16 @@ impl Cluster {
         Founder { id: NodeId(id), name: format!("n{id}"), kind, addrs }
     }
 
-    fn options(&self, id: u64, os_boot: u128) -> ControlOptions {
+    fn options(&self, machine: u64, os_boot: u128) -> ControlOptions {
+        let id = machine % CLONES;
         let listen = SocketAddr::from(([127, 0, 0, 1], 7000));
         let mut options = ControlOptions::new("/sim", NodeId(id), listen);
         options.founders = self.setup.founders.iter().map(|(id, kind)| Self::founder(*id, *kind)).collect();
         if options.founders.iter().all(|f| f.id != NodeId(id)) {
             options.founders.push(Self::founder(id, NodeKind::Data));
         }
+        let me = options.founders.iter_mut().filter(|founder| founder.id == NodeId(id));
+        me.for_each(|founder| founder.addrs.control = addr_of(machine));
         options.os_boot = os_boot;
         options.lease = self.setup.lease;
         options.renew = self.setup.renew;

@@ -21,6 +21,8 @@ mod plan;
 mod real;
 #[cfg(test)]
 mod recovery;
+#[cfg(test)]
+mod restored;
 mod stub;
 
 pub(crate) use real::Real;

@@ -28,10 +28,14 @@ pub(crate) enum Fault {
     StoreLost,
     StoreRolledBack,
     Recovered,
+    /// A store is set back to a copy that was taken while it ran.
+    Restored,
+    /// A copy of a running node starts at another address.
+    Cloned,
 }
 
 impl Fault {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 22] = [
         Self::Kill,
         Self::Power,
         Self::PowerAll,
@@ -52,6 +56,8 @@ impl Fault {
         Self::StoreLost,
         Self::StoreRolledBack,
         Self::Recovered,
+        Self::Restored,
+        Self::Cloned,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -76,6 +82,8 @@ impl Fault {
             Self::StoreLost => "store lost",
             Self::StoreRolledBack => "store rolled back",
             Self::Recovered => "recovered alone",
+            Self::Restored => "restored",
+            Self::Cloned => "cloned",
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::rng::Rng;
 use super::cluster::{Cluster, Setup, Stepped, Up};
 use super::host::Now;
 
-fn founded() -> Cluster {
+pub(super) fn founded() -> Cluster {
     let mut cluster = started(0, 5);
     assert!(run(&mut cluster, 3 * S).is_empty());
     cluster
@@ -19,15 +19,22 @@ fn founded() -> Cluster {
 
 /// Three nodes that have just started, on disks that take so long to flush.
 fn started(flush: Time, seed: u64) -> Cluster {
+    started_with(3, flush, seed)
+}
+
+/// The same for so many nodes. The third is a witness.
+pub(super) fn started_with(nodes: u64, flush: Time, seed: u64) -> Cluster {
     let setup = Setup {
-        founders: vec![(1, NodeKind::Data), (2, NodeKind::Data), (3, NodeKind::Witness)],
+        founders: (1..=nodes)
+            .map(|id| (id, if id == 3 { NodeKind::Witness } else { NodeKind::Data }))
+            .collect(),
         lease: Duration::from_millis(1500),
         renew: Duration::from_millis(400),
         heartbeat: Duration::from_millis(100),
         election: (Duration::from_millis(400), Duration::from_millis(800)),
     };
     let mut cluster = Cluster::new(setup, Now::default(), Rng::new(seed));
-    for id in 1..=3 {
+    for id in 1..=nodes {
         cluster.add(id, Clock::new(0, S, 0));
         cluster.machines.get_mut(&id).expect("it was added").flush = flush;
         cluster.start(id);
@@ -36,7 +43,7 @@ fn started(flush: Time, seed: u64) -> Cluster {
 }
 
 /// Lets time go on; gives the nodes that ended.
-fn run(cluster: &mut Cluster, time: Time) -> Vec<(u64, String)> {
+pub(super) fn run(cluster: &mut Cluster, time: Time) -> Vec<(u64, String)> {
     let end = cluster.now.get() + time;
     let mut ended = Vec::new();
     while cluster.now.get() < end {
@@ -51,7 +58,7 @@ fn run(cluster: &mut Cluster, time: Time) -> Vec<(u64, String)> {
     ended
 }
 
-fn state(cluster: &Cluster, id: u64) -> ClusterState {
+pub(super) fn state(cluster: &Cluster, id: u64) -> ClusterState {
     ClusterState::clone(&cluster.up(id).expect("it runs").state.borrow())
 }
 
@@ -134,7 +141,7 @@ fn a_power_cut_at_any_sync_leaves_a_store_that_starts_again() {
 }
 
 /// Lets time go on until something is so; gives how long that took.
-fn until(cluster: &mut Cluster, limit: Time, what: &str, so: impl Fn(&Cluster) -> bool) -> Time {
+pub(super) fn until(cluster: &mut Cluster, limit: Time, what: &str, so: impl Fn(&Cluster) -> bool) -> Time {
     let start = cluster.now.get();
     while !so(cluster) {
         assert!(cluster.now.get() < start + limit, "not within {} ms: {what}", limit / MS);
@@ -143,14 +150,14 @@ fn until(cluster: &mut Cluster, limit: Time, what: &str, so: impl Fn(&Cluster) -
     cluster.now.get() - start
 }
 
-fn leader(cluster: &Cluster) -> Option<u64> {
+pub(super) fn leader(cluster: &Cluster) -> Option<u64> {
     let of = |(_, up): (_, &Up)| up.control.leader().map(|id| id.0);
     let mut leaders = cluster.ups().map(of);
     let first = leaders.next()??;
     (cluster.up(first).is_some() && leaders.all(|other| other == Some(first))).then_some(first)
 }
 
-fn registered(cluster: &Cluster) -> bool {
+pub(super) fn registered(cluster: &Cluster) -> bool {
     cluster.ups().all(|(m, up)| up.state.borrow().newest(NodeId(m.id)) == Some(up.control.incarnation()))
 }
 
@@ -171,7 +178,8 @@ fn a_cluster_is_founded_and_elects_on_disks_that_take_half_a_second_to_flush() {
             split += u32::from(elected > round);
             println!("flush {} ms: founded {} ms, elected {} ms", flush / MS, founded / MS, elected / MS);
             cluster.start(old);
-            until(&mut cluster, 2 * S + 40 * flush, "back", |c| leader(c).is_some() && registered(c));
+            // After a reboot it registers only when its lease is over for the new leader.
+            until(&mut cluster, 3 * S + 40 * flush, "back", |c| leader(c).is_some() && registered(c));
         }
     }
     assert!(split * 25 <= elections, "{split} of {elections} elections took another round");

@@ -62,6 +62,14 @@ fn in_lulls_replicas_rest() {
 }
 
 #[test]
+fn r29_disks_are_set_back() {
+    let options = Options { ops: 200, restores: true, faults: FaultSet::NONE, ..Options::default() };
+    let outcome = run(1, &options);
+    assert!(outcome.is_clean(), "{:?}", outcome.violation);
+    assert!(outcome.stats.coverage.contains_key("restored"), "{:?}", outcome.stats);
+}
+
+#[test]
 fn a_kind_that_is_asked_for_strikes() {
     let always = FaultSet::of(&[FaultKind::Crash]);
     let options = Options { ops: 200, faults: FaultSet::NONE, always, ..Options::default() };

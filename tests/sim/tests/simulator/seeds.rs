@@ -43,6 +43,7 @@ fn same_traces(program: &str, words: &str) -> Result<()> {
 fn some_seeds_of_each_simulator_are_clean() -> Result<()> {
     seeds(SIM, "", 100)?;
     seeds(SIM, "--services --ops 50", 5)?;
+    seeds(SIM, "--restores", 20)?;
     seeds(SIM, "--lockstep", 10)?;
     seeds(SIM_CONTROL, "", 10)
 }
@@ -57,6 +58,12 @@ fn whole_clusters() -> Result<()> {
 #[ignore = "many seeds: tests/run"]
 fn large_volumes() -> Result<()> {
     seeds(SIM, "--blocks 1024", 500)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn restored_disks() -> Result<()> {
+    seeds(SIM, "--restores", 300)
 }
 
 #[test]

@@ -64,6 +64,7 @@ fn a_cluster_changes_over_under_load_also_after_a_try_that_failed() {
         let report = load.stop()?;
         measured("security_change_over", &format!("longest pause of a client {}", human(report.stall_max)));
         ensure!(cluster.wait_in_sync(SYNC_LIMIT)?.epoch == epoch, "a replica has left the in-sync set");
+        cluster.cli("n3", &["secure", "--local-users"])?.ok()?;
         ensure!(!cluster.cli("n3", &["status"])?.ok()?.stdout.contains("insecure"), "status still warns");
         ensure!(cluster.cli("n3", &["secure"])?.ok()?.stdout.contains("already"), "it is done again");
         let digest = |node| Ok::<_, anyhow::Error>(cluster.status_of(node)?.more["tls"]["digest"].clone());

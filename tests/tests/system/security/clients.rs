@@ -251,3 +251,20 @@ fn other_machines_are_served_without_tls_only_where_the_config_says_so_or_is_an_
         Ok(())
     });
 }
+
+#[test]
+fn a_client_that_only_reads_leaves_places_for_the_writer() {
+    with_remote_node("security_places", &[], |fleet, bridge| {
+        let writer = add(fleet, "db", &["--volume", VOLUME])?;
+        let reader = add(fleet, "backup", &["--volume", VOLUME, "--read-only"])?;
+        fleet.end("db1", Signal::TERM)?;
+        let config = fleet.home("db1").join("node.toml");
+        std::fs::write(&config, std::fs::read_to_string(&config)? + "[nbd]\nconnections_max = 8\n")?;
+        bridge.host(1).within(|| fleet.serve("db1"))?;
+        let read =
+            || wait_for("a reader", FAILOVER_LIMIT, || Ok(Link::connect(&uri(VOLUME, &reader), LIMIT)?));
+        let _idle = [read()?, read()?, read()?, read()?];
+        is_refused(&uri(VOLUME, &reader), "backup has 4 connections that only read")?;
+        Link::connect(&uri(VOLUME, &writer), LIMIT)?.write(0, &[1; 4096])
+    });
+}

@@ -2,7 +2,9 @@
 
 mod change_over;
 mod clients;
+mod local_users;
 mod nodes;
+mod rights;
 
 use std::path::Path;
 
@@ -51,7 +53,7 @@ fn key(node_dir: &Path, file: &str) -> Result<Key> {
     Ok(Key::from_pem(&std::fs::read_to_string(node_dir.join("tls").join(file))?)?)
 }
 
-/// The authority, as every node has it, also one that was removed.
+/// The authority, as every node has it that does more than vote.
 fn authority(node_dir: &Path) -> Result<Authority> {
     Ok(Authority::new(key(node_dir, CA_KEY)?)?)
 }

@@ -14,9 +14,9 @@ use blkrepl_engine::types::{ClusterId, Incarnation, NodeId, VolumeId};
 use blkrepl_engine::wire::{Hello, LocalEnd, VersionRange};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::fleet::{Fleet, VOLUME, with_fleet};
-use blkrepl_tests::proc::refused;
+use blkrepl_tests::proc::{refused, run_ok};
 use blkrepl_tests::verify::{Verifier, VerifierOptions, connect_any};
-use blkrepl_tests::wait::wait_for;
+use blkrepl_tests::wait::{wait_for, wait_until};
 use blkrepl_tests::{ClusterOptions, with_cluster};
 use rustix::process::Signal;
 
@@ -211,6 +211,8 @@ fn a_token_counts_once_and_in_time_and_a_removed_node_is_shut_out_at_once() {
         let (removed, status) = (certified(&ours, &ours, 2, &own, None)?, fleet.status("db1")?);
         let addr = |port| node(&status, "db1")?[port].as_str().context("an address");
         ensure!(answers(connect(addr("peer")?)?, &removed, &first_message("peer", 2))?, "it is a member");
+        let stolen = fleet.home("stolen").display().to_string();
+        run_ok("cp", &["-a", &home.join("tls").to_string_lossy(), &stolen], FAILOVER_LIMIT)?;
         fleet.ask("db1", &["node", "remove", "db3", "--lost"])?.ok()?;
         fleet.ask("db1", &["node", "remove", "db2"])?.ok()?;
         db1.refuses("removed_node", || {
@@ -220,7 +222,10 @@ fn a_token_counts_once_and_in_time_and_a_removed_node_is_shut_out_at_once() {
             );
             Ok(())
         })?;
-        // It still has the authority.
+        wait_until("db2 to delete its keys", FAILOVER_LIMIT, || {
+            [CA_KEY, SERVER_KEY].iter().all(|file| !home.join("tls").join(file).exists())
+        })?;
+        // Somebody may have copied them.
         for (reason, id) in [("wrong_name", 1), ("unknown_node", 9)] {
             let forged = certified(&ours, &ours, id, &own, None)?;
             db1.refuses(reason, || {
@@ -231,7 +236,7 @@ fn a_token_counts_once_and_in_time_and_a_removed_node_is_shut_out_at_once() {
                 Ok(())
             })?;
         }
-        let uri = format!("nbds://{}/{VOLUME}?tls-certificates={}", addr("nbd")?, home.join("tls").display());
+        let uri = format!("nbds://{}/{VOLUME}?tls-certificates={stolen}", addr("nbd")?);
         db1.refuses("removed_node", || {
             refused(&fleet.run(&["bench", &uri, "--seconds", "1"])?, &["was removed"])
         })
@@ -349,7 +354,7 @@ fn a_node_without_its_keys_says_so_and_a_recovered_one_keeps_them() {
         let (keys, aside) = (fleet.home("db1").join("tls"), fleet.home("aside"));
         let config = fleet.home("db1").join("node.toml").to_string_lossy().into_owned();
         std::fs::rename(&keys, &aside)?;
-        refused(&fleet.run(&["serve", "--config", &config])?, &["lacks the keys", "node replace"])?;
+        refused(&fleet.run(&["serve", "--config", &config])?, &["lacks the keys", "node rejoin"])?;
         std::fs::rename(&aside, &keys)?;
         fleet.run(&["cluster", "recover", "--config", &config, "--force"])?.ok()?;
         fleet.serve("db1")?;

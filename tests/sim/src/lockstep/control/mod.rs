@@ -6,6 +6,7 @@
 //! Every disk failure here is one that a node may survive or die of; what no node survives is not injected: at
 //! most one store of three is lost or rolled back.
 
+mod copies;
 mod operator;
 mod services;
 
@@ -22,12 +23,13 @@ use crate::rng::Rng;
 use crate::services::Services;
 
 use super::checks::{Broken, Checks};
-use super::cluster::{Cluster, POWER_CUT, Setup, Stepped};
+use super::cluster::{CLONES, Cluster, POWER_CUT, Setup, Stepped};
 use super::disk::{Faults, Image};
 use super::host::{Now, lock};
 use super::net::Link;
 use super::plan::{Fault, Plan};
 use super::stub::Stub;
+use copies::Copies;
 
 const VOL: VolumeId = VolumeId(77);
 /// How long after the last fault everything must be well again.
@@ -147,6 +149,7 @@ struct World<'t> {
     rolled_back: Option<u64>,
     /// An earlier state of a disk, and the run that it was taken in.
     image: Option<(u64, Image, u64)>,
+    copies: Copies,
     disk_failures: BTreeMap<u64, u64>,
     faulty: bool,
     faults: BTreeMap<&'static str, u64>,
@@ -181,6 +184,7 @@ impl<'t> World<'t> {
             stubs,
             services: None,
             checks: Checks::default(),
+            copies: Copies::new(rng.chance(500)),
             rng,
             todo: BTreeSet::new(),
             number: 0,
@@ -307,6 +311,7 @@ impl<'t> World<'t> {
             self.adopt(id, &state)?;
         }
         self.take_answers();
+        self.watch_copies()?;
         let serving = self.serving();
         self.checks.serving(VOL, &serving)?;
         self.observe_services()
@@ -363,6 +368,10 @@ impl<'t> World<'t> {
 
     /// A process says that it cannot go on, or did not come up.
     fn ended(&mut self, id: u64, why: &str) -> Result<(), Broken> {
+        if id > CLONES {
+            return self.clone_ended(id, why);
+        }
+        self.restored_ended(id, why);
         let disk = self.cluster.machines[&id].disk.failed();
         let known = self.disk_failures.insert(id, disk).unwrap_or(0);
         let power = why == POWER_CUT;
@@ -389,6 +398,7 @@ impl<'t> World<'t> {
     }
 
     fn end_process(&mut self, id: u64, power: bool) {
+        self.remove_clone(CLONES + id);
         self.cluster.kill(id, power);
         if let Some(services) = &mut self.services {
             services.crash(NodeId(id), power);
@@ -435,7 +445,7 @@ impl<'t> World<'t> {
             Todo::Operate => self.operate(),
             Todo::Fault if self.faulty => {
                 let fault = self.plan.next(&mut self.rng);
-                if let Some(fault) = fault {
+                if let Some(fault) = fault.filter(|_| self.cluster.now.get() >= self.copies.calm_until) {
                     self.inject(fault);
                 }
                 let pause = self.plan.pause(&mut self.rng);
@@ -547,6 +557,8 @@ impl<'t> World<'t> {
                 }
             }
             Fault::StoreLost | Fault::StoreRolledBack | Fault::Recovered => self.lose_store(fault, id),
+            Fault::Restored => self.restore(id),
+            Fault::Cloned => self.clone_node(id),
         }
     }
 
@@ -582,7 +594,7 @@ impl<'t> World<'t> {
         if self.outcast.is_some_and(|out| out != id) || !founded || self.cluster.ups().count() < 3 {
             return;
         }
-        if self.outcast.is_some() {
+        if self.outcast.is_some() || self.copies.has_lost_a_store() {
             return;
         }
         let boot = self.member(id).map_or(0, |m| m.incarnation.boot);
@@ -709,7 +721,7 @@ impl<'t> World<'t> {
     fn awake(&self) -> Vec<u64> {
         self.cluster
             .ups()
-            .filter(|(m, _)| !m.paused && Some(m.id) != self.outcast)
+            .filter(|(m, _)| !m.paused && Some(m.id) != self.outcast && m.id < CLONES)
             .map(|(m, _)| m.id)
             .collect()
     }
@@ -729,6 +741,7 @@ impl<'t> World<'t> {
         let leader = first.control.leader();
         let known = state.nodes.keys().filter(|n| Some(n.0) != self.outcast).count();
         known == members.len()
+            && !self.copies.is_rejoining()
             && leader.is_some()
             && members.iter().all(|(m, up)| {
                 let newest = state.newest(NodeId(m.id));

@@ -125,6 +125,9 @@ impl World<'_> {
     fn replace(&mut self, at: u64, state: &ClusterState) {
         let Some(outcast) = self.outcast else { return };
         let node = NodeId(outcast);
+        if self.copies.rejoins && state.nodes.contains_key(&node) {
+            return self.rejoin(at, state, node);
+        }
         let Some(v) = state.volumes.get(&VOL) else { return };
         if v.replica(node).is_some() {
             let op = ClusterOp::RemoveReplica { volume: VOL, expected_epoch: v.epoch, node };
@@ -153,14 +156,15 @@ impl World<'_> {
     /// A new node gets its place, then a machine, then it is let in.
     fn invite(&mut self, at: u64, state: &ClusterState) {
         let (Some(cluster), key) = (state.cluster, 7) else { return };
-        let Some(id) = state.invitations.keys().next().copied() else {
+        let Some(id) = state.invitations.keys().copied().find(|id| !state.nodes.contains_key(id)) else {
             let name = format!("late{}", state.applied);
-            let op = ClusterOp::Invite { name, kind: NodeKind::Data, key, now: 0, expires: 1 };
+            let op =
+                ClusterOp::Invite { name, kind: NodeKind::Data, key, now: 0, expires: 1, vote_only: false };
             return self.submit(at, "invite", op);
         };
         if !self.cluster.machines.contains_key(&id.0) {
             let clock = Clock::new(self.cluster.now.get(), S, 0);
-            self.cluster.add_joining(id.0, clock, cluster);
+            self.cluster.add_joining(id.0, clock, cluster, 0);
             self.stubs.insert(id.0, Stub::default());
             // Before or after it is let in.
             let delay = self.rng.skewed(10 * MS, 5 * S);
