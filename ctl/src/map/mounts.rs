@@ -2,7 +2,7 @@
 //!
 //! Reads procfs only, and nothing there that asks a file system: one whose server is dead holds up whoever asks it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -21,6 +21,8 @@ pub struct Mount {
     pub kind: String,
     /// What is mounted, as whoever mounted it said.
     pub source: String,
+    /// The file system takes no writes, through whichever mount.
+    pub read_only: bool,
 }
 
 impl Mount {
@@ -35,6 +37,8 @@ impl Mount {
             at: PathBuf::from(unescape(place.get(4)?)),
             kind: system.next()?.to_owned(),
             source: unescape(system.next()?).to_string_lossy().into_owned(),
+            // Since Linux 6.15 ext4 has a word of its own for that after an error.
+            read_only: system.next()?.split(',').any(|option| matches!(option, "ro" | "emergency_ro")),
         })
     }
 
@@ -49,9 +53,35 @@ fn parse(table: &str) -> Vec<Mount> {
     table.lines().filter_map(Mount::parse).collect()
 }
 
-/// What this process sees mounted.
+/// What this process sees mounted. Nothing if the table cannot be read: see [`doubt`].
 pub fn own() -> Vec<Mount> {
     parse(&system_text::read("/proc/self/mountinfo").unwrap_or_default())
+}
+
+/// Why nobody can say that something is unused, if the own table cannot be read.
+pub fn doubt(own: &[Mount]) -> Option<String> {
+    own.is_empty().then(|| "it may be mounted: /proc/self/mountinfo cannot be read".into())
+}
+
+/// The mounts of other namespaces than this process's, each with a process that lives there.
+pub fn elsewhere() -> Vec<(u32, Mount)> {
+    let mut seen = BTreeSet::from([namespace(Path::new("/proc/self"))]);
+    // A process with a root of its own names other paths than its namespace does.
+    let has_whole =
+        |process: &Path| fs::read_link(process.join("root")).is_ok_and(|root| root == Path::new("/"));
+    let first = processes().filter(|(_, process)| has_whole(process) && seen.insert(namespace(process)));
+    let table = |process: PathBuf| parse(&system_text::read(process.join("mountinfo")).unwrap_or_default());
+    first.flat_map(|(pid, process)| table(process).into_iter().map(move |mount| (pid, mount))).collect()
+}
+
+/// The device numbers of the files that a process has mapped, as [`Mount::number`] has them. This waits while the
+/// process waits for a page.
+pub fn mapped_from(process: &Path) -> BTreeSet<String> {
+    let number = |line: &str| {
+        let (major, minor) = line.split(' ').nth(3)?.split_once(':')?;
+        Some(format!("{}:{}", u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?))
+    };
+    system_text::read(process.join("maps")).unwrap_or_default().lines().filter_map(number).collect()
 }
 
 /// What is mounted in whichever namespace of this machine has a process.
@@ -146,7 +176,7 @@ mod tests {
         let mounts = parse(table);
         assert_eq!(mounts.len(), 2);
         assert!(mounts[0].is_in_memory() && !mounts[1].is_in_memory());
-        let Mount { id, number, at, kind, source } = &mounts[1];
+        let Mount { id, number, at, kind, source, .. } = &mounts[1];
         let seen = (*id, number.as_str(), at.to_str(), kind.as_str(), source.as_str());
         assert_eq!(seen, (36, "43:0", Some("/a b\\c"), "ext4", "/dev/nbd0"));
     }

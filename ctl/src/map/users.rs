@@ -132,6 +132,7 @@ pub fn user_of(disk: &Path) -> Option<String> {
     let mounted = mounts.iter().find(|mount| tree.shows(mount));
     mounted
         .map(|mount| format!("it is mounted at {}", mount.at.display()))
+        .or_else(|| mounts::doubt(&mounts))
         .or_else(|| built_on(disk, &tree))
         .or_else(|| loop_device(&tree))
         .or_else(|| (!tree.swaps().is_empty()).then(|| "it is swapped to".to_owned()))
@@ -190,7 +191,7 @@ mod tests {
 
     fn mount(number: &str, source: &str) -> Mount {
         let (kind, at) = ("ext4".to_owned(), PathBuf::from("/srv"));
-        Mount { id: 1, number: number.to_owned(), at, kind, source: source.to_owned() }
+        Mount { id: 1, number: number.to_owned(), at, kind, source: source.to_owned(), read_only: false }
     }
 
     #[test]

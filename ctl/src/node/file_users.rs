@@ -34,6 +34,9 @@ pub(super) fn is_same(one: &Metadata, other: &Metadata) -> bool {
 fn opener(path: &Path, found: &Metadata) -> Option<String> {
     let number = format!("{}:{}", rustix::fs::major(found.dev()), rustix::fs::minor(found.dev()));
     let own = mounts::own();
+    if let Some(doubt) = mounts::doubt(&own) {
+        return Some(doubt);
+    }
     // A btrfs has another number than its files.
     let around = mounts::at(&own, path);
     // A mount has another id in each namespace, and a node in its sandbox has a namespace of its own.

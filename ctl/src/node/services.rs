@@ -2,15 +2,16 @@
 //!
 //! It starts and ends no program itself. A node without runs only waits for cluster state to change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use blkrepl_engine::control::lease::with_drift;
 use blkrepl_engine::control::service::{Phase, Progress, Run, Service, ServiceOp, Services, lease_end};
 use blkrepl_engine::control::{ClusterOp, ClusterState, Level, SubmitError, VolumeRecord, boot_time};
-use blkrepl_engine::types::LogIndex;
+use blkrepl_engine::types::{LogIndex, Nanos};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -21,7 +22,7 @@ use crate::admin::events::{NewEvent, wall_ms};
 use crate::process::node_dir::holder;
 use crate::process::{sandbox, task};
 use crate::supervise::exchange::{Exchange, LOCK_FILE, Order, Orders, Record, Served, Site};
-use crate::supervise::{TICK, has_time_to_start};
+use crate::supervise::{TICK, has_time_to_start, watchdog};
 
 /// How long a start waits for the primary of a volume to move here. The service works with any primary.
 const MOVE_LIMIT: Duration = Duration::from_secs(5);
@@ -29,6 +30,8 @@ const MOVE_LIMIT: Duration = Duration::from_secs(5);
 const OTHERS_PATIENCE: Duration = Duration::from_secs(2);
 /// Least time between two starts of a supervisor.
 const SPAWN_PAUSE: Duration = Duration::from_millis(250);
+/// How often a node without runs looks whether its watchdog could be armed.
+const WATCHDOG_PAUSE: Duration = Duration::from_secs(2);
 /// What a supervisor outside the sandbox would have inherited from `blkrepl.service`.
 const SUPERVISOR_UNIT: [&str; 4] =
     ["Type=exec", "LimitNOFILE=65536", "LimitMEMLOCK=infinity", "OOMScoreAdjust=-900"];
@@ -52,6 +55,7 @@ pub async fn follow(node: Arc<Node>, mut leaving: watch::Receiver<bool>) {
         trouble = now;
         tokio::select! {
             () = tokio::time::sleep(TICK), if turn != Ok(false) => {}
+            () = tokio::time::sleep(WATCHDOG_PAUSE), if agent.site.watchdog.is_some() => {}
             Ok(()) = states.changed() => {}
             Ok(()) = leaving.changed() => {}
             else => return,
@@ -80,7 +84,13 @@ struct Agent {
     site: Site,
     /// Its config allows services, and it has the rights.
     is_able: bool,
+    /// Why its watchdog could not be armed, when it last had no run.
+    no_watchdog: Option<String>,
     written: Option<Orders>,
+    /// The orders cannot be written: no service lease that the supervisor has read ends later than this.
+    cut_off: Option<Nanos>,
+    /// Runs that this node has reported as ended for that. They are never ordered again [R28].
+    abandoned: BTreeSet<LogIndex>,
     offer: Option<JoinHandle<()>>,
     tasks: BTreeMap<LogIndex, Tasks>,
     supervisor: Option<(Child, Instant)>,
@@ -113,18 +123,15 @@ impl Agent {
         let tell =
             |error: &anyhow::Error| tracing::error!("this node runs no services; they need root: {error:#}");
         let is_able = config.services.is_some() && exchange.create().inspect_err(tell).is_ok();
-        if let Some(path) = site.watchdog.as_ref().filter(|path| !path.exists()) {
-            tracing::warn!(
-                "no service starts here until {} exists; `modprobe softdog` makes it",
-                path.display()
-            );
-        }
         Self {
             node,
             exchange,
             site,
             is_able,
+            no_watchdog: None,
             written: None,
+            cut_off: None,
+            abandoned: BTreeSet::new(),
             offer: None,
             tasks: BTreeMap::new(),
             supervisor: None,
@@ -138,17 +145,21 @@ impl Agent {
         let until = lease_end(&node.control.leases().borrow());
         let state = node.state();
         let is_known = state.level >= Level::SERVICES && state.is_newest(node.me());
-        let offers = self.is_able && !leaving;
-        let must_offer = is_known && state.services.hosts.contains(&node.config.id) != offers;
-        if must_offer && is_free(self.offer.as_ref()) {
-            self.offer =
-                Some(task::spawn(commit(Arc::clone(&node), ServiceOp::Offer { by: node.me(), offers })));
-        }
-        let mine: Vec<_> = state.services.runs_on(node.config.id).collect();
+        let fence_time = with_drift(state.services.fence_time(node.config.id));
+        let is_cut_off = self.cut_off.is_some_and(|until| boot_time() >= until.after(fence_time));
+        let must_offer = is_known && self.offer(&state, self.is_able && !leaving && !is_cut_off);
+        let mut mine: Vec<_> = state.services.runs_on(node.config.id).collect();
         if !self.is_able && mine.is_empty() {
             return Ok(must_offer);
         }
         self.tasks.retain(|id, _| mine.iter().any(|(_, _, run)| run.id == *id));
+        self.abandoned.retain(|id| mine.iter().any(|(_, _, run)| run.id == *id));
+        for (name, _, run) in mine.iter().filter(|_| is_cut_off) {
+            self.abandon(name, run.id);
+        }
+        mine.retain(|(_, _, run)| !self.abandoned.contains(&run.id));
+        // Until the orders below are written.
+        self.cut_off = self.cut_off.or(until.filter(|_| is_known));
         let records = self.exchange.records()?;
         let mut is_needed = records.iter().any(|record| !record.has_ended());
         if let Some(until) = until.filter(|_| is_known) {
@@ -161,6 +172,7 @@ impl Agent {
                 self.exchange.write_orders(&orders)?;
                 self.written = Some(orders);
             }
+            self.cut_off = None;
             records.iter().for_each(|record| self.report(&state, record));
         }
         let is_alive =
@@ -169,6 +181,50 @@ impl Agent {
             self.spawn()?;
         }
         Ok(must_offer || is_needed || is_alive || !mine.is_empty())
+    }
+
+    /// Tells the cluster how slow this node's watchdog is, then whether the node runs services. True until it knows.
+    fn offer(&mut self, state: &ClusterState, wants: bool) -> bool {
+        let (by, services) = (self.node.me(), &state.services);
+        let is_idle = services.runs_on(by.node).next().is_none();
+        let path = self.site.watchdog.as_deref();
+        if is_idle && self.is_able && holder(self.exchange.dir(), LOCK_FILE).is_none() {
+            let now = path.and_then(|path| watchdog::check_free(path).err()).map(|why| format!("{why:#}"));
+            if let Some(why) = now.as_ref().filter(|_| now != self.no_watchdog) {
+                let text = format!("this node takes no service: {why}");
+                self.node.events.record(None, NewEvent::new("service_failed", text));
+            }
+            self.no_watchdog = now;
+        }
+        let offers = wants && self.no_watchdog.is_none();
+        let (seconds, known) =
+            (path.map_or(0, watchdog::late_by), services.slow_fences.get(&by.node).copied());
+        // A supervisor that runs may have the watchdog of an earlier config.
+        let is_news = seconds > known.unwrap_or(0) || is_idle && seconds < known.unwrap_or(0);
+        let op = if offers && is_news && state.level >= Level::REJOINING {
+            ServiceOp::SlowFence { by, seconds }
+        } else if services.hosts.contains(&by.node) != offers {
+            ServiceOp::Offer { by, offers }
+        } else {
+            return false;
+        };
+        if is_free(self.offer.as_ref()) {
+            self.offer = Some(task::spawn(commit(Arc::clone(&self.node), op)));
+        }
+        true
+    }
+
+    /// Reports the end of a run whose supervisor has had no lease for as long as the leader would wait.
+    fn abandon(&mut self, name: &str, run: LogIndex) {
+        if self.abandoned.insert(run) {
+            let why = format!("its node cannot write to {}; is /run full?", self.exchange.dir().display());
+            let (progress, by, time) = (Progress::Aborted(why), self.node.me(), wall_ms() / 1000);
+            self.node.events.record(None, event(name, &progress));
+            task::spawn(commit(
+                Arc::clone(&self.node),
+                ServiceOp::Report { name: name.into(), run, by, time, progress },
+            ));
+        }
     }
 
     fn order(&mut self, state: &ClusterState, name: &str, service: &Service, run: &Run) -> Order {

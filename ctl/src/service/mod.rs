@@ -42,11 +42,11 @@ pub fn run(socket: &Path, command: &ServiceCommand) -> Result<(Value, String), R
         C::Resume(args) => (&args.name, ServiceAction::Resume, false),
         C::Reset(args) => (&args.name, ServiceAction::Reset, false),
     };
-    let failures = if waits { find(&all(socket)?, name).map_or(0, failure_count) } else { 0 };
+    let before = if waits { find(&all(socket)?, name).ok().cloned() } else { None };
     let request = Request::Service { name: name.clone(), action: action.clone() };
     let mut done: Done = client::ask(socket, &request, ANSWER_TIMEOUT)?;
     if waits {
-        done.text = wait(socket, name, &action, failures)?;
+        done.text = wait(socket, name, &action, before.as_ref())?;
     }
     Ok((json!(done), done.text))
 }
@@ -66,8 +66,14 @@ fn failure_count(service: &ServiceView) -> u64 {
 }
 
 /// Waits for the result of an action. Starts and stops have limits of their own.
-fn wait(socket: &Path, name: &str, action: &ServiceAction, failures: u64) -> Result<String, Refusal> {
+fn wait(
+    socket: &Path,
+    name: &str,
+    action: &ServiceAction,
+    before: Option<&ServiceView>,
+) -> Result<String, Refusal> {
     use ServiceState as S;
+    let (failures, ran) = before.map_or((0, false), |before| (failure_count(before), before.node.is_some()));
     let mut worked = Instant::now();
     loop {
         let all = all(socket)?;
@@ -75,7 +81,11 @@ fn wait(socket: &Path, name: &str, action: &ServiceAction, failures: u64) -> Res
         let node = service.node.as_deref().unwrap_or_default();
         let last = service.history.first().map_or("", |run| &run.reason);
         let reason = service.reason.as_deref().unwrap_or(last);
+        let was_forced = ran && service.history.first().is_some_and(|run| run.forced);
         match (service.state, action) {
+            (S::Stopped, ServiceAction::Stop) if was_forced => {
+                return Err(format!("service {name} is stopped, but by force: {last}").into());
+            }
             (S::Stopped, ServiceAction::Stop) => return Ok(format!("service {name} is stopped")),
             (S::Stopped, ServiceAction::Move(to)) => {
                 return Ok(format!("service {name} is stopped, and starts on {to} next"));
@@ -87,6 +97,11 @@ fn wait(socket: &Path, name: &str, action: &ServiceAction, failures: u64) -> Res
             }
             (S::Running, ServiceAction::Move(to)) if to != node => {
                 return Err(format!("service {name} runs on {node}, not on {to}: {last}").into());
+            }
+            (S::Running, ServiceAction::Move(_))
+                if was_forced && before.is_some_and(|b| b.node != service.node) =>
+            {
+                return Ok(format!("service {name} runs on {node}. Its last run was ended by force: {last}"));
             }
             (S::Running, _) => return Ok(format!("service {name} runs on {node}")),
             (S::Failed, _) => {

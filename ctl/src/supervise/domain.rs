@@ -4,6 +4,7 @@
 //! restarts or hangs neither ends a guest nor keeps one alive.
 
 use std::fs;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_engine::control::service::ServiceSpec;
@@ -18,6 +19,8 @@ const CONNECT: &str = "--connect=qemu:///system";
 const PAUSED_BY_MIGRATION: &str = "paused (migrating)";
 /// Longest time for resuming a guest after a migration, in milliseconds.
 const RESUME_MS: u64 = 30_000;
+/// A guest misses the request to shut down while it boots, and Windows takes the first one to wake its screen.
+const ASK_AGAIN: Duration = Duration::from_secs(5);
 
 /// The process of a domain that runs.
 fn process(domain: &str) -> Option<u32> {
@@ -128,23 +131,30 @@ fn take_back(job: &Job, domain: &str) {
     });
 }
 
-/// Shuts the guest down. One that cannot hear that, or takes too long, is switched off.
-pub(super) fn stop(job: &Job, limit: Limit) -> Result<()> {
-    let Some(domain) = &job.spec().domain else { return Ok(()) };
+/// Shuts the guest down. One that cannot hear that, or takes too long, is switched off; says so of the latter.
+pub(super) fn stop(job: &Job, limit: Limit) -> Result<Option<String>> {
+    let Some(domain) = &job.spec().domain else { return Ok(None) };
+    let mut forced = None;
     if process(domain).is_some() && state(domain).is_ok_and(|state| state.starts_with("running")) {
-        let asked = job.tool(limit, &["virsh", CONNECT, "shutdown", domain]);
-        if let Err(error) =
-            asked.and_then(|()| job.wait(limit, || Ok(process(domain).is_none().then_some(()))))
-        {
-            tracing::warn!(
-                service = job.name(),
-                "domain {domain} did not shut down, and is switched off: {error:#}"
-            );
+        let mut asked: Option<Instant> = None;
+        let ended = job.wait(limit, || {
+            if asked.is_none_or(|at| at.elapsed() >= ASK_AGAIN) {
+                asked = Some(Instant::now());
+                // It may have ended meanwhile.
+                let _asked_again = job.tool(limit, &["virsh", CONNECT, "shutdown", domain]);
+            }
+            Ok(process(domain).is_none().then_some(()))
+        });
+        if let Err(error) = ended {
+            let text = forced.insert(format!("domain {domain} did not shut down, and was switched off"));
+            tracing::warn!(service = job.name(), "{text}: {error:#}");
         }
     }
     job.unless_aborted(|| Ok(()))?;
     // Also without a process: libvirt may still work on a start that this stop has interrupted.
-    kill(job.spec()).map(|()| clear(job.spec()))
+    kill(job.spec())?;
+    clear(job.spec());
+    Ok(forced)
 }
 
 pub(super) fn kill(spec: &ServiceSpec) -> Result<()> {

@@ -42,22 +42,29 @@ struct Shared {
     progress: Vec<Progress>,
     aborted: Option<String>,
     fenced: bool,
+    /// When the service was last seen paused.
+    paused_at: Option<Instant>,
 }
 
 /// How long something may take.
 #[derive(Clone, Copy)]
 pub(super) struct Limit {
-    end: Instant,
-    length: Duration,
+    begun: Instant,
+    /// `None`: `start_timeout`, as the order has it at each moment. That time begins anew after a pause.
+    length: Option<Duration>,
     /// An order to stop ends it, too.
     yields: bool,
 }
 
 impl Limit {
-    /// For a part of the start, or a check.
+    /// For the start.
+    pub(super) fn of_start() -> Self {
+        Self { begun: Instant::now(), length: None, yields: true }
+    }
+
+    /// For a check.
     pub(super) fn unless_stopped(ms: u64) -> Self {
-        let length = Duration::from_millis(ms);
-        Self { end: Instant::now() + length, length, yields: true }
+        Self { length: Some(Duration::from_millis(ms)), ..Self::of_start() }
     }
 
     /// For a part of the stop.
@@ -72,7 +79,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Job {
     pub(super) fn new(Record { order, progress }: Record, site: Site, cgroup: Cgroup) -> Self {
-        let shared = Shared { order: order.clone(), progress, aborted: None, fenced: false };
+        let shared = Shared { order: order.clone(), progress, aborted: None, fenced: false, paused_at: None };
         Self { first: order, site, cgroup, shared: Mutex::new(shared) }
     }
 
@@ -96,6 +103,9 @@ impl Job {
         let mut shared = lock(&self.shared);
         if shared.order != *order {
             shared.order = order.clone();
+        }
+        if order.paused {
+            shared.paused_at = Some(Instant::now());
         }
     }
 
@@ -183,7 +193,11 @@ impl Job {
 
     fn goes_on(&self, limit: Limit) -> Result<()> {
         ensure!(self.aborted().is_none() && !(limit.yields && self.is_ending()), "the service is ending");
-        ensure!(Instant::now() < limit.end, "not done within {:?}", limit.length);
+        let shared = lock(&self.shared);
+        let since =
+            shared.paused_at.filter(|_| limit.length.is_none()).map_or(limit.begun, |at| at.max(limit.begun));
+        let length = limit.length.unwrap_or(Duration::from_millis(shared.order.spec.start_timeout_ms));
+        ensure!(since.elapsed() < length, "not done within {length:?}");
         Ok(())
     }
 
@@ -217,7 +231,12 @@ impl Job {
 
     /// Runs a short command, which has to succeed. What it leaves behind stays until the run ends.
     pub(super) fn command(&self, limit: Limit, words: &[impl AsRef<OsStr>]) -> Result<()> {
-        let mut program = self.spawn(TOOLS, words)?;
+        self.command_in(TOOLS, limit, words)
+    }
+
+    /// The same in another control group, so that its output is logged.
+    pub(super) fn command_in(&self, group: &str, limit: Limit, words: &[impl AsRef<OsStr>]) -> Result<()> {
+        let mut program = self.spawn(group, words)?;
         let ended = self.wait(limit, || program.succeeded());
         program.kill();
         ended

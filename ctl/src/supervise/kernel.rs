@@ -2,8 +2,11 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::Instant;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
@@ -18,7 +21,9 @@ pub(super) fn watchdog_outlives_us(device: &File) -> io::Result<bool> {
     let mut info = WatchdogInfo::default();
     // SAFETY: the opcode writes one `struct watchdog_info`, and `info` has its size and alignment.
     unsafe { ioctl(device, Updater::<WDIOC_GETSUPPORT, _>::new(&mut info)) }?;
-    Ok(info[0] & WDIOF_MAGICCLOSE != 0)
+    // ipmi_watchdog stops only for the magic character, too, but claims no option at all.
+    let is_ipmi = info[2].to_ne_bytes() == *b"IPMI" && info[3] == 0;
+    Ok(info[0] & WDIOF_MAGICCLOSE != 0 || is_ipmi)
 }
 
 /// Asks for a time-out, and returns the one that the hardware has taken.
@@ -28,22 +33,56 @@ pub(super) fn set_watchdog_timeout(device: &File, mut seconds: u32) -> io::Resul
     Ok(seconds)
 }
 
-/// Sends one Ethernet frame from the interface with this index. The kernel adds the header.
-pub(super) fn send_frame(interface: i32, to: [u8; 6], ether_type: u16, payload: &[u8]) -> io::Result<()> {
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = socket_with(AddressFamily::PACKET, SocketType::DGRAM, flags, None)?;
-    let address = libc::sockaddr_ll {
-        sll_family: AddressFamily::PACKET.as_raw(),
-        sll_protocol: ether_type.to_be(),
-        sll_ifindex: interface,
-        sll_hatype: 0,
-        sll_pkttype: 0,
-        sll_halen: 6,
-        sll_addr: [to[0], to[1], to[2], to[3], to[4], to[5], 0, 0],
-    };
-    let (at, len) = ((&raw const address).cast(), size_of_val(&address) as libc::socklen_t);
-    // SAFETY: both pointers are valid for the lengths beside them, and the kernel only reads through them.
-    let sent =
-        unsafe { libc::sendto(socket.as_raw_fd(), payload.as_ptr().cast(), payload.len(), 0, at, len) };
-    if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+/// The Ethernet frames of one type on one interface. The kernel adds and removes their headers.
+pub(super) struct Frames {
+    socket: OwnedFd,
+    address: libc::sockaddr_ll,
+}
+
+const ADDRESS_LEN: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+
+impl Frames {
+    pub(super) fn open(interface: i32, ether_type: u16) -> io::Result<Self> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::PACKET, SocketType::DGRAM, flags, None)?;
+        let address = libc::sockaddr_ll {
+            sll_family: AddressFamily::PACKET.as_raw(),
+            sll_protocol: ether_type.to_be(),
+            sll_ifindex: interface,
+            sll_hatype: 0,
+            sll_pkttype: 0,
+            sll_halen: 6,
+            sll_addr: [0; 8],
+        };
+        // SAFETY: the pointer is valid for the length beside it, and the kernel only reads through it.
+        let bound = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), ADDRESS_LEN) };
+        if bound < 0 { Err(io::Error::last_os_error()) } else { Ok(Self { socket, address }) }
+    }
+
+    pub(super) fn send(&self, to: [u8; 6], payload: &[u8]) -> io::Result<()> {
+        let mut address = self.address;
+        address.sll_addr[..6].copy_from_slice(&to);
+        let (fd, at) = (self.socket.as_raw_fd(), (&raw const address).cast());
+        // SAFETY: both pointers are valid for the lengths beside them, and the kernel only reads through them.
+        let sent = unsafe { libc::sendto(fd, payload.as_ptr().cast(), payload.len(), 0, at, ADDRESS_LEN) };
+        if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    }
+
+    /// The sender and the beginning of the next frame, if one comes before `end`.
+    pub(super) fn receive(&self, end: Instant) -> io::Result<Option<([u8; 6], Vec<u8>)>> {
+        let Some(left) = end.checked_duration_since(Instant::now()) else { return Ok(None) };
+        let left = Timespec::try_from(left).map_err(io::Error::other)?;
+        let ready = retry_on_intr(|| poll(&mut [PollFd::new(&self.socket, PollFlags::IN)], Some(&left)))?;
+        if ready == 0 {
+            return Ok(None);
+        }
+        let (mut bytes, mut from, mut from_len) = ([0u8; 128], self.address, ADDRESS_LEN);
+        let (fd, at) = (self.socket.as_raw_fd(), (&raw mut from).cast());
+        // SAFETY: both pointers are valid for writes of the lengths beside them, and any bytes are a `sockaddr_ll`.
+        let got =
+            unsafe { libc::recvfrom(fd, bytes.as_mut_ptr().cast(), bytes.len(), 0, at, &raw mut from_len) };
+        let got = usize::try_from(got).map_err(|_| io::Error::last_os_error())?;
+        let [a, b, c, d, e, f, ..] = from.sll_addr;
+        Ok(Some(([a, b, c, d, e, f], bytes[..got].to_vec())))
+    }
 }

@@ -9,6 +9,7 @@
 //! runner     a thread that starts, watches and stops a run in order
 //! fence      a thread that ends a run by force
 //! volumes, relay, address, domain, steps, unit   the parts of a service
+//! neighbours                                     probes for an address, and announces it
 //! cgroup, watchdog, kernel                       what the kernel does for all this
 //! ```
 //!
@@ -22,6 +23,7 @@ mod fence;
 mod job;
 #[allow(unsafe_code, reason = "calls of the kernel that rustix has no safe form of")]
 mod kernel;
+mod neighbours;
 mod relay;
 mod runner;
 mod steps;

@@ -25,7 +25,7 @@ pub(super) fn run(job: &Arc<Job>) {
     // What is there already is somebody else's, and the stop would take it away.
     let free = volumes::check_free(job.spec())
         .and_then(|()| address::check_free(job.spec()))
-        .and_then(|()| job.spec().units().try_for_each(unit::check_free))
+        .and_then(|()| unit::check_free(job))
         .and_then(|()| domain::check_free(job.spec()))
         .and_then(|()| job.unless_aborted(|| job.cgroup.create()));
     if let Err(error) = free {
@@ -42,7 +42,8 @@ pub(super) fn run(job: &Arc<Job>) {
         Progress::Stopped
     });
     match runner.stop() {
-        Ok(()) => job.report(end),
+        Ok(None) => job.report(end),
+        Ok(Some(forced)) => job.report(Progress::Aborted(forced)),
         Err(error) => job.abort(&format!("it could not be stopped in order: {error:#}")),
     }
 }
@@ -64,12 +65,12 @@ struct Runner<'j> {
 impl Runner<'_> {
     fn start(&mut self) -> Result<()> {
         let job = self.job;
-        let mut limit = Limit::unless_stopped(job.spec().start_timeout_ms);
+        let mut limit = Limit::of_start();
         self.volumes.attach(job, limit)?;
         if job.order(|order| order.incoming) {
             job.report(Progress::Prepared);
             ensure!(idle(job, || !job.order(|order| order.incoming || order.held)), "the migration is over");
-            limit = Limit::unless_stopped(job.spec().start_timeout_ms);
+            limit = Limit::of_start();
         }
         address::add(job, limit)?;
         domain::start(job, limit)?;
@@ -129,12 +130,13 @@ impl Runner<'_> {
         Ok(Progress::Stopped)
     }
 
-    fn stop(mut self) -> Result<()> {
-        let (job, timeout_ms) = (self.job, self.job.spec().stop_timeout_ms);
+    /// Says what had to be ended by force. The volumes are written out all the same.
+    fn stop(mut self) -> Result<Option<String>> {
+        let (job, timeout_ms) = (self.job, self.job.order(|order| order.spec.stop_timeout_ms));
         job.unless_aborted(|| Ok(()))?;
         let limit = Limit::firm(timeout_ms);
-        self.steps.stop(job, limit)?;
-        domain::stop(job, limit)?;
+        let killed = self.steps.stop(job, limit)?;
+        let switched_off = domain::stop(job, limit)?;
         job.unless_aborted(|| Ok(()))?;
         address::remove(job.spec())?;
         let limit = Limit::firm(timeout_ms.max(UNMOUNT_MS_MIN));
@@ -142,7 +144,8 @@ impl Runner<'_> {
         job.cgroup.kill()?;
         job.wait_empty(limit, &job.cgroup)?;
         job.cgroup.remove();
-        Ok(())
+        // After an abort only the fence reports.
+        job.unless_aborted(|| Ok(killed.or(switched_off)))
     }
 }
 

@@ -56,8 +56,9 @@ impl Steps {
         Ok(())
     }
 
-    /// Stops them backwards. What takes longer than `limit` is killed.
-    pub(super) fn stop(&self, job: &Job, limit: Limit) -> Result<()> {
+    /// Stops them backwards. What takes longer than `limit` is killed; says so of the first.
+    pub(super) fn stop(&self, job: &Job, limit: Limit) -> Result<Option<String>> {
+        let mut killed = None;
         let is_begun = !self.0.is_empty() || job.spec().start.is_empty();
         for command in job.spec().stop.iter().filter(|_| is_begun) {
             if let Err(error) = job.tool(limit, &["sh", "-c", command]) {
@@ -78,8 +79,9 @@ impl Steps {
             if let Step::Unit(unit) = step {
                 unit::kill(&[unit])?;
             }
+            killed.get_or_insert_with(|| format!("{} did not stop in order, and was killed", label(step)));
         }
-        Ok(())
+        Ok(killed)
     }
 }
 

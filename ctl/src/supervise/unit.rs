@@ -18,14 +18,16 @@ fn values<'s>(shown: &'s str, prefix: &'s str) -> impl Iterator<Item = &'s str> 
     shown.lines().filter_map(move |line| line.strip_prefix(prefix))
 }
 
-/// Properties of units and of their parts (`PartOf=`). A unit such as `postgresql.service` has no process of its own.
+/// Properties of units, of their parts (`PartOf=`), and of what they start as a timer, socket or path. A unit such as
+/// `postgresql.service` has no process of its own.
 fn show_with_parts(units: &[&str]) -> Result<String> {
     let mut known: Vec<String> = units.iter().map(|&unit| unit.into()).collect();
     loop {
         let names: Vec<_> = known.iter().map(String::as_str).collect();
-        let shown = show(&names, "Id,ConsistsOf,ControlGroup,ActiveState")?;
+        let shown = show(&names, "Id,ConsistsOf,Triggers,ControlGroup,ActiveState")?;
         // A name with a backslash is shown in quotes.
         let parts = values(&shown, "ConsistsOf=")
+            .chain(values(&shown, "Triggers="))
             .flat_map(str::split_whitespace)
             .map(|part| part.trim_matches('"').replace(r"\\", r"\"));
         let new: Vec<_> = parts.filter(|part| !known.contains(part)).collect();
@@ -36,16 +38,35 @@ fn show_with_parts(units: &[&str]) -> Result<String> {
     }
 }
 
-/// The unit exists, and nobody else has started it: it would not have found the volume.
-pub(super) fn check_free(unit: &str) -> Result<()> {
-    let shown = show(&[unit], "LoadState,ActiveState,RefuseManualStop")?;
+/// The units of a run exist, and nobody else has started one. Those that somebody else could start are logged.
+pub(super) fn check_free(job: &Job) -> Result<()> {
+    let own: Vec<&str> = job.spec().units().collect();
+    for unit in &own {
+        let shown = show(&[unit], "LoadState,ActiveState,RefuseManualStop,UnitFileState,TriggeredBy")?;
+        check_unused(unit, &shown)?;
+        for starter in other_starters(&shown, &own) {
+            tracing::warn!(service = job.name(), "{starter} starts {unit}, too, on any node; disable that");
+        }
+    }
+    Ok(())
+}
+
+/// What starts a unit besides the service, whose units are `own`.
+fn other_starters<'s>(shown: &'s str, own: &[&str]) -> Vec<&'s str> {
+    let triggers = values(shown, "TriggeredBy=").flat_map(str::split_whitespace);
+    let boot = has(shown, &["UnitFileState=enabled"]).then_some("the boot");
+    triggers.filter(|trigger| !own.contains(trigger)).chain(boot).collect()
+}
+
+/// A unit that runs already would not have found the volume.
+fn check_unused(unit: &str, shown: &str) -> Result<()> {
     ensure!(
-        !has(&shown, &["RefuseManualStop=yes"]),
+        !has(shown, &["RefuseManualStop=yes"]),
         "unit {unit} cannot be stopped; remove its RefuseManualStop="
     );
-    ensure!(has(&shown, &["LoadState=loaded"]), "unit {unit} is missing, masked or broken on this node");
+    ensure!(has(shown, &["LoadState=loaded"]), "unit {unit} is missing, masked or broken on this node");
     ensure!(
-        !has(&shown, &["ActiveState=active", "ActiveState=activating", "ActiveState=reloading"]),
+        !has(shown, &["ActiveState=active", "ActiveState=activating", "ActiveState=reloading"]),
         "unit {unit} runs already; `systemctl disable --now {unit}` on every node leaves it to the cluster"
     );
     Ok(())
@@ -70,9 +91,29 @@ pub(super) fn check(unit: &str) -> Result<()> {
 }
 
 pub(super) fn stop(job: &Job, limit: Limit, unit: &str) -> Result<()> {
-    // systemctl waits only for the units that it is given.
-    let shown = show_with_parts(&[unit])?;
-    job.tool(limit, &["systemctl", "stop", "--"].into_iter().chain(values(&shown, "Id=")).collect::<Vec<_>>())
+    // systemctl waits only for the units that it is given. A timer may start its service until it has stopped.
+    let mut groups = Vec::new();
+    for round in 0..2 {
+        let shown = show_with_parts(&[unit])?;
+        groups.extend(cgroups(&shown)?);
+        if round == 0 || !is_down(&shown) {
+            let words: Vec<_> =
+                ["systemctl", "stop", "--"].into_iter().chain(values(&shown, "Id=")).collect();
+            job.tool(limit, &words)?;
+        }
+    }
+    // With `KillMode=process` systemd leaves the workers.
+    groups.iter().for_each(Cgroup::terminate);
+    groups.iter().try_for_each(|group| job.wait_empty(limit, group))
+}
+
+fn cgroups(shown: &str) -> Result<Vec<Cgroup>> {
+    let root = cgroup::root()?;
+    Ok(values(shown, "ControlGroup=/").map(|group| Cgroup::at(root.join(group))).collect())
+}
+
+fn is_down(shown: &str) -> bool {
+    values(shown, "ActiveState=").all(|state| matches!(state, "inactive" | "failed"))
 }
 
 /// Kills all processes of these units and their parts.
@@ -82,12 +123,31 @@ pub(super) fn kill(units: &[&str]) -> Result<()> {
     if units.is_empty() {
         return Ok(());
     }
-    let stopping = ask("systemctl", &[&["stop", "--no-block", "--"], units].concat());
-    let (root, shown) = (cgroup::root()?, show_with_parts(units)?);
-    for group in values(&shown, "ControlGroup=/") {
-        Cgroup::at(root.join(group)).kill()?;
-    }
+    let stopping = stop_soon(units);
+    let shown = show_with_parts(units)?;
+    let others: Vec<_> = values(&shown, "Id=").filter(|id| !units.contains(id)).collect();
+    let stopping = stopping.and_then(|()| stop_soon(&others));
+    cgroups(&shown)?.iter().try_for_each(Cgroup::kill)?;
     // systemd refuses to stop a unit whose file is gone.
-    let is_down = values(&shown, "ActiveState=").all(|state| matches!(state, "inactive" | "failed"));
-    if is_down { Ok(()) } else { stopping.map(drop) }
+    if is_down(&shown) { Ok(()) } else { stopping }
+}
+
+fn stop_soon(units: &[&str]) -> Result<()> {
+    if units.is_empty() {
+        Ok(())
+    } else {
+        ask("systemctl", &[&["stop", "--no-block", "--"], units].concat()).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_else_starts_a_unit_is_named() {
+        let shown = "TriggeredBy=db.socket backup.timer\nUnitFileState=enabled\n";
+        assert_eq!(other_starters(shown, &["db.service", "db.socket"]), ["backup.timer", "the boot"]);
+        assert!(other_starters("TriggeredBy=\nUnitFileState=static\n", &[]).is_empty());
+    }
 }

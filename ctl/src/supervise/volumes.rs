@@ -1,6 +1,7 @@
 //! The volumes of a service: mapped, checked and mounted, or behind a socket.
 
-use std::ffi::OsStr;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -26,7 +27,8 @@ const LINKS: &str = "/dev/blkrepl";
 /// Runs a keeper, and again if a signal has ended it: the device goes on meanwhile.
 const KEEP: &str = r#""$@"; while [ $? -gt 128 ]; do sleep 0.2; "$@"; done; exit 1"#;
 /// Exit codes of `fsck` below 4 say that the file system is sound now.
-const FSCK: &str = r#"fsck -T -a "$0" || [ $? -lt 4 ]"#;
+const FSCK: &str =
+    r#"fsck -T -a "$0" && exit; code=$?; [ $code -lt 4 ] || exit $code; echo "fsck ended with $code""#;
 /// `blkid` exits with 2, and says nothing, if it finds no file system. Only `$1` bytes of zeroes are a new volume.
 const PROBE: &str = r#"blkid -p -u filesystem "$0" && exit; [ $? = 2 ] || exit 1
     other=$(blkid -p -o value -s TYPE -s PTTYPE "$0")
@@ -73,12 +75,51 @@ fn end(mapped: &Mapped) -> Result<()> {
     Ok(())
 }
 
-/// Kills whoever is left on a device, such as a shell in its file system.
-fn kill_users(machine: &mut ThisMachine) {
-    for (pid, name) in machine.users() {
+/// Kills whoever is left on a device, such as a shell in its file system, or a process that has a file mapped.
+fn kill_users(mapped: &Mapped) {
+    let (mut machine, tree) = (ThisMachine::new(mapped), Tree::with_holders(mapped));
+    let shown = mounts::everywhere().into_iter().filter(|mount| tree.shows(mount));
+    let numbers: BTreeSet<String> = shown.map(|mount| mount.number).collect();
+    let mut users = machine.users();
+    let others = mounts::processes().filter(|(pid, _)| ![1, std::process::id()].contains(pid));
+    let mappers = others
+        .filter(|(_, process)| !numbers.is_empty() && !mounts::mapped_from(process).is_disjoint(&numbers));
+    users.extend(mappers.map(|(pid, process)| (pid, mounts::name_of(&process))));
+    for (pid, name) in users {
         tracing::warn!("process {pid} ({name}) still uses the volume of a service that ends, and is killed");
         machine.signal(pid, Signal::KILL);
     }
+}
+
+/// The words that unmount a device in other mount namespaces. Each namespace that was made while the service ran may
+/// have a copy of the mount, which keeps the file system alive.
+fn unmounts_elsewhere(mapped: &Mapped) -> Vec<Vec<OsString>> {
+    let tree = Tree::with_holders(mapped);
+    let copies = mounts::elsewhere().into_iter().rev().filter(|(_, mount)| tree.shows(mount));
+    let words = |(pid, mount): (u32, mounts::Mount)| {
+        vec!["--namespace".into(), pid.to_string().into(), "--no-canonicalize".into(), mount.at.into()]
+    };
+    copies.map(words).collect()
+}
+
+/// One try to unmount a device everywhere, and to end it.
+fn release(job: &Job, limit: Limit, mapped: &Mapped) -> Result<()> {
+    let own = ThisMachine::new(mapped).mounts();
+    // First: an unmount writes nothing out while anything else holds the file system.
+    for at in &own {
+        if let Err(error) = job.tool(limit, &[OsStr::new("sync"), "--file-system".as_ref(), at.as_ref()]) {
+            tracing::warn!(service = job.name(), "{error:#}");
+        }
+    }
+    for at in own.iter().rev() {
+        job.tool(limit, &[OsStr::new("umount"), "--recursive".as_ref(), at.as_ref()])?;
+    }
+    unmap(mapped).or_else(|_| {
+        for words in unmounts_elsewhere(mapped) {
+            job.tool(limit, &[vec!["umount".into()], words].concat())?;
+        }
+        unmap(mapped)
+    })
 }
 
 pub(super) fn check_free(spec: &ServiceSpec) -> Result<()> {
@@ -155,7 +196,7 @@ impl Volumes {
             mapped = self.map(job, limit, &used.name, &["--block-size", "512"])?;
         }
         let node = mapped.node().display().to_string();
-        job.command(limit, &["sh", "-c", FSCK, &node]).context("fsck")?;
+        job.command_in("fsck", limit, &["sh", "-c", FSCK, &node]).context("fsck")?;
         let options = format!("X-mount.mkdir,{}", used.options.as_deref().unwrap_or("defaults"));
         job.tool(limit, &["mount", "-o", &options, &node, at])
     }
@@ -168,20 +209,14 @@ impl Volumes {
     pub(super) fn detach(&mut self, job: &Job, limit: Limit) -> Result<()> {
         self.relays.clear();
         for mapped in devices(job.spec())? {
-            let (mut machine, mut busy_since) = (ThisMachine::new(&mapped), None);
+            let mut busy_since = None;
             job.retry(limit, || {
-                let mut mounts = machine.mounts().into_iter().rev();
-                mounts
-                    .try_for_each(|at| {
-                        job.tool(limit, &[OsStr::new("umount"), "--recursive".as_ref(), at.as_ref()])
-                    })
-                    .and_then(|()| unmap(&mapped))
-                    .inspect_err(|_| {
-                        let busy_for = busy_since.get_or_insert_with(Instant::now).elapsed();
-                        if busy_for >= SPARE_TIME && job.aborted().is_none() {
-                            kill_users(&mut machine)
-                        }
-                    })
+                release(job, limit, &mapped).inspect_err(|_| {
+                    let busy_for = busy_since.get_or_insert_with(Instant::now).elapsed();
+                    if busy_for >= SPARE_TIME && job.aborted().is_none() {
+                        kill_users(&mapped)
+                    }
+                })
             })?;
         }
         // A keeper that was still looking for the primary may have found it since.
@@ -194,12 +229,21 @@ impl Volumes {
     }
 }
 
-/// The file systems are still mounted.
+/// The file systems are still mounted, and take writes.
 pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     for used in spec.volumes.iter().filter(|used| used.mount.is_some()) {
         let tree = find(&used.name)?.map(|mapped| Tree::with_holders(&mapped));
-        let is_mounted = tree.is_some_and(|tree| mounts::own().iter().any(|mount| tree.shows(mount)));
-        ensure!(is_mounted, "volume {} was unmounted", used.name);
+        let mount = tree.and_then(|tree| mounts::own().into_iter().find(|mount| tree.shows(mount)));
+        let mount = mount.with_context(|| format!("volume {} was unmounted", used.name))?;
+        let is_wanted =
+            used.options.iter().flat_map(|options| options.split(',')).any(|option| option == "ro");
+        // Some kinds are never anything else.
+        let can_write = !matches!(mount.kind.as_str(), "squashfs" | "erofs" | "iso9660");
+        ensure!(
+            !mount.read_only || is_wanted || !can_write,
+            "the file system of volume {} has become read-only; see `dmesg`",
+            used.name
+        );
     }
     Ok(())
 }
@@ -241,15 +285,15 @@ fn wait_gone(spec: &ServiceSpec, goes_on: impl Fn() -> bool) {
 pub(super) fn clear(spec: &ServiceSpec) {
     spec.volumes.iter().filter(|_| !spec.map).for_each(|used| relay::remove(&used.name));
     for mapped in devices(spec).unwrap_or_default() {
-        let mut machine = ThisMachine::new(&mapped);
-        kill_users(&mut machine);
-        for at in machine.mounts().iter().rev() {
-            if let Err(error) =
-                ask("umount", &[OsStr::new("--lazy"), "--no-canonicalize".as_ref(), at.as_ref()])
-            {
+        kill_users(&mapped);
+        let unmount = |words: Vec<OsString>| {
+            if let Err(error) = ask("umount", &[vec!["--lazy".into()], words].concat()) {
                 tracing::warn!("{error:#}");
             }
-        }
+        };
+        let own = ThisMachine::new(&mapped).mounts().into_iter().rev();
+        own.for_each(|at| unmount(vec!["--no-canonicalize".into(), at.into()]));
+        unmounts_elsewhere(&mapped).into_iter().for_each(unmount);
     }
     wait_gone(spec, || true);
 }

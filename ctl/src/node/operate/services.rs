@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use blkrepl_engine::control::names::known_ips;
 use blkrepl_engine::control::service::{Service, ServiceOp};
 use blkrepl_engine::control::{ClusterOp, ClusterState, Level};
 use blkrepl_engine::types::NodeId;
@@ -67,6 +68,15 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
         check_name(name).and_then(|()| spec.validate()).map_err(|why| RefusalKind::Invalid.with(why))?;
         spec.volumes.iter().try_for_each(|used| find(state, &used.name).map(drop))?;
         spec.nodes.iter().try_for_each(|node| find_node(state, node).map(drop))?;
+        for node in state.nodes.values() {
+            // An address for NBD may be one that moves with a service.
+            let own = [known_ips(&node.addrs.control), known_ips(&node.addrs.peer)].concat();
+            if let Some(address) = spec.addresses.iter().find(|address| own.contains(&address.ip)) {
+                let text =
+                    format!("{} is the address of {}; a service needs one of its own", address.ip, node.name);
+                return Err(RefusalKind::InUse.with(text));
+            }
+        }
     }
     Ok(())
 }

@@ -88,5 +88,29 @@ runs_anew() { now=$(pgrep -fx 'sleep 7777') && [ "$now" != "$job" ]; }
 soon runs_anew
 blkrepl service stop job
 blkrepl service delete job
+
+# A stop makes stable what the program writes at SIGTERM, though another namespace has the mount. Nothing of a run is
+# left: no worker that systemd spares, and no service that a timer has started.
+printf '[Service]\nKillMode=process\nExecStart=sh -c "sleep 7778 & exec sleep 7779"\n' \
+    >/run/systemd/system/spared.service
+printf '[Service]\nExecStart=sleep 7780\n' >/run/systemd/system/timed.service
+printf '[Timer]\nOnActiveSec=0\nAccuracySec=1ms\n' >/run/systemd/system/timed.timer
+blkrepl service create job --volume image --mount /srv/job --start spared.service --start timed.timer \
+    --start 'daemon:trap "echo last words >/srv/job/said; exit" TERM; while sleep 0.2 || :; do :; done'
+soon pgrep -fx 'sleep 7780'
+unshare --mount sleep 7781 >/dev/null 2>&1 &
+soon pgrep -fx 'sleep 7781'
+blkrepl service stop job
+[ -z "$(pgrep -fx 'sleep 77(78|79|80)')" ]
+blkrepl service start job
+grep 'last words' /srv/job/said
+kill $!
+
+# A file system that has turned read-only is a failure.
+mount -o remount,ro /srv/job
+has_failed() { blkrepl service show job | grep 'has become read-only'; }
+soon has_failed
+blkrepl service stop job
+blkrepl service delete job
 nothing_left() { [ -z "$(systemctl list-units --all --no-legend 'blkrepl-supervise*' 'blkrepl-notify*')" ]; }
 soon nothing_left

@@ -178,16 +178,25 @@ fn addresses_are_announced_and_what_cannot_start_says_why() {
             wait_for(&format!("the announcement of {address}"), SERVICE_LIMIT, || hosts.sh("n3", &learnt))?;
             ensure!(!hosts.sh("n1", "ip address")?.contains(address), "n1 still has {address}");
         }
+        refused(&hosts.create("taken", "address = '10.83.0.2/24'")?, &["is the address of n2"])?;
+        hosts.sh("n1", "ip address add 10.83.0.61/24 dev eth0")?;
+        hosts.sh("n3", "ip address add 10.83.0.63/24 dev eth0")?;
         for (name, toml, words) in [
-            ("own", "address = '10.83.0.1/24'", "has 10.83.0.1/24 already"),
+            ("own", "address = '10.83.0.61/24'", "has 10.83.0.61/24 already"),
+            ("foreign", "address = '10.83.0.63/24'", "another machine, 02:00:00:00:00:03, has"),
             ("typo", "start = 'exec:/no/such/program'", "not found"),
             ("slow", "start = 'exec:sleep 600'\nstart_timeout = 1", "not done within 1s"),
             ("deaf", "start = 'exec:true'\nstart_timeout = 3\ncheck.tcp = '127.0.0.1:9'", "refused"),
         ] {
             refused(&hosts.create(name, &format!("nodes = 'n1'\nrestarts = 0\n{toml}"))?, &[words])?;
             hosts.wait(name, |shown| shown["state"] == "failed")?;
+            hosts.must(&format!("stop {name}"))?;
         }
-        ensure!(hosts.sh("n1", "ip address")?.contains("10.83.0.1/24"), "n1 has lost its own address");
+        ensure!(hosts.sh("n1", "ip address")?.contains("10.83.0.61/24"), "n1 has lost its own address");
+        hosts.create("narrow", "address = '10.83.0.5/28'\ninterface = 'eth0'\nnodes = 'n1'")?.ok()?;
+        let route = hosts.sh("n1", "ip route get 10.83.0.2")?;
+        ensure!(route.contains("src 10.83.0.1 "), "the node speaks from a service's address: {route}");
+        hosts.must("stop narrow")?;
         refused(&hosts.service("move front --to n3")?, &["n3 runs no services"])?;
         for (words, kind) in
             [("stop x", "not_found"), ("create front --volume vol0", "exists"), ("create x", "invalid")]
@@ -203,8 +212,34 @@ fn addresses_are_announced_and_what_cannot_start_says_why() {
         hosts.create("stubborn", &format!("{stubborn}\nstop_timeout = 3"))?.ok()?;
         let pid = fs::read_to_string(hosts.cluster.dir().join("pid"))?.trim().parse()?;
         ensure!(proc::pid_runs(pid, "sleep"), "it does not run");
-        hosts.must("stop stubborn")?;
+        refused(&hosts.service("stop stubborn")?, &["stopped, but by force", "was killed"])?;
         noted(hosts, "bye")?;
         wait_until("the end of what ignores SIGTERM", COMMAND_LIMIT, || !proc::pid_runs(pid, "sleep"))
+    });
+}
+
+#[test]
+fn a_service_leaves_a_node_without_carrier_and_one_whose_run_is_full() {
+    with_hosts("services_believed", ClusterOptions::sized(16 << 20), |hosts| {
+        hosts.cluster.set_lease(Duration::from_secs(4))?;
+        for node in ["n1", "n2"] {
+            hosts.sh(node, "ip link add front up type veth peer name switch && ip link set switch up")?;
+        }
+        hosts.create("web", "address = '10.84.0.100/24'\ninterface = 'front'\nrestarts = 0")?.ok()?;
+        hosts.must("move web --to n1")?;
+        hosts.sh("n1", "ip link set switch down")?;
+        let moved = hosts.wait_on("web", "n2")?;
+        ensure!(moved["history"][0]["reason"].to_string().contains("no carrier"), "{moved}");
+
+        hosts.create("job", NOTING)?.ok()?;
+        hosts.must("move job --to n1")?;
+        // The node lives on, and can write no orders any more.
+        let in_the_way = format!("cd {}/services/* && mkdir orders.json.new", hosts.run_dir("n1").display());
+        wait_for("a moment between two orders", SERVICE_LIMIT, || hosts.sh("n1", &in_the_way))?;
+        let moved = hosts.wait_on("job", "n2")?;
+        ensure!(moved["history"][0]["reason"].to_string().contains("is /run full?"), "{moved}");
+        ensure!(get(hosts, 1, "/services/job/here")?.ends_with("503"), "n1 says that it runs the service");
+        ensure!(!fs::read_to_string(hosts.cluster.dir().join("notes"))?.contains("twice"), "it ran twice");
+        Ok(())
     });
 }
