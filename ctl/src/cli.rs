@@ -578,6 +578,9 @@ pub struct RecoverArgs {
     /// Confirms that the other voters are gone for good.
     #[arg(long)]
     pub force: bool,
+    /// Although the other nodes have refused this one as restored or cloned. What was written since its backup is lost.
+    #[arg(long, requires = "force")]
+    pub rolled_back: bool,
 }
 
 impl Cli {

@@ -152,7 +152,7 @@ fn dispatch(cli: &Cli, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()
         Command::Config(command) => show(cli, diagnose::config(command)?),
         Command::Cluster(ClusterCommand::Recover(args)) => {
             log::set_up("warn");
-            let report = init::recover(&config::load(&args.config)?, args.force)?;
+            let report = init::recover(&config::load(&args.config)?, args.force, args.rolled_back)?;
             print(cli, &report, || report.text.clone())
         }
         Command::Help(command) => crate::help::run(command),

@@ -1,6 +1,6 @@
 //! What the admin socket says and takes about TLS, clients and tokens.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use blkrepl_engine::control::ClusterState;
@@ -112,12 +112,17 @@ pub struct ClientView {
     pub certificate_ends: Option<String>,
     /// What it may do, by the names of volumes.
     pub volumes: BTreeMap<String, Access>,
+    /// Its certificate is of an authority that is being replaced, or was.
+    #[serde(default)]
+    pub old_authority: bool,
 }
 
 impl ClientView {
     /// All clients of a cluster.
     pub fn all(state: &ClusterState) -> Vec<Self> {
         let clients = state.security.iter().flat_map(|security| &security.clients);
+        let behind: BTreeSet<&str> =
+            state.security.iter().flat_map(|all| all.clients_left_behind()).collect();
         // The last second of the year 9999: later ones have no text.
         let text = |end: u64| {
             humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(end.min(253_402_300_799)))
@@ -129,6 +134,7 @@ impl ClientView {
                 key: client.key.to_string(),
                 certificate_ends: client.expires.map(|end| text(end).to_string()),
                 volumes: client.volumes.iter().filter_map(named).collect(),
+                old_authority: behind.contains(name.as_str()),
             })
             .collect()
     }
@@ -169,7 +175,9 @@ pub fn parse_grants(text: &str) -> Result<BTreeMap<String, Access>, String> {
 /// `blkrepl client list`.
 pub fn list(clients: &[ClientView]) -> String {
     let row = |c: &ClientView| {
-        vec![c.name.clone(), grants(&c.volumes), c.certificate_ends.clone().unwrap_or_else(|| "never".into())]
+        let ends =
+            if c.old_authority { Some("with the old authority") } else { c.certificate_ends.as_deref() };
+        vec![c.name.clone(), grants(&c.volumes), ends.unwrap_or("never").into()]
     };
     table(&["CLIENT", "VOLUMES", "ENDS"], &clients.iter().map(row).collect::<Vec<_>>())
 }

@@ -654,6 +654,10 @@ fn give_up_hint(error: &anyhow::Error, name: &str) -> String {
              can become the volume's: type `--compare` first, unless this node alone was in sync, then `blkrepl \
              promote {name} --force`"
         ),
+        Some(FilesError::Engine(E::Missing { part: reactor::Part::Meta, .. })) => format!(
+            ". On this node, `blkrepl volume recreate {name} --compare` keeps what is equal to the volume's content, \
+             and `blkrepl volume recreate {name} --discard-data` has the whole volume copied again"
+        ),
         Some(FilesError::Engine(
             E::Missing { .. }
             | E::Truncated { .. }

@@ -56,8 +56,16 @@ pub struct Recovered {
 /// Makes this node the sole voter of a new cluster.
 ///
 /// # Errors
-/// `force` is not given, the node runs, or its store cannot be used.
-pub fn recover(config: &NodeConfig, force: bool) -> anyhow::Result<Recovered> {
+/// `force` is not given, the store was rolled back and `rolled_back` does not say so, the node runs,
+/// or its store cannot be used.
+pub fn recover(config: &NodeConfig, force: bool, rolled_back: bool) -> anyhow::Result<Recovered> {
+    if !rolled_back && control::join::was_refused(&config.dir, config.id) {
+        bail!(
+            "{} was restored or cloned, so another node has newer data; recover the cluster on that node. If this old \
+             state is all that is left, add --force --rolled-back",
+            config.name
+        );
+    }
     if !force {
         bail!(
             "this makes {} the sole voter of a new cluster and starts new lineages: what only other nodes \

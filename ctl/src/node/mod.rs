@@ -43,6 +43,8 @@ pub mod uninit;
 pub mod verify;
 
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -136,6 +138,11 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     let (applied, applicants) = tokio::sync::mpsc::channel(enrol::APPLICANTS_MAX);
     let control = start_control(&config, listen, os_boot, Secured::new(Arc::clone(&trust), applied)).await?;
     trust.follow(control.cluster_state(), sockets.nbd_is_outside())?;
+    if let Some(path) = sockets.own_nbd.as_ref().filter(|_| trust.checks_local_users()) {
+        // The node itself says who is served.
+        std::fs::set_permissions(path, PermissionsExt::from_mode(0o666))
+            .with_context(|| format!("cannot open {} to other users", path.display()))?;
+    }
     let incarnation = control.incarnation();
     let mut failed = control.failed();
     let clients = sockets.nbd.as_ref().map(|nbd| Arc::clone(nbd.misbehaviour()));
@@ -220,6 +227,8 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
 struct Sockets {
     peers: Option<TcpListener>,
     nbd: Option<Server>,
+    /// NBD's unix socket, unless a service manager has made it.
+    own_nbd: Option<PathBuf>,
     http: Option<TcpListener>,
     admin: tokio::net::UnixListener,
 }
@@ -247,7 +256,7 @@ impl Sockets {
         }
         if config.kind == NodeKind::Witness {
             anyhow::ensure!(passed.is_empty(), "a witness serves no clients; let no socket unit start it");
-            return Ok(Self { peers: None, nbd: None, http, admin });
+            return Ok(Self { peers: None, nbd: None, own_nbd: None, http, admin });
         }
         let address = local_address("listen.peer", &config.peer, config).await?;
         let peers = TcpListener::bind(address).await.with_context(|| {
@@ -269,8 +278,10 @@ impl Sockets {
             ..ServerOptions::default()
         };
         let (sockets, listen) = passed::for_nbd(passed, listen)?;
+        let own_nbd =
+            Some(config.nbd_unix.clone()).filter(|path| listen.contains(&ListenAddr::Unix(path.clone())));
         let nbd = Server::start_on(sockets, &listen, exports, options).await?;
-        Ok(Self { peers: Some(peers), nbd: Some(nbd), http, admin })
+        Ok(Self { peers: Some(peers), nbd: Some(nbd), own_nbd, http, admin })
     }
 }
 

@@ -69,6 +69,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a change of primary may take until it shows.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Of a replica that has not failed, and does not run.
+const NOT_OPEN: &str = "is not open yet; try again once `blkrepl status` shows a Raft leader";
+
 /// What one node asks of another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum NodeCall {
@@ -746,9 +749,9 @@ async fn promote(
 
 /// After every member restarted: whether this one continues from where the config says [R6].
 fn eligible(node: &Node, record: &VolumeRecord) -> Result<(), Refusal> {
-    let handle = node.handle(record.id).ok_or_else(|| {
-        node.failure(record.id).unwrap_or_else(|| "the replica here is not open yet; try again".to_string())
-    })?;
+    let handle = node
+        .handle(record.id)
+        .ok_or_else(|| node.failure(record.id).unwrap_or_else(|| format!("the replica here {NOT_OPEN}")))?;
     if !ways::continues(record, node.config.id, &handle.status().report) {
         return Err(RefusalKind::NotInSync.with(format!(
             "every in-sync replica of {} restarted, and this one does not continue from the incarnation that the \
@@ -813,7 +816,7 @@ async fn force_promote(
     let handle = node.handle(record.id).ok_or_else(|| {
         format!(
             "the replica of {name} on {my_name} does not run, so even --force cannot promote it: {}",
-            node.failure(record.id).unwrap_or_else(|| "it is not open yet; try again".to_string())
+            node.failure(record.id).unwrap_or_else(|| format!("it {NOT_OPEN}"))
         )
     })?;
     let (reply, judged) = tokio::sync::oneshot::channel();

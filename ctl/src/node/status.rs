@@ -125,9 +125,8 @@ impl Gathered<'_> {
             tls: self.state.security.as_ref().map_or_else(TlsView::default, |security| TlsView {
                 on: security.required,
                 authority: Some(security.authority.to_string()),
-                digest: None,
                 next_authority: security.next.map(|next| next.to_string()),
-                checks_local_users: security.checks_local_users,
+                ..TlsView::default()
             }),
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),
             volumes,
@@ -297,6 +296,10 @@ impl Gathered<'_> {
             return Some(format!("no replica can take over: {why}"));
         }
         if self.leader.is_none() {
+            let answers = |node| node == self.me.node || self.answers.contains_key(&node);
+            if let Some(hint) = witness_may_be_ahead(self.state, answers) {
+                return Some(format!("{name} was primary, and there is no Raft leader. {hint}"));
+            }
             return Some(format!(
                 "{name} was primary; no Raft leader is known here, and without a quorum nothing is \
                 promoted: start the nodes that are down"
@@ -318,6 +321,20 @@ impl Gathered<'_> {
     fn names(&self, nodes: impl Iterator<Item = NodeId>) -> String {
         nodes.map(|n| node_name(self.state, n)).collect::<Vec<_>>().join(", ")
     }
+}
+
+/// Why a cluster may stay without a leader although its witness answers, and what to do; `None` if that cannot be why.
+pub fn witness_may_be_ahead(state: &ClusterState, answers: impl Fn(NodeId) -> bool) -> Option<String> {
+    let witness = state.nodes.values().find(|node| state.only_votes(node.id) && answers(node.id))?;
+    let away = state.nodes.values().filter(|node| !state.only_votes(node.id) && !answers(node.id));
+    let away = away.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+    (!away.is_empty()).then(|| {
+        format!(
+            "If that lasts, {} has seen changes that the running nodes have missed, and may not pass them on. Start \
+             {away}. If that is lost for good, see \"A witness that only votes\" in docs/security.md",
+            witness.name
+        )
+    })
 }
 
 /// Name of a node, or `node ID` if it is not known.

@@ -172,6 +172,13 @@ pub fn other_nodes(dir: &Path, me: NodeId) -> Result<Vec<String>, ControlError> 
     Ok(others.map(|node| node.name.clone()).collect())
 }
 
+/// True if the cluster has told a stopped node that its store was rolled back or copied.
+#[must_use]
+pub fn was_refused(dir: &Path, me: NodeId) -> bool {
+    let opened = store::open_uncounted(&System::new(super::boot_time), dir, me);
+    opened.is_ok_and(|(db, ..)| matches!(db.outdated(), Ok(Some(_))))
+}
+
 /// Removes the store of a stopped node, whatever it holds.
 ///
 /// # Errors

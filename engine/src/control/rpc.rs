@@ -262,8 +262,7 @@ impl Receiver<'_> {
         let from = &request.from;
         if request.to != Some((self.me.node, self.me.store)) {
             return Err(format!(
-                "the request is not meant for {} with store {}; a node that lost its disk is added under a \
-                 new id",
+                "the request is not meant for {} with store {}; if it lost its disk, {REJOIN}",
                 self.me.node, self.me.store
             ));
         }

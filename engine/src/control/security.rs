@@ -57,7 +57,7 @@ pub struct Client {
     pub expires: Option<u64>,
     /// The volumes that it may use.
     pub volumes: BTreeMap<VolumeId, Access>,
-    /// Who signed its certificate, if that was the [next](Security::next) authority.
+    /// Who signed its certificate, unless that was the cluster's first authority.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed_by: Option<Fingerprint>,
 }
@@ -143,10 +143,15 @@ impl Security {
         }
     }
 
-    /// The clients whose certificates end with the present authority, while it is being replaced.
+    /// What [`Client::signed_by`] is of a certificate that is issued now.
+    #[must_use]
+    pub fn signer(&self) -> Option<Fingerprint> {
+        self.next.or(self.rotated.then_some(self.authority))
+    }
+
+    /// The clients whose certificates are of an authority that is being replaced, or was.
     pub fn clients_left_behind(&self) -> impl Iterator<Item = &str> {
-        let behind =
-            self.clients.iter().filter(|(_, client)| self.next.is_some() && client.signed_by != self.next);
+        let behind = self.clients.iter().filter(|(_, client)| client.signed_by != self.signer());
         behind.map(|(name, _)| name.as_str())
     }
 
@@ -199,7 +204,7 @@ pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), Stri
     if state.level < Level::SECURITY {
         return Err(NOT_YET.into());
     }
-    let begins = matches!(op, SecurityOp::Begin { .. } | SecurityOp::Rotate(_));
+    let begins = matches!(op, SecurityOp::Begin { .. } | SecurityOp::Switch { .. });
     let next = match (op, state.security.clone()) {
         (SecurityOp::Begin { .. }, Some(Security { required: true, .. })) => {
             return Err("the cluster uses TLS already".into());
@@ -290,9 +295,6 @@ pub(super) fn check_newcomer(state: &ClusterState, name: &str) -> Result<(), Str
     match &state.security {
         Some(Security { required: false, .. }) => {
             Err("the cluster is changing over to TLS; finish that first: `blkrepl secure`".into())
-        }
-        Some(Security { next: Some(_), .. }) => {
-            Err("the cluster is replacing its authority; finish that first: `blkrepl secure --rotate`".into())
         }
         Some(security) if security.clients.contains_key(name) => {
             Err(format!("a client named {name} exists; choose another name"))
@@ -407,12 +409,13 @@ mod tests {
         c.must(add("db", 10, None, false));
         let switch = |next, force| ClusterOp::Security(SecurityOp::Switch { next: key(next), force });
         c.must(ClusterOp::Security(SecurityOp::Rotate(key(101))));
-        assert!(c.refused(invite("n4")).contains("--rotate"));
+        c.must(invite("n4"));
         assert!(c.refused(switch(101, false)).contains("client db"));
         c.refused(switch(102, true));
         let client = Client { key: key(11), expires: None, volumes: [].into(), signed_by: Some(key(101)) };
         c.must(ClusterOp::Security(SecurityOp::AddClient { name: "db".into(), client, replace: true }));
         c.must(switch(101, false));
+        assert_eq!(c.state.invitations[&NodeId(4)].expires, 0, "its token names the old authority");
         assert_eq!(c.state.security.as_ref().map(|now| (now.authority, now.next)), Some((key(101), None)));
     }
 

@@ -139,6 +139,12 @@ fn r30_a_clone_and_a_restored_witness_are_refused_and_end_nobody() {
         for _ in 0..2 {
             ensure!(!is_taken(fleet, "wit3")?, "a witness that has forgotten its votes is taken");
         }
+        let config = fleet.home("wit3").join("node.toml").display().to_string();
+        refused(
+            &fleet.run(&["cluster", "recover", "--force", "--config", &config])?,
+            &["newer data", "--rolled-back"],
+        )?;
+        refused(&fleet.ask("db1", &["node", "add", "wit3"])?, &["node rejoin wit3"])?;
         rejoin(fleet, "wit3", &[])?;
         wait_equal(fleet)?;
         for node in ["db1", "db2"] {

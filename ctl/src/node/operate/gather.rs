@@ -97,6 +97,7 @@ async fn complete(
     let mut view = merged(node, answers);
     // The founders of a cluster use TLS before its state says so.
     view.tls.on = node.trust.is_required();
+    view.tls.checks_local_users = node.trust.checks_local_users();
     view.tls.digest = node.trust.digest();
     for node in view.nodes.iter_mut().filter(|node| silent.contains(&node.id)) {
         // It answered another one.

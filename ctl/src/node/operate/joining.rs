@@ -184,7 +184,13 @@ pub async fn admit(node: &Arc<Node>, new: Newcomer) -> Result<String, Refusal> {
         return refuse("used_token", kind, "this token is used up or revoked, or a later one took its place");
     }
     if !is_known && has_expired(&state, id, now()) {
-        return refuse("late_token", RefusalKind::Failed, "this token has expired");
+        let is_void = state.invitations.get(&id).is_some_and(|invitation| invitation.expires == 0);
+        let why = if is_void {
+            "this token has expired with the cluster's authority"
+        } else {
+            "this token has expired"
+        };
+        return refuse("late_token", RefusalKind::Failed, why);
     }
     // A new node waits to be called, at the address with which it was let in.
     let waiting = state.nodes.get(&id).filter(|known| is_known && known.incarnation.is_none());

@@ -167,7 +167,7 @@ pub(super) async fn add_client(node: &Arc<Node>, new: NewClient) -> Result<Clien
     }
     let certificate = authority.issue(Subject::Client(&name), &key, end).map_err(failed)?;
     let expires = end.map(|end| end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-    let client = Client { key: key.fingerprint(), expires, volumes, signed_by: security.next };
+    let client = Client { key: key.fingerprint(), expires, volumes, signed_by: security.signer() };
     submit(node, ClusterOp::Security(SecurityOp::AddClient { name, client, replace })).await?;
     Ok(ClientFiles { ca_cert: held.trusted(), client_cert: certificate.to_pem(), client_key: key.to_pem() })
 }

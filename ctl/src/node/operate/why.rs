@@ -17,7 +17,7 @@ use super::{NodeAnswer, NodeCall, call, find, find_node, no_quorum};
 use crate::admin::Refusal;
 use crate::admin::why::WhyView;
 use crate::node::daemon::Node;
-use crate::node::status::OwnReplicas;
+use crate::node::status::{OwnReplicas, witness_may_be_ahead};
 use crate::process::task;
 
 /// How long a node may take to answer. Longer than for `status`: one that is only slow would be taken for dead.
@@ -54,13 +54,20 @@ pub(super) async fn why(node: &Arc<Node>, volume: &str, only: Option<&str>) -> R
     let relayed = silent.flat_map(|of| relays.iter().map(move |via| (*of, *via))).collect();
     answers.extend(ask(node, relayed).await);
     // Read again: what the answers tell of may have been applied here meanwhile.
+    let has_lease = answers.values().any(|standing| standing.has_lease == Some(true));
+    let hint = witness_may_be_ahead(&state, |id| answers.contains_key(&id)).filter(|_| !has_lease);
     let mut case = explain::Case::new(&node.state(), node.control.voters(), node.config.id, answers);
     if !case.has_quorum() {
         case.lost_quorum = no_quorum(node).await;
     }
     // It plays a cluster once for each node, and this thread keeps the leases.
     let view = task::spawn_blocking(move || case.explain(id, only)).await.map_err(|e| e.to_string())?;
-    view.ok_or_else(|| format!("volume {volume} was deleted meanwhile; see `blkrepl volume list`").into())
+    let mut view =
+        view.ok_or_else(|| format!("volume {volume} was deleted meanwhile; see `blkrepl volume list`"))?;
+    if let Some(hint) = hint {
+        view.reason = format!("there is no Raft leader. {hint}");
+    }
+    Ok(view)
 }
 
 /// Asks nodes, each over the node named second. Who says nothing is missing in what this gives.

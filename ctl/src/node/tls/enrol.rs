@@ -141,6 +141,12 @@ async fn answer(
     let trust = &node.trust;
     let remark = match question {
         Question::Join { node: id, secret, store, addrs } => {
+            // It could not start once the next authority alone counts.
+            let lacks = |next| trust.held().is_none_or(|held| held.authority(next).is_none());
+            if trust.known(|known| known.next).flatten().is_some_and(lacks) {
+                return Err(RefusalKind::Uncertain
+                    .with("it lacks the new authority; repeat `blkrepl secure --rotate`"));
+            }
             operate::admit(node, operate::Newcomer { id, secret, store, addrs, key: Some(key) }).await?
         }
         Question::MembersFor(id) if node.state().retired.contains(&id) => {

@@ -366,7 +366,11 @@ impl Trust {
             Some(known) if known == key => Standing::Member,
             Some(_) => {
                 self.unknown.notify_one();
-                refuse("wrong_name", &format_args!("its certificate names {node}, which has another key"))
+                let hint = "if that node has rejoined and this one was restored, this one has to rejoin, too";
+                refuse(
+                    "wrong_name",
+                    &format_args!("its certificate names {node}, which has another key; {hint}"),
+                )
             }
             None if self.state().is_some_and(|state| state.retired.contains(&node)) => {
                 refuse("removed_node", &format_args!("{node} was removed from the cluster"));

@@ -11,7 +11,11 @@ pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Eff
     nodes::check_name("node", &new.name)?;
     security::check_newcomer(state, &new.name)?;
     if state.node_by_name(&new.name).is_some() {
-        return Err(format!("a node named {} exists; choose another name", new.name));
+        return Err(format!(
+            "a node named {0} exists; choose another name. If its machine was restored or installed anew, type \
+             `blkrepl node rejoin {0}`",
+            new.name
+        ));
     }
     if new.vote_only && state.security.is_none() {
         return Err("only TLS can keep a node to voting; type `blkrepl secure` first".into());

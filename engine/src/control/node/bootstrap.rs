@@ -13,6 +13,7 @@ use crate::types::{ClusterId, NodeId};
 
 use super::super::command::{ClusterOp, Command};
 use super::super::error::CallError;
+use super::super::error::REJOIN;
 use super::super::raft::RaftNode;
 use super::super::rpc::Sender;
 use super::super::runtime::{sleep, spawn, timeout};
@@ -113,8 +114,7 @@ impl Inner {
         // A crash between adopting its own new cluster and initialising leaves this node alone with one.
         match sender.cluster {
             Some(cluster) if self.peers.me().cluster != Some(cluster) => Err(missing(format!(
-                "it belongs to cluster {cluster} already; if this node lost its disk, replace it there: `blkrepl node \
-                 replace`"
+                "it belongs to cluster {cluster} already; if this node lost its disk, {REJOIN}"
             ))),
             _ => Ok(sender),
         }

@@ -24,7 +24,6 @@ fn read_as(cluster: &Cluster, uid: u32, uri: &str) -> Result<Finished> {
 
 fn only_chosen_users_are_served(cluster: &Cluster) -> Result<()> {
     let node = cluster.node(&cluster.wait_primary(FAILOVER_LIMIT)?)?;
-    fs::set_permissions(node.admin.with_file_name("nbd.sock"), PermissionsExt::from_mode(0o666))?;
     for uri in [node.tcp()?, node.unix()?] {
         wait_for("a refusal", FAILOVER_LIMIT, || {
             refused(&read_as(cluster, 54321, uri)?, &["user 54321", "local_users", "group daemon"])
@@ -36,7 +35,7 @@ fn only_chosen_users_are_served(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn with_users(name: &str, options: ClusterOptions, body: impl FnOnce(&Cluster) -> Result<()>) {
+fn with_users(name: &str, options: ClusterOptions, body: impl FnOnce(&mut Cluster) -> Result<()>) {
     let not_root = (!proc::is_root()).then(|| "needs root".to_owned());
     if let Some(reason) = not_root.or_else(|| proc::missing(&["setpriv"])) {
         return skipped(name, &reason);
@@ -59,7 +58,9 @@ fn with_users(name: &str, options: ClusterOptions, body: impl FnOnce(&Cluster) -
 
 #[test]
 fn a_new_cluster_serves_only_chosen_users() {
-    with_users("security_users_new", ClusterOptions::sized(16 << 20), only_chosen_users_are_served);
+    with_users("security_users_new", ClusterOptions::sized(16 << 20), |cluster| {
+        only_chosen_users_are_served(cluster)
+    });
 }
 
 #[test]
@@ -71,6 +72,12 @@ fn an_older_cluster_serves_every_user_and_says_so_until_one_command_ends_that() 
         let said = cluster.cli("n2", &["status"])?.ok()?.stdout;
         ensure!(said.contains("insecure: every user") && said.contains("secure --local-users"), "{said}");
         cluster.cli("n1", &["secure", "--local-users"])?.ok()?;
+        wait_for("a refusal", FAILOVER_LIMIT, || {
+            refused(&read_as(cluster, 54321, primary.tcp()?)?, &["local_users"])
+        })?;
+        // The unix socket gets its rights at the start.
+        cluster.stop()?;
+        cluster.start_all()?;
         only_chosen_users_are_served(cluster)
     });
 }

@@ -57,6 +57,21 @@ fn a_witness_that_only_votes_has_no_authority_changes_nothing_and_still_decides(
             fleet.wait_whole(other)?;
         }
 
+        // What db2 has missed, the witness has and may not pass on.
+        fleet.end("db2", Signal::TERM)?;
+        wait_for("a change", FAILOVER_LIMIT, || fleet.ask("db1", &["node", "add", "db9"])?.ok())?;
+        fleet.end("db1", Signal::KILL)?;
+        fleet.serve("db2")?;
+        for words in [&["status"][..], &["why", VOLUME]] {
+            wait_for("the reason", FAILOVER_LIMIT, || {
+                let said = fleet.ask("db2", words)?.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+                ensure!(said.contains("wit3 has seen changes") && said.contains("Start db1"), "{said}");
+                Ok(())
+            })?;
+        }
+        fleet.serve("db1")?;
+        fleet.wait_whole("db1")?;
+
         // It learns of its removal afterwards, and has no certificate to ask with.
         let config = fleet.home("wit3").join("node.toml").display().to_string();
         fleet.end("wit3", Signal::TERM)?;
@@ -131,8 +146,13 @@ fn the_authority_is_replaced_under_load_and_clients_get_their_time() {
         let load = verifier.start();
         refused(&fleet.ask("db1", &["secure", "--rotate"])?, &["idle, web", "--replace"])?;
         fleet.end("db2", Signal::KILL)?;
+        // That state may last for days.
+        let token =
+            wait_for("a token", FAILOVER_LIMIT, || fleet.ask("db1", &["node", "rejoin", "db2"])?.ok())?
+                .stdout;
+        fleet.set_up("db2", &["join", token.trim()])?.ok()?;
         fleet.serve("db2")?;
-        fleet.wait_part("db2")?;
+        fleet.wait_whole("db1")?;
         wait_for("a new certificate", FAILOVER_LIMIT, || add(fleet, "web", "new", &["--replace"]))?;
         connect(fleet, "new").and(connect(fleet, "idle")).context("while both count")?;
         refused(&fleet.ask("db2", &["secure", "--rotate"])?, &["old one: idle."])?;
@@ -140,6 +160,8 @@ fn the_authority_is_replaced_under_load_and_clients_get_their_time() {
         fleet.ask("db2", &["secure", "--rotate", "--force"])?.ok()?;
         load.wait_progress(100, FAILOVER_LIMIT)?;
         load.stop()?;
+        let listed = fleet.ask("db2", &["client", "list"])?.ok()?.stdout;
+        ensure!(listed.matches("with the old authority").count() == 1, "{listed}");
 
         let new = authority(&fleet.home("db1"))?.key().fingerprint();
         ensure!(new != old && authority(&fleet.home("db2"))?.key().fingerprint() == new, "the old one stays");
