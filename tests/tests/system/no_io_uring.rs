@@ -32,9 +32,7 @@ fn a_kernel_that_forbids_io_uring_is_explained() {
         .with_context(|| format!("log of {node}: {}", cluster.log(&node)))?;
         ensure!(!cluster.log(&node).contains("panicked"), "a panic is no error: {}", cluster.log(&node));
         if cluster.runs(&node)? {
-            let status = cluster.status_of(&node)?;
-            let replica = status.volume(cluster.volume())?.replica(&node)?.clone();
-            ensure!(replica.state == "failed", "{node} is {}", replica.state);
+            cluster.wait_failed(&node, cluster.volume(), &["io_uring"])?;
             let created = cluster.cli(&node, &["volume", "create", "new", "--size", "1MiB"])?;
             refused(&created, &[&format!("{node}: io_uring is forbidden"), "/etc/sysctl.d"])?;
             cluster.signal(&node, Signal::KILL)?;
