@@ -243,3 +243,37 @@ fn a_service_leaves_a_node_without_carrier_and_one_whose_run_is_full() {
         Ok(())
     });
 }
+
+#[test]
+fn a_long_start_gets_more_time_and_a_node_without_its_watchdog_takes_nothing() {
+    with_calm_hosts("services_long_start", |hosts| {
+        let (dir, start) =
+            (hosts.cluster.dir().to_owned(), "exec:until [ -e $DIR/done ]; do sleep 0.1; done");
+        let describe = |seconds: u32| {
+            let text = format!("nodes = 'n2'\nstart = '{start}'\nstart_timeout = {seconds}");
+            fs::write(dir.join("slow.toml"), text.replace("$DIR", &dir.to_string_lossy()))
+        };
+        describe(5)?;
+        hosts.must(&format!("create slow --no-wait --file {}/slow.toml", dir.display()))?;
+        hosts.wait("slow", |shown| shown["state"] == "starting")?;
+        hosts.must("pause slow")?;
+        std::thread::sleep(Duration::from_secs(6));
+        describe(600)?;
+        hosts.must(&format!("update slow --file {}/slow.toml", dir.display()))?;
+        hosts.must("resume slow")?;
+        fs::write(dir.join("done"), "")?;
+        let shown = hosts.wait_on("slow", "n2")?;
+        ensure!(shown["history"][0].is_null(), "its start was begun again: {shown}");
+
+        hosts.cluster.stop_node("n1")?;
+        let config = hosts.cluster.node("n1")?.config;
+        let off = "off: a hung node may run a service twice";
+        fs::write(&config, fs::read_to_string(&config)?.replace(off, "/dev/watchdog99"))?;
+        hosts.cluster.restart("n1")?;
+        wait_for("the event", SERVICE_LIMIT, || {
+            let events = serde_json::to_string(&hosts.cluster.events("n1")?)?;
+            ensure!(events.contains("takes no service") && events.contains("modprobe softdog"), "{events}");
+            refused(&hosts.service("move worker --to n1")?, &["n1 runs no services"])
+        })
+    });
+}
