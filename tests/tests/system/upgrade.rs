@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use blkrepl_engine::control::Level;
 use blkrepl_tests::Cluster;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::released::{NODES, Release, SIZE, with_released};
@@ -51,7 +52,7 @@ fn level(cluster: &Cluster, node: &str) -> Result<u64> {
 
 fn wait_level(cluster: &Cluster, node: &str) -> Result<()> {
     wait_for("the feature level to rise", START_LIMIT, || {
-        ensure!(level(cluster, node)? > 0, "it is 0");
+        ensure!(level(cluster, node)? == u64::from(u32::from(Level::NEWEST)), "it is lower");
         Ok(())
     })
 }
@@ -76,7 +77,7 @@ fn what_the_released_program_wrote_opens_whole_when_all_nodes_are_replaced_at_on
         }
         verifier.verify()?;
         cluster.compare_replicas()?;
-        wait_level(cluster, "n1")?;
+        NODES.iter().try_for_each(|node| wait_level(cluster, node))?;
 
         // There is a way back while the feature level is one that the released program knows. Else it says so.
         let has_risen = level(cluster, "n1")? > release.level;
@@ -85,7 +86,12 @@ fn what_the_released_program_wrote_opens_whole_when_all_nodes_are_replaced_at_on
         for node in NODES.into_iter().filter(|_| has_risen) {
             let refused = cluster.serve_until_end(node, Duration::from_secs(20))?;
             ensure!(refused.code() != 0, "the released program serves {node}");
-            ensure!(refused.text().contains("run one release on all nodes"), "{}", refused.text());
+            let advice = if release == Release::FIRST {
+                "run one release on all nodes"
+            } else {
+                "install the release"
+            };
+            ensure!(refused.text().contains(advice), "{}", refused.text());
             cluster.install(node, None);
         }
         cluster.start_all()?;

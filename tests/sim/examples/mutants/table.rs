@@ -176,16 +176,6 @@ table! {
         "meta::image::tests::r29_an_image_went_back_if_the_same_metadata_was_written_more_often_before"];
     R30: Control, [
         "control::node::tests::copies::r30_a_copy_of_a_running_leader_is_refused_and_the_leader_stays"];
-    ResumeLeading: Test("a copy that reaches nobody, in lockstep/restored.rs"), [
-        "control::node::tests::copies::r30_a_leader_does_not_lead_on_after_its_start"];
-    RegisterAtOnce: Test("an original that is cut off, in lockstep/restored.rs"), [
-        "control::node::arrival::tests::r30_only_a_run_on_the_same_running_machine_and_address_ends_a_lease_at_once"];
-    ShrunkLogBelieved: Control, [
-        "control::followers::tests::r13_a_follower_that_lacks_what_it_has_acknowledged_to_this_leader_is_refused"];
-    StartsUnasked: Test("a cluster with one voter, in lockstep/restored.rs"), [
-        "control::node::arrival::tests::r13_a_node_has_forgotten_what_it_wrote_as_leader_or_elected_as_the_only_voter"];
-    ForgetfulLeaderFollowed: Test("a cluster with one voter, in lockstep/restored.rs"), [
-        "control::node::arrival::tests::r13_no_leader_has_a_later_entry_in_the_place_of_an_applied_one"];
     AckBeforeSecondary: Seeds(Aim::ANY), [
         "scenarios::a_new_volume_gets_its_second_replica_without_copying_zeroes"];
     RemoveBeforeCommit: Seeds(Aim::ANY), [
@@ -235,6 +225,16 @@ table! {
         "control::service::tests::r28_a_node_gets_no_lease_while_its_run_is_about_to_lapse"];
     StartBeforeStop: Seeds(Aim::ANY.with_services()), [
         "control::service::tests::r28_a_service_starts_elsewhere_only_when_its_node_has_said_that_it_stopped"];
+    ResumeLeading: Test("a copy that reaches nobody, in lockstep/restored.rs"), [
+        "control::node::tests::copies::r30_a_leader_does_not_lead_on_after_its_start"];
+    RegisterAtOnce: Test("an original that is cut off, in lockstep/restored.rs"), [
+        "control::node::arrival::tests::r30_only_a_run_on_the_same_running_machine_and_address_ends_a_lease_at_once"];
+    ShrunkLogBelieved: Control, [
+        "control::followers::tests::r13_a_follower_that_lacks_what_it_has_acknowledged_to_this_leader_is_refused"];
+    StartsUnasked: Test("a cluster with one voter, in lockstep/restored.rs"), [
+        "control::node::arrival::tests::r13_a_node_has_forgotten_what_it_wrote_as_leader_or_elected_as_the_only_voter"];
+    ForgetfulLeaderFollowed: Test("a cluster with one voter, in lockstep/restored.rs"), [
+        "control::node::arrival::tests::r13_no_leader_has_a_later_entry_in_the_place_of_an_applied_one"];
 }
 
 #[cfg(test)]
