@@ -13,11 +13,18 @@ use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
 
-/// Fills the first `mibs` of the volume.
+/// Fills the first `mibs` of the volume, and waits until no intent map covers them any more.
 fn write(fleet: &Fleet, mibs: u64, byte: u8) -> Result<()> {
     let mut link = connect_any(&fleet.targets(&["db1", "db2"]), FAILOVER_LIMIT)?;
     (0..mibs).try_for_each(|at| link.write(at * MIB, &vec![byte; MIB as usize]))?;
-    link.flush()
+    link.flush()?;
+    wait_for("clear intent maps", FAILOVER_LIMIT, || {
+        let shown = fleet.ask("db1", &["--json", "volume", "show", VOLUME])?.ok()?.stdout;
+        let shown: Value = serde_json::from_str(&shown)?;
+        let is_clear = |at: usize| shown["replicas"][at]["intent_regions"].as_u64().unwrap_or(0) == 0;
+        ensure!(is_clear(0) && is_clear(1), "{shown}");
+        Ok(())
+    })
 }
 
 /// Copies the directory of a node that runs, as a hypervisor's snapshot does.
@@ -83,13 +90,6 @@ fn r29_a_restored_or_reinstalled_machine_gets_what_differs_and_no_more() {
     with_fleet("restored_secondary", |fleet| {
         fleet.found_three()?;
         write(fleet, 24, 1)?;
-        // Until the intent map is clear, it would cover the difference.
-        wait_for("a clear intent map", FAILOVER_LIMIT, || {
-            let shown: Value =
-                serde_json::from_str(&fleet.ask("db2", &["--json", "volume", "show", VOLUME])?.ok()?.stdout)?;
-            ensure!(shown["replicas"][1]["intent_regions"] == 0, "{shown}");
-            Ok(())
-        })?;
         back_up(fleet, "db2", "backup")?;
         fleet.wait_whole("db1")?;
         write(fleet, 4, 2)?;
