@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use blkrepl_engine::control::{ClusterState, Control, LeaseSnapshot, Level, VolumeRecord};
+use blkrepl_engine::control::{ClusterState, Control, LeaseSnapshot, Level, VolumeRecord, boot_time};
 use blkrepl_engine::reactor::{self, VolumeHandle};
 use blkrepl_engine::replica::Lease;
 use blkrepl_engine::types::{
@@ -231,6 +231,11 @@ impl Node {
         let mut states = self.control.cluster_state();
         let known = states.wait_for(|state| state.newest(run.node) >= Some(run.incarnation));
         let _refused_later = tokio::time::timeout(REGISTER_PATIENCE, known).await;
+    }
+
+    /// The node has a lease at this moment.
+    pub fn has_lease(&self) -> bool {
+        self.control.leases().borrow().until > boot_time()
     }
 
     /// The node has begun to stop.

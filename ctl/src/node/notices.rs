@@ -77,8 +77,3 @@ async fn deliver(node: Arc<Node>, channel: Channel, message: Message) -> Result<
     });
     sending.await.map_err(|error| error.to_string())?
 }
-
-/// A quorum has confirmed this node a moment ago.
-fn has_lease(node: &Node) -> bool {
-    node.control.leases().borrow().until > boot_time()
-}

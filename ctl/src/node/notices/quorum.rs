@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::pace::{Rate, backoff};
-use super::{LOOK, Message, Node, deliver, has_lease, now};
+use super::{LOOK, Message, Node, deliver, now};
 
 /// An election, or the restart of a node, is over sooner.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ pub(super) async fn watch(node: Arc<Node>, posts: Sender<Notice>) {
         sleep(LOOK).await;
         let (since, time) = (Instant::now(), now());
         let (mut is_first, mut told, mut sending) = (false, BTreeSet::new(), JoinSet::new());
-        while !has_lease(&node) {
+        while !node.has_lease() {
             let state = node.state();
             if since.elapsed() >= PATIENCE
                 && let Some(outbox) = &state.outbox

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::pace::{Rate, patience};
-use super::{Message, Node, commit, deliver, has_lease, now};
+use super::{Message, Node, commit, deliver, now};
 
 /// How often the time is looked at while notices wait.
 const TICK: Duration = Duration::from_millis(100);
@@ -35,7 +35,7 @@ pub(super) async fn run(node: Arc<Node>, channel: Channel) {
                 outbox.waiting(queue).map(|(n, _)| (*n, seen.get(n).copied().unwrap_or_else(now))).collect();
             sending.try_join_next();
             // Time without a quorum does not count: a sender cannot release its claim then.
-            let is_able = sending.is_empty() && has_lease(&node) && !node.is_stopping();
+            let is_able = sending.is_empty() && node.has_lease() && !node.is_stopping();
             let is_due = is_able && !seen.is_empty() && rate.allows(&outbox.settings, Instant::now());
             waits = is_due.then(|| {
                 waits.filter(|(turn, _)| *turn == queue.turn).unwrap_or((queue.turn, Instant::now()))

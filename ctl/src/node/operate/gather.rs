@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_engine::control::ClusterState;
 use blkrepl_engine::control::forecast::is_quorum;
-use blkrepl_engine::control::{ClusterState, boot_time};
 use blkrepl_engine::types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -165,7 +165,7 @@ async fn missing_quorum(node: &Node) -> Option<String> {
     let missing = node.control.missing().await;
     // A leader needs a majority for each lease that it grants. It may reach voters that this node does not.
     let reaches_leader = node.control.leader().is_some_and(|leader| missing.iter().all(|m| m.node != leader));
-    if reaches_leader && node.control.leases().borrow().until > boot_time() {
+    if reaches_leader && node.has_lease() {
         return None;
     }
     let state = node.state();

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blkrepl_engine::control::boot_time;
 use blkrepl_engine::types::{Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -37,8 +36,7 @@ pub struct Standing {
 
 impl Standing {
     pub(super) fn of(node: &Node) -> Self {
-        let has_lease = node.control.leases().borrow().until > boot_time();
-        Self { run: Some(node.incarnation()), has_lease: Some(has_lease), own: node.own_replicas() }
+        Self { run: Some(node.incarnation()), has_lease: Some(node.has_lease()), own: node.own_replicas() }
     }
 }
 

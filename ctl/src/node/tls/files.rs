@@ -24,7 +24,6 @@ const NEXT_KEY: &str = "ca-key.next.pem";
 const REMOVED: &str = "removed";
 
 /// The keys of authorities that a node has. A node that only votes has none.
-#[derive(Default)]
 pub struct AuthorityKeys {
     /// The cluster's.
     pub present: Option<Key>,
@@ -139,16 +138,8 @@ impl Files {
         for (name, key) in [(CA_KEY, &keys.present), (NEXT_KEY, &keys.next)] {
             key.iter().try_for_each(|key| self.write(name, &key.to_pem()))?;
         }
-        self.save_members(members)?;
+        self.write(MEMBERS, &serde_json::to_string_pretty(members)?)?;
         if keys.next.is_none() { self.remove_file(NEXT_KEY) } else { Ok(()) }
-    }
-
-    /// From now on the node goes by these members, until its cluster state is newer.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub fn save_members(&self, members: &Members) -> anyhow::Result<()> {
-        self.write(MEMBERS, &serde_json::to_string_pretty(members)?)
     }
 
     /// From now on the node has what `other` holds, and nothing else.

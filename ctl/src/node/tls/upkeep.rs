@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use blkrepl_engine::control::security::{Security, SecurityOp};
 use blkrepl_engine::control::{ClusterOp, Level};
-use blkrepl_engine::reactor::boottime_now;
 use tokio::time::sleep;
 
 use super::Trust;
@@ -98,7 +97,7 @@ async fn switch(node: &Node) {
 async fn ask_whether_removed(node: &Node) {
     while node.trust.only_votes(node.config.id) {
         sleep(REFRESH_PAUSE * 2).await;
-        if node.control.leases().borrow().until <= boottime_now() {
+        if !node.has_lease() {
             node.trust.unknown.notify_one();
         }
     }
