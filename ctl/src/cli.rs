@@ -75,7 +75,7 @@ enum Command {
 }
 
 impl Command {
-    fn run(&self, invocation: &Invocation, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()> {
+    fn run(&self, invocation: &Invocation, passed: anyhow::Result<Vec<Passed>>) -> anyhow::Result<()> {
         match self {
             Self::Serve(command) => command.run(passed),
             Self::Init(command) => command.run(invocation),
@@ -123,7 +123,7 @@ pub fn tree() -> clap::Command {
 
 /// Parses this process' command line and runs the command. `passed` are the sockets from a service manager, which only
 /// `serve` uses. Wrong usage ends the process with exit code 2.
-pub fn main(passed: Result<Vec<Passed>, String>) -> ExitCode {
+pub fn main(passed: anyhow::Result<Vec<Passed>>) -> ExitCode {
     let parsed = tree().try_get_matches().and_then(|mut found| Cli::from_arg_matches_mut(&mut found));
     let cli = parsed.unwrap_or_else(|error| commands::check::exit_for(&error, &tree()));
     let invocation = cli.invocation();

@@ -7,6 +7,7 @@
 
 use std::os::fd::{FromRawFd, OwnedFd};
 
+use anyhow::{anyhow, bail};
 use blkrepl_node::activation::{FIRST, Passed, announced};
 use rustix::io::{FdFlags, fcntl_setfd};
 
@@ -16,7 +17,7 @@ const VARIABLES: [&str; 3] = ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES"];
 ///
 /// # Errors
 /// The variables are invalid, or announce a descriptor that is not open.
-pub(crate) fn take() -> Result<Vec<Passed>, String> {
+pub(crate) fn take() -> anyhow::Result<Vec<Passed>> {
     let [pid, count, names] = VARIABLES.map(|name| std::env::var(name).ok());
     for name in VARIABLES {
         // SAFETY: no other thread runs yet, so none reads the environment.
@@ -26,14 +27,14 @@ pub(crate) fn take() -> Result<Vec<Passed>, String> {
     (FIRST..).zip(names).map(|(number, name)| Ok(Passed { name, socket: own(number)? })).collect()
 }
 
-fn own(number: i32) -> Result<OwnedFd, String> {
+fn own(number: i32) -> anyhow::Result<OwnedFd> {
     // SAFETY: asks the kernel about a number; no memory is involved, and a number that is not open is an error.
     if unsafe { libc::fcntl(number, libc::F_GETFD) } < 0 {
-        return Err(format!("LISTEN_FDS announces descriptor {number}, but it is not open"));
+        bail!("LISTEN_FDS announces descriptor {number}, but it is not open");
     }
     // SAFETY: the descriptor is open, as just checked, and nothing in this process owns it: `main` has opened nothing
     // yet, and by the convention of these variables the parent process has handed over its ownership.
     let socket = unsafe { OwnedFd::from_raw_fd(number) };
-    fcntl_setfd(&socket, FdFlags::CLOEXEC).map_err(|error| format!("descriptor {number}: {error}"))?;
+    fcntl_setfd(&socket, FdFlags::CLOEXEC).map_err(|error| anyhow!("descriptor {number}: {error}"))?;
     Ok(socket)
 }

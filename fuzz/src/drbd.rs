@@ -25,7 +25,7 @@ pub fn drbd_superblock(data: &[u8]) -> Verdict {
         Ok(Some(found)) => found,
         Ok(None) => return Verdict::Refused,
         Err(why) => {
-            assert!(!why.is_empty());
+            assert!(!why.to_string().is_empty());
             return Verdict::Refused;
         }
     };

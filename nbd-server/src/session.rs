@@ -12,6 +12,7 @@ use blkrepl_core::types::Extent;
 use blkrepl_reactor::client::{
     ClientFrame, ClientProtocol, ClientReply, CloseReason, FrontOp, FrontRequest, Permission,
 };
+use thiserror::Error;
 
 use crate::context::{Contexts, Descriptors, MetaContext};
 use crate::export::{ExportInfo, Replies, WriteGate};
@@ -45,6 +46,17 @@ pub struct Session {
     guest: Option<Arc<Guest>>,
     /// The gate to ask before the client changes the volume; `None` if the client needs no permission.
     gate: Option<Arc<dyn WriteGate>>,
+}
+
+/// Why bytes are not the header of a request.
+#[derive(Debug, Error)]
+enum HeaderError {
+    #[error("request header of {found} bytes instead of {wanted}")]
+    Length { found: usize, wanted: usize },
+    #[error(
+        "request begins with {found:#010x} instead of {magic:#010x}; the client is out of step with the stream"
+    )]
+    Magic { found: u32, magic: u32 },
 }
 
 impl Session {
@@ -93,9 +105,8 @@ impl Session {
     }
 
     /// Decodes a compact or extended request header, whichever was negotiated. The error is a text for the log.
-    fn decode(&self, header: &[u8]) -> Result<Header, String> {
-        let wrong_len =
-            |_| format!("request header of {} bytes instead of {}", header.len(), self.header_len());
+    fn decode(&self, header: &[u8]) -> Result<Header, HeaderError> {
+        let wrong_len = |_| HeaderError::Length { found: header.len(), wanted: self.header_len() };
         let (decoded, magic) = if self.replies == Replies::Extended {
             let bytes = <&[u8; EXTENDED_REQUEST_LEN]>::try_from(header).map_err(wrong_len)?;
             (Header::decode(bytes), proto::NBD_EXTENDED_REQUEST_MAGIC)
@@ -103,11 +114,7 @@ impl Session {
             let bytes = <&[u8; REQUEST_LEN]>::try_from(header).map_err(wrong_len)?;
             (RequestHeader::decode(bytes).map(Header::from), proto::NBD_REQUEST_MAGIC)
         };
-        decoded.map_err(|found| {
-            format!(
-                "request begins with {found:#010x} instead of {magic:#010x}; the client is out of step with the stream"
-            )
-        })
+        decoded.map_err(|found| HeaderError::Magic { found, magic })
     }
 
     fn frame(&self, header: &Header) -> ClientFrame {
@@ -330,7 +337,7 @@ impl ClientProtocol for Session {
     fn parse(&mut self, header: &[u8]) -> ClientFrame {
         let frame = match self.decode(header) {
             Ok(header) => self.frame(&header),
-            Err(text) => ClientFrame::Violation(text),
+            Err(error) => ClientFrame::Violation(error.to_string()),
         };
         if let (ClientFrame::Violation(text), Some(guest)) = (&frame, &self.guest) {
             guest.broke_protocol(text);

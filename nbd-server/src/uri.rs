@@ -83,6 +83,16 @@ pub struct UriError {
     pub reason: String,
 }
 
+/// What is wrong with a part of a URI; becomes the `reason` of a [`UriError`].
+#[derive(Debug)]
+struct Flaw(String);
+
+impl<T: Into<String>> From<T> for Flaw {
+    fn from(reason: T) -> Self {
+        Self(reason.into())
+    }
+}
+
 impl NbdUri {
     /// An export on a unix socket.
     #[must_use]
@@ -107,7 +117,7 @@ impl FromStr for NbdUri {
     type Err = UriError;
 
     fn from_str(uri: &str) -> Result<Self, UriError> {
-        parse(uri).map_err(|reason| UriError { uri: uri.to_owned(), reason })
+        parse(uri).map_err(|Flaw(reason)| UriError { uri: uri.to_owned(), reason })
     }
 }
 
@@ -147,7 +157,7 @@ struct Query {
     hostname: Option<OsString>,
 }
 
-fn parse(uri: &str) -> Result<NbdUri, String> {
+fn parse(uri: &str) -> Result<NbdUri, Flaw> {
     let (scheme, rest) = uri.split_once("://").ok_or("it has no ://")?;
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -157,7 +167,7 @@ fn parse(uri: &str) -> Result<NbdUri, String> {
         "nbd+unix" => (false, true),
         "nbds" | "nbds+tcp" => (true, false),
         "nbds+unix" => (true, true),
-        other => return Err(format!("{other:?} is not a scheme of NBD")),
+        other => return Err(format!("{other:?} is not a scheme of NBD").into()),
     };
     // A user name in an `nbds` URI selects a pre-shared key.
     if is_tls && authority.contains('@') {
@@ -168,7 +178,7 @@ fn parse(uri: &str) -> Result<NbdUri, String> {
         (false, None) => parse_authority(authority).map(|(host, port)| ServerAddress::Tcp { host, port })?,
         (false, Some(_)) => return Err("socket=PATH means nothing for a TCP address".into()),
         (true, _) if !authority.is_empty() => {
-            return Err(format!("a unix address has no host, but {authority:?} stands there"));
+            return Err(format!("a unix address has no host, but {authority:?} stands there").into());
         }
         (true, socket) => ServerAddress::Unix(socket.ok_or("socket=PATH is missing")?.into()),
     };
@@ -182,36 +192,36 @@ fn parse(uri: &str) -> Result<NbdUri, String> {
     Ok(NbdUri { target, export, tls: Some(UriTls { certificates: certificates.into(), hostname }) })
 }
 
-fn parse_query(text: &str, is_tls: bool) -> Result<Query, String> {
+fn parse_query(text: &str, is_tls: bool) -> Result<Query, Flaw> {
     let mut query = Query::default();
     for pair in text.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let field = match name {
             SOCKET => &mut query.socket,
             _ if !is_tls && name.starts_with("tls-") => {
-                return Err(format!("{name} needs an address that begins with nbds"));
+                return Err(format!("{name} needs an address that begins with nbds").into());
             }
             CERTIFICATES => &mut query.certificates,
             HOSTNAME => &mut query.hostname,
             "tls-psk-file" | "tls-username" => return Err(NO_PSK.into()),
             "tls-verify-peer" if ["1", "true", "yes", "on"].contains(&value) => continue,
             "tls-verify-peer" => return Err("the server's certificate is always verified".into()),
-            _ => return Err(format!("{name:?} is not {SOCKET}, {CERTIFICATES} or {HOSTNAME}")),
+            _ => return Err(format!("{name:?} is not {SOCKET}, {CERTIFICATES} or {HOSTNAME}").into()),
         };
         if value.is_empty() || field.replace(OsString::from_vec(unescape(value)?)).is_some() {
-            return Err(format!("{name} needs one value"));
+            return Err(format!("{name} needs one value").into());
         }
     }
     Ok(query)
 }
 
-fn parse_authority(authority: &str) -> Result<(String, u16), String> {
+fn parse_authority(authority: &str) -> Result<(String, u16), Flaw> {
     let (host, port) = if let Some(rest) = authority.strip_prefix('[') {
         let (host, port) = rest.split_once(']').ok_or("a [ without its ]")?;
         let port = match port.strip_prefix(':') {
             Some(port) => Some(port),
             None if port.is_empty() => None,
-            None => return Err(format!("{port:?} after the ]")),
+            None => return Err(format!("{port:?} after the ]").into()),
         };
         (host, port)
     } else {
@@ -224,7 +234,7 @@ fn parse_authority(authority: &str) -> Result<(String, u16), String> {
         return Err("the host is missing".into());
     }
     if host.contains(['[', ']', '%']) {
-        return Err(format!("{host:?} is not a host"));
+        return Err(format!("{host:?} is not a host").into());
     }
     let port = match port {
         Some(port) => port.parse().map_err(|_| format!("{port:?} is not a port"))?,
@@ -233,7 +243,7 @@ fn parse_authority(authority: &str) -> Result<(String, u16), String> {
     Ok((host.to_owned(), port))
 }
 
-fn unescape(text: &str) -> Result<Vec<u8>, String> {
+fn unescape(text: &str) -> Result<Vec<u8>, Flaw> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&byte, tail)) = rest.split_first() {

@@ -1,5 +1,7 @@
 //! Why a request is refused or fails: a kind for programs, a text for people.
 
+use blkrepl_cluster::Refused;
+use blkrepl_core::replica::CommandError;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -50,6 +52,16 @@ impl RefusalKind {
 }
 
 impl Refusal {
+    /// A refusal of the kind [`RefusalKind::Failed`], with the text of `error`.
+    pub fn failed(error: impl std::fmt::Display) -> Self {
+        error.to_string().into()
+    }
+
+    /// A refusal of the kind [`RefusalKind::Invalid`], with the text of `error`.
+    pub fn invalid(error: impl std::fmt::Display) -> Self {
+        RefusalKind::Invalid.with(error.to_string())
+    }
+
     /// The refusal for a name that no node has. `known` are the names of all nodes.
     pub fn unknown_node<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Self {
         let known = Vec::from_iter(known).join(", ");
@@ -86,6 +98,18 @@ impl Refusal {
 impl From<String> for Refusal {
     fn from(text: String) -> Self {
         RefusalKind::Failed.with(text)
+    }
+}
+
+impl From<Refused> for Refusal {
+    fn from(Refused(text): Refused) -> Self {
+        text.into()
+    }
+}
+
+impl From<CommandError> for Refusal {
+    fn from(error: CommandError) -> Self {
+        error.to_string().into()
     }
 }
 

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use blkrepl_core::types::Durability;
 use serde::{Deserialize, Serialize};
 
+use crate::refusal::{Refusal, RefusalKind};
 use crate::settings::{SettingsChange, SharingWord};
 use crate::{is_false, security, services, verify};
 
@@ -431,24 +432,25 @@ pub struct NodePath {
 }
 
 impl FromStr for NodePath {
-    type Err = String;
+    type Err = Refusal;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Refusal> {
         match text.split_once(':') {
             Some((node, path))
                 if !node.is_empty() && path.starts_with('/') && !path.contains(char::is_control) =>
             {
                 Ok(Self { node: node.into(), path: path.into() })
             }
-            _ => Err("a file or disk is named with its node and whole path, such as n1:/dev/vg0/db".into()),
+            _ => Err(RefusalKind::Invalid
+                .with("a file or disk is named with its node and whole path, such as n1:/dev/vg0/db")),
         }
     }
 }
 
 impl TryFrom<String> for NodePath {
-    type Error = String;
+    type Error = Refusal;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, Refusal> {
         text.parse()
     }
 }

@@ -9,6 +9,7 @@ use blkrepl_core::types::VolumeId;
 use serde::{Deserialize, Serialize};
 
 use crate::StatusView;
+use crate::refusal::{Refusal, RefusalKind};
 use crate::table::table;
 use crate::verify::date;
 
@@ -156,15 +157,15 @@ pub fn grants(all: &BTreeMap<String, Access>) -> String {
 ///
 /// # Errors
 /// A message that shows the expected syntax.
-pub fn parse_grants(text: &str) -> Result<BTreeMap<String, Access>, String> {
+pub fn parse_grants(text: &str) -> Result<BTreeMap<String, Access>, Refusal> {
     let one = |item: &str| match item.split_once(':').unwrap_or((item, "rw")) {
         (name, "ro" | "read-only") => Ok((name.to_owned(), Access::ReadOnly)),
         (name, "rw" | "read-write") => Ok((name.to_owned(), Access::ReadWrite)),
-        _ => Err(format!("'{item}' is not NAME, NAME:rw or NAME:ro")),
+        _ => Err(RefusalKind::Invalid.with(format!("'{item}' is not NAME, NAME:rw or NAME:ro"))),
     };
     match text.trim() {
         "none" => Ok(BTreeMap::new()),
-        "" => Err("name the clients, or write `none`".into()),
+        "" => Err(RefusalKind::Invalid.with("name the clients, or write `none`")),
         text => text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(one).collect(),
     }
 }
@@ -215,6 +216,9 @@ mod tests {
         let read = |text| parse_grants(text).map(|all| grants(&all));
         assert_eq!(read(" db:rw, backup:read-only,web,").unwrap(), "backup:ro,db,web");
         assert_eq!(read("none").unwrap(), "none");
-        assert!(read("db:r").unwrap_err().contains("NAME:ro") && read(" ").unwrap_err().contains("none"));
+        assert!(
+            read("db:r").unwrap_err().to_string().contains("NAME:ro")
+                && read(" ").unwrap_err().to_string().contains("none")
+        );
     }
 }

@@ -112,7 +112,7 @@ impl ServiceView {
                     if service.spec.volumes.is_empty() { "" } else { ", and a live primary for each volume" };
                 format!("it starts as soon as it has a live node ({}){volumes}", nodes.join(" or "))
             };
-            Some(cluster.starts_on(name).map_or_else(|why| why, needs))
+            Some(cluster.starts_on(name).map_or_else(|why| why.0, needs))
         };
         let (state, reason) = match run {
             None if !service.enabled => (ServiceState::Stopped, None),

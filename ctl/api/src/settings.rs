@@ -9,6 +9,7 @@ use blkrepl_core::types::VolumeSettings;
 use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
+use crate::refusal::{Refusal, RefusalKind};
 use crate::size::{bytes, parse_size_up_to};
 use crate::time::millis;
 
@@ -113,7 +114,7 @@ impl fmt::Display for SettingsView {
     }
 }
 
-fn parse_window(text: &str) -> Result<u32, String> {
+fn parse_window(text: &str) -> Result<u32, Refusal> {
     parse_size_up_to(text, RESYNC_WINDOW_MAX, "the window of a resync")
 }
 
@@ -126,11 +127,11 @@ fn regions_text(max: u32) -> String {
 }
 
 /// Parses a limit on intent regions: a number, or `all`.
-fn parse_regions(text: &str) -> Result<u32, String> {
+fn parse_regions(text: &str) -> Result<u32, Refusal> {
     if text.eq_ignore_ascii_case(ALL) {
         return Ok(VolumeSettings::ALL_INTENT_REGIONS);
     }
-    text.parse().map_err(|_| format!("a number of regions of 1 MiB, or `{ALL}`"))
+    text.parse().map_err(|_| RefusalKind::Invalid.with(format!("a number of regions of 1 MiB, or `{ALL}`")))
 }
 
 #[cfg(test)]
@@ -143,7 +144,12 @@ mod tests {
             assert_eq!(parse_regions(&regions_text(max)), Ok(max));
         }
         assert_eq!(regions_text(u32::MAX), "all");
-        assert!(parse_regions("4 GiB").unwrap_err().contains("a number of regions of 1 MiB, or `all`"));
+        assert!(
+            parse_regions("4 GiB")
+                .unwrap_err()
+                .to_string()
+                .contains("a number of regions of 1 MiB, or `all`")
+        );
     }
 
     #[test]

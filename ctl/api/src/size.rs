@@ -3,6 +3,8 @@
 //! One rule, that of `dd` and `truncate`: a unit with a `B` of its own counts in thousands (`KB`, `MB`, `GB`, `TB`),
 //! every other one in steps of 1024 (`K`, `KiB`, `Ki`, ...). Capitals make no difference.
 
+use crate::refusal::{Refusal, RefusalKind};
+
 /// Bytes with a binary unit and at most one digit after the point.
 pub fn bytes(n: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
@@ -24,7 +26,7 @@ pub fn bytes(n: u64) -> String {
 ///
 /// # Errors
 /// A sentence that says what is allowed.
-pub fn parse_size(text: &str) -> Result<u64, String> {
+pub fn parse_size(text: &str) -> Result<u64, Refusal> {
     split(text).and_then(|(number, unit)| in_bytes(number, unit)).ok_or_else(|| {
         let mut allowed = format!(
             "'{text}' is not a size; use bytes or a number with KiB, MiB, GiB or TiB, such as 10GiB or 1.5TiB \
@@ -33,7 +35,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         if text.contains(',') {
             allowed += "; write the fraction with a point, and no commas between thousands";
         }
-        allowed
+RefusalKind::Invalid.with(allowed)
     })
 }
 
@@ -42,7 +44,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// As [`parse_size`].
-pub fn parse_volume_size(text: &str) -> Result<u64, String> {
+pub fn parse_volume_size(text: &str) -> Result<u64, Refusal> {
     let size = parse_size(text)?;
     let exact = split(text).is_none_or(|(_, unit)| unit == 1);
     let blocks = u64::from(blkrepl_core::types::BLOCK_SIZE_DEFAULT);
@@ -93,12 +95,11 @@ fn in_bytes(number: &str, unit: u64) -> Option<u64> {
 ///
 /// # Errors
 /// A sentence that says what is allowed.
-pub fn parse_size_up_to(text: &str, max: u32, what: &str) -> Result<u32, String> {
+pub fn parse_size_up_to(text: &str, max: u32, what: &str) -> Result<u32, Refusal> {
     let size = parse_size(text)?;
-    u32::try_from(size)
-        .ok()
-        .filter(|size| *size <= max)
-        .ok_or_else(|| format!("{size} bytes are more than {what} may have; at most {max}"))
+    u32::try_from(size).ok().filter(|size| *size <= max).ok_or_else(|| {
+        RefusalKind::Invalid.with(format!("{size} bytes are more than {what} may have; at most {max}"))
+    })
 }
 
 #[cfg(test)]
@@ -165,9 +166,12 @@ mod tests {
             "1bb",
         ] {
             let error = parse_size(bad).unwrap_err();
-            assert!(error.contains(&format!("'{bad}'")) && error.contains("10GiB"), "{error}");
+            assert!(
+                error.to_string().contains(&format!("'{bad}'")) && error.to_string().contains("10GiB"),
+                "{error}"
+            );
         }
-        assert!(parse_size("1,5GiB").unwrap_err().contains("with a point"));
+        assert!(parse_size("1,5GiB").unwrap_err().to_string().contains("with a point"));
     }
 
     #[test]
@@ -219,7 +223,7 @@ mod tests {
                 || ["m", "ki", "mi", "gi", "ti", "t"].contains(&unit.as_str());
             match parse_size(&text) {
                 Ok(size) => prop_assert!(size > 0 && known, "{} is {}", text, size),
-                Err(error) => prop_assert!(error.contains(&text) && error.contains("GiB"), "{}", error),
+                Err(error) => prop_assert!(error.to_string().contains(&text) && error.to_string().contains("GiB"), "{}", error),
             }
         }
     }

@@ -3,6 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use crate::refusal::{Refusal, RefusalKind};
+
 /// The last second of the year 9999, counted from 1970. humantime cannot format a later date.
 pub(crate) const DATE_SECONDS_MAX: u64 = 253_402_300_799;
 
@@ -13,12 +15,12 @@ pub fn parse_time(text: &str) -> Option<Duration> {
 }
 
 /// The parser of an option that counts whole milliseconds.
-pub fn millis(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
+pub fn millis(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, Refusal> + Clone {
     move |text| count(text, Duration::from_millis(1), "milliseconds", &range)
 }
 
 /// The parser of an option that counts whole seconds.
-pub fn seconds(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
+pub fn seconds(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, Refusal> + Clone {
     move |text| count(text, Duration::from_secs(1), "seconds", &range)
 }
 
@@ -27,16 +29,17 @@ fn with_unit(text: &str) -> Option<Duration> {
     humantime::parse_duration(&text.trim().to_lowercase()).ok()
 }
 
-fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) -> Result<u64, String> {
+fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) -> Result<u64, Refusal> {
     let whole = |time: Duration| {
         let (time, unit) = (time.as_nanos(), unit.as_nanos());
         u64::try_from(time / unit).ok().filter(|_| time % unit == 0)
     };
     let count = text.trim().parse().ok().or_else(|| whole(with_unit(text)?));
-    let count =
-        count.ok_or_else(|| format!("give a whole number of {name}, or a time such as 2s or 1m30s"))?;
+    let count = count.ok_or_else(|| {
+        RefusalKind::Invalid.with(format!("give a whole number of {name}, or a time such as 2s or 1m30s"))
+    })?;
     if !range.contains(&count) {
-        return Err(format!("give {} to {} {name}", range.start(), range.end()));
+        return Err(RefusalKind::Invalid.with(format!("give {} to {} {name}", range.start(), range.end())));
     }
     Ok(count)
 }
@@ -60,8 +63,8 @@ mod tests {
     fn a_time_is_never_rounded_or_cut() {
         let s = seconds(1..=200);
         for text in ["1500ms", "1.5", "-1", "", "soon", "99999999999999999999999"] {
-            assert!(s(text).unwrap_err().contains("whole number of seconds"), "{text}");
+            assert!(s(text).unwrap_err().to_string().contains("whole number of seconds"), "{text}");
         }
-        assert_eq!([s("0"), s("1h")].map(Result::unwrap_err), ["give 1 to 200 seconds"; 2]);
+        assert_eq!([s("0"), s("1h")].map(|refused| refused.unwrap_err().text), ["give 1 to 200 seconds"; 2]);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::anyhow;
 use blkrepl_api::time::seconds;
 use blkrepl_host::args::path;
 use blkrepl_nbd::ServerAddress;
@@ -57,12 +58,12 @@ pub struct MappedArgs {
     pub volume_of: Option<String>,
 }
 
-fn parse_nbd_address(text: &str) -> Result<ServerAddress, String> {
+fn parse_nbd_address(text: &str) -> anyhow::Result<ServerAddress> {
     target_of(text)
-        .ok_or_else(|| format!("'{text}' is not the NBD address of a node, such as 10.0.0.1:10809"))
+        .ok_or_else(|| anyhow!("'{text}' is not the NBD address of a node, such as 10.0.0.1:10809"))
 }
 
-fn parse_device_block_size(text: &str) -> Result<u32, String> {
+fn parse_device_block_size(text: &str) -> anyhow::Result<u32> {
     let size = text.parse().ok().filter(|size: &u32| size.is_power_of_two() && (512..=4096).contains(size));
-    size.ok_or_else(|| format!("'{text}' is not a block size: 512, 1024, 2048 or 4096 bytes"))
+    size.ok_or_else(|| anyhow!("'{text}' is not a block size: 512, 1024, 2048 or 4096 bytes"))
 }

@@ -115,11 +115,11 @@ pub(crate) fn sysfs(index: u32) -> PathBuf {
 ///
 /// # Errors
 /// A sentence that says what is allowed.
-pub(crate) fn parse_node(text: &str) -> Result<u32, String> {
+pub(crate) fn parse_node(text: &str) -> Result<u32> {
     let digits = text.strip_prefix("/dev/nbd").unwrap_or_default();
     let good = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     let index = digits.parse().ok().filter(|_| good && (digits == "0" || !digits.starts_with('0')));
-    index.ok_or_else(|| format!("'{text}' is not an NBD device; they are named /dev/nbd0, /dev/nbd1, ..."))
+    index.ok_or_else(|| anyhow!("'{text}' is not an NBD device; they are named /dev/nbd0, /dev/nbd1, ..."))
 }
 
 /// The identity of a device; `None` if blkrepl has not mapped it.
@@ -211,12 +211,12 @@ mod tests {
 
     #[test]
     fn a_device_node_is_named_as_the_kernel_names_it() {
-        assert_eq!(parse_node("/dev/nbd0"), Ok(0));
-        assert_eq!(parse_node("/dev/nbd15"), Ok(15));
+        assert_eq!(parse_node("/dev/nbd0").unwrap(), 0);
+        assert_eq!(parse_node("/dev/nbd15").unwrap(), 15);
         for strange in
             ["nbd0", "/dev/nbd", "/dev/nbd01", "/dev/nbd+1", "/dev/nbd1p1", "/dev/sda", "/dev/nbd99999999999"]
         {
-            assert!(parse_node(strange).unwrap_err().contains("/dev/nbd0"), "{strange}");
+            assert!(parse_node(strange).unwrap_err().to_string().contains("/dev/nbd0"), "{strange}");
         }
     }
 }

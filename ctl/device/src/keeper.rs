@@ -11,7 +11,7 @@
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, anyhow, bail};
 use blkrepl_host::log::Throttle;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::{ExportFacts, NbdError, OptionErrorKind, ServerAddress};
@@ -183,7 +183,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
                         self.recorder.reconnected(since.elapsed());
                         return Ok(true);
                     }
-                    Err(reason) => reason,
+                    Err(reason) => reason.to_string(),
                 },
                 Err(refusals) => self.outlived(&refusals).unwrap_or_else(|| explain(&refusals)),
             };
@@ -236,10 +236,10 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
     }
 
     /// Gives the device a connection to a node that serves the volume.
-    fn take(&mut self, found: PrimaryConnection, dead: bool) -> Result<(), String> {
+    fn take(&mut self, found: PrimaryConnection, dead: bool) -> anyhow::Result<()> {
         let PrimaryConnection { target, facts, connection, called, encrypted } = found;
         let resize = self.check(&target, &facts)?;
-        let fails = |error: std::io::Error| format!("the kernel does not take the connection: {error}");
+        let fails = |error: std::io::Error| anyhow!("the kernel does not take the connection: {error}");
         if !dead {
             self.end_connection().map_err(fails)?;
         }
@@ -264,23 +264,21 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
 
     /// Checks that the device may use the volume that a node serves. Returns the new size and block size if the volume
     /// has grown.
-    fn check(&self, target: &ServerAddress, facts: &ExportFacts) -> Result<Option<(u64, u32)>, String> {
+    fn check(&self, target: &ServerAddress, facts: &ExportFacts) -> anyhow::Result<Option<(u64, u32)>> {
         let identity = self.front.identity();
         if facts.lineage != Some(identity.lineage) {
-            return Err(format!(
+            bail!(
                 "{target} serves content of another lineage (a forced promotion, or another volume of that name): \
                  acknowledged writes may be missing there. Run `blkrepl unmap {} --force`, then unmount, map the \
                  volume again, and check the file system",
                 identity.volume
-            ));
+            );
         }
-        let (bytes, block_size) = self.front.size().ok_or("the device is gone")?;
+        let (bytes, block_size) = self.front.size().context("the device is gone")?;
         let whole = whole_blocks(facts.size, block_size);
         if whole < bytes {
             let size = facts.size;
-            return Err(format!(
-                "the volume is too small: {target} has {size} bytes of it, the device needs {bytes}"
-            ));
+            bail!("the volume is too small: {target} has {size} bytes of it, the device needs {bytes}");
         }
         Ok((whole > bytes).then_some((whole, block_size)))
     }

@@ -31,7 +31,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// # Errors
 /// The volume cannot be mapped, or the device can no longer be watched.
 pub fn map(args: &MapArgs) -> Result<()> {
-    config::check_name(&args.volume).map_err(anyhow::Error::msg)?;
+    config::check_name(&args.volume)?;
     let (seeds, access) = cluster(args)?;
     // A process that serves a block device must not wait for memory that only writes to that device would free.
     memory::hold_for_block_io();
@@ -170,7 +170,7 @@ pub(crate) fn attach(
     access: &NbdAccess,
     interrupt: &Interrupt,
 ) -> Result<Option<(u128, Locator, PrimaryConnection)>> {
-    let random = random_id().map_err(anyhow::Error::msg)?;
+    let random = random_id()?;
     let mut session = random;
     // Keep the previous connection open until the next one exists, so that no other host attaches in between.
     let mut _before = None;

@@ -97,7 +97,7 @@ pub fn table(all: &[MappedView]) -> String {
 /// # Errors
 /// The device is not mapped to a volume.
 pub fn volume_of(name: &str) -> Result<String> {
-    let index = device::parse_node(&format!("/dev/{name}")).map_err(anyhow::Error::msg)?;
+    let index = device::parse_node(&format!("/dev/{name}"))?;
     let identity = device::identity(index).with_context(|| format!("cannot read the state of {name}"))?;
     let identity = identity.with_context(|| format!("{name} shows no volume"))?;
     Ok(identity.volume)

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use blkrepl_host::users::{self, Claim};
 use serde::Serialize;
 
@@ -39,7 +39,7 @@ fn unused(mapped: &Mapped) -> Result<Claim> {
     if used.is_err() && shutdown::is_under_way() {
         match shutdown::unmount_all(&mut ThisMachine::new(mapped), Path::new(RUN_DIR)) {
             Ok(()) => used = claim(mapped),
-            Err(UnmountError::InUse(user)) => used = Err(user),
+            Err(UnmountError::InUse(user)) => used = Err(anyhow!(user)),
             Err(UnmountError::NoPrimary(at)) => {
                 // Disconnect the device: any other access to it would hang too, and block the shutdown.
                 end(mapped)?;
@@ -64,12 +64,12 @@ fn unused(mapped: &Mapped) -> Result<Claim> {
 }
 
 /// Claims a device exclusively. If it is in use, the error describes the user.
-pub fn claim(mapped: &Mapped) -> Result<Claim, String> {
+pub fn claim(mapped: &Mapped) -> Result<Claim> {
     if let Some(user) = mapped.user() {
-        return Err(user);
+        bail!(user);
     }
     match users::claim(&mapped.node()) {
-        Claim::Taken => Err("the kernel uses it, perhaps for a journal or a storage target".to_owned()),
+        Claim::Taken => Err(anyhow!("the kernel uses it, perhaps for a journal or a storage target")),
         claim => Ok(claim),
     }
 }

@@ -28,6 +28,9 @@ pub enum FilesError {
     /// The replica cannot use this place, for example because the device is missing or belongs to another volume.
     #[error("{0}")]
     Unfit(String),
+    /// DRBD's metadata, its config or blkrepl's saved copy of the metadata cannot be read or changed.
+    #[error("{0}")]
+    Drbd(String),
     /// A file cannot be removed.
     #[error("cannot remove {path}: {source}; remove it by hand and try again")]
     Remove {

@@ -18,6 +18,7 @@ use blkrepl_storage::VolumePaths;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
+use crate::error::FilesError;
 use crate::paths::is_block_device;
 pub use crate::paths::is_same;
 pub use crate::place::Neighbour;
@@ -56,11 +57,11 @@ pub fn places(neighbours: &[Neighbour]) -> Vec<(String, VolumePaths)> {
 pub fn examine(place: &Place, geometry: &Geometry, others: usize, neighbours: &[Neighbour]) -> Inspection {
     let mut findings = Inspection::default();
     let looked = blkrepl_reactor::probe()
-        .map_err(|error| error.to_string())
+        .map_err(|error| FilesError::Unfit(error.to_string()))
         .and_then(|()| check_free(place, neighbours))
         .and_then(|()| look_at_data(&place.paths().data, geometry, &mut findings))
         .and_then(|()| look_for_room(place, geometry, others, &mut findings));
-    findings.refusal = looked.err();
+    findings.refusal = looked.err().map(|error| error.to_string());
     let meta = &place.paths().meta;
     if findings.content.is_none() && meta.symlink_metadata().is_ok() {
         findings.content = Some(format!("{} exists: the metadata of a replica", meta.display()));
@@ -72,7 +73,7 @@ pub fn examine(place: &Place, geometry: &Geometry, others: usize, neighbours: &[
 ///
 /// # Errors
 /// The content cannot be determined.
-pub(crate) fn content_of_device(path: &Path) -> Result<Option<String>, String> {
+pub(crate) fn content_of_device(path: &Path) -> Result<Option<String>, FilesError> {
     if !is_block_device(path) {
         return Ok(None);
     }
@@ -107,14 +108,14 @@ fn table_ids(path: &Path) -> io::Result<String> {
 ///
 /// # Errors
 /// The message names the volume, and says what to do.
-pub fn check_free(place: &Place, neighbours: &[Neighbour]) -> Result<(), String> {
+pub fn check_free(place: &Place, neighbours: &[Neighbour]) -> Result<(), FilesError> {
     place.check_section(neighbours)?;
     let paths = place.paths();
     let belongs = |path: &Path, name: &str| {
-        Err(format!(
+        Err(FilesError::Unfit(format!(
             "{} belongs to volume {name}; give this volume a place of its own in node.toml",
             path.display()
-        ))
+        )))
     };
     // First identify the disk by the other volumes' metadata, which works even if the disk's path has changed.
     if let Some(name) = blkrepl_storage::volume_on(&paths.data, &places(neighbours)) {
@@ -151,7 +152,7 @@ pub fn placed(config: &NodeConfig) -> Vec<(String, VolumePaths)> {
 ///
 /// # Errors
 /// The disk holds no replica.
-pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, String> {
+pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, FilesError> {
     let volumes = placed(config);
     let may_be = |(_, paths): &&(String, VolumePaths)| {
         is_same(&paths.data, device) && blkrepl_storage::superblock_of(paths).is_err()
@@ -160,16 +161,20 @@ pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, String> {
     let may_be_one = !blkrepl_storage::is_below_root(device);
     let by_config = || volumes.iter().filter(|_| may_be_one).find(may_be).map(|(name, _)| name.clone());
     blkrepl_storage::volume_on(device, &volumes).or_else(by_config).ok_or_else(|| {
-        format!("{} holds no replica of a volume in {}", device.display(), config.file.display())
+        FilesError::Unfit(format!(
+            "{} holds no replica of a volume in {}",
+            device.display(),
+            config.file.display()
+        ))
     })
 }
 
-fn look_at_data(path: &Path, geometry: &Geometry, findings: &mut Inspection) -> Result<(), String> {
+fn look_at_data(path: &Path, geometry: &Geometry, findings: &mut Inspection) -> Result<(), FilesError> {
     let shown = path.display();
     let found = match fs::metadata(path) {
         Ok(found) => found,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return is_no_device(path),
-        Err(error) => return Err(format!("{shown} cannot be examined: {error}")),
+        Err(error) => return Err(FilesError::Unfit(format!("{shown} cannot be examined: {error}"))),
     };
     if found.is_file() {
         if !blkrepl_storage::holds_nothing(path) {
@@ -178,14 +183,19 @@ fn look_at_data(path: &Path, geometry: &Geometry, findings: &mut Inspection) -> 
         return Ok(());
     }
     if !found.file_type().is_block_device() {
-        return Err(format!("{shown} is neither a file nor a block device; correct its path in node.toml"));
+        return Err(FilesError::Unfit(format!(
+            "{shown} is neither a file nor a block device; correct its path in node.toml"
+        )));
     }
     findings.device = Some(path.to_owned());
     let mut disk = hold(path)?;
-    let cannot_read = |error: io::Error| format!("{shown} cannot be read: {error}");
+    let cannot_read = |error: io::Error| FilesError::Unfit(format!("{shown} cannot be read: {error}"));
     let size = disk.seek(SeekFrom::End(0)).map_err(cannot_read)?;
     if size < geometry.size() {
-        return Err(format!("{shown} has {size} bytes, the volume needs {}", geometry.size()));
+        return Err(FilesError::Unfit(format!(
+            "{shown} has {size} bytes, the volume needs {}",
+            geometry.size()
+        )));
     }
     disk.rewind().and_then(|()| disk.read_exact(&mut [0; 4096])).map_err(cannot_read)?;
     findings.content = content_of_device(path)?;
@@ -197,27 +207,29 @@ fn look_at_data(path: &Path, geometry: &Geometry, findings: &mut Inspection) -> 
 ///
 /// # Errors
 /// There is no such device; what to do.
-pub fn is_no_device(path: &Path) -> Result<(), String> {
+pub fn is_no_device(path: &Path) -> Result<(), FilesError> {
     if blkrepl_storage::names_device(path) {
-        return Err(format!(
+        return Err(FilesError::Unfit(format!(
             "there is no device {}; connect it, or correct its path in node.toml",
             path.display()
-        ));
+        )));
     }
     Ok(())
 }
 
 /// Opens a disk exclusively, and fails if it has another user. The kernel refuses a disk that is mounted, used for
 /// swap, or part of another device, and procfs reveals a virtual machine that writes to it.
-pub fn hold(path: &Path) -> Result<File, String> {
+pub fn hold(path: &Path) -> Result<File, FilesError> {
     let mut options = OpenOptions::new();
     options.read(true).custom_flags(OFlags::EXCL.bits().cast_signed());
-    let disk = options.open(path).map_err(|error| match error.raw_os_error() {
-        Some(libc::EBUSY) => format!("{} is in use: {}", path.display(), user_of(path)),
-        _ => format!("{} cannot be opened: {error}", path.display()),
+    let disk = options.open(path).map_err(|error| {
+        FilesError::Unfit(match error.raw_os_error() {
+            Some(libc::EBUSY) => format!("{} is in use: {}", path.display(), user_of(path)),
+            _ => format!("{} cannot be opened: {error}", path.display()),
+        })
     })?;
     match file_users::user_of(path) {
-        Some(user) => Err(format!("{} is in use: {user}", path.display())),
+        Some(user) => Err(FilesError::Unfit(format!("{} is in use: {user}", path.display()))),
         None => Ok(disk),
     }
 }
@@ -238,16 +250,16 @@ fn look_for_room(
     geometry: &Geometry,
     others: usize,
     findings: &mut Inspection,
-) -> Result<(), String> {
+) -> Result<(), FilesError> {
     let needed = metadata_len(geometry, others) + ROOM_MIN;
     let (meta_dir, free) = room(&place.paths().meta)?;
     if free < needed {
-        return Err(format!(
+        return Err(FilesError::Unfit(format!(
             "{} has {} free, and the volume's metadata alone needs {}; free some space",
             meta_dir.display(),
             bytes(free),
             bytes(needed)
-        ));
+        )));
     }
     if findings.device.is_none() {
         let (dir, free) = room(&place.paths().data)?;
@@ -271,9 +283,10 @@ fn metadata_len(geometry: &Geometry, others: usize) -> u64 {
 }
 
 /// The nearest existing directory above `file`, and the free bytes on that directory's file system.
-pub fn room(file: &Path) -> Result<(PathBuf, u64), String> {
+pub fn room(file: &Path) -> Result<(PathBuf, u64), FilesError> {
     let dir = file.ancestors().skip(1).find(|dir| dir.is_dir()).unwrap_or(Path::new("/"));
-    let free = rustix::fs::statvfs(dir).map_err(|e| format!("{} cannot be examined: {e}", dir.display()))?;
+    let free = rustix::fs::statvfs(dir)
+        .map_err(|e| FilesError::Unfit(format!("{} cannot be examined: {e}", dir.display())))?;
     Ok((dir.to_owned(), free.f_bavail.saturating_mul(free.f_frsize)))
 }
 
@@ -298,7 +311,7 @@ mod tests {
         let text =
             format!("[node]\n{own}[listen]\n{at}[[cluster]]\n{own}{at}[volume.vol0]\ndata = \"link\"\n");
         let config = config::parse(&dir.path().join("node.toml"), &text).unwrap();
-        assert_eq!(volume_on(&config, &disk).as_deref(), Ok("vol0"));
+        assert_eq!(volume_on(&config, &disk).unwrap(), "vol0");
         assert!(volume_on(&config, &other).is_err());
         let new = NewVolume {
             id: VolumeId(7),

@@ -125,18 +125,18 @@ impl Place {
     ///
     /// # Errors
     /// A message that says how to correct node.toml.
-    pub(crate) fn check_section(&self, neighbours: &[Neighbour]) -> Result<(), String> {
+    pub(crate) fn check_section(&self, neighbours: &[Neighbour]) -> Result<(), FilesError> {
         let Self { name, home, .. } = self;
         // The section may belong to another volume, which was created under this name and then renamed.
         let is_anothers = || neighbours.iter().any(|other| other.place.home == *name);
         if !self.is_misnamed || self.paths.data.symlink_metadata().is_ok() || is_anothers() {
             return Ok(());
         }
-        Err(format!(
+        Err(FilesError::Unfit(format!(
             "there is no {}, since the files of volume {name} are named {home} on every node. Change the section \
              [volume.{name}] of node.toml to [volume.{home}], and restart the node",
             self.paths.data.display()
-        ))
+        )))
     }
 
     /// Fails if node.toml names another disk than the operator did when the volume was created.
@@ -185,12 +185,12 @@ mod tests {
         let data = dir.path().join("db.data");
         assert_eq!(place("db", "shop").paths().data, data);
         let why = place("db", "shop").check_section(&[]).unwrap_err();
-        assert!(why.contains("[volume.shop] of node.toml to [volume.db]"), "{why}");
-        assert_eq!(place("db", "db").check_section(&[]), Ok(()));
-        assert_eq!(place("shop", "db").check_section(&[]), Ok(()), "it was created with that name");
+        assert!(why.to_string().contains("[volume.shop] of node.toml to [volume.db]"), "{why}");
+        place("db", "db").check_section(&[]).unwrap();
+        place("shop", "db").check_section(&[]).expect("it was created with that name");
         let other = Neighbour { name: "db".into(), place: place("shop", "db") };
-        assert_eq!(place("db", "shop").check_section(&[other]), Ok(()), "the section is the other's");
+        place("db", "shop").check_section(&[other]).expect("the section is the other's");
         File::create(data).unwrap();
-        assert_eq!(place("db", "shop").check_section(&[]), Ok(()), "it is not needed");
+        place("db", "shop").check_section(&[]).expect("it is not needed");
     }
 }

@@ -15,6 +15,8 @@ use std::{fmt, io};
 use blkrepl_host::child;
 use serde::Deserialize;
 
+use crate::error::FilesError;
+
 /// How long the search may take: it reads a few megabytes at most.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// The most signatures that a message names. There are seldom more than three.
@@ -89,12 +91,14 @@ impl fmt::Display for Signatures {
 ///
 /// # Errors
 /// The content cannot be determined. The message says why, and what helps.
-pub fn signatures(path: &Path) -> Result<Signatures, String> {
+pub fn signatures(path: &Path) -> Result<Signatures, FilesError> {
     signatures_by("wipefs", path)
 }
 
-fn signatures_by(program: &str, path: &Path) -> Result<Signatures, String> {
-    let unknown = |why: &dyn fmt::Display| format!("what {} holds cannot be told: {why}", path.display());
+fn signatures_by(program: &str, path: &Path) -> Result<Signatures, FilesError> {
+    let unknown = |why: &dyn fmt::Display| {
+        FilesError::Unfit(format!("what {} holds cannot be told: {why}", path.display()))
+    };
     match search(path, program) {
         Ok(found) => Ok(found),
         Err(error) if error.kind() == io::ErrorKind::NotFound => match has_blank_ends(path) {
@@ -165,18 +169,18 @@ mod tests {
             written.inspect(|at| file.as_file().write_all_at(&[1], *at).unwrap());
             signatures_by("blkrepl-no-such-tool", file.path())
         };
-        assert_eq!(with(None), Ok(Signatures::default()));
-        assert_eq!(with(Some(ENDS)), Ok(Signatures::default()));
-        assert_eq!(with(Some(32 * MIB + 511)), Ok(Signatures::default()));
+        assert_eq!(with(None).unwrap(), Signatures::default());
+        assert_eq!(with(Some(ENDS)).unwrap(), Signatures::default());
+        assert_eq!(with(Some(32 * MIB + 511)).unwrap(), Signatures::default());
         for at in [0, ENDS - 1, 32 * MIB + 512, 40 * MIB + 511] {
             let reason = with(Some(at)).unwrap_err();
-            assert!(reason.contains("install util-linux"), "{at}: {reason}");
+            assert!(reason.to_string().contains("install util-linux"), "{at}: {reason}");
         }
     }
 
     #[test]
     fn a_tool_that_fails_tells_nothing_of_the_disk() {
         let reason = signatures(Path::new("/no/such/disk")).unwrap_err();
-        assert!(reason.contains("/no/such/disk holds cannot be told"), "{reason}");
+        assert!(reason.to_string().contains("/no/such/disk holds cannot be told"), "{reason}");
     }
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use blkrepl_core::types::BLOCK_SIZE_DEFAULT;
 use serde::{Deserialize, Serialize};
 
+use crate::error::FilesError;
 use crate::{drbd, file_users, inspect};
 
 const BLOCK: u64 = BLOCK_SIZE_DEFAULT as u64;
@@ -32,63 +33,69 @@ pub struct AdoptedSize {
 ///
 /// # Errors
 /// The file or disk is in use, or cannot become a volume as it is. The message says what to do.
-pub fn measure(data: &Path, left: Option<u64>) -> Result<AdoptedSize, String> {
+pub fn measure(data: &Path, left: Option<u64>) -> Result<AdoptedSize, FilesError> {
     let shown = data.display();
     let found = match fs::metadata(data) {
         Ok(found) => found,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             inspect::is_no_device(data)?;
-            return Err(format!("there is no {shown}; name a file or disk that exists on that node"));
+            return Err(FilesError::Unfit(format!(
+                "there is no {shown}; name a file or disk that exists on that node"
+            )));
         }
-        Err(error) => return Err(format!("{shown} cannot be examined: {error}")),
+        Err(error) => return Err(FilesError::Unfit(format!("{shown} cannot be examined: {error}"))),
     };
     if found.file_type().is_block_device() {
         return measure_disk(data, left);
     }
     if !found.is_file() {
-        return Err(format!("{shown} is neither a file nor a block device"));
+        return Err(FilesError::Unfit(format!("{shown} is neither a file nor a block device")));
     }
     if let Some(user) = file_users::user_of(data) {
-        return Err(format!("{shown} is in use: {user}"));
+        return Err(FilesError::Unfit(format!("{shown} is in use: {user}")));
     }
     let len = found.len();
     let end = len.saturating_sub(BLOCK) / BLOCK * BLOCK;
     if drbd::disk::at_place(data, end)?.is_some() {
-        return Err(format!(
+        return Err(FilesError::Unfit(format!(
             "{shown} is the image of a disk of DRBD's; `losetup --find --show {shown}` makes a disk of it"
-        ));
+        )));
     }
     match len % BLOCK {
         0 => {
             let beginning = File::open(data).and_then(|mut file| beginning_of(&mut file));
-            let beginning = beginning.map_err(|error| format!("{shown} cannot be read: {error}"))?;
+            let beginning =
+                beginning.map_err(|error| FilesError::Unfit(format!("{shown} cannot be read: {error}")))?;
             Ok(AdoptedSize { size: len, left_out: 0, block_size: block_size_by(&beginning) })
         }
-        odd => Err(format!(
+        odd => Err(FilesError::Unfit(format!(
             "{shown} has {len} bytes, and a volume has whole blocks of {BLOCK}; `truncate --size=%{BLOCK} {shown}` \
              adds {} zeroes at its end",
             BLOCK - odd
-        )),
+        ))),
     }
 }
 
-fn measure_disk(data: &Path, left: Option<u64>) -> Result<AdoptedSize, String> {
+fn measure_disk(data: &Path, left: Option<u64>) -> Result<AdoptedSize, FilesError> {
     let shown = data.display();
     if fs::metadata(data).is_ok_and(|found| rustix::fs::major(found.rdev()) == DRBD) {
-        return Err(format!(
+        return Err(FilesError::Unfit(format!(
             "{shown} is DRBD's device; name the disk below it, which `drbdadm sh-ll-dev RESOURCE` tells"
-        ));
+        )));
     }
     let mut disk = inspect::hold(data)?;
-    let cannot_read = |error: io::Error| format!("{shown} cannot be read: {error}");
+    let cannot_read = |error: io::Error| FilesError::Unfit(format!("{shown} cannot be read: {error}"));
     let beginning = beginning_of(&mut disk).map_err(cannot_read)?;
     let mut len = disk.seek(SeekFrom::End(0)).map_err(cannot_read)?;
     if let Some(found) = drbd::of(data)? {
         let agreed = found.superblock.content_len(found.at);
-        let agreed =
-            agreed.map_err(|what| format!("DRBD's metadata for {shown} is damaged: it tells of {what}"))?;
+        let agreed = agreed.map_err(|what| {
+            FilesError::Unfit(format!("DRBD's metadata for {shown} is damaged: it tells of {what}"))
+        })?;
         if agreed.is_some_and(|agreed| agreed > len) {
-            return Err(format!("{shown} has {len} bytes, and was larger when DRBD had it; extend it again"));
+            return Err(FilesError::Unfit(format!(
+                "{shown} has {len} bytes, and was larger when DRBD had it; extend it again"
+            )));
         }
         len = agreed.unwrap_or(len);
     } else if let Some(left) = left {
@@ -97,11 +104,11 @@ fn measure_disk(data: &Path, left: Option<u64>) -> Result<AdoptedSize, String> {
     let left_out = len % BLOCK;
     let size = len - left_out;
     if left_out > 0 && end_by(&beginning).is_none_or(|end| end > size) {
-        return Err(format!(
+        return Err(FilesError::Unfit(format!(
             "{shown} has {len} bytes, and a volume has whole blocks of {BLOCK}: its client would lose the last \
              {left_out} bytes, and no ext4 or XFS on it says that they are not needed. Copy it to a disk with whole \
              blocks"
-        ));
+        )));
     }
     Ok(AdoptedSize { size, left_out, block_size: block_size_by(&beginning) })
 }
@@ -160,17 +167,26 @@ mod tests {
     fn a_file_is_taken_whole_or_not_at_all() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image");
-        assert!(measure(&path, None).unwrap_err().contains("there is no"));
+        assert!(measure(&path, None).unwrap_err().to_string().contains("there is no"));
         let file = File::create(&path).unwrap();
         file.set_len(8192).unwrap();
         assert!(measure(&path, None).is_ok(), "this process has it open");
         drop(file);
-        assert_eq!(measure(&path, None), Ok(AdoptedSize { size: 8192, left_out: 0, block_size: 4096 }));
+        assert_eq!(measure(&path, None).unwrap(), AdoptedSize { size: 8192, left_out: 0, block_size: 4096 });
         File::options().write(true).open(&path).unwrap().set_len(8193).unwrap();
         let reason = measure(&path, None).unwrap_err();
-        assert!(reason.contains("truncate --size=%4096") && reason.contains("adds 4095 zeroes"), "{reason}");
-        assert!(measure(dir.path(), None).unwrap_err().contains("neither a file"));
-        assert!(measure(Path::new("/dev/blkrepl-none"), None).unwrap_err().contains("there is no device"));
+        assert!(
+            reason.to_string().contains("truncate --size=%4096")
+                && reason.to_string().contains("adds 4095 zeroes"),
+            "{reason}"
+        );
+        assert!(measure(dir.path(), None).unwrap_err().to_string().contains("neither a file"));
+        assert!(
+            measure(Path::new("/dev/blkrepl-none"), None)
+                .unwrap_err()
+                .to_string()
+                .contains("there is no device")
+        );
     }
 
     #[test]

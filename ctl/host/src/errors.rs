@@ -1,6 +1,13 @@
-//! Formats errors for the operator: the chain of causes, and a hint at the next step.
+//! Errors as the operator reads them: an invalid value, the chain of causes, and a hint at the next step.
 
 use std::io::{self, ErrorKind};
+
+use thiserror::Error;
+
+/// What is wrong with a value that an operator wrote, and what is allowed. The caller adds where the value stands.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{0}")]
+pub struct InvalidValue(pub String);
 
 /// An error with its causes, leaving out each cause whose message is already in the text.
 pub fn chain(error: &anyhow::Error) -> String {

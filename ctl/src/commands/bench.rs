@@ -6,6 +6,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use blkrepl_api::size::{parse_size, parse_size_up_to};
 use blkrepl_api::time::parse_time;
 use blkrepl_nbd::NbdUri;
@@ -210,13 +211,13 @@ fn micros(nanos: u64) -> f64 {
     nanos as f64 / 1e3
 }
 
-fn parse_block_size(text: &str) -> Result<u32, String> {
-    parse_size_up_to(text, BLOCK_SIZE_MAX, "one NBD request")
+fn parse_block_size(text: &str) -> anyhow::Result<u32> {
+    Ok(parse_size_up_to(text, BLOCK_SIZE_MAX, "one NBD request")?)
 }
 
-fn parse_seconds(text: &str) -> Result<Duration, String> {
+fn parse_seconds(text: &str) -> anyhow::Result<Duration> {
     parse_time(text).filter(|time| *time <= TIME_MAX).ok_or_else(|| {
-        format!("'{text}' is not a time, such as 10, 0.5 or 2m, of up to {} seconds", TIME_MAX.as_secs())
+        anyhow!("'{text}' is not a time, such as 10, 0.5 or 2m, of up to {} seconds", TIME_MAX.as_secs())
     })
 }
 
@@ -281,7 +282,7 @@ mod tests {
             match parse_seconds(&text) {
                 // The rounding error of an f64 is far below one nanosecond here.
                 Ok(read) => prop_assert!(read.abs_diff(time) <= Duration::from_nanos(1) && read <= TIME_MAX),
-                Err(error) => prop_assert!(time > TIME_MAX && error.contains(&text), "{}", error),
+                Err(error) => prop_assert!(time > TIME_MAX && error.to_string().contains(&text), "{}", error),
             }
         }
 
@@ -289,7 +290,7 @@ mod tests {
         fn any_text_is_a_time_or_refused(text in "-?(inf|nan|[0-9]{0,25})(\\.[0-9]{0,9})?(e-?[0-9]{1,4})?|.{0,12}") {
             match parse_seconds(&text) {
                 Ok(time) => prop_assert!(time <= TIME_MAX && text.parse::<f64>().unwrap_or(0.0) > -1e-9),
-                Err(error) => prop_assert!(error.contains(&text) && error.contains("such as"), "{}", error),
+                Err(error) => prop_assert!(error.to_string().contains(&text) && error.to_string().contains("such as"), "{}", error),
             }
         }
     }

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use anyhow::Context;
 use blkrepl_api::client::{ANSWER_TIMEOUT, AdminClient};
 use blkrepl_api::events::EventRecord;
 use blkrepl_api::time::parse_time;
@@ -59,7 +60,7 @@ impl EventsArgs {
     }
 }
 
-fn parse_since(text: &str) -> Result<SystemTime, String> {
+fn parse_since(text: &str) -> anyhow::Result<SystemTime> {
     let text = text.trim().trim_end_matches(" ago");
     // A date may lack its seconds, or its time of day.
     let date = || {
@@ -68,7 +69,7 @@ fn parse_since(text: &str) -> Result<SystemTime, String> {
             .find_map(|rest| humantime::parse_rfc3339_weak(&format!("{text}{rest}")).ok())
     };
     let since = parse_time(text).and_then(|age| SystemTime::now().checked_sub(age)).or_else(date);
-    since.ok_or_else(|| "give an age such as 10m, or a time in UTC such as \"2026-01-31 18:00\"".into())
+    since.context("give an age such as 10m, or a time in UTC such as \"2026-01-31 18:00\"")
 }
 
 #[cfg(test)]
@@ -83,6 +84,6 @@ mod tests {
         }
         let age = parse_since("2h ago").unwrap().elapsed().unwrap();
         assert_eq!(age.as_secs() / 3600, 2);
-        assert!(parse_since("31.1.2026").unwrap_err().contains("such as"));
+        assert!(parse_since("31.1.2026").unwrap_err().to_string().contains("such as"));
     }
 }

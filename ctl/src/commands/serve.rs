@@ -24,8 +24,8 @@ pub(crate) struct ServeArgs {
 }
 
 impl ServeArgs {
-    pub(crate) fn run(&self, passed: Result<Vec<Passed>, String>) -> anyhow::Result<()> {
+    pub(crate) fn run(&self, passed: anyhow::Result<Vec<Passed>>) -> anyhow::Result<()> {
         log::set_up("info");
-        blkrepl_node::run(config::load(&self.config)?, passed.map_err(anyhow::Error::msg)?)
+        blkrepl_node::run(config::load(&self.config)?, passed?)
     }
 }

@@ -40,7 +40,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use blkrepl_cluster::service::{FENCE_TIME, Phase, Progress};
 use blkrepl_core::types::{LogIndex, Nanos};
 use blkrepl_host::memory;
@@ -70,7 +70,7 @@ pub fn run(dir: &Path) -> Result<()> {
     let exchange = Exchange::at(dir);
     let orders = exchange.orders()?.context("there are no orders; only a node starts this command")?;
     let saved = exchange.records()?;
-    let cgroups = cgroup::leave_node().map_err(|error| format!("{error:#}"));
+    let cgroups = cgroup::leave_node();
     let mut supervisor = Supervisor {
         exchange,
         orders,
@@ -91,7 +91,7 @@ struct Supervisor {
     exchange: Exchange,
     orders: Orders,
     /// Where the control groups of runs are, or why there are none.
-    cgroups: Result<PathBuf, String>,
+    cgroups: Result<PathBuf>,
     runs: BTreeMap<LogIndex, Supervised>,
     /// The records as last written to `records.json`, which the node reads.
     saved: Vec<RunRecord>,
@@ -144,9 +144,9 @@ impl Supervisor {
         job
     }
 
-    fn arm(&mut self) -> Result<(), String> {
+    fn arm(&mut self) -> Result<()> {
         if let (None, Some(path)) = (&self.watchdog, &self.orders.site.watchdog) {
-            self.watchdog = Some(Watchdog::arm(path).map_err(|error| format!("{error:#}"))?);
+            self.watchdog = Some(Watchdog::arm(path)?);
         }
         Ok(())
     }
@@ -218,11 +218,15 @@ impl Supervisor {
             return drop(self.runs.remove(&id));
         }
         let runner = Arc::clone(&job);
-        let begun = self.cgroups.clone().and_then(|_| self.arm()).and_then(|()| {
-            std::thread::Builder::new().spawn(move || runner::run(&runner)).map_err(|error| error.to_string())
-        });
-        if let Err(why) = begun {
-            job.refuse(why);
+        let begun = self
+            .cgroups
+            .as_ref()
+            .map(drop)
+            .map_err(|error| anyhow!("{error:#}"))
+            .and_then(|()| self.arm())
+            .and_then(|()| Ok(std::thread::Builder::new().spawn(move || runner::run(&runner))?));
+        if let Err(error) = begun {
+            job.refuse(format!("{error:#}"));
         }
     }
 

@@ -13,6 +13,7 @@ use blkrepl_core::types::{Epoch, Health, Member, Nanos, NodeId, ReplicaReport, S
 
 use crate::command::ClusterOp;
 use crate::lease::{LeaseTable, with_drift};
+use crate::refused::Refused;
 use crate::state::{ClusterState, VolumeRecord};
 
 /// After every member has restarted, how long the controller waits for the other members to report once it has seen the
@@ -74,7 +75,7 @@ impl Failover {
             match self.decide_volume(state, leases, reports, volume, now) {
                 Ok(op) => out.proposals.push(op),
                 Err(why) => {
-                    out.blocked.insert(volume.id, why);
+                    out.blocked.insert(volume.id, why.0);
                 }
             }
         }
@@ -96,7 +97,7 @@ impl Failover {
         reports: &Reports,
         volume: &VolumeRecord,
         now: Nanos,
-    ) -> Result<ClusterOp, String> {
+    ) -> Result<ClusterOp, Refused> {
         if let Some(to) = alive_member(state, leases, reports, volume, now) {
             return Ok(ClusterOp::Promote {
                 volume: volume.id,
@@ -106,7 +107,7 @@ impl Failover {
             });
         }
         if let Some(missing) = not_restarted(state, volume) {
-            return Err(why_not_alive(state, reports, volume, missing));
+            return Err(why_not_alive(state, reports, volume, missing).into());
         }
         let to = self.choose_restarted(state, leases, reports, volume, now)?;
         Ok(ClusterOp::PromoteRestarted {
@@ -126,7 +127,7 @@ impl Failover {
         reports: &Reports,
         volume: &VolumeRecord,
         now: Nanos,
-    ) -> Result<Member, String> {
+    ) -> Result<Member, Refused> {
         let mut reported = 0;
         let mut best: Option<((bool, bool, bool), Member)> = None;
         let mut refused = Vec::new();
@@ -150,14 +151,17 @@ impl Failover {
         }
         let Some((_, to)) = best else {
             self.waiting.remove(&volume.id);
-            return Err(format!(
+            return Err(Refused(format!(
                 "every member restarted and none is eligible ({}); bring one back, or force one",
                 refused.join("; ")
-            ));
+            )));
         };
         let (_, since) = *self.waiting.entry(volume.id).or_insert((volume.epoch, now));
         if reported < volume.in_sync.len() && now < since.after(RESTART_REPORT_TIMEOUT) {
-            return Err(format!("every member restarted; waiting for the others ({})", refused.join("; ")));
+            return Err(Refused(format!(
+                "every member restarted; waiting for the others ({})",
+                refused.join("; ")
+            )));
         }
         Ok(to)
     }
@@ -231,10 +235,10 @@ fn alive_member(
 ///
 /// # Errors
 /// Why the replica may not be promoted.
-pub fn eligible_restarted(volume: &VolumeRecord, named: Member, said: &VolumeReport) -> Result<(), String> {
+pub fn eligible_restarted(volume: &VolumeRecord, named: Member, said: &VolumeReport) -> Result<(), Refused> {
     let report = &said.report;
     if let Health::Unhealthy(why) = &said.health {
-        return Err(format!("is unhealthy: {why}"));
+        return Err(Refused(format!("is unhealthy: {why}")));
     }
     if mutated(Mutation::R6) {
         return Ok(());
@@ -255,7 +259,9 @@ pub fn eligible_restarted(volume: &VolumeRecord, named: Member, said: &VolumeRep
     let continues = |run| run == named.incarnation || volume.continued_from.contains(&run);
     match report.member {
         Some(run) if continues(run) => Ok(()),
-        Some(run) => Err(format!("holds the content of run {run}, in sync is run {}", named.incarnation)),
+        Some(run) => {
+            Err(Refused(format!("holds the content of run {run}, in sync is run {}", named.incarnation)))
+        }
         None => Err("holds content that is not in sync".into()),
     }
 }

@@ -16,6 +16,7 @@ use crate::apply::apply;
 use crate::command::{ClusterOp, Command, Leadership, RequestId};
 use crate::failover::{self, Failover, RESTART_REPORT_TIMEOUT, Reports, Unfit};
 use crate::lease::LeaseTable;
+use crate::refused::Refused;
 use crate::service::{Phase, Placer, Progress, SERVICES_MAX, ServiceOp};
 use crate::state::{ClusterState, VolumeRecord};
 
@@ -112,7 +113,7 @@ impl Scene {
     ///
     /// # Errors
     /// Why not, as a phrase to put after the node's name, such as "does not answer".
-    pub fn may_take_over(&self, volume: &VolumeRecord, node: NodeId) -> Result<(), String> {
+    pub fn may_take_over(&self, volume: &VolumeRecord, node: NodeId) -> Result<(), Refused> {
         let Some(named) = volume.member(node) else {
             return Err("is not in sync, so it may lack acknowledged writes".into());
         };
@@ -124,13 +125,13 @@ impl Scene {
             }
             Err(Unfit::Silent) if self.present.contains(&node) => Err("gets no lease from the leader".into()),
             Err(Unfit::Silent) => Err("does not answer".into()),
-            Err(Unfit::Unhealthy(why)) => Err(format!("is unhealthy: {why}")),
+            Err(Unfit::Unhealthy(why)) => Err(Refused(format!("is unhealthy: {why}"))),
             Err(Unfit::Restarted(said)) => match failover::not_restarted(&state, volume) {
                 None => failover::eligible_restarted(volume, named, said),
-                Some(other) => Err(format!(
+                Some(other) => Err(Refused(format!(
                     "has restarted and may have lost unflushed writes, which {} may still hold",
                     state.node_label(other.node)
-                )),
+                ))),
             },
         }
     }
@@ -303,7 +304,13 @@ mod tests {
         let mut cluster = Cluster::pair();
         let alone = scene(&cluster, &[(2, 2), (3, 1)]);
         assert_eq!(end(&alone), (None, vec![1, 2]));
-        assert!(alone.may_take_over(cluster.vol(), NodeId(2)).unwrap_err().contains("n1 may still hold"));
+        assert!(
+            alone
+                .may_take_over(cluster.vol(), NodeId(2))
+                .unwrap_err()
+                .to_string()
+                .contains("n1 may still hold")
+        );
         cluster.register(1, 2);
         let waited = scene(&cluster, &[(2, 2), (3, 1)]);
         assert_eq!(waited.may_take_over(cluster.vol(), NodeId(2)), Ok(()));

@@ -17,6 +17,7 @@ use std::fmt;
 use blkrepl_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::refused::Refused;
 use crate::store_id::StoreId;
 
 /// A feature level that this release knows. Decoding a higher level is an error, because this release would drop the
@@ -52,15 +53,15 @@ impl From<Level> for u32 {
 }
 
 impl TryFrom<u32> for Level {
-    type Error = String;
+    type Error = Refused;
 
-    fn try_from(level: u32) -> Result<Self, String> {
+    fn try_from(level: u32) -> Result<Self, Refused> {
         if level > Self::NEWEST.0 {
-            return Err(format!(
+            return Err(Refused(format!(
                 "the cluster uses feature level {level}, and this release knows {} at most; install the release that \
                  the other nodes run",
                 Self::NEWEST
-            ));
+            )));
         }
         Ok(Self(level))
     }

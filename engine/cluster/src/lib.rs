@@ -24,6 +24,7 @@ pub mod level;
 #[cfg(test)]
 mod model;
 pub mod notify;
+mod refused;
 pub mod service;
 pub mod state;
 mod store_id;
@@ -33,6 +34,7 @@ pub use command::{Applied, ClusterOp, Command, Leadership, Prepared, REJOIN, Req
 pub use failover::{Decisions, Failover, NodeReport, Reports, VolumeReport};
 pub use lease::{LeaseGrant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
+pub use refused::Refused;
 pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,
     StoreId, Tenure, VolumeRecord, security,

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::level::Level;
+use crate::refused::Refused;
 pub use crate::store_id::StoreId;
 use notices::Outbox;
 use requests::{Applied, RequestId};
@@ -470,7 +471,7 @@ impl ClusterState {
 
 /// Checks that a replica can work with these settings. Values out of range would stall the replicas or overflow their
 /// arithmetic, on every node at once.
-pub(super) fn check_settings(s: &VolumeSettings) -> Result<(), String> {
+pub(super) fn check_settings(s: &VolumeSettings) -> Result<(), Refused> {
     let times = [
         ("peer_timeout", s.peer_timeout, PEER_TIMEOUT_MIN),
         ("disk_timeout", s.disk_timeout, DISK_TIMEOUT_MIN),
@@ -478,23 +479,23 @@ pub(super) fn check_settings(s: &VolumeSettings) -> Result<(), String> {
     ];
     for (what, given, min) in times {
         if !(min..=TIMEOUT_MAX).contains(&given) {
-            return Err(format!("{what} {given:?} is not between {min:?} and {TIMEOUT_MAX:?}"));
+            return Err(Refused(format!("{what} {given:?} is not between {min:?} and {TIMEOUT_MAX:?}")));
         }
     }
     if s.intent_regions_max == 0 {
         return Err("intent_regions_max 0 leaves no region to write to; at least 1 is needed".into());
     }
     if s.resync_window_bytes > RESYNC_WINDOW_MAX {
-        return Err(format!(
+        return Err(Refused(format!(
             "resync_window_bytes {} are more than {RESYNC_WINDOW_MAX}",
             s.resync_window_bytes
-        ));
+        )));
     }
     if s.resync_window_bytes < BLOCK_SIZE_DEFAULT {
-        return Err(format!(
+        return Err(Refused(format!(
             "resync_window_bytes {} holds no block; at least {BLOCK_SIZE_DEFAULT} are needed",
             s.resync_window_bytes
-        ));
+        )));
     }
     Ok(())
 }
@@ -602,23 +603,23 @@ impl ClusterState {
     ///
     /// # Errors
     /// Names the first invariant that is broken.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), Refused> {
         for (id, node) in &self.nodes {
             if *id != node.id {
-                return Err(format!("record of {} stands under {id}", node.id));
+                return Err(Refused(format!("record of {} stands under {id}", node.id)));
             }
         }
         if let Some(id) = self.duties.keys().find(|id| !self.nodes.contains_key(id)) {
-            return Err(format!("{id} has a duty and is no node"));
+            return Err(Refused(format!("{id} has a duty and is no node")));
         }
         let invited_again = self.invitations.keys().find(|id| self.nodes.contains_key(id));
         if let Some(id) = invited_again.filter(|_| self.level < Level::REJOINING) {
-            return Err(format!("{id} is invited, and a node"));
+            return Err(Refused(format!("{id} is invited, and a node")));
         }
         for (name, service) in &self.services.by_name {
             service.spec.validate().map_err(|what| format!("service {name}: {what}"))?;
             if service.runs().any(|run| !self.nodes.contains_key(&run.node)) {
-                return Err(format!("service {name} runs on a node that does not exist"));
+                return Err(Refused(format!("service {name} runs on a node that does not exist")));
             }
         }
         if let Some(outbox) = &self.outbox {
@@ -627,7 +628,7 @@ impl ClusterState {
         self.security.as_ref().map_or(Ok(()), |security| security.check(self))?;
         let mut homes = BTreeSet::new();
         if let Some(twin) = self.volumes.values().find(|volume| !homes.insert(volume.file_stem())) {
-            return Err(format!("two volumes have their files under the name {}", twin.file_stem()));
+            return Err(Refused(format!("two volumes have their files under the name {}", twin.file_stem())));
         }
         self.volumes.iter().try_for_each(|(id, volume)| {
             let broken = Self::check_volume(volume);
@@ -641,7 +642,7 @@ impl ClusterState {
             let was_renamed = volume.home.is_some() || volume.formerly.is_some();
             let broken = broken.or((was_renamed && self.level < Level::REPLACING)
                 .then_some("it was renamed, which does not fit the level"));
-            broken.map_or(Ok(()), |what| Err(format!("volume {id}: {what}")))
+            broken.map_or(Ok(()), |what| Err(Refused(format!("volume {id}: {what}"))))
         })
     }
 

@@ -5,10 +5,10 @@
 //! (see `blkrepl_cluster::apply`). The new node's store records the cluster id from its creation, so the node never
 //! founds a cluster, and accepts Raft messages from whichever node is the leader.
 
-use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
+use std::{fmt, io};
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -16,6 +16,7 @@ use blkrepl_cluster::codec;
 use blkrepl_cluster::state::{NodeKind, StoreId};
 use blkrepl_core::types::{ClusterId, Fingerprint, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
 use crate::environment::{Environment, System};
 use crate::error::ControlError;
@@ -80,19 +81,26 @@ impl fmt::Display for Token {
     }
 }
 
+/// Why a node cannot ask to join.
+#[derive(Debug, PartialEq, Eq, Error)]
+pub enum JoinError {
+    /// The text does not decode as a join token.
+    #[error("this is no token, or not all of one: it is what `blkrepl node add` prints, from {PREFIX} on")]
+    NoToken,
+    /// No node that the token names has answered. Holds each address with its error.
+    #[error("no node of the cluster can be asked ({})", .0.join("; "))]
+    Unreachable(Vec<String>),
+}
+
 impl FromStr for Token {
-    type Err = String;
+    type Err = JoinError;
 
     /// Parses a token. Ignores whitespace, because a terminal or a mail program may have broken the token into lines.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, JoinError> {
         let text: String = text.chars().filter(|c| !c.is_whitespace()).take(TEXT_MAX + 1).collect();
         let bytes = text.strip_prefix(PREFIX).filter(|_| text.len() <= TEXT_MAX);
         let bytes = bytes.and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok());
-        bytes.and_then(|bytes| codec::decode(&bytes).ok()).ok_or_else(|| {
-            format!(
-                "this is no token, or not all of one: it is what `blkrepl node add` prints, from {PREFIX} on"
-            )
-        })
+        bytes.and_then(|bytes| codec::decode(&bytes).ok()).ok_or(JoinError::NoToken)
     }
 }
 
@@ -207,7 +215,7 @@ pub enum JoinReply {
 ///
 /// # Errors
 /// Why none of them answered.
-pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<JoinReply, String> {
+pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<JoinReply, JoinError> {
     let env = System::new(crate::boot_time);
     let me = Sender {
         cluster: Some(token.cluster),
@@ -231,19 +239,24 @@ pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<Join
     }
     match refused.filter(|_| failures.is_empty()) {
         Some(why) => Ok(JoinReply::Refused(why)),
-        None => Err(format!("no node of the cluster can be asked ({})", failures.join("; "))),
+        None => Err(JoinError::Unreachable(failures)),
     }
 }
 
-async fn exchange(env: &System, contact: &Contact, request: &RpcRequest) -> Result<JoinReply, String> {
-    let mut stream = env.connect(contact.node, contact.control.clone()).await.map_err(|e| e.to_string())?;
-    rpc::write_frame(&mut stream, &RpcRequest::greeting(request.from)).await.map_err(|e| e.to_string())?;
-    rpc::write_frame(&mut stream, request).await.map_err(|e| e.to_string())?;
+async fn exchange(env: &System, contact: &Contact, request: &RpcRequest) -> io::Result<JoinReply> {
+    let mut stream = env.connect(contact.node, contact.control.clone()).await?;
+    rpc::write_frame(&mut stream, &RpcRequest::greeting(request.from)).await?;
+    rpc::write_frame(&mut stream, request).await?;
     let mut answer = None;
     // Read the reply to the greeting, then the reply to the request.
     for _ in 0..2 {
-        let reply = rpc::read_frame::<RpcReply>(&mut stream).await.map_err(|e| e.to_string())?;
-        answer = Some(reply.ok_or("it closed the connection")?.map_err(|e| e.to_string())?.body);
+        let reply = rpc::read_frame::<RpcReply>(&mut stream).await?;
+        answer = Some(
+            reply
+                .ok_or_else(|| io::Error::other("it closed the connection"))?
+                .map_err(io::Error::other)?
+                .body,
+        );
     }
     match answer {
         Some(ReplyBody::Admin(bytes)) => Ok(JoinReply::Said(bytes)),
@@ -251,8 +264,8 @@ async fn exchange(env: &System, contact: &Contact, request: &RpcRequest) -> Resu
         Some(ReplyBody::Refused(why) | ReplyBody::Removed(why)) => Ok(JoinReply::Refused(format!(
             "this token is used up ({why}); get a new one with `blkrepl node add`"
         ))),
-        Some(ReplyBody::Failed(why)) => Err(why),
-        other => Err(format!("it answered {other:?}")),
+        Some(ReplyBody::Failed(why)) => Err(io::Error::other(why)),
+        other => Err(io::Error::other(format!("it answered {other:?}"))),
     }
 }
 
@@ -283,7 +296,7 @@ mod tests {
         let broken = format!("  {}\r\n {}\n", &text[..40], &text[40..]);
         assert_eq!(broken.parse::<Token>().as_ref(), Ok(&token));
         for bad in ["", "blkrepl-", &text[1..], &text[..text.len() - 2], &text.replace("blkrepl-", "x")] {
-            assert!(bad.parse::<Token>().unwrap_err().contains("node add"), "{bad}");
+            assert!(bad.parse::<Token>().unwrap_err().to_string().contains("node add"), "{bad}");
         }
     }
 }

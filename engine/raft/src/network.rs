@@ -240,7 +240,7 @@ impl Peers {
                 expected: store,
                 found: from.store,
                 cluster: from.cluster,
-                what: known.err().unwrap_or_else(|| "its answer was refused".into()),
+                what: known.err().unwrap_or_else(|| "its answer was refused".into()).0,
             });
         }
         // A vote-only node must not stop this node by calling it outdated or removed.

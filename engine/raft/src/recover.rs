@@ -111,7 +111,7 @@ pub fn recover_force_in(
         lineages.push(LineageId(random()?));
     }
     rewrite(&mut machine, cluster, store, me, lineages, &mut report);
-    machine.state.check().map_err(|what| ControlError::Damaged { path: path.clone(), what })?;
+    machine.state.check().map_err(|why| ControlError::Damaged { path: path.clone(), what: why.0 })?;
     store::restart_as(
         env.store_dir(dir).as_ref(),
         &db,
@@ -182,13 +182,14 @@ fn rewrite(
     state.applied = LogIndex(next.index);
     let volumes = std::mem::take(&mut state.volumes);
     for ((id, volume), lineage) in volumes.into_iter().zip(lineages) {
+        let name = volume.name.clone();
         match recover_volume(volume, me, lineage, state.applied) {
-            Ok((mut volume, recovered)) => {
+            Some((mut volume, recovered)) => {
                 doubt_bitmaps(&mut volume, state.level);
                 state.volumes.insert(id, volume);
                 report.volumes.push(recovered);
             }
-            Err(name) => report.dropped.push((id, name)),
+            None => report.dropped.push((id, name)),
         }
     }
     for client in state.security.iter_mut().flat_map(|security| security.clients.values_mut()) {
@@ -209,16 +210,14 @@ fn doubt_bitmaps(v: &mut VolumeRecord, level: Level) {
     }
 }
 
-/// Rewrites a volume for the new cluster. The error is the volume's name, if this node has no replica of it.
+/// Rewrites a volume for the new cluster. Returns `None` if this node has no replica of the volume.
 fn recover_volume(
     mut v: VolumeRecord,
     me: NodeId,
     lineage: LineageId,
     index: LogIndex,
-) -> Result<(VolumeRecord, RecoveredVolume), String> {
-    if v.replica(me).is_none() {
-        return Err(v.name);
-    }
+) -> Option<(VolumeRecord, RecoveredVolume)> {
+    v.replica(me)?;
     let known_epoch = v.epoch;
     let named = v.member(me);
     // A copy that was not in sync ends at an epoch that this node does not know, so no epoch is known to be shared. The
@@ -249,7 +248,7 @@ fn recover_volume(
         lineage,
         was_in_sync: named.is_some(),
     };
-    Ok((v, recovered))
+    Some((v, recovered))
 }
 
 #[cfg(test)]

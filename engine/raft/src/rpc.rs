@@ -9,6 +9,7 @@
 
 use std::io;
 
+use blkrepl_cluster::Refused;
 use blkrepl_cluster::codec::{self, CodecError, HEADER_LEN};
 use blkrepl_cluster::command::{Applied, ClusterOp, Command, REJOIN};
 use blkrepl_cluster::lease::LeaseGrant;
@@ -162,26 +163,26 @@ pub(super) async fn write_frame<T: Serialize>(
 ///
 /// # Errors
 /// Why the identity is not acceptable.
-pub(super) fn check_sender(state: &ClusterState, from: &Sender) -> Result<(), String> {
+pub(super) fn check_sender(state: &ClusterState, from: &Sender) -> Result<(), Refused> {
     if mutated(Mutation::R13) {
         return Ok(());
     }
     let node = from.node;
     if state.retired.contains(&node) {
-        return Err(removed(node));
+        return Err(removed(node).into());
     }
     let Some(record) = state.nodes.get(&node) else { return Ok(()) };
     if record.store != from.store {
-        return Err(format!(
+        return Err(Refused(format!(
             "{node} is known with store {}, not {}; if it lost its disk, {REJOIN}",
             record.store, from.store
-        ));
+        )));
     }
     match newer_run(state, from) {
-        Some(newest) => Err(format!(
+        Some(newest) => Err(Refused(format!(
             "{node} has run as {newest} already and speaks as {}: its store was rolled back or copied; {REJOIN}",
             from.incarnation
-        )),
+        ))),
         None => Ok(()),
     }
 }
@@ -217,7 +218,7 @@ fn has_rejoined(state: &ClusterState, from: &Sender) -> bool {
 }
 
 /// A vote-only node may register, renew its lease and make admin calls. It may neither stand for election nor lead.
-fn check_rights(state: &ClusterState, request: &RpcRequest) -> Result<(), String> {
+fn check_rights(state: &ClusterState, request: &RpcRequest) -> Result<(), Refused> {
     let from = request.from.node;
     let is_harmless = match &request.body {
         RequestBody::Identify | RequestBody::Renew(_) | RequestBody::Admin(_) => true,
@@ -229,7 +230,7 @@ fn check_rights(state: &ClusterState, request: &RpcRequest) -> Result<(), String
         | RequestBody::Vote(_)
         | RequestBody::Snapshot { .. } => false,
     };
-    if is_harmless || !state.only_votes(from) { Ok(()) } else { Err(only_votes(state, from)) }
+    if is_harmless || !state.only_votes(from) { Ok(()) } else { Err(only_votes(state, from).into()) }
 }
 
 /// The refusal for a request that a vote-only node may not make.
@@ -252,16 +253,16 @@ impl Receiver<'_> {
     ///
     /// # Errors
     /// Why the request is refused.
-    pub(super) fn check(&self, request: &RpcRequest) -> Result<Option<ClusterId>, String> {
+    pub(super) fn check(&self, request: &RpcRequest) -> Result<Option<ClusterId>, Refused> {
         if matches!(request.body, RequestBody::Identify) {
             return Ok(None);
         }
         let from = &request.from;
         if request.to != Some((self.me.node, self.me.store)) {
-            return Err(format!(
+            return Err(Refused(format!(
                 "the request is not meant for {} with store {}; if it lost its disk, {REJOIN}",
                 self.me.node, self.me.store
-            ));
+            )));
         }
         match (self.me.cluster, from.cluster) {
             (Some(mine), Some(theirs)) if mine == theirs || mutated(Mutation::R19) => {
@@ -272,12 +273,14 @@ impl Receiver<'_> {
             }
             (Some(mine), theirs) => {
                 let theirs = theirs.map_or("none".into(), |c| c.to_string());
-                Err(format!("this is cluster {mine}, the sender belongs to {theirs}; add it as a new node"))
+                Err(Refused(format!(
+                    "this is cluster {mine}, the sender belongs to {theirs}; add it as a new node"
+                )))
             }
             (None, Some(theirs)) if request.body.is_raft() && self.contacts.contains(&from.node) => {
                 Ok(Some(theirs))
             }
-            (None, _) => Err(format!("{} belongs to no cluster yet", self.me.node)),
+            (None, _) => Err(Refused(format!("{} belongs to no cluster yet", self.me.node))),
         }
     }
 }
@@ -303,7 +306,7 @@ mod tests {
         RequestBody::Vote(VoteRequest::new(Vote::new(3, 1), None))
     }
 
-    fn check(me: Sender, from: Sender, to: Sender, body: RequestBody) -> Result<Option<ClusterId>, String> {
+    fn check(me: Sender, from: Sender, to: Sender, body: RequestBody) -> Result<Option<ClusterId>, Refused> {
         let mut c = Cluster::pair();
         c.register(1, 2);
         let receiver = Receiver { me, state: &c.state, contacts: &[NodeId(1), NodeId(2)] };

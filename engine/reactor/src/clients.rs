@@ -36,6 +36,7 @@ use crate::buffers::Account;
 use crate::client::{
     ClientFrame, ClientProtocol, ClientReply, ClientSession, CloseReason, FrontOp, FrontRequest, Permission,
 };
+use crate::error::ConnectionError;
 use crate::fair;
 use crate::handle::{ClientGuard, ClientKey, NegotiatedClient};
 use crate::outgoing::OutgoingMessage;
@@ -622,7 +623,7 @@ impl Clients {
         conn: ConnId,
         mut message: Box<OutgoingMessage>,
         result: i32,
-    ) -> Result<(), String> {
+    ) -> Result<(), ConnectionError> {
         let Some(connection) = self.connections.get_mut(&conn) else {
             message.abandon(&mut io.buffers);
             return Ok(());

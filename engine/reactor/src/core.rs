@@ -1,6 +1,8 @@
 //! The interface through which the reactor drives the sans-IO core of one volume.
 
-use blkrepl_core::replica::{ClientInput, DiskDone, Lease, Output, PeerInput, Replica, VerifyMode};
+use blkrepl_core::replica::{
+    ClientInput, CommandError, DiskDone, Lease, Output, PeerInput, Replica, VerifyMode,
+};
 use blkrepl_core::types::{
     BlockRange, ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, ReplicaReport, ReplicaStatus,
 };
@@ -27,35 +29,40 @@ pub trait Core {
     ///
     /// # Errors
     /// The reason for the refusal, and what the operator can do.
-    fn begin_move(&mut self, now: Nanos, to: NodeId) -> Result<(), String>;
+    fn begin_move(&mut self, now: Nanos, to: NodeId) -> Result<(), CommandError>;
     /// Begins to give up the primary role.
     ///
     /// # Errors
     /// The reason for the refusal, and what the operator can do.
-    fn begin_demote(&mut self, now: Nanos) -> Result<(), String>;
+    fn begin_demote(&mut self, now: Nanos) -> Result<(), CommandError>;
     /// Begins to remove a member from the in-sync set and its replica from the volume.
     ///
     /// # Errors
     /// The reason for the refusal, and what the operator can do.
-    fn begin_removal(&mut self, now: Nanos, node: NodeId) -> Result<(), String>;
+    fn begin_removal(&mut self, now: Nanos, node: NodeId) -> Result<(), CommandError>;
     /// Keeps the replica unchanged for a forced promotion, and reports its state. `discard_inconsistent`: also accept a
     /// replica whose resync is unfinished.
     ///
     /// # Errors
     /// Why the replica cannot be promoted, and what the operator can do.
-    fn begin_force(&mut self, now: Nanos, discard_inconsistent: bool) -> Result<ReplicaReport, String>;
+    fn begin_force(&mut self, now: Nanos, discard_inconsistent: bool) -> Result<ReplicaReport, CommandError>;
     /// Cancels [`Self::begin_force`], because the forced promotion did not happen.
     fn end_force(&mut self, now: Nanos);
     /// Begins to prepare the replicas for the volume's growth to `size` bytes.
     ///
     /// # Errors
     /// The reason for the refusal.
-    fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), String>;
+    fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), CommandError>;
     /// Begins to compare blocks with the other members, which ends with [`Output::Verified`].
     ///
     /// # Errors
     /// The reason for the refusal.
-    fn begin_verify(&mut self, now: Nanos, ranges: Vec<BlockRange>, mode: VerifyMode) -> Result<(), String>;
+    fn begin_verify(
+        &mut self,
+        now: Nanos,
+        ranges: Vec<BlockRange>,
+        mode: VerifyMode,
+    ) -> Result<(), CommandError>;
     /// Begins a clean stop, which ends with [`Output::Stopped`].
     fn begin_stop(&mut self, now: Nanos);
     /// The next action for the reactor to carry out, if any.
@@ -92,25 +99,30 @@ impl Core for Replica {
     fn handle_tick(&mut self, now: Nanos) {
         Self::handle_tick(self, now);
     }
-    fn begin_move(&mut self, now: Nanos, to: NodeId) -> Result<(), String> {
+    fn begin_move(&mut self, now: Nanos, to: NodeId) -> Result<(), CommandError> {
         Self::begin_move(self, now, to)
     }
-    fn begin_demote(&mut self, now: Nanos) -> Result<(), String> {
+    fn begin_demote(&mut self, now: Nanos) -> Result<(), CommandError> {
         Self::begin_demote(self, now)
     }
-    fn begin_removal(&mut self, now: Nanos, node: NodeId) -> Result<(), String> {
+    fn begin_removal(&mut self, now: Nanos, node: NodeId) -> Result<(), CommandError> {
         Self::begin_removal(self, now, node)
     }
-    fn begin_force(&mut self, now: Nanos, discard_inconsistent: bool) -> Result<ReplicaReport, String> {
+    fn begin_force(&mut self, now: Nanos, discard_inconsistent: bool) -> Result<ReplicaReport, CommandError> {
         Self::begin_force(self, now, discard_inconsistent)
     }
     fn end_force(&mut self, now: Nanos) {
         Self::end_force(self, now);
     }
-    fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), String> {
+    fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), CommandError> {
         Self::begin_grow(self, now, size)
     }
-    fn begin_verify(&mut self, now: Nanos, ranges: Vec<BlockRange>, mode: VerifyMode) -> Result<(), String> {
+    fn begin_verify(
+        &mut self,
+        now: Nanos,
+        ranges: Vec<BlockRange>,
+        mode: VerifyMode,
+    ) -> Result<(), CommandError> {
         Self::begin_verify(self, now, ranges, mode)
     }
     fn begin_stop(&mut self, now: Nanos) {

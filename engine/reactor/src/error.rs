@@ -1,7 +1,8 @@
-//! Errors that keep a volume's reactor from starting. Where the operator can help, the message says how.
+//! Errors that keep a volume's reactor from starting, or that end one of its connections.
 
 use std::io;
 
+use blkrepl_core::wire::WireError;
 use thiserror::Error;
 
 /// Why a reactor could not be started.
@@ -39,4 +40,18 @@ pub enum ReactorError {
     /// The volume's thread ended during its startup, for example because creating the core panicked.
     #[error("the thread of volume {0} ended while it was starting; its log says why")]
     ThreadEnded(String),
+}
+
+/// Why the connection to a peer or client has to be closed.
+#[derive(Debug, Error)]
+pub(crate) enum ConnectionError {
+    #[error("sending failed: {0}")]
+    Send(io::Error),
+    #[error(transparent)]
+    Wire(#[from] WireError),
+    #[error(
+        "the peer names blocks {start} to {end} of a volume of {blocks} blocks: it has another size in mind; compare \
+         `blkrepl volume show` on both nodes"
+    )]
+    OutOfRange { start: u64, end: u64, blocks: u64 },
 }

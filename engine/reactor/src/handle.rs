@@ -15,7 +15,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use blkrepl_core::replica::{Event, Lease, Verified, VerifyMode};
+use blkrepl_core::replica::{CommandError, Event, Lease, Verified, VerifyMode};
 use blkrepl_core::types::{
     BlockRange, ConfigView, Incarnation, LogIndex, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome,
     ReplicaReport, ReplicaStatus,
@@ -86,14 +86,14 @@ impl ReactorOptions {
 }
 
 /// A callback that gets the answer to an operator's command. Called once, and must not block the volume's thread.
-pub type CommandReply = Box<dyn FnOnce(Result<(), String>) + Send>;
+pub type CommandReply = Box<dyn FnOnce(Result<(), CommandError>) + Send>;
 
 /// A callback that gets the answer to [`VolumeHandle::begin_force`]. Called once, and must not block the volume's
 /// thread.
-pub type ForceReply = Box<dyn FnOnce(Result<ReplicaReport, String>) + Send>;
+pub type ForceReply = Box<dyn FnOnce(Result<ReplicaReport, CommandError>) + Send>;
 
 /// A callback that gets the answer to [`VolumeHandle::verify`]. Must not block the volume's thread.
-pub(super) type VerifyReply = Box<dyn FnOnce(Result<Verified, String>) + Send>;
+pub(super) type VerifyReply = Box<dyn FnOnce(Result<Verified, CommandError>) + Send>;
 
 /// Identifies a client connection. The caller that hands the connection to the volume chooses the key, and never reuses
 /// it.
@@ -246,7 +246,7 @@ impl Shared {
 
 /// Refuses a command that the volume will not carry out. Connections are closed by being dropped.
 fn refuse(command: VolumeCommand, name: &str, end: CloseReason) {
-    let stopped = format!("volume {name} is stopped on this node; start the node again");
+    let stopped = CommandError::Stopped(name.to_owned());
     match command {
         VolumeCommand::Move(_, reply)
         | VolumeCommand::Demote(reply)
@@ -342,18 +342,18 @@ impl VolumeHandle {
 
     /// Begins to hand the primary role to `to`. `reply` tells whether the move began; the config shows when it is
     /// complete.
-    pub fn begin_move(&self, to: NodeId, reply: impl FnOnce(Result<(), String>) + Send + 'static) {
+    pub fn begin_move(&self, to: NodeId, reply: impl FnOnce(Result<(), CommandError>) + Send + 'static) {
         self.send(VolumeCommand::Move(to, Box::new(reply)));
     }
 
     /// Begins to give the primary role up. `reply` as in [`Self::begin_move`].
-    pub fn begin_demote(&self, reply: impl FnOnce(Result<(), String>) + Send + 'static) {
+    pub fn begin_demote(&self, reply: impl FnOnce(Result<(), CommandError>) + Send + 'static) {
         self.send(VolumeCommand::Demote(Box::new(reply)));
     }
 
     /// Begins to remove the member on `node` from the in-sync set and its replica from the volume, in one change. Call
     /// it on the primary. `reply` as in [`Self::begin_move`]. If another change commits first, the removal is void.
-    pub fn begin_removal(&self, node: NodeId, reply: impl FnOnce(Result<(), String>) + Send + 'static) {
+    pub fn begin_removal(&self, node: NodeId, reply: impl FnOnce(Result<(), CommandError>) + Send + 'static) {
         self.send(VolumeCommand::Removal(node, Box::new(reply)));
     }
 
@@ -363,7 +363,7 @@ impl VolumeHandle {
     pub fn begin_force(
         &self,
         discard_inconsistent: bool,
-        reply: impl FnOnce(Result<ReplicaReport, String>) + Send + 'static,
+        reply: impl FnOnce(Result<ReplicaReport, CommandError>) + Send + 'static,
     ) {
         self.send(VolumeCommand::Force(discard_inconsistent, Box::new(reply)));
     }
@@ -375,7 +375,7 @@ impl VolumeHandle {
 
     /// Begins to prepare the replicas for the volume's growth to `size` bytes. `reply` tells whether the preparation
     /// began, and the status shows its progress.
-    pub fn begin_grow(&self, size: u64, reply: impl FnOnce(Result<(), String>) + Send + 'static) {
+    pub fn begin_grow(&self, size: u64, reply: impl FnOnce(Result<(), CommandError>) + Send + 'static) {
         self.send(VolumeCommand::Grow(size, Box::new(reply)));
     }
 
@@ -385,7 +385,7 @@ impl VolumeHandle {
         &self,
         ranges: Vec<BlockRange>,
         mode: VerifyMode,
-        reply: impl FnOnce(Result<Verified, String>) + Send + 'static,
+        reply: impl FnOnce(Result<Verified, CommandError>) + Send + 'static,
     ) {
         self.send(VolumeCommand::Verify(ranges, mode, Box::new(reply)));
     }

@@ -17,6 +17,7 @@ use blkrepl_core::wire::{
 };
 use blkrepl_tls::Channel;
 
+use crate::error::ConnectionError;
 use crate::outgoing::OutgoingMessage;
 use crate::ring::{Io, RingToken, Span};
 use crate::socket::{Broken, Socket};
@@ -133,7 +134,11 @@ impl PeerSessions {
     ///
     /// # Errors
     /// The reason for which the session is to be ended.
-    pub(super) fn next(&mut self, io: &mut Io, session: SessionId) -> Result<Option<PeerMsg>, String> {
+    pub(super) fn next(
+        &mut self,
+        io: &mut Io,
+        session: SessionId,
+    ) -> Result<Option<PeerMsg>, ConnectionError> {
         let Some(entry) = self.sessions.get_mut(&session) else { return Ok(None) };
         let Some(message) = entry.next(io)? else { return Ok(None) };
         match blocks_of(&message) {
@@ -141,13 +146,11 @@ impl PeerSessions {
                 if let Some(buf) = content_of(&message) {
                     io.buffers.release(buf);
                 }
-                Err(format!(
-                    "the peer names blocks {} to {} of a volume of {} blocks: it has another size in mind; \
-                     compare `blkrepl volume show` on both nodes",
-                    blocks.start.0,
-                    blocks.start.0 + blocks.count,
-                    self.geometry.blocks()
-                ))
+                Err(ConnectionError::OutOfRange {
+                    start: blocks.start.0,
+                    end: blocks.start.0.saturating_add(blocks.count),
+                    blocks: self.geometry.blocks(),
+                })
             }
             _ => Ok(Some(message)),
         }
@@ -172,7 +175,7 @@ impl PeerSessions {
         session: SessionId,
         mut message: Box<OutgoingMessage>,
         result: i32,
-    ) -> Result<(), String> {
+    ) -> Result<(), ConnectionError> {
         let Some(entry) = self.sessions.get_mut(&session) else {
             message.abandon(&mut io.buffers);
             return Ok(());
@@ -220,7 +223,7 @@ impl PeerSession {
         }
     }
 
-    fn next(&mut self, io: &mut Io) -> Result<Option<PeerMsg>, String> {
+    fn next(&mut self, io: &mut Io) -> Result<Option<PeerMsg>, ConnectionError> {
         if matches!(self.state, SessionState::Header) && !self.parse_header(io)? {
             return Ok(None);
         }
@@ -257,17 +260,17 @@ impl PeerSession {
             if let Some(buf) = buf {
                 io.buffers.release(buf);
             }
-            error.to_string()
+            error.into()
         })
     }
 
     /// Parses a header, if all of it has arrived, and prepares for its body. A frame without a body gets an empty
     /// inline body.
-    fn parse_header(&mut self, io: &mut Io) -> Result<bool, String> {
+    fn parse_header(&mut self, io: &mut Io) -> Result<bool, ConnectionError> {
         let Some(bytes) = self.socket.staging.bytes(&io.buffers).first_chunk::<FRAME_HEADER_LEN>() else {
             return Ok(false);
         };
-        let header = decode_header(bytes).map_err(|error| error.to_string())?;
+        let header = decode_header(bytes)?;
         self.socket.staging.consume(FRAME_HEADER_LEN);
         self.state = match header.body_len() {
             BodyLen::None => SessionState::Inline { header, len: 0, bytes: Vec::new() },

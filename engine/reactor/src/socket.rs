@@ -11,6 +11,7 @@ use blkrepl_tls::{Channel, KEY_BYTES_MAX, Protection, TlsError};
 use rustix::net::{SendFlags, Shutdown};
 
 use crate::buffers::Buffers;
+use crate::error::ConnectionError;
 use crate::outgoing::{Outgoing, OutgoingMessage};
 use crate::ring::{Io, RingToken, Span};
 use crate::staging::Staging;
@@ -181,13 +182,13 @@ impl Socket {
         mut message: Box<OutgoingMessage>,
         result: i32,
         token: RingToken,
-    ) -> Result<SendResult, String> {
+    ) -> Result<SendResult, ConnectionError> {
         let len = match usize::try_from(result) {
             Ok(len) => len,
             Err(_) if is_no_error(result) => 0,
             Err(_) => {
                 message.abandon(&mut io.buffers);
-                return Err(format!("sending failed: {}", error(result)));
+                return Err(ConnectionError::Send(error(result)));
             }
         };
         // Add 32 bytes per TLS record, because each record uses two extra cipher blocks of the key's usage limit.

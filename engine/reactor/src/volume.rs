@@ -233,7 +233,7 @@ impl<C: Core> Volume<C> {
             (RingToken::ClientSend(conn), Hold::Message(message)) => {
                 match self.clients.sent(&mut self.io, conn, message, result) {
                     Ok(()) => self.pump_client(conn),
-                    Err(reason) => self.close_client(conn, CloseReason::Client, &reason),
+                    Err(reason) => self.close_client(conn, CloseReason::Client, &reason.to_string()),
                 }
                 self.settle();
             }
@@ -251,7 +251,7 @@ impl<C: Core> Volume<C> {
             }
             (RingToken::PeerSend(session), Hold::Message(message)) => {
                 if let Err(reason) = self.peers.sent(&mut self.io, session, message, result) {
-                    self.close_session(session, &reason);
+                    self.close_session(session, &reason.to_string());
                     self.settle();
                 }
             }
@@ -283,7 +283,8 @@ impl<C: Core> Volume<C> {
             match self.peers.next(&mut self.io, session) {
                 Ok(Some(message)) => self.give(Input::Peer(PeerInput::Msg(session, message))),
                 Ok(None) => break,
-                Err(reason) => {
+                Err(error) => {
+                    let reason = error.to_string();
                     tracing::warn!(volume = self.shared.name(), reason, "a peer's frame is not accepted");
                     self.close_session(session, &reason);
                 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blkrepl_cluster::ClusterOp;
-use blkrepl_core::replica::Replica;
+use blkrepl_core::replica::{CommandError, Replica};
 use blkrepl_core::types::{Health, LineageId, NodeId};
 
 use crate::node::Phase;
@@ -92,7 +92,7 @@ impl World {
     fn asks_to_give_up(
         &mut self,
         what: &'static str,
-        ask: impl FnOnce(&mut Replica, blkrepl_core::types::Nanos) -> Result<(), String>,
+        ask: impl FnOnce(&mut Replica, blkrepl_core::types::Nanos) -> Result<(), CommandError>,
     ) -> bool {
         let primary = self.volume().and_then(|v| v.primary);
         let begun = self.at_primary(what, ask);
@@ -105,7 +105,7 @@ impl World {
     pub(crate) fn at_primary(
         &mut self,
         what: &'static str,
-        ask: impl FnOnce(&mut Replica, blkrepl_core::types::Nanos) -> Result<(), String>,
+        ask: impl FnOnce(&mut Replica, blkrepl_core::types::Nanos) -> Result<(), CommandError>,
     ) -> bool {
         let Some(primary) = self.volume().and_then(|v| v.primary) else { return false };
         let n = self.node_ref(primary.node);

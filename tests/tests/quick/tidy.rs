@@ -3,6 +3,7 @@
 //!
 //! Plain text checks without a parser; they read the work tree and change nothing.
 
+mod errors;
 mod imports;
 
 use std::collections::{BTreeMap, BTreeSet};

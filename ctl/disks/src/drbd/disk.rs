@@ -12,6 +12,7 @@ use blkrepl_host::child;
 use rustix::fs::{Advice, fadvise};
 
 use super::superblock::{DrbdSuperblock, LEN, MAGIC_AT, MAGIC_LEN};
+use crate::error::FilesError;
 
 /// How long `drbdadm` may take to read its config.
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(8);
@@ -35,7 +36,7 @@ pub struct DiskMetadata {
 ///
 /// # Errors
 /// The disk or DRBD's config cannot be read, or the metadata is damaged.
-pub fn of(data: &Path) -> Result<Option<DiskMetadata>, String> {
+pub fn of(data: &Path) -> Result<Option<DiskMetadata>, FilesError> {
     if let Some(found) = behind(data)? {
         return Ok(Some(found));
     }
@@ -47,7 +48,7 @@ pub fn of(data: &Path) -> Result<Option<DiskMetadata>, String> {
 ///
 /// # Errors
 /// The disk cannot be read, or its superblock makes no sense.
-pub fn behind(data: &Path) -> Result<Option<DiskMetadata>, String> {
+pub fn behind(data: &Path) -> Result<Option<DiskMetadata>, FilesError> {
     if !fs::metadata(data).is_ok_and(|found| found.file_type().is_block_device()) {
         return Ok(None);
     }
@@ -68,20 +69,20 @@ pub(crate) fn place_behind(data: &Path) -> io::Result<Option<u64>> {
 ///
 /// # Errors
 /// The device cannot be read, or the superblock makes no sense.
-pub(crate) fn at_place(device: &Path, at: u64) -> Result<Option<DiskMetadata>, String> {
+pub(crate) fn at_place(device: &Path, at: u64) -> Result<Option<DiskMetadata>, FilesError> {
     let bytes = read(device, at).map_err(|error| cannot_read(device, &error))?;
     let decoded = DrbdSuperblock::decode(&bytes).map_err(|what| {
-        format!(
+        FilesError::Drbd(format!(
             "DRBD's metadata on {} is damaged: it tells of {what}. `drbdadm dump-md` on that machine may say more; if \
              it is not needed, `drbdadm wipe-md` removes it",
             device.display()
-        )
+        ))
     })?;
     Ok(decoded.map(|superblock| DiskMetadata { device: device.to_owned(), at, superblock }))
 }
 
-fn cannot_read(device: &Path, error: &io::Error) -> String {
-    format!("{} cannot be read: {error}", device.display())
+fn cannot_read(device: &Path, error: &io::Error) -> FilesError {
+    FilesError::Drbd(format!("{} cannot be read: {error}", device.display()))
 }
 
 /// Reads the bytes of a superblock at offset `at`; fewer if the device ends first.
@@ -143,20 +144,20 @@ fn write(device: &Path, at: u64, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// The device and offset of a disk's external metadata, according to DRBD's config.
-fn elsewhere(data: &Path) -> Result<Option<(PathBuf, u64)>, String> {
+fn elsewhere(data: &Path) -> Result<Option<(PathBuf, u64)>, FilesError> {
     let is_it = |disk: &str| number_of(Path::new(disk)).is_some_and(|number| number_of(data) == Some(number));
-    place_of(is_it, configured).map_err(|why| unknown(data, &why))
+    place_of(is_it, configured).map_err(|why| unknown(data, &why.to_string()))
 }
 
 /// Finds a disk among the disks of all resources, then asks `drbdadm` for the metadata of that disk alone. The same
 /// query for all resources fails if one resource has no disk on this machine.
 fn place_of(
     is_it: impl Fn(&str) -> bool,
-    ask: impl Fn(&str, &str) -> Result<Vec<String>, String>,
-) -> Result<Option<(PathBuf, u64)>, String> {
+    ask: impl Fn(&str, &str) -> Result<Vec<String>, FilesError>,
+) -> Result<Option<(PathBuf, u64)>, FilesError> {
     let disks = ask("sh-ll-dev", "all")?;
     let Some(at) = disks.iter().position(|disk| is_it(disk)) else { return Ok(None) };
-    let is_new = |what: &str| format!("the output of `drbdadm {what}` is not understood");
+    let is_new = |what: &str| FilesError::Drbd(format!("the output of `drbdadm {what}` is not understood"));
     let minors = ask("sh-minor", "all")?;
     let minor =
         minors.get(at).filter(|_| minors.len() == disks.len()).ok_or_else(|| is_new("sh-minor all"))?;
@@ -176,26 +177,26 @@ fn number_of(path: &Path) -> Option<u64> {
     fs::metadata(path).ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev())
 }
 
-fn unknown(data: &Path, why: &str) -> String {
-    format!(
+fn unknown(data: &Path, why: &str) -> FilesError {
+    FilesError::Drbd(format!(
         "whether DRBD has its metadata of {} on another disk cannot be told: {}. Mend DRBD's config, or remove it with \
          the package drbd-utils",
         data.display(),
         why.trim()
-    )
+    ))
 }
 
 /// The output of `drbdadm`, one line per volume; empty if DRBD is not installed or not configured.
-fn configured(what: &str, of: &str) -> Result<Vec<String>, String> {
+fn configured(what: &str, of: &str) -> Result<Vec<String>, FilesError> {
     match child::ask("drbdadm", &[what.as_ref(), of.as_ref()], CONFIG_TIMEOUT) {
         // A resource that has no disk on this machine has a line, too.
         Ok(said) if said.status.success() => Ok(said.out.lines().map(str::to_owned).collect()),
         Ok(said) if ["no resources defined", "Can not open"].iter().any(|none| said.err.contains(none)) => {
             Ok(Vec::new())
         }
-        Ok(said) => Err(said.err),
+        Ok(said) => Err(FilesError::Drbd(said.err)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(FilesError::Drbd(error.to_string())),
     }
 }
 
@@ -204,7 +205,7 @@ mod tests {
     use super::*;
 
     /// A fake `drbdadm` that answers as drbd-utils 9.22 does. The second resource is diskless.
-    fn drbdadm(what: &str, of: &str) -> Result<Vec<String>, String> {
+    fn drbdadm(what: &str, of: &str) -> Result<Vec<String>, FilesError> {
         let lines = match (what, of) {
             ("sh-ll-dev", "all") => "/dev/a none /dev/b /dev/c /dev/d",
             ("sh-minor", "all") => "1 2 7 4 5",
@@ -214,7 +215,7 @@ mod tests {
             ("sh-md-idx", "minor-5") => "new",
             ("sh-md-dev", "minor-7") => "/dev/m",
             ("sh-md-dev", "minor-4") => "/dev/n",
-            _ => return Err("the command requires a local disk".into()),
+            _ => return Err(FilesError::Drbd("the command requires a local disk".into())),
         };
         Ok(lines.split(' ').map(str::to_owned).collect())
     }
@@ -222,9 +223,9 @@ mod tests {
     #[test]
     fn metadata_on_another_disk_is_where_the_config_has_it() {
         let of = |disk: &str| place_of(|line| line == disk, drbdadm);
-        assert_eq!([of("/dev/a"), of("/dev/e")], [Ok(None), Ok(None)]);
-        assert_eq!(of("/dev/b"), Ok(Some(("/dev/m".into(), 3 * SHARE))));
-        assert_eq!(of("/dev/c"), Ok(Some(("/dev/n".into(), 0))));
+        assert_eq!([of("/dev/a").unwrap(), of("/dev/e").unwrap()], [None, None]);
+        assert_eq!(of("/dev/b").unwrap(), Some(("/dev/m".into(), 3 * SHARE)));
+        assert_eq!(of("/dev/c").unwrap(), Some(("/dev/n".into(), 0)));
         assert!(of("/dev/d").is_err(), "the whole disk must not pass for content");
         let short =
             |what: &str, of: &str| if what == "sh-minor" { Ok(vec!["1".into()]) } else { drbdadm(what, of) };
@@ -234,7 +235,7 @@ mod tests {
     #[test]
     fn a_file_was_never_drbds() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        assert_eq!(behind(file.path()), Ok(None));
+        assert_eq!(behind(file.path()).unwrap(), None);
         assert!(read(file.path(), 0).unwrap().is_empty());
     }
 }

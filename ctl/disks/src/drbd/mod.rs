@@ -18,6 +18,7 @@ use std::path::Path;
 
 use blkrepl_core::types::VolumeId;
 
+use crate::error::FilesError;
 use crate::paths::is_same;
 pub use disk::{DiskMetadata, of};
 pub use record::{DiskOwner, DrbdRecord, Parting, RecordFile, SavedMetadata};
@@ -35,16 +36,16 @@ pub fn take(
     volume: VolumeId,
     data: &Path,
     left: Option<SavedMetadata>,
-) -> Result<(), String> {
+) -> Result<(), FilesError> {
     if let Some(DrbdRecord { volume: other, stage: DiskOwner::Taken, kept: Some(kept) }) = memory.read()?
         && other != volume
     {
         // The record is stored under the volume's name, so writing a new record would lose DRBD's metadata.
-        return Err(format!(
+        return Err(FilesError::Drbd(format!(
             "{} was taken from DRBD for another volume of this name, which was never created; `blkrepl volume release \
              VOL --to-drbd` gives it back",
             kept.data.display()
-        ));
+        )));
     }
     match of(data)? {
         Some(found) => take_found(memory, volume, data, &found, DiskOwner::Taken),
@@ -74,7 +75,7 @@ pub fn left_on(dir: &Path, data: &Path, exists: impl Fn(VolumeId) -> bool) -> Op
 ///
 /// # Errors
 /// The record cannot be read or written.
-pub(crate) fn note_deleted(memory: &RecordFile, volume: VolumeId, size: u64) -> Result<(), String> {
+pub(crate) fn note_deleted(memory: &RecordFile, volume: VolumeId, size: u64) -> Result<(), FilesError> {
     match memory.of(volume)? {
         Some(DrbdRecord { stage, kept: Some(mut kept), .. }) => {
             kept.deleted = Some(size);
@@ -90,13 +91,13 @@ fn take_found(
     data: &Path,
     found: &DiskMetadata,
     stage: DiskOwner,
-) -> Result<(), String> {
+) -> Result<(), FilesError> {
     memory.write(&DrbdRecord { volume, stage, kept: Some(SavedMetadata::new(data, found)) })?;
     disk::take_magic(&found.device, found.at).map_err(|error| cannot_write(&found.device, &error))
 }
 
-fn cannot_write(device: &Path, error: &std::io::Error) -> String {
-    format!("DRBD's metadata on {} cannot be changed: {error}", device.display())
+fn cannot_write(device: &Path, error: &std::io::Error) -> FilesError {
+    FilesError::Drbd(format!("DRBD's metadata on {} cannot be changed: {error}", device.display()))
 }
 
 /// Restores DRBD's metadata on a disk that was taken for a volume whose creation failed. Returns true if a disk had
@@ -104,7 +105,7 @@ fn cannot_write(device: &Path, error: &std::io::Error) -> String {
 ///
 /// # Errors
 /// Why the metadata cannot be restored.
-pub fn undo(memory: &RecordFile, volume: VolumeId) -> Result<bool, String> {
+pub fn undo(memory: &RecordFile, volume: VolumeId) -> Result<bool, FilesError> {
     let Some(DrbdRecord { stage: DiskOwner::Taken, kept: Some(kept), .. }) = memory.of(volume)? else {
         return Ok(false);
     };
@@ -112,7 +113,7 @@ pub fn undo(memory: &RecordFile, volume: VolumeId) -> Result<bool, String> {
 }
 
 /// Restores DRBD's superblock and removes the record. `data`: the disk's current path.
-fn undo_on(memory: &RecordFile, kept: &SavedMetadata, data: &Path) -> Result<(), String> {
+fn undo_on(memory: &RecordFile, kept: &SavedMetadata, data: &Path) -> Result<(), FilesError> {
     let device = kept.device(data);
     match as_left(kept, device) {
         Some(superblock) => {
@@ -122,10 +123,10 @@ fn undo_on(memory: &RecordFile, kept: &SavedMetadata, data: &Path) -> Result<(),
         // Keep the record: the disk may be reachable under another path.
         None => {
             let (device, memory) = (device.display(), memory.path().display());
-            return Err(format!(
+            return Err(FilesError::Drbd(format!(
                 "{device} is missing, or not as it was when it was taken from DRBD, whose metadata is kept in \
                  {memory}. Connect that disk; if it is not needed, remove {memory}"
-            ));
+            )));
         }
     }
     memory.forget()
@@ -136,7 +137,7 @@ fn undo_on(memory: &RecordFile, kept: &SavedMetadata, data: &Path) -> Result<(),
 ///
 /// # Errors
 /// Why the metadata cannot be restored.
-pub fn undo_for(dir: &Path, data: &Path, exists: impl Fn(VolumeId) -> bool) -> Result<(), String> {
+pub fn undo_for(dir: &Path, data: &Path, exists: impl Fn(VolumeId) -> bool) -> Result<(), FilesError> {
     for memory in RecordFile::all(dir) {
         if let Some(DrbdRecord { volume, stage: DiskOwner::Taken, kept: Some(kept) }) = memory.read()?
             && !exists(volume)
@@ -152,7 +153,7 @@ pub fn undo_for(dir: &Path, data: &Path, exists: impl Fn(VolumeId) -> bool) -> R
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn taken_for(dir: &Path, data: &Path) -> Result<Vec<VolumeId>, String> {
+pub fn taken_for(dir: &Path, data: &Path) -> Result<Vec<VolumeId>, FilesError> {
     let mut volumes = Vec::new();
     for memory in RecordFile::all(dir) {
         if let Some(DrbdRecord { volume, stage: DiskOwner::Taken, kept: Some(kept) }) = memory.read()?
@@ -171,7 +172,7 @@ fn is_on(kept: &SavedMetadata, data: &Path) -> bool {
 
 /// DRBD's metadata, if it is valid again where its magic number was removed. External metadata must also have the same
 /// id, because the device's path may now lead to another disk with unrelated metadata.
-fn there_again(kept: &SavedMetadata, data: &Path) -> Result<Option<DiskMetadata>, String> {
+fn there_again(kept: &SavedMetadata, data: &Path) -> Result<Option<DiskMetadata>, FilesError> {
     let device = kept.device(data);
     let is_it = |found: &DiskMetadata| {
         device == data || kept.superblock().is_some_and(|old| old.id() == found.superblock.id())
@@ -187,33 +188,25 @@ fn as_left(kept: &SavedMetadata, device: &Path) -> Option<DrbdSuperblock> {
     disk::read(device, kept.at).is_ok_and(|found| found == left).then_some(superblock)
 }
 
-/// Why a replica must not run on its disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Denied {
-    /// The disk has valid DRBD metadata again, so DRBD may have written to it.
-    Written(String),
-    /// The disk is DRBD's, or its owner cannot be determined.
-    Unfit(String),
-}
-
 /// Makes sure that DRBD cannot attach the disk of a replica that is about to run, by zeroing DRBD's magic number.
 /// Metadata within the volume's `size` bytes is left alone, because the client may run DRBD inside the volume.
 /// `claimed`: an operator declares the disk's content to be the volume's. Returns a note for the operator, if any.
 ///
 /// # Errors
-/// [`Denied`].
+/// [`FilesError::Content`] if the disk has valid DRBD metadata again, so that DRBD may have written to it. Another
+/// error if the disk is DRBD's, or if its owner cannot be determined.
 pub(crate) fn keep_off(
     memory: &RecordFile,
     volume: VolumeId,
     data: &Path,
     size: u64,
     claimed: bool,
-) -> Result<Option<String>, Denied> {
-    let record = memory.of(volume).map_err(Denied::Unfit)?;
+) -> Result<Option<String>, FilesError> {
+    let record = memory.of(volume)?;
     let (kept, stage) = record.map_or((None, None), |record| (record.kept, Some(record.stage)));
     let shown = data.display();
     if let Some(DiskOwner::Returned(_)) = stage {
-        return Err(Denied::Unfit(format!("{shown} was given back to DRBD")));
+        return Err(FilesError::Unfit(format!("{shown} was given back to DRBD")));
     }
     let found = match &kept {
         // The volume's content now covers the place of the metadata.
@@ -227,16 +220,16 @@ pub(crate) fn keep_off(
         None
     });
     match (found, stage) {
-        (Some(_), Some(DiskOwner::InUse | DiskOwner::Leaving(_))) if !claimed => Err(Denied::Written(
+        (Some(_), Some(DiskOwner::InUse | DiskOwner::Leaving(_))) if !claimed => Err(FilesError::Content(
             format!("{shown} bears metadata of DRBD again, which may have written there"),
         )),
         (Some(found), _) => {
-            take_found(memory, volume, data, &found, DiskOwner::InUse).map_err(Denied::Unfit)?;
+            take_found(memory, volume, data, &found, DiskOwner::InUse)?;
             Ok(Some(format!("{shown} was DRBD's, which cannot take it any more")))
         }
         (None, Some(DiskOwner::Taken)) => {
             let record = DrbdRecord { volume, stage: DiskOwner::InUse, kept };
-            memory.write(&record).map(|()| None).map_err(Denied::Unfit)
+            memory.write(&record).map(|()| None)
         }
         (None, _) => Ok(None),
     }
@@ -273,7 +266,7 @@ pub fn leave(
     data: &Path,
     size: u64,
     parting: Parting,
-) -> Result<(), String> {
+) -> Result<(), FilesError> {
     let record = memory.of(volume)?;
     let kept = record.as_ref().and_then(|record| returning(record, data, size)).map(|(kept, _)| kept.clone());
     memory.write(&DrbdRecord { volume, stage: DiskOwner::Leaving(parting), kept })
@@ -290,7 +283,7 @@ pub fn give_back(
     parting: &Parting,
     data: &Path,
     size: u64,
-) -> Result<bool, String> {
+) -> Result<bool, FilesError> {
     let record = memory.of(volume)?;
     let back = match record.as_ref().and_then(|record| record.kept.as_ref()) {
         None => None,
@@ -342,7 +335,7 @@ mod tests {
         (device.clone(), DiskMetadata { device, at: AT, superblock })
     }
 
-    fn can_return(memory: &RecordFile, volume: VolumeId, data: &Path, size: u64) -> Result<bool, String> {
+    fn can_return(memory: &RecordFile, volume: VolumeId, data: &Path, size: u64) -> Result<bool, FilesError> {
         Ok(memory.of(volume)?.is_some_and(|record| returning(&record, data, size).is_some()))
     }
 
@@ -355,7 +348,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let memory = RecordFile::new(dir.path(), "vol0");
         let (device, found) = disk(dir.path());
-        assert_eq!(undo(&memory, VOLUME), Ok(false));
+        assert!(!undo(&memory, VOLUME).unwrap());
         take_found(&memory, VOLUME, &device, &found, DiskOwner::Taken).unwrap();
         assert_eq!(magic(&device), None);
         undo_for(dir.path(), &dir.path().join("other"), |_| false).unwrap();
@@ -363,9 +356,9 @@ mod tests {
         assert_eq!(magic(&device), None);
         undo_for(dir.path(), &device, |_| false).unwrap();
         assert_eq!(magic(&device), Some(found.superblock.clone()));
-        assert_eq!(memory.read(), Ok(None));
+        assert_eq!(memory.read().unwrap(), None);
         take_found(&memory, VOLUME, &device, &found, DiskOwner::InUse).unwrap();
-        assert_eq!(undo(&memory, VOLUME), Ok(false), "the volume wrote to it");
+        assert!(!undo(&memory, VOLUME).unwrap(), "the volume wrote to it");
         assert_eq!(magic(&device), None);
     }
 
@@ -376,17 +369,17 @@ mod tests {
         let (device, found) = disk(dir.path());
         take_found(&memory, VOLUME, &device, &found, DiskOwner::Taken).unwrap();
         let other = VolumeId(8);
-        assert!(take(&memory, other, &device, None).unwrap_err().contains("--to-drbd"));
-        assert_eq!(undo(&memory, other), Ok(false));
+        assert!(take(&memory, other, &device, None).unwrap_err().to_string().contains("--to-drbd"));
+        assert!(!undo(&memory, other).unwrap());
         // The disk gets another path, and a different disk appears at the old path.
         let away = dir.path().join("away");
         std::fs::rename(&device, &away).unwrap();
         File::create(&device).unwrap().set_len(LEN).unwrap();
-        assert!(undo(&memory, VOLUME).unwrap_err().contains("vol0.drbd"));
+        assert!(undo(&memory, VOLUME).unwrap_err().to_string().contains("vol0.drbd"));
         // The disk is given back when it is named by its new path.
-        assert_eq!(taken_for(dir.path(), &away), Ok(vec![VOLUME]));
+        assert_eq!(taken_for(dir.path(), &away).unwrap(), vec![VOLUME]);
         undo_for(dir.path(), &away, |_| false).unwrap();
-        assert_eq!((magic(&away), memory.read()), (Some(found.superblock), Ok(None)));
+        assert_eq!((magic(&away), memory.read().unwrap()), (Some(found.superblock), None));
     }
 
     #[test]
@@ -400,11 +393,11 @@ mod tests {
         let others = with_id(found.superblock.clone(), 0x2d);
         disk::put(&device, AT, &others).unwrap();
         for claimed in [false, true] {
-            assert_eq!(keep_off(&memory, VOLUME, &data, SIZE, claimed), Ok(None));
+            assert_eq!(keep_off(&memory, VOLUME, &data, SIZE, claimed).unwrap(), None);
         }
         assert_eq!(magic(&device), Some(others));
         disk::put(&device, AT, &found.superblock).unwrap();
-        assert!(matches!(keep_off(&memory, VOLUME, &data, SIZE, false), Err(Denied::Written(_))));
+        assert!(matches!(keep_off(&memory, VOLUME, &data, SIZE, false), Err(FilesError::Content(_))));
     }
 
     #[test]
@@ -420,8 +413,8 @@ mod tests {
         assert_eq!(left.as_ref().and_then(|left| left.deleted), Some(SIZE));
         let volume = VolumeId(8);
         take(&next, volume, &device, left).unwrap();
-        assert_eq!(undo(&next, volume), Ok(false), "DRBD would take it for what it was");
-        assert_eq!(can_return(&next, volume, &device, SIZE), Ok(true));
+        assert!(!undo(&next, volume).unwrap(), "DRBD would take it for what it was");
+        assert!(can_return(&next, volume, &device, SIZE).unwrap());
         disk::put(&device, AT, &found.superblock).unwrap();
         assert_eq!(left_on(dir.path(), &device, |_| false), None, "it is DRBD's");
     }
@@ -433,15 +426,17 @@ mod tests {
         let (device, found) = disk(dir.path());
         let keep_off = |claimed| keep_off(&memory, VOLUME, &device, SIZE, claimed);
         take_found(&memory, VOLUME, &device, &found, DiskOwner::Taken).unwrap();
-        assert_eq!(keep_off(false), Ok(None));
+        assert_eq!(keep_off(false).unwrap(), None);
         assert_eq!(memory.read().unwrap().unwrap().stage, DiskOwner::InUse);
-        assert_eq!(keep_off(false), Ok(None));
+        assert_eq!(keep_off(false).unwrap(), None);
         disk::put(&device, AT, &found.superblock).unwrap();
         for _ in 0..2 {
-            assert!(matches!(keep_off(false), Err(Denied::Written(why)) if why.contains("of DRBD again")));
+            assert!(
+                matches!(keep_off(false), Err(FilesError::Content(why)) if why.contains("of DRBD again"))
+            );
         }
         assert!(keep_off(true).unwrap().is_some_and(|note| note.contains("was DRBD's")));
-        assert_eq!((magic(&device), keep_off(false)), (None, Ok(None)));
+        assert_eq!((magic(&device), keep_off(false).unwrap()), (None, None));
     }
 
     #[test]
@@ -453,7 +448,7 @@ mod tests {
         // The volume is as large as the disk, and its client has made DRBD's metadata at its end.
         disk::put(&device, AT, &found.superblock).unwrap();
         for claimed in [false, true] {
-            assert_eq!(keep_off(&memory, VOLUME, &device, LEN, claimed), Ok(None));
+            assert_eq!(keep_off(&memory, VOLUME, &device, LEN, claimed).unwrap(), None);
         }
         assert_eq!(magic(&device), Some(found.superblock));
         assert_eq!(memory.read().unwrap().unwrap().stage, DiskOwner::InUse);
@@ -469,20 +464,20 @@ mod tests {
             let found = DiskMetadata { superblock: used(8, current, 0, 0), ..found };
             disk::put(&device, AT, &found.superblock).unwrap();
             take_found(&memory, VOLUME, &device, &found, DiskOwner::InUse).unwrap();
-            assert_eq!(can_return(&memory, VOLUME, &device, SIZE), Ok(true));
-            assert_eq!(can_return(&memory, VOLUME, &device, AT - 4096), Ok(false), "it has grown");
+            assert!(can_return(&memory, VOLUME, &device, SIZE).unwrap());
+            assert!(!can_return(&memory, VOLUME, &device, AT - 4096).unwrap(), "it has grown");
             let outgrown = |to| is_outgrown(&memory, VOLUME, SIZE, to);
             assert_eq!([outgrown(SIZE + 4096), outgrown(AT)], [false, true]);
             let disk = File::options().write(true).open(&device).unwrap();
             disk.set_len(LEN + 8192).unwrap();
-            assert_eq!(can_return(&memory, VOLUME, &device, SIZE), Ok(false), "DRBD looks at the end");
+            assert!(!can_return(&memory, VOLUME, &device, SIZE).unwrap(), "DRBD looks at the end");
             disk.set_len(LEN).unwrap();
             leave(&memory, VOLUME, &device, SIZE, parting.clone()).unwrap();
             assert_eq!(magic(&device), None, "the volume may still be served");
             let goes = |reign| memory.is_leaving(VOLUME, Some(Reign(reign)));
             assert_eq!([goes(4), goes(5)], [true, false], "it was served again");
             for _ in 0..2 {
-                assert_eq!(give_back(&memory, VOLUME, &parting, &device, SIZE), Ok(true));
+                assert!(give_back(&memory, VOLUME, &parting, &device, SIZE).unwrap());
             }
             assert!(memory.is_leaving(VOLUME, None));
             let back = magic(&device).unwrap();
@@ -491,7 +486,7 @@ mod tests {
             assert_eq!(bitmap, [0; 4096]);
             assert_eq!(back.content_len(AT), Ok(Some(SIZE)));
             let denied = keep_off(&memory, VOLUME, &device, SIZE, true);
-            assert!(matches!(denied, Err(Denied::Unfit(_))), "it is DRBD's");
+            assert!(matches!(denied, Err(FilesError::Unfit(_))), "it is DRBD's");
             back.side()
         });
         assert_eq!(sides[0].relation_of(&sides[1]), Relation::Equal);
@@ -507,10 +502,10 @@ mod tests {
         let parting = Parting { generation: 0x300, reign: Reign(4), nodes: vec![NodeId(1)] };
         leave(&memory, VOLUME, &device, SIZE, parting.clone()).unwrap();
         File::options().write(true).open(&device).unwrap().write_all_at(&[1], AT).unwrap();
-        assert_eq!(give_back(&memory, VOLUME, &parting, &device, SIZE), Ok(false), "DRBD needs new metadata");
+        assert!(!give_back(&memory, VOLUME, &parting, &device, SIZE).unwrap(), "DRBD needs new metadata");
         assert_eq!(memory.read().unwrap().unwrap().kept, None);
         assert_eq!(magic(&device), None);
         std::fs::write(dir.path().join("vol0.drbd"), "{").unwrap();
-        assert!(memory.read().unwrap_err().contains("vol0.drbd cannot be read"));
+        assert!(memory.read().unwrap_err().to_string().contains("vol0.drbd cannot be read"));
     }
 }

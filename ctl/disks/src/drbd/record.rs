@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::disk::DiskMetadata;
 use super::superblock::{DrbdSuperblock, LEN};
+use crate::error::FilesError;
 
 /// The extension of a record's file name.
 const SUFFIX: &str = "drbd";
@@ -120,12 +121,12 @@ impl RecordFile {
     ///
     /// # Errors
     /// The file cannot be read. The message says what to do.
-    pub fn read(&self) -> Result<Option<DrbdRecord>, String> {
+    pub fn read(&self) -> Result<Option<DrbdRecord>, FilesError> {
         let unreadable = |why: &dyn std::fmt::Display| {
             let path = self.path.display();
-            format!(
+            FilesError::Drbd(format!(
                 "{path} cannot be read, and says what DRBD had on the replica's disk: {why}; restore it, or remove it"
-            )
+            ))
         };
         match fs::read(&self.path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| unreadable(&error)),
@@ -138,7 +139,7 @@ impl RecordFile {
     ///
     /// # Errors
     /// As [`read`](Self::read).
-    pub fn of(&self, volume: VolumeId) -> Result<Option<DrbdRecord>, String> {
+    pub fn of(&self, volume: VolumeId) -> Result<Option<DrbdRecord>, FilesError> {
         Ok(self.read()?.filter(|record| record.volume == volume))
     }
 
@@ -156,20 +157,20 @@ impl RecordFile {
     ///
     /// # Errors
     /// An error of the file system.
-    pub fn write(&self, record: &DrbdRecord) -> Result<(), String> {
-        let text = serde_json::to_vec(record).map_err(|error| error.to_string())?;
+    pub fn write(&self, record: &DrbdRecord) -> Result<(), FilesError> {
+        let text = serde_json::to_vec(record).map_err(|error| FilesError::Drbd(error.to_string()))?;
         let written = durable::replace(&self.path, &text);
-        written.map_err(|error| format!("cannot write {}: {error}", self.path.display()))
+        written.map_err(|error| FilesError::Drbd(format!("cannot write {}: {error}", self.path.display())))
     }
 
     /// Removes the record.
     ///
     /// # Errors
     /// An error of the file system.
-    pub fn forget(&self) -> Result<(), String> {
+    pub fn forget(&self) -> Result<(), FilesError> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(format!("cannot remove {}: {error}", self.path.display()))
+                Err(FilesError::Drbd(format!("cannot remove {}: {error}", self.path.display())))
             }
             _ => Ok(()),
         }

@@ -7,6 +7,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
 /// Bytes of a superblock.
 pub const LEN: usize = 4096;
@@ -115,12 +116,17 @@ impl fmt::Debug for DrbdSuperblock {
     }
 }
 
+/// A value in a superblock that DRBD never writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("{0}")]
+pub struct Damaged(&'static str);
+
 impl DrbdSuperblock {
     /// Reads a superblock; `None` if there is none.
     ///
     /// # Errors
     /// The superblock has DRBD's magic number, but values that DRBD never writes.
-    pub fn decode(bytes: &[u8]) -> Result<Option<Self>, &'static str> {
+    pub fn decode(bytes: &[u8]) -> Result<Option<Self>, Damaged> {
         let Ok(bytes) = <[u8; LEN]>::try_from(bytes) else { return Ok(None) };
         let found = Self(Box::new(bytes));
         if !matches!(found.u32(MAGIC_AT), MAGIC_8 | MAGIC_8_USED | MAGIC_9) {
@@ -129,15 +135,15 @@ impl DrbdSuperblock {
         found.check().map(|()| Some(found))
     }
 
-    fn check(&self) -> Result<(), &'static str> {
+    fn check(&self) -> Result<(), Damaged> {
         if self.u64(AGREED) > SECTORS_MAX {
-            return Err("a size of more than 1 PiB");
+            return Err(Damaged("a size of more than 1 PiB"));
         }
         if !self.bytes_per_bit().is_power_of_two() || !(BIT_MIN..=BIT_MAX).contains(&self.bytes_per_bit()) {
-            return Err("a bitmap of unknown granularity");
+            return Err(Damaged("a bitmap of unknown granularity"));
         }
         if !(1..PEERS as u64).contains(&self.peers()) {
-            return Err("a wrong number of peers");
+            return Err(Damaged("a wrong number of peers"));
         }
         let (log, bitmap) = (self.i32(LOG_AT), self.i32(BITMAP_AT));
         let in_order = match log {
@@ -145,7 +151,7 @@ impl DrbdSuperblock {
             // External metadata: the activity log and the bitmap follow the superblock.
             _ => 8 <= log && log < bitmap && bitmap < i64::from(self.u32(SECTORS)),
         };
-        if in_order { Ok(()) } else { Err("a bitmap in a wrong place") }
+        if in_order { Ok(()) } else { Err(Damaged("a bitmap in a wrong place")) }
     }
 
     /// The superblock's raw bytes.
@@ -168,14 +174,14 @@ impl DrbdSuperblock {
     ///
     /// # Errors
     /// The content would reach into the metadata.
-    pub fn content_len(&self, at: u64) -> Result<Option<u64>, &'static str> {
+    pub fn content_len(&self, at: u64) -> Result<Option<u64>, Damaged> {
         let agreed = Some(self.u64(AGREED) * SECTOR).filter(|agreed| *agreed > 0);
         if !self.is_internal() {
             return Ok(agreed);
         }
-        let (room, _) = self.bitmap(at).ok_or("a bitmap in a wrong place")?;
+        let (room, _) = self.bitmap(at).ok_or(Damaged("a bitmap in a wrong place"))?;
         match agreed {
-            Some(agreed) if agreed > room => Err("a content that reaches into the metadata"),
+            Some(agreed) if agreed > room => Err(Damaged("a content that reaches into the metadata")),
             agreed => Ok(agreed.or(Some(room))),
         }
     }

@@ -37,7 +37,7 @@ pub fn check_present(place: &Place) -> Result<(), FilesError> {
 /// # Errors
 /// [`FilesError::Unfit`].
 pub fn check_own(place: &Place, volume: VolumeId, neighbours: &[Neighbour]) -> Result<(), FilesError> {
-    inspect::check_free(place, neighbours).map_err(FilesError::Unfit)?;
+    inspect::check_free(place, neighbours)?;
     let data = &place.paths.data;
     // Without metadata the disk's identity is unknown. A regular file's path, unlike a device's, does not lead to
     // another file after a reboot.
@@ -61,8 +61,8 @@ pub fn check_own(place: &Place, volume: VolumeId, neighbours: &[Neighbour]) -> R
 ///
 /// # Errors
 /// The content cannot be determined.
-pub fn foreign_content(data: &Path, place: &Place, volume: VolumeId) -> Result<Option<String>, String> {
+pub fn foreign_content(data: &Path, place: &Place, volume: VolumeId) -> Result<Option<String>, FilesError> {
     let found = inspect::content_of_device(data);
-    let is_own = found != Ok(None) && blkrepl_storage::bears_seal(data, &place.paths, volume);
+    let is_own = !matches!(found, Ok(None)) && blkrepl_storage::bears_seal(data, &place.paths, volume);
     if is_own { Ok(None) } else { found }
 }

@@ -17,7 +17,7 @@ use blkrepl_storage::{
 
 use super::check::{check_present, foreign_content};
 use super::properties::DiskProperties;
-use crate::drbd::{self, Denied};
+use crate::drbd;
 use crate::error::FilesError;
 use crate::inspect;
 use crate::paths::is_block_device;
@@ -65,7 +65,7 @@ impl OpenReplica {
 pub fn open_or_create(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, FilesError> {
     wanted.view.slot(wanted.me.node).ok_or(FilesError::NotHere)?;
     place.check_agreed()?;
-    place.check_section(&wanted.neighbours).map_err(FilesError::Unfit)?;
+    place.check_section(&wanted.neighbours)?;
     let there = |path: &Path| path.symlink_metadata().is_ok();
     let data_is_device = is_block_device(&place.paths.data);
     if !there(&place.paths.meta) && (!there(&place.paths.data) || data_is_device) {
@@ -162,11 +162,11 @@ fn keep_drbd_off(
             opened.notes.extend(note);
             Ok(opened)
         }
-        Err(Denied::Unfit(why)) => Err(FilesError::Unfit(why)),
-        Err(Denied::Written(why)) => {
+        Err(FilesError::Content(why)) => {
             doubt(&mut opened.volume, place)?;
             Err(FilesError::Content(why))
         }
+        Err(error) => Err(error),
     }
 }
 
@@ -177,7 +177,7 @@ fn keep_drbd_off(
 /// [`FilesError`]. Either the old or the new metadata is in place then.
 pub fn open_doubted(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, FilesError> {
     check_present(place)?;
-    inspect::check_free(place, &wanted.neighbours).map_err(FilesError::Unfit)?;
+    inspect::check_free(place, &wanted.neighbours)?;
     if !is_block_device(&place.paths.data) {
         blkrepl_storage::fit_data(&place.paths.data, wanted.view.geometry.size(), LOCK_WAIT_DEFAULT)?;
     }
@@ -222,13 +222,14 @@ pub fn seal(place: &Place) -> io::Result<()> {
 
 /// Fails if a place is another volume's, or if its block device holds content that may still be needed.
 fn check_blank(data: &Path, place: &Place, wanted: &ReplicaContext<'_>) -> Result<(), FilesError> {
-    inspect::check_free(place, &wanted.neighbours).map_err(FilesError::Unfit)?;
+    inspect::check_free(place, &wanted.neighbours)?;
     if is_claimed(wanted) {
         return Ok(());
     }
     match foreign_content(data, place, wanted.view.volume) {
         Ok(None) => Ok(()),
-        Ok(Some(content)) | Err(content) => Err(FilesError::Content(content)),
+        Ok(Some(content)) => Err(FilesError::Content(content)),
+        Err(unknown) => Err(FilesError::Content(unknown.to_string())),
     }
 }
 
@@ -244,7 +245,7 @@ fn is_claimed(wanted: &ReplicaContext<'_>) -> bool {
 /// [`FilesError`].
 pub fn create(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, FilesError> {
     let superblock = new_superblock(wanted)?;
-    inspect::check_free(place, &wanted.neighbours).map_err(FilesError::Unfit)?;
+    inspect::check_free(place, &wanted.neighbours)?;
     make_directories(place)?;
     place.forget()?;
     place.agree()?;
@@ -302,7 +303,7 @@ fn others(wanted: &ReplicaContext<'_>) -> Vec<(ReplicaSlot, Epoch)> {
 
 pub(super) fn make_directories(place: &Place) -> Result<(), FilesError> {
     if !place.paths.data.exists() {
-        inspect::is_no_device(&place.paths.data).map_err(FilesError::Unfit)?;
+        inspect::is_no_device(&place.paths.data)?;
     }
     for path in [&place.paths.data, &place.paths.meta] {
         if let Some(parent) = path.parent() {

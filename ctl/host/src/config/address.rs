@@ -5,6 +5,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::str::FromStr;
 
+use crate::errors::InvalidValue;
+
 /// Longest host name, in bytes.
 const NAME_BYTES_MAX: usize = 253;
 /// Longest label (the part between two dots) of a host name, in bytes.
@@ -19,20 +21,20 @@ impl Address {
     ///
     /// # Errors
     /// A sentence that says what is wrong.
-    pub fn on(host: &str, port: u16) -> Result<Self, String> {
+    pub fn on(host: &str, port: u16) -> Result<Self, InvalidValue> {
         let host = host.trim();
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         let address = match bare.parse::<IpAddr>() {
             Ok(ip) => Ok(SocketAddr::new(ip, port).into()),
             Err(_) if host.contains(':') => {
-                Err(format!("'{host}' has a port; give the address or name alone"))
+                Err(InvalidValue(format!("'{host}' has a port; give the address or name alone")))
             }
             Err(_) => format!("{host}:{port}").parse::<Self>(),
         }?;
         if address.is_unspecified() {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "'{host}' stands for every address; give the one at which other nodes reach this machine"
-            ));
+            )));
         }
         Ok(address)
     }
@@ -41,7 +43,7 @@ impl Address {
     ///
     /// # Errors
     /// As [`on`](Self::on).
-    pub fn at(&self, host: &str) -> Result<Self, String> {
+    pub fn at(&self, host: &str) -> Result<Self, InvalidValue> {
         let port = self.as_str().rsplit(':').next().and_then(|port| port.parse().ok());
         Self::on(host, port.unwrap_or_default())
     }
@@ -111,27 +113,30 @@ impl From<SocketAddr> for Address {
 }
 
 impl FromStr for Address {
-    type Err = String;
+    type Err = InvalidValue;
 
     /// # Errors
     /// A sentence that says what is wrong, and how it is written.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let text = text.trim();
-        let port_0 = || format!("'{text}' has port 0; give the port that other nodes connect to");
+        let port_0 =
+            || InvalidValue(format!("'{text}' has port 0; give the port that other nodes connect to"));
         if let Ok(addr) = text.parse::<SocketAddr>() {
             return if addr.port() == 0 { Err(port_0()) } else { Ok(addr.into()) };
         }
         let form = "such as 10.0.0.1:7100, [fd00::1]:7100 or n1.example:7100";
         if text.parse::<IpAddr>().is_ok() {
-            return Err(format!("'{text}' has no port; write it as ADDRESS:PORT, {form}"));
+            return Err(InvalidValue(format!("'{text}' has no port; write it as ADDRESS:PORT, {form}")));
         }
         let Some((host, port)) = text.split_once(':') else {
-            return Err(format!("'{text}' has no port; write it as ADDRESS:PORT, {form}"));
+            return Err(InvalidValue(format!("'{text}' has no port; write it as ADDRESS:PORT, {form}")));
         };
         match port.parse::<u16>() {
             Ok(0) => Err(port_0()),
             Ok(port) if is_host_name(host) => Ok(Self(format!("{}:{port}", host.to_ascii_lowercase()))),
-            _ => Err(format!("'{text}' is no address and port; write it as ADDRESS:PORT, {form}")),
+            _ => Err(InvalidValue(format!(
+                "'{text}' is no address and port; write it as ADDRESS:PORT, {form}"
+            ))),
         }
     }
 }
@@ -179,7 +184,7 @@ mod tests {
         for (host, said) in
             [("db1:7100", "has a port"), ("0.0.0.0", "every address"), ("::", "every address")]
         {
-            assert!(Address::on(host, 7100).unwrap_err().contains(said), "{host}");
+            assert!(Address::on(host, 7100).unwrap_err().to_string().contains(said), "{host}");
         }
         assert!(Address::on("a b", 7100).is_err());
     }
@@ -213,7 +218,10 @@ mod tests {
             ("", "has no port"),
         ] {
             let error = text.parse::<Address>().unwrap_err();
-            assert!(error.contains(said) && error.contains(&format!("'{text}'")), "{text}: {error}");
+            assert!(
+                error.to_string().contains(said) && error.to_string().contains(&format!("'{text}'")),
+                "{text}: {error}"
+            );
         }
     }
 }

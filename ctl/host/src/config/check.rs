@@ -18,6 +18,7 @@ use super::node::{
 use super::raw::{RawConfig, RawFounder, RawListen, RawNbd, RawNode, RawTiming, User};
 use super::text::from_toml;
 use super::tls::{NbdTls, TlsConfig};
+use crate::errors::InvalidValue;
 
 /// Longest path of a unix socket that Linux takes, in bytes.
 pub const UNIX_PATH_MAX: usize = 107;
@@ -30,8 +31,8 @@ const NAME_BYTES_MAX: usize = 64;
 /// # Errors
 /// [`ConfigError`] for the first problem found.
 pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
-    let raw: RawConfig =
-        from_toml(text).map_err(|message| ConfigError::Parse { path: path.to_path_buf(), message })?;
+    let raw: RawConfig = from_toml(text)
+        .map_err(|InvalidValue(message)| ConfigError::Parse { path: path.to_path_buf(), message })?;
     let at = Checker { path, text };
     let base = path.parent().unwrap_or(Path::new("/"));
     let id = at.node_id("node.id", &raw.node.id)?;
@@ -101,17 +102,17 @@ pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
 ///
 /// # Errors
 /// A sentence that names the rule.
-pub fn check_name(name: &str) -> Result<(), String> {
+pub fn check_name(name: &str) -> Result<(), InvalidValue> {
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.is_empty()
         || name.len() > NAME_BYTES_MAX
         || !name.chars().all(good)
         || name.starts_with(['.', '-'])
     {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "'{name}' is not a name: 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 - _ . are allowed, not starting \
             with . or -"
-        ));
+        )));
     }
     Ok(())
 }
@@ -136,11 +137,11 @@ impl Checker<'_> {
     }
 
     fn name(&self, key: &str, name: &Spanned<String>) -> Result<(), ConfigError> {
-        check_name(name.get_ref()).or_else(|problem| self.refuse(name, key, problem))
+        check_name(name.get_ref()).or_else(|problem| self.refuse(name, key, problem.0))
     }
 
     fn addr(&self, key: &str, addr: &Spanned<String>) -> Result<Address, ConfigError> {
-        addr.get_ref().parse().or_else(|problem| self.refuse(addr, key, problem))
+        addr.get_ref().parse().or_else(|InvalidValue(problem)| self.refuse(addr, key, problem))
     }
 
     /// Resolves a relative path against `base`. A leading `~` is refused: the home directory depends on the user who
@@ -181,7 +182,7 @@ impl Checker<'_> {
             let (mut key, mut given, mut address) = (key, given, self.addr(key, given)?);
             if let Some(host) = &listen.advertise {
                 (key, given) = ("listen.advertise", host);
-                address = address.at(host.get_ref()).or_else(|why| self.refuse(host, key, why))?;
+                address = address.at(host.get_ref()).or_else(|why| self.refuse(host, key, why.0))?;
             }
             if address.is_unspecified() {
                 let problem = format!(

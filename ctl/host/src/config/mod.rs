@@ -26,6 +26,8 @@ pub use node::{
 };
 use text::decode;
 
+use crate::errors::InvalidValue;
+
 /// The path of the node's config file, unless a command names another file.
 pub const CONFIG_DEFAULT: &str = "/etc/blkrepl/node.toml";
 
@@ -37,7 +39,8 @@ pub fn load(path: &Path) -> Result<NodeConfig, ConfigError> {
     let unread = |source| ConfigError::Read { path: path.to_path_buf(), source };
     let bytes = text::read(path).map_err(unread)?;
     let absolute = std::path::absolute(path).map_err(unread)?;
-    let text = decode(&bytes).map_err(|problem| ConfigError::Text { path: absolute.clone(), problem })?;
+    let text = decode(&bytes)
+        .map_err(|InvalidValue(problem)| ConfigError::Text { path: absolute.clone(), problem })?;
     parse(&absolute, &text)
 }
 

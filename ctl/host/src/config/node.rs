@@ -142,7 +142,7 @@ impl NodeConfig {
             }
             // Clients accept an address without a port, so this check does too.
             let read = nbd.parse::<Address>().or_else(|why| format!("{nbd}:10809").parse().map_err(|_| why));
-            read.err().map(|why: String| format!("{file}: `nbd` in the [[cluster]] entry of {name}: {why}"))
+            read.err().map(|why| format!("{file}: `nbd` in the [[cluster]] entry of {name}: {why}"))
         };
         self.founders.iter().filter_map(doubt).collect()
     }

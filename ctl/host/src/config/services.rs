@@ -44,7 +44,7 @@ mod tests {
         assert_eq!(read(""), Ok(Some("/dev/watchdog".into())));
         assert_eq!(read(&format!("watchdog = '{NO_WATCHDOG}'")), Ok(None));
         for short in ["false", "'off'", "''"] {
-            assert!(read(&format!("watchdog = {short}")).unwrap_err().contains(NO_WATCHDOG));
+            assert!(read(&format!("watchdog = {short}")).unwrap_err().to_string().contains(NO_WATCHDOG));
         }
     }
 }

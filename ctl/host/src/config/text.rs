@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
+use crate::errors::InvalidValue;
+
 /// A longer file is not a config: the path probably names a disk or an image.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
@@ -30,44 +32,48 @@ pub(super) fn how_to_read(error: &io::Error) -> &'static str {
 ///
 /// # Errors
 /// A sentence that says why the bytes cannot be decoded.
-pub fn decode(bytes: &[u8]) -> Result<String, String> {
+pub fn decode(bytes: &[u8]) -> Result<String, InvalidValue> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, text @ ..] => utf8(text),
         [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
         [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
-        _ if bytes.contains(&0) => {
-            Err("it has zero bytes, so it is not UTF-8 text; save it as UTF-8 and try again".to_string())
-        }
+        _ if bytes.contains(&0) => Err(InvalidValue(
+            "it has zero bytes, so it is not UTF-8 text; save it as UTF-8 and try again".to_string(),
+        )),
         _ => utf8(bytes),
     }?;
     // Accept files whose lines end with CR alone. TOML has no other use for a lone CR.
     Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
-fn utf8(bytes: &[u8]) -> Result<String, String> {
+fn utf8(bytes: &[u8]) -> Result<String, InvalidValue> {
     std::str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
         let line = 1 + bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count();
-        format!("line {line} has a character that is not in UTF-8; save the file as UTF-8 and try again")
+        InvalidValue(format!(
+            "line {line} has a character that is not in UTF-8; save the file as UTF-8 and try again"
+        ))
     })
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, InvalidValue> {
     let cut = || "it begins as UTF-16 but is not valid UTF-16; save it as UTF-8 and try again".to_string();
     let (pairs, rest) = bytes.as_chunks::<2>();
     if !rest.is_empty() {
-        return Err(cut());
+        return Err(InvalidValue(cut()));
     }
-    char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<_, _>>().map_err(|_| cut())
+    char::decode_utf16(pairs.iter().copied().map(unit))
+        .collect::<Result<_, _>>()
+        .map_err(|_| InvalidValue(cut()))
 }
 
 /// Reads TOML.
 ///
 /// # Errors
 /// The line, what is wrong there, and any look-alike character in the text.
-pub fn from_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
+pub fn from_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, InvalidValue> {
     toml::from_str(text).map_err(|error| {
         let told = [Some(error.to_string().trim_end().to_owned()), fix(text, &error), look_alike(text)];
-        told.into_iter().flatten().collect::<Vec<_>>().join("\n")
+        InvalidValue(told.into_iter().flatten().collect::<Vec<_>>().join("\n"))
     })
 }
 
@@ -148,7 +154,7 @@ mod tests {
             (&half_a_pair, "UTF-16"),
         ] {
             let error = decode(bytes).unwrap_err();
-            assert!(error.contains(said) && error.contains("save"), "{error}");
+            assert!(error.to_string().contains(said) && error.to_string().contains("save"), "{error}");
         }
     }
 

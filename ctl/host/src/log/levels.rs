@@ -8,6 +8,7 @@ use tracing::level_filters::LevelFilter;
 use tracing_subscriber::{Registry, reload};
 
 use super::filter::Filter;
+use crate::errors::InvalidValue;
 
 /// The valid first segments of a module name: the crates, and the first segments of their aliases.
 const CRATES: [&str; 17] = [
@@ -43,7 +44,7 @@ impl Levels {
     ///
     /// # Errors
     /// What is wrong, and what would be right.
-    pub(super) fn parse(default: &str, text: &str) -> Result<Self, String> {
+    pub(super) fn parse(default: &str, text: &str) -> Result<Self, InvalidValue> {
         let mut directives = vec![default.to_owned()];
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             match part.split_once('=') {
@@ -72,19 +73,19 @@ impl Levels {
     }
 }
 
-fn checked(module: &str) -> Result<&str, String> {
+fn checked(module: &str) -> Result<&str, InvalidValue> {
     let is_path = module.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | ':'));
     if is_path && CRATES.contains(&module.split("::").next().unwrap_or_default()) {
         return Ok(module);
     }
-    Err(format!("no module is named '{module}'; names begin with one of {}", CRATES.join(", ")))
+    Err(InvalidValue(format!("no module is named '{module}'; names begin with one of {}", CRATES.join(", "))))
 }
 
-fn level(word: &str) -> Result<String, String> {
+fn level(word: &str) -> Result<String, InvalidValue> {
     let word = word.trim().to_lowercase();
     match word.replace("warning", "warn").parse::<LevelFilter>() {
         Ok(level) if !word.is_empty() => Ok(level.to_string()),
-        _ => Err(format!("'{word}' is no level; use off, error, warn, info, debug or trace")),
+        _ => Err(InvalidValue(format!("'{word}' is no level; use off, error, warn, info, debug or trace"))),
     }
 }
 
@@ -117,10 +118,10 @@ impl Switch {
     ///
     /// # Errors
     /// What is wrong with the text. Nothing changes then.
-    pub fn set(&self, text: &str, until: Instant) -> Result<(), String> {
+    pub fn set(&self, text: &str, until: Instant) -> Result<(), InvalidValue> {
         let levels = Levels::parse(self.default, text)?;
         let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
-        self.handle.reload(levels.filter()).map_err(|error| error.to_string())?;
+        self.handle.reload(levels.filter()).map_err(|error| InvalidValue(error.to_string()))?;
         *changed = (levels != self.usual).then_some((levels, until));
         Ok(())
     }
@@ -164,7 +165,7 @@ mod tests {
         for (text, named) in
             [("verbose", "no level"), ("engine=debug", "blkrepl_engine"), ("blkrepl=", "no level")]
         {
-            assert!(Levels::parse("info", text).unwrap_err().contains(named), "{text}");
+            assert!(Levels::parse("info", text).unwrap_err().to_string().contains(named), "{text}");
         }
     }
 

@@ -22,6 +22,8 @@ use journal::JournalSocket;
 use levels::Levels;
 use line::LogLine;
 use repeats::Repeats;
+
+use crate::errors::InvalidValue;
 pub use throttle::Throttle;
 
 enum Format {
@@ -57,18 +59,18 @@ pub fn set_up(default: &'static str) {
     }
 }
 
-fn format(wanted: Option<&str>) -> Result<Format, String> {
+fn format(wanted: Option<&str>) -> Result<Format, InvalidValue> {
     let journal = || {
         JournalSocket::open()
             .map(Format::Journal)
-            .map_err(|error| format!("cannot open a socket for the journal: {error}"))
+            .map_err(|error| InvalidValue(format!("cannot open a socket for the journal: {error}")))
     };
     match wanted.map(|word| word.trim().to_lowercase()).as_deref() {
         None if journal::has_stderr() => Ok(journal().unwrap_or(Format::Text)),
         None | Some("text") => Ok(Format::Text),
         Some("json") => Ok(Format::Json),
         Some("journal") => journal(),
-        Some(other) => Err(format!("'{other}' is not a log format; use text, json or journal")),
+        Some(other) => Err(InvalidValue(format!("'{other}' is not a log format; use text, json or journal"))),
     }
 }
 

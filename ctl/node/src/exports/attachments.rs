@@ -29,6 +29,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use blkrepl_api::Refusal;
 use blkrepl_api::events::EventKind;
 use blkrepl_cluster::security::{Access, Owner};
 use blkrepl_cluster::{Applied, Attachment, ClusterOp, ClusterState, VolumeRecord};
@@ -159,19 +160,19 @@ impl Attachments {
 
     /// Fails unless there is room for one more read-only connection. One client's readers get half of the per-host
     /// limit, and all readers three quarters of the node's limit. The rest is reserved for writers.
-    fn check_place_to_read(&self, client: &str, limits: ConnectionLimits) -> Result<(), String> {
+    fn check_place_to_read(&self, client: &str, limits: ConnectionLimits) -> Result<(), Refusal> {
         let volumes = self.lock();
         let readers = || volumes.values().flat_map(Connected::readers);
         let (own_max, all_max) = (limits.per_client.div_ceil(2), limits.all - limits.all / 4);
         if readers().filter(|reader| *reader == client).count() >= own_max {
-            return Err(format!(
+            return Err(Refusal::failed(format!(
                 "{client} has {own_max} connections that only read; close one of them first"
-            ));
+            )));
         }
         if readers().count() >= all_max {
-            return Err(format!(
+            return Err(Refusal::failed(format!(
                 "{all_max} connections only read here, and the other places are kept for writers"
-            ));
+            )));
         }
         Ok(())
     }
@@ -363,7 +364,7 @@ fn let_read(
 ) -> Result<Box<dyn Admission>, ExportRefusal> {
     attachments
         .check_place_to_read(&client, attachments.cluster.config.nbd.connections)
-        .map_err(ExportRefusal::Policy)?;
+        .map_err(|why| ExportRefusal::Policy(why.text))?;
     let session = applicant.session.map(|session| session.id);
     let needs = applicant.key.map(|key| (key, Access::ReadOnly));
     let key = attachments.register(
@@ -506,7 +507,7 @@ async fn settle_on(
     let is_first = writes && record.is_unwritten();
     if !record.lets_in(client) || is_first || (in_doubt && !record.shared) {
         let attached = attach(attachments, record, client, tenure, writes).await;
-        attached.map_err(|why| Turned::Away(ExportRefusal::Policy(why)))?;
+        attached.map_err(|why| Turned::Away(ExportRefusal::Policy(why.text)))?;
         attachments.follow(&attachments.cluster.state());
     }
     Ok(())
@@ -572,7 +573,7 @@ async fn attach(
     client: &str,
     tenure: Option<u64>,
     writes: bool,
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     if let Some(holder) = record.attached.as_ref().filter(|held| held.client != client) {
         detach(attachments, record, holder).await?;
     }
@@ -613,7 +614,7 @@ async fn detach(
     attachments: &Attachments,
     record: &VolumeRecord,
     attachment: &Attachment,
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     let op =
         ClusterOp::Detach { volume: record.id, attachment: attachment.clone(), by: attachments.cluster.me() };
     attachments.of(record.id, |connected| connected.in_doubt = true);
@@ -625,14 +626,14 @@ async fn detach(
 }
 
 /// Commits a command, and waits until it is applied on this node.
-async fn change(attachments: &Attachments, op: ClusterOp) -> Result<(), String> {
+async fn change(attachments: &Attachments, op: ClusterOp) -> Result<(), Refusal> {
     let index = match attachments.cluster.control.submit(op).await {
         Ok(Applied::Done { index, .. }) => index,
-        Ok(Applied::Refused(why)) | Err(SubmitError::Refused(why)) => return Err(why),
-        Err(error) => return Err(format!("the attachment cannot be agreed on: {error}; try again")),
+        Ok(Applied::Refused(why)) | Err(SubmitError::Refused(why)) => return Err(why.into()),
+        Err(error) => return Err(format!("the attachment cannot be agreed on: {error}; try again").into()),
     };
     if !attachments.cluster.applied(index, STATE_TIMEOUT).await {
-        return Err("the attachment does not show here yet; try again".to_string());
+        return Err("the attachment does not show here yet; try again".into());
     }
     Ok(())
 }

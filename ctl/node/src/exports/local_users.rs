@@ -8,6 +8,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use blkrepl_api::Refusal;
 use blkrepl_host::config::NodeConfig;
 use blkrepl_host::task;
 use blkrepl_nbd::LocalSocket;
@@ -45,7 +46,7 @@ impl LocalUsers {
     ///
     /// # Errors
     /// Why that user is not served, and what to do.
-    pub(crate) async fn check(&self, socket: LocalSocket<'_>) -> Result<(), String> {
+    pub(crate) async fn check(&self, socket: LocalSocket<'_>) -> Result<(), Refusal> {
         let caller = match socket {
             LocalSocket::Unix(stream) => Caller::of(stream).ok(),
             LocalSocket::Tcp(stream) => self.caller_of(stream).await,
@@ -61,10 +62,10 @@ impl LocalUsers {
         }
         let group =
             if self.group.is_empty() { String::new() } else { format!(" or to group {}", self.group) };
-        Err(format!(
+        Err(Refusal::failed(format!(
             "user {user} needs a certificate (`blkrepl client add`); or add the user to `local_users` under [nbd] in \
              node.toml{group}"
-        ))
+        )))
     }
 
     async fn caller_of(&self, stream: &TcpStream) -> Option<Caller> {

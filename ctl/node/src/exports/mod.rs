@@ -205,7 +205,7 @@ impl Exports for NodeExports {
                 return None;
             }
             let why = self.users.check(socket).await.err()?;
-            Some(self.view(Ok(None), Some(why)))
+            Some(self.view(Ok(None), Some(why.text)))
         })
     }
 

@@ -9,7 +9,7 @@
 
 use std::os::fd::OwnedFd;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use blkrepl_nbd::ListenAddr;
 
 /// Number of the first descriptor that is passed.
@@ -38,10 +38,10 @@ pub fn announced(
     pid: Option<&str>,
     count: Option<&str>,
     names: Option<&str>,
-) -> Result<Vec<String>, String> {
+) -> anyhow::Result<Vec<String>> {
     let (Some(pid), Some(count)) = (pid, count) else { return Ok(Vec::new()) };
     let wrong = |what: &str, found: &str| {
-        format!(
+        anyhow!(
             "{what} is '{found}', which is no number; the service manager that started this process set it"
         )
     };
@@ -50,7 +50,7 @@ pub fn announced(
     }
     let count = count.parse::<usize>().map_err(|_| wrong("LISTEN_FDS", count))?;
     if count > MAX as usize {
-        return Err(format!("LISTEN_FDS says that {count} sockets were passed; at most {MAX} are taken"));
+        bail!("LISTEN_FDS says that {count} sockets were passed; at most {MAX} are taken");
     }
     let mut names: Vec<String> = match names {
         Some(names) if !names.is_empty() => names.split(':').map(str::to_owned).collect(),
@@ -58,7 +58,7 @@ pub fn announced(
     };
     if names.len() > count {
         let surplus = names.len();
-        return Err(format!("LISTEN_FDNAMES has {surplus} names for the {count} sockets of LISTEN_FDS"));
+        bail!("LISTEN_FDNAMES has {surplus} names for the {count} sockets of LISTEN_FDS");
     }
     names.resize(count, String::new());
     Ok(names)
@@ -104,11 +104,11 @@ mod tests {
     #[test]
     fn what_is_announced_is_for_one_process_and_has_as_many_names() {
         let of = |pid, count, names| announced(7, pid, count, names);
-        assert_eq!(of(None, Some("2"), None), Ok(vec![]));
-        assert_eq!(of(Some("8"), Some("2"), None), Ok(vec![]), "meant for another process");
-        assert_eq!(of(Some("7"), Some("2"), Some("nbd")), Ok(vec!["nbd".into(), String::new()]));
-        assert_eq!(of(Some("7"), Some("2"), Some("a:nbd")), Ok(vec!["a".into(), "nbd".into()]));
-        assert_eq!(of(Some("7"), Some("1"), Some("")), Ok(vec![String::new()]));
+        assert!(of(None, Some("2"), None).unwrap().is_empty());
+        assert!(of(Some("8"), Some("2"), None).unwrap().is_empty(), "meant for another process");
+        assert_eq!(of(Some("7"), Some("2"), Some("nbd")).unwrap(), vec!["nbd".into(), String::new()]);
+        assert_eq!(of(Some("7"), Some("2"), Some("a:nbd")).unwrap(), ["a", "nbd"]);
+        assert_eq!(of(Some("7"), Some("1"), Some("")).unwrap(), vec![String::new()]);
         for (pid, count, names) in [("x", "1", ""), ("7", "-1", ""), ("7", "65", ""), ("7", "1", "a:b")] {
             assert!(of(Some(pid), Some(count), Some(names)).is_err(), "{pid} {count} {names}");
         }

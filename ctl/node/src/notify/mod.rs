@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::notify;
+use blkrepl_api::{Refusal, notify};
 use blkrepl_cluster::ClusterOp;
 use blkrepl_cluster::notify::{Notice, NoticeOp, NotifyChannel};
 use blkrepl_host::task;
@@ -80,7 +80,7 @@ pub(crate) async fn deliver(
     notifier: Arc<Notifier>,
     channel: NotifyChannel,
     message: Notification,
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     let sending = task::spawn_blocking(move || {
         let state = notifier.cluster.state();
         let settings = &state.outbox.as_ref().ok_or(notify::OFF)?.settings;
@@ -94,5 +94,5 @@ pub(crate) async fn deliver(
         notifier.events.record(None, event);
         result
     });
-    sending.await.map_err(|error| error.to_string())?
+    Ok(sending.await.map_err(Refusal::failed)??)
 }

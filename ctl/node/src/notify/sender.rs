@@ -75,6 +75,6 @@ async fn take_turn(notifier: Arc<Notifier>, channel: NotifyChannel, claim: Notic
     {
         let message = Notification::waiting(&notifier.cluster.config.name, outbox, queue);
         let result = deliver(Arc::clone(&notifier), channel, message).await.map(|()| outbox.last);
-        commit(&notifier, NoticeOp::Release { channel, turn, result }).await;
+        commit(&notifier, NoticeOp::Release { channel, turn, result: result.map_err(|why| why.text) }).await;
     }
 }

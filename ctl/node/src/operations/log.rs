@@ -21,7 +21,7 @@ pub(crate) fn levels(wanted: Option<&str>, for_s: Option<u64>) -> Result<LevelsV
             return Err(RefusalKind::Invalid.with(text));
         }
         let until = Instant::now() + time;
-        switch.set(text, until).map_err(|why| RefusalKind::Invalid.with(why))?;
+        switch.set(text, until).map_err(Refusal::invalid)?;
         task::spawn(async move {
             tokio::time::sleep_until(until.into()).await;
             switch.view();

@@ -16,7 +16,7 @@ use crate::notify::send::may_use;
 
 /// Replaces the settings.
 pub(crate) async fn set(node: &Node, settings: Box<Settings>) -> Result<Done, Refusal> {
-    settings.validate().map_err(|why| RefusalKind::Invalid.with(why))?;
+    settings.validate().map_err(Refusal::invalid)?;
     check_level(&node.state(), Level::SERVICES, "send notifications")?;
     let mut text = "notifications are on; try `blkrepl notify test` on every node".to_owned();
     if settings.command.is_some() && node.state().services.hosts.is_empty() {
@@ -45,7 +45,7 @@ pub(crate) async fn test(node: &Arc<Node>) -> Result<Done, Refusal> {
         let result = deliver(Arc::clone(&node.notifier), channel, message.clone()).await;
         // A node that may not run the command has not failed, as long as other nodes can run it.
         failed |= result.is_err() && (may_use(&node.config, channel) || state.services.hosts.is_empty());
-        lines.push(result.err().unwrap_or_else(|| format!("{} from {name}: sent", channel.word())));
+        lines.push(result.map_or_else(|why| why.text, |()| format!("{} from {name}: sent", channel.word())));
     }
     let text = lines.join("\n");
     if failed { Err(text.into()) } else { Ok(Done::of_cluster(text)) }

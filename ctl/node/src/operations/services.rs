@@ -74,7 +74,8 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
         return Err(not_found(name, services.keys()));
     }
     if let ServiceAction::Create { spec, .. } | ServiceAction::Update(spec) = action {
-        check_name(name).and_then(|()| spec.validate()).map_err(|why| RefusalKind::Invalid.with(why))?;
+        check_name(name).map_err(Refusal::invalid)?;
+        spec.validate().map_err(Refusal::invalid)?;
         spec.volumes.iter().try_for_each(|used| find_volume(state, &used.name).map(drop))?;
         spec.nodes.iter().try_for_each(|node| find_node(state, node).map(drop))?;
         for node in state.nodes.values() {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use blkrepl_api::Refusal;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_core::wire::Established;
@@ -97,11 +98,11 @@ impl Inner {
                     tokio::time::sleep(REDIAL_INTERVAL_MIN).await;
                 }
                 Err(reason) => {
-                    if reason != said {
+                    if reason.text != said {
                         let state = self.cluster.state();
                         let volume = state.volumes.get(&self.volume).map(|volume| volume.name.as_str());
                         tracing::info!(volume, "no session to {}: {reason}", state.node_label(peer));
-                        said = reason;
+                        said = reason.text;
                     }
                     tokio::time::sleep(pause).await;
                     pause = (pause * 2).min(REDIAL_INTERVAL_MAX);
@@ -124,7 +125,7 @@ impl Inner {
 
     /// Opens a session to `peer`. For a session without TLS, also returns a duplicate of the socket, with which the
     /// session is shut down once the cluster requires TLS.
-    async fn dial(&self, peer: NodeId) -> Result<(Established, Channel, Option<OwnedFd>), String> {
+    async fn dial(&self, peer: NodeId) -> Result<(Established, Channel, Option<OwnedFd>), Refusal> {
         let state = self.cluster.state();
         let record = state.nodes.get(&peer).ok_or("the node is not in the cluster")?;
         let local =

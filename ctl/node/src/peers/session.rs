@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_api::Refusal;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::{ClusterId, Incarnation, Member, NodeId, VolumeId};
 use blkrepl_core::wire::{
@@ -177,13 +178,13 @@ pub(crate) fn check_incarnation(
     state: &ClusterState,
     node: NodeId,
     given: Incarnation,
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     match state.newest(node) {
         Some(newest) if given.boot < newest.boot || (given.boot == newest.boot && given != newest) => {
-            Err(format!(
+            Err(Refusal::failed(format!(
                 "this process of {node} is from start {given}, but the cluster has registered start {newest} since: \
                  end the older process"
-            ))
+            )))
         }
         _ => Ok(()),
     }

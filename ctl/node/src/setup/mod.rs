@@ -100,14 +100,13 @@ fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> a
             Some(ip) => Ok(SocketAddr::new(ip, port).to_string()),
             None => Address::on(site.listen, port).map(|address| address.to_string()),
         });
-    let advertise =
-        site.advertise.map(|host| Address::on(host, PORTS[0])).transpose().map_err(anyhow::Error::msg)?;
+    let advertise = site.advertise.map(|host| Address::on(host, PORTS[0])).transpose()?;
     // A node with its own directory keeps its sockets there too, because another node may have the default paths.
     let run = if site.dir == Path::new(DIR_DEFAULT) { PathBuf::from(RUN_DIR) } else { dir.clone() };
     let listen = Listen {
-        control: control.map_err(anyhow::Error::msg)?,
-        peer: peer.map_err(anyhow::Error::msg)?,
-        nbd_tcp: (kind == NodeKind::Data).then_some(nbd).transpose().map_err(anyhow::Error::msg)?,
+        control: control?,
+        peer: peer?,
+        nbd_tcp: (kind == NodeKind::Data).then_some(nbd).transpose()?,
         nbd_unix: run.join("nbd.sock"),
         admin: run.join("admin.sock"),
         advertise: advertise.map(|address| address.host().to_owned()),
@@ -130,7 +129,7 @@ fn check_own(listen: &str) -> anyhow::Result<()> {
     if every_address(listen).is_some() {
         return Ok(());
     }
-    let address = Address::on(listen, PORTS[0]).map_err(anyhow::Error::msg)?;
+    let address = Address::on(listen, PORTS[0])?;
     let (host, advice) =
         (address.host(), "give --listen one of the addresses that `ip -brief address` shows");
     if host != host_name() && Path::new("/sys/class/net").join(host).exists() {
@@ -316,7 +315,7 @@ fn ask(
     config: &NodeConfig,
     store: StoreId,
     keys: &Files,
-) -> anyhow::Result<Result<String, String>> {
+) -> anyhow::Result<Result<String, Refusal>> {
     let me = config
         .founders
         .iter()
@@ -334,14 +333,12 @@ fn ask(
     let admitted = match answer {
         Ok(JoinReply::Said(answer)) => match rpc::decode::<calls::Admit>(&answer, "the cluster") {
             Ok(remark) => Ok(Ok(remark)),
-            Err(CallError::Refused(refusal)) if refusal.kind != RefusalKind::Uncertain => {
-                Ok(Err(refusal.text))
-            }
+            Err(CallError::Refused(refusal)) if refusal.kind != RefusalKind::Uncertain => Ok(Err(refusal)),
             Err(error) => Err(Refusal::from(error).text),
         },
         Ok(JoinReply::Known) => Ok(Ok(String::new())),
-        Ok(JoinReply::Refused(why)) => Ok(Err(why)),
-        Err(why) => Err(why),
+        Ok(JoinReply::Refused(why)) => Ok(Err(why.into())),
+        Err(error) => Err(error.to_string()),
     };
     admitted.map_err(again)
 }

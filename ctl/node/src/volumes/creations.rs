@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use blkrepl_api::Refusal;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::VolumeId;
 
@@ -33,13 +34,13 @@ impl Creations {
     ///
     /// # Errors
     /// The creation was undone, or another creation with this name is in progress.
-    pub(crate) fn begin(&self, volume: VolumeId, name: &str) -> Result<(), String> {
+    pub(crate) fn begin(&self, volume: VolumeId, name: &str) -> Result<(), Refusal> {
         let mut known = self.lock();
         if known.undone.contains(&volume) {
-            return Err(given_up(name));
+            return Err(given_up(name).into());
         }
         if known.under_way.iter().any(|(other, (taken, _))| *other != volume && taken == name) {
-            return Err(busy(name));
+            return Err(busy(name).into());
         }
         known.under_way.insert(volume, (name.to_owned(), Instant::now()));
         Ok(())
@@ -57,29 +58,29 @@ impl Creations {
     ///
     /// # Errors
     /// The creation was given up.
-    pub(crate) fn check_wanted(&self, volume: VolumeId, name: &str) -> Result<(), String> {
-        if self.lock().undone.contains(&volume) { Err(given_up(name)) } else { Ok(()) }
+    pub(crate) fn check_wanted(&self, volume: VolumeId, name: &str) -> Result<(), Refusal> {
+        if self.lock().undone.contains(&volume) { Err(given_up(name).into()) } else { Ok(()) }
     }
 
     /// Fails if a creation is still in progress.
     ///
     /// # Errors
     /// A message that tells the operator what to do.
-    pub(crate) fn check_idle(&self, volume: VolumeId) -> Result<(), String> {
-        self.lock().under_way.get(&volume).map_or(Ok(()), |(name, _)| Err(busy(name)))
+    pub(crate) fn check_idle(&self, volume: VolumeId) -> Result<(), Refusal> {
+        self.lock().under_way.get(&volume).map_or(Ok(()), |(name, _)| Err(busy(name).into()))
     }
 
     /// Fails if a creation began so recently that its leading node may not have given it up yet.
     ///
     /// # Errors
     /// A message that says how long the creation may still go on.
-    pub(crate) fn check_over(&self, volume: VolumeId) -> Result<(), String> {
+    pub(crate) fn check_over(&self, volume: VolumeId) -> Result<(), Refusal> {
         let known = self.lock();
         let Some((name, since)) = known.under_way.get(&volume) else { return Ok(()) };
         match CREATION_TIMEOUT.checked_sub(since.elapsed()) {
             Some(left) if !left.is_zero() => {
                 let left = left.as_secs() + 1;
-                Err(format!("volume {name} may still be created in the next {left} s"))
+                Err(format!("volume {name} may still be created in the next {left} s").into())
             }
             _ => Ok(()),
         }
@@ -112,8 +113,8 @@ mod tests {
         let (creations, one, two) = (Creations::default(), VolumeId(7), VolumeId(8));
         assert_eq!(creations.begin(one, "db"), Ok(()));
         assert_eq!(creations.begin(one, "db"), Ok(()), "asked again");
-        assert!(creations.check_idle(one).unwrap_err().contains("under way"));
-        assert!(creations.check_over(one).unwrap_err().contains("may still be created"));
+        assert!(creations.check_idle(one).unwrap_err().to_string().contains("under way"));
+        assert!(creations.check_over(one).unwrap_err().to_string().contains("may still be created"));
         assert!(creations.begin(two, "db").is_err() && creations.check_idle(two).is_ok());
         let state = ClusterState { volumes: [(one, record())].into(), ..ClusterState::default() };
         creations.follow(&state);

@@ -405,7 +405,7 @@ impl Volumes {
                     files::open_doubted(&place, &wanted)
                 }
                 Opening::AsFound if given_up => {
-                    inspect::check_free(&place, &wanted.neighbours).map_err(FilesError::Unfit)?;
+                    inspect::check_free(&place, &wanted.neighbours)?;
                     files::remove(&place)?;
                     files::create(&place, &wanted)
                 }

@@ -32,7 +32,7 @@ impl PeerGate for Volumes {
             ));
         }
         check_incarnation(&state, hello.node, hello.incarnation)
-            .map_err(|text| (SessionRefusal::Incarnation, text))?;
+            .map_err(|why| (SessionRefusal::Incarnation, why.text))?;
         if let Some(reason) = self.failure(hello.volume) {
             return Err(not_ready(&format!("its replica failed: {reason}")));
         }

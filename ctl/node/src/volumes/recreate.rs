@@ -72,12 +72,11 @@ impl Volumes {
     fn check_others(&self, record: &VolumeRecord, old_copy: OldCopy) -> Result<(), Refusal> {
         let name = &record.name;
         if old_copy == OldCopy::Compared && record.primary == Some(self.cluster.me()) {
-            return Err(format!(
+            return Err(Refusal::failed(format!(
                 "{} is primary of {name}: the others are compared with it. Ask them, or hand the role over first \
                  (`blkrepl move {name} --to NODE`)",
                 self.cluster.config.name
-            )
-            .into());
+            )));
         }
         if record.in_sync.iter().all(|m| m.node == self.cluster.config.id) {
             return Err(RefusalKind::NotInSync.with(format!(
@@ -118,14 +117,14 @@ impl Volumes {
         record: &VolumeRecord,
         old: &SlotPhase,
         old_copy: OldCopy,
-    ) -> Result<(), String> {
+    ) -> Result<(), Refusal> {
         self.end_and_leave(record.id, &record.name, old, "it is being recreated").await?;
         if old_copy != OldCopy::Discarded {
             return Ok(());
         }
         let place = self.place(record);
         let removing = task::spawn_blocking(move || files::remove(&place));
-        removing.await.map_err(|e| format!("removing its files panicked: {e}"))?.map_err(|e| e.to_string())
+        removing.await.map_err(|e| format!("removing its files panicked: {e}"))?.map_err(Refusal::failed)
     }
 
     /// Stops the old replica, and waits until the committed in-sync set no longer names it.
@@ -135,7 +134,7 @@ impl Volumes {
         name: &str,
         old: &SlotPhase,
         why: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), Refusal> {
         if let SlotPhase::Running(running) = old {
             running.end();
             let handle = running.handle.clone();
@@ -152,7 +151,7 @@ impl Volumes {
             // The old replica's last reports must not be mistaken for reports of the new replica.
             running.pump.abort();
             if !stopped {
-                return Err("the old replica did not stop; restart the node and try again".to_string());
+                return Err("the old replica did not stop; restart the node and try again".into());
             }
         }
         self.cluster.control.set_volume_report(
@@ -194,17 +193,17 @@ impl Volumes {
 
     /// Waits until this incarnation has left the committed in-sync set. The new copy has the same incarnation as the
     /// old one, so until then it would be taken for the member [R10]. The core refuses that, too.
-    async fn await_removal(&self, id: VolumeId, name: &str) -> Result<(), String> {
+    async fn await_removal(&self, id: VolumeId, name: &str) -> Result<(), Refusal> {
         let me = self.cluster.me();
         let gone = |s: &Arc<ClusterState>| s.volumes.get(&id).is_none_or(|v| !v.in_sync.contains(&me));
         let mut states = self.cluster.control.cluster_state();
         let wait = states.wait_for(gone);
         match tokio::time::timeout(REMOVAL_TIMEOUT, wait).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(format!(
+            _ => Err(Refusal::failed(format!(
                 "the cluster still counts this node's replica of {name} as in sync, so its files stay: see `blkrepl \
                  status`, and ask again when another replica has taken it out"
-            )),
+            ))),
         }
     }
 }

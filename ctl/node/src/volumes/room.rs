@@ -104,7 +104,7 @@ impl Volumes {
         };
         let text = "there is space again: the replica here goes on, and gets what it lacks";
         if let Err(reason) = self.end_and_leave(id, &name, &old, "it had no space left").await {
-            tracing::info!(volume = name, reason, "a replica without space stays out of use");
+            tracing::info!(volume = name, reason = reason.text, "a replica without space stays out of use");
             return self.put_back(id, old).await;
         }
         drop(old);

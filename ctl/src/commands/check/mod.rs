@@ -11,6 +11,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use blkrepl_api::client::{self, ClientError};
 use blkrepl_api::time::seconds;
 use blkrepl_api::{Request, StatusView};
@@ -44,7 +45,7 @@ pub(crate) struct CheckArgs {
 impl CheckArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let verdict = match (ask(invocation.socket.clone(), self.timeout), &self.volume) {
-            (Err(why), _) => Verdict::unknown(&why),
+            (Err(why), _) => Verdict::unknown(&why.to_string()),
             (Ok(view), Some(volume)) => Verdict::of_volume(&view, volume),
             (Ok(view), None) => Verdict::of_cluster(&view),
         };
@@ -60,7 +61,7 @@ impl CheckArgs {
 
 /// Fetches the status on a thread, so that the timeout also covers `connect`, which blocks once the listen queue of a
 /// hung node is full.
-fn ask(socket: PathBuf, seconds: u64) -> Result<StatusView, String> {
+fn ask(socket: PathBuf, seconds: u64) -> anyhow::Result<StatusView> {
     let limit = Duration::from_secs(seconds);
     let silent = format!(
         "the node at {} did not answer within {seconds} s; see its log, or raise --timeout",
@@ -69,8 +70,8 @@ fn ask(socket: PathBuf, seconds: u64) -> Result<StatusView, String> {
     let (answer, answered) = std::sync::mpsc::channel();
     // The thread is never joined: if it hangs, it ends with the process.
     let asking = move || drop(answer.send(status(&socket, limit)));
-    std::thread::Builder::new().spawn(asking).map_err(|error| format!("cannot start a thread: {error}"))?;
-    answered.recv_timeout(limit).map_err(|_| silent)?.map_err(|error| error.to_string())
+    std::thread::Builder::new().spawn(asking).map_err(|error| anyhow!("cannot start a thread: {error}"))?;
+    Ok(answered.recv_timeout(limit).map_err(|_| anyhow!(silent))??)
 }
 
 /// Asks the node for its status. The node's own wait for other nodes is limited, so that its report of a dead node

@@ -74,7 +74,7 @@ struct Added {
 /// Asks the node to add a client, and writes the client's certificate directory.
 fn add(admin: &Path, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let name = &args.client;
-    check_name(name).map_err(|why| RefusalKind::Invalid.with(why))?;
+    check_name(name).map_err(Refusal::invalid)?;
     let dir = std::path::absolute(args.dir.as_deref().unwrap_or(Path::new(name)))?;
     let shown = dir.display();
     if !args.replace && [CA_CERT, CLIENT_CERT, CLIENT_KEY].iter().any(|file| dir.join(file).exists()) {

@@ -83,7 +83,7 @@ impl NodeProcesses {
     /// # Errors
     /// The directory cannot be used, or a config in it is invalid.
     pub(crate) fn open(dir: &Path, volume: &str, tls: bool, timing: &TimingArgs) -> anyhow::Result<Self> {
-        config::check_name(volume).map_err(anyhow::Error::msg)?;
+        config::check_name(volume)?;
         let dir = std::path::absolute(dir)?;
         let exe = std::env::current_exe().context("cannot find the path of this executable")?;
         let names = ["n1", "n2", "n3"];

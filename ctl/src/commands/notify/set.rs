@@ -4,8 +4,9 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use anyhow::{anyhow, bail};
 use blkrepl_api::time::seconds;
-use blkrepl_api::{RefusalKind, Request};
+use blkrepl_api::{Refusal, Request};
 use blkrepl_cluster::notify::{Secret, Settings};
 use blkrepl_host::args::path;
 use blkrepl_host::config::text::decode;
@@ -68,11 +69,11 @@ pub(crate) struct SetArgs {
 
 impl SetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let settings = self.clone().settings().map_err(|why| RefusalKind::Invalid.with(why))?;
+        let settings = self.clone().settings().map_err(Refusal::invalid)?;
         invocation.change(&Request::NotifySet { settings: Box::new(settings) })
     }
 
-    fn settings(self) -> Result<Settings, String> {
+    fn settings(self) -> anyhow::Result<Settings> {
         let Self {
             file,
             mail,
@@ -88,7 +89,7 @@ impl SetArgs {
         if let Some(file) = file {
             return read(&file)
                 .and_then(|text| parse(&text))
-                .map_err(|why| format!("{}: {why}", file.display()));
+                .map_err(|why| anyhow!("{}: {why}", file.display()));
         }
         let webhook = webhook.map(Secret);
         let settings = Settings {
@@ -102,20 +103,21 @@ impl SetArgs {
             smtp_password,
             interval,
         };
-        settings.validate().map(|()| settings)
+        settings.validate()?;
+        Ok(settings)
     }
 }
 
-fn read(file: &Path) -> Result<String, String> {
+fn read(file: &Path) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     let read = File::open(file).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| format!("cannot read it: {error}"))? > FILE_BYTES_MAX {
-        return Err(format!("it has more than {FILE_BYTES_MAX} bytes; name a file with a table [notify]"));
+    if read.map_err(|error| anyhow!("cannot read it: {error}"))? > FILE_BYTES_MAX {
+        bail!("it has more than {FILE_BYTES_MAX} bytes; name a file with a table [notify]");
     }
-    decode(&bytes)
+    Ok(decode(&bytes)?)
 }
 
-fn parse(text: &str) -> Result<Settings, String> {
+fn parse(text: &str) -> anyhow::Result<Settings> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Tables {
@@ -125,7 +127,7 @@ fn parse(text: &str) -> Result<Settings, String> {
     let tables: Tables = toml::from_str(text).map_err(|error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         let line = before.filter(|byte| *byte == b'\n').count() + 1;
-        format!("line {line}: {}; see `blkrepl notify set --help`", error.message())
+        anyhow!("line {line}: {}; see `blkrepl notify set --help`", error.message())
     })?;
     tables.notify.settings()
 }
@@ -146,8 +148,8 @@ mod tests {
             ["[notify]\nsmtp_pasword = 's3cret'", "[notify]\nsmtp_password = 's3cret", "\nwebhook = 's3cret'"]
         {
             let why = parse(text).unwrap_err();
-            assert!(why.starts_with("line 2: ") && !why.contains("s3cret"), "{why}");
+            assert!(why.to_string().starts_with("line 2: ") && !why.to_string().contains("s3cret"), "{why}");
         }
-        assert!(read(Path::new("/dev/zero")).unwrap_err().contains("more than"));
+        assert!(read(Path::new("/dev/zero")).unwrap_err().to_string().contains("more than"));
     }
 }

@@ -3,6 +3,7 @@
 use std::io::Read;
 use std::path::Path;
 
+use anyhow::{Context, anyhow, bail};
 use blkrepl_api::time::parse_time;
 use blkrepl_cluster::service::{HealthCheck, Probe, ServiceAddress, ServiceSpec, Step, VolumeUse};
 use blkrepl_host::config::text::{decode, from_toml};
@@ -85,44 +86,48 @@ fn list<T>(given: Option<OneOrMany<T>>) -> Vec<T> {
 struct Millis(u64);
 
 impl TryFrom<Value> for Millis {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(value: Value) -> Result<Self, String> {
+    fn try_from(value: Value) -> anyhow::Result<Self> {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let no_time = |_| format!("{value} is no time, such as \"500ms\", \"5s\" or \"2m\"");
+        let no_time = |_| anyhow!("{value} is no time, such as \"500ms\", \"5s\" or \"2m\"");
         parse_millis(&text).map(Self).map_err(no_time)
     }
 }
 
 /// Reads a time of the file or of a flag, and returns its milliseconds.
-pub(super) fn parse_millis(text: &str) -> Result<u64, &'static str> {
-    parse_time(text).and_then(|time| time.as_millis().try_into().ok()).ok_or("give a time such as 90s or 10m")
+pub(super) fn parse_millis(text: &str) -> anyhow::Result<u64> {
+    parse_time(text)
+        .and_then(|time| time.as_millis().try_into().ok())
+        .context("give a time such as 90s or 10m")
 }
 
 fn millis(given: Option<Millis>, default: u64) -> u64 {
     given.map_or(default, |time| time.0)
 }
 
-pub(super) fn load(path: &Path) -> Result<ServiceSpec, String> {
+pub(super) fn load(path: &Path) -> anyhow::Result<ServiceSpec> {
     let mut bytes = Vec::new();
     let read =
         std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     match read {
-        Err(error) => Err(format!("cannot read it: {error}; name a readable file with --file")),
-        Ok(len) if len as u64 > FILE_BYTES_MAX => Err("it has over 1 MiB, so it describes no service".into()),
+        Err(error) => Err(anyhow!("cannot read it: {error}; name a readable file with --file")),
+        Ok(len) if len as u64 > FILE_BYTES_MAX => {
+            Err(anyhow!("it has over 1 MiB, so it describes no service"))
+        }
         Ok(_) => parse(&bytes),
     }
-    .map_err(|why| format!("{}: {why}", path.display()))
+    .map_err(|why| anyhow!("{}: {why}", path.display()))
 }
 
 /// Reads and checks the content of a file.
 ///
 /// # Errors
 /// What is wrong, and where.
-pub fn parse(bytes: &[u8]) -> Result<ServiceSpec, String> {
+pub fn parse(bytes: &[u8]) -> anyhow::Result<ServiceSpec> {
     let raw: RawService = from_toml(&decode(bytes)?)?;
     if raw.volume.is_none() && (raw.mount.is_some() || raw.options.is_some()) {
-        return Err("`mount` and `options` need a `volume`; each of several `volumes` has its own".into());
+        bail!("`mount` and `options` need a `volume`; each of several `volumes` has its own");
     }
     let first = raw.volume.map(|name| VolumeUse { name, mount: raw.mount, options: raw.options });
     let others = list(raw.volumes).into_iter().map(|volume| match volume {
@@ -132,7 +137,7 @@ pub fn parse(bytes: &[u8]) -> Result<ServiceSpec, String> {
     let RawCheck { exec, tcp, http, unit, every, timeout, tries } = raw.check;
     let probes = [exec.map(Probe::Exec), tcp.map(Probe::Tcp), http.map(Probe::Http), unit.map(Probe::Unit)];
     if probes.iter().flatten().count() > 1 {
-        return Err("`check` takes one of exec, tcp, http and unit".into());
+        bail!("`check` takes one of exec, tcp, http and unit");
     }
     let default = ServiceSpec::default();
     let spec = ServiceSpec {
@@ -158,7 +163,8 @@ pub fn parse(bytes: &[u8]) -> Result<ServiceSpec, String> {
         after: list(raw.after),
         with: list(raw.with),
     };
-    spec.validate().map(|()| spec)
+    spec.validate()?;
+    Ok(spec)
 }
 
 #[cfg(test)]
@@ -175,7 +181,7 @@ mod tests {
             let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
             let wide: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
             let spec = parse(text.as_bytes()).unwrap();
-            assert_eq!([parse(windows.as_bytes()), parse(&wide)], [Ok(spec.clone()), Ok(spec)]);
+            assert_eq!([parse(windows.as_bytes()), parse(&wide)].map(Result::unwrap), [spec.clone(), spec]);
         }
         let db = parse(examples[0].as_bytes()).unwrap();
         let has =
@@ -192,7 +198,7 @@ mod tests {
         let plain = parse(b"volume = 'a'\nstart = ['nginx.service']\nstop_timeout = '120s'").unwrap();
         for time in ["120", "120.0", "'120'", "'2m'", "'2 min'", "'1m 60S'"] {
             let text = format!("volumes = ['a']\nstart = 'nginx'\nstop_timeout = {time}");
-            assert_eq!(parse(text.as_bytes()).as_ref(), Ok(&plain), "{time}");
+            assert_eq!(parse(text.as_bytes()).as_ref().unwrap(), &plain, "{time}");
         }
     }
 
@@ -212,7 +218,7 @@ mod tests {
             ("volume = \u{201c}a\u{201d}", "quotation mark"),
         ] {
             let why = parse(text.as_bytes()).unwrap_err();
-            assert!(why.contains(words), "{text}: {why}");
+            assert!(why.to_string().contains(words), "{text}: {why}");
         }
     }
 }

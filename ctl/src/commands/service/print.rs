@@ -105,7 +105,7 @@ mod tests {
         ] {
             let spec = parse(text.as_bytes()).unwrap();
             let printed = to_toml(&spec);
-            assert_eq!(parse(printed.as_bytes()), Ok(spec), "{printed}");
+            assert_eq!(parse(printed.as_bytes()).unwrap(), spec, "{printed}");
         }
     }
 

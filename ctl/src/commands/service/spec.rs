@@ -65,7 +65,7 @@ pub(super) struct SpecFlags {
 impl SpecArgs {
     pub(super) fn read(&self) -> Result<Box<ServiceSpec>, Refusal> {
         if let Some(path) = &self.file {
-            return file::load(path).map(Box::new).map_err(|why| RefusalKind::Invalid.with(why));
+            return file::load(path).map(Box::new).map_err(Refusal::invalid);
         }
         self.flags.applied_to(ServiceSpec::default())
     }

@@ -4,6 +4,7 @@ mod watch;
 
 use std::time::Duration;
 
+use anyhow::Context;
 use blkrepl_api::render;
 use blkrepl_api::time::parse_time;
 use clap::Args;
@@ -41,8 +42,8 @@ impl StatusArgs {
     }
 }
 
-fn parse_interval(text: &str) -> Result<Duration, &'static str> {
+fn parse_interval(text: &str) -> anyhow::Result<Duration> {
     let time = parse_time(text)
         .filter(|time| (Duration::from_millis(200)..=Duration::from_secs(3600)).contains(time));
-    time.ok_or("give a time from 0.2 to 3600 seconds, such as 5 or 500ms")
+    time.context("give a time from 0.2 to 3600 seconds, such as 5 or 500ms")
 }

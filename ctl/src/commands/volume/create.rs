@@ -1,8 +1,9 @@
 //! `blkrepl volume create`.
 
+use anyhow::bail;
 use blkrepl_api::client::{ANSWER_TIMEOUT, time_to_create};
 use blkrepl_api::size::parse_volume_size;
-use blkrepl_api::{Adoption, Durability, NodePath, RefusalKind, Request, SharingWord};
+use blkrepl_api::{Adoption, Durability, NodePath, Refusal, Request, SharingWord};
 use blkrepl_host::args::durability;
 use blkrepl_host::config;
 use clap::{Args, ValueHint};
@@ -53,7 +54,7 @@ pub(crate) struct VolumeCreateArgs {
 
 impl VolumeCreateArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        config::check_name(&self.volume).map_err(|why| RefusalKind::Invalid.with(why))?;
+        config::check_name(&self.volume).map_err(Refusal::invalid)?;
         let (volume, replicas, overwrite) =
             (self.volume.clone(), self.replicas.clone(), self.overwrite.clone());
         let (size, durability, sharing) = (self.size.unwrap_or_default(), self.durability, self.sharing);
@@ -69,10 +70,10 @@ impl VolumeCreateArgs {
 }
 
 /// Parses one name of a comma-separated list. Spaces around it are allowed, as in `n1, n2`.
-fn parse_listed(text: &str) -> Result<String, String> {
+fn parse_listed(text: &str) -> anyhow::Result<String> {
     let name = text.trim();
     if name.is_empty() || name.contains(char::is_whitespace) {
-        return Err("names are separated by commas, such as n1,n2".into());
+        bail!("names are separated by commas, such as n1,n2");
     }
     Ok(name.into())
 }

@@ -30,7 +30,7 @@ pub(crate) struct VolumeOnArgs {
 impl VolumeOnArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let config = config::load(&self.config)?;
-        let volume = inspect::volume_on(&config, &self.device).map_err(anyhow::Error::msg)?;
+        let volume = inspect::volume_on(&config, &self.device)?;
         invocation.print(&json!({"volume": volume}), || volume.clone())
     }
 }

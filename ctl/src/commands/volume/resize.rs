@@ -41,9 +41,9 @@ enum NewSize {
     By(u64),
 }
 
-fn parse_new_size(text: &str) -> Result<NewSize, String> {
+fn parse_new_size(text: &str) -> anyhow::Result<NewSize> {
     match text.trim().strip_prefix('+') {
-        Some(more) => parse_volume_size(more).map(NewSize::By),
-        None => parse_volume_size(text).map(NewSize::To),
+        Some(more) => Ok(NewSize::By(parse_volume_size(more)?)),
+        None => Ok(NewSize::To(parse_volume_size(text)?)),
     }
 }

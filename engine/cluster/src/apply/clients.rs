@@ -15,7 +15,8 @@
 
 use blkrepl_core::types::{LogIndex, Member, VolumeId};
 
-use super::{Effect, Refusal};
+use super::Effect;
+use crate::refused::Refused;
 use crate::state::{Attachment, CLIENT_LEN_MAX, ClusterState, VolumeRecord};
 
 pub(super) fn attach(
@@ -32,7 +33,7 @@ pub(super) fn attach(
     check_client(&client)?;
     let outlived = tenure.and_then(|mine| record.outlived(&client, mine));
     if let Some(refusal) = record.refusal(&client).or(outlived) {
-        return Err(refusal);
+        return Err(refusal.into());
     }
     record.evicted = None;
     if !record.shared {
@@ -53,7 +54,7 @@ pub(super) fn detach(
     let record = find(state, volume)?;
     check_primary(record, by)?;
     if record.attached.as_ref() != Some(attachment) {
-        return Err(format!("volume {} has another attachment now, or none", record.name));
+        return Err(Refused(format!("volume {} has another attachment now, or none", record.name)));
     }
     record.attached = None;
     Ok(Some(record.epoch))
@@ -68,12 +69,12 @@ pub(super) fn evict(state: &mut ClusterState, volume: VolumeId, client: String) 
             record.evicted = Some(client);
         }
         Some(other) => {
-            return Err(format!("volume {} is attached by {other}, not by {client}", record.name));
+            return Err(Refused(format!("volume {} is attached by {other}, not by {client}", record.name)));
         }
         None if record.shared => {
-            return Err(format!("volume {} is shared: no client holds it alone", record.name));
+            return Err(Refused(format!("volume {} is shared: no client holds it alone", record.name)));
         }
-        None => return Err(format!("volume {} is not attached by any client", record.name)),
+        None => return Err(Refused(format!("volume {} is not attached by any client", record.name))),
     }
     Ok(Some(record.epoch))
 }
@@ -90,25 +91,28 @@ pub(super) fn share(state: &mut ClusterState, volume: VolumeId, shared: bool) ->
     Ok(Some(record.epoch))
 }
 
-fn find(state: &mut ClusterState, volume: VolumeId) -> Result<&mut VolumeRecord, Refusal> {
-    state.volumes.get_mut(&volume).ok_or_else(|| format!("volume {volume} does not exist"))
+fn find(state: &mut ClusterState, volume: VolumeId) -> Result<&mut VolumeRecord, Refused> {
+    state.volumes.get_mut(&volume).ok_or_else(|| Refused(format!("volume {volume} does not exist")))
 }
 
 /// The cluster state stores client names, so their length is limited.
-fn check_client(client: &str) -> Result<(), Refusal> {
+fn check_client(client: &str) -> Result<(), Refused> {
     if client.is_empty() || client.len() > CLIENT_LEN_MAX {
-        return Err(format!("a client's name has 1 to {CLIENT_LEN_MAX} bytes, not {}", client.len()));
+        return Err(Refused(format!(
+            "a client's name has 1 to {CLIENT_LEN_MAX} bytes, not {}",
+            client.len()
+        )));
     }
     Ok(())
 }
 
 /// Only the incarnation that the config names as primary knows the volume's clients. A former primary does not: the
 /// client may have reconnected to the new primary since.
-fn check_primary(record: &VolumeRecord, by: Member) -> Result<(), Refusal> {
+fn check_primary(record: &VolumeRecord, by: Member) -> Result<(), Refused> {
     if record.primary == Some(by) {
         return Ok(());
     }
-    Err(format!("{} run {} is not primary of volume {}", by.node, by.incarnation, record.name))
+    Err(Refused(format!("{} run {} is not primary of volume {}", by.node, by.incarnation, record.name)))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use blkrepl_core::types::{Fingerprint, NodeId};
 
 use super::{Effect, nodes, security};
+use crate::refused::Refused;
 use crate::state::{ClusterState, Duty, INVITATIONS_MAX, Invitation, NodeAddrs, NodeRecord, StoreId};
 
 /// Adds an invitation under the next node id. The caller finds that id by looking up the invitation's name.
@@ -10,11 +11,11 @@ pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Eff
     nodes::check_name("node", &new.name)?;
     security::check_newcomer(state, &new.name)?;
     if state.node_by_name(&new.name).is_some() {
-        return Err(format!(
+        return Err(Refused(format!(
             "a node named {0} exists; choose another name. If its machine was restored or reinstalled, type \
              `blkrepl node rejoin {0}`",
             new.name
-        ));
+        )));
     }
     if new.vote_only && state.security.is_none() {
         return Err("only TLS can keep a node to voting; type `blkrepl secure` first".into());
@@ -22,9 +23,9 @@ pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Eff
     let mut kept = state.invitations.clone();
     kept.retain(|_, old| old.expires > now && old.name != new.name);
     if kept.len() >= INVITATIONS_MAX {
-        return Err(format!(
+        return Err(Refused(format!(
             "{INVITATIONS_MAX} join tokens are valid already; withdraw one with `blkrepl node revoke`"
-        ));
+        )));
     }
     kept.insert(state.next_node(), new);
     state.invitations = kept;
@@ -95,11 +96,11 @@ pub(super) fn admit(
 
 pub(super) fn set_duty(state: &mut ClusterState, node: NodeId, duty: Option<Duty>) -> Effect {
     if !state.nodes.contains_key(&node) {
-        return Err(format!("{node} is not in this cluster"));
+        return Err(Refused(format!("{node} is not in this cluster")));
     }
     match duty {
         Some(Duty::Leaving) if state.is_last_node(node) => {
-            return Err(format!("{} is the last node of the cluster", state.node_label(node)));
+            return Err(Refused(format!("{} is the last node of the cluster", state.node_label(node))));
         }
         Some(duty) => drop(state.duties.insert(node, duty)),
         None => drop(state.duties.remove(&node)),

@@ -3,14 +3,15 @@
 
 use blkrepl_core::types::{LogIndex, VolumeSettings};
 
-use super::{Effect, Refusal, volumes};
+use super::{Effect, volumes};
 use crate::level::Level;
+use crate::refused::Refused;
 use crate::state::{ClusterState, NodeKind, Tenure};
 
 pub(super) fn raise(state: &mut ClusterState, index: LogIndex, level: Level) -> Effect {
     let old = state.level;
     if level <= old {
-        return Err(format!("the cluster uses feature level {old} already"));
+        return Err(Refused(format!("the cluster uses feature level {old} already")));
     }
     let begins = |what: Level| old < what && what <= level;
     if begins(Level::TENURES) {
@@ -38,7 +39,7 @@ pub(super) fn raise(state: &mut ClusterState, index: LogIndex, level: Level) -> 
 
 /// Cleans up after a cluster recovery by the first release, which left the replicas of the lost nodes in the state.
 /// Removes each replica that is not in sync and whose node id is unknown, or has since been given to a witness.
-fn forget_lost_replicas(state: &mut ClusterState, index: LogIndex) -> Result<(), Refusal> {
+fn forget_lost_replicas(state: &mut ClusterState, index: LogIndex) -> Result<(), Refused> {
     let can_hold = |node| state.nodes.get(&node).is_some_and(|known| known.kind == NodeKind::Data);
     let replicas = state.volumes.values().flat_map(|v| v.replicas.iter().map(move |r| (v, r.node)));
     let lost = replicas.filter(|(v, node)| !can_hold(*node) && v.member(*node).is_none());

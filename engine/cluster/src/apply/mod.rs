@@ -26,12 +26,11 @@ use blkrepl_core::types::{Epoch, LogIndex, NodeId, Reign};
 use crate::command::{Applied, ClusterOp, Command, Leadership, RequestId};
 use crate::level::Level;
 use crate::notify;
+use crate::refused::Refused;
 use crate::state::{ClusterState, Invitation, PROPOSALS_REMEMBERED_MAX, VolumeRecord};
 
-/// Reason of a refusal.
-type Refusal = String;
 /// The epoch after the change, for commands about a volume that still exists.
-type Effect = Result<Option<Epoch>, Refusal>;
+type Effect = Result<Option<Epoch>, Refused>;
 
 /// Applies one committed command. Returns the remembered result if this request was applied before.
 pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> Applied {
@@ -44,7 +43,7 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     let before = notify::Before::of(state, &command.op);
     let applied = match apply_op(state, index, request.node, command.op) {
         Ok(epoch) => Applied::Done { index, epoch },
-        Err(reason) => Applied::Refused(reason),
+        Err(reason) => Applied::Refused(reason.0),
     };
     if let Some(before) = before {
         before.compare(state);

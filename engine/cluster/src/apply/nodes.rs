@@ -4,40 +4,43 @@ use std::time::Duration;
 
 use blkrepl_core::types::{ClusterId, Incarnation, NodeId};
 
-use super::{Effect, Refusal};
+use super::Effect;
 use crate::command::{REJOIN, RequestId};
 use crate::level::Level;
+use crate::refused::Refused;
 use crate::state::{
     ADDR_LEN_MAX, ClusterState, FIRST_NODES_MAX, Invitation, LEASE_MAX, LEASE_MIN, NAME_LEN_MAX, NodeAddrs,
     NodeRecord,
 };
 
 /// Checks a name that an operator chose.
-pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refused> {
     let ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.is_empty() || name.len() > NAME_LEN_MAX || !name.chars().all(ok) {
-        return Err(format!(
+        return Err(Refused(format!(
             "{what} name must be 1 to {NAME_LEN_MAX} letters, digits, '-', '_' or '.'; choose another"
-        ));
+        )));
     }
     Ok(())
 }
 
-pub(super) fn check_addrs(addrs: &NodeAddrs) -> Result<(), Refusal> {
+pub(super) fn check_addrs(addrs: &NodeAddrs) -> Result<(), Refused> {
     if [&addrs.control, &addrs.peer, &addrs.nbd].iter().any(|a| a.len() > ADDR_LEN_MAX) {
-        return Err(format!("an address is longer than {ADDR_LEN_MAX} bytes; check the node's config"));
+        return Err(Refused(format!(
+            "an address is longer than {ADDR_LEN_MAX} bytes; check the node's config"
+        )));
     }
     Ok(())
 }
 
-fn check_lease(lease: Duration) -> Result<(), Refusal> {
+fn check_lease(lease: Duration) -> Result<(), Refused> {
     if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
-        return Err(format!("lease {lease:?} is not between {LEASE_MIN:?} and {LEASE_MAX:?}"));
+        return Err(Refused(format!("lease {lease:?} is not between {LEASE_MIN:?} and {LEASE_MAX:?}")));
     }
     Ok(())
 }
 
-pub(super) fn check_new(state: &ClusterState, record: &NodeRecord) -> Result<(), Refusal> {
+pub(super) fn check_new(state: &ClusterState, record: &NodeRecord) -> Result<(), Refused> {
     let id = record.id;
     check_name("node", &record.name)?;
     check_addrs(&record.addrs)?;
@@ -45,17 +48,17 @@ pub(super) fn check_new(state: &ClusterState, record: &NodeRecord) -> Result<(),
         return Err("node ids start at 1".into());
     }
     if state.retired.contains(&id) {
-        return Err(format!("{id} was removed and an id is never reused; choose another id"));
+        return Err(Refused(format!("{id} was removed and an id is never reused; choose another id")));
     }
     if let Some(old) = state.nodes.get(&id) {
-        return Err(format!("{id} exists with store {}; if it lost its disk, {REJOIN}", old.store));
+        return Err(Refused(format!("{id} exists with store {}; if it lost its disk, {REJOIN}", old.store)));
     }
     if state.node_by_name(&record.name).is_some() {
-        return Err(format!("a node named {} exists; choose another name", record.name));
+        return Err(Refused(format!("a node named {} exists; choose another name", record.name)));
     }
     let most = state.nodes_max();
     if state.nodes.len() >= most {
-        return Err(format!("the cluster has its maximum of {most} nodes"));
+        return Err(Refused(format!("the cluster has its maximum of {most} nodes")));
     }
     Ok(())
 }
@@ -87,7 +90,7 @@ pub(super) fn init_cluster(
     nodes: Vec<NodeRecord>,
 ) -> Effect {
     if let Some(old) = state.cluster {
-        return Err(format!("the cluster is initialised already, as {old}"));
+        return Err(Refused(format!("the cluster is initialised already, as {old}")));
     }
     check_lease(lease)?;
     if nodes.is_empty() {
@@ -114,16 +117,16 @@ pub(super) fn register(
 ) -> Effect {
     check_addrs(&addrs)?;
     let Some(record) = state.nodes.get_mut(&node) else {
-        return Err(format!("{node} is not in this cluster; its config names nodes of another one"));
+        return Err(Refused(format!("{node} is not in this cluster; its config names nodes of another one")));
     };
     if let Some(newest) = record.incarnation
         && newest != incarnation
         && newest.boot >= incarnation.boot
     {
-        return Err(format!(
+        return Err(Refused(format!(
             "{node} registered run {newest} already, so run {incarnation} is from a store that was rolled \
              back or copied; {REJOIN}"
-        ));
+        )));
     }
     record.incarnation = Some(incarnation);
     record.os_boot = os_boot;
@@ -145,16 +148,22 @@ pub(super) fn add(state: &mut ClusterState, mut record: NodeRecord) -> Effect {
 
 pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
     if !state.nodes.contains_key(&node) {
-        return Err(format!("{node} is not in this cluster"));
+        return Err(Refused(format!("{node} is not in this cluster")));
     }
     if let Some(volume) = state.volumes.values().find(|v| v.replica(node).is_some()) {
-        return Err(format!("{node} holds a replica of volume {}; remove the replica first", volume.name));
+        return Err(Refused(format!(
+            "{node} holds a replica of volume {}; remove the replica first",
+            volume.name
+        )));
     }
     if state.is_last_node(node) {
-        return Err(format!("{node} is the last node of the cluster"));
+        return Err(Refused(format!("{node} is the last node of the cluster")));
     }
     if let Some((name, ..)) = state.services.runs_on(node).next() {
-        return Err(format!("{} runs service {name}; move or stop it first", state.node_label(node)));
+        return Err(Refused(format!(
+            "{} runs service {name}; move or stop it first",
+            state.node_label(node)
+        )));
     }
     state.services.forget(node, &state.node_label(node));
     let removed = state.nodes.remove(&node);

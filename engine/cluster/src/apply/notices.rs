@@ -4,10 +4,11 @@ use blkrepl_core::types::LogIndex;
 
 use crate::command::NOT_YET;
 use crate::level::Level;
+use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::notices::{NoticeOp, Outbox};
 
-pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: NoticeOp) -> Result<(), String> {
+pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: NoticeOp) -> Result<(), Refused> {
     if state.level < Level::SERVICES {
         return Err(NOT_YET.into());
     }

@@ -6,10 +6,11 @@ use std::net::IpAddr;
 use super::nodes::check_name;
 use crate::command::NOT_YET;
 use crate::level::Level;
+use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::security::{ClientRecord, Security, SecurityOp};
 
-pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), String> {
+pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), Refused> {
     if state.level < Level::SECURITY {
         return Err(NOT_YET.into());
     }
@@ -34,7 +35,9 @@ pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), Stri
         }
         (SecurityOp::Switch { next, force }, Some(now)) if now.next == Some(next) => {
             if let Some(client) = now.clients_left_behind().next().filter(|_| !force) {
-                return Err(format!("client {client} has a certificate of the old authority; try again"));
+                return Err(Refused(format!(
+                    "client {client} has a certificate of the old authority; try again"
+                )));
             }
             Security { authority: next, next: None, ..now }
         }
@@ -60,7 +63,7 @@ fn change_clients(
     state: &ClusterState,
     all: &mut BTreeMap<String, ClientRecord>,
     op: SecurityOp,
-) -> Result<(), String> {
+) -> Result<(), Refused> {
     let unknown = |name: &str| format!("no client is named '{name}'; see `blkrepl client list`");
     match op {
         SecurityOp::AddClient { name, mut client, replace } => {
@@ -68,16 +71,16 @@ fn change_clients(
             // An attachment names a host without a certificate by its address, so a client's name must not be an
             // address.
             if name.parse::<IpAddr>().is_ok() || state.invitations.values().any(|node| node.name == name) {
-                return Err(format!(
+                return Err(Refused(format!(
                     "{name} is an address, or the name of an invited node; choose another name"
-                ));
+                )));
             }
             if let Some(mut old) = all.remove(&name) {
                 if !replace {
-                    return Err(format!(
+                    return Err(Refused(format!(
                         "a client named {name} exists; `blkrepl volume set VOL --allow` gives it more volumes, and \
                          --replace a new certificate"
-                    ));
+                    )));
                 }
                 old.volumes.append(&mut client.volumes);
                 client.volumes = old.volumes;
@@ -101,13 +104,13 @@ fn change_clients(
 }
 
 /// Refuses to invite or admit a node while the cluster is changing over to TLS, or if a client has this name.
-pub(super) fn check_newcomer(state: &ClusterState, name: &str) -> Result<(), String> {
+pub(super) fn check_newcomer(state: &ClusterState, name: &str) -> Result<(), Refused> {
     match &state.security {
         Some(Security { required: false, .. }) => {
             Err("the cluster is changing over to TLS; finish that first: `blkrepl secure`".into())
         }
         Some(security) if security.clients.contains_key(name) => {
-            Err(format!("a client named {name} exists; choose another name"))
+            Err(Refused(format!("a client named {name} exists; choose another name")))
         }
         _ => Ok(()),
     }

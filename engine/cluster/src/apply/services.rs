@@ -7,9 +7,10 @@ use blkrepl_core::types::{LogIndex, Member, NodeId, VolumeId};
 
 use super::nodes::check_name;
 use super::volumes::check_newest;
-use super::{Effect, Refusal, clients};
+use super::{Effect, clients};
 use crate::command::NOT_YET;
 use crate::level::Level;
+use crate::refused::Refused;
 use crate::service::{
     PastRun, Phase, Progress, Run, SERVICES_MAX, Service, ServiceOp, ServiceSpec, short_line,
 };
@@ -35,7 +36,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
             let service = find(state, &name)?;
             let is_steady = |run: &Run| run.ending.is_none() && (may_start || run.started.is_some());
             if paused && (service.incoming.is_some() || !service.run.iter().all(is_steady)) {
-                return Err(format!("service {name} is starting, stopping or moving; pause it after that"));
+                return Err(Refused(format!(
+                    "service {name} is starting, stopping or moving; pause it after that"
+                )));
             }
             service.paused = paused;
         }
@@ -77,16 +80,16 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
     Ok(None)
 }
 
-fn find<'s>(state: &'s mut ClusterState, name: &str) -> Result<&'s mut Service, Refusal> {
+fn find<'s>(state: &'s mut ClusterState, name: &str) -> Result<&'s mut Service, Refused> {
     check_name("service", name)?;
-    state.services.by_name.get_mut(name).ok_or_else(|| format!("service {name} does not exist"))
+    state.services.by_name.get_mut(name).ok_or_else(|| Refused(format!("service {name} does not exist")))
 }
 
-fn find_run<'s>(state: &'s mut ClusterState, name: &str, id: LogIndex) -> Result<&'s mut Run, Refusal> {
+fn find_run<'s>(state: &'s mut ClusterState, name: &str, id: LogIndex) -> Result<&'s mut Run, Refused> {
     find(state, name)?
         .runs_mut()
         .find(|run| run.id == id)
-        .ok_or_else(|| format!("run {id} of {name} is over"))
+        .ok_or_else(|| Refused(format!("run {id} of {name} is over")))
 }
 
 /// Lets `nodes` run the service again, except a node that has failed again since the leader read its failure count.
@@ -100,27 +103,27 @@ fn forgive(service: &mut Service, nodes: &[(NodeId, u32)], aged: bool) {
     service.recent.retain(|(node, _)| service.failures.contains_key(node) || !aged);
 }
 
-fn check_not_paused(name: &str, service: &Service) -> Result<(), Refusal> {
+fn check_not_paused(name: &str, service: &Service) -> Result<(), Refused> {
     if service.paused {
-        return Err(format!("service {name} is paused; `blkrepl service resume {name}` ends that"));
+        return Err(Refused(format!("service {name} is paused; `blkrepl service resume {name}` ends that")));
     }
     Ok(())
 }
 
-fn create(state: &mut ClusterState, name: String, spec: ServiceSpec, enabled: bool) -> Result<(), Refusal> {
+fn create(state: &mut ClusterState, name: String, spec: ServiceSpec, enabled: bool) -> Result<(), Refused> {
     check_name("service", &name)?;
     if state.services.by_name.contains_key(&name) {
-        return Err(format!("a service named {name} exists; `blkrepl service update` changes it"));
+        return Err(Refused(format!("a service named {name} exists; `blkrepl service update` changes it")));
     }
     if state.services.by_name.len() >= SERVICES_MAX {
-        return Err(format!("the cluster has its maximum of {SERVICES_MAX} services"));
+        return Err(Refused(format!("the cluster has its maximum of {SERVICES_MAX} services")));
     }
     check_spec(state, &name, &spec)?;
     state.services.by_name.insert(name, Service { spec, enabled, ..Service::default() });
     Ok(())
 }
 
-fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(), Refusal> {
+fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(), Refused> {
     let times_change = state.level >= Level::REJOINING;
     let service = find(state, name)?;
     // A run must be stopped with the description that started it, so only a few fields may change meanwhile.
@@ -129,9 +132,9 @@ fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(),
         (same.start_timeout_ms, same.stop_timeout_ms) = (spec.start_timeout_ms, spec.stop_timeout_ms);
     }
     if service.run.is_some() && same != spec {
-        return Err(format!(
+        return Err(Refused(format!(
             "only `nodes`, `restarts` and the time-outs change while {name} runs; `blkrepl service stop {name}` first"
-        ));
+        )));
     }
     check_spec(state, name, &spec)?;
     let service = find(state, name)?;
@@ -139,21 +142,21 @@ fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(),
     Ok(())
 }
 
-fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<(), Refusal> {
+fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<(), Refused> {
     spec.validate()?;
     let services = &state.services;
     if let Some(used) = spec.volumes.iter().find(|used| state.volume_by_name(&used.name).is_none()) {
-        return Err(format!("no volume is named {:?}; see `blkrepl volume list`", used.name));
+        return Err(Refused(format!("no volume is named {:?}; see `blkrepl volume list`", used.name)));
     }
     if let Some(node) = spec.nodes.iter().find(|node| state.node_by_name(node).is_none()) {
-        return Err(format!("no node is named {node:?}; see `blkrepl node list`"));
+        return Err(Refused(format!("no node is named {node:?}; see `blkrepl node list`")));
     }
     let is_unknown = |other: &&String| *other == name || !services.by_name.contains_key(*other);
     if let Some(other) = spec.after.iter().chain(&spec.with).find(is_unknown) {
-        return Err(format!("no other service is named {other:?}; create that one first"));
+        return Err(Refused(format!("no other service is named {other:?}; create that one first")));
     }
     if let Some(other) = services.downstream(name).keys().find(|other| spec.after.contains(other)) {
-        return Err(format!("service {other} starts after {name}, so {name} cannot start after it"));
+        return Err(Refused(format!("service {other} starts after {name}, so {name} cannot start after it")));
     }
     let mut group = BTreeMap::new();
     for other in &spec.with {
@@ -174,19 +177,23 @@ fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<()
     let wanted: Vec<_> = spec.resources().collect();
     for (other, service) in services.by_name.iter().filter(|(other, _)| *other != name) {
         if let Some(resource) = service.spec.resources().find(|resource| wanted.contains(resource)) {
-            return Err(format!("{resource} belongs to service {other}; use it through `after` and `with`"));
+            return Err(Refused(format!(
+                "{resource} belongs to service {other}; use it through `after` and `with`"
+            )));
         }
     }
     Ok(())
 }
 
-fn delete(state: &mut ClusterState, name: &str) -> Result<(), Refusal> {
+fn delete(state: &mut ClusterState, name: &str) -> Result<(), Refused> {
     if find(state, name)?.run.is_some() {
-        return Err(format!("service {name} runs; `blkrepl service stop {name}` first"));
+        return Err(Refused(format!("service {name} runs; `blkrepl service stop {name}` first")));
     }
     let names_it = |spec: &ServiceSpec| spec.after.iter().chain(&spec.with).any(|other| other == name);
     if let Some((other, _)) = state.services.by_name.iter().find(|(_, other)| names_it(&other.spec)) {
-        return Err(format!("service {other} names {name} in `after` or `with`; delete or update it first"));
+        return Err(Refused(format!(
+            "service {other} names {name} in `after` or `with`; delete or update it first"
+        )));
     }
     state.services.by_name.remove(name);
     Ok(())
@@ -198,27 +205,31 @@ fn move_group(
     name: &str,
     to: NodeId,
     why: &str,
-) -> Result<(), Refusal> {
+) -> Result<(), Refused> {
     if let Service { run: Some(run), incoming: Some(incoming), .. } = find(state, name)? {
         if run.node != to {
-            return Err(format!(
+            return Err(Refused(format!(
                 "service {name} is migrating; a move to the node that it leaves cancels that"
-            ));
+            )));
         }
         incoming.end("the migration was cancelled");
         return Ok(());
     }
     let label = state.node_label(to);
     if !state.services.hosts.contains(&to) {
-        return Err(format!("{label} runs no services: it is stopped, or has no [services] in node.toml"));
+        return Err(Refused(format!(
+            "{label} runs no services: it is stopped, or has no [services] in node.toml"
+        )));
     }
     for (other, member) in state.services.group(name) {
         check_not_paused(other, member)?;
         if (member.enabled || other == name) && !state.may_run(member, to) {
             return Err(if member.is_barred(to) {
-                format!("service {other} failed too often on {label}; `blkrepl service reset {other}` first")
+                Refused(format!(
+                    "service {other} failed too often on {label}; `blkrepl service reset {other}` first"
+                ))
             } else {
-                format!("{label} is not among the `nodes` of service {other}")
+                Refused(format!("{label} is not among the `nodes` of service {other}"))
             });
         }
     }
@@ -245,7 +256,7 @@ fn for_group(state: &mut ClusterState, name: &str, change: impl FnMut(&mut Servi
         .for_each(change);
 }
 
-fn begin_migration(state: &mut ClusterState, index: LogIndex, name: &str, to: NodeId) -> Result<(), Refusal> {
+fn begin_migration(state: &mut ClusterState, index: LogIndex, name: &str, to: NodeId) -> Result<(), Refused> {
     let volumes = state.volumes_of(&state.services.by_name[name]);
     let shared: Vec<_> = volumes.filter(|volume| !volume.shared).map(|volume| volume.id).collect();
     for volume in &shared {
@@ -256,10 +267,10 @@ fn begin_migration(state: &mut ClusterState, index: LogIndex, name: &str, to: No
     Ok(())
 }
 
-fn assign(state: &mut ClusterState, index: LogIndex, name: &str, node: NodeId) -> Result<(), Refusal> {
+fn assign(state: &mut ClusterState, index: LogIndex, name: &str, node: NodeId) -> Result<(), Refused> {
     let former = find(state, name)?.former;
     if !state.starts_on(name)?.contains(&node) {
-        return Err(format!("service {name} cannot start on {node} any more"));
+        return Err(Refused(format!("service {name} cannot start on {node} any more")));
     }
     if let Some(former) = former.filter(|former| *former != node) {
         for volume in attached_to(state, name, former) {
@@ -288,14 +299,14 @@ fn report(
     by: Member,
     time: u64,
     progress: &Progress,
-) -> Result<(), Refusal> {
+) -> Result<(), Refused> {
     // Refuse a report from an earlier incarnation of the node. The report may be out of date: after a reboot, the new
     // incarnation starts every run that the cluster state assigns to the node.
     check_newest(state, by)?;
     let is_incoming = find(state, name)?.incoming.as_ref().is_some_and(|run| run.id == id);
     let run = find_run(state, name, id)?;
     if run.node != by.node {
-        return Err(format!("run {id} of {name} is not on {}", by.node));
+        return Err(Refused(format!("run {id} of {name} is not on {}", by.node)));
     }
     match progress {
         Progress::Prepared => run.phase = run.phase.max(Phase::Prepared),
@@ -351,7 +362,7 @@ fn report(
 
 /// Moves a run from the state to the service's history. If that run was the source of a live migration, the run on the
 /// target node becomes the service's run.
-fn finish(state: &mut ClusterState, name: &str, id: LogIndex, ended: Option<u64>) -> Result<(), Refusal> {
+fn finish(state: &mut ClusterState, name: &str, id: LogIndex, ended: Option<u64>) -> Result<(), Refused> {
     let run = find_run(state, name, id)?.clone();
     let node = state.node_label(run.node);
     let service = find(state, name)?;

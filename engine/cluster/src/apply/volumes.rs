@@ -6,10 +6,11 @@ use blkrepl_core::types::{
     REPLICAS_MAX, Reign, ReplicaSlot, SlotSet, VolumeId, VolumeSettings,
 };
 
+use super::Effect;
 use super::nodes::check_name;
-use super::{Effect, Refusal};
 use crate::command::{ClusterOp, NOT_YET, Prepared};
 use crate::level::Level;
+use crate::refused::Refused;
 use crate::state::{ClusterState, NodeKind, Tenure, VOLUMES_MAX, VolumeRecord, check_settings};
 
 /// Maximum length of `continued_from`: the earlier incarnations of a member that was promoted after restarts.
@@ -25,7 +26,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
             let record = expect(state, volume, expected_epoch)?;
             state.services.refusal(&record.name).map_or(Ok(()), Err)?;
             if let Some(client) = record.holder().filter(|_| state.level >= Level::REPLACING) {
-                return Err(format!("volume {} is in use by {client}; end that first", record.name));
+                return Err(Refused(format!("volume {} is in use by {client}; end that first", record.name)));
             }
             state.volumes.remove(&volume);
             for client in state.security.iter_mut().flat_map(|security| security.clients.values_mut()) {
@@ -83,15 +84,15 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
 }
 
 /// Compare-and-set: finds the volume at exactly the epoch expected.
-fn expect(state: &ClusterState, volume: VolumeId, expected: Epoch) -> Result<&VolumeRecord, Refusal> {
+fn expect(state: &ClusterState, volume: VolumeId, expected: Epoch) -> Result<&VolumeRecord, Refused> {
     let Some(record) = state.volumes.get(&volume) else {
-        return Err(format!("volume {volume} does not exist"));
+        return Err(Refused(format!("volume {volume} does not exist")));
     };
     if record.epoch != expected {
-        return Err(format!(
-            "volume {} is at epoch {}, the request expects {expected}; look again and retry",
+        return Err(Refused::overtaken(format!(
+            "volume {} is at epoch {}, the request expects {expected}",
             record.name, record.epoch
-        ));
+        )));
     }
     Ok(record)
 }
@@ -103,7 +104,7 @@ pub(super) fn change(
     index: LogIndex,
     volume: VolumeId,
     expected: Epoch,
-    body: impl FnOnce(&ClusterState, &mut VolumeRecord) -> Result<(), Refusal>,
+    body: impl FnOnce(&ClusterState, &mut VolumeRecord) -> Result<(), Refused>,
 ) -> Effect {
     let before = expect(state, volume, expected)?;
     let mut record = before.clone();
@@ -134,10 +135,10 @@ struct New {
 fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
     check_name("volume", &new.name)?;
     if state.volumes.contains_key(&new.id) {
-        return Err(format!("volume {} exists; its id is never reused", new.id));
+        return Err(Refused(format!("volume {} exists; its id is never reused", new.id)));
     }
     if state.volume_by_name(&new.name).is_some() {
-        return Err(format!("a volume named {} exists; choose another name", new.name));
+        return Err(Refused(format!("a volume named {} exists; choose another name", new.name)));
     }
     if new.home.is_some() && state.level < Level::REPLACING {
         return Err(NOT_YET.into());
@@ -145,10 +146,10 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
     let home = new.home.as_ref().unwrap_or(&new.name);
     check_name("volume", home)?;
     if let Some(other) = state.volumes.values().find(|v| v.file_stem() == home) {
-        return Err(format!("the files of volume {} have the name {home}; look again and retry", other.name));
+        return Err(Refused::overtaken(format!("the files of volume {} have the name {home}", other.name)));
     }
     if state.volumes.len() >= VOLUMES_MAX {
-        return Err(format!("the cluster has its maximum of {VOLUMES_MAX} volumes"));
+        return Err(Refused(format!("the cluster has its maximum of {VOLUMES_MAX} volumes")));
     }
     check_settings(&new.settings)?;
     let g = new.geometry;
@@ -157,10 +158,10 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
     nodes.sort_unstable();
     nodes.dedup();
     if nodes.len() > REPLICAS_MAX {
-        return Err(format!("a volume has at most {REPLICAS_MAX} replicas"));
+        return Err(Refused(format!("a volume has at most {REPLICAS_MAX} replicas")));
     }
     if !nodes.contains(&new.first.node) {
-        return Err(format!("{} is to be the first member but holds no replica", new.first.node));
+        return Err(Refused(format!("{} is to be the first member but holds no replica", new.first.node)));
     }
     nodes.iter().try_for_each(|node| check_data_node(state, *node))?;
     check_newest(state, new.first)?;
@@ -214,14 +215,16 @@ fn rename(state: &mut ClusterState, volume: VolumeId, from: &str, to: String) ->
     check_name("volume", &to)?;
     state.services.refusal(from).map_or(Ok(()), Err)?;
     if state.volume_by_name(&to).is_some() {
-        return Err(format!("a volume named {to} exists; choose another name"));
+        return Err(Refused(format!("a volume named {to} exists; choose another name")));
     }
     let record = state.volumes.get_mut(&volume).ok_or_else(|| format!("volume {volume} does not exist"))?;
     if record.name != from {
-        return Err(format!("volume {from} is named {} by now; look again and retry", record.name));
+        return Err(Refused::overtaken(format!("volume {from} is named {} by now", record.name)));
     }
     if let Some(client) = record.holder() {
-        return Err(format!("{client} uses volume {from}, and would not find it again; end that first"));
+        return Err(Refused(format!(
+            "{client} uses volume {from}, and would not find it again; end that first"
+        )));
     }
     let home = record.file_stem().to_owned();
     record.home = Some(home).filter(|home| *home != to);
@@ -229,42 +232,42 @@ fn rename(state: &mut ClusterState, volume: VolumeId, from: &str, to: String) ->
     Ok(Some(record.epoch))
 }
 
-fn check_data_node(state: &ClusterState, node: NodeId) -> Result<(), Refusal> {
+fn check_data_node(state: &ClusterState, node: NodeId) -> Result<(), Refused> {
     match state.nodes.get(&node) {
-        None => Err(format!("{node} is not in this cluster")),
+        None => Err(Refused(format!("{node} is not in this cluster"))),
         Some(record) if record.kind == NodeKind::Witness => {
-            Err(format!("{node} is a witness and holds no replicas; choose a data node"))
+            Err(Refused(format!("{node} is a witness and holds no replicas; choose a data node")))
         }
         Some(_) => Ok(()),
     }
 }
 
 /// [R2, R10]: only the newest registered incarnation of a node may enter a config.
-pub(super) fn check_newest(state: &ClusterState, member: Member) -> Result<(), Refusal> {
+pub(super) fn check_newest(state: &ClusterState, member: Member) -> Result<(), Refused> {
     match state.newest(member.node) {
         Some(newest) if newest == member.incarnation || mutated(Mutation::R2) => Ok(()),
-        Some(newest) => Err(format!(
-            "{} runs as {newest} now, the request names run {}; look again and retry",
+        Some(newest) => Err(Refused::overtaken(format!(
+            "{} runs as {newest} now, the request names run {}",
             member.node, member.incarnation
-        )),
-        None => Err(format!("{} has not registered; start it first", member.node)),
+        ))),
+        None => Err(Refused(format!("{} has not registered; start it first", member.node))),
     }
 }
 
-fn check_member(v: &VolumeRecord, member: Member) -> Result<(), Refusal> {
+fn check_member(v: &VolumeRecord, member: Member) -> Result<(), Refused> {
     match v.member(member.node) {
         Some(named) if named == member || mutated(Mutation::R10) => Ok(()),
-        Some(named) => Err(format!(
+        Some(named) => Err(Refused(format!(
             "{} is in sync as run {}, the request names run {}",
             member.node, named.incarnation, member.incarnation
-        )),
-        None => Err(format!("{} is not in the in-sync set of volume {}", member.node, v.name)),
+        ))),
+        None => Err(Refused(format!("{} is not in the in-sync set of volume {}", member.node, v.name))),
     }
 }
 
-fn insert_member(v: &mut VolumeRecord, member: Member) -> Result<(), Refusal> {
+fn insert_member(v: &mut VolumeRecord, member: Member) -> Result<(), Refused> {
     let Some(replica) = v.replicas.iter_mut().find(|r| r.node == member.node) else {
-        return Err(format!("{} holds no replica of volume {}", member.node, v.name));
+        return Err(Refused(format!("{} holds no replica of volume {}", member.node, v.name)));
     };
     replica.last_member = Some(member.incarnation);
     v.in_sync.push(member);
@@ -272,19 +275,19 @@ fn insert_member(v: &mut VolumeRecord, member: Member) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn add_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Result<(), Refusal> {
+fn add_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Result<(), Refused> {
     check_data_node(state, node)?;
     if v.replica(node).is_some() {
-        return Err(format!("{node} holds a replica of volume {} already", v.name));
+        return Err(Refused(format!("{node} holds a replica of volume {} already", v.name)));
     }
     let Some((slot, since)) = v.free_slot(state.level) else {
         return Err(if state.level < Level::REPLACING {
-            format!(
+            Refused(format!(
                 "volume {} has given out all of its {REPLICAS_MAX} replica slots, and none is reused",
                 v.name
-            )
+            ))
         } else {
-            format!("volume {} has its maximum of {REPLICAS_MAX} replicas; remove one first", v.name)
+            Refused(format!("volume {} has its maximum of {REPLICAS_MAX} replicas; remove one first", v.name))
         });
     };
     v.slots_used.insert(slot);
@@ -297,12 +300,15 @@ pub(super) fn remove_replica(
     state: &ClusterState,
     v: &mut VolumeRecord,
     node: NodeId,
-) -> Result<(), Refusal> {
+) -> Result<(), Refused> {
     if v.replica(node).is_none() {
-        return Err(format!("{node} holds no replica of volume {}", v.name));
+        return Err(Refused(format!("{node} holds no replica of volume {}", v.name)));
     }
     if v.member(node).is_some() {
-        return Err(format!("{node} is in sync for volume {}; stop it first, or move the primary", v.name));
+        return Err(Refused(format!(
+            "{node} is in sync for volume {}; stop it first, or move the primary",
+            v.name
+        )));
     }
     forget_replica(state, v, node);
     Ok(())
@@ -322,13 +328,13 @@ fn forget_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) {
 
 /// [R9]: only the incarnation that the config names as primary changes membership, and only while no newer incarnation
 /// of its node has registered.
-fn propose(state: &ClusterState, v: &mut VolumeRecord, p: &Proposal) -> Result<(), Refusal> {
+fn propose(state: &ClusterState, v: &mut VolumeRecord, p: &Proposal) -> Result<(), Refused> {
     if v.primary != Some(p.by) {
         let who = v.primary.map_or("none".into(), |m| format!("{} run {}", m.node, m.incarnation));
-        return Err(format!(
+        return Err(Refused(format!(
             "the primary of volume {} is {who}, not {} run {}",
             v.name, p.by.node, p.by.incarnation
-        ));
+        )));
     }
     check_newest(state, p.by)?;
     match p.kind {
@@ -336,10 +342,10 @@ fn propose(state: &ClusterState, v: &mut VolumeRecord, p: &Proposal) -> Result<(
         ProposalKind::Join(m) => {
             check_newest(state, m)?;
             if let Some(named) = v.member(m.node) {
-                return Err(format!(
+                return Err(Refused(format!(
                     "{} is in sync already, as run {}; that one must be removed first",
                     m.node, named.incarnation
-                ));
+                )));
             }
             insert_member(v, m)?;
         }
@@ -364,7 +370,7 @@ fn propose(state: &ClusterState, v: &mut VolumeRecord, p: &Proposal) -> Result<(
     Ok(())
 }
 
-fn remove_member(v: &mut VolumeRecord, member: Member, by: Member) -> Result<(), Refusal> {
+fn remove_member(v: &mut VolumeRecord, member: Member, by: Member) -> Result<(), Refused> {
     check_member(v, member)?;
     if member.node == by.node {
         return Err("a primary cannot remove itself; it hands over".into());
@@ -373,9 +379,9 @@ fn remove_member(v: &mut VolumeRecord, member: Member, by: Member) -> Result<(),
     Ok(())
 }
 
-fn take_role(state: &ClusterState, v: &mut VolumeRecord, to: Member) -> Result<(), Refusal> {
+fn take_role(state: &ClusterState, v: &mut VolumeRecord, to: Member) -> Result<(), Refused> {
     if v.primary == Some(to) {
-        return Err(format!("{} is the primary of volume {} already", to.node, v.name));
+        return Err(Refused(format!("{} is the primary of volume {} already", to.node, v.name)));
     }
     check_member(v, to)?;
     check_newest(state, to)?;
@@ -384,17 +390,17 @@ fn take_role(state: &ClusterState, v: &mut VolumeRecord, to: Member) -> Result<(
     Ok(())
 }
 
-fn check_demoted(v: &VolumeRecord, operator: bool) -> Result<(), Refusal> {
+fn check_demoted(v: &VolumeRecord, operator: bool) -> Result<(), Refused> {
     if v.demoted && !operator {
-        return Err(format!(
+        return Err(Refused(format!(
             "volume {} was demoted by an operator; only `promote` gives it a primary",
             v.name
-        ));
+        )));
     }
     Ok(())
 }
 
-fn promote(state: &ClusterState, v: &mut VolumeRecord, to: Member, operator: bool) -> Result<(), Refusal> {
+fn promote(state: &ClusterState, v: &mut VolumeRecord, to: Member, operator: bool) -> Result<(), Refused> {
     check_demoted(v, operator)?;
     take_role(state, v, to)
 }
@@ -407,22 +413,22 @@ fn promote_restarted(
     v: &mut VolumeRecord,
     to: Member,
     operator: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), Refused> {
     check_demoted(v, operator)?;
     let still = v.in_sync.iter().find(|m| !state.has_restarted(**m));
     if let Some(m) = still
         && !v.demoted
     {
-        return Err(format!(
+        return Err(Refused(format!(
             "{} is in sync as run {} and is not known to have restarted; wait for it, or force",
             m.node, m.incarnation
-        ));
+        )));
     }
     let Some(named) = v.member(to.node) else {
-        return Err(format!("{} is not in the in-sync set of volume {}", to.node, v.name));
+        return Err(Refused(format!("{} is not in the in-sync set of volume {}", to.node, v.name)));
     };
     if !state.has_restarted(named) {
-        return Err(format!("{} has not restarted; promote the run that is in sync", to.node));
+        return Err(Refused(format!("{} has not restarted; promote the run that is in sync", to.node)));
     }
     check_newest(state, to)?;
     let chain = v.in_sync.len() == 1;
@@ -447,13 +453,13 @@ fn force(
     to: Member,
     lineage: LineageId,
     fork_epoch: Epoch,
-) -> Result<(), Refusal> {
+) -> Result<(), Refused> {
     check_newest(state, to)?;
     if v.lineage == lineage || v.history.iter().any(|fork| fork.lineage == lineage) {
-        return Err(format!("lineage {lineage} is not new; draw another and retry"));
+        return Err(Refused(format!("lineage {lineage} is not new; draw another and retry")));
     }
     if fork_epoch > v.epoch {
-        return Err(format!("fork epoch {fork_epoch} lies beyond the volume's epoch {}", v.epoch));
+        return Err(Refused(format!("fork epoch {fork_epoch} lies beyond the volume's epoch {}", v.epoch)));
     }
     if !mutated(Mutation::R17) {
         v.fork(lineage, fork_epoch);
@@ -469,18 +475,22 @@ fn force(
 }
 
 /// [R25]: a volume can only grow, and only if every member has prepared space and metadata for the new size.
-fn resize(v: &mut VolumeRecord, size: u64, prepared: &[Prepared]) -> Result<(), Refusal> {
+fn resize(v: &mut VolumeRecord, size: u64, prepared: &[Prepared]) -> Result<(), Refused> {
     let old = v.geometry;
     if size <= old.size() {
-        return Err(format!("volume {} has {} bytes and only grows; ask for more", v.name, old.size()));
+        return Err(Refused(format!(
+            "volume {} has {} bytes and only grows; ask for more",
+            v.name,
+            old.size()
+        )));
     }
     for m in &v.in_sync {
         let ready = prepared.iter().find(|p| p.member == *m).map_or(0, |p| p.size);
         if ready < size && !mutated(Mutation::R25) {
-            return Err(format!(
+            return Err(Refused(format!(
                 "{} is ready for {ready} bytes, not for {size}; prepare space and metadata on it first",
                 m.node
-            ));
+            )));
         }
     }
     v.geometry = Geometry::new(size, old.block_size(), old.region_size()).map_err(|e| e.to_string())?;

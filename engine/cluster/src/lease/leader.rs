@@ -8,6 +8,7 @@ use blkrepl_core::types::{Epoch, Incarnation, LogIndex, Member, Nanos, NodeId, V
 
 use super::{LeaseGrant, LeaseView, with_drift};
 use crate::command::Leadership;
+use crate::refused::Refused;
 use crate::state::ClusterState;
 
 /// The id of one exclusion: a volume, or a whole node, that the leader leaves out of its lease grants while a proposal
@@ -113,7 +114,7 @@ impl LeaseTable {
         member: Member,
         nonce: u64,
         now: Nanos,
-    ) -> Result<LeaseGrant, String> {
+    ) -> Result<LeaseGrant, Refused> {
         let Member { node, incarnation } = member;
         if self.leadership != Some(confirmed) {
             return Err("the leader has not settled; ask again".into());
@@ -123,10 +124,12 @@ impl LeaseTable {
         }
         if !state.is_newest(member) {
             // [R2]: an older incarnation gets no lease, and its earlier lease is over anyway.
-            return Err(format!("{node} run {incarnation} is not the newest registered; register first"));
+            return Err(Refused(format!(
+                "{node} run {incarnation} is not the newest registered; register first"
+            )));
         }
         if self.replaced.values().any(|replaced| *replaced == node) {
-            return Err(format!("another run of {node} is being registered; ask again"));
+            return Err(Refused(format!("another run of {node} is being registered; ask again")));
         }
         let until = now.after(with_drift(state.lease));
         let granted = self.grants.entry(node).or_insert(Granted { incarnation, until });

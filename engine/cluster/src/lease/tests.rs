@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use super::{LeaseTable, NodeLease};
 use crate::command::{ClusterOp, Leadership};
 use crate::fixture::{Cluster, VOL, member};
+use crate::refused::Refused;
 
 const MS: u64 = 1_000_000;
 const LEAD: Leadership = Leadership { term: 5, node: NodeId(3) };
@@ -29,7 +30,7 @@ fn grant(
     m: Member,
     nonce: u64,
     at: u64,
-) -> Result<super::LeaseGrant, String> {
+) -> Result<super::LeaseGrant, Refused> {
     table.grant(&c.state, LEAD, c.state.applied, m, nonce, ms(at))
 }
 

@@ -11,6 +11,7 @@ use super::GRACE;
 use super::forgiving::Forgiving;
 use super::relations::ServiceGroup;
 use crate::lease::{LeaseGrant, LeaseTable, with_drift};
+use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::services::op::ServiceOp;
 use crate::state::services::record::Service;
@@ -48,8 +49,8 @@ impl Placer {
         state: &ClusterState,
         node: NodeId,
         now: Nanos,
-        grant: impl FnOnce() -> Result<LeaseGrant, String>,
-    ) -> Result<LeaseGrant, String> {
+        grant: impl FnOnce() -> Result<LeaseGrant, Refused>,
+    ) -> Result<LeaseGrant, Refused> {
         let lapses = state.services.runs_on(node).any(|(_, _, run)| self.lapsed.contains(&run.id));
         if lapses && !mutated(Mutation::LeaseRevivesRun) {
             return Err("its services are being given to other nodes; ask again".into());

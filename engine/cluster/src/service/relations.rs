@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use blkrepl_core::types::NodeId;
 
+use crate::refused::Refused;
 use crate::state::services::record::{Service, Services};
 use crate::state::{ClusterState, VolumeRecord};
 
@@ -110,27 +111,27 @@ impl ClusterState {
     ///
     /// # Errors
     /// Why it cannot start anywhere.
-    pub fn starts_on(&self, name: &str) -> Result<Vec<NodeId>, String> {
+    pub fn starts_on(&self, name: &str) -> Result<Vec<NodeId>, Refused> {
         self.starts_with(name, &self.services.group(name))
     }
 
     /// As [`Self::starts_on`], for a caller that already has the `group`.
-    pub(super) fn starts_with(&self, name: &str, group: &ServiceGroup<'_>) -> Result<Vec<NodeId>, String> {
+    pub(super) fn starts_with(&self, name: &str, group: &ServiceGroup<'_>) -> Result<Vec<NodeId>, Refused> {
         let services = &self.services;
         let service = services.by_name.get(name).ok_or("it does not exist")?;
         if service.run.is_some() || !service.enabled {
             return Err("it is not to be started".into());
         }
         if service.paused {
-            return Err(format!("it is paused; `blkrepl service resume {name}` ends that"));
+            return Err(Refused(format!("it is paused; `blkrepl service resume {name}` ends that")));
         }
         let mut nodes: Vec<_> =
             services.hosts.iter().copied().filter(|node| self.may_run(service, *node)).collect();
         if nodes.is_empty() && self.has_given_up(service) {
-            return Err(format!(
+            return Err(Refused(format!(
                 "it failed too often on every node, and is tried again slowly; mend the cause, then `blkrepl service \
                  reset {name}` tries at once"
-            ));
+            )));
         }
 
         if nodes.is_empty() {
@@ -140,21 +141,21 @@ impl ClusterState {
             );
         }
         if let Some(before) = services.missing_before(service) {
-            return Err(format!("service {before} has to run first"));
+            return Err(Refused(format!("service {before} has to run first")));
         }
         if let Some(after) = services.running_after(name) {
-            return Err(format!("service {after} has to stop first"));
+            return Err(Refused(format!("service {after} has to stop first")));
         }
         for (other, run) in group.iter().filter_map(|(n, s)| Some((n, s.run.as_ref()?))) {
             nodes.retain(|node| *node == run.node && run.ending.is_none());
             if nodes.is_empty() {
                 let node = self.node_label(run.node);
                 return Err(if service.stranded {
-                    format!(
+                    Refused(format!(
                         "it may not run on {node}, where {other} is; `blkrepl service reset {name}` tries again"
-                    )
+                    ))
                 } else {
-                    format!("service {other} has to leave {node} first")
+                    Refused(format!("service {other} has to leave {node} first"))
                 });
             }
         }
@@ -169,7 +170,10 @@ impl ClusterState {
                 nodes.retain(|node| Some(*node) == held_by);
             }
             if nodes.is_empty() {
-                return Err(format!("volume {} is attached by {holder}; end that client", used.name));
+                return Err(Refused(format!(
+                    "volume {} is attached by {holder}; end that client",
+                    used.name
+                )));
             }
         }
         Ok(nodes)

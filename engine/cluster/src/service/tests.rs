@@ -10,6 +10,7 @@ use crate::command::{ClusterOp, Leadership};
 use crate::fixture::{Cluster, VOL, member};
 use crate::lease::{LeaseTable, with_drift};
 use crate::level::Level;
+use crate::refused::Refused;
 use crate::state::services::record::{HISTORY_MAX, REASON_BYTES_MAX};
 use crate::state::services::spec::{RESTARTS_MAX, SPEC_BYTES_MAX};
 use crate::state::{NAME_LEN_MAX, NODES_MAX};
@@ -74,7 +75,7 @@ impl Rig {
         self.service(name).run.clone().unwrap()
     }
 
-    fn grant(&mut self, node: u64) -> Result<LeaseGrant, String> {
+    fn grant(&mut self, node: u64) -> Result<LeaseGrant, Refused> {
         let (state, now) = (&self.c.state, self.now);
         let by = member(node, state.newest(NodeId(node)).unwrap().boot);
         self.placer
@@ -345,7 +346,7 @@ fn a_lost_node_loses_the_volume_and_another_client_keeps_it() {
     assert_eq!(rig.after(enable(false)), "-db@1");
     rig.attach("10.0.0.9");
     assert_eq!(rig.after(enable(true)), "");
-    assert!(rig.c.state.starts_on("db").unwrap_err().contains("attached by 10.0.0.9"));
+    assert!(rig.c.state.starts_on("db").unwrap_err().to_string().contains("attached by 10.0.0.9"));
 }
 
 #[test]

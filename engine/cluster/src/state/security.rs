@@ -13,6 +13,7 @@ use blkrepl_core::types::{Fingerprint, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
+use crate::refused::Refused;
 
 /// Maximum number of clients in a cluster.
 pub(crate) const CLIENTS_MAX: usize = 1024;
@@ -171,7 +172,7 @@ impl Security {
     }
 
     /// Checks the invariants that the module documentation lists, and the limits.
-    pub(crate) fn check(&self, state: &ClusterState) -> Result<(), String> {
+    pub(crate) fn check(&self, state: &ClusterState) -> Result<(), Refused> {
         if !self.nodes.keys().eq(state.nodes.keys()) {
             return Err("the nodes that have a key are not those of the cluster; try again".into());
         }
@@ -180,19 +181,19 @@ impl Security {
             return Err("two nodes or clients have one key; was a node's directory `tls` copied?".into());
         }
         if let Some(node) = state.nodes.values().find(|node| self.clients.contains_key(&node.name)) {
-            return Err(format!(
+            return Err(Refused(format!(
                 "a node and a client cannot both be named {}; choose another name",
                 node.name
-            ));
+            )));
         }
         let granted = || self.clients.values().flat_map(|client| client.volumes.keys());
         if granted().any(|volume| !state.volumes.contains_key(volume)) {
             return Err("a client's volume does not exist".into());
         }
         if self.clients.len() > CLIENTS_MAX || granted().count() > GRANTS_MAX {
-            return Err(format!(
+            return Err(Refused(format!(
                 "a cluster has at most {CLIENTS_MAX} clients, with {GRANTS_MAX} volumes between them; remove some"
-            ));
+            )));
         }
         Ok(())
     }

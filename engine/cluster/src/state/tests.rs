@@ -121,16 +121,16 @@ fn a_state_that_breaks_an_invariant_is_named() {
         let mut bad = good.clone();
         break_it(bad.volumes.get_mut(&id).unwrap());
         let why = bad.check().unwrap_err();
-        assert!(why.contains(expected), "{why:?} does not say {expected:?}");
+        assert!(why.to_string().contains(expected), "{why:?} does not say {expected:?}");
     }
     let mut moved = good.clone();
     let volume = moved.volumes.remove(&id).unwrap();
     moved.volumes.insert(VolumeId(1234), volume);
-    assert!(moved.check().unwrap_err().contains("another id"));
+    assert!(moved.check().unwrap_err().to_string().contains("another id"));
     let mut moved = good;
     let node = moved.nodes.remove(&NodeId(1)).unwrap();
     moved.nodes.insert(NodeId(77), node);
-    assert!(moved.check().unwrap_err().contains("stands under"));
+    assert!(moved.check().unwrap_err().to_string().contains("stands under"));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_geometry_that_no_constructor_made_is_found() {
     let crc = crc32fast::hash(&[&bytes[..5], &bytes[9..]].concat());
     bytes[5..9].copy_from_slice(&crc.to_le_bytes());
     let state: ClusterState = codec::decode(&bytes).unwrap();
-    assert!(state.check().unwrap_err().contains("geometry breaks the rules"));
+    assert!(state.check().unwrap_err().to_string().contains("geometry breaks the rules"));
 }
 
 #[test]

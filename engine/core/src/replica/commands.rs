@@ -3,29 +3,27 @@
 use super::Replica;
 use super::io::VerifyMode;
 use super::local::force::PendingForce;
-use super::primary::verify::NOT_SERVING;
+use crate::replica::error::CommandError;
 use crate::types::{BlockRange, Epoch, Member, Nanos, NodeId, ReplicaReport};
-
-const NOT_PRIMARY: &str = "this node is not primary";
 
 impl Replica {
     /// Begins to hand the primary role to the member on `to`. The move is complete when a config names the new primary.
     ///
     /// # Errors
-    /// Why the move cannot begin, as text for the operator.
-    pub fn begin_move(&mut self, now: Nanos, to: NodeId) -> Result<(), String> {
+    /// Why the move cannot begin.
+    pub fn begin_move(&mut self, now: Nanos, to: NodeId) -> Result<(), CommandError> {
         self.advance(now, true);
         let member = self
             .local
             .config
             .as_ref()
             .and_then(|c| c.member(to))
-            .ok_or_else(|| format!("{to} is not in sync; wait until its resync has ended"))?;
+            .ok_or(CommandError::SuccessorNotInSync(to))?;
         if member == self.local.me {
-            return Err(format!("{to} is already primary"));
+            return Err(CommandError::SuccessorIsPrimary(to));
         }
         if self.local.session_member(to) != Some(member) {
-            return Err(format!("{to} is not connected"));
+            return Err(CommandError::SuccessorNotConnected(to));
         }
         self.begin_handover(Some(member))
     }
@@ -33,14 +31,14 @@ impl Replica {
     /// Begins to give the primary role up without a successor.
     ///
     /// # Errors
-    /// Why the demotion cannot begin, as text for the operator.
-    pub fn begin_demote(&mut self, now: Nanos) -> Result<(), String> {
+    /// Why the demotion cannot begin.
+    pub fn begin_demote(&mut self, now: Nanos) -> Result<(), CommandError> {
         self.advance(now, true);
         self.begin_handover(None)
     }
 
-    fn begin_handover(&mut self, to: Option<Member>) -> Result<(), String> {
-        let primary = self.primary.as_mut().ok_or(NOT_PRIMARY)?;
+    fn begin_handover(&mut self, to: Option<Member>) -> Result<(), CommandError> {
+        let primary = self.primary.as_mut().ok_or(CommandError::NotPrimary)?;
         primary.start_handover(&self.local, to)?;
         self.maintain();
         Ok(())
@@ -51,17 +49,16 @@ impl Replica {
     /// must request the removal again.
     ///
     /// # Errors
-    /// Why the removal cannot begin, as text for the operator.
-    pub fn begin_removal(&mut self, now: Nanos, node: NodeId) -> Result<(), String> {
+    /// Why the removal cannot begin.
+    pub fn begin_removal(&mut self, now: Nanos, node: NodeId) -> Result<(), CommandError> {
         self.advance(now, true);
-        let primary = self.primary.as_mut().ok_or(NOT_PRIMARY)?;
+        let primary = self.primary.as_mut().ok_or(CommandError::NotPrimary)?;
         primary.free_to_change()?;
         if node == self.local.me.node {
-            return Err(format!("{node} is primary; move the role to another member first"));
+            return Err(CommandError::RemovesPrimary(node));
         }
         let member = self.local.config.as_ref().and_then(|c| c.member(node));
-        let member =
-            member.ok_or_else(|| format!("{node} is not in sync, so nothing is asked of the primary"))?;
+        let member = member.ok_or(CommandError::RemovesNoMember(node))?;
         primary.begin_to_remove(
             &mut self.local,
             member,
@@ -77,15 +74,15 @@ impl Replica {
     /// first part of the ranges.
     ///
     /// # Errors
-    /// Why the pass cannot begin, as text for the operator.
+    /// Why the pass cannot begin.
     pub fn begin_verify(
         &mut self,
         now: Nanos,
         ranges: Vec<BlockRange>,
         mode: VerifyMode,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommandError> {
         self.advance(now, true);
-        let primary = self.primary.as_mut().ok_or(NOT_SERVING)?;
+        let primary = self.primary.as_mut().ok_or(CommandError::NotServing)?;
         primary.begin_pass(&self.local, ranges, mode)?;
         self.maintain();
         Ok(())
@@ -97,18 +94,18 @@ impl Replica {
     ///
     /// # Errors
     /// Why this copy cannot be promoted.
-    pub fn begin_force(&mut self, now: Nanos, discard_inconsistent: bool) -> Result<ReplicaReport, String> {
+    pub fn begin_force(
+        &mut self,
+        now: Nanos,
+        discard_inconsistent: bool,
+    ) -> Result<ReplicaReport, CommandError> {
         self.advance(now, true);
         if let Some(failure) = &self.local.failure {
-            return Err(format!("it failed: {failure}"));
+            return Err(CommandError::Failed(failure.clone()));
         }
         let report = self.report();
         if report.inconsistent && !discard_inconsistent {
-            return Err(
-                "a resync into it began and did not end: its content is a mix of old and new and no \
-                 state that the volume ever had; only if no other copy is left, add --discard-inconsistent"
-                    .into(),
-            );
+            return Err(CommandError::Inconsistent);
         }
         let epoch = self.local.config.as_ref().map_or(Epoch(0), |c| c.epoch);
         self.local.pending_force = Some(PendingForce { epoch, since: now, discard_inconsistent });

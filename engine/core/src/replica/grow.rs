@@ -14,6 +14,7 @@ use super::io::{DiskErrorKind, DiskOp, DiskResult, Event, Output};
 use super::local::disk::DiskPurpose;
 use super::local::flusher::FlushTicket;
 use crate::meta::{DataIdentity, GrowthWrites as MetaGrowth};
+use crate::replica::error::CommandError;
 use crate::types::{BlockRange, ConfigView, Epoch, Geometry, Growth, Nanos, ReplicaSlot, SuperblockTrust};
 use crate::wire::BaseContent;
 
@@ -76,12 +77,12 @@ impl Replica {
     ///
     /// # Errors
     /// If this replica has failed, or `size` is not a valid volume size.
-    pub fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), String> {
+    pub fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), CommandError> {
         self.advance(now, true);
         if let Some(failure) = &self.local.failure {
-            return Err(format!("it failed: {failure}"));
+            return Err(CommandError::Failed(failure.clone()));
         }
-        let to = self.local.geometry.of_size(size).map_err(|error| error.to_string())?;
+        let to = self.local.geometry.of_size(size)?;
         let committed = self.local.config.as_ref().map_or(0, |config| config.geometry.size());
         (self.growing.wanted, self.growing.failure) = (to.size().max(committed), None);
         self.maintain();

@@ -33,6 +33,7 @@
 mod commands;
 mod completions;
 mod config;
+mod error;
 mod grow;
 mod idle;
 pub mod io;
@@ -55,6 +56,7 @@ use self::primary::Primary;
 use self::secondary::Secondary;
 use crate::types::{ConfigView, Nanos, ProposalId, ProposalOutcome, Reign};
 
+pub use error::CommandError;
 pub use io::{
     Boot, ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskDone, DiskErrorKind,
     DiskOp, DiskOpId, DiskRequest, DiskResult, EXTENTS_MAX, Event, Flaw, FlawedRange, HANDOVER_TIMEOUT,

@@ -4,9 +4,9 @@
 //! A founder that lost its disk never founds anew, because the others still belong to the cluster [R13].
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use blkrepl_cluster::command::{ClusterOp, Command, REJOIN};
 use blkrepl_cluster::state::{NodeKind, NodeRecord};
@@ -60,13 +60,13 @@ pub(super) async fn found(inner: Arc<Inner>) {
         match reach(&inner).await {
             Ok(members) => {
                 if let Err(why) = initialise(&inner, members).await {
-                    tracing::error!(why, "could not found the cluster");
+                    tracing::error!(why = why.to_string(), "could not found the cluster");
                 } else {
                     return;
                 }
             }
             Err(why) if round % ROUNDS_PER_LOG_LINE == 0 => {
-                tracing::info!(node = inner.me.0, why, "cannot found the cluster yet");
+                tracing::info!(node = inner.me.0, why = why.to_string(), "cannot found the cluster yet");
             }
             Err(_) => {}
         }
@@ -74,27 +74,23 @@ pub(super) async fn found(inner: Arc<Inner>) {
     }
 }
 
-async fn reach(inner: &Inner) -> Result<BTreeMap<u64, RaftNode>, String> {
+async fn reach(inner: &Inner) -> Result<BTreeMap<u64, RaftNode>, Missing> {
     let mut members = BTreeMap::new();
     for founder in &inner.options.founders {
-        let sender = if founder.id == inner.me {
-            inner.peers.me()
-        } else {
-            inner.find(founder.id).await.map_err(|missing| missing.to_string())?
-        };
+        let sender = if founder.id == inner.me { inner.peers.me() } else { inner.find(founder.id).await? };
         members.insert(founder.id.0, RaftNode { store: sender.store, addr: founder.addrs.control.clone() });
     }
     Ok(members)
 }
 
-async fn initialise(inner: &Inner, members: BTreeMap<u64, RaftNode>) -> Result<(), String> {
+async fn initialise(inner: &Inner, members: BTreeMap<u64, RaftNode>) -> io::Result<()> {
     if inner.peers.me().cluster.is_none() {
-        let cluster = ClusterId(inner.env.random().map_err(|e| e.to_string())?);
-        let Some(store) = inner.store() else { return Err("the node is stopping".into()) };
-        store.run(move |db| db.adopt_cluster(cluster)).await.map_err(|e| e.to_string())?;
+        let cluster = ClusterId(inner.env.random().map_err(io::Error::other)?);
+        let Some(store) = inner.store() else { return Err(io::Error::other("the node is stopping")) };
+        store.run(move |db| db.adopt_cluster(cluster)).await.map_err(io::Error::other)?;
         inner.peers.set_cluster(cluster);
     }
-    inner.raft.initialize(members).await.map_err(|e| e.to_string())
+    inner.raft.initialize(members).await.map_err(io::Error::other)
 }
 
 impl Inner {

@@ -253,7 +253,7 @@ impl Inner {
             .grant(&state, member.node, now, || table.grant(&state, leadership, read, member, nonce, now))
         {
             Ok(grant) => ReplyBody::Grant(grant),
-            Err(why) => ReplyBody::Declined(why),
+            Err(why) => ReplyBody::Declined(why.0),
         }
     }
 

@@ -175,12 +175,17 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
             inner.peers.set_cluster(cluster);
         }
         Err(why) => {
-            tracing::warn!(node = inner.me.0, from = request.from.node.0, why, "refused a control request");
+            tracing::warn!(
+                node = inner.me.0,
+                from = request.from.node.0,
+                why = why.0,
+                "refused a control request"
+            );
             let same_cluster = receiver.me.cluster.is_some() && receiver.me.cluster == request.from.cluster;
             return match rpc::newer_run(&state, &request.from) {
                 Some(newest) if same_cluster => ReplyBody::Outdated(newest),
-                _ if same_cluster && state.retired.contains(&request.from.node) => ReplyBody::Removed(why),
-                _ => ReplyBody::Refused(why),
+                _ if same_cluster && state.retired.contains(&request.from.node) => ReplyBody::Removed(why.0),
+                _ => ReplyBody::Refused(why.0),
             };
         }
     }

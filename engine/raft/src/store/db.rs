@@ -328,7 +328,7 @@ impl Db {
 
     pub(crate) fn machine(&self) -> Result<AppliedState, DbError> {
         let machine: AppliedState = self.get(MACHINE)?.unwrap_or_default();
-        machine.state.check().map_err(DbError::Value)?;
+        machine.state.check().map_err(|why| DbError::Value(why.0))?;
         Ok(machine)
     }
 

@@ -22,8 +22,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use blkrepl_core::replica::{
-    ClientError, ClientInput, ClientOp, ClientRequest, Cookie, Digest, DiskDone, DiskOp, DiskOpId,
-    DiskRequest, DiskResult, Event, Lease, Output, PeerInput, ReplyData, Stretch, VerifyMode,
+    ClientError, ClientInput, ClientOp, ClientRequest, CommandError, Cookie, Digest, DiskDone, DiskOp,
+    DiskOpId, DiskRequest, DiskResult, Event, Lease, Output, PeerInput, ReplyData, Stretch, VerifyMode,
 };
 use blkrepl_core::types::*;
 use blkrepl_core::wire::{BaseContent, BufId, PeerMsg, SessionId};
@@ -273,27 +273,27 @@ impl Core for TestCore {
         self.serving = true;
     }
 
-    fn begin_move(&mut self, _now: Nanos, to: NodeId) -> Result<(), String> {
-        Err(format!("{to} is not in sync"))
+    fn begin_move(&mut self, _now: Nanos, to: NodeId) -> Result<(), CommandError> {
+        Err(CommandError::SuccessorNotInSync(to))
     }
 
-    fn begin_demote(&mut self, _now: Nanos) -> Result<(), String> {
+    fn begin_demote(&mut self, _now: Nanos) -> Result<(), CommandError> {
         Ok(())
     }
 
-    fn begin_removal(&mut self, _now: Nanos, node: NodeId) -> Result<(), String> {
-        Err(format!("{node} is primary"))
+    fn begin_removal(&mut self, _now: Nanos, node: NodeId) -> Result<(), CommandError> {
+        Err(CommandError::RemovesPrimary(node))
     }
 
-    fn begin_force(&mut self, _now: Nanos, discard: bool) -> Result<ReplicaReport, String> {
-        if discard { Ok(self.status().report) } else { Err("half done".into()) }
+    fn begin_force(&mut self, _now: Nanos, discard: bool) -> Result<ReplicaReport, CommandError> {
+        if discard { Ok(self.status().report) } else { Err(CommandError::Inconsistent) }
     }
 
     fn end_force(&mut self, now: Nanos) {
         self.shared.note(now, "end of force".into());
     }
 
-    fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), String> {
+    fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), CommandError> {
         self.shared.note(now, format!("grow to {size}"));
         Ok(())
     }
@@ -303,8 +303,8 @@ impl Core for TestCore {
         _now: Nanos,
         _ranges: Vec<BlockRange>,
         _mode: VerifyMode,
-    ) -> Result<(), String> {
-        Err("this core has no members".into())
+    ) -> Result<(), CommandError> {
+        Err(CommandError::NotServing)
     }
 
     fn begin_stop(&mut self, _now: Nanos) {

@@ -2,6 +2,7 @@
 
 use std::sync::mpsc;
 
+use blkrepl_core::replica::CommandError;
 use blkrepl_storage::Expected;
 
 use super::*;
@@ -71,7 +72,7 @@ fn a_stop_flushes_answers_and_unlocks() {
     // After the stop, commands are refused and new connections are closed, so that no caller waits forever.
     let (tx, rx) = mpsc::channel();
     rig.volume.begin_demote(move |result| tx.send(result).unwrap());
-    assert!(rx.recv().unwrap().unwrap_err().contains("stopped"));
+    assert!(rx.recv().unwrap().unwrap_err().to_string().contains("stopped"));
     assert!(rig.client().is_closed());
 }
 
@@ -81,18 +82,18 @@ fn operators_commands_are_answered() {
     let (tx, rx) = mpsc::channel();
     let other = tx.clone();
     rig.volume.begin_move(NodeId(3), move |result| tx.send(result).unwrap());
-    assert_eq!(rx.recv().unwrap(), Err("node 3 is not in sync".into()));
+    assert_eq!(rx.recv().unwrap(), Err(CommandError::SuccessorNotInSync(NodeId(3))));
     rig.volume.begin_demote(move |result| other.send(result).unwrap());
     assert_eq!(rx.recv().unwrap(), Ok(()));
     let (tx, rx) = mpsc::channel();
     rig.volume.begin_removal(NodeId(3), move |result| tx.send(result).unwrap());
-    assert_eq!(rx.recv().unwrap(), Err("node 3 is primary".into()));
+    assert_eq!(rx.recv().unwrap(), Err(CommandError::RemovesPrimary(NodeId(3))));
     let (tx, rx) = mpsc::channel();
     let other = tx.clone();
     rig.volume.begin_force(true, move |result| tx.send(result).unwrap());
     assert_eq!(rx.recv().unwrap().unwrap().epoch, Epoch(1));
     rig.volume.begin_force(false, move |result| other.send(result).unwrap());
-    assert_eq!(rx.recv().unwrap().unwrap_err(), "half done");
+    assert_eq!(rx.recv().unwrap().unwrap_err(), CommandError::Inconsistent);
     rig.volume.end_force();
     eventually("the end of the force is told", || rig.shared.count("end of force") == 1);
 }

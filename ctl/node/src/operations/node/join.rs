@@ -42,7 +42,7 @@ pub(crate) async fn add(
     valid_s: Option<u64>,
 ) -> Result<Invited, Refusal> {
     let valid_s = validity(valid_s)?;
-    check_name(name).map_err(|why| RefusalKind::Invalid.with(why))?;
+    check_name(name).map_err(Refusal::invalid)?;
     // This command may follow right after the start of the first node, so wait for the cluster to settle.
     let state = security::settled(node, Level::REPLACING).await;
     if state.security.is_none() && node.trust.is_required() {
@@ -53,7 +53,7 @@ pub(crate) async fn add(
     }
     node.cluster.check_quorum().await?;
     let kind = if witness || vote_only { NodeKind::Witness } else { NodeKind::Data };
-    let (secret, now) = (random_id()?, wall_seconds());
+    let (secret, now) = (random_id().map_err(Refusal::failed)?, wall_seconds());
     let (key, expires) = (key_of(secret), now + valid_s);
     node.cluster
         .submit(ClusterOp::Invite { name: name.to_owned(), kind, key, now, expires, vote_only })
@@ -72,7 +72,7 @@ pub(crate) async fn rejoin(node: &Arc<Node>, name: &str, valid_s: Option<u64>) -
         )));
     }
     node.cluster.check_quorum().await?;
-    let secret = random_id()?;
+    let secret = random_id().map_err(Refusal::failed)?;
     node.cluster
         .submit(ClusterOp::InviteAgain { node: id, key: key_of(secret), expires: wall_seconds() + valid_s })
         .await?;

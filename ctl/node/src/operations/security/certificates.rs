@@ -20,7 +20,7 @@ const VALID_S_MAX: u64 = 100 * 365 * 24 * 3600;
 
 pub(crate) async fn add_client(node: &Arc<Node>, new: NewClient) -> Result<ClientFiles, Refusal> {
     let NewClient { client: name, volumes, valid_s, replace } = new;
-    blkrepl_host::config::check_name(&name).map_err(|why| RefusalKind::Invalid.with(why))?;
+    blkrepl_host::config::check_name(&name).map_err(Refusal::invalid)?;
     if name == "none" {
         return Err(RefusalKind::Invalid.with("`--allow none` means no client; choose another name"));
     }

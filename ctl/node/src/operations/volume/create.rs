@@ -107,7 +107,7 @@ pub(crate) async fn create(node: &Arc<Node>, wanted: VolumeSpec<'_>) -> Result<D
 
 /// Returns the cluster state, or fails if the cluster cannot create a volume of this name.
 pub(crate) async fn free_name(node: &Arc<Node>, name: &str) -> Result<Arc<ClusterState>, Refusal> {
-    check_name(name).map_err(|why| RefusalKind::Invalid.with(why))?;
+    check_name(name).map_err(Refusal::invalid)?;
     let state = node.state();
     if state.cluster.is_none() {
         let text = "the cluster is not formed yet: start every founder of node.toml";
@@ -129,7 +129,8 @@ pub(crate) fn new_volume(
 ) -> Result<NewVolume, Refusal> {
     let geometry = Geometry::new(size, BLOCK_SIZE_DEFAULT, REGION_SIZE_DEFAULT);
     let geometry = geometry.map_err(|e| RefusalKind::Invalid.with(e.to_string()))?;
-    let (id, lineage) = (VolumeId(random_id()?), LineageId(random_id()?));
+    let (id, lineage) =
+        (VolumeId(random_id().map_err(Refusal::failed)?), LineageId(random_id().map_err(Refusal::failed)?));
     let home = state.new_home(name);
     Ok(NewVolume { id, name: name.to_string(), geometry, replicas, lineage, adopted: false, home })
 }
@@ -399,7 +400,7 @@ async fn prepare(node: &Arc<Node>, new: NewVolume) -> Result<Member, Refusal> {
     let os_boot = node.volumes.os_boot;
     let here = Arc::clone(node);
     let made = task::spawn_blocking(move || {
-        inspect::check_free(&place, &neighbours).map_err(files::FilesError::Unfit)?;
+        inspect::check_free(&place, &neighbours)?;
         if orphan_files::remove(&place, cluster, me.node, &state)? {
             tracing::info!(volume = %new.name, "removed the files of a creation that an earlier run did not end");
         }
@@ -408,7 +409,7 @@ async fn prepare(node: &Arc<Node>, new: NewVolume) -> Result<Member, Refusal> {
         here.volumes.creations.check_wanted(new.id, &new.name).map_err(|why| {
             let removed = files::remove_first(&place, &new, me.node);
             tracing::info!(volume = %new.name, ?removed, "the files came too late");
-            files::FilesError::Unfit(why)
+            files::FilesError::Unfit(why.text)
         })
     });
     made.await.map_err(|e| format!("making the files panicked: {e}"))??;

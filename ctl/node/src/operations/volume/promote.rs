@@ -163,7 +163,7 @@ async fn force_promote(
         volume: record.id,
         expected_epoch: record.epoch,
         to: node.cluster.me(),
-        lineage: LineageId(random_id()?),
+        lineage: LineageId(random_id().map_err(Refusal::failed)?),
         fork_epoch: record.shared_epoch(&report),
     };
     let text = format!(

@@ -20,7 +20,7 @@ const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Renames a volume that no client uses, because a client would look for it under the old name. May be repeated.
 pub(crate) async fn rename(node: &Arc<Node>, volume: &str, to: &str) -> Result<Done, Refusal> {
-    check_name(to).map_err(|why| RefusalKind::Invalid.with(why))?;
+    check_name(to).map_err(Refusal::invalid)?;
     let state = node.state();
     if state.volume_by_name(volume).is_none()
         && let Some(renamed) = renamed_from(&state, volume).find(|renamed| renamed.name == to)

@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 struct Answers<'a> {
     record: &'a VolumeRecord,
     names: BTreeMap<NodeId, String>,
-    answers: BTreeMap<NodeId, Result<Growing, String>>,
+    answers: BTreeMap<NodeId, Result<Growing, Refusal>>,
 }
 
 pub(crate) async fn resize(node: &Arc<Node>, name: &str, size: u64) -> Result<Done, Refusal> {
@@ -148,7 +148,7 @@ impl<'a> Answers<'a> {
             record.replicas.iter().map(|r| (r.node, r.node, calls::Grow { volume, size, task })).collect();
         let mut answers = BTreeMap::new();
         for (id, result) in node.cluster.call_all(asked, CALL_TIMEOUT).await {
-            answers.insert(id, result.map(|growing| *growing).map_err(|error| Refusal::from(error).text));
+            answers.insert(id, result.map(|growing| *growing).map_err(Refusal::from));
         }
         Self { record, names, answers }
     }
@@ -159,7 +159,7 @@ impl<'a> Answers<'a> {
 
     /// Fails, with all reasons, if a replica has no room, or if a member cannot grow or does not answer. A replica's
     /// recorded failure counts only at the step `GoOn`: at other steps it stems from an earlier attempt.
-    fn judge(&self, task: GrowStep) -> Result<(), String> {
+    fn judge(&self, task: GrowStep) -> Result<(), Refusal> {
         let mut reasons = Vec::new();
         for (node, answer) in &self.answers {
             let name = &self.names[node];
@@ -183,7 +183,7 @@ impl<'a> Answers<'a> {
         if reasons.is_empty() {
             return Ok(());
         }
-        Err(format!("{}. Volume {} keeps its size", reasons.join("; "), self.record.name))
+        Err(format!("{}. Volume {} keeps its size", reasons.join("; "), self.record.name).into())
     }
 
     fn growths(&self) -> impl Iterator<Item = (NodeId, &Growing, &Growth)> {
@@ -231,7 +231,7 @@ impl<'a> Answers<'a> {
 
 /// Checks whether this node's replica can grow to `size`, and starts, continues or abandons the preparation as `task`
 /// says.
-async fn grow(node: &Arc<Node>, volume: VolumeId, size: u64, task: GrowStep) -> Result<Growing, String> {
+async fn grow(node: &Arc<Node>, volume: VolumeId, size: u64, task: GrowStep) -> Result<Growing, Refusal> {
     let state = node.state();
     let record =
         state.volumes.get(&volume).ok_or_else(|| format!("{} knows no such volume", node.config.name))?;
@@ -262,8 +262,11 @@ async fn grow(node: &Arc<Node>, volume: VolumeId, size: u64, task: GrowStep) -> 
             // The receiver is gone if the call timed out.
             let _late = reply.send(result);
         });
-        let begun = begun.await.unwrap_or_else(|_| Err("its thread has ended".into()));
-        growing.obstacle = begun.err().map(Obstacle::State);
+        let refusal = begun.await.map_or_else(
+            |_| Some("its thread has ended".into()),
+            |begun| begun.err().map(|why| why.to_string()),
+        );
+        growing.obstacle = refusal.map(Obstacle::State);
     }
     growing.growth = Some(handle.status().growth.clone());
     Ok(growing)
@@ -295,12 +298,12 @@ fn look(
         let areas = others.iter().map(|(slot, _)| Area::Dirty(*slot)).chain([Area::Intent]);
         let used: u64 = areas.map(|area| from.area(area).byte_len()).sum();
         let left = metadata.saturating_sub(has.saturating_sub(used + SUPERBLOCKS_END));
-        check_free(&paths.meta, left + inspect::ROOM_MIN).map_err(Obstacle::Room)?;
+        check_free(&paths.meta, left + inspect::ROOM_MIN).map_err(|why| Obstacle::Room(why.text))?;
     }
     let data = blkrepl_storage::data_path_now(&paths.data, &superblock, &inspect::places(neighbours))
         .map_err(|error| state(&error))?;
     if files::is_block_device(&data) {
-        check_device(&data, to.size()).map_err(Obstacle::Room)?;
+        check_device(&data, to.size()).map_err(|why| Obstacle::Room(why.text))?;
         let size = superblock.geometry.size();
         return Ok(drbd::is_outgrown(place.drbd(), superblock.volume, size, to.size()).then(|| {
             format!(
@@ -310,8 +313,8 @@ fn look(
             )
         }));
     }
-    check_free(&data, inspect::ROOM_MIN).map_err(Obstacle::Room)?;
-    let (dir, free) = inspect::room(&data).map_err(Obstacle::State)?;
+    check_free(&data, inspect::ROOM_MIN).map_err(|why| Obstacle::Room(why.text))?;
+    let (dir, free) = inspect::room(&data).map_err(|why| Obstacle::State(why.to_string()))?;
     let taken = std::fs::metadata(&data).map_or(0, |found| found.blocks() * 512);
     let may_need = to.size().saturating_sub(taken);
     Ok((free < may_need).then(|| {
@@ -324,29 +327,29 @@ fn look(
     }))
 }
 
-fn check_free(file: &Path, needed: u64) -> Result<(), String> {
+fn check_free(file: &Path, needed: u64) -> Result<(), Refusal> {
     let (dir, free) = inspect::room(file)?;
     if free >= needed {
         return Ok(());
     }
     let (file, dir) = (file.display(), dir.display());
-    Err(format!(
+    Err(Refusal::failed(format!(
         "{file} has to grow, and {dir} has {} free, not {}; free some space",
         bytes(free),
         bytes(needed)
-    ))
+    )))
 }
 
-fn check_device(device: &Path, needed: u64) -> Result<(), String> {
+fn check_device(device: &Path, needed: u64) -> Result<(), Refusal> {
     let shown = device.display();
     let found = File::open(device).and_then(|mut file| file.seek(SeekFrom::End(0)));
     let found = found.map_err(|error| format!("{shown} cannot be measured: {error}"))?;
     if found >= needed {
         return Ok(());
     }
-    Err(format!(
+    Err(Refusal::failed(format!(
         "{shown} has {found} bytes, and the volume needs {needed}; enlarge it first (a logical volume with `lvextend`)"
-    ))
+    )))
 }
 
 impl Handler<calls::Grow> for Node {
@@ -366,8 +369,8 @@ mod tests {
     /// The answers of the nodes n1 and n2 to one step of a resize.
     fn answers(
         record: &VolumeRecord,
-        one: Result<Growing, String>,
-        two: Result<Growing, String>,
+        one: Result<Growing, Refusal>,
+        two: Result<Growing, Refusal>,
     ) -> Answers<'_> {
         let names = [(NodeId(1), "n1".into()), (NodeId(2), "n2".into())].into();
         Answers { record, names, answers: [(NodeId(1), one), (NodeId(2), two)].into() }
@@ -387,8 +390,11 @@ mod tests {
         let why = answers(&record, Ok(refused), Err("n2 cannot be reached".into()))
             .judge(GrowStep::Look)
             .unwrap_err();
-        assert!(why.contains("n1: /dev/sdb is too small; n2 cannot be reached, and it is in sync"), "{why}");
-        assert!(why.ends_with("Volume vol0 keeps its size"), "{why}");
+        assert!(
+            why.to_string().contains("n1: /dev/sdb is too small; n2 cannot be reached, and it is in sync"),
+            "{why}"
+        );
+        assert!(why.to_string().ends_with("Volume vol0 keeps its size"), "{why}");
         let stands_still = Growing { growth: None, ..growing(5) };
         assert!(answers(&record, Ok(growing(5)), Ok(stands_still)).judge(GrowStep::Look).is_err());
     }
@@ -403,7 +409,7 @@ mod tests {
         };
         let judged = |task| answers(&record, Ok(growing(9)), Ok(failed())).judge(task);
         assert_eq!([judged(GrowStep::Look), judged(GrowStep::Begin)], [Ok(()), Ok(())]);
-        assert!(judged(GrowStep::GoOn).unwrap_err().contains("n2: no space left"));
+        assert!(judged(GrowStep::GoOn).unwrap_err().to_string().contains("n2: no space left"));
     }
 
     #[test]
@@ -439,7 +445,10 @@ mod tests {
         file.as_file().set_len(4096).unwrap();
         assert_eq!(check_device(file.path(), 4096), Ok(()));
         let why = check_device(file.path(), 8192).unwrap_err();
-        assert!(why.contains("has 4096 bytes") && why.contains("needs 8192"), "{why}");
-        assert!(check_free(file.path(), u64::MAX).unwrap_err().contains("free some space"));
+        assert!(
+            why.to_string().contains("has 4096 bytes") && why.to_string().contains("needs 8192"),
+            "{why}"
+        );
+        assert!(check_free(file.path(), u64::MAX).unwrap_err().to_string().contains("free some space"));
     }
 }

@@ -5,20 +5,18 @@
 use std::time::Duration;
 
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::ClusterState;
+use blkrepl_cluster::{ClusterState, Refused};
 
 use crate::operations::Node;
 
 /// Limit of tries. Changes of a volume come in bursts of a few.
 const TRIES_MAX: usize = 8;
-/// The last words of the cluster's refusal of an overtaken command.
-const OVERTAKEN: &str = "look again and retry";
 /// How long this node may lag behind the leader.
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// True if the cluster has refused a command because another change came first.
 pub(super) fn is_overtaken(refusal: &Refusal) -> bool {
-    refusal.text.contains(OVERTAKEN)
+    Refused::is_overtaken(&refusal.text)
 }
 
 /// Runs a command, and repeats it with its checks as long as it fails while the volume's epoch changes.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blkrepl_api::Refusal;
 use blkrepl_api::size::bytes;
 use blkrepl_api::why::{CandidateView, OutcomeView, PromoteWord, ServiceOutcome, WhyView};
 use blkrepl_cluster::failover::eligible_restarted;
@@ -167,7 +168,7 @@ impl Case {
         let promote = self.promote(volume, node);
         let verdict = self.verdict(volume, node);
         let may_take_over = verdict.is_ok();
-        let mut reason = verdict.unwrap_or_else(|why| why);
+        let mut reason = verdict.unwrap_or_else(|why| why.text);
         let name = &volume.name;
         match promote {
             PromoteWord::Works if self.copies_differ(volume) => {
@@ -185,7 +186,7 @@ impl Case {
     }
 
     /// Why a node may take over, or why not.
-    fn verdict(&self, volume: &VolumeRecord, node: NodeId) -> Result<String, String> {
+    fn verdict(&self, volume: &VolumeRecord, node: NodeId) -> Result<String, Refusal> {
         let (scene, state) = (&self.scene, &self.scene.state);
         if volume.replica(node).is_none() {
             let is_witness = state.nodes.get(&node).is_some_and(|node| node.kind == NodeKind::Witness);
@@ -197,16 +198,16 @@ impl Case {
         scene.may_take_over(volume, node).map_err(|why| format!("{why}{}", self.progress(volume, node)))?;
         let fit = "is in sync and healthy";
         let Some(primary) = volume.primary else {
-            return Err(format!("{fit}, but nothing takes over a demoted volume by itself"));
+            return Err(format!("{fit}, but nothing takes over a demoted volume by itself").into());
         };
         if !self.has_quorum() {
-            return Err(format!("{fit}, but nothing is promoted without a quorum"));
+            return Err(format!("{fit}, but nothing is promoted without a quorum").into());
         }
         if self.run(primary.node) == Some(primary) && !scene.without(primary.node).has_quorum() {
-            return Err(format!(
+            return Err(Refusal::failed(format!(
                 "{fit}, but without {} there is no quorum to promote it",
                 self.name(primary.node)
-            ));
+            )));
         }
         Ok(if state.does_full_part(node) {
             fit.into()
@@ -307,7 +308,7 @@ impl Case {
         let text = match run {
             None if !end.has_quorum => "does not run: it needs a quorum".into(),
             None => {
-                let why = idle.or_else(|| end.state.starts_on(name).err());
+                let why = idle.or_else(|| end.state.starts_on(name).err().map(|why| why.0));
                 format!("does not run: {}", why.as_deref().unwrap_or("no live node may run it"))
             }
             Some(run) => {

@@ -231,7 +231,7 @@ pub(crate) async fn join(
     files: &Files,
     store: StoreId,
     addrs: NodeAddrs,
-) -> anyhow::Result<Result<String, String>> {
+) -> anyhow::Result<Result<String, Refusal>> {
     let own = Identity::bare(&files.key()?)?;
     let question = EnrolRequest::Join { node: token.node, secret: token.secret, store, addrs };
     let mut failures = Vec::new();
@@ -245,7 +245,7 @@ pub(crate) async fn join(
             Ok(Err(Refusal { kind: RefusalKind::Uncertain, text })) => {
                 failures.push(format!("{}: {text}", contact.control));
             }
-            Ok(Err(refusal)) => return Ok(Err(refusal.text)),
+            Ok(Err(refusal)) => return Ok(Err(refusal)),
             Err(error) => failures.push(format!("{error:#}")),
         }
     }

@@ -127,7 +127,7 @@ fn a_key_that_cannot_work_says_why() {
 #[test]
 fn an_interval_is_a_sensible_number_of_seconds() {
     assert_eq!(parse_interval("0.5").unwrap().as_millis(), 500);
-    assert_eq!(parse_interval("5s"), parse_interval("5"));
+    assert_eq!(parse_interval("5s").unwrap(), parse_interval("5").unwrap());
     for bad in ["0", "-1", "NaN", "inf", "1e9", "5h", ""] {
         assert!(parse_interval(bad).is_err(), "{bad}");
     }

@@ -7,6 +7,7 @@ use blkrepl_core::types::{LogIndex, Member, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{Notice, NotifyChannel, Settings, TEXT_BYTES_MAX, line};
+use crate::refused::Refused;
 
 /// Maximum total size of the queued notices, in bytes of JSON.
 const NOTICES_BYTES_MAX: usize = 80_000;
@@ -84,7 +85,7 @@ impl Outbox {
         channel: NotifyChannel,
         turn: LogIndex,
         next: LogIndex,
-    ) -> Result<&mut Queue, String> {
+    ) -> Result<&mut Queue, Refused> {
         let queue = self.queues.get_mut(&channel).filter(|queue| queue.turn == turn);
         let queue = queue.ok_or("that turn is over")?;
         queue.turn = next;

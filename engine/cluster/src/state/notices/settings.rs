@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
+use crate::refused::Refused;
 
 /// Default for [`Settings::interval`], in seconds.
 pub const INTERVAL_DEFAULT: u32 = 60;
@@ -87,15 +88,19 @@ impl Settings {
     ///
     /// # Errors
     /// The first key that is wrong, and what it takes. No secret is quoted.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), Refused> {
         if !codec::named_len(self).is_ok_and(|len| len <= SETTINGS_BYTES_MAX) {
-            return Err(format!("the settings are larger than {SETTINGS_BYTES_MAX} bytes; shorten them"));
+            return Err(Refused(format!(
+                "the settings are larger than {SETTINGS_BYTES_MAX} bytes; shorten them"
+            )));
         }
         if let Some(bad) = self.mail.iter().chain(&self.from).find(|address| !is_address(address)) {
-            return Err(format!("{bad:?} is no mail address; write it as ops@example.org, without a name"));
+            return Err(Refused(format!(
+                "{bad:?} is no mail address; write it as ops@example.org, without a name"
+            )));
         }
         if self.interval.is_some_and(|seconds| !(1..=INTERVAL_MAX).contains(&seconds)) {
-            return Err(format!("`interval` takes 1 to {INTERVAL_MAX} seconds"));
+            return Err(Refused(format!("`interval` takes 1 to {INTERVAL_MAX} seconds")));
         }
         let is_line = |text: &str| !text.is_empty() && !text.contains(char::is_control);
         let is_command = |text: &str| !text.trim().is_empty() && !text.contains('\0');

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
+use crate::refused::Refused;
 use crate::state::TIMEOUT_MAX;
 
 /// Longest description, in bytes of JSON.
@@ -139,28 +140,30 @@ pub enum Step {
 }
 
 impl FromStr for Step {
-    type Err = String;
+    type Err = Refused;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Refused> {
         match text.trim().split_once(':').map(|(kind, command)| (kind, command.trim())) {
-            Some(("exec" | "daemon", "")) => Err(format!("{text:?} has no command after the colon")),
+            Some(("exec" | "daemon", "")) => Err(Refused(format!("{text:?} has no command after the colon"))),
             Some(("exec", command)) => Ok(Self::Exec(command.into())),
             Some(("daemon", command)) => Ok(Self::Daemon(command.into())),
             _ => unit_name(text.trim()).map(Self::Unit).map_err(|why| {
-                format!("{why}; a command begins with exec: if it ends, with daemon: if it stays")
+                Refused(format!("{why}; a command begins with exec: if it ends, with daemon: if it stays"))
             }),
         }
     }
 }
 
 /// Validates a systemd unit name. Like `systemctl`, appends `.service` to a name without a unit type.
-fn unit_name(text: &str) -> Result<String, String> {
+fn unit_name(text: &str) -> Result<String, Refused> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
     if text.is_empty() || text.starts_with('-') || !text.chars().all(allowed) {
-        return Err(format!("{text:?} is not the name of a systemd unit"));
+        return Err(Refused(format!("{text:?} is not the name of a systemd unit")));
     }
     match text.rsplit_once('.') {
-        Some((_, "target")) => Err(format!("stopping {text} would end no program, so name its units")),
+        Some((_, "target")) => {
+            Err(Refused(format!("stopping {text} would end no program, so name its units")))
+        }
         Some((_, kind)) if UNIT_KINDS.contains(&kind) => Ok(text.into()),
         _ => Ok(format!("{text}.service")),
     }
@@ -187,11 +190,12 @@ pub struct ServiceAddress {
 }
 
 impl FromStr for ServiceAddress {
-    type Err = String;
+    type Err = Refused;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            || format!("{text:?} is not the address of a host, such as 10.0.0.100/24 or fd00::100/64");
+    fn from_str(text: &str) -> Result<Self, Refused> {
+        let wrong = || {
+            Refused(format!("{text:?} is not the address of a host, such as 10.0.0.100/24 or fd00::100/64"))
+        };
         let mut parts = text.trim().splitn(2, '/');
         let ip: IpAddr = parts.next().and_then(|ip| ip.parse().ok()).ok_or_else(wrong)?;
         let bits = if ip.is_ipv4() { 32 } else { 128 };
@@ -211,9 +215,9 @@ impl fmt::Display for ServiceAddress {
 macro_rules! as_text {
     ($($name:ty),+) => {$(
         impl TryFrom<String> for $name {
-            type Error = String;
+            type Error = Refused;
 
-            fn try_from(text: String) -> Result<Self, String> {
+            fn try_from(text: String) -> Result<Self, Refused> {
                 text.parse()
             }
         }
@@ -232,11 +236,11 @@ impl ServiceSpec {
     ///
     /// # Errors
     /// The first thing that is wrong, and what is allowed.
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), Refused> {
         if !codec::named_len(self).is_ok_and(|len| len <= SPEC_BYTES_MAX) {
-            return Err(format!(
+            return Err(Refused(format!(
                 "the description has over {SPEC_BYTES_MAX} bytes; put long commands into scripts"
-            ));
+            )));
         }
         let mounts = self.volumes.iter().any(|volume| volume.mount.is_some());
         let stays = mounts || !self.addresses.is_empty() || !self.start.is_empty();
@@ -262,7 +266,7 @@ impl ServiceSpec {
             return Err((*why).into());
         }
         if self.restarts > RESTARTS_MAX {
-            return Err(format!("`restarts` is at most {RESTARTS_MAX}"));
+            return Err(Refused(format!("`restarts` is at most {RESTARTS_MAX}")));
         }
         let times = [
             ("check.every", self.check.every_ms),
@@ -272,7 +276,7 @@ impl ServiceSpec {
         ];
         let allowed = TIME_MIN_MS..=TIMEOUT_MAX.as_secs() * 1000;
         if let Some((key, _)) = times.iter().find(|(_, ms)| !allowed.contains(ms)) {
-            return Err(format!("`{key}` must lie between {TIME_MIN_MS}ms and 24h"));
+            return Err(Refused(format!("`{key}` must lie between {TIME_MIN_MS}ms and 24h")));
         }
         let names =
             [("domain", &self.domain), ("interface", &self.interface), ("socket_owner", &self.socket_owner)];
@@ -283,14 +287,14 @@ impl ServiceSpec {
                     || name.contains(|c: char| c == '/' || c.is_control())
             };
             if let Some(name) = name.as_ref().filter(is_odd) {
-                return Err(format!("`{key}`: {name:?} is no name"));
+                return Err(Refused(format!("`{key}`: {name:?} is no name")));
             }
         }
         self.volumes.iter().try_for_each(VolumeUse::validate)?;
         self.check.probe.iter().try_for_each(Probe::validate)?;
         let mut seen = BTreeSet::new();
         let twice = self.resources().find(|resource| !seen.insert(resource.clone()));
-        twice.map_or(Ok(()), |resource| Err(format!("{resource} is named twice")))
+        twice.map_or(Ok(()), |resource| Err(Refused(format!("{resource} is named twice"))))
     }
 
     /// The resources that the service needs exclusively, each as text such as "volume db".
@@ -314,27 +318,27 @@ impl ServiceSpec {
 }
 
 impl VolumeUse {
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), Refused> {
         let Some(at) = self.mount.as_deref().map(Path::new) else {
             return self.options.as_ref().map_or(Ok(()), |_| Err("`options` needs a `mount`".into()));
         };
         if !at.is_absolute() || at.parent().is_none() || at.components().any(|c| c == Component::ParentDir) {
-            return Err(format!("`mount`: {at:?} is not a whole path below /, such as /srv/db"));
+            return Err(Refused(format!("`mount`: {at:?} is not a whole path below /, such as /srv/db")));
         }
         Ok(())
     }
 }
 
 impl Probe {
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), Refused> {
         let has_port = |text: &str| {
             text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
         match self {
             Self::Exec(command) if command.trim().is_empty() => Err("`check.exec` has no command".into()),
-            Self::Tcp(at) if !has_port(at) => Err(format!("`check.tcp`: {at:?} is not HOST:PORT")),
+            Self::Tcp(at) if !has_port(at) => Err(Refused(format!("`check.tcp`: {at:?} is not HOST:PORT"))),
             Self::Http(url) if !url.starts_with("http://") && !url.starts_with("https://") => {
-                Err(format!("`check.http`: {url:?} does not begin with http:// or https://"))
+                Err(Refused(format!("`check.http`: {url:?} does not begin with http:// or https://")))
             }
             Self::Unit(unit) => unit_name(unit).map(drop),
             _ => Ok(()),

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use super::Primary;
+use crate::replica::error::CommandError;
 use crate::replica::io::{Event, HANDOVER_TIMEOUT};
 use crate::replica::local::Local;
 use crate::types::{Member, Nanos, ProposalKind};
@@ -42,19 +43,19 @@ impl Handover {
 
 impl Primary {
     /// Stops serving, and begins to hand the primary role to the member `to`, or to demote if `to` is `None`.
-    pub(crate) fn start_handover(&mut self, local: &Local, to: Option<Member>) -> Result<(), String> {
+    pub(crate) fn start_handover(&mut self, local: &Local, to: Option<Member>) -> Result<(), CommandError> {
         self.free_to_change()?;
         self.handover = Handover::Draining { to, since: local.now };
         Ok(())
     }
 
     /// Refuses a planned change unless this primary serves and no other change is under way.
-    pub(crate) fn free_to_change(&self) -> Result<(), String> {
+    pub(crate) fn free_to_change(&self) -> Result<(), CommandError> {
         if !self.serving() {
-            return Err("this node has only just become primary and does not serve yet; try again".into());
+            return Err(CommandError::TakingOver);
         }
         if !self.handover.is_none() || self.pending.is_some() || self.removal.is_some() {
-            return Err("another change of this volume is under way; try again".into());
+            return Err(CommandError::Busy);
         }
         Ok(())
     }

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use super::node_set::NodeSet;
 use super::{LockOwner, Primary};
+use crate::replica::error::CommandError;
 use crate::replica::io::{
     Digest, DiskErrorKind, DiskOp, DiskResult, Flaw, FlawedRange, Output, Verified, VerifyMode,
 };
@@ -46,8 +47,6 @@ const BUDGET_KEPT: Duration = Duration::from_secs(10);
 /// The most repair attempts per piece. The first can restore a block that the primary cannot read, and the second can
 /// then copy that block to members.
 const REPAIRS_MAX: u8 = 2;
-
-pub(crate) const NOT_SERVING: &str = "the primary does not serve";
 
 #[derive(Clone, Copy, Debug)]
 enum VerifyStep {
@@ -229,15 +228,15 @@ impl Primary {
         local: &Local,
         ranges: Vec<BlockRange>,
         mode: VerifyMode,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommandError> {
         let now = local.now;
         let members = self.members_to_verify(local)?;
         let inside = ranges.iter().all(|range| range.count > 0 && local.geometry.contains_blocks(*range));
         if !inside || ranges.windows(2).any(|pair| pair[0].end() > pair[1].start.0) {
-            return Err("the blocks to verify are out of order, or not in the volume yet".into());
+            return Err(CommandError::BadRanges);
         }
         if self.pass.is_some() {
-            return Err("earlier blocks are still being verified".into());
+            return Err(CommandError::Verifying);
         }
         if self.verify_pace.is_none_or(|pace| now.since(pace.begun) > BUDGET_KEPT) {
             self.budget.begin(now);
@@ -250,19 +249,19 @@ impl Primary {
 
     /// The sessions to all other replicas, or why a verification cannot run. All replicas must be connected and in
     /// sync.
-    fn members_to_verify(&self, local: &Local) -> Result<BTreeMap<NodeId, SessionId>, &'static str> {
+    fn members_to_verify(&self, local: &Local) -> Result<BTreeMap<NodeId, SessionId>, CommandError> {
         if !self.may_start(local) || !local.stop.is_no() {
-            return Err(NOT_SERVING);
+            return Err(CommandError::NotServing);
         }
         if !self.unequal.is_empty() {
-            return Err("the copies are still being made equal after a change of primary");
+            return Err(CommandError::Reconciling);
         }
         if local.missing_slots().iter().next().is_some() {
-            return Err("a replica is not in sync");
+            return Err(CommandError::ReplicaNotInSync);
         }
         let session = |node: NodeId| Some((node, self.reported_session(local, node)?));
         let members: Option<_> = local.other_members().iter().map(|member| session(member.node)).collect();
-        members.ok_or("a replica is not connected")
+        members.ok_or(CommandError::ReplicaNotConnected)
     }
 
     fn pass(&mut self) -> Option<&mut Pass> {
@@ -282,7 +281,7 @@ impl Primary {
         match self.members_to_verify(local) {
             Ok(members) if members == pass.members => {}
             Ok(_) => return self.end_pass(local, Some("the connection to a replica was lost")),
-            Err(why) => return self.end_pass(local, Some(why)),
+            Err(why) => return self.end_pass(local, Some(&why.to_string())),
         }
         for id in pass.walker.chunks.keys().copied().collect::<Vec<ChunkId>>() {
             self.pump_piece(local, id);

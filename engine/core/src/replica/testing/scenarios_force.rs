@@ -167,6 +167,6 @@ fn r17_a_copy_that_a_resync_has_half_overwritten_is_not_promoted_as_the_whole_on
     world.crash(node(2));
     world.start(node(2));
     let refused = world.replica(node(2)).begin_force(now, false).unwrap_err();
-    assert!(refused.contains("--discard-inconsistent"), "{refused}");
+    assert!(refused.to_string().contains("--discard-inconsistent"), "{refused}");
     assert!(world.replica(node(2)).begin_force(now, true).unwrap().inconsistent);
 }

@@ -1,13 +1,14 @@
 //! Tests of replacing replicas. A reused slot and its dirty bitmaps stand for the new replica, and a removed replica
 //! that returns with its old disk is compared in full.
 
+use crate::replica::error::CommandError;
 use crate::types::{Nanos, ProposalKind, ProposalOutcome, ReplicaSlot};
 
 use super::super::io::Event;
 use super::world::{Hang, Node};
 use super::{World, node, three, two};
 
-fn ask(world: &mut World, at: u64, out: u64) -> Result<(), String> {
+fn ask(world: &mut World, at: u64, out: u64) -> Result<(), CommandError> {
     let now = Nanos(world.now);
     let said = world.replica(node(at)).begin_removal(now, node(out));
     world.collect(node(at));
@@ -69,9 +70,9 @@ fn r9_r14_a_live_member_and_its_replica_leave_in_one_change_after_the_own_flush(
 #[test]
 fn only_a_member_other_than_the_primary_is_taken_out_and_only_by_the_primary() {
     let mut world = three();
-    let says = |said: Result<(), String>, text: &str| {
+    let says = |said: Result<(), CommandError>, text: &str| {
         let why = said.unwrap_err();
-        assert!(why.contains(text), "{why:?} does not say {text:?}");
+        assert!(why.to_string().contains(text), "{why:?} does not say {text:?}");
     };
     says(ask(&mut world, 2, 3), "not primary");
     says(ask(&mut world, 1, 1), "move the role");

@@ -8,6 +8,7 @@ use super::super::primary::verify::FINDINGS_MAX;
 use super::super::{Flaw, Verified, VerifyMode};
 use super::world::{BLOCK, Hang};
 use super::{Options, ROTTEN, World, node, until_sent};
+use crate::replica::error::CommandError;
 use crate::types::{BlockRange, Nanos};
 
 const BLOCKS: u64 = 200;
@@ -36,11 +37,11 @@ fn hang(world: &mut World, on: u64, hangs: &[Hang]) {
     world.nodes.get_mut(&node(on)).unwrap().hangs = hangs.to_vec();
 }
 
-fn begin(world: &mut World, from: u64, repair: bool) -> Result<(), String> {
+fn begin(world: &mut World, from: u64, repair: bool) -> Result<(), CommandError> {
     begin_in(world, from, if repair { VerifyMode::Majority } else { VerifyMode::Look })
 }
 
-fn begin_in(world: &mut World, from: u64, mode: VerifyMode) -> Result<(), String> {
+fn begin_in(world: &mut World, from: u64, mode: VerifyMode) -> Result<(), CommandError> {
     let (now, end) = (Nanos(world.now), world.config.geometry.blocks());
     let begun = world.replica(node(1)).begin_verify(now, vec![BlockRange::between(from, end)], mode);
     world.collect(node(1));
@@ -330,14 +331,14 @@ fn verify_needs_every_replica_and_says_how_far_it_got() {
     world.nodes.get_mut(&node(3)).unwrap().disk.bad = vec![100];
     hang(&mut world, 3, &[Hang::Write(100)]);
     begin(&mut world, 0, true).unwrap();
-    assert!(begin(&mut world, 0, true).unwrap_err().contains("still"));
+    assert!(begin(&mut world, 0, true).unwrap_err().to_string().contains("still"));
     world.run(2);
     world.crash(node(3));
     let pass = ended(&mut world).unwrap();
     assert!(pass.until == 64 && pass.interrupted.is_some(), "{pass:?}");
     assert_eq!(each_block(&pass), found(2, [3, 199], Flaw::Differs, true));
     world.run(40);
-    assert_eq!(begin(&mut world, 0, false).unwrap_err(), "a replica is not in sync");
+    assert_eq!(begin(&mut world, 0, false).unwrap_err(), CommandError::ReplicaNotInSync);
     world.converge();
     let (now, outside) = (Nanos(world.now), vec![BlockRange::between(0, BLOCKS + 1)]);
     assert!(world.replica(node(1)).begin_verify(now, outside, VerifyMode::Look).is_err());

@@ -43,7 +43,7 @@ impl Handler<calls::AdoptLook> for Node {
         let calls::AdoptLook { location } = call;
         self.blocking(move |node| {
             let refused = |why| Inspection { refusal: Some(why), ..Inspection::default() };
-            Ok(look(node, &place(node, &location), &location).unwrap_or_else(refused))
+            Ok(look(node, &place(node, &location), &location).unwrap_or_else(|why| refused(why.text)))
         })
         .await
     }
@@ -133,21 +133,21 @@ fn left_on(node: &Node, data: &Path) -> Option<drbd::SavedMetadata> {
 }
 
 /// Fails if node.toml has another place for the volume.
-fn check_agrees(node: &Node, home: &str, data: &Path) -> Result<(), String> {
+fn check_agrees(node: &Node, home: &str, data: &Path) -> Result<(), Refusal> {
     let configured = node.config.volumes.get(home).and_then(|paths| paths.data.as_deref());
     match configured.filter(|configured| !inspect::is_same(configured, data)) {
-        Some(configured) => Err(format!(
+        Some(configured) => Err(Refusal::failed(format!(
             "{} puts {home} on {}, not on {}; correct it, or leave `data` out, and restart the node",
             node.config.file.display(),
             configured.display(),
             data.display()
-        )),
+        ))),
         None => Ok(()),
     }
 }
 
 /// Cleans up what interrupted creations have left at a place.
-fn clear_remains(node: &Node, place: &Place) -> Result<(), String> {
+fn clear_remains(node: &Node, place: &Place) -> Result<(), Refusal> {
     let (state, data) = (node.state(), &place.paths().data);
     let exists = |volume| state.volumes.contains_key(&volume);
     let given = given::all(&node.config.dir).into_iter();
@@ -170,18 +170,18 @@ fn clear_remains(node: &Node, place: &Place) -> Result<(), String> {
 }
 
 /// Undoes what is left of the creation of a volume that does not exist.
-pub(crate) fn clear_creation(node: &Node, home: &str, volume: VolumeId) -> Result<(), String> {
+pub(crate) fn clear_creation(node: &Node, home: &str, volume: VolumeId) -> Result<(), Refusal> {
     node.volumes.creations.undo(volume);
     let place = Place::of(&node.config, home, volume);
     drbd::undo(place.drbd(), volume)?;
     let state = node.state();
     let cluster = state.cluster.ok_or("the cluster is not formed yet")?;
     let removed = orphan_files::remove(&place, cluster, node.config.id, &state);
-    removed.map_err(|error| error.to_string())?;
-    place.take_from(volume).map_err(|error| error.to_string())
+    removed.map_err(Refusal::failed)?;
+    place.take_from(volume).map_err(Refusal::failed)
 }
 
-fn look(node: &Node, place: &Place, Location { new, data }: &Location) -> Result<Inspection, String> {
+fn look(node: &Node, place: &Place, Location { new, data }: &Location) -> Result<Inspection, Refusal> {
     if let Some(data) = data {
         check_agrees(node, new.file_stem(), data)?;
     }

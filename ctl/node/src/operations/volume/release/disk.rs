@@ -84,9 +84,9 @@ async fn on_disk(node: &Arc<Node>, volume: VolumeId, parting: Option<Parting>) -
         let data = data_now(&place, &neighbours)?;
         if data.is_file() {
             let data = data.display();
-            return Err(
-                format!("{data} is a file, and DRBD takes disks only; copy the volume as a client").into()
-            );
+            return Err(Refusal::failed(format!(
+                "{data} is a file, and DRBD takes disks only; copy the volume as a client"
+            )));
         }
         if let Some(parting) = parting {
             drbd::leave(place.drbd(), volume, &data, size, parting)?;
@@ -97,10 +97,10 @@ async fn on_disk(node: &Arc<Node>, volume: VolumeId, parting: Option<Parting>) -
 }
 
 /// The current path of the replica's disk.
-fn data_now(place: &Place, neighbours: &[Neighbour]) -> Result<PathBuf, String> {
-    let superblock = blkrepl_storage::superblock_of(place.paths()).map_err(|error| error.to_string())?;
+fn data_now(place: &Place, neighbours: &[Neighbour]) -> Result<PathBuf, Refusal> {
+    let superblock = blkrepl_storage::superblock_of(place.paths()).map_err(Refusal::failed)?;
     let now = blkrepl_storage::data_path_now(&place.paths().data, &superblock, &inspect::places(neighbours));
-    now.map_err(|error| error.to_string())
+    now.map_err(Refusal::failed)
 }
 
 fn remains(node: &Node, name: &str) -> Result<Option<Remains>, Refusal> {
@@ -155,7 +155,7 @@ fn take_leave(node: &Node, name: &str, volume: VolumeId) -> Result<bool, Refusal
         NodeKnowledge { others: inspect::places(&node.volumes.neighbours(name)), written: Vec::new() };
     // The volume's thread may still be closing the replica. While the disk is held open here, DRBD cannot take it.
     let open = blkrepl_storage::open_knowing(place.paths(), &expected, &known, CLOSING_TIMEOUT);
-    let open = open.map_err(|error| error.to_string())?;
+    let open = open.map_err(Refusal::failed)?;
     let data = open.files.data_path();
     if open.identity_changed {
         return Err(format!("{} is not the replica's disk", data.display()).into());
