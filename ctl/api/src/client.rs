@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use crate::{Refusal, RefusalBody, RefusalKind, Reply, Request, StatusView};
+use crate::{Refusal, RefusalBody, RefusalKind, Reply, Request, StatusView, TypedRequest, request};
 
 /// Admin socket that is asked when neither `--admin` nor `BLKREPL_ADMIN` says otherwise.
 pub const ADMIN_SOCKET_DEFAULT: &str = "/run/blkrepl/admin.sock";
@@ -162,11 +162,19 @@ impl AdminClient {
     }
 }
 
-/// One request, one answer.
+/// Sends one request, and returns its reply.
 ///
 /// # Errors
 /// [`ClientError`].
-pub fn ask<T: DeserializeOwned>(
+pub fn ask<R: TypedRequest>(socket: &Path, request: &R, timeout: Duration) -> Result<R::Reply, ClientError> {
+    ask_as(socket, &request.clone().into(), timeout)
+}
+
+/// Like [`ask`], for a caller that reads the reply as a type of its own, such as plain JSON.
+///
+/// # Errors
+/// [`ClientError`].
+pub fn ask_as<T: DeserializeOwned>(
     socket: &Path,
     request: &Request,
     timeout: Duration,
@@ -178,10 +186,10 @@ pub fn ask<T: DeserializeOwned>(
 ///
 /// # Errors
 /// [`ClientError`].
-pub fn ask_patiently<T: DeserializeOwned>(socket: &Path, request: &Request) -> Result<T, ClientError> {
+pub fn ask_patiently<R: TypedRequest>(socket: &Path, request: &R) -> Result<R::Reply, ClientError> {
     let mut client = AdminClient::connect(socket, ANSWER_TIMEOUT)?;
     client.wait_forever()?;
-    ask_through(client, request)
+    ask_through(client, &request.clone().into())
 }
 
 fn ask_through<T: DeserializeOwned>(mut client: AdminClient, request: &Request) -> Result<T, ClientError> {
@@ -200,7 +208,7 @@ fn ask_through<T: DeserializeOwned>(mut client: AdminClient, request: &Request) 
 /// # Errors
 /// [`ClientError`].
 pub fn status(socket: &Path) -> Result<StatusView, ClientError> {
-    ask(socket, &Request::Status {}, STATUS_TIMEOUT)
+    ask(socket, &request::Status {}, STATUS_TIMEOUT)
 }
 
 #[cfg(test)]
@@ -233,8 +241,8 @@ mod tests {
                 asked
             })
         });
-        let request = Request::Demote { volume: "v".into() };
-        let error = ask::<StatusView>(&socket, &request, STATUS_TIMEOUT).unwrap_err();
+        let request = request::Demote { volume: "v".into() };
+        let error = ask(&socket, &request, STATUS_TIMEOUT).unwrap_err();
         assert_eq!(Refusal::from(error), Refusal::from("no volume is named 'v'"));
         let asked = [r#"{"op":"demote","volume":"v","kinds":true}"#, r#"{"op":"demote","volume":"v"}"#];
         assert_eq!(node.join().unwrap(), asked);

@@ -5,7 +5,7 @@
 //! added. The server is in `blkrepl-node`. This crate builds without tokio, openraft and io_uring.
 //!
 //! ```text
-//! request, reply, refusal   what crosses the socket
+//! request/, reply, refusal  what crosses the socket
 //! client                    sends a request and waits for the reply
 //! status                    the cluster, its nodes, volumes and replicas
 //! events, facts, notify, security, services, settings, verify, why
@@ -29,7 +29,7 @@ pub mod overview;
 pub mod refusal;
 pub mod render;
 mod reply;
-mod request;
+pub mod request;
 pub mod security;
 pub mod services;
 pub mod settings;
@@ -46,7 +46,7 @@ pub use blkrepl_core::types::{Durability, ReplicaState, Role};
 
 pub use refusal::{Refusal, RefusalBody, RefusalKind};
 pub use reply::{Done, Invited, LevelsView, Reply};
-pub use request::{Adoption, NodePath, Policy, REQUEST_BYTES_MAX, Request, Secrets};
+pub use request::{NodePath, Policy, REQUEST_BYTES_MAX, Request, Secrets, TypedRequest};
 pub use settings::{SettingsChange, SettingsView, SharingWord};
 pub use status::{
     GrowthView, MissingView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SLOW_FLUSH_MS, StatusView,

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::*;
 use crate::events::EventRecord;
+use crate::request;
 
 fn durability() -> impl Strategy<Value = Durability> {
     prop_oneof![Just(Durability::Flush), Just(Durability::Always)]
@@ -26,39 +27,40 @@ fn request() -> impl Strategy<Value = Request> {
     let create = (any::<String>(), any::<u64>(), vec(any::<String>(), 0..4), durability(), sharing());
     let create = (create, vec(any::<String>(), 0..3));
     prop_oneof![
-        Just(Request::Status {}),
-        any::<u64>().prop_map(|wait_ms| Request::PatientStatus { wait_ms }),
-        any::<(u64, bool)>().prop_map(|(after, follow)| Request::Events { after, follow }),
-        create.prop_map(|((volume, size, replicas, durability, sharing), overwrite)| Request::VolumeCreate {
-            volume,
-            size,
-            replicas,
-            durability,
-            sharing,
-            overwrite,
-        }),
+        Just(Request::Status(request::Status {})),
+        any::<u64>().prop_map(|wait_ms| Request::PatientStatus(request::PatientStatus { wait_ms })),
+        any::<(u64, bool)>().prop_map(|(after, follow)| Request::Events(request::Events { after, follow })),
+        create.prop_map(|((volume, size, replicas, durability, sharing), overwrite)| Request::VolumeCreate(
+            request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite }
+        )),
         adoption().prop_map(Request::VolumeAdopt),
-        any::<(String, bool)>().prop_map(|(volume, to_drbd)| Request::VolumeRelease { volume, to_drbd }),
+        any::<(String, bool)>()
+            .prop_map(|(volume, to_drbd)| Request::VolumeRelease(request::VolumeRelease { volume, to_drbd })),
         (any::<String>(), change(), option::of(sharing()), option::of(grants())).prop_map(
-            |(volume, change, sharing, allow)| Request::VolumeSet { volume, change, sharing, allow }
+            |(volume, change, sharing, allow)| Request::VolumeSet(request::VolumeSet {
+                volume,
+                change,
+                sharing,
+                allow
+            })
         ),
-        any::<(String, bool, bool)>().prop_map(|(volume, discard_data, compare)| Request::VolumeRecreate {
-            volume,
-            discard_data,
-            discard_differing: compare,
-            compare,
-        }),
-        any::<(String, bool, bool)>().prop_map(|(volume, force, discard_inconsistent)| Request::Promote {
-            volume,
-            force,
-            discard_inconsistent,
-        }),
-        any::<String>().prop_map(|volume| Request::Demote { volume }),
+        any::<(String, bool, bool)>().prop_map(|(volume, discard_data, compare)| Request::VolumeRecreate(
+            request::VolumeRecreate { volume, discard_data, discard_differing: compare, compare }
+        )),
+        any::<(String, bool, bool)>().prop_map(|(volume, force, discard_inconsistent)| Request::Promote(
+            request::Promote { volume, force, discard_inconsistent }
+        )),
+        any::<String>().prop_map(|volume| Request::Demote(request::Demote { volume })),
         any::<(String, String, bool)>().prop_map(|(volume, to, moves)| {
-            if moves { Request::Move { volume, to } } else { Request::VolumeRename { volume, to } }
+            if moves {
+                Request::Move(request::Move { volume, to })
+            } else {
+                Request::VolumeRename(request::VolumeRename { volume, to })
+            }
         }),
-        any::<(String, String)>().prop_map(|(volume, client)| Request::Detach { volume, client }),
-        any::<u64>().prop_map(|ms| Request::SetLease { ms }),
+        any::<(String, String)>()
+            .prop_map(|(volume, client)| Request::Detach(request::Detach { volume, client })),
+        any::<u64>().prop_map(|ms| Request::SetLease(request::SetLease { ms })),
     ]
 }
 
@@ -75,8 +77,8 @@ prop_compose! {
         disks in vec(node_path(), 0..3),
         (replicas, overwrite) in (vec(any::<String>(), 0..3), vec(any::<String>(), 0..3)),
         (durability, sharing) in (durability(), sharing()),
-    ) -> Adoption {
-        Adoption { volume, adopt, disks, size, replicas, durability, sharing, overwrite }
+    ) -> request::VolumeAdopt {
+        request::VolumeAdopt { volume, adopt, disks, size, replicas, durability, sharing, overwrite }
     }
 }
 

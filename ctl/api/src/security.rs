@@ -75,23 +75,6 @@ pub struct NodeTlsView {
     pub kernel_sessions: u64,
 }
 
-/// The parameters of `client add`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NewClient {
-    /// Its name.
-    pub client: String,
-    /// What it may do, by the names of volumes.
-    #[serde(default)]
-    pub volumes: BTreeMap<String, Access>,
-    /// Seconds for which its certificate is valid; `null`: no end.
-    #[serde(default)]
-    pub valid_s: Option<u64>,
-    /// A client of this name gets a new key, and keeps its volumes.
-    #[serde(default)]
-    pub replace: bool,
-}
-
 /// The files of a new client. Holds its key, so it has no `Debug`.
 #[derive(Serialize, Deserialize)]
 pub struct ClientFiles {

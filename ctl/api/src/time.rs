@@ -29,6 +29,11 @@ fn with_unit(text: &str) -> Option<Duration> {
     humantime::parse_duration(&text.trim().to_lowercase()).ok()
 }
 
+/// Parses a time with a unit, such as `10m`, and drops fractions of a second.
+pub(crate) fn parse_whole_seconds(text: &str) -> Result<u64, humantime::DurationError> {
+    humantime::parse_duration(text).map(|time| time.as_secs())
+}
+
 fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) -> Result<u64, Refusal> {
     let whole = |time: Duration| {
         let (time, unit) = (time.as_nanos(), unit.as_nanos());

@@ -12,27 +12,6 @@ use crate::time::DATE_SECONDS_MAX;
 /// Ranges that a run lists. Further ones are only counted.
 pub const RANGES_MAX: usize = 1000;
 
-/// A request to start or resume a verification run.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VerifyRequest {
-    /// Name of the volume.
-    pub volume: String,
-    /// Make the copies equal.
-    #[serde(default)]
-    pub repair: bool,
-    /// Name of the node whose copy is right, and which becomes primary for that; `null`: the majority's copy, and
-    /// the primary's where there is a tie.
-    #[serde(default)]
-    pub from: Option<String>,
-    /// Begin at the first block, whatever an earlier run has done.
-    #[serde(default)]
-    pub restart: bool,
-    /// If a run has ended within this many seconds, return its result and start none.
-    #[serde(default)]
-    pub max_age_s: Option<u64>,
-}
-
 /// Orders the reports on one volume: the reign of the primary that made the report, then the report's number on that
 /// primary.
 pub type Version = (u64, u64);

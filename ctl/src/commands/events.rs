@@ -7,7 +7,7 @@ use anyhow::Context;
 use blkrepl_api::client::{ANSWER_TIMEOUT, AdminClient};
 use blkrepl_api::events::EventRecord;
 use blkrepl_api::time::parse_time;
-use blkrepl_api::{Request, render};
+use blkrepl_api::{render, request};
 use clap::Args;
 
 use crate::help::examples;
@@ -35,17 +35,17 @@ pub(crate) struct EventsArgs {
 
 impl EventsArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let request = Request::Events { after: self.after, follow: self.follow };
+        let request = request::Events { after: self.after, follow: self.follow };
         let since = self.since.unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH).unwrap_or_default();
         let is_wanted = |event: &EventRecord| u128::from(event.time_ms) >= since.as_millis();
         if !self.follow {
-            let mut all: Vec<EventRecord> = invocation.ask(&request)?;
+            let mut all = invocation.ask(&request)?;
             all.retain(is_wanted);
             let text = || all.iter().map(|e| format!("{}\n", render::event(e))).collect::<String>();
             return invocation.print(&all, text);
         }
         let mut client = AdminClient::connect(&invocation.socket, ANSWER_TIMEOUT)?;
-        client.send(&request)?;
+        client.send(&request.into())?;
         client.wait_forever()?;
         while let Some(event) = client.receive::<EventRecord>()? {
             if is_wanted(&event) {

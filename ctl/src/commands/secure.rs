@@ -1,6 +1,6 @@
 //! `blkrepl secure`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -30,12 +30,12 @@ pub(crate) struct SecureArgs {
 
 impl SecureArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&if self.rotate {
-            Request::Rotate { force: self.force }
+        if self.rotate {
+            invocation.change(&request::Rotate { force: self.force })
         } else if self.local_users {
-            Request::CheckLocalUsers {}
+            invocation.change(&request::CheckLocalUsers {})
         } else {
-            Request::Secure {}
-        })
+            invocation.change(&request::Secure {})
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! `blkrepl why`.
 
-use blkrepl_api::Request;
-use blkrepl_api::why::{self, WhyView};
+use blkrepl_api::request;
+use blkrepl_api::why::{self};
 use clap::Args;
 
 use crate::help::examples;
@@ -16,16 +16,13 @@ use crate::run::Invocation;
     ("Explain only the role of n2 for vol0", "blkrepl why vol0 n2"),
 ]))]
 pub(crate) struct WhyArgs {
-    /// Name of the volume.
-    volume: String,
-    /// Explain only this node [default: all nodes].
-    node: Option<String>,
+    #[command(flatten)]
+    request: request::Why,
 }
 
 impl WhyArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let view: WhyView =
-            invocation.ask(&Request::Why { volume: self.volume.clone(), node: self.node.clone() })?;
+        let view = invocation.ask(&self.request)?;
         invocation.print(&view, || why::render(&view))
     }
 }

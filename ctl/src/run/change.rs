@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blkrepl_api::client::{self, ANSWER_TIMEOUT, AdminClient, ClientError};
 use blkrepl_api::events::{EventKind, EventRecord};
-use blkrepl_api::{Done, Refusal, RefusalKind, Request, render};
+use blkrepl_api::{Done, Refusal, RefusalKind, Request, TypedRequest, render, request};
 use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
 
@@ -17,29 +17,41 @@ const STEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration
 impl Invocation {
     /// Requests a change, and prints its result. For a change in several steps, repeats the request until all are done,
     /// and prints the progress to standard error.
-    pub(crate) fn change(&self, request: &Request) -> anyhow::Result<()> {
+    pub(crate) fn change(&self, request: &impl TypedRequest<Reply = Done>) -> anyhow::Result<()> {
         self.change_within(request, ANSWER_TIMEOUT)
     }
 
     /// As [`Self::change`], for a request whose answer may take longer than usual.
-    pub(crate) fn change_within(&self, request: &Request, timeout: Duration) -> anyhow::Result<()> {
-        self.repeat(request, timeout, None)
+    pub(crate) fn change_within(
+        &self,
+        request: &impl TypedRequest<Reply = Done>,
+        timeout: Duration,
+    ) -> anyhow::Result<()> {
+        self.repeat(&request.clone().into(), timeout, None)
     }
 
     /// As [`Self::change`], for a change of one volume in several steps. Fails if the name passes to another volume
     /// between two steps.
-    pub(crate) fn change_volume(&self, volume: &str, request: &Request) -> anyhow::Result<()> {
-        self.repeat(request, ANSWER_TIMEOUT, Some(volume))
+    pub(crate) fn change_volume(
+        &self,
+        volume: &str,
+        request: &impl TypedRequest<Reply = Done>,
+    ) -> anyhow::Result<()> {
+        self.repeat(&request.clone().into(), ANSWER_TIMEOUT, Some(volume))
     }
 
     /// Requests a change that may have to read whole disks, without a timeout. The node's events say how far it is.
-    pub(crate) fn change_reading_disks(&self, volume: &str, request: &Request) -> anyhow::Result<()> {
-        let before: Vec<EventRecord> = self.ask(&Request::Events { after: 0, follow: false })?;
+    pub(crate) fn change_reading_disks(
+        &self,
+        volume: &str,
+        request: &impl TypedRequest<Reply = Done>,
+    ) -> anyhow::Result<()> {
+        let before = self.ask(&request::Events { after: 0, follow: false })?;
         let after = before.last().map_or(0, |event| event.seq);
         let (socket, volume) = (self.socket.clone(), volume.to_owned());
         // The thread is never joined; it ends with the process.
         std::thread::spawn(move || tell_comparisons(&socket, &volume, after));
-        let done: Done = client::ask_patiently(&self.socket, request).map_err(Refusal::from)?;
+        let done = client::ask_patiently(&self.socket, request).map_err(Refusal::from)?;
         self.print(&done, || render::done(&done))
     }
 
@@ -47,7 +59,7 @@ impl Invocation {
         let (mut progress, mut pause) = (ProgressLine::default(), STEP_INTERVAL.0);
         let (mut first, mut reached) = (None, (None, None));
         loop {
-            let done: Done = client::ask(&self.socket, request, timeout).map_err(Refusal::from)?;
+            let done: Done = client::ask_as(&self.socket, request, timeout).map_err(Refusal::from)?;
             if !done.again {
                 return self.print(&done, || render::done(&done));
             }
@@ -74,7 +86,7 @@ impl Invocation {
 /// Prints the progress of a comparison of two disks to standard error. The command does not depend on this.
 fn tell_comparisons(socket: &Path, volume: &str, after: u64) -> Result<(), ClientError> {
     let mut client = AdminClient::connect(socket, ANSWER_TIMEOUT)?;
-    client.send(&Request::Events { after, follow: true })?;
+    client.send(&request::Events { after, follow: true }.into())?;
     client.wait_forever()?;
     while let Some(event) = client.receive::<EventRecord>()? {
         if event.kind == EventKind::Comparing && event.volume.as_deref() == Some(volume) {

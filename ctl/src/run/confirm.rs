@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
-use blkrepl_api::{Done, Request};
+use blkrepl_api::{Done, TypedRequest};
 use clap::Args;
 
 use super::invocation::Invocation;
@@ -21,11 +21,11 @@ pub(crate) struct ConfirmArgs {
 impl ConfirmArgs {
     /// Asks the user for confirmation if necessary, and returns the request to send. The closure `request` builds a
     /// request; its argument says whether that is a dry run.
-    pub(crate) fn confirmed(
+    pub(crate) fn confirmed<R: TypedRequest<Reply = Done>>(
         self,
         invocation: &Invocation,
-        request: impl Fn(bool) -> Request,
-    ) -> anyhow::Result<Request> {
+        request: impl Fn(bool) -> R,
+    ) -> anyhow::Result<R> {
         if self.prompts() {
             match invocation.ask(&request(true)) {
                 Ok(Done { size: None, .. }) => {}

@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use blkrepl_api::client::{self, ADMIN_SOCKET_DEFAULT, ANSWER_TIMEOUT};
-use blkrepl_api::{Refusal, Reply, Request, StatusView, VolumeView};
+use blkrepl_api::{Refusal, Reply, StatusView, TypedRequest, VolumeView, request};
 use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 /// Refused or failed; the reason and the next step are on standard error.
 const EXIT_FAILED: u8 = 1;
@@ -27,12 +26,12 @@ pub(crate) struct Invocation {
 pub(crate) struct ExitWith(pub(crate) u8);
 
 impl Invocation {
-    pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Refusal> {
+    pub(crate) fn ask<R: TypedRequest>(&self, request: &R) -> Result<R::Reply, Refusal> {
         Ok(client::ask(&self.socket, request, ANSWER_TIMEOUT)?)
     }
 
     pub(crate) fn status(&self) -> Result<StatusView, Refusal> {
-        self.ask(&Request::Status {})
+        self.ask(&request::Status {})
     }
 
     pub(crate) fn volume(&self, name: &str) -> Result<VolumeView, Refusal> {

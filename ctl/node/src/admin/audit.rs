@@ -1,7 +1,7 @@
 //! The audit line that an operator's command leaves in the log and the events: user, command and outcome
 //! (docs/how-to/access.md).
 //!
-//! The line never holds a secret: it has only the request fields listed in [`LOGGED_FIELDS`], and only the kind of a
+//! The line never holds a secret: it has only the fields of [`Request::audited_fields`], and only the kind of a
 //! refusal.
 
 use std::collections::VecDeque;
@@ -15,48 +15,6 @@ use serde_json::{Value, json};
 use crate::access::Caller;
 use crate::events::{EventLog, NewEvent};
 
-/// Request fields that hold no secret, in the order in which they are logged.
-const LOGGED_FIELDS: &[&str] = &[
-    "volume",
-    "node",
-    "name",
-    "action",
-    "client",
-    "to",
-    "on",
-    "by",
-    "size",
-    "adopt",
-    "disks",
-    "replicas",
-    "durability",
-    "sharing",
-    "change",
-    "allow",
-    "volumes",
-    "valid_s",
-    "replace",
-    "ms",
-    "levels",
-    "for_s",
-    "witness",
-    "vote_only",
-    "overwrite",
-    "as_file",
-    "copy_differing",
-    "force",
-    "lost",
-    "dry_run",
-    "discard_data",
-    "discard_differing",
-    "discard_inconsistent",
-    "compare",
-    "to_drbd",
-    "repair",
-    "from",
-    "restart",
-    "max_age_s",
-];
 /// Most characters logged of one field.
 const FIELD_CHARS_MAX: usize = 200;
 /// Most multi-step commands that are tracked at once.
@@ -144,7 +102,7 @@ impl Drop for AuditEntry<'_> {
 pub(crate) fn describe(request: &Request) -> String {
     let fields = serde_json::to_value(request).unwrap_or_default();
     let mut text = fields["op"].as_str().unwrap_or_default().to_owned();
-    for &name in LOGGED_FIELDS {
+    for name in request.audited_fields() {
         let value = match &fields[name] {
             Value::Null | Value::Bool(false) => continue,
             Value::Array(list) if list.is_empty() => continue,
@@ -162,9 +120,8 @@ pub(crate) fn describe(request: &Request) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
-    use blkrepl_api::RefusalKind;
+    use blkrepl_api::{RefusalKind, request};
+    use blkrepl_cluster::notify::Settings;
 
     use super::*;
 
@@ -182,27 +139,17 @@ mod tests {
         assert!(told(json!({"op": "demote", "volume": "v".repeat(60_000)})).len() < 2 * FIELD_CHARS_MAX);
     }
 
-    /// The valid names that serde lists in its error when it refuses `request`.
-    fn expected(request: &Value) -> Vec<String> {
-        let error = serde_json::from_value::<Request>(request.clone()).unwrap_err().to_string();
-        let names = error.split_once("expected").map_or("", |(_, names)| names);
-        names.split('`').skip(1).step_by(2).map(str::to_owned).collect()
-    }
-
     #[test]
-    fn every_field_of_a_request_is_logged_or_left_out_on_purpose() {
-        let ops = expected(&json!({"op": "unheard_of"}));
-        let fields = ops.iter().flat_map(|op| expected(&json!({"op": op, "_unheard_of": 1})));
-        let left_out: BTreeSet<_> = fields.filter(|field| !LOGGED_FIELDS.contains(&field.as_str())).collect();
-        // `settings` may hold passwords. The others belong to requests that leave no audit line.
-        assert_eq!(Vec::from_iter(left_out), ["after", "follow", "settings", "wait_ms"]);
+    fn a_field_that_may_hold_a_password_is_left_out() {
+        let settings = Settings { command: Some("mail --password secret".into()), ..Settings::default() };
+        assert_eq!(describe(&request::NotifySet { settings: Box::new(settings) }.into()), "notify_set");
     }
 
     #[test]
     fn steps_leave_a_line_at_the_beginning_and_one_at_the_end() {
         let events = Arc::new(EventLog::new("n1"));
         let audit = Audit::new(Arc::clone(&events));
-        let request = Request::NodeDrain { node: "n2".into() };
+        let request = Request::NodeDrain(request::NodeDrain { node: "n2".into() });
         let caller = |uid, pid| Caller { uid, pid, groups: Vec::new() };
         let step = |uid, pid, reply: &Reply| audit.begin(&caller(uid, pid), None, &request).end(reply);
         let again = Reply::Ok(json!({"again": true}));

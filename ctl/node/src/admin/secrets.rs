@@ -20,7 +20,7 @@ pub(super) fn without(secrets: Secrets, reply: Reply) -> Reply {
             services.iter_mut().for_each(clean_service);
             serde_json::to_value(services)
         }
-        Secrets::None => Ok(value),
+        Secrets::Nowhere => Ok(value),
     };
     clean(value).map_or_else(|_| RefusalKind::Denied.with("only operators see this answer").into(), Reply::Ok)
 }

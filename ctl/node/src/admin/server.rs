@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use blkrepl_api::{Policy, REQUEST_BYTES_MAX, Refusal, RefusalKind, Reply, Request};
+use blkrepl_api::{Policy, REQUEST_BYTES_MAX, Refusal, RefusalKind, Reply, Request, request};
 use serde_json::{Map, Value};
 use thiserror::Error;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -183,10 +183,10 @@ impl AdminServer {
                     self.gate.refuse(caller, &describe(&request)).into()
                 }
                 Err(_) if rights == Rights::Nothing => self.gate.refuse(caller, "an unknown request").into(),
-                Ok(Request::Events { after, follow: true }) => {
+                Ok(Request::Events(request::Events { after, follow: true })) => {
                     return self.follow(after, rights, &mut read, &mut write).await;
                 }
-                Ok(Request::Events { after, follow: false }) => {
+                Ok(Request::Events(request::Events { after, follow: false })) => {
                     let all = all_after(after, &self.events).into_iter();
                     to_reply(&all.map(|event| event_for(rights, event)).collect::<Vec<_>>())
                 }
@@ -310,7 +310,7 @@ mod tests {
     use std::time::Duration;
 
     use blkrepl_api::RefusalBody;
-    use blkrepl_api::client::{AdminClient, ask};
+    use blkrepl_api::client::{AdminClient, ask_as};
     use blkrepl_api::events::{EventKind, EventRecord};
     use blkrepl_host::config::admin::AdminConfig;
     use proptest::collection::vec;
@@ -325,7 +325,7 @@ mod tests {
         fn handle(&self, request: Request) -> ReplyFuture {
             Box::pin(async move {
                 match request {
-                    Request::Demote { volume } => {
+                    Request::Demote(request::Demote { volume }) => {
                         RefusalKind::NotFound.with(format!("no volume named '{volume}'")).into()
                     }
                     other => to_reply(&format!("{other:?}")),
@@ -366,18 +366,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (socket, events) = start(dir.path());
         let second = Duration::from_secs(5);
-        let text: String = ask(&socket, &Request::Status {}, second).unwrap();
+        let text: String = ask_as(&socket, &Request::Status(request::Status {}), second).unwrap();
         assert_eq!(text, "Status");
-        let error = ask::<String>(&socket, &Request::Demote { volume: "v".into() }, second).unwrap_err();
+        let error =
+            ask_as::<String>(&socket, &Request::Demote(request::Demote { volume: "v".into() }), second)
+                .unwrap_err();
         let refusal = RefusalKind::NotFound.with("no volume named 'v'");
         assert_eq!((error.to_string(), Refusal::from(error)), (refusal.text.clone(), refusal));
 
         events.record(None, NewEvent::new(EventKind::Session, "one"));
         let all: Vec<EventRecord> =
-            ask(&socket, &Request::Events { after: 0, follow: false }, second).unwrap();
+            ask_as(&socket, &Request::Events(request::Events { after: 0, follow: false }), second).unwrap();
         assert_eq!(all.iter().map(|event| event.kind.word()).collect::<Vec<_>>(), ["command", "session"]);
         let mut client = AdminClient::connect(&socket, second).unwrap();
-        client.send(&Request::Events { after: 1, follow: true }).unwrap();
+        client.send(&Request::Events(request::Events { after: 1, follow: true })).unwrap();
         assert_eq!(client.receive::<EventRecord>().unwrap().unwrap().text, "one");
         events.record(Some("vol0"), NewEvent::new(EventKind::Session, "two"));
         assert_eq!(client.receive::<EventRecord>().unwrap().unwrap().text, "two");
@@ -391,7 +393,8 @@ mod tests {
         let open: Vec<_> = (0..2 * CONNECTIONS_MAX)
             .map(|_| std::os::unix::net::UnixStream::connect(&socket).unwrap())
             .collect();
-        let text: String = ask(&socket, &Request::Status {}, Duration::from_secs(5)).unwrap();
+        let text: String =
+            ask_as(&socket, &Request::Status(request::Status {}), Duration::from_secs(5)).unwrap();
         assert_eq!(text, "Status");
         drop(open);
     }

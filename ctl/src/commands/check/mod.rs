@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use blkrepl_api::client::{self, ClientError};
 use blkrepl_api::time::seconds;
-use blkrepl_api::{Request, StatusView};
+use blkrepl_api::{StatusView, request};
 use clap::{Args, Command};
 use serde_json::json;
 
@@ -78,9 +78,9 @@ fn ask(socket: PathBuf, seconds: u64) -> anyhow::Result<StatusView> {
 /// still arrives well within `limit`.
 fn status(socket: &Path, limit: Duration) -> Result<StatusView, ClientError> {
     let wait_ms = u64::try_from(limit.saturating_sub(RESERVE).as_millis() / 2).unwrap_or(u64::MAX);
-    match client::ask(socket, &Request::PatientStatus { wait_ms }, limit * 2) {
+    match client::ask(socket, &request::PatientStatus { wait_ms }, limit * 2) {
         // A node of an earlier release does not know `PatientStatus`.
-        Err(ClientError::Refused(_)) => client::ask(socket, &Request::Status {}, limit * 2),
+        Err(ClientError::Refused(_)) => client::ask(socket, &request::Status {}, limit * 2),
         answer => answer,
     }
 }

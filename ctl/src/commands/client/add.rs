@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blkrepl_api::client::{ANSWER_TIMEOUT, ask};
-use blkrepl_api::security::{Access, ClientFiles, NewClient};
-use blkrepl_api::{Refusal, RefusalKind, Request};
+use blkrepl_api::request::ClientAdd;
+use blkrepl_api::security::{Access, ClientFiles};
+use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_host::args::path;
 use blkrepl_host::config::check_name;
 use blkrepl_storage::durable;
@@ -87,12 +88,12 @@ fn add(admin: &Path, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let writable = writable.and_then(|()| tempfile::tempfile_in(&dir));
     writable.with_context(|| format!("cannot write to {shown}; choose another directory with --dir"))?;
     let access = if args.read_only { Access::ReadOnly } else { Access::ReadWrite };
-    let request = Request::ClientAdd(NewClient {
+    let request = ClientAdd {
         client: name.clone(),
         volumes: args.volume.iter().map(|volume| (volume.trim().to_owned(), access)).collect(),
         valid_s: args.valid.map(|time| time.as_secs()),
         replace: args.replace,
-    });
+    };
     let files: ClientFiles =
         ask(admin, &request, ANSWER_TIMEOUT).map_err(Refusal::from).inspect_err(|_| {
             if is_new {

@@ -1,7 +1,7 @@
 //! `blkrepl client list`.
 
-use blkrepl_api::Request;
-use blkrepl_api::security::{self, ClientView};
+use blkrepl_api::request;
+use blkrepl_api::security::{self};
 use clap::Args;
 
 use crate::help::examples;
@@ -16,7 +16,7 @@ pub(crate) struct ClientListArgs;
 
 impl ClientListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let clients: Vec<ClientView> = invocation.ask(&Request::Clients {})?;
+        let clients = invocation.ask(&request::Clients {})?;
         invocation.print(&clients, || security::list(&clients))
     }
 }

@@ -1,6 +1,6 @@
 //! `blkrepl client remove`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -12,12 +12,12 @@ use crate::run::Invocation;
     ("Shut the client web1 out", "blkrepl client remove web1"),
 ]))]
 pub(crate) struct ClientRemoveArgs {
-    /// Name of the client.
-    client: String,
+    #[command(flatten)]
+    request: request::ClientRemove,
 }
 
 impl ClientRemoveArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&Request::ClientRemove { client: self.client.clone() })
+        invocation.change(&self.request)
     }
 }

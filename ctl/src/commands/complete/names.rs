@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use blkrepl_api::{Request, client};
+use blkrepl_api::{Request, client, request};
 use serde_json::Value;
 
 /// A node needs more than half a second when another node does not answer it.
@@ -42,17 +42,17 @@ impl Names {
 
     fn ask(self, socket: &Path) -> Vec<String> {
         let (request, list, key) = match self {
-            Self::Volumes => (Request::Status {}, "/volumes", "name"),
-            Self::Nodes => (Request::Status {}, "/nodes", "name"),
-            Self::Attached => (Request::Status {}, "/volumes", "attached"),
-            Self::Services => (Request::Status {}, "/services", "name"),
-            Self::Clients => (Request::Clients {}, "", "name"),
+            Self::Volumes => (Request::Status(request::Status {}), "/volumes", "name"),
+            Self::Nodes => (Request::Status(request::Status {}), "/nodes", "name"),
+            Self::Attached => (Request::Status(request::Status {}), "/volumes", "attached"),
+            Self::Services => (Request::Status(request::Status {}), "/services", "name"),
+            Self::Clients => (Request::Clients(request::Clients {}), "", "name"),
             Self::Mapped => {
                 let all = blkrepl_device::mapped().unwrap_or_default().into_iter();
                 return all.flat_map(|one| [one.volume, one.device.display().to_string()]).collect();
             }
         };
-        let answer: Value = client::ask(socket, &request, LOOKUP_TIMEOUT).unwrap_or_default();
+        let answer: Value = client::ask_as(socket, &request, LOOKUP_TIMEOUT).unwrap_or_default();
         let entries = answer.pointer(list).and_then(Value::as_array).into_iter().flatten();
         entries.filter_map(|entry| entry[key].as_str().map(str::to_owned)).collect()
     }

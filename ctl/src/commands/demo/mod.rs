@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use blkrepl_api::client::{self, ANSWER_TIMEOUT};
-use blkrepl_api::events::{EventKind, EventRecord};
+use blkrepl_api::events::EventKind;
 use blkrepl_api::size::{bytes, parse_volume_size};
-use blkrepl_api::{Done, Durability, Request, VolumeView};
+use blkrepl_api::{Done, Durability, VolumeView, request};
 use blkrepl_host::args::path;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_host::{console, log, node_dir};
@@ -291,7 +291,7 @@ impl Demo {
         let quiet = prober.take_worst_ms();
         let index = self.dev.index(from).context("the node is one of the three")?;
         let admin = self.dev.supervisor.nodes[index].config.admin.clone();
-        let request = Request::Move { volume: VOLUME.to_string(), to: to.to_string() };
+        let request = request::Move { volume: VOLUME.to_string(), to: to.to_string() };
         let moved: Result<Done, _> = client::ask(&admin, &request, ANSWER_TIMEOUT);
         std::thread::sleep(Duration::from_millis(500));
         let stall = prober.take_worst_ms();
@@ -389,8 +389,8 @@ impl Demo {
     fn moved_bytes(&self, source: &str, target: &str) -> anyhow::Result<u64> {
         let index = self.dev.index(source).context("the node is one of the three")?;
         let admin = &self.dev.supervisor.nodes[index].config.admin;
-        let request = Request::Events { after: 0, follow: false };
-        let events: Vec<EventRecord> = client::ask(admin, &request, ANSWER_TIMEOUT)?;
+        let request = request::Events { after: 0, follow: false };
+        let events = client::ask(admin, &request, ANSWER_TIMEOUT)?;
         let moved = events
             .iter()
             .filter(|e| {

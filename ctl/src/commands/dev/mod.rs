@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use blkrepl_api::client::{self, ClientError};
 use blkrepl_api::size::parse_volume_size;
-use blkrepl_api::{Done, Durability, Refusal, Request, SharingWord, StatusView};
+use blkrepl_api::{Durability, Refusal, SharingWord, StatusView, request};
 use blkrepl_host::args::{durability, path};
 use blkrepl_host::node_dir::DirLock;
 use blkrepl_host::signals::Interrupt;
@@ -203,7 +203,7 @@ impl DevCluster {
         if let Some(missing) = view.nodes.iter().find(|n| n.boot == 0) {
             bail!("{} has not registered yet", missing.name);
         }
-        let request = Request::VolumeCreate {
+        let request = request::VolumeCreate {
             volume: self.supervisor.volume.clone(),
             size,
             replicas: Vec::new(),
@@ -212,7 +212,7 @@ impl DevCluster {
             overwrite: Vec::new(),
         };
         let admin = &self.supervisor.nodes[0].config.admin;
-        let done: Done = client::ask(admin, &request, client::ANSWER_TIMEOUT)?;
+        let done = client::ask(admin, &request, client::ANSWER_TIMEOUT)?;
         tracing::debug!("{}", done.text);
         Ok(size)
     }
@@ -225,7 +225,7 @@ impl DevCluster {
         loop {
             self.check_children(interrupt)?;
             let admin = &self.supervisor.nodes[0].config.admin;
-            let result = client::ask::<Done>(admin, &Request::SetLease { ms }, client::ANSWER_TIMEOUT);
+            let result = client::ask(admin, &request::SetLease { ms }, client::ANSWER_TIMEOUT);
             match result {
                 Ok(_) => return Ok(()),
                 Err(error) if Instant::now() >= give_up => {

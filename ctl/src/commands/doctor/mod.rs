@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use blkrepl_api::client::{ANSWER_TIMEOUT, ClientError, ask};
 use blkrepl_api::facts::{Facts, Module, Survey};
-use blkrepl_api::{Refusal, RefusalKind, Request};
+use blkrepl_api::{Refusal, RefusalKind, request};
 use blkrepl_host::args::path;
 use blkrepl_host::config::{self, CONFIG_DEFAULT, ConfigError};
 use blkrepl_node::doctor;
@@ -43,7 +43,7 @@ pub(crate) struct DoctorArgs {
 
 impl DoctorArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let survey = |socket: &Path| ask::<Survey>(socket, &Request::Doctor {}, ANSWER_TIMEOUT);
+        let survey = |socket: &Path| ask(socket, &request::Doctor {}, ANSWER_TIMEOUT);
         let mut answer = survey(&invocation.socket);
         let file = self.config.as_deref().unwrap_or(Path::new(CONFIG_DEFAULT));
         let config = (self.config.is_some() || file.exists()).then(|| config::load(file));

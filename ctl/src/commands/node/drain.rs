@@ -1,6 +1,6 @@
 //! `blkrepl node drain`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -14,12 +14,12 @@ use crate::run::Invocation;
     ("Prepare n2 for a reboot", "blkrepl node drain n2"),
 ]))]
 pub(crate) struct NodeDrainArgs {
-    /// Name of the node.
-    node: String,
+    #[command(flatten)]
+    request: request::NodeDrain,
 }
 
 impl NodeDrainArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&Request::NodeDrain { node: self.node.clone() })
+        invocation.change(&self.request)
     }
 }

@@ -1,8 +1,6 @@
 //! `blkrepl node rejoin`.
 
-use std::time::Duration;
-
-use blkrepl_api::{Invited, Request};
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -16,17 +14,13 @@ use crate::run::Invocation;
     ("Let n2 back in after its machine was restored from a backup", "blkrepl node rejoin n2"),
 ]))]
 pub(crate) struct NodeRejoinArgs {
-    /// Name of the node.
-    node: String,
-    /// How long the token is valid, up to 7d [default: 1h].
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
-    valid: Option<Duration>,
+    #[command(flatten)]
+    request: request::NodeRejoin,
 }
 
 impl NodeRejoinArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let valid_s = self.valid.map(|time| time.as_secs());
-        let invited: Invited = invocation.ask(&Request::NodeRejoin { node: self.node.clone(), valid_s })?;
+        let invited = invocation.ask(&self.request)?;
         invocation.print(&invited, || invited.token.clone())
     }
 }

@@ -1,7 +1,7 @@
 //! `blkrepl node revoke`.
 
-use blkrepl_api::Request;
-use clap::{Args, ValueHint};
+use blkrepl_api::request;
+use clap::Args;
 
 use crate::help::examples;
 use crate::run::Invocation;
@@ -12,13 +12,12 @@ use crate::run::Invocation;
     ("Withdraw the invitation of n5", "blkrepl node revoke n5"),
 ]))]
 pub(crate) struct NodeRevokeArgs {
-    /// Name of the node.
-    #[arg(value_hint = ValueHint::Other)]
-    node: String,
+    #[command(flatten)]
+    request: request::TokenRevoke,
 }
 
 impl NodeRevokeArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&Request::TokenRevoke { node: self.node.clone() })
+        invocation.change(&self.request)
     }
 }

@@ -1,7 +1,7 @@
 //! `blkrepl node tokens`.
 
-use blkrepl_api::Request;
-use blkrepl_api::security::{self, TokenView};
+use blkrepl_api::request;
+use blkrepl_api::security::{self};
 use clap::Args;
 
 use crate::help::examples;
@@ -16,7 +16,7 @@ pub(crate) struct NodeTokensArgs;
 
 impl NodeTokensArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let tokens: Vec<TokenView> = invocation.ask(&Request::Tokens {})?;
+        let tokens = invocation.ask(&request::Tokens {})?;
         invocation.print(&tokens, || security::tokens(&tokens))
     }
 }

@@ -1,6 +1,6 @@
 //! `blkrepl node undrain`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -12,12 +12,12 @@ use crate::run::Invocation;
     ("Put n2 back into service", "blkrepl node undrain n2"),
 ]))]
 pub(crate) struct NodeUndrainArgs {
-    /// Name of the node.
-    node: String,
+    #[command(flatten)]
+    request: request::NodeUndrain,
 }
 
 impl NodeUndrainArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&Request::NodeUndrain { node: self.node.clone() })
+        invocation.change(&self.request)
     }
 }

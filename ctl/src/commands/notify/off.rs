@@ -1,6 +1,6 @@
 //! `blkrepl notify off`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -17,6 +17,6 @@ pub(crate) struct NotifyOffArgs;
 
 impl NotifyOffArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&Request::NotifyOff {})
+        invocation.change(&request::NotifyOff {})
     }
 }

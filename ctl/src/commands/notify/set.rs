@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use blkrepl_api::time::seconds;
-use blkrepl_api::{Refusal, Request};
+use blkrepl_api::{Refusal, request};
 use blkrepl_cluster::notify::{Secret, Settings};
 use blkrepl_host::args::path;
 use blkrepl_host::config::text::decode;
@@ -70,7 +70,7 @@ pub(crate) struct SetArgs {
 impl SetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let settings = self.clone().settings().map_err(Refusal::invalid)?;
-        invocation.change(&Request::NotifySet { settings: Box::new(settings) })
+        invocation.change(&request::NotifySet { settings: Box::new(settings) })
     }
 
     fn settings(self) -> anyhow::Result<Settings> {

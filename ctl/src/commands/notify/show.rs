@@ -1,7 +1,7 @@
 //! `blkrepl notify show`.
 
-use blkrepl_api::Request;
-use blkrepl_api::notify::{self, ChannelView};
+use blkrepl_api::notify::{self};
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -16,7 +16,7 @@ pub(crate) struct NotifyShowArgs;
 
 impl NotifyShowArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let channels: Vec<ChannelView> = invocation.ask(&Request::NotifyShow {})?;
+        let channels = invocation.ask(&request::NotifyShow {})?;
         invocation.print(&channels, || notify::render(&channels))
     }
 }

@@ -1,6 +1,6 @@
 //! `blkrepl notify test`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -15,6 +15,6 @@ pub(crate) struct NotifyTestArgs;
 
 impl NotifyTestArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&Request::NotifyTest {})
+        invocation.change(&request::NotifyTest {})
     }
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blkrepl_api::services::{self, ServiceAction, ServiceState, ServiceView};
-use blkrepl_api::{Done, Refusal, RefusalKind, Request};
+use blkrepl_api::{Refusal, RefusalKind, request};
 use blkrepl_cluster::service::ServiceSpec;
 use blkrepl_host::progress::ProgressLine;
 use clap::Args;
@@ -43,7 +43,7 @@ pub(super) fn send(
     waits: bool,
 ) -> anyhow::Result<()> {
     let before = if waits { find(&all(invocation)?, name).ok().cloned() } else { None };
-    let mut done: Done = invocation.ask(&Request::Service { name: name.into(), action: action.clone() })?;
+    let mut done = invocation.ask(&request::Service { name: name.into(), action: action.clone() })?;
     if waits {
         done.text = wait(invocation, name, action, before.as_ref())?;
     }
@@ -51,7 +51,7 @@ pub(super) fn send(
 }
 
 pub(super) fn all(invocation: &Invocation) -> Result<Vec<ServiceView>, Refusal> {
-    invocation.ask(&Request::Services {})
+    invocation.ask(&request::Services {})
 }
 
 pub(super) fn find<'a>(all: &'a [ServiceView], name: &str) -> Result<&'a ServiceView, Refusal> {

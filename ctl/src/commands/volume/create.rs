@@ -3,7 +3,7 @@
 use anyhow::bail;
 use blkrepl_api::client::{ANSWER_TIMEOUT, time_to_create};
 use blkrepl_api::size::parse_volume_size;
-use blkrepl_api::{Adoption, Durability, NodePath, Refusal, Request, SharingWord};
+use blkrepl_api::{Durability, NodePath, Refusal, SharingWord, request};
 use blkrepl_host::args::durability;
 use blkrepl_host::config;
 use clap::{Args, ValueHint};
@@ -59,13 +59,14 @@ impl VolumeCreateArgs {
             (self.volume.clone(), self.replicas.clone(), self.overwrite.clone());
         let (size, durability, sharing) = (self.size.unwrap_or_default(), self.durability, self.sharing);
         let Some(adopt) = self.adopt.clone() else {
-            let request = Request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite };
+            let request = request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite };
             // The extra time counts twice: the node first creates the metadata, and then opens it.
             return invocation.change_within(&request, ANSWER_TIMEOUT + time_to_create(size) * 2);
         };
         let disks = self.disk.clone();
-        let adoption = Adoption { volume, adopt, disks, size, replicas, durability, sharing, overwrite };
-        invocation.change_reading_disks(&self.volume, &Request::VolumeAdopt(adoption))
+        let adoption =
+            request::VolumeAdopt { volume, adopt, disks, size, replicas, durability, sharing, overwrite };
+        invocation.change_reading_disks(&self.volume, &adoption)
     }
 }
 

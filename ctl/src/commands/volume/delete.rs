@@ -1,6 +1,6 @@
 //! `blkrepl volume delete`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -15,23 +15,17 @@ use crate::run::{ConfirmArgs, Invocation};
     ("Delete the volume 'archive' without asking for confirmation", "blkrepl volume delete archive --yes"),
 ]))]
 pub(crate) struct VolumeDeleteArgs {
-    /// Name of the volume.
-    volume: String,
-    /// Confirm that the node with the last good copy will never come back. The command is refused while that node still
-    /// answers.
-    #[arg(long)]
-    lost: bool,
+    #[command(flatten)]
+    request: request::VolumeDelete,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
 
 impl VolumeDeleteArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let request = self.confirm.confirmed(invocation, |dry_run| Request::VolumeDelete {
-            volume: self.volume.clone(),
-            lost: self.lost,
-            dry_run,
-        })?;
+        let request = self
+            .confirm
+            .confirmed(invocation, |dry_run| request::VolumeDelete { dry_run, ..self.request.clone() })?;
         invocation.change(&request)
     }
 }

@@ -1,6 +1,6 @@
 //! `blkrepl volume demote`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -13,12 +13,12 @@ use crate::run::Invocation;
     ("The short form, for the volume 'data'", "blkrepl demote data"),
 ]))]
 pub(crate) struct VolumeDemoteArgs {
-    /// Name of the volume.
-    volume: String,
+    #[command(flatten)]
+    request: request::Demote,
 }
 
 impl VolumeDemoteArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        invocation.change(&Request::Demote { volume: self.volume.clone() })
+        invocation.change(&self.request)
     }
 }

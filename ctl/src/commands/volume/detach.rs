@@ -1,7 +1,7 @@
 //! `blkrepl volume detach`.
 
-use blkrepl_api::Request;
-use clap::{Args, ValueHint};
+use blkrepl_api::request;
+use clap::Args;
 
 use crate::help::examples;
 use crate::run::Invocation;
@@ -15,16 +15,12 @@ use crate::run::Invocation;
     ("The short form, for the volume 'data'", "blkrepl detach data --client n1"),
 ]))]
 pub(crate) struct VolumeDetachArgs {
-    /// Name of the volume.
-    volume: String,
-    /// The client host, as `blkrepl status` names it.
-    #[arg(long, value_name = "CLIENT", value_hint = ValueHint::Hostname)]
-    client: String,
+    #[command(flatten)]
+    request: request::Detach,
 }
 
 impl VolumeDetachArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let request = Request::Detach { volume: self.volume.clone(), client: self.client.clone() };
-        invocation.change(&request)
+        invocation.change(&self.request)
     }
 }

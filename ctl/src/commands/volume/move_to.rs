@@ -1,6 +1,6 @@
 //! `blkrepl volume move`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -16,16 +16,12 @@ use crate::run::Invocation;
     ("The short form, for the volume 'data'", "blkrepl move data --to n2"),
 ]))]
 pub(crate) struct VolumeMoveArgs {
-    /// Name of the volume.
-    volume: String,
-    /// Name of the node that becomes primary.
-    #[arg(long, value_name = "NODE")]
-    to: String,
+    #[command(flatten)]
+    request: request::Move,
 }
 
 impl VolumeMoveArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let request = Request::Move { volume: self.volume.clone(), to: self.to.clone() };
-        invocation.change(&request)
+        invocation.change(&self.request)
     }
 }

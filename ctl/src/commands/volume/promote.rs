@@ -1,6 +1,6 @@
 //! `blkrepl volume promote`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -15,24 +15,12 @@ use crate::run::Invocation;
     ("The short form, for the volume 'data'", "blkrepl promote data"),
 ]))]
 pub(crate) struct VolumePromoteArgs {
-    /// Name of the volume.
-    volume: String,
-    /// Promote this node even if it is not in sync. This starts a new history of the volume's content, and discards
-    /// data that only other nodes hold.
-    #[arg(long)]
-    force: bool,
-    /// With --force: promote even a replica whose resync did not finish.
-    #[arg(long, requires = "force")]
-    discard_inconsistent: bool,
+    #[command(flatten)]
+    request: request::Promote,
 }
 
 impl VolumePromoteArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let request = Request::Promote {
-            volume: self.volume.clone(),
-            force: self.force,
-            discard_inconsistent: self.discard_inconsistent,
-        };
-        invocation.change(&request)
+        invocation.change(&self.request)
     }
 }

@@ -1,6 +1,6 @@
 //! `blkrepl volume recreate`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -18,28 +18,12 @@ use crate::run::Invocation;
     ),
 ]))]
 pub(crate) struct VolumeRecreateArgs {
-    /// Name of the volume.
-    volume: String,
-    /// Discard what the replica's files or disk hold.
-    #[arg(long)]
-    discard_data: bool,
-    /// Compare the whole replica with the primary, and copy only what differs. Use this for a disk that was restored
-    /// from a backup.
-    #[arg(long, conflicts_with = "discard_data")]
-    compare: bool,
-    /// With --compare: proceed even if `volume verify` has found that the copies are not equal.
-    #[arg(long, requires = "compare")]
-    discard_differing: bool,
+    #[command(flatten)]
+    request: request::VolumeRecreate,
 }
 
 impl VolumeRecreateArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let request = Request::VolumeRecreate {
-            volume: self.volume.clone(),
-            discard_data: self.discard_data,
-            compare: self.compare,
-            discard_differing: self.discard_differing,
-        };
-        invocation.change(&request)
+        invocation.change(&self.request)
     }
 }

@@ -1,6 +1,6 @@
 //! `blkrepl volume release`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -12,16 +12,12 @@ use crate::run::Invocation;
     ("Give the disks of the volume db back to DRBD", "blkrepl volume release db --to-drbd"),
 ]))]
 pub(crate) struct VolumeReleaseArgs {
-    /// Name of the volume.
-    volume: String,
-    /// Give the disks to DRBD, which will treat them as in sync. The command prints what to run next.
-    #[arg(long, required = true)]
-    to_drbd: bool,
+    #[command(flatten)]
+    request: request::VolumeRelease,
 }
 
 impl VolumeReleaseArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let request = Request::VolumeRelease { volume: self.volume.clone(), to_drbd: self.to_drbd };
-        invocation.change_reading_disks(&self.volume, &request)
+        invocation.change_reading_disks(&self.request.volume, &self.request)
     }
 }

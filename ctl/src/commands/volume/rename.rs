@@ -1,6 +1,6 @@
 //! `blkrepl volume rename`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use clap::Args;
 
 use crate::help::examples;
@@ -12,16 +12,12 @@ use crate::run::Invocation;
     ("Rename the volume 'logs' to 'archive'", "blkrepl volume rename logs --to archive"),
 ]))]
 pub(crate) struct VolumeRenameArgs {
-    /// Name of the volume.
-    volume: String,
-    /// New name. Files and sections of node.toml keep the old name.
-    #[arg(long, value_name = "NAME")]
-    to: String,
+    #[command(flatten)]
+    request: request::VolumeRename,
 }
 
 impl VolumeRenameArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let request = Request::VolumeRename { volume: self.volume.clone(), to: self.to.clone() };
-        invocation.change(&request)
+        invocation.change(&self.request)
     }
 }

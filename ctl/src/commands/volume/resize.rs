@@ -1,6 +1,6 @@
 //! `blkrepl volume resize`.
 
-use blkrepl_api::Request;
+use blkrepl_api::request;
 use blkrepl_api::size::parse_volume_size;
 use clap::Args;
 
@@ -30,7 +30,7 @@ impl VolumeResizeArgs {
             NewSize::To(size) => size,
             NewSize::By(more) => invocation.volume(&self.volume)?.size.saturating_add(more),
         };
-        invocation.change_volume(&self.volume, &Request::VolumeResize { volume: self.volume.clone(), size })
+        invocation.change_volume(&self.volume, &request::VolumeResize { volume: self.volume.clone(), size })
     }
 }
 

@@ -1,9 +1,6 @@
 //! `blkrepl volume set`.
 
-use std::collections::BTreeMap;
-
-use blkrepl_api::security::{Access, parse_grants};
-use blkrepl_api::{RefusalKind, Request, SettingsChange, SharingWord};
+use blkrepl_api::{RefusalKind, SettingsChange, request};
 use clap::Args;
 
 use crate::help::examples;
@@ -21,27 +18,19 @@ use crate::run::Invocation;
     ("Wait longer for a replica on a slow link", "blkrepl volume set vol0 --peer-timeout 2s"),
 ]))]
 pub(crate) struct VolumeSetArgs {
-    /// Name of the volume.
-    volume: String,
     #[command(flatten)]
-    change: SettingsChange,
-    /// How many client hosts may be attached at once. `exclusive` is refused while several hosts that may write are
-    /// connected. If only one is connected, it stays attached [initially: exclusive].
-    #[arg(long, value_enum)]
-    sharing: Option<SharingWord>,
-    /// The complete list of the clients with a certificate that may use the volume, such as `db,backup:ro`, or `none`.
-    /// `:ro` allows only reading. The node closes the connections of clients that are not in the list.
-    #[arg(long, value_name = "CLIENTS", value_parser = parse_grants)]
-    allow: Option<BTreeMap<String, Access>>,
+    request: request::VolumeSet,
 }
 
 impl VolumeSetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        if self.change == SettingsChange::default() && self.sharing.is_none() && self.allow.is_none() {
+        if self.request.change == SettingsChange::default()
+            && self.request.sharing.is_none()
+            && self.request.allow.is_none()
+        {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
             return Err(RefusalKind::Invalid.with(text).into());
         }
-        let (volume, sharing, allow) = (self.volume.clone(), self.sharing, self.allow.clone());
-        invocation.change(&Request::VolumeSet { volume, change: self.change, sharing, allow })
+        invocation.change(&self.request)
     }
 }

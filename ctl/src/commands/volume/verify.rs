@@ -3,8 +3,8 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use blkrepl_api::verify::{RunState, VerifyRequest, VerifyView};
-use blkrepl_api::{Refusal, RefusalKind, Request, StatusView, VolumeView};
+use blkrepl_api::verify::{RunState, VerifyView};
+use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request};
 use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
 use clap::Args;
@@ -121,18 +121,23 @@ fn outcome(invocation: &Invocation, args: &VolumeVerifyArgs) -> Result<VerifyOut
 
 fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<VerifyOutput, Refusal> {
     let (volume, waits) = (name.to_owned(), !(args.status || args.stop || args.no_wait));
-    let request = if args.status {
-        Request::VerifyShow { volume }
-    } else if args.stop {
-        Request::VerifyStop { volume }
-    } else {
-        let (from, max_age_s) = (args.from.clone(), args.max_age.map(|age| age.as_secs()));
-        Request::Verify(VerifyRequest { volume, repair: args.repair, from, restart: args.restart, max_age_s })
-    };
     if let Some(from) = &args.from {
         tell_move(&invocation.status()?, name, from);
     }
-    let view: VerifyView = invocation.ask(&request)?;
+    let view = if args.status {
+        invocation.ask(&request::VerifyShow { volume })
+    } else if args.stop {
+        invocation.ask(&request::VerifyStop { volume })
+    } else {
+        let (from, max_age_s) = (args.from.clone(), args.max_age.map(|age| age.as_secs()));
+        invocation.ask(&request::Verify {
+            volume,
+            repair: args.repair,
+            from,
+            restart: args.restart,
+            max_age_s,
+        })
+    }?;
     let view = if waits { watch(invocation, view)? } else { view };
     let has_majority = || {
         invocation
@@ -180,7 +185,7 @@ fn tell_move(status: &StatusView, name: &str, to: &str) {
 /// Prints a run's progress until the run has ended, or has stalled for `STALL_TIMEOUT`. The asked node may restart
 /// meanwhile.
 fn watch(invocation: &Invocation, mut view: VerifyView) -> Result<VerifyView, Refusal> {
-    let request = Request::VerifyShow { volume: view.volume.clone() };
+    let request = request::VerifyShow { volume: view.volume.clone() };
     let interval = if std::io::stderr().is_terminal() { PROGRESS_INTERVAL.0 } else { PROGRESS_INTERVAL.1 };
     let (mut pause, mut moved, mut progress) = (POLL_INTERVAL.0, Instant::now(), ProgressLine::default());
     let mut told: Option<(Instant, Option<String>)> = None;
@@ -193,7 +198,7 @@ fn watch(invocation: &Invocation, mut view: VerifyView) -> Result<VerifyView, Re
         std::thread::sleep(pause);
         pause = (pause * 2).min(POLL_INTERVAL.1);
         let is_in_time = moved.elapsed() < STALL_TIMEOUT;
-        match invocation.ask::<VerifyView>(&request) {
+        match invocation.ask(&request) {
             Ok(next) if next.version > view.version => (view, moved) = (next, Instant::now()),
             Ok(_) if !is_in_time => break,
             Ok(next) if next.version == view.version => view = next,

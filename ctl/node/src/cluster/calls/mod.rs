@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use blkrepl_api::Refusal;
 use blkrepl_api::facts::Facts;
-use blkrepl_api::verify::VerifyRequest;
+use blkrepl_api::request::Verify;
 use blkrepl_cluster::{NodeAddrs, StoreId};
 use blkrepl_core::types::{LogIndex, Member, NodeId, VolumeId};
 use blkrepl_disks::drbd::{Parting, Side};
@@ -280,7 +280,7 @@ calls! {
     }
 
     /// To the primary: begin a verification, or resume one.
-    VerifyBegin { volume: VolumeId, wanted: VerifyRequest } -> Option<Box<VerifyRecord>> {
+    VerifyBegin { volume: VolumeId, wanted: Verify } -> Option<Box<VerifyRecord>> {
         call: [NodeCall::Verify(volume, VerifyCall::Begin(wanted))],
         answer: |record| [NodeAnswer::Verify(Ok(VerifyAnswer::Record(record)))],
         refusal: InVerify,

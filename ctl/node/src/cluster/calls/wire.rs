@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use blkrepl_api::facts::Facts;
-use blkrepl_api::verify::VerifyRequest;
+use blkrepl_api::request::Verify;
 use blkrepl_api::{Refusal, RefusalBody};
 use blkrepl_cluster::{NodeAddrs, StoreId};
 use blkrepl_core::types::{LogIndex, Member, NodeId, VolumeId};
@@ -143,7 +143,7 @@ pub(crate) enum ReleaseAnswer {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum VerifyCall {
-    Begin(VerifyRequest),
+    Begin(Verify),
     Stop,
     Show,
     Keep(Box<VerifyRecord>),

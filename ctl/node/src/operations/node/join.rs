@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::request::NodeAdd;
 use blkrepl_api::security::TokenView;
 use blkrepl_api::{Done, Invited, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind, NodeRecord};
@@ -34,13 +35,8 @@ fn validity(wanted: Option<u64>) -> Result<u64, Refusal> {
 }
 
 /// Reserves a place in the cluster for a node, and returns its join token.
-pub(crate) async fn add(
-    node: &Arc<Node>,
-    name: &str,
-    witness: bool,
-    vote_only: bool,
-    valid_s: Option<u64>,
-) -> Result<Invited, Refusal> {
+pub(crate) async fn add(node: &Arc<Node>, request: &NodeAdd) -> Result<Invited, Refusal> {
+    let NodeAdd { node: ref name, witness, vote_only, valid_s } = *request;
     let valid_s = validity(valid_s)?;
     check_name(name).map_err(Refusal::invalid)?;
     // This command may follow right after the start of the first node, so wait for the cluster to settle.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::request::{NodeRemove, NodeReplace};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, ClusterState, Duty, VolumeRecord};
 use blkrepl_core::types::NodeId;
@@ -46,7 +47,9 @@ async fn check_presence(node: &Arc<Node>, id: NodeId, name: &str, lost: bool) ->
 }
 
 /// Takes one step of removing a node, with its replicas, from the cluster.
-pub(crate) async fn remove(node: &Arc<Node>, name: &str, terms: RemovalOptions) -> Result<Done, Refusal> {
+pub(crate) async fn remove(node: &Arc<Node>, request: &NodeRemove) -> Result<Done, Refusal> {
+    let NodeRemove { node: ref name, lost, discard_differing, dry_run } = *request;
+    let terms = RemovalOptions { lost, discard_differing, dry_run };
     let state = node.state();
     let id = find_node(&state, name)?;
     check_removal(node, &state, id, name, terms.lost).await?;
@@ -139,14 +142,10 @@ fn single_copies(state: &ClusterState) -> Option<String> {
 }
 
 /// Takes one step of replacing a node: its replicas are copied to the node `by`, and then the node is removed.
-pub(crate) async fn replace(
-    node: &Arc<Node>,
-    old: &str,
-    by: &str,
-    terms: RemovalOptions,
-    as_file: bool,
-) -> Result<Done, Refusal> {
-    let (state, lost) = (node.state(), terms.lost);
+pub(crate) async fn replace(node: &Arc<Node>, request: &NodeReplace) -> Result<Done, Refusal> {
+    let NodeReplace { node: ref old, ref by, lost, discard_differing, as_file } = *request;
+    let terms = RemovalOptions { lost, discard_differing, dry_run: false };
+    let state = node.state();
     let new = state.node_by_name(by).ok_or_else(|| {
         RefusalKind::NotFound.with(format!(
             "no node is named {by}; let it join first: `blkrepl node add {by}` here, then `blkrepl join TOKEN \

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use blkrepl_api::security::{ClientFiles, NewClient, grants};
+use blkrepl_api::request::ClientAdd;
+use blkrepl_api::security::{ClientFiles, grants};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::ClusterOp;
 use blkrepl_cluster::security::{Access, ClientRecord, SecurityOp};
@@ -18,8 +19,8 @@ use crate::operations::outcome::done;
 /// Longest life of a client's certificate that can be asked for, in seconds.
 const VALID_S_MAX: u64 = 100 * 365 * 24 * 3600;
 
-pub(crate) async fn add_client(node: &Arc<Node>, new: NewClient) -> Result<ClientFiles, Refusal> {
-    let NewClient { client: name, volumes, valid_s, replace } = new;
+pub(crate) async fn add_client(node: &Arc<Node>, new: ClientAdd) -> Result<ClientFiles, Refusal> {
+    let ClientAdd { client: name, volumes, valid_s, replace } = new;
     blkrepl_host::config::check_name(&name).map_err(Refusal::invalid)?;
     if name == "none" {
         return Err(RefusalKind::Invalid.with("`--allow none` means no client; choose another name"));

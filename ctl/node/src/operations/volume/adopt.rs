@@ -14,8 +14,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::request::VolumeAdopt;
 use blkrepl_api::size::bytes;
-use blkrepl_api::{Adoption, Done, Durability, NodePath, Refusal, RefusalKind};
+use blkrepl_api::{Done, Durability, NodePath, Refusal, RefusalKind};
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, NodeId};
 use blkrepl_disks::drbd::{Relation, Side};
@@ -53,7 +54,7 @@ struct AdoptionPlan<'a> {
     is_named: bool,
 }
 
-pub(crate) async fn create(node: &Arc<Node>, wanted: &Adoption) -> Result<Done, Refusal> {
+pub(crate) async fn create(node: &Arc<Node>, wanted: &VolumeAdopt) -> Result<Done, Refusal> {
     let name = &wanted.volume;
     let state = create::free_name(node, name).await?;
     let first = find_node(&state, &wanted.adopt.node)?;
@@ -100,7 +101,7 @@ pub(crate) async fn create(node: &Arc<Node>, wanted: &Adoption) -> Result<Done, 
 /// The files or disks that `--adopt` and `--disk` name, by node.
 fn on_nodes(
     state: &ClusterState,
-    wanted: &Adoption,
+    wanted: &VolumeAdopt,
     nodes: &[NodeId],
 ) -> Result<BTreeMap<NodeId, PathBuf>, Refusal> {
     let invalid = |text| Err(RefusalKind::Invalid.with(text));
@@ -450,7 +451,7 @@ mod tests {
             on_nodes(&state, &serde_json::from_value(wanted).unwrap(), &[NodeId(1), NodeId(2)])
         };
         let short = serde_json::json!({"volume": "v", "adopt": "n1:a", "disks": []});
-        let error = serde_json::from_value::<Adoption>(short).unwrap_err().to_string();
+        let error = serde_json::from_value::<VolumeAdopt>(short).unwrap_err().to_string();
         assert!(error.contains("whole path"), "{error}");
         let both = on("n1:/dev/a", &["n2:/dev/b:c"]).unwrap();
         assert_eq!(both, [(NodeId(1), "/dev/a".into()), (NodeId(2), "/dev/b:c".into())].into());

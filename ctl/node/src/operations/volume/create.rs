@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use blkrepl_api::client::time_to_create;
 use blkrepl_api::events::EventKind;
+use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::{Done, Durability, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, ClusterState, NodeKind};
 use blkrepl_core::types::{
@@ -38,17 +39,6 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long to keep trying to tell an unreachable node that a creation was given up.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-
-/// The operator's parameters for a new volume.
-pub(crate) struct VolumeSpec<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) size: u64,
-    /// Names of nodes, the first member before the others; none: all data nodes.
-    pub(crate) replicas: &'a [String],
-    pub(crate) durability: Durability,
-    /// Names of nodes whose content is given up.
-    pub(crate) overwrite: &'a [String],
-}
 
 /// The outcome of asking a node to inspect the file or disk for its replica.
 enum Examination {
@@ -79,16 +69,16 @@ struct DiskSurvey<'a> {
     asked: BTreeMap<NodeId, Examination>,
 }
 
-pub(crate) async fn create(node: &Arc<Node>, wanted: VolumeSpec<'_>) -> Result<Done, Refusal> {
-    let state = free_name(node, wanted.name).await?;
-    let (first, nodes) = replicas(&state, wanted.replicas)?;
-    let overwrite = overwritten(&state, wanted.overwrite, first, &nodes)?;
-    let new = new_volume(&state, wanted.name, wanted.size, nodes)?;
+pub(crate) async fn create(node: &Arc<Node>, wanted: &VolumeCreate) -> Result<Done, Refusal> {
+    let state = free_name(node, &wanted.volume).await?;
+    let (first, nodes) = replicas(&state, &wanted.replicas)?;
+    let overwrite = overwritten(&state, &wanted.overwrite, first, &nodes)?;
+    let new = new_volume(&state, &wanted.volume, wanted.size, nodes)?;
     let examine = |id| calls::Examine { new: Box::new(new.clone()), overwrite: overwrite.contains(&id) };
     let asked = new.replicas.iter().map(|&id| (id, id, examine(id))).collect();
     let results = node.cluster.call_all(asked, CALL_TIMEOUT).await;
     let asked = results.into_iter().map(|(id, result)| (id, Examination::from(result))).collect();
-    let is_named = !wanted.replicas.is_empty();
+    let is_named = !&wanted.replicas.is_empty();
     let survey = DiskSurvey { state: &state, first, is_named, overwrite: &overwrite, asked };
     survey.judge()?;
     let id = new.id;
@@ -101,7 +91,7 @@ pub(crate) async fn create(node: &Arc<Node>, wanted: VolumeSpec<'_>) -> Result<D
         }),
         _ => refusal,
     })?;
-    let text = format!("volume {} is created{}{home}", wanted.name, survey.remarks());
+    let text = format!("volume {} is created{}{home}", &wanted.volume, survey.remarks());
     Ok(done(node, id, with_service_note(text, is_served)))
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::request::Promote;
 use blkrepl_api::{Done, Refusal, RefusalKind, size};
 use blkrepl_cluster::{ClusterOp, VolumeRecord};
 use blkrepl_core::types::LineageId;
@@ -21,12 +22,8 @@ use crate::volumes::Opening;
 /// The end of the message for a replica that has not failed, but does not run yet.
 const NOT_OPEN: &str = "is not open yet; try again once `blkrepl status` shows a Raft leader";
 
-pub(crate) async fn promote(
-    node: &Arc<Node>,
-    name: &str,
-    force: bool,
-    discard_inconsistent: bool,
-) -> Result<Done, Refusal> {
+pub(crate) async fn promote(node: &Arc<Node>, request: &Promote) -> Result<Done, Refusal> {
+    let Promote { volume: ref name, force, discard_inconsistent } = *request;
     let me = node.cluster.me();
     if !node.state().is_newest(me) && node.cluster.no_quorum().await.is_none() {
         node.cluster.wait_registered(me).await;

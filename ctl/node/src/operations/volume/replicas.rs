@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
 use blkrepl_api::{Done, Refusal, RefusalKind, ReplicaState, ReplicaView, StatusView, size};
 use blkrepl_cluster::{ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId};
@@ -39,13 +40,9 @@ pub(crate) struct Placing {
 }
 
 /// Adds a replica. Repeated calls report its progress until it is in sync.
-pub(crate) async fn add(
-    node: &Arc<Node>,
-    volume: &str,
-    on: &str,
-    placing: Placing,
-    copy_differing: bool,
-) -> Result<Done, Refusal> {
+pub(crate) async fn add(node: &Arc<Node>, request: &ReplicaAdd) -> Result<Done, Refusal> {
+    let ReplicaAdd { ref volume, ref on, overwrite, as_file, copy_differing } = *request;
+    let placing = Placing { overwrite, as_file };
     let state = node.state();
     let on = find_node(&state, on)?;
     let record = find_volume(&state, volume)?;
@@ -268,12 +265,9 @@ async fn examine(
 }
 
 /// Takes one step of removing a replica. If the replica is the primary, that role moves to another member first.
-pub(crate) async fn remove(
-    node: &Arc<Node>,
-    volume: &str,
-    on_name: &str,
-    terms: RemovalOptions,
-) -> Result<Done, Refusal> {
+pub(crate) async fn remove(node: &Arc<Node>, request: &ReplicaRemove) -> Result<Done, Refusal> {
+    let ReplicaRemove { ref volume, on: ref on_name, discard_differing, dry_run: is_dry } = *request;
+    let terms = RemovalOptions { lost: false, discard_differing, dry_run: is_dry };
     let state = node.state();
     let on = find_node(&state, on_name)?;
     let record = find_volume(&state, volume)?;
@@ -438,13 +432,8 @@ fn successor(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Optio
 }
 
 /// Recreates the replica on this node.
-pub(crate) async fn recreate(
-    node: &Arc<Node>,
-    name: &str,
-    discard: bool,
-    compare: bool,
-    discard_differing: bool,
-) -> Result<Done, Refusal> {
+pub(crate) async fn recreate(node: &Arc<Node>, request: &VolumeRecreate) -> Result<Done, Refusal> {
+    let VolumeRecreate { volume: ref name, discard_data: discard, compare, discard_differing } = *request;
     let old_copy = match (discard, compare) {
         (true, true) => return Err(RefusalKind::Invalid.with("a copy is given up or compared, not both")),
         (true, false) => OldCopy::Discarded,
@@ -467,9 +456,9 @@ pub(crate) async fn recreate(
     Ok(done(node, record.id, text))
 }
 
-/// Deletes a volume that no client uses. Its nodes remove the files of their replicas. `lost`: its primary never comes
-/// back, and cannot report its clients.
-pub(crate) async fn delete(node: &Arc<Node>, name: &str, lost: bool, is_dry: bool) -> Result<Done, Refusal> {
+/// Deletes a volume that no client uses. Its nodes remove the files of their replicas.
+pub(crate) async fn delete(node: &Arc<Node>, request: &VolumeDelete) -> Result<Done, Refusal> {
+    let VolumeDelete { volume: ref name, lost, dry_run: is_dry } = *request;
     let state = node.state();
     let record = find_volume(&state, name)?;
     let mut users: Vec<String> = record.holder().map(str::to_owned).into_iter().collect();

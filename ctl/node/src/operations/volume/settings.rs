@@ -1,10 +1,9 @@
 //! Changes a volume's settings: all requested changes, or none.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::security::Access;
+use blkrepl_api::request::VolumeSet;
 use blkrepl_api::{Done, Refusal, RefusalKind, SettingsChange, SettingsView, SharingWord};
 use blkrepl_cluster::{Applied, ClusterOp, ClusterState, Command, RequestId, apply};
 use blkrepl_core::types::{LogIndex, Member};
@@ -18,14 +17,9 @@ use crate::operations::security::certificates;
 
 /// Changes a volume's settings and, if given, its sharing and its allowed clients. Fails if another change of the
 /// volume came first.
-pub(crate) async fn set(
-    node: &Arc<Node>,
-    name: &str,
-    change: SettingsChange,
-    sharing: Option<SharingWord>,
-    allow: Option<BTreeMap<String, Access>>,
-) -> Result<Done, Refusal> {
-    let Some(clients) = allow else { return set_and_share(node, name, change, sharing).await };
+pub(crate) async fn set(node: &Arc<Node>, request: &VolumeSet) -> Result<Done, Refusal> {
+    let VolumeSet { volume: ref name, change, sharing, ref allow } = *request;
+    let Some(clients) = allow.clone() else { return set_and_share(node, name, change, sharing).await };
     certificates::check_clients(node, clients.keys()).await?;
     if change == SettingsChange::default() && sharing.is_none() {
         return certificates::allow(node, name, clients).await;

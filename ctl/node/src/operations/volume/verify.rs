@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::verify::{RunState, VerifyRequest, VerifyRun, VerifyView};
+use blkrepl_api::request::Verify;
+use blkrepl_api::verify::{RunState, VerifyRun, VerifyView};
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
@@ -35,7 +36,7 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(15);
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(28);
 
 /// Starts or resumes a verification run, and returns without waiting for its end.
-pub(crate) async fn begin(node: &Arc<Node>, wanted: VerifyRequest) -> Result<VerifyView, Refusal> {
+pub(crate) async fn begin(node: &Arc<Node>, wanted: Verify) -> Result<VerifyView, Refusal> {
     let (state, name) = (node.state(), wanted.volume.clone());
     let volume = find_volume(&state, &name)?;
     let mut primary = primary_of(volume)?;
@@ -223,7 +224,7 @@ async fn take_turn(node: &Node, id: VolumeId) -> Result<(OwnedMutexGuard<()>, Vo
     Ok((turn, volume))
 }
 
-async fn begin_here(node: &Arc<Node>, id: VolumeId, wanted: &VerifyRequest) -> Result<(), Refusal> {
+async fn begin_here(node: &Arc<Node>, id: VolumeId, wanted: &Verify) -> Result<(), Refusal> {
     let (_turn, volume) = take_turn(node, id).await?;
     catch_up(node, &volume).await?;
     let before = node.verifications.get(id);

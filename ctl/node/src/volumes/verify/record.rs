@@ -1,6 +1,7 @@
 //! The record of a volume's verifications, and how requests and findings change it. Pure.
 
-use blkrepl_api::verify::{LastResult, RunState, Summary, VerifyRequest, VerifyRun};
+use blkrepl_api::request::Verify;
+use blkrepl_api::verify::{LastResult, RunState, Summary, VerifyRun};
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_core::types::VolumeId;
 
@@ -39,7 +40,7 @@ pub(crate) struct VolumeLayout {
 /// Another kind of run is under way, or an unfinished repair has another source than `primary`.
 pub(crate) fn next_run(
     before: Option<&VerifyRun>,
-    wanted: &VerifyRequest,
+    wanted: &Verify,
     primary: &str,
     shape: VolumeLayout,
     now: u64,
@@ -109,9 +110,9 @@ mod tests {
 
     #[test]
     fn a_majority_decides_among_three_unless_a_copy_is_named() {
-        let repair = VerifyRequest { repair: true, ..VerifyRequest::default() };
-        let named = VerifyRequest { from: Some("n2".into()), ..repair.clone() };
-        let next = |before: Option<&VerifyRun>, wanted: &VerifyRequest, replicas| {
+        let repair = Verify { repair: true, ..Verify::default() };
+        let named = Verify { from: Some("n2".into()), ..repair.clone() };
+        let next = |before: Option<&VerifyRun>, wanted: &Verify, replicas| {
             let next = next_run(before, wanted, "n2", VolumeLayout { size: 9, replicas }, 150);
             next.map(|run| run.map(|run| (run.by_majority, run.done_bytes))).map_err(|refusal| refusal.kind)
         };
@@ -131,33 +132,23 @@ mod tests {
         use RunState::{Finished, Running, Stopped};
         // `next` makes a request at n2, and returns the resulting run's `done_bytes`, or `None` if the run is
         // unchanged.
-        let next = |state, from: Option<&str>, wanted: &VerifyRequest| {
+        let next = |state, from: Option<&str>, wanted: &Verify| {
             let before =
                 VerifyRun { state, done_bytes: 7, ..VerifyRun::new(from.map(str::to_owned), 9, 100) };
             let next = next_run(Some(&before), wanted, "n2", VolumeLayout { size: 9, replicas: 2 }, 150);
             next.map(|run| run.map(|run| run.done_bytes)).map_err(|refusal| refusal.kind)
         };
-        let (look, repair) =
-            (VerifyRequest::default(), VerifyRequest { repair: true, ..VerifyRequest::default() });
+        let (look, repair) = (Verify::default(), Verify { repair: true, ..Verify::default() });
         assert_eq!(next(Running, Some("n2"), &look), Ok(None));
         assert_eq!(next(Running, None, &repair), Err(RefusalKind::InUse));
-        assert_eq!(next(Running, None, &VerifyRequest { restart: true, ..repair.clone() }), Ok(Some(0)));
+        assert_eq!(next(Running, None, &Verify { restart: true, ..repair.clone() }), Ok(Some(0)));
         assert_eq!(next(Stopped, None, &look), Ok(Some(7)));
         assert_eq!(next(Stopped, None, &repair), Ok(Some(0)));
         assert_eq!(next(Stopped, Some("n2"), &look), Ok(Some(0)), "nothing is written without --repair");
         assert_eq!(next(Stopped, Some("n2"), &repair), Ok(Some(7)));
         assert_eq!(next(Stopped, Some("n1"), &repair), Err(RefusalKind::Invalid));
-        assert_eq!(
-            next(Stopped, Some("n1"), &VerifyRequest { from: Some("n2".into()), ..repair }),
-            Ok(Some(0))
-        );
-        assert_eq!(
-            next(Finished, None, &VerifyRequest { max_age_s: Some(51), ..VerifyRequest::default() }),
-            Ok(None)
-        );
-        assert_eq!(
-            next(Finished, None, &VerifyRequest { max_age_s: Some(50), ..VerifyRequest::default() }),
-            Ok(Some(0))
-        );
+        assert_eq!(next(Stopped, Some("n1"), &Verify { from: Some("n2".into()), ..repair }), Ok(Some(0)));
+        assert_eq!(next(Finished, None, &Verify { max_age_s: Some(51), ..Verify::default() }), Ok(None));
+        assert_eq!(next(Finished, None, &Verify { max_age_s: Some(50), ..Verify::default() }), Ok(Some(0)));
     }
 }

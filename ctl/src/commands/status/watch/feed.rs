@@ -6,7 +6,7 @@ use std::time::Instant;
 use blkrepl_api::client::{self, ClientError, STATUS_TIMEOUT};
 use blkrepl_api::events::{EventRecord, wall_ms};
 use blkrepl_api::overview::load::{Loads, Meter};
-use blkrepl_api::{Request, StatusView};
+use blkrepl_api::{StatusView, request};
 
 /// One answer of the node.
 pub(super) struct Reading {
@@ -39,7 +39,7 @@ impl Feed {
     /// event is fetched again as a check. If it is missing, all events count as new.
     fn new_events(&mut self) -> Result<Vec<EventRecord>, ClientError> {
         let after = |after| -> Result<Vec<EventRecord>, ClientError> {
-            client::ask(&self.socket, &Request::Events { after, follow: false }, STATUS_TIMEOUT)
+            client::ask(&self.socket, &request::Events { after, follow: false }, STATUS_TIMEOUT)
         };
         let events = match &self.last_event {
             Some(last) => match after(last.seq.saturating_sub(1))?.split_first() {

@@ -1,0 +1,148 @@
+//! Requests about the whole cluster, its services, clients and notifications, and about the log.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use serde::{Deserialize, Serialize};
+
+use crate::security::Access;
+use crate::services::ServiceAction;
+use crate::time::parse_whole_seconds;
+
+/// The state of the cluster, its nodes, volumes and services.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Status {}
+
+/// Like `Status`, for monitoring: waits for slow nodes and for volumes that are changing their primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PatientStatus {
+    /// Longest wait, in milliseconds.
+    pub wait_ms: u64,
+}
+
+/// All services.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Services {}
+
+/// Have every node examine itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Doctor {}
+
+/// Change a service. The answer does not wait for a start or stop.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Service {
+    /// Name of the service.
+    pub name: String,
+    /// What to do.
+    pub action: ServiceAction,
+}
+
+/// Configure where notifications of failures are sent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NotifySet {
+    /// The new settings, which replace all earlier settings.
+    pub settings: Box<blkrepl_cluster::notify::Settings>,
+}
+
+/// The channels of notifications, without their secrets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NotifyShow {}
+
+/// Turn notifications off.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NotifyOff {}
+
+/// Send a message from the asked node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NotifyTest {}
+
+/// Events above `after`; with `follow` as they happen.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Events {
+    /// Sequence number to start after.
+    #[serde(default)]
+    pub after: u64,
+    /// Keep streaming new events.
+    #[serde(default)]
+    pub follow: bool,
+}
+
+/// Change what the asked node logs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct Log {
+    /// A level (off, error, warn, info, debug, trace), or levels of modules, such as `blkrepl_nbd=debug`.
+    #[serde(default)]
+    pub levels: Option<String>,
+    /// How long the new levels apply, up to 30d [default: 1h].
+    #[arg(long = "for", value_name = "TIME", requires = "levels", value_parser = parse_whole_seconds)]
+    #[serde(default)]
+    pub for_s: Option<u64>,
+}
+
+/// Change the cluster over to TLS.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Secure {}
+
+/// Like `Secure`, and also restrict access without a certificate to chosen users of a node's own machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CheckLocalUsers {}
+
+/// Replace the cluster's certificate authority.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Rotate {
+    /// Proceed even if that locks out clients with a certificate of the old authority.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// Add a client and issue its certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClientAdd {
+    /// Name of the client.
+    pub client: String,
+    /// What it may do, by the names of volumes.
+    #[serde(default)]
+    pub volumes: BTreeMap<String, Access>,
+    /// Seconds for which its certificate is valid; `null`: no end.
+    #[serde(default)]
+    pub valid_s: Option<u64>,
+    /// A client of this name gets a new key, and keeps its volumes.
+    #[serde(default)]
+    pub replace: bool,
+}
+
+/// All clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Clients {}
+
+/// Remove a client, which ends its access.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct ClientRemove {
+    /// Name of the client.
+    pub client: String,
+}
+
+/// Change the cluster's lease length.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetLease {
+    /// Milliseconds.
+    pub ms: u64,
+}

@@ -1,0 +1,114 @@
+//! Requests about the nodes of the cluster: joining, draining, replacing and removing.
+
+use clap::{Args, ValueHint};
+use serde::{Deserialize, Serialize};
+
+use crate::is_false;
+use crate::time::parse_whole_seconds;
+
+/// Invite a new node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct NodeAdd {
+    /// Name of the new node.
+    #[arg(value_hint = ValueHint::Other)]
+    pub node: String,
+    /// Add a witness, which votes and stores no data.
+    #[arg(long)]
+    #[serde(default)]
+    pub witness: bool,
+    /// Add a witness that can only vote: it gets no key of the certificate authority, no access to volumes, and cannot
+    /// run commands that change anything.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub vote_only: bool,
+    /// How long the token is valid, up to 7d [default: 1h].
+    #[arg(long = "valid", value_name = "TIME", value_parser = parse_whole_seconds)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub valid_s: Option<u64>,
+}
+
+/// Let a node come back with a new store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct NodeRejoin {
+    /// Name of the node.
+    pub node: String,
+    /// How long the token is valid, up to 7d [default: 1h].
+    #[arg(long = "valid", value_name = "TIME", value_parser = parse_whole_seconds)]
+    #[serde(default)]
+    pub valid_s: Option<u64>,
+}
+
+/// The tokens that are valid.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Tokens {}
+
+/// Revoke a join token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct TokenRevoke {
+    /// Name of the node.
+    #[arg(value_hint = ValueHint::Other)]
+    pub node: String,
+}
+
+/// Remove a node from the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct NodeRemove {
+    /// Name of the node.
+    pub node: String,
+    /// Confirm that the node will never come back. The command is refused while the node still answers.
+    #[arg(long)]
+    #[serde(default)]
+    pub lost: bool,
+    /// Discard the node's replicas even if `volume verify` has found that the copies are not equal.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub discard_differing: bool,
+    /// Print what would be done, and change nothing.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub dry_run: bool,
+}
+
+/// Give a node's replicas and its vote to another node, and remove the old node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct NodeReplace {
+    /// Name of the node to replace.
+    pub node: String,
+    /// Name of the node that takes its place.
+    #[arg(long, value_name = "NODE")]
+    pub by: String,
+    /// Confirm that the old node will never come back. The command is refused while that node still answers.
+    #[arg(long)]
+    #[serde(default)]
+    pub lost: bool,
+    /// Discard the old node's replicas even if `volume verify` has found that the copies are not equal.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub discard_differing: bool,
+    /// Store each new replica as a file in the new node's directory, even if the volume's other replicas are on disks.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub as_file: bool,
+}
+
+/// Move what is served on a node away, so that it can be serviced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct NodeDrain {
+    /// Name of the node.
+    pub node: String,
+}
+
+/// End a drain, so that the node may serve again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct NodeUndrain {
+    /// Name of the node.
+    pub node: String,
+}
