@@ -34,15 +34,15 @@ use crate::exports::attachments::{self, Attachments};
 use crate::exports::{NodeExports, client_host};
 use crate::listener::DESCRIPTORS_KEPT;
 use crate::listener::activation::{self, Passed};
+use crate::monitor::metrics::Metrics;
 use crate::monitor::{http, lease, page, slow_disk};
 use crate::notify::{self, Notifier};
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::node::join;
 use crate::operations::volume::verify;
 use crate::peers::session::{self, PeerGate};
 use crate::peers::tls::control::Secured;
 use crate::peers::tls::{self, Trust, enrol};
-use crate::volumes::verify::Verifications;
 use crate::volumes::{Volumes, is_full};
 use crate::{admin, services};
 
@@ -118,30 +118,37 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     let incarnation = control.incarnation();
     let mut failed = control.failed();
     let clients = sockets.nbd.as_ref().map(|nbd| Arc::clone(nbd.misbehaviour()));
-    let node = assemble(config, control, trust, Arc::clone(&events), os_boot, clients);
-    let Node { cluster, trust, volumes, attachments, .. } = &*node;
+    let config = Arc::new(config);
+    let cluster = Cluster::new(Arc::clone(&config), control);
+    let parts = Parts::assemble(cluster, trust, Arc::clone(&events), os_boot, clients);
+    let Parts { cluster, trust, volumes, attachments, operations, .. } = &parts;
     exports.start(Arc::clone(cluster), Arc::clone(volumes), Arc::clone(attachments));
     events.record(
         None,
         NewEvent::new(
             EventKind::Started,
-            format!("{} has started (start number {})", node.config.name, incarnation.boot),
+            format!("{} has started (start number {})", config.name, incarnation.boot),
         ),
     );
-    let mut tasks = start_tasks(&node, sockets.peers, sockets.admin, sockets.http, applicants);
+    let mut tasks = start_tasks(&parts, sockets.peers, sockets.admin, sockets.http, applicants);
     let leaving = tokio::sync::watch::Sender::new(false);
-    tasks.spawn(services::follow(Arc::clone(&node), leaving.subscribe()));
+    tasks.spawn(services::follow(
+        Arc::clone(cluster),
+        Arc::clone(&events),
+        Arc::clone(operations),
+        leaving.subscribe(),
+    ));
     let failure = tokio::select! {
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
         // The pattern ignores a closed channel: only an explicit reason counts as a failure of the control plane.
         Ok(reason) = failed.wait_for(Option::is_some) => reason.clone(),
-        () = trust.told_of_removal() => Some(blkrepl_raft::removed(node.config.id)),
+        () = trust.told_of_removal() => Some(blkrepl_raft::removed(config.id)),
     };
-    events.record(None, NewEvent::new(EventKind::Stopping, format!("{} stops", node.config.name)));
+    events.record(None, NewEvent::new(EventKind::Stopping, format!("{} stops", config.name)));
     leaving.send_replace(true);
     if failure.is_none() {
-        services::hand_over(&node).await;
+        services::hand_over(cluster).await;
     }
     let late = volumes.stop(STOP_TIMEOUT).await;
     if let Some(nbd) = sockets.nbd {
@@ -156,10 +163,10 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     if is_out {
         trust.delete_keys();
     }
-    let removed = std::fs::remove_file(&node.config.admin);
+    let removed = std::fs::remove_file(&config.admin);
     tracing::debug!("admin socket removed: {removed:?}");
     if let Some(reason) = failure {
-        anyhow::bail!("the control plane of {} cannot go on: {reason}", node.config.name);
+        anyhow::bail!("the control plane of {} cannot go on: {reason}", config.name);
     }
     if !late.is_empty() {
         anyhow::bail!(
@@ -172,88 +179,100 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds the parts of the node, and lets it answer calls.
-fn assemble(
-    config: NodeConfig,
-    control: Control,
+/// The parts of a running node. Only the daemon holds them all, and gives each task the parts that the task uses.
+struct Parts {
+    cluster: Arc<Cluster>,
     trust: Arc<Trust>,
     events: Arc<EventLog>,
-    os_boot: u128,
-    clients: Option<Arc<Misbehaviour>>,
-) -> Arc<Node> {
-    let config = Arc::new(config);
-    let cluster = Cluster::new(Arc::clone(&config), control);
-    let volumes = Volumes::new(Arc::clone(&cluster), Arc::clone(&trust), Arc::clone(&events), os_boot);
-    let node = Arc::new(Node {
-        verifications: Verifications::load(&config.dir),
-        attachments: Attachments::new(Arc::clone(&cluster), Arc::clone(&volumes), Arc::clone(&events)),
-        notifier: Arc::new(Notifier { cluster: Arc::clone(&cluster), events: Arc::clone(&events) }),
-        config,
-        cluster,
-        trust,
-        events,
-        volumes,
-        clients,
-    });
-    node.cluster.set_responder(&node);
-    let called = Arc::clone(&node);
-    node.cluster.control.set_admin_handler(Arc::new(move |from, call: Vec<u8>| {
-        let node = Arc::clone(&called);
-        Box::pin(async move { node.cluster.answer(from, node.trust.only_votes(from), &call).await })
-    }));
-    node
+    volumes: Arc<Volumes>,
+    attachments: Arc<Attachments>,
+    notifier: Arc<Notifier>,
+    operations: Arc<Operations>,
+}
+
+impl Parts {
+    fn assemble(
+        cluster: Arc<Cluster>,
+        trust: Arc<Trust>,
+        events: Arc<EventLog>,
+        os_boot: u128,
+        clients: Option<Arc<Misbehaviour>>,
+    ) -> Self {
+        let volumes = Volumes::new(Arc::clone(&cluster), Arc::clone(&trust), Arc::clone(&events), os_boot);
+        let attachments = Attachments::new(Arc::clone(&cluster), Arc::clone(&volumes), Arc::clone(&events));
+        let notifier = Arc::new(Notifier { cluster: Arc::clone(&cluster), events: Arc::clone(&events) });
+        let operations =
+            Operations::new(&cluster, &trust, &events, &volumes, &attachments, &notifier, clients);
+        cluster.set_responder(&operations);
+        let called = (Arc::clone(&cluster), Arc::clone(&trust));
+        cluster.control.set_admin_handler(Arc::new(move |from, call: Vec<u8>| {
+            let (cluster, trust) = called.clone();
+            Box::pin(async move { cluster.answer(from, trust.only_votes(from), &call).await })
+        }));
+        Self { cluster, trust, events, volumes, attachments, notifier, operations }
+    }
 }
 
 /// Starts the tasks that run until the control plane has stopped.
 fn start_tasks(
-    node: &Arc<Node>,
+    parts: &Parts,
     peers: Option<TcpListener>,
     admin: tokio::net::UnixListener,
     http: Option<TcpListener>,
     applicants: tokio::sync::mpsc::Receiver<enrol::EnrollingNode>,
 ) -> JoinSet<()> {
-    let Node { cluster, trust, events, volumes, attachments, notifier, .. } = &**node;
+    let Parts { cluster, trust, events, volumes, attachments, notifier, operations } = parts;
     let mut tasks = JoinSet::new();
     if let Some(listener) = peers {
         tasks.spawn(session::accept(listener, Arc::clone(trust), Arc::clone(volumes) as Arc<dyn PeerGate>));
     }
     let refusals = Arc::clone(&trust.refusals);
     let gate =
-        AccessGate::new(node.config.admin_access.clone(), move |text| refusals.note("admin_denied", text));
+        AccessGate::new(cluster.config.admin_access.clone(), move |text| refusals.note("admin_denied", text));
     tasks.spawn(admin::server::serve(
         admin,
-        Arc::new(Dispatcher(Arc::clone(node))),
+        Arc::new(Dispatcher {
+            cluster: Arc::clone(cluster),
+            trust: Arc::clone(trust),
+            operations: Arc::clone(operations),
+        }),
         Arc::clone(events),
         gate,
     ));
-    let admitting = Arc::clone(node);
+    let admitting = Arc::clone(operations);
     let admit = move |newcomer| async move { join::admit(&admitting, newcomer).await };
     tasks.spawn(enrol::serve(Arc::clone(cluster), Arc::clone(trust), applicants, admit));
     tasks.spawn(tls::upkeep::run(Arc::clone(cluster), Arc::clone(trust)));
-    tasks.spawn(follow(Arc::clone(node)));
+    tasks.spawn(follow(Arc::clone(cluster), Arc::clone(volumes), Arc::clone(attachments)));
     tasks.spawn(Arc::clone(volumes).await_room());
     tasks.spawn(Arc::clone(volumes).note_writes());
     tasks.spawn(attachments::sweep(Arc::clone(attachments)));
     tasks.spawn(lease::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(slow_disk::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(notify::run(Arc::clone(notifier), Arc::clone(volumes)));
-    tasks.spawn(verify::drive::follow(Arc::clone(node)));
+    tasks.spawn(verify::drive::follow(Arc::clone(operations)));
     tasks.spawn(client_host::follow_names(Arc::clone(cluster)));
     if let Some(listener) = http {
         let page = Arc::new(page::Page::default());
-        tasks.spawn(Arc::clone(&page).follow(Arc::clone(node)));
-        tasks.spawn(http::serve(listener, Arc::clone(node), page));
+        tasks.spawn(Arc::clone(&page).follow(Arc::clone(operations), Arc::clone(events)));
+        let metrics = Metrics::new(
+            Arc::clone(cluster),
+            Arc::clone(volumes),
+            Arc::clone(events),
+            Arc::clone(operations),
+        );
+        tasks.spawn(http::serve(listener, Arc::clone(cluster), page, Arc::new(metrics)));
     }
     tasks
 }
 
 /// Gives each change of the cluster state or the lease to the replicas, and then to the attachments.
-async fn follow(node: Arc<Node>) {
+async fn follow(cluster: Arc<Cluster>, volumes: Arc<Volumes>, attachments: Arc<Attachments>) {
     let changed = |state: &ClusterState, lease: &LeaseSnapshot| {
-        node.volumes.follow(state, lease);
-        node.attachments.follow(state);
+        volumes.follow(state, lease);
+        attachments.follow(state);
     };
-    node.cluster.at_each_change(changed).await;
+    cluster.at_each_change(changed).await;
 }
 
 /// Every socket of the node but the control plane's.

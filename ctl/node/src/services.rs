@@ -22,8 +22,9 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::cluster::Cluster;
+use crate::events::{EventLog, NewEvent};
+use crate::operations::Operations;
 use crate::operations::volume::handover::move_to;
 
 /// How long a start waits for the primary of a volume to move here. The service works with any primary.
@@ -40,9 +41,14 @@ const SUPERVISOR_UNIT: [&str; 4] =
 
 /// Runs the agent that connects the cluster state with the supervisor, until the task is dropped. `leaving` turns true
 /// when the node is about to stop.
-pub(crate) async fn follow(node: Arc<Node>, mut leaving: watch::Receiver<bool>) {
-    let mut agent = Agent::new(Arc::clone(&node));
-    let (mut states, mut trouble) = (node.cluster.control.cluster_state(), None);
+pub(crate) async fn follow(
+    cluster: Arc<Cluster>,
+    events: Arc<EventLog>,
+    operations: Arc<Operations>,
+    mut leaving: watch::Receiver<bool>,
+) {
+    let mut agent = Agent::new(Arc::clone(&cluster), events, operations);
+    let (mut states, mut trouble) = (cluster.control.cluster_state(), None);
     loop {
         states.mark_unchanged();
         let turn = agent.turn(*leaving.borrow_and_update()).map_err(|error| format!("{error:#}"));
@@ -66,20 +72,22 @@ pub(crate) async fn follow(node: Arc<Node>, mut leaving: watch::Receiver<bool>) 
 ///
 /// The services of other nodes count, too: when all machines shut down together, they need this node's vote and
 /// replicas.
-pub(crate) async fn hand_over(node: &Node) {
+pub(crate) async fn hand_over(cluster: &Cluster) {
     let begun = Instant::now();
     let must_stay = |services: &Services| {
         let may_stop = |run: &Run| begun.elapsed() < OTHERS_TIMEOUT || !services.hosts.contains(&run.node);
-        services.hosts.contains(&node.config.id)
+        services.hosts.contains(&cluster.config.id)
             || services.runs().any(|(_, s, run)| !s.paused && may_stop(run))
     };
-    while node.cluster.has_service_lease() && must_stay(&node.state().services) {
+    while cluster.has_service_lease() && must_stay(&cluster.state().services) {
         tokio::time::sleep(TICK).await;
     }
 }
 
 struct Agent {
-    node: Arc<Node>,
+    cluster: Arc<Cluster>,
+    events: Arc<EventLog>,
+    operations: Arc<Operations>,
     exchange: Exchange,
     site: NodeSite,
     /// The node's config allows services, and the node has the privileges to run them.
@@ -112,8 +120,8 @@ fn is_free(task: Option<&JoinHandle<()>>) -> bool {
 }
 
 impl Agent {
-    fn new(node: Arc<Node>) -> Self {
-        let (config, exchange) = (&node.config, Exchange::of(&node.config));
+    fn new(cluster: Arc<Cluster>, events: Arc<EventLog>, operations: Arc<Operations>) -> Self {
+        let (config, exchange) = (&cluster.config, Exchange::of(&cluster.config));
         let site = NodeSite {
             node: config.name.clone(),
             // Read the path once, at the start: after a package upgrade, `/proc/self/exe` names the deleted file.
@@ -125,7 +133,9 @@ impl Agent {
             |error: &anyhow::Error| tracing::error!("this node runs no services; they need root: {error:#}");
         let is_able = config.services.is_some() && exchange.create().inspect_err(tell).is_ok();
         Self {
-            node,
+            cluster,
+            events,
+            operations,
             exchange,
             site,
             is_able,
@@ -141,15 +151,15 @@ impl Agent {
 
     /// Runs one round of the agent's work. Returns false if there is nothing to do until the cluster state changes.
     fn turn(&mut self, leaving: bool) -> Result<bool> {
-        let node = Arc::clone(&self.node);
+        let cluster = Arc::clone(&self.cluster);
         // The lease is read before the state: a run that lapsed before the grant is then gone from the state [R28].
-        let until = lease_end(&node.cluster.control.leases().borrow());
-        let state = node.state();
-        let is_known = state.level >= Level::SERVICES && state.is_newest(node.cluster.me());
-        let fence_time = with_drift(state.services.fence_time(node.config.id));
+        let until = lease_end(&cluster.control.leases().borrow());
+        let state = cluster.state();
+        let is_known = state.level >= Level::SERVICES && state.is_newest(cluster.me());
+        let fence_time = with_drift(state.services.fence_time(cluster.config.id));
         let is_cut_off = self.cut_off.is_some_and(|until| boot_time() >= until.after(fence_time));
         let must_offer = is_known && self.offer(&state, self.is_able && !leaving && !is_cut_off);
-        let mut mine: Vec<_> = state.services.runs_on(node.config.id).collect();
+        let mut mine: Vec<_> = state.services.runs_on(cluster.config.id).collect();
         if !self.is_able && mine.is_empty() {
             return Ok(must_offer);
         }
@@ -187,14 +197,14 @@ impl Agent {
     /// Tells the cluster how slow this node's watchdog is, then whether the node runs services. Returns true until the
     /// cluster state shows both.
     fn offer(&mut self, state: &ClusterState, wants: bool) -> bool {
-        let (by, services) = (self.node.cluster.me(), &state.services);
+        let (by, services) = (self.cluster.me(), &state.services);
         let is_idle = services.runs_on(by.node).next().is_none();
         let path = self.site.watchdog.as_deref();
         if is_idle && self.is_able && holder(self.exchange.dir(), LOCK_FILE).is_none() {
             let now = path.and_then(|path| watchdog::check_free(path).err()).map(|why| format!("{why:#}"));
             if let Some(why) = now.as_ref().filter(|_| now != self.no_watchdog) {
                 let text = format!("this node takes no service: {why}");
-                self.node.events.record(None, NewEvent::new(EventKind::ServiceFailed, text));
+                self.events.record(None, NewEvent::new(EventKind::ServiceFailed, text));
             }
             self.no_watchdog = now;
         }
@@ -212,7 +222,7 @@ impl Agent {
             return false;
         };
         if is_free(self.offer.as_ref()) {
-            self.offer = Some(task::spawn(commit(Arc::clone(&self.node), op)));
+            self.offer = Some(task::spawn(commit(Arc::clone(&self.cluster), op)));
         }
         true
     }
@@ -222,29 +232,33 @@ impl Agent {
     fn abandon(&mut self, name: &str, run: LogIndex) {
         if self.abandoned.insert(run) {
             let why = format!("its node cannot write to {}; is /run full?", self.exchange.dir().display());
-            let (progress, by, time) = (Progress::Aborted(why), self.node.cluster.me(), wall_ms() / 1000);
-            self.node.events.record(None, event(name, &progress));
+            let (progress, by, time) = (Progress::Aborted(why), self.cluster.me(), wall_ms() / 1000);
+            self.events.record(None, event(name, &progress));
             task::spawn(commit(
-                Arc::clone(&self.node),
+                Arc::clone(&self.cluster),
                 ServiceOp::Report { name: name.into(), run, by, time, progress },
             ));
         }
     }
 
     fn order(&mut self, state: &ClusterState, name: &str, service: &Service, run: &Run) -> Order {
-        let node = &self.node;
+        let cluster = &self.cluster;
         let incoming = service.incoming.as_ref() == Some(run);
         let tasks = self.tasks.entry(run.id).or_default();
         if tasks.fetch.is_none() && !incoming && run.phase < Phase::Running {
             let volumes = service.spec.volumes.iter().map(|used| used.name.clone()).collect();
-            tasks.fetch = Some(task::spawn(fetch_primaries(Arc::clone(node), volumes)));
+            tasks.fetch = Some(task::spawn(fetch_primaries(
+                Arc::clone(&self.operations),
+                cluster.config.name.clone(),
+                volumes,
+            )));
         }
         let target =
             service.incoming.as_ref().filter(|to| run.phase == Phase::Running && to.phase == Phase::Prepared);
         let served = |volume: &VolumeRecord| {
             let primary = volume.primary.and_then(|primary| state.nodes.get(&primary.node));
-            let primary = primary.map(|primary| match primary.id == node.config.id {
-                true => node.config.nbd_unix.display().to_string(),
+            let primary = primary.map(|primary| match primary.id == cluster.config.id {
+                true => cluster.config.nbd_unix.display().to_string(),
                 false => primary.addrs.nbd.clone(),
             });
             Served { lineage: volume.lineage, primary }
@@ -277,15 +291,15 @@ impl Agent {
             // An earlier incarnation has reported this already.
             return;
         }
-        self.node.events.record(None, event(name, &progress));
+        self.events.record(None, event(name, &progress));
         let op = ServiceOp::Report {
             name: name.clone(),
             run,
-            by: self.node.cluster.me(),
+            by: self.cluster.me(),
             time: wall_ms() / 1000,
             progress,
         };
-        tasks.report = Some(task::spawn(commit(Arc::clone(&self.node), op)));
+        tasks.report = Some(task::spawn(commit(Arc::clone(&self.cluster), op)));
     }
 
     /// Starts a supervisor, unless the supervisor of an earlier incarnation is still running.
@@ -312,8 +326,8 @@ impl Agent {
 }
 
 /// Submits a service command until it is applied or refused. A refusal only means that the command is out of date.
-async fn commit(node: Arc<Node>, op: ServiceOp) {
-    while let Err(error) = node.cluster.control.submit(ClusterOp::Service(op.clone())).await {
+async fn commit(cluster: Arc<Cluster>, op: ServiceOp) {
+    while let Err(error) = cluster.control.submit(ClusterOp::Service(op.clone())).await {
         tracing::debug!(?op, %error, "not committed");
         tokio::time::sleep(TICK).await;
         if matches!(error, SubmitError::Refused(_)) {
@@ -324,9 +338,9 @@ async fn commit(node: Arc<Node>, op: ServiceOp) {
 
 /// Moves the primaries of a service's volumes to this node. Reads are fastest on the primary, and the service then
 /// depends on one machine less.
-async fn fetch_primaries(node: Arc<Node>, volumes: Vec<String>) {
+async fn fetch_primaries(operations: Arc<Operations>, me: String, volumes: Vec<String>) {
     for volume in volumes {
-        let moved = tokio::time::timeout(MOVE_TIMEOUT, move_to(&node, &volume, &node.config.name)).await;
+        let moved = tokio::time::timeout(MOVE_TIMEOUT, move_to(&operations, &volume, &me)).await;
         tracing::debug!(volume, ?moved, "asked for the primary role");
     }
 }

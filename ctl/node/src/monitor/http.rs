@@ -18,9 +18,9 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::metrics::Metrics;
 use super::response::{HttpResponse, JSON, NOT_FOUND, OK, UNAVAILABLE};
 use crate::access::redact::clean_service;
+use crate::cluster::Cluster;
 use crate::listener::Acceptor;
 use crate::monitor::page::{Page, PagePart};
-use crate::operations::Node;
 
 /// Limit of concurrent connections. A further connection closes the oldest, so idle connections block no client.
 const CONNECTIONS_MAX: usize = 32;
@@ -91,8 +91,12 @@ impl<'a> HttpRequest<'a> {
 }
 
 /// Serves until the task is dropped.
-pub(crate) async fn serve(listener: TcpListener, node: Arc<Node>, page: Arc<Page>) {
-    let metrics = Arc::new(Metrics::default());
+pub(crate) async fn serve(
+    listener: TcpListener,
+    cluster: Arc<Cluster>,
+    page: Arc<Page>,
+    metrics: Arc<Metrics>,
+) {
     let (mut connections, mut by_age) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
     let mut acceptor = Acceptor::new("a connection on listen.http");
     loop {
@@ -104,7 +108,7 @@ pub(crate) async fn serve(listener: TcpListener, node: Arc<Node>, page: Arc<Page
         {
             oldest.abort();
         }
-        let connection = connection(stream, Arc::clone(&node), Arc::clone(&page), Arc::clone(&metrics));
+        let connection = connection(stream, Arc::clone(&cluster), Arc::clone(&page), Arc::clone(&metrics));
         by_age.push_back(connections.spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection)));
         // Yield, so that a burst is answered as it is accepted, and leases are renewed in between.
         tokio::task::yield_now().await;
@@ -113,7 +117,7 @@ pub(crate) async fn serve(listener: TcpListener, node: Arc<Node>, page: Arc<Page
 
 async fn connection(
     mut stream: TcpStream,
-    node: Arc<Node>,
+    cluster: Arc<Cluster>,
     page: Arc<Page>,
     metrics: Arc<Metrics>,
 ) -> std::io::Result<()> {
@@ -127,12 +131,12 @@ async fn connection(
     };
     let answer = match &request.route {
         Route::Metrics => {
-            let body = metrics.text(&node).map_err(std::io::Error::other)?;
+            let body = metrics.text().map_err(std::io::Error::other)?;
             &HttpResponse { status: OK, kind: METRICS, headers: &[], body }
         }
         Route::Page(target) => &page.answer(target).await,
         Route::Services(path) => {
-            &services(path, node.cluster.has_service_lease().then_some((&node.state(), node.config.id)))
+            &services(path, cluster.has_service_lease().then_some((&cluster.state(), cluster.config.id)))
         }
         Route::Refused(answer) => answer,
     };

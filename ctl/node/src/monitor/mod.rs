@@ -2,7 +2,7 @@
 
 pub mod http;
 pub(crate) mod lease;
-mod metrics;
+pub(crate) mod metrics;
 pub(crate) mod page;
 mod response;
 pub(crate) mod slow_disk;

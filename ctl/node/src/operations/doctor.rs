@@ -15,8 +15,9 @@ use blkrepl_core::types::NodeId;
 use blkrepl_host::config::NodeConfig;
 use tokio::task::JoinSet;
 
-use super::Node;
+use super::Operations;
 use super::status::patient_status;
+use crate::cluster::Cluster;
 use crate::cluster::calls::payload::ClockReading;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::rpc::CallError;
@@ -30,19 +31,19 @@ const PRESENCE_TIMEOUT: Duration = Duration::from_secs(4);
 const FACTS_TIMEOUT: Duration = machine::EXAMINATION_TIMEOUT.saturating_add(Duration::from_secs(5));
 
 /// Has all nodes examine themselves in parallel, and returns their facts with the cluster's status.
-pub(crate) async fn survey(node: &Arc<Node>) -> Survey {
-    let state = node.state();
+pub(crate) async fn survey(ops: &Arc<Operations>) -> Survey {
+    let state = ops.state();
     let mut ids: Vec<NodeId> = state.nodes.keys().copied().collect();
     // The state does not list this node until the cluster is formed.
-    if !ids.contains(&node.config.id) {
-        ids.push(node.config.id);
+    if !ids.contains(&ops.config.id) {
+        ids.push(ops.config.id);
     }
     let mut asked = JoinSet::new();
     for id in ids {
-        let node = Arc::clone(node);
-        asked.spawn(async move { (id, facts_of(&node, id).await) });
+        let ops = Arc::clone(ops);
+        asked.spawn(async move { (id, facts_of(&ops.cluster, id).await) });
     }
-    let (examined, status) = tokio::join!(asked.join_all(), patient_status(node, PRESENCE_TIMEOUT));
+    let (examined, status) = tokio::join!(asked.join_all(), patient_status(ops, PRESENCE_TIMEOUT));
     let (mut nodes, mut unexamined) = (Vec::new(), BTreeMap::new());
     for (id, facts) in examined.into_iter().collect::<BTreeMap<_, _>>() {
         match facts {
@@ -54,28 +55,28 @@ pub(crate) async fn survey(node: &Arc<Node>) -> Survey {
     Survey { status, lease_ms, nodes, unexamined }
 }
 
-async fn facts_of(node: &Arc<Node>, id: NodeId) -> Result<Facts, Unexamined> {
+async fn facts_of(cluster: &Cluster, id: NodeId) -> Result<Facts, Unexamined> {
     let unexamined = |error| match error {
         CallError::Unanswered(refusal) => Unexamined::Silent(refusal.text),
         CallError::Refused(_) | CallError::Unknown(_) => Unexamined::Earlier,
     };
     // Probe first with a short timeout, so that a node that is switched off causes no long wait.
-    node.cluster
+    cluster
         .call(id, calls::DoctorTime { echo: String::new() }, PRESENCE_TIMEOUT)
         .await
         .map_err(unexamined)?;
     let (facts, clock) =
-        tokio::join!(node.cluster.call(id, calls::DoctorFacts {}, FACTS_TIMEOUT), clocks::compare(node, id));
+        tokio::join!(cluster.call(id, calls::DoctorFacts {}, FACTS_TIMEOUT), clocks::compare(cluster, id));
     Ok(Facts { clock, ..*facts.map_err(unexamined)?.map_err(Unexamined::Silent)? })
 }
 
-impl Handler<calls::DoctorTime> for Node {
+impl Handler<calls::DoctorTime> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::DoctorTime) -> Result<(ClockReading, String), Refusal> {
         Ok((ClockReading::now(), call.echo))
     }
 }
 
-impl Handler<calls::DoctorFacts> for Node {
+impl Handler<calls::DoctorFacts> for Operations {
     async fn handle(self: &Arc<Self>, _: calls::DoctorFacts) -> Result<Result<Box<Facts>, String>, Refusal> {
         let state = self.state();
         let here = state.volumes.values().filter(|volume| volume.replica(self.config.id).is_some());

@@ -5,12 +5,12 @@ use std::time::Duration;
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::ClusterOp;
 
-use super::Node;
+use crate::cluster::Cluster;
 
-pub(crate) async fn set_lease(node: &Node, ms: u64) -> Result<Done, Refusal> {
+pub(crate) async fn set_lease(cluster: &Cluster, ms: u64) -> Result<Done, Refusal> {
     let lease = Duration::from_millis(ms);
-    if node.state().lease != lease {
-        node.cluster.submit(ClusterOp::SetLease { lease }).await?;
+    if cluster.state().lease != lease {
+        cluster.submit(ClusterOp::SetLease { lease }).await?;
     }
     Ok(Done::of_cluster(format!("the lease length is {ms} ms")))
 }

@@ -33,24 +33,46 @@ use crate::peers::tls::Trust;
 use crate::volumes::Volumes;
 use crate::volumes::verify::Verifications;
 
-/// The parts of a running node, for the operations and the floors above them. A lower floor gets only the parts that it
-/// uses.
-pub(crate) struct Node {
-    pub config: Arc<NodeConfig>,
-    pub cluster: Arc<Cluster>,
-    pub trust: Arc<Trust>,
-    pub events: Arc<EventLog>,
-    pub volumes: Arc<Volumes>,
-    pub verifications: Verifications,
-    pub attachments: Arc<Attachments>,
-    pub notifier: Arc<Notifier>,
+/// What the operations work on. The fields are private, so a higher floor can use this only to run an operation.
+/// A function that needs no part but the cluster takes a [`Cluster`] instead.
+pub(crate) struct Operations {
+    config: Arc<NodeConfig>,
+    cluster: Arc<Cluster>,
+    trust: Arc<Trust>,
+    events: Arc<EventLog>,
+    volumes: Arc<Volumes>,
+    verifications: Verifications,
+    attachments: Arc<Attachments>,
+    notifier: Arc<Notifier>,
     /// Counters of the NBD clients' connections and errors; `None` on a witness.
-    pub clients: Option<Arc<Misbehaviour>>,
+    clients: Option<Arc<Misbehaviour>>,
 }
 
-impl Node {
+impl Operations {
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        trust: &Arc<Trust>,
+        events: &Arc<EventLog>,
+        volumes: &Arc<Volumes>,
+        attachments: &Arc<Attachments>,
+        notifier: &Arc<Notifier>,
+        clients: Option<Arc<Misbehaviour>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            config: Arc::clone(&cluster.config),
+            cluster: Arc::clone(cluster),
+            trust: Arc::clone(trust),
+            events: Arc::clone(events),
+            volumes: Arc::clone(volumes),
+            verifications: Verifications::load(&cluster.config.dir),
+            attachments: Arc::clone(attachments),
+            notifier: Arc::clone(notifier),
+            clients,
+        })
+    }
+
     /// The cluster state as applied here.
-    pub(crate) fn state(&self) -> Arc<ClusterState> {
+    fn state(&self) -> Arc<ClusterState> {
         self.cluster.state()
     }
 
@@ -75,8 +97,8 @@ impl Node {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let node = Arc::clone(self);
-        let done = task::spawn_blocking(move || work(&node)).await;
+        let ops = Arc::clone(self);
+        let done = task::spawn_blocking(move || work(&ops)).await;
         done.unwrap_or_else(|_| Err(format!("{} panicked; see its log", self.config.name).into()))
     }
 }

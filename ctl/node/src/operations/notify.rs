@@ -7,7 +7,8 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::notify::{Notice, NoticeKind, NoticeOp, Settings};
 use blkrepl_cluster::{ClusterOp, Level};
 
-use super::Node;
+use super::Operations;
+use crate::cluster::Cluster;
 use crate::cluster::lookup::check_level;
 use crate::events::wall_seconds;
 use crate::notify::deliver;
@@ -15,26 +16,26 @@ use crate::notify::message::Notification;
 use crate::notify::send::may_use;
 
 /// Replaces the settings.
-pub(crate) async fn set(node: &Node, settings: Box<Settings>) -> Result<Done, Refusal> {
+pub(crate) async fn set(cluster: &Cluster, settings: Box<Settings>) -> Result<Done, Refusal> {
     settings.validate().map_err(Refusal::invalid)?;
-    check_level(&node.state(), Level::SERVICES, "send notifications")?;
+    check_level(&cluster.state(), Level::SERVICES, "send notifications")?;
     let mut text = "notifications are on; try `blkrepl notify test` on every node".to_owned();
-    if settings.command.is_some() && node.state().services.hosts.is_empty() {
+    if settings.command.is_some() && cluster.state().services.hosts.is_empty() {
         text += &format!(". But {NO_HOST}");
     }
-    node.cluster.submit(ClusterOp::Notice(NoticeOp::Set(settings))).await?;
+    cluster.submit(ClusterOp::Notice(NoticeOp::Set(settings))).await?;
     Ok(Done::of_cluster(text))
 }
 
 /// Forgets the settings and the outbox.
-pub(crate) async fn off(node: &Node) -> Result<Done, Refusal> {
-    node.cluster.submit(ClusterOp::Notice(NoticeOp::Off)).await?;
+pub(crate) async fn off(cluster: &Cluster) -> Result<Done, Refusal> {
+    cluster.submit(ClusterOp::Notice(NoticeOp::Off)).await?;
     Ok(Done::of_cluster("notifications are off".into()))
 }
 
 /// Sends a test message through every configured channel from this node. Needs no quorum.
-pub(crate) async fn test(node: &Arc<Node>) -> Result<Done, Refusal> {
-    let (state, name) = (node.state(), &node.config.name);
+pub(crate) async fn test(ops: &Arc<Operations>) -> Result<Done, Refusal> {
+    let (state, name) = (ops.state(), &ops.config.name);
     let outbox = state.outbox.as_ref().ok_or_else(|| RefusalKind::NotFound.with(OFF))?;
     let message = Notification::direct(
         name,
@@ -42,9 +43,9 @@ pub(crate) async fn test(node: &Arc<Node>) -> Result<Done, Refusal> {
     );
     let (mut lines, mut failed) = (Vec::new(), false);
     for channel in outbox.settings.channels() {
-        let result = deliver(Arc::clone(&node.notifier), channel, message.clone()).await;
+        let result = deliver(Arc::clone(&ops.notifier), channel, message.clone()).await;
         // A node that may not run the command has not failed, as long as other nodes can run it.
-        failed |= result.is_err() && (may_use(&node.config, channel) || state.services.hosts.is_empty());
+        failed |= result.is_err() && (may_use(&ops.config, channel) || state.services.hosts.is_empty());
         lines.push(result.map_or_else(|why| why.text, |()| format!("{} from {name}: sent", channel.word())));
     }
     let text = lines.join("\n");

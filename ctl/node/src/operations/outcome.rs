@@ -5,15 +5,14 @@ use std::time::{Duration, Instant};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_core::types::{Member, VolumeId};
 
-use super::Node;
-use crate::cluster::calls;
 use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
+use crate::cluster::{Cluster, calls};
 
 /// How long to wait for a change of primary to appear in the local cluster state.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) fn done(node: &Node, volume: VolumeId, text: String) -> Done {
-    let state = node.state();
+pub(crate) fn done(cluster: &Cluster, volume: VolumeId, text: String) -> Done {
+    let state = cluster.state();
     let record = state.volumes.get(&volume);
     Done {
         volume: record.map(|v| v.name.clone()),
@@ -34,19 +33,19 @@ pub(crate) fn not_shown(name: &str, what: &str) -> Refusal {
 }
 
 /// True if the primary reports that it serves the volume.
-pub(crate) async fn is_served(node: &Node, volume: VolumeId, primary: Member) -> bool {
-    let answer = node.cluster.call(primary.node, calls::Replicas {}, STATUS_CALL_TIMEOUT).await;
+pub(crate) async fn is_served(cluster: &Cluster, volume: VolumeId, primary: Member) -> bool {
+    let answer = cluster.call(primary.node, calls::Replicas {}, STATUS_CALL_TIMEOUT).await;
     let Ok(own) = answer else { return false };
     own.replicas.iter().any(|r| r.volume == volume && r.status.as_ref().is_some_and(|s| s.serving))
 }
 
 /// Waits until the primary says that it serves; false if that takes longer than `limit`.
-pub(crate) async fn wait_served(node: &Node, volume: VolumeId, limit: Duration) -> bool {
+pub(crate) async fn wait_served(cluster: &Cluster, volume: VolumeId, limit: Duration) -> bool {
     let give_up = Instant::now() + limit;
     while Instant::now() < give_up {
-        let primary = node.state().volumes.get(&volume).and_then(|v| v.primary);
+        let primary = cluster.state().volumes.get(&volume).and_then(|v| v.primary);
         if let Some(primary) = primary
-            && is_served(node, volume, primary).await
+            && is_served(cluster, volume, primary).await
         {
             return true;
         }

@@ -14,7 +14,8 @@ use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{Fingerprint, NodeId};
 use blkrepl_tls::Key;
 
-use super::Node;
+use super::Operations;
+use crate::cluster::Cluster;
 use crate::cluster::calls::payload::Keys;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::check_level;
@@ -30,17 +31,17 @@ pub(crate) fn failed(error: impl std::fmt::Display) -> Refusal {
 
 /// Waits until a newly founded cluster is at `level` and has recorded its keys, and returns the cluster state. After a
 /// timeout it returns the state as it is, and the caller reports what is missing.
-pub(crate) async fn settled(node: &Node, level: Level) -> Arc<ClusterState> {
-    let has_keys = node.trust.is_required();
-    let mut states = node.cluster.control.cluster_state();
+pub(crate) async fn settled(ops: &Operations, level: Level) -> Arc<ClusterState> {
+    let has_keys = ops.trust.is_required();
+    let mut states = ops.cluster.control.cluster_state();
     let ready = states.wait_for(|state| state.level >= level && (!has_keys || state.security.is_some()));
     let _in_time = tokio::time::timeout(START_TIMEOUT, ready).await.is_ok();
-    node.state()
+    ops.state()
 }
 
 /// The refusal for a node that has not done its part of the change-over.
-fn absent(node: &Node, id: NodeId, error: CallError) -> Refusal {
-    let name = node.state().node_label(id);
+fn absent(cluster: &Cluster, id: NodeId, error: CallError) -> Refusal {
+    let name = cluster.state().node_label(id);
     Refusal::from(error).reworded(|why| {
         format!("every node has to take part, and {name} does not: {why}; mend that and repeat")
     })
@@ -48,24 +49,24 @@ fn absent(node: &Node, id: NodeId, error: CallError) -> Refusal {
 
 /// The keys of each node, except vote-only nodes.
 pub(crate) async fn all_keys(
-    node: &Arc<Node>,
+    cluster: &Cluster,
     state: &ClusterState,
 ) -> Result<BTreeMap<NodeId, Keys>, Refusal> {
     let mut all = BTreeMap::new();
     for &id in state.nodes.keys().filter(|id| !state.only_votes(**id)) {
-        let keys = node.cluster.call(id, calls::ShowKeys {}, CALL_TIMEOUT).await;
-        all.insert(id, keys.map_err(|error| absent(node, id, error))?);
+        let keys = cluster.call(id, calls::ShowKeys {}, CALL_TIMEOUT).await;
+        all.insert(id, keys.map_err(|error| absent(cluster, id, error))?);
     }
     Ok(all)
 }
 
 /// Turns on the check of local users: a node then serves a local NBD client without a certificate only if the client's
 /// user is permitted.
-pub(crate) async fn check_local_users(node: &Arc<Node>) -> Result<Done, Refusal> {
-    check_level(&*settled(node, Level::REJOINING).await, Level::REJOINING, "tell local users apart")?;
-    secure(node).await?;
-    if !node.trust.checks_local_users() {
-        node.cluster.submit(ClusterOp::Security(SecurityOp::CheckLocalUsers)).await?;
+pub(crate) async fn check_local_users(ops: &Arc<Operations>) -> Result<Done, Refusal> {
+    check_level(&*settled(ops, Level::REJOINING).await, Level::REJOINING, "tell local users apart")?;
+    secure(ops).await?;
+    if !ops.trust.checks_local_users() {
+        ops.cluster.submit(ClusterOp::Security(SecurityOp::CheckLocalUsers)).await?;
     }
     let text = "without a certificate, a node serves only its operators, and the users in `nbd.local_users` of its \
                 node.toml. Connections that are open go on";
@@ -74,13 +75,13 @@ pub(crate) async fn check_local_users(node: &Arc<Node>) -> Result<Done, Refusal>
 
 /// Switches the cluster to TLS: gives every node a key and the certificate authority, and then requires TLS between the
 /// nodes. Resumes an interrupted attempt.
-pub(crate) async fn secure(node: &Arc<Node>) -> Result<Done, Refusal> {
-    let state = settled(node, Level::SECURITY).await;
-    if node.trust.is_required() {
+pub(crate) async fn secure(ops: &Arc<Operations>) -> Result<Done, Refusal> {
+    let state = settled(ops, Level::SECURITY).await;
+    if ops.trust.is_required() {
         return Ok(Done::of_cluster("the nodes use TLS already".into()));
     }
     check_level(&state, Level::SECURITY, "use TLS")?;
-    let all = all_keys(node, &state).await?;
+    let all = all_keys(&ops.cluster, &state).await?;
     let nodes: BTreeMap<NodeId, Fingerprint> = all.iter().map(|(id, keys)| (*id, keys.own)).collect();
     let begun = state.security.as_ref().filter(|begun| begun.nodes == nodes).and_then(|begun| {
         let holder = all.iter().find(|(_, keys)| keys.authority == Some(begun.authority))?;
@@ -91,35 +92,35 @@ pub(crate) async fn secure(node: &Arc<Node>) -> Result<Done, Refusal> {
         None => {
             let key = Key::new().map_err(failed)?;
             let authority = key.fingerprint();
-            node.cluster
+            ops.cluster
                 .submit(ClusterOp::Security(SecurityOp::Begin { authority, nodes, required: false }))
                 .await?;
-            node.trust.adopt([key]).await.map_err(failed)?;
-            (authority, node.config.id)
+            ops.trust.adopt([key]).await.map_err(failed)?;
+            (authority, ops.config.id)
         }
     };
-    let index = node.state().applied;
+    let index = ops.state().applied;
     for (&id, _) in all.iter().filter(|(id, keys)| **id != holder && keys.authority != Some(authority)) {
-        let enrolled = node.cluster.call(id, calls::Enrol { from: holder, index }, CALL_TIMEOUT).await;
-        enrolled.map_err(|error| absent(node, id, error))?;
+        let enrolled = ops.cluster.call(id, calls::Enrol { from: holder, index }, CALL_TIMEOUT).await;
+        enrolled.map_err(|error| absent(&ops.cluster, id, error))?;
     }
-    node.cluster.submit(ClusterOp::Security(SecurityOp::Require(authority))).await?;
+    ops.cluster.submit(ClusterOp::Security(SecurityOp::Require(authority))).await?;
     let text = format!("the nodes use TLS with each other, under the authority {authority}");
-    node.events.record(None, NewEvent::new(EventKind::Secured, text.clone()));
+    ops.events.record(None, NewEvent::new(EventKind::Secured, text.clone()));
     Ok(Done::of_cluster(format!("{text}\n`blkrepl status` shows where clients are still served without TLS")))
 }
 
 /// Returns the cluster state, or fails if the cluster does not use TLS.
-pub(crate) async fn secured(node: &Node) -> Result<Arc<ClusterState>, Refusal> {
-    if !node.trust.is_required() {
+pub(crate) async fn secured(ops: &Operations) -> Result<Arc<ClusterState>, Refusal> {
+    if !ops.trust.is_required() {
         return Err(
             RefusalKind::Unsupported.with("the cluster does not use TLS; type `blkrepl secure` first")
         );
     }
-    Ok(settled(node, Level::SECURITY).await)
+    Ok(settled(ops, Level::SECURITY).await)
 }
 
-impl Handler<calls::ShowKeys> for Node {
+impl Handler<calls::ShowKeys> for Operations {
     async fn handle(self: &Arc<Self>, _: calls::ShowKeys) -> Result<Keys, Refusal> {
         let own = self.trust.key().await.map_err(failed)?.fingerprint();
         let (authority, next) =
@@ -128,7 +129,7 @@ impl Handler<calls::ShowKeys> for Node {
     }
 }
 
-impl Handler<calls::Enrol> for Node {
+impl Handler<calls::Enrol> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Enrol) -> Result<(), Refusal> {
         let calls::Enrol { from, index } = call;
         if !self.cluster.applied(index, CALL_TIMEOUT / 2).await {

@@ -11,27 +11,32 @@ use blkrepl_core::types::NodeId;
 use blkrepl_host::config::check_name;
 use blkrepl_raft::names::known_ips;
 
-use super::Node;
+use super::Operations;
 use super::status::status;
+use crate::cluster::Cluster;
 use crate::cluster::lookup::{check_level, find_node, find_volume};
 use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::events::NewEvent;
 
 /// The services, unless this node is cut off: its view of them is then out of date.
-pub(crate) async fn list(node: &Node) -> Result<Vec<ServiceView>, Refusal> {
-    if !node.cluster.has_service_lease()
-        && let Some(why) = node.cluster.no_quorum().await
+pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<ServiceView>, Refusal> {
+    if !cluster.has_service_lease()
+        && let Some(why) = cluster.no_quorum().await
     {
-        let name = &node.config.name;
+        let name = &cluster.config.name;
         return Err(
             RefusalKind::NoQuorum.with(format!("{name} runs no service, and cannot know who does: {why}"))
         );
     }
-    Ok(ServiceView::all(&node.state()))
+    Ok(ServiceView::all(&cluster.state()))
 }
 
-pub(crate) async fn change(node: &Arc<Node>, service: &str, action: ServiceAction) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(crate) async fn change(
+    ops: &Arc<Operations>,
+    service: &str,
+    action: ServiceAction,
+) -> Result<Done, Refusal> {
+    let state = ops.state();
     check(&state, service, &action)?;
     let name = service.to_owned();
     let (op, what) = match action {
@@ -45,7 +50,7 @@ pub(crate) async fn change(node: &Arc<Node>, service: &str, action: ServiceActio
         ServiceAction::Restart => {
             // Applying the first command ends the run for good. So the second one can follow at once, and a caller that
             // goes away while the service stops does not leave it stopped.
-            node.cluster
+            ops.cluster
                 .submit(ClusterOp::Service(ServiceOp::Enable { name: name.clone(), enabled: false }))
                 .await?;
             (ServiceOp::Enable { name, enabled: true }, "is to restart")
@@ -56,13 +61,13 @@ pub(crate) async fn change(node: &Arc<Node>, service: &str, action: ServiceActio
         ServiceAction::Move(to) => {
             let to = find_node(&state, &to)?;
             // Probe the target first, so that the service is not stopped for a node that cannot take it.
-            node.cluster.probe(to, CALL_TIMEOUT).await?;
+            ops.cluster.probe(to, CALL_TIMEOUT).await?;
             (ServiceOp::Move { name, to }, "is to move")
         }
     };
-    node.cluster.submit(ClusterOp::Service(op)).await?;
+    ops.cluster.submit(ClusterOp::Service(op)).await?;
     let text = format!("service {service} {what}");
-    node.events.record(None, NewEvent::new(EventKind::ServiceChanged, text.clone()));
+    ops.events.record(None, NewEvent::new(EventKind::ServiceChanged, text.clone()));
     Ok(Done::of_cluster(text))
 }
 
@@ -92,13 +97,13 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
 }
 
 /// Adds the node `new` to the `nodes` of each service that lists the node `old`.
-pub(crate) async fn pass_on(node: &Node, old: &str, new: &str) -> Result<(), Refusal> {
-    for (name, service) in &node.state().services.by_name {
+pub(crate) async fn pass_on(cluster: &Cluster, old: &str, new: &str) -> Result<(), Refusal> {
+    for (name, service) in &cluster.state().services.by_name {
         let names = |wanted: &str| service.spec.nodes.iter().any(|name| name == wanted);
         if names(old) && !names(new) {
             let mut spec = Box::new(service.spec.clone());
             spec.nodes.push(new.into());
-            node.cluster.submit(ClusterOp::Service(ServiceOp::Update { name: name.clone(), spec })).await?;
+            cluster.submit(ClusterOp::Service(ServiceOp::Update { name: name.clone(), spec })).await?;
         }
     }
     Ok(())
@@ -136,15 +141,15 @@ pub(crate) fn plan_move_off(state: &ClusterState, from: NodeId) -> Result<Vec<St
 }
 
 /// One step of moving the services off a node. `None` when it runs none.
-pub(crate) async fn move_off(node: &Arc<Node>, from: NodeId) -> Result<Option<Done>, Refusal> {
-    let state = node.state();
+pub(crate) async fn move_off(ops: &Arc<Operations>, from: NodeId) -> Result<Option<Done>, Refusal> {
+    let state = ops.state();
     let label = state.node_label(from);
     let mut stuck = Vec::new();
     for (name, service, run) in state.services.runs_on(from) {
         if !service.paused && (run.ending.is_some() || service.incoming.is_some()) {
-            return Ok(Some(waiting_for(node, &state, name, service).await));
+            return Ok(Some(waiting_for(&ops.cluster, &state, name, service).await));
         }
-        let nodes = status(node).await.nodes;
+        let nodes = status(ops).await.nodes;
         let can_take = |to: &NodeId| {
             // Skip a target to which a live migration has already failed, or the drain would retry it for ever.
             let has_failed = service.spec.migrate.is_some()
@@ -164,7 +169,7 @@ pub(crate) async fn move_off(node: &Arc<Node>, from: NodeId) -> Result<Option<Do
         };
         match state.hosts_of_group(name).into_iter().filter(can_take).max_by_key(merit) {
             Some(to) => {
-                node.cluster.submit(ClusterOp::Service(ServiceOp::Move { name: name.clone(), to })).await?;
+                ops.cluster.submit(ClusterOp::Service(ServiceOp::Move { name: name.clone(), to })).await?;
                 return Ok(Some(Done::of_cluster(format!("service {name} leaves {label}")).going()));
             }
             None => stuck.push(name.as_str()),
@@ -179,15 +184,15 @@ pub(crate) async fn move_off(node: &Arc<Node>, from: NodeId) -> Result<Option<Do
                 && (service.run.is_some() && !service.paused || state.starts_on(name).is_ok())
         });
         let Some((name, service)) = on_its_way else { return Ok(None) };
-        return Ok(Some(waiting_for(node, &state, name, service).await));
+        return Ok(Some(waiting_for(&ops.cluster, &state, name, service).await));
     }
     Err(no_taker(&stuck, &label))
 }
 
 /// The progress message of a command that waits for a service. It mentions a missing quorum, without which the
 /// service's state cannot change.
-async fn waiting_for(node: &Node, state: &ClusterState, name: &str, service: &Service) -> Done {
-    let quorum = node.cluster.missing_quorum().await.map_or_else(String::new, |why| format!("; {why}"));
+async fn waiting_for(cluster: &Cluster, state: &ClusterState, name: &str, service: &Service) -> Done {
+    let quorum = cluster.missing_quorum().await.map_or_else(String::new, |why| format!("; {why}"));
     Done::of_cluster(ServiceView::of(state, name, service).sentence() + &quorum).going()
 }
 

@@ -17,7 +17,8 @@ use blkrepl_core::types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Node;
+use super::Operations;
+use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::reports::OwnReplicas;
 use crate::cluster::rpc::{STATUS_CALL_TIMEOUT, answered};
@@ -31,24 +32,24 @@ const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Merges the cluster state with every node's own report.
-pub(crate) async fn status(node: &Arc<Node>) -> StatusView {
-    let asked = others(node).into_iter().map(|id| (id, id, calls::Replicas {})).collect();
-    let answers = answered(node.cluster.call_all(asked, STATUS_CALL_TIMEOUT).await);
-    complete(node, answers, RELAYED_CALL_TIMEOUT).await
+pub(crate) async fn status(ops: &Arc<Operations>) -> StatusView {
+    let asked = others(&ops.cluster).into_iter().map(|id| (id, id, calls::Replicas {})).collect();
+    let answers = answered(ops.cluster.call_all(asked, STATUS_CALL_TIMEOUT).await);
+    complete(ops, answers, RELAYED_CALL_TIMEOUT).await
 }
 
 /// Like [`status`], but waits up to `wait` until every node has answered and every volume is served. A silent
 /// primary may add a quarter of `wait`, or the time that it adds to [`status`].
 ///
 /// The nodes are polled meanwhile, because a report from before a failover does not fit the cluster state after it.
-pub(crate) async fn patient_status(node: &Arc<Node>, wait: Duration) -> StatusView {
+pub(crate) async fn patient_status(ops: &Arc<Operations>, wait: Duration) -> StatusView {
     let wait = wait.clamp(STATUS_CALL_TIMEOUT, WAIT_TIMEOUT_MAX);
-    let (give_up, others) = (Instant::now() + wait, others(node));
+    let (give_up, others) = (Instant::now() + wait, others(&ops.cluster));
     let question = |of, pause| {
-        let node = Arc::clone(node);
+        let ops = Arc::clone(ops);
         async move {
             sleep(pause).await;
-            (of, node.cluster.call(of, calls::Replicas {}, wait).await)
+            (of, ops.cluster.call(of, calls::Replicas {}, wait).await)
         }
     };
     let mut asked: JoinSet<_> = others.iter().map(|of| question(*of, Duration::ZERO)).collect();
@@ -57,35 +58,35 @@ pub(crate) async fn patient_status(node: &Arc<Node>, wait: Duration) -> StatusVi
         if let Ok(replicas) = answer {
             answers.insert(of, replicas);
         }
-        if answers.len() == others.len() && is_all_served(node, answers.clone()) {
+        if answers.len() == others.len() && is_all_served(ops, answers.clone()) {
             break;
         }
         asked.spawn(question(of, POLL_INTERVAL));
     }
     drop(asked);
-    complete(node, answers, RELAYED_CALL_TIMEOUT.max(wait / 4)).await
+    complete(ops, answers, RELAYED_CALL_TIMEOUT.max(wait / 4)).await
 }
 
-fn others(node: &Node) -> Vec<NodeId> {
-    node.state().nodes.keys().copied().filter(|id| *id != node.config.id).collect()
+fn others(cluster: &Cluster) -> Vec<NodeId> {
+    cluster.state().nodes.keys().copied().filter(|id| *id != cluster.config.id).collect()
 }
 
 /// True if, according to the other nodes' answers, every volume is served or demoted.
-fn is_all_served(node: &Node, answers: BTreeMap<NodeId, OwnReplicas>) -> bool {
-    merged(node, answers).volumes.iter().all(|v| v.serving || v.demoted)
+fn is_all_served(ops: &Operations, answers: BTreeMap<NodeId, OwnReplicas>) -> bool {
+    merged(ops, answers).volumes.iter().all(|v| v.serving || v.demoted)
 }
 
-fn merged(node: &Node, mut answers: BTreeMap<NodeId, OwnReplicas>) -> StatusView {
-    answers.insert(node.config.id, node.own_replicas());
+fn merged(ops: &Operations, mut answers: BTreeMap<NodeId, OwnReplicas>) -> StatusView {
+    answers.insert(ops.config.id, ops.own_replicas());
     // Read the state last: changes that the answers show may have been applied here meanwhile.
-    let state = node.state();
-    let (my_name, leader) = (&node.config.name, node.cluster.control.leader());
+    let state = ops.state();
+    let (my_name, leader) = (&ops.config.name, ops.cluster.control.leader());
     Gathered {
         state: &state,
-        me: node.cluster.me(),
+        me: ops.cluster.me(),
         my_name,
         leader,
-        voters: node.cluster.control.voters(),
+        voters: ops.cluster.control.voters(),
         answers,
     }
     .view()
@@ -93,49 +94,49 @@ fn merged(node: &Node, mut answers: BTreeMap<NodeId, OwnReplicas>) -> StatusView
 
 /// Builds a status from the other nodes' answers. The nodes that answered relay the question to any silent primary.
 async fn complete(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     mut answers: BTreeMap<NodeId, OwnReplicas>,
     relay_limit: Duration,
 ) -> StatusView {
     let mut relays = Vec::new();
-    for of in silent_primaries(&node.state(), &answers, node.config.id) {
+    for of in silent_primaries(&ops.state(), &answers, ops.config.id) {
         relays.extend(answers.keys().map(|via| (of, *via, calls::ReplicasOf { of })));
     }
-    let relayed = answered(node.cluster.call_all(relays, relay_limit).await);
+    let relayed = answered(ops.cluster.call_all(relays, relay_limit).await);
     let silent: BTreeSet<u64> = relayed.keys().map(|id| id.0).collect();
     answers.extend(relayed);
-    let mut view = merged(node, answers);
+    let mut view = merged(ops, answers);
     // Take the TLS state from this node: founders use TLS before the cluster state says so.
-    view.tls.on = node.trust.is_required();
-    view.tls.checks_local_users = node.trust.checks_local_users();
-    view.tls.digest = node.trust.digest();
+    view.tls.on = ops.trust.is_required();
+    view.tls.checks_local_users = ops.trust.checks_local_users();
+    view.tls.digest = ops.trust.digest();
     for node in view.nodes.iter_mut().filter(|node| silent.contains(&node.id)) {
         // The node answered only through a relay.
         node.reachable = false;
     }
-    if !node.cluster.has_service_lease() {
+    if !ops.cluster.has_service_lease() {
         let why = format!("this is out of date: {} has no lease, and runs no service", view.asked);
         view.services.iter_mut().for_each(|service| service.reason = Some(why.clone()));
     }
     if view.volumes.iter().any(|v| !v.serving && !v.demoted)
-        && let Some(why) = node.cluster.missing_quorum().await
+        && let Some(why) = ops.cluster.missing_quorum().await
     {
         let idle = view.volumes.iter_mut().filter(|v| !v.serving && !v.demoted);
         idle.for_each(|v| v.note = Some(why.clone()));
     }
     if view.cluster.is_none() {
-        view.missing = missing_founders(node).await;
+        view.missing = missing_founders(&ops.cluster).await;
     }
     view
 }
 
 /// The founders that this node cannot reach, while the cluster is not formed yet.
-async fn missing_founders(node: &Node) -> Vec<MissingView> {
+async fn missing_founders(cluster: &Cluster) -> Vec<MissingView> {
     let name = |id: NodeId| {
-        let founder = node.config.founders.iter().find(|f| f.id == id);
+        let founder = cluster.config.founders.iter().find(|f| f.id == id);
         founder.map_or_else(|| id.to_string(), |f| f.name.clone())
     };
-    let missing = node.cluster.control.missing().await.into_iter();
+    let missing = cluster.control.missing().await.into_iter();
     missing.map(|m| MissingView { node: name(m.node), control: m.addr, why: m.why }).collect()
 }
 
@@ -149,13 +150,13 @@ fn silent_primaries(
     primaries.filter(|id| *id != me && !answers.contains_key(id)).collect()
 }
 
-impl Handler<calls::Replicas> for Node {
+impl Handler<calls::Replicas> for Operations {
     async fn handle(self: &Arc<Self>, _: calls::Replicas) -> Result<OwnReplicas, Refusal> {
         Ok(self.own_replicas())
     }
 }
 
-impl Handler<calls::ReplicasOf> for Node {
+impl Handler<calls::ReplicasOf> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ReplicasOf) -> Result<OwnReplicas, Refusal> {
         Ok(self.cluster.call(call.of, calls::Replicas {}, STATUS_CALL_TIMEOUT).await?)
     }

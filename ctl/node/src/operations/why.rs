@@ -14,7 +14,7 @@ use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::NodeId;
 use blkrepl_host::task;
 
-use super::Node;
+use super::Operations;
 use crate::cluster::calls::payload::NodeStanding;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::{find_node, find_volume};
@@ -27,18 +27,18 @@ const STANDING_TIMEOUT: Duration = Duration::from_millis(1500);
 const RELAYS_MAX: usize = 2;
 
 /// Explains a volume, for all nodes or one.
-pub(crate) async fn why(node: &Arc<Node>, volume: &str, only: Option<&str>) -> Result<WhyView, Refusal> {
-    let state = node.state();
+pub(crate) async fn why(ops: &Arc<Operations>, volume: &str, only: Option<&str>) -> Result<WhyView, Refusal> {
+    let state = ops.state();
     let id = find_volume(&state, volume)?.id;
     let only = only.map(|name| find_node(&state, name)).transpose()?;
-    let answers = standings(node, &state).await;
+    let answers = standings(ops, &state).await;
     // `Case::new` below reads the state again, because changes that the answers show may have been applied here
     // meanwhile.
     let has_lease = answers.values().any(|standing| standing.has_lease == Some(true));
     let hint = witness_may_be_ahead(&state, |id| answers.contains_key(&id)).filter(|_| !has_lease);
-    let mut case = explain::Case::new(&node.state(), node.cluster.control.voters(), node.config.id, answers);
+    let mut case = explain::Case::new(&ops.state(), ops.cluster.control.voters(), ops.config.id, answers);
     if !case.has_quorum() {
-        case.lost_quorum = node.cluster.no_quorum().await;
+        case.lost_quorum = ops.cluster.no_quorum().await;
     }
     // `explain` simulates the cluster once per node, so keep it off this thread, which renews the leases.
     let view = task::spawn_blocking(move || case.explain(id, only)).await.map_err(|e| e.to_string())?;
@@ -51,8 +51,8 @@ pub(crate) async fn why(node: &Arc<Node>, volume: &str, only: Option<&str>) -> R
 }
 
 /// Asks every node for its state, through other nodes if need be. Nodes for which no answer arrives are left out.
-async fn standings(node: &Node, state: &ClusterState) -> BTreeMap<NodeId, NodeStanding> {
-    let cluster = &node.cluster;
+async fn standings(ops: &Operations, state: &ClusterState) -> BTreeMap<NodeId, NodeStanding> {
+    let cluster = &ops.cluster;
     let of_replicas = |(id, own)| (id, NodeStanding { run: None, has_lease: None, own });
     let asked = state.nodes.keys().map(|&id| (id, id, calls::Standing {})).collect();
     let (mut answers, mut earlier_releases) = (BTreeMap::new(), Vec::new());
@@ -67,7 +67,7 @@ async fn standings(node: &Node, state: &ClusterState) -> BTreeMap<NodeId, NodeSt
     answers.extend(reports.into_iter().map(of_replicas));
     let mut relays = Vec::new();
     for &of in state.nodes.keys().filter(|id| !answers.contains_key(id)) {
-        let others = answers.keys().filter(|id| **id != node.config.id).take(RELAYS_MAX);
+        let others = answers.keys().filter(|id| **id != ops.config.id).take(RELAYS_MAX);
         relays.extend(others.map(|&via| (of, via, calls::ReplicasOf { of })));
     }
     let relayed = answered(cluster.call_all(relays, STANDING_TIMEOUT).await);
@@ -75,7 +75,7 @@ async fn standings(node: &Node, state: &ClusterState) -> BTreeMap<NodeId, NodeSt
     answers
 }
 
-impl Handler<calls::Standing> for Node {
+impl Handler<calls::Standing> for Operations {
     async fn handle(self: &Arc<Self>, _: calls::Standing) -> Result<Box<NodeStanding>, Refusal> {
         let (run, has_lease) = (Some(self.cluster.incarnation()), Some(self.cluster.has_lease()));
         Ok(Box::new(NodeStanding { run, has_lease, own: self.own_replicas() }))

@@ -10,7 +10,10 @@ mod sheet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::operations::Node;
+use crate::cluster::Cluster;
+use crate::events::EventLog;
+use crate::operations::Operations;
+use crate::volumes::Volumes;
 use of_node::EventCounts;
 use of_volumes::StageTotals;
 use sheet::Sheet;
@@ -18,10 +21,16 @@ use sheet::Sheet;
 /// How long an answer is cached, so that continuous scraping does not keep the node from renewing its lease.
 const CACHE_AGE_MAX: Duration = Duration::from_millis(200);
 
-/// The state of the metrics that persists between scrapes.
-#[derive(Default)]
-pub(crate) struct Metrics(Mutex<MetricsState>);
+/// Answers scrapes.
+pub(crate) struct Metrics {
+    cluster: Arc<Cluster>,
+    volumes: Arc<Volumes>,
+    events: Arc<EventLog>,
+    operations: Arc<Operations>,
+    kept: Mutex<MetricsState>,
+}
 
+/// The state of the metrics that persists between scrapes.
 #[derive(Default)]
 struct MetricsState {
     events: EventCounts,
@@ -30,18 +39,28 @@ struct MetricsState {
 }
 
 impl Metrics {
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        volumes: Arc<Volumes>,
+        events: Arc<EventLog>,
+        operations: Arc<Operations>,
+    ) -> Self {
+        Self { cluster, volumes, events, operations, kept: Mutex::default() }
+    }
+
     /// The body of the answer to a scrape.
-    pub(super) fn text(&self, node: &Node) -> Result<Arc<str>, std::fmt::Error> {
-        let kept = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn text(&self) -> Result<Arc<str>, std::fmt::Error> {
+        let Self { cluster, volumes, events, operations, kept } = self;
+        let kept = &mut *kept.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, text)) = kept.last.as_ref().filter(|(made, _)| made.elapsed() < CACHE_AGE_MAX) {
             return Ok(Arc::clone(text));
         }
-        let (mut sheet, state) = (Sheet::default(), node.state());
-        let (own, counts) = (node.own_replicas(), node.cluster.control.counts());
-        of_node::fill(&mut sheet, node, &state, &own, &counts);
-        kept.events.fill(&mut sheet, &node.events);
-        of_volumes::fill(&mut sheet, node, &state, own, &counts, &mut kept.stages);
-        let text = Arc::<str>::from(sheet.text(&node.config.name)?);
+        let (mut sheet, state) = (Sheet::default(), cluster.state());
+        let (own, counts) = (operations.own_replicas(), cluster.control.counts());
+        of_node::fill(&mut sheet, cluster, &state, &own, &counts);
+        kept.events.fill(&mut sheet, events);
+        of_volumes::fill(&mut sheet, cluster, volumes, &state, own, &counts, &mut kept.stages);
+        let text = Arc::<str>::from(sheet.text(&cluster.config.name)?);
         kept.last = Some((Instant::now(), Arc::clone(&text)));
         Ok(text)
     }

@@ -9,9 +9,9 @@ use blkrepl_cluster::ClusterState;
 use blkrepl_raft::Counts;
 
 use super::sheet::Sheet;
+use crate::cluster::Cluster;
 use crate::cluster::reports::OwnReplicas;
 use crate::events::{EVENTS_BATCH_MAX, EventLog};
-use crate::operations::Node;
 
 const SERVICE_STATES: [ServiceState; 7] = [
     ServiceState::Stopped,
@@ -23,34 +23,43 @@ const SERVICE_STATES: [ServiceState; 7] = [
     ServiceState::Failed,
 ];
 
-pub(super) fn fill(sheet: &mut Sheet, node: &Node, state: &ClusterState, own: &OwnReplicas, counts: &Counts) {
-    let cluster = state.cluster.map(|id| id.to_string()).unwrap_or_default();
-    let info =
-        [("kind", node.config.kind.word()), ("version", env!("CARGO_PKG_VERSION")), ("cluster_id", &cluster)];
+pub(super) fn fill(
+    sheet: &mut Sheet,
+    cluster: &Cluster,
+    state: &ClusterState,
+    own: &OwnReplicas,
+    counts: &Counts,
+) {
+    let cluster_id = state.cluster.map(|id| id.to_string()).unwrap_or_default();
+    let info = [
+        ("kind", cluster.config.kind.word()),
+        ("version", env!("CARGO_PKG_VERSION")),
+        ("cluster_id", &cluster_id),
+    ];
     sheet.flag("node_info", &info, true, "What this node is; always 1.");
     sheet.counter(
         "node_starts",
         &[],
-        node.cluster.incarnation().boot as f64,
+        cluster.incarnation().boot as f64,
         "Starts of this node's process, ever.",
     );
-    control_plane(sheet, node, counts);
+    control_plane(sheet, cluster, counts);
     clients(sheet, own);
     certificates(sheet, state, own);
-    services(sheet, state, &node.config.name);
+    services(sheet, state, &cluster.config.name);
 }
 
-fn control_plane(sheet: &mut Sheet, node: &Node, counts: &Counts) {
+fn control_plane(sheet: &mut Sheet, cluster: &Cluster, counts: &Counts) {
     sheet.flag(
         "lease_valid",
         &[],
-        node.cluster.has_service_lease(),
+        cluster.has_service_lease(),
         "1 if a quorum has confirmed this node's right to serve.",
     );
     sheet.flag(
         "leader",
         &[],
-        node.cluster.control.leader() == Some(node.config.id),
+        cluster.control.leader() == Some(cluster.config.id),
         "1 if this node leads the cluster.",
     );
     let help = "Elections of a leader in this cluster, ever, as far as this node knows: its Raft term.";
@@ -58,7 +67,7 @@ fn control_plane(sheet: &mut Sheet, node: &Node, counts: &Counts) {
     let help = "Time for a flush of the control store; one observation for each write to it.";
     sheet.histogram("control_flush_duration_seconds", &[], counts.flushes, help);
     let help = "Median of the control store's last nine flush times, however long ago.";
-    sheet.gauge("control_flush_recent_seconds", &[], node.cluster.control.flush_time().as_secs_f64(), help);
+    sheet.gauge("control_flush_recent_seconds", &[], cluster.control.flush_time().as_secs_f64(), help);
 }
 
 fn clients(sheet: &mut Sheet, own: &OwnReplicas) {

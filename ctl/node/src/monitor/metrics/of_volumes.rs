@@ -15,9 +15,10 @@ use blkrepl_raft::Counts;
 use blkrepl_reactor::{Meters, boot_time};
 
 use super::sheet::{Sheet, seconds};
+use crate::cluster::Cluster;
 use crate::cluster::reports::{OwnReplica, OwnReplicas};
-use crate::operations::Node;
 use crate::operations::status::merge::Gathered;
+use crate::volumes::Volumes;
 
 /// A stage of request processing: its labels `stage` and `op`, and its histogram.
 type RequestStage = (&'static str, &'static str, fn(&Meters) -> &Histogram);
@@ -38,13 +39,14 @@ type VolumeLabel<'a> = (&'static str, &'a str);
 
 pub(super) fn fill(
     sheet: &mut Sheet,
-    node: &Node,
+    cluster: &Cluster,
+    volumes: &Volumes,
     state: &ClusterState,
     own: OwnReplicas,
     counts: &Counts,
     totals: &mut StageTotals,
 ) {
-    let (me, my_name) = (node.cluster.me(), node.config.name.as_str());
+    let (me, my_name) = (cluster.me(), cluster.config.name.as_str());
     let answers = BTreeMap::from([(me.node, own)]);
     let gathered = Gathered { state, me, my_name, leader: None, voters: BTreeSet::new(), answers };
     let mut running = Vec::new();
@@ -67,7 +69,7 @@ pub(super) fn fill(
         if let Some(status) = own.and_then(|own| own.status.as_ref()).filter(|s| s.role == Role::Primary) {
             peers(sheet, volume, status, state);
         }
-        if let Some(handle) = node.volumes.handle(record.id) {
+        if let Some(handle) = volumes.handle(record.id) {
             requests(sheet, volume, handle.meters());
             stages(sheet, volume, handle.meters());
             running.push(Arc::clone(handle.meters()));

@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::response::{HttpResponse, JSON, NOT_FOUND, OK, UNAVAILABLE};
 use crate::access::Rights;
 use crate::access::redact::{clean_service, event_for};
-use crate::operations::Node;
+use crate::events::EventLog;
+use crate::operations::Operations;
 use crate::operations::status::status;
 use history::History;
 pub(crate) use route::PagePart;
@@ -55,18 +56,18 @@ struct Now {
 
 impl Page {
     /// Polls the cluster status for the page's viewers and for the load history, until the task is dropped.
-    pub(crate) async fn follow(self: Arc<Self>, node: Arc<Node>) {
+    pub(crate) async fn follow(self: Arc<Self>, operations: Arc<Operations>, log: Arc<EventLog>) {
         let (mut meter, mut journal, mut seen) = (Meter::default(), Journal::default(), 0);
         let mut due = Instant::now();
         loop {
-            let mut status = status(&node).await;
+            let mut status = status(&operations).await;
             status.services.iter_mut().for_each(clean_service);
             let (at, time_ms) = (Instant::now(), wall_ms());
             if at >= due {
                 self.history().sample(&status, at.into_std());
                 due = (due + history::STEP).max(at + history::STEP / 2);
             }
-            while let events @ [.., last] = node.events.after(seen).as_slice() {
+            while let events @ [.., last] = log.after(seen).as_slice() {
                 seen = last.seq;
                 events.iter().cloned().filter_map(public).for_each(|event| journal.add(event));
             }

@@ -3,7 +3,6 @@
 //! The other node reads its clocks at some time during a call. So half of the call's time bounds the error, however
 //! busy the machines are.
 
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blkrepl_api::facts::{Clock, micros};
@@ -11,9 +10,8 @@ use blkrepl_core::types::NodeId;
 use blkrepl_raft::boot_time;
 
 use super::ECHO_TIMEOUT;
-use crate::cluster::calls;
 use crate::cluster::calls::payload::ClockReading;
-use crate::operations::Node;
+use crate::cluster::{Cluster, calls};
 
 /// Calls per sample. The fastest call is used.
 const CALLS: usize = 3;
@@ -47,21 +45,21 @@ impl Sample {
 }
 
 /// Measures the offset and drift of another node's clocks against this node's; `None` if that node does not answer.
-pub(super) async fn compare(node: &Arc<Node>, other: NodeId) -> Option<Clock> {
-    if other == node.config.id {
+pub(super) async fn compare(cluster: &Cluster, other: NodeId) -> Option<Clock> {
+    if other == cluster.config.id {
         return Some(Clock::default());
     }
-    let first = sample(node, other).await?;
+    let first = sample(cluster, other).await?;
     tokio::time::sleep(SPAN).await;
-    Some(between(first, sample(node, other).await?))
+    Some(between(first, sample(cluster, other).await?))
 }
 
-async fn sample(node: &Arc<Node>, other: NodeId) -> Option<Sample> {
+async fn sample(cluster: &Cluster, other: NodeId) -> Option<Sample> {
     let mut samples = Vec::new();
     for _ in 0..CALLS {
         let before = ClockReading::now();
         let Ok((theirs, _)) =
-            node.cluster.call(other, calls::DoctorTime { echo: String::new() }, ECHO_TIMEOUT).await
+            cluster.call(other, calls::DoctorTime { echo: String::new() }, ECHO_TIMEOUT).await
         else {
             break;
         };

@@ -19,8 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::ECHO_TIMEOUT;
-use crate::cluster::calls;
-use crate::operations::Node;
+use crate::cluster::{Cluster, calls};
+use crate::operations::Operations;
 use crate::operations::doctor::machine::EXAMINATION_TIMEOUT;
 
 /// TCP handshakes per link. The fastest is used.
@@ -31,16 +31,16 @@ const LARGE_CALL_BYTES: usize = 32 << 10;
 const PROBES_MAX: usize = 8;
 
 /// Probes the links, and returns them sorted by node id. A probe that takes too long is left out.
-pub(super) async fn look(node: &Arc<Node>) -> Vec<LinkFacts> {
-    let (state, voters, me) = (node.state(), node.cluster.control.voters(), node.config.id);
+pub(super) async fn look(ops: &Arc<Operations>) -> Vec<LinkFacts> {
+    let (state, voters, me) = (ops.state(), ops.cluster.control.voters(), ops.config.id);
     let shares = |id| state.volumes.values().any(|v| v.replica(id).is_some() && v.replica(me).is_some());
     let works_with = |id| id != me && (voters.contains(&id) || voters.contains(&me) || shares(id));
     let (mut tried, turns) = (JoinSet::new(), Arc::new(Semaphore::new(PROBES_MAX)));
     for other in state.nodes.values().filter(|other| works_with(other.id)).cloned() {
-        let (node, turns) = (Arc::clone(node), Arc::clone(&turns));
+        let (node, turns) = (Arc::clone(ops), Arc::clone(&turns));
         tried.spawn(timeout(EXAMINATION_TIMEOUT, async move {
             let _turn = turns.acquire().await;
-            (other.id, link(&node, other).await)
+            (other.id, link(&node.cluster, other).await)
         }));
     }
     let mut links: Vec<_> = tried.join_all().await.into_iter().flatten().collect();
@@ -48,12 +48,12 @@ pub(super) async fn look(node: &Arc<Node>) -> Vec<LinkFacts> {
     links.into_iter().map(|(_, link)| link).collect()
 }
 
-async fn link(node: &Arc<Node>, other: NodeRecord) -> LinkFacts {
-    let replicates = node.config.kind == NodeKind::Data && other.kind == NodeKind::Data;
+async fn link(cluster: &Cluster, other: NodeRecord) -> LinkFacts {
+    let replicates = cluster.config.kind == NodeKind::Data && other.kind == NodeKind::Data;
     let address = if replicates { other.addrs.peer } else { other.addrs.control };
     let mut link = LinkFacts { to: other.name, address, ..LinkFacts::default() };
     match shake_hands(&mut link).await {
-        Ok(()) => link.loses_large_packets = loses_large_packets(node, other.id).await,
+        Ok(()) => link.loses_large_packets = loses_large_packets(cluster, other.id).await,
         Err(error) => link.error = Some(error.to_string()),
     }
     link
@@ -79,10 +79,10 @@ async fn shake_hands(link: &mut LinkFacts) -> io::Result<()> {
 }
 
 /// True if, twice in a row, a large call fails and a small call succeeds. A node that is only busy fails both.
-async fn loses_large_packets(node: &Arc<Node>, other: NodeId) -> bool {
+async fn loses_large_packets(cluster: &Cluster, other: NodeId) -> bool {
     for bytes in [LARGE_CALL_BYTES, 0, LARGE_CALL_BYTES, 0] {
         let echo = "x".repeat(bytes);
-        if node.cluster.call(other, calls::DoctorTime { echo }, ECHO_TIMEOUT).await.is_ok() != (bytes == 0) {
+        if cluster.call(other, calls::DoctorTime { echo }, ECHO_TIMEOUT).await.is_ok() != (bytes == 0) {
             return false;
         }
     }

@@ -11,30 +11,30 @@ use crate::cluster::lookup::find_node;
 use crate::events::NewEvent;
 use crate::operations::status::status;
 use crate::operations::volume::replicas;
-use crate::operations::{Node, services};
+use crate::operations::{Operations, services};
 
 /// Takes one step of a drain: marks the node as drained, and then moves its services and primaries to other nodes.
-pub(crate) async fn drain(node: &Arc<Node>, name: &str) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(crate) async fn drain(ops: &Arc<Operations>, name: &str) -> Result<Done, Refusal> {
+    let state = ops.state();
     let id = find_node(&state, name)?;
     if state.does_full_part(id) {
-        node.cluster.submit(ClusterOp::SetDuty { node: id, duty: Some(Duty::Drained) }).await?;
-        node.events.record(None, NewEvent::new(EventKind::NodeDrained, format!("{name} is drained")));
+        ops.cluster.submit(ClusterOp::SetDuty { node: id, duty: Some(Duty::Drained) }).await?;
+        ops.events.record(None, NewEvent::new(EventKind::NodeDrained, format!("{name} is drained")));
         return Ok(Done::of_cluster(format!("{name} moves its volumes to other nodes")).going());
     }
-    if let Some(step) = services::move_off(node, id).await? {
+    if let Some(step) = services::move_off(ops, id).await? {
         return Ok(step);
     }
     let here = || state.volumes.values().filter(|v| v.primary.is_some_and(|primary| primary.node == id));
     // Ask which nodes answer: the replica of an idle volume counts as in sync for some seconds after its node has died.
-    let view = status(node).await;
+    let view = status(ops).await;
     let is_silent = |other: NodeId| view.nodes.iter().any(|n| n.id == other.0 && !n.reachable);
     for record in here() {
         // Never move to another drained node: the two would pass the volume back and forth.
         let mut successors = replicas::successors(&state, record, id).into_iter();
         let successor = successors.find(|m| state.does_full_part(m.node) && !is_silent(m.node));
         if let (Some(successor), Some(primary)) = (successor, record.primary) {
-            return Ok(replicas::hand_over(node, record, primary, successor.node).await?.going());
+            return Ok(replicas::hand_over(ops, record, primary, successor.node).await?.going());
         }
     }
     let names = |of: &dyn Fn(&VolumeRecord) -> bool| {
@@ -67,12 +67,12 @@ pub(crate) async fn drain(node: &Arc<Node>, name: &str) -> Result<Done, Refusal>
 }
 
 /// Makes a drained node fully available again. The volumes that it served stay where they are.
-pub(crate) async fn undrain(node: &Arc<Node>, name: &str) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(crate) async fn undrain(ops: &Arc<Operations>, name: &str) -> Result<Done, Refusal> {
+    let state = ops.state();
     let id = find_node(&state, name)?;
     if !state.does_full_part(id) {
-        node.cluster.submit(ClusterOp::SetDuty { node: id, duty: None }).await?;
-        node.events
+        ops.cluster.submit(ClusterOp::SetDuty { node: id, duty: None }).await?;
+        ops.events
             .record(None, NewEvent::new(EventKind::NodeUndrained, format!("{name} may serve volumes again")));
     }
     if state.nodes.get(&id).is_some_and(|node| node.kind == NodeKind::Witness) {

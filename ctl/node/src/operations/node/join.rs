@@ -13,11 +13,12 @@ use blkrepl_host::random::random_id;
 use blkrepl_raft::join::{Contact, Token, key_of};
 
 use super::remove::meaning;
+use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::{check_level, find_node};
 use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
 use crate::events::{NewEvent, wall_seconds};
-use crate::operations::{Node, security};
+use crate::operations::{Operations, security};
 use crate::peers::tls::enrol::Newcomer;
 
 /// How long a token lets a node in, unless another time is asked for.
@@ -35,49 +36,53 @@ fn validity(wanted: Option<u64>) -> Result<u64, Refusal> {
 }
 
 /// Reserves a place in the cluster for a node, and returns its join token.
-pub(crate) async fn add(node: &Arc<Node>, request: &NodeAdd) -> Result<Invited, Refusal> {
+pub(crate) async fn add(ops: &Arc<Operations>, request: &NodeAdd) -> Result<Invited, Refusal> {
     let NodeAdd { node: ref name, witness, vote_only, valid_s } = *request;
     let valid_s = validity(valid_s)?;
     check_name(name).map_err(Refusal::invalid)?;
     // This command may follow right after the start of the first node, so wait for the cluster to settle.
-    let state = security::settled(node, Level::REPLACING).await;
-    if state.security.is_none() && node.trust.is_required() {
+    let state = security::settled(ops, Level::REPLACING).await;
+    if state.security.is_none() && ops.trust.is_required() {
         return Err(RefusalKind::NoQuorum.with("the cluster is not formed yet; start all its founders"));
     }
     if vote_only {
         check_level(&state, Level::REJOINING, "keep a node to voting")?;
     }
-    node.cluster.check_quorum().await?;
+    ops.cluster.check_quorum().await?;
     let kind = if witness || vote_only { NodeKind::Witness } else { NodeKind::Data };
     let (secret, now) = (random_id().map_err(Refusal::failed)?, wall_seconds());
     let (key, expires) = (key_of(secret), now + valid_s);
-    node.cluster
+    ops.cluster
         .submit(ClusterOp::Invite { name: name.to_owned(), kind, key, now, expires, vote_only })
         .await?;
-    invited(node, name, secret, valid_s)
+    invited(ops, name, secret, valid_s)
 }
 
 /// Issues the token with which a known node rejoins the cluster under its name, with a new store.
-pub(crate) async fn rejoin(node: &Arc<Node>, name: &str, valid_s: Option<u64>) -> Result<Invited, Refusal> {
-    let (valid_s, state) = (validity(valid_s)?, node.state());
+pub(crate) async fn rejoin(
+    ops: &Arc<Operations>,
+    name: &str,
+    valid_s: Option<u64>,
+) -> Result<Invited, Refusal> {
+    let (valid_s, state) = (validity(valid_s)?, ops.state());
     let id = find_node(&state, name)?;
     check_level(&state, Level::REJOINING, "let a node rejoin")?;
-    if node.cluster.probe(id, STATUS_CALL_TIMEOUT * 2).await.is_ok() {
+    if ops.cluster.probe(id, STATUS_CALL_TIMEOUT * 2).await.is_ok() {
         return Err(RefusalKind::InUse.with(format!(
             "{name} runs, and need not rejoin. If another machine is to take its place, stop {name} first"
         )));
     }
-    node.cluster.check_quorum().await?;
+    ops.cluster.check_quorum().await?;
     let secret = random_id().map_err(Refusal::failed)?;
-    node.cluster
+    ops.cluster
         .submit(ClusterOp::InviteAgain { node: id, key: key_of(secret), expires: wall_seconds() + valid_s })
         .await?;
-    invited(node, name, secret, valid_s)
+    invited(ops, name, secret, valid_s)
 }
 
 /// The token of an invitation that was just made.
-fn invited(node: &Node, name: &str, secret: u128, valid_s: u64) -> Result<Invited, Refusal> {
-    let state = node.state();
+fn invited(ops: &Operations, name: &str, secret: u128, valid_s: u64) -> Result<Invited, Refusal> {
+    let state = ops.state();
     let invited = state.invitations.iter().find(|(_, invitation)| invitation.key == key_of(secret));
     let (&id, invitation) =
         invited.ok_or_else(|| format!("another operator has just invited {name}; use their token"))?;
@@ -85,7 +90,7 @@ fn invited(node: &Node, name: &str, secret: u128, valid_s: u64) -> Result<Invite
     let can_admit = |contact: &&NodeRecord| contact.id != id && !state.only_votes(contact.id);
     let mut contacts: Vec<&NodeRecord> = state.nodes.values().filter(can_admit).collect();
     // List this node first, because it is known to be up.
-    contacts.sort_by_key(|contact| contact.id != node.config.id);
+    contacts.sort_by_key(|contact| contact.id != ops.config.id);
     let key = |n: &NodeRecord| state.security.as_ref()?.nodes.get(&n.id).copied();
     let contact = |n: &NodeRecord| Contact {
         node: n.id,
@@ -122,8 +127,8 @@ pub(crate) fn tokens(state: &ClusterState) -> Vec<TokenView> {
 }
 
 /// Revokes the join token for the node with this name, even if it has expired by this node's clock.
-pub(crate) async fn revoke(node: &Arc<Node>, name: &str) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(crate) async fn revoke(cluster: &Cluster, name: &str) -> Result<Done, Refusal> {
+    let state = cluster.state();
     check_level(&state, Level::REJOINING, "revoke a token")?;
     let Some((&id, _)) = state.invitations.iter().find(|(_, invitation)| invitation.name == name) else {
         return Err(RefusalKind::NotFound.with(match state.node_by_name(name) {
@@ -133,7 +138,7 @@ pub(crate) async fn revoke(node: &Arc<Node>, name: &str) -> Result<Done, Refusal
             None => format!("there is no token for {name}; see `blkrepl node tokens`"),
         }));
     };
-    node.cluster.submit(ClusterOp::Revoke { node: id }).await?;
+    cluster.submit(ClusterOp::Revoke { node: id }).await?;
     Ok(Done::of_cluster(format!("the token for {name} is revoked, and admits no node any more")))
 }
 
@@ -141,13 +146,13 @@ pub(crate) async fn revoke(node: &Arc<Node>, name: &str) -> Result<Done, Refusal
 ///
 /// # Errors
 /// The node is refused, or ([`RefusalKind::Uncertain`]) this node cannot tell.
-pub(crate) async fn admit(node: &Arc<Node>, new: Newcomer) -> Result<String, Refusal> {
+pub(crate) async fn admit(ops: &Arc<Operations>, new: Newcomer) -> Result<String, Refusal> {
     let Newcomer { id, secret, store, addrs, key: public_key } = new;
-    let (state, key) = (node.state(), key_of(secret));
+    let (state, key) = (ops.state(), key_of(secret));
     let known_key = state.security.as_ref().and_then(|security| security.nodes.get(&id).copied());
     let is_known = state.nodes.get(&id).is_some_and(|known| known.store == store) && known_key == public_key;
     let refuse = |reason, kind: RefusalKind, why: &str| {
-        node.trust.refusals.note(reason, format_args!("a new {id}: {why}"));
+        ops.trust.refusals.note(reason, format_args!("a new {id}: {why}"));
         let command = if state.nodes.contains_key(&id) {
             "add`, or for the same node with `blkrepl node rejoin"
         } else {
@@ -185,7 +190,7 @@ pub(crate) async fn admit(node: &Arc<Node>, new: Newcomer) -> Result<String, Ref
     }
     // Refuse the address of another node only if that node answers: a replacement may reuse the address of a lost node.
     for other in state.nodes.values().filter(|other| !is_known && other.addrs.control == addrs.control) {
-        if node.cluster.probe(other.id, STATUS_CALL_TIMEOUT * 2).await.is_ok() {
+        if ops.cluster.probe(other.id, STATUS_CALL_TIMEOUT * 2).await.is_ok() {
             return Err(RefusalKind::InUse.with(format!(
                 "{} runs at {}; repeat the command with this machine's own address. The token is still valid",
                 other.name, addrs.control
@@ -193,11 +198,11 @@ pub(crate) async fn admit(node: &Arc<Node>, new: Newcomer) -> Result<String, Ref
         }
     }
     let verb = if state.nodes.contains_key(&id) { "rejoins" } else { "joins" };
-    node.cluster.submit(ClusterOp::Admit { node: id, key, store, addrs, public_key }).await?;
-    let state = node.state();
+    ops.cluster.submit(ClusterOp::Admit { node: id, key, store, addrs, public_key }).await?;
+    let state = ops.state();
     if !is_known {
         let text = format!("{} {verb} the cluster", state.node_label(id));
-        node.events.record(None, NewEvent::new(EventKind::NodeJoined, text));
+        ops.events.record(None, NewEvent::new(EventKind::NodeJoined, text));
     }
     Ok(meaning(&state).unwrap_or_default())
 }
@@ -207,7 +212,7 @@ fn has_expired(state: &ClusterState, id: NodeId, now: u64) -> bool {
     state.invitations.get(&id).is_some_and(|invitation| invitation.expires <= now)
 }
 
-impl Handler<calls::Admit> for Node {
+impl Handler<calls::Admit> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Admit) -> Result<String, Refusal> {
         let calls::Admit { node: id, secret, store, addrs } = call;
         admit(self, Newcomer { id, secret, store, addrs, key: None }).await

@@ -9,13 +9,14 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, ClusterState, Duty, VolumeRecord};
 use blkrepl_core::types::NodeId;
 
+use crate::cluster::Cluster;
 use crate::cluster::lookup::find_node;
 use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
 use crate::events::NewEvent;
 use crate::operations::status::status;
 use crate::operations::volume::removal::{self, RemovalOptions};
 use crate::operations::volume::replicas;
-use crate::operations::{Node, services};
+use crate::operations::{Operations, services};
 
 /// A warning about the limits of a cluster with only one or two nodes.
 pub(crate) fn meaning(state: &ClusterState) -> Option<String> {
@@ -32,8 +33,8 @@ pub(crate) fn meaning(state: &ClusterState) -> Option<String> {
 }
 
 /// Fails if the node answers although it is declared `lost`, or is silent although it is not.
-async fn check_presence(node: &Arc<Node>, id: NodeId, name: &str, lost: bool) -> Result<(), Refusal> {
-    let answers = node.cluster.probe(id, STATUS_CALL_TIMEOUT * 2).await.is_ok();
+async fn check_presence(cluster: &Cluster, id: NodeId, name: &str, lost: bool) -> Result<(), Refusal> {
+    let answers = cluster.probe(id, STATUS_CALL_TIMEOUT * 2).await.is_ok();
     match (answers, lost) {
         (true, true) => {
             Err(RefusalKind::Invalid.with(format!("{name} answers, so it is not lost; leave --lost out")))
@@ -47,31 +48,31 @@ async fn check_presence(node: &Arc<Node>, id: NodeId, name: &str, lost: bool) ->
 }
 
 /// Takes one step of removing a node, with its replicas, from the cluster.
-pub(crate) async fn remove(node: &Arc<Node>, request: &NodeRemove) -> Result<Done, Refusal> {
+pub(crate) async fn remove(ops: &Arc<Operations>, request: &NodeRemove) -> Result<Done, Refusal> {
     let NodeRemove { node: ref name, lost, discard_differing, dry_run } = *request;
     let terms = RemovalOptions { lost, discard_differing, dry_run };
-    let state = node.state();
+    let state = ops.state();
     let id = find_node(&state, name)?;
-    check_removal(node, &state, id, name, terms.lost).await?;
+    check_removal(&ops.cluster, &state, id, name, terms.lost).await?;
     // Check everything before the first change, so that a node that cannot leave because of one volume or service loses
     // none of its replicas.
     let here = volumes_on(&state, id);
     let held = here.iter().filter_map(|v| Some((*v, replicas::check_removable(&state, v, id).err()?)));
     replicas::none_held_up(held)?;
-    removal::check_equal(node, &here, name, terms).await?;
+    removal::check_equal(ops, &here, name, terms).await?;
     let services = if terms.lost { Vec::new() } else { services::plan_move_off(&state, id)? };
     if terms.dry_run {
         let mut lines = Vec::new();
         for record in here {
-            lines.push(replicas::plan(node, &state, record, id).await?);
+            lines.push(replicas::plan(&ops.cluster, &state, record, id).await?);
         }
         lines.extend(services.into_iter().chain([format!("{name} would leave the cluster")]));
         return Ok(Done::of_cluster(lines.join("\n")));
     }
     if let Some(record) = here.first() {
-        return Ok(replicas::remove_from(node, &state, record, id).await?.going());
+        return Ok(replicas::remove_from(ops, &state, record, id).await?.going());
     }
-    leave(node, &state, id, name).await
+    leave(ops, &state, id, name).await
 }
 
 /// The volumes that have a replica on a node, sorted by name.
@@ -82,7 +83,7 @@ fn volumes_on(state: &ClusterState, id: NodeId) -> Vec<&VolumeRecord> {
 }
 
 async fn check_removal(
-    node: &Arc<Node>,
+    cluster: &Cluster,
     state: &ClusterState,
     id: NodeId,
     name: &str,
@@ -92,40 +93,40 @@ async fn check_removal(
         let text = format!("{name} is the only node; to end the cluster, stop it and remove its files");
         return Err(RefusalKind::Invalid.with(text));
     }
-    if id == node.config.id {
+    if id == cluster.config.id {
         let text = format!("{name} cannot remove itself; run the command on another node");
         return Err(RefusalKind::Invalid.with(text));
     }
-    node.cluster.check_quorum().await?;
+    cluster.check_quorum().await?;
     // A node that is already leaving may have stopped.
     if state.duties.get(&id) == Some(&Duty::Leaving) {
         return Ok(());
     }
-    check_presence(node, id, name, lost).await
+    check_presence(cluster, id, name, lost).await
 }
 
 /// Takes one of the last steps in removing a node that has no replicas: its services move away, another node takes over
 /// its vote, and then the cluster forgets the node.
-async fn leave(node: &Arc<Node>, state: &ClusterState, id: NodeId, name: &str) -> Result<Done, Refusal> {
+async fn leave(ops: &Arc<Operations>, state: &ClusterState, id: NodeId, name: &str) -> Result<Done, Refusal> {
     if state.duties.get(&id) != Some(&Duty::Leaving) {
-        node.cluster.submit(ClusterOp::SetDuty { node: id, duty: Some(Duty::Leaving) }).await?;
+        ops.cluster.submit(ClusterOp::SetDuty { node: id, duty: Some(Duty::Leaving) }).await?;
         return Ok(Done::of_cluster(format!("{name} is being taken out")).going());
     }
-    if let Some(step) = services::move_off(node, id).await? {
+    if let Some(step) = services::move_off(ops, id).await? {
         return Ok(step);
     }
-    if node.cluster.control.voters().contains(&id) {
+    if ops.cluster.control.voters().contains(&id) {
         let mut text =
             format!("{name} hands its vote over, as soon as the new voters answer and hold the Raft log");
-        for other in status(node).await.nodes.iter().filter(|n| !n.reachable && n.id != id.0) {
+        for other in status(ops).await.nodes.iter().filter(|n| !n.reachable && n.id != id.0) {
             text += &format!("; {} does not answer", other.name);
         }
         return Ok(Done::of_cluster(text).going());
     }
-    node.cluster.submit(ClusterOp::RemoveNode { node: id }).await?;
+    ops.cluster.submit(ClusterOp::RemoveNode { node: id }).await?;
     let text = format!("{name} is no longer part of the cluster");
-    node.events.record(None, NewEvent::new(EventKind::NodeRemoved, text.clone()));
-    let state = node.state();
+    ops.events.record(None, NewEvent::new(EventKind::NodeRemoved, text.clone()));
+    let state = ops.state();
     let sentences: Vec<String> =
         [Some(text), single_copies(&state), meaning(&state)].into_iter().flatten().collect();
     Ok(Done::of_cluster(sentences.join(". ")))
@@ -142,10 +143,10 @@ fn single_copies(state: &ClusterState) -> Option<String> {
 }
 
 /// Takes one step of replacing a node: its replicas are copied to the node `by`, and then the node is removed.
-pub(crate) async fn replace(node: &Arc<Node>, request: &NodeReplace) -> Result<Done, Refusal> {
+pub(crate) async fn replace(ops: &Arc<Operations>, request: &NodeReplace) -> Result<Done, Refusal> {
     let NodeReplace { node: ref old, ref by, lost, discard_differing, as_file } = *request;
     let terms = RemovalOptions { lost, discard_differing, dry_run: false };
-    let state = node.state();
+    let state = ops.state();
     let new = state.node_by_name(by).ok_or_else(|| {
         RefusalKind::NotFound.with(format!(
             "no node is named {by}; let it join first: `blkrepl node add {by}` here, then `blkrepl join TOKEN \
@@ -156,15 +157,15 @@ pub(crate) async fn replace(node: &Arc<Node>, request: &NodeReplace) -> Result<D
     if id == new.id {
         return Err(RefusalKind::Invalid.with(format!("{old} cannot replace itself")));
     }
-    check_removal(node, &state, id, old, lost).await?;
+    check_removal(&ops.cluster, &state, id, old, lost).await?;
     if new.incarnation.is_none() {
         let text = format!("{by} has not run yet; start it (`systemctl enable --now blkrepl` there)");
         return Err(RefusalKind::Unreachable.with(text));
     }
-    removal::check_equal(node, &volumes_on(&state, id), old, terms).await?;
-    if let Some(step) = replicas::pass_on(node, &state, id, new.id, lost, as_file).await? {
+    removal::check_equal(ops, &volumes_on(&state, id), old, terms).await?;
+    if let Some(step) = replicas::pass_on(ops, &state, id, new.id, lost, as_file).await? {
         return Ok(step.going());
     }
-    services::pass_on(node, old, by).await?;
-    leave(node, &state, id, old).await
+    services::pass_on(&ops.cluster, old, by).await?;
+    leave(ops, &state, id, old).await
 }

@@ -12,14 +12,15 @@ use blkrepl_cluster::security::{Access, ClientRecord, SecurityOp};
 use blkrepl_tls::{Key, Subject};
 
 use super::{failed, secured};
+use crate::cluster::Cluster;
 use crate::cluster::lookup::find_volume;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::done;
 
 /// Longest life of a client's certificate that can be asked for, in seconds.
 const VALID_S_MAX: u64 = 100 * 365 * 24 * 3600;
 
-pub(crate) async fn add_client(node: &Arc<Node>, new: ClientAdd) -> Result<ClientFiles, Refusal> {
+pub(crate) async fn add_client(ops: &Arc<Operations>, new: ClientAdd) -> Result<ClientFiles, Refusal> {
     let ClientAdd { client: name, volumes, valid_s, replace } = new;
     blkrepl_host::config::check_name(&name).map_err(Refusal::invalid)?;
     if name == "none" {
@@ -28,9 +29,9 @@ pub(crate) async fn add_client(node: &Arc<Node>, new: ClientAdd) -> Result<Clien
     if valid_s.is_some_and(|seconds| !(1..=VALID_S_MAX).contains(&seconds)) {
         return Err(RefusalKind::Invalid.with("a certificate is valid for one second to 100 years"));
     }
-    let state = secured(node).await?;
+    let state = secured(ops).await?;
     let security = state.security.as_ref().ok_or("the cluster is not formed yet")?;
-    let held = node.trust.held().ok_or("this node lacks the authority")?;
+    let held = ops.trust.held().ok_or("this node lacks the authority")?;
     let authority = held.authority(security.next.unwrap_or(security.authority));
     let authority = authority.ok_or("this node lacks the new authority; repeat `blkrepl secure --rotate`")?;
     let ids = volumes.iter().map(|(volume, access)| Ok((find_volume(&state, volume)?.id, *access)));
@@ -40,7 +41,7 @@ pub(crate) async fn add_client(node: &Arc<Node>, new: ClientAdd) -> Result<Clien
     if replace {
         // Require an existing client: a mistyped name would add a new client, and leave the key that was to be replaced
         // valid.
-        check_clients(node, [&name].into_iter()).await?;
+        check_clients(ops, [&name].into_iter()).await?;
         let old = security.clients.get(&name);
         let only_reads = |id| old.and_then(|client| client.volumes.get(id)) == Some(&Access::ReadOnly);
         let promoted = volumes.iter().find(|(id, access)| **access == Access::ReadWrite && only_reads(*id));
@@ -61,37 +62,37 @@ pub(crate) async fn add_client(node: &Arc<Node>, new: ClientAdd) -> Result<Clien
     let certificate = authority.issue(Subject::Client(&name), &key, end).map_err(failed)?;
     let expires = end.map(|end| end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
     let client = ClientRecord { key: key.fingerprint(), expires, volumes, signed_by: security.signer() };
-    node.cluster.submit(ClusterOp::Security(SecurityOp::AddClient { name, client, replace })).await?;
+    ops.cluster.submit(ClusterOp::Security(SecurityOp::AddClient { name, client, replace })).await?;
     Ok(ClientFiles { ca_cert: held.trusted(), client_cert: certificate.to_pem(), client_key: key.to_pem() })
 }
 
 /// Fails unless all these clients exist.
 pub(crate) async fn check_clients(
-    node: &Node,
+    ops: &Operations,
     mut names: impl Iterator<Item = &String>,
 ) -> Result<(), Refusal> {
-    let state = secured(node).await?;
+    let state = secured(ops).await?;
     let is_known = |name: &String| state.security.as_ref().is_some_and(|all| all.clients.contains_key(name));
     names.find(|name| !is_known(name)).map_or(Ok(()), |name| {
         Err(RefusalKind::NotFound.with(format!("no client is named '{name}'; see `blkrepl client list`")))
     })
 }
 
-pub(crate) async fn remove_client(node: &Arc<Node>, name: String) -> Result<Done, Refusal> {
-    check_clients(node, [&name].into_iter()).await?;
+pub(crate) async fn remove_client(ops: &Arc<Operations>, name: String) -> Result<Done, Refusal> {
+    check_clients(ops, [&name].into_iter()).await?;
     let text = format!("client {name} is shut out");
-    node.cluster.submit(ClusterOp::Security(SecurityOp::RemoveClient(name))).await?;
+    ops.cluster.submit(ClusterOp::Security(SecurityOp::RemoveClient(name))).await?;
     Ok(Done::of_cluster(text))
 }
 
 /// Replaces the list of clients that may use a volume.
 pub(crate) async fn allow(
-    node: &Arc<Node>,
+    cluster: &Cluster,
     name: &str,
     clients: BTreeMap<String, Access>,
 ) -> Result<Done, Refusal> {
-    let volume = find_volume(&node.state(), name)?.id;
+    let volume = find_volume(&cluster.state(), name)?.id;
     let text = format!("clients of volume {name}: {}", grants(&clients));
-    node.cluster.submit(ClusterOp::Security(SecurityOp::Allow { volume, clients })).await?;
-    Ok(done(node, volume, text))
+    cluster.submit(ClusterOp::Security(SecurityOp::Allow { volume, clients })).await?;
+    Ok(done(cluster, volume, text))
 }

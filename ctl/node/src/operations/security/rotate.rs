@@ -13,18 +13,18 @@ use blkrepl_core::types::NodeId;
 use blkrepl_tls::Key;
 
 use super::{absent, all_keys, failed, secured, settled};
-use crate::cluster::calls;
 use crate::cluster::lookup::check_level;
 use crate::cluster::rpc::CALL_TIMEOUT;
+use crate::cluster::{Cluster, calls};
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 
 /// Replaces the certificate authority. `force`: do so even if clients still have certificates of the old authority.
-pub(crate) async fn rotate(node: &Arc<Node>, force: bool) -> Result<Done, Refusal> {
-    secured(node).await?;
-    let state = settled(node, Level::REJOINING).await;
+pub(crate) async fn rotate(ops: &Arc<Operations>, force: bool) -> Result<Done, Refusal> {
+    secured(ops).await?;
+    let state = settled(ops, Level::REJOINING).await;
     check_level(&state, Level::REJOINING, "replace the authority")?;
-    let all = all_keys(node, &state).await?;
+    let all = all_keys(&ops.cluster, &state).await?;
     let named = state.security.as_ref().and_then(|security| security.next);
     let begun = named.zip(all.iter().find(|(_, keys)| keys.next == named).map(|(id, _)| *id));
     let (next, holder) = match begun {
@@ -32,13 +32,13 @@ pub(crate) async fn rotate(node: &Arc<Node>, force: bool) -> Result<Done, Refusa
         None => {
             let key = Key::new().map_err(failed)?;
             let next = key.fingerprint();
-            node.cluster.submit(ClusterOp::Security(SecurityOp::Rotate(next))).await?;
-            node.trust.adopt([key]).await.map_err(failed)?;
-            (next, node.config.id)
+            ops.cluster.submit(ClusterOp::Security(SecurityOp::Rotate(next))).await?;
+            ops.trust.adopt([key]).await.map_err(failed)?;
+            (next, ops.config.id)
         }
     };
-    spread(node, holder).await?;
-    let state = node.state();
+    spread(&ops.cluster, holder).await?;
+    let state = ops.state();
     let behind: Vec<&str> = state.security.iter().flat_map(Security::clients_left_behind).collect();
     let behind = behind.join(", ");
     if !behind.is_empty() && !force {
@@ -48,18 +48,18 @@ pub(crate) async fn rotate(node: &Arc<Node>, force: bool) -> Result<Done, Refusa
              --force they are shut out"
         )));
     }
-    node.cluster.submit(ClusterOp::Security(SecurityOp::Switch { next, force })).await?;
+    ops.cluster.submit(ClusterOp::Security(SecurityOp::Switch { next, force })).await?;
     let mut text = format!("the authority is {next} now, and no node trusts the old one");
-    node.events.record(None, NewEvent::new(EventKind::AuthorityReplaced, text.clone()));
+    ops.events.record(None, NewEvent::new(EventKind::AuthorityReplaced, text.clone()));
     // A failure is harmless: a node that is unreachable switches by itself when it is back.
-    if let Err(refusal) = spread(node, holder).await {
+    if let Err(refusal) = spread(&ops.cluster, holder).await {
         tracing::info!("not every node has confirmed the new authority: {refusal}");
     }
     if !behind.is_empty() {
         text += &format!("\nshut out until they get new certificates: {behind}");
     }
     if state.security.as_ref().is_some_and(|security| !security.clients.is_empty()) {
-        let file = node.config.dir.join("tls/ca-cert.pem");
+        let file = ops.config.dir.join("tls/ca-cert.pem");
         text +=
             &format!("\nclients trust the old one until you copy {} into their directories", file.display());
     }
@@ -67,11 +67,11 @@ pub(crate) async fn rotate(node: &Arc<Node>, force: bool) -> Result<Done, Refusa
 }
 
 /// Has each node fetch, from the node `from`, the certificate authorities that the cluster state names.
-async fn spread(node: &Arc<Node>, from: NodeId) -> Result<(), Refusal> {
-    let state = node.state();
+async fn spread(cluster: &Cluster, from: NodeId) -> Result<(), Refusal> {
+    let state = cluster.state();
     for &id in state.nodes.keys().filter(|id| !state.only_votes(**id)) {
-        let enrolled = node.cluster.call(id, calls::Enrol { from, index: state.applied }, CALL_TIMEOUT).await;
-        enrolled.map_err(|error| absent(node, id, error))?;
+        let enrolled = cluster.call(id, calls::Enrol { from, index: state.applied }, CALL_TIMEOUT).await;
+        enrolled.map_err(|error| absent(cluster, id, error))?;
     }
     Ok(())
 }

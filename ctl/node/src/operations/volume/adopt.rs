@@ -29,7 +29,7 @@ use crate::cluster::calls::{self, Call};
 use crate::cluster::lookup::find_node;
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::{done, with_service_note};
 
 /// Bytes of two disks that are compared per call. Even a slow disk hashes this much well within the call's timeout.
@@ -44,7 +44,7 @@ const ABILITY: &str = "take disks over";
 
 /// The parameters of an adoption, resolved before any disk is changed.
 struct AdoptionPlan<'a> {
-    node: &'a Arc<Node>,
+    ops: &'a Arc<Operations>,
     state: Arc<ClusterState>,
     new: NewVolume,
     first: NodeId,
@@ -54,16 +54,16 @@ struct AdoptionPlan<'a> {
     is_named: bool,
 }
 
-pub(crate) async fn create(node: &Arc<Node>, wanted: &VolumeAdopt) -> Result<Done, Refusal> {
+pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeAdopt) -> Result<Done, Refusal> {
     let name = &wanted.volume;
-    let state = create::free_name(node, name).await?;
+    let state = create::free_name(&ops.cluster, name).await?;
     let first = find_node(&state, &wanted.adopt.node)?;
     let (_, nodes) = create::replicas(&state, &wanted.replicas)?;
     let overwrite = create::overwritten(&state, &wanted.overwrite, first, &nodes)?;
     let places = on_nodes(&state, wanted, &nodes)?;
     let data = &wanted.adopt.path;
     let home = state.new_home(name).unwrap_or_else(|| name.clone());
-    let measured = node
+    let measured = ops
         .cluster
         .call(first, calls::AdoptMeasure { file_stem: home, data: data.clone() }, CALL_TIMEOUT)
         .await;
@@ -76,7 +76,7 @@ pub(crate) async fn create(node: &Arc<Node>, wanted: &VolumeAdopt) -> Result<Don
     }
     let new = NewVolume { adopted: true, ..create::new_volume(&state, name, size, nodes)? };
     let is_named = !wanted.replicas.is_empty();
-    let mut plan = AdoptionPlan { node, state, new, first, places, overwrite, is_named };
+    let mut plan = AdoptionPlan { ops, state, new, first, places, overwrite, is_named };
     let found = plan.look().await?;
     plan.judge(&found).await?;
     let id = plan.new.id;
@@ -95,7 +95,7 @@ pub(crate) async fn create(node: &Arc<Node>, wanted: &VolumeAdopt) -> Result<Don
     if measured.block_size < BLOCK_SIZE_DEFAULT {
         text += &format!(". To use it: `blkrepl map {name} --block-size {}`", measured.block_size);
     }
-    Ok(done(node, id, with_service_note(text + &plan.remarks(&found), is_served)))
+    Ok(done(&ops.cluster, id, with_service_note(text + &plan.remarks(&found), is_served)))
 }
 
 /// The files or disks that `--adopt` and `--disk` name, by node.
@@ -131,7 +131,7 @@ impl AdoptionPlan<'_> {
     }
 
     async fn call<C: Call>(&self, to: NodeId, call: C) -> Result<C::Answer, Refusal> {
-        self.node
+        self.ops
             .cluster
             .call(to, call, CALL_TIMEOUT)
             .await
@@ -145,7 +145,7 @@ impl AdoptionPlan<'_> {
         let mut away = Vec::new();
         for &id in &self.new.replicas {
             match self
-                .node
+                .ops
                 .cluster
                 .call(id, calls::AdoptLook { location: self.location(id) }, CALL_TIMEOUT)
                 .await
@@ -245,7 +245,7 @@ impl AdoptionPlan<'_> {
                 bytes(at),
                 bytes(size)
             );
-            self.node.events.record(Some(&self.new.name), NewEvent::new(EventKind::Comparing, text));
+            self.ops.events.record(Some(&self.new.name), NewEvent::new(EventKind::Comparing, text));
         };
         let (mut differing, mut told) = (0, Instant::now());
         for from in (0..size).step_by(usize::try_from(SPAN).unwrap_or(usize::MAX)) {
@@ -286,7 +286,7 @@ impl AdoptionPlan<'_> {
             let (side, overwrite) = (findings.drbd.clone(), self.overwrite.contains(&id));
             self.call(id, calls::AdoptTake { location: self.location(id), side, overwrite }).await?;
         }
-        create::make(self.node, self.new.clone(), self.first, durability).await
+        create::make(self.ops, self.new.clone(), self.first, durability).await
     }
 
     /// Undoes the creation after a refusal, unless the volume may still appear. Adds to the refusal which disks DRBD

@@ -6,17 +6,18 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord};
 use blkrepl_cluster::{Applied, CLIENT_LEN_MAX, ClusterOp, VolumeRecord};
 
+use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::find_volume;
 use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 
 /// Ends the attachment of a client host, and its connections. The client may reconnect later. A client that shares the
 /// volume, or has only read so far, has no attachment, and only the primary knows of it.
-pub(crate) async fn detach(node: &Arc<Node>, name: &str, client: &str) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(crate) async fn detach(ops: &Arc<Operations>, name: &str, client: &str) -> Result<Done, Refusal> {
+    let state = ops.state();
     let record = find_volume(&state, name)?;
     let id = record.id;
     if client.len() > CLIENT_LEN_MAX {
@@ -26,22 +27,22 @@ pub(crate) async fn detach(node: &Arc<Node>, name: &str, client: &str) -> Result
     let op = ClusterOp::Evict { volume: id, client: client.to_owned() };
     let mut text =
         format!("volume {name} is no longer attached by {client}; the primary closes its connections");
-    if let Err(refusal) = commit(node, name, op, "the detachment").await {
+    if let Err(refusal) = commit(&ops.cluster, name, op, "the detachment").await {
         let certain = refusal.kind != RefusalKind::Uncertain;
         let Some(primary) = record.primary.filter(|_| certain) else { return Err(refusal) };
         let dismissal = calls::Dismiss { volume: id, client: client.to_owned() };
-        if node.cluster.call(primary.node, dismissal, CALL_TIMEOUT).await.is_err() {
+        if ops.cluster.call(primary.node, dismissal, CALL_TIMEOUT).await.is_err() {
             return Err(refusal);
         }
         text = format!("the connections of {client} to volume {name} are closed");
     }
-    node.events.record(Some(name), NewEvent::new(EventKind::Detached, text.clone()));
-    Ok(done(node, id, text))
+    ops.events.record(Some(name), NewEvent::new(EventKind::Detached, text.clone()));
+    Ok(done(&ops.cluster, id, text))
 }
 
 /// Makes a volume shared, or exclusive. On an exclusive volume the connected client host, if any, stays.
-pub(crate) async fn share(node: &Arc<Node>, name: &str, sharing: SharingWord) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(crate) async fn share(ops: &Arc<Operations>, name: &str, sharing: SharingWord) -> Result<Done, Refusal> {
+    let state = ops.state();
     let record = find_volume(&state, name)?;
     let shared = sharing == SharingWord::Shared;
     let text = if shared {
@@ -50,21 +51,21 @@ pub(crate) async fn share(node: &Arc<Node>, name: &str, sharing: SharingWord) ->
         format!("volume {name} is exclusive: one client host at a time may be attached")
     };
     if record.shared && !shared {
-        check_alone(node, record).await?;
+        check_alone(&ops.cluster, record).await?;
     }
     if record.shared != shared {
         let op = ClusterOp::Share { volume: record.id, shared };
-        commit(node, name, op, "the change of sharing").await?;
-        node.events.record(Some(name), NewEvent::new(EventKind::SharingChanged, text.clone()));
+        commit(&ops.cluster, name, op, "the change of sharing").await?;
+        ops.events.record(Some(name), NewEvent::new(EventKind::SharingChanged, text.clone()));
     }
-    Ok(done(node, record.id, text))
+    Ok(done(&ops.cluster, record.id, text))
 }
 
 /// Fails if more than one client host is connected for writing, so that becoming exclusive cuts no client off.
-async fn check_alone(node: &Arc<Node>, record: &VolumeRecord) -> Result<(), Refusal> {
+async fn check_alone(cluster: &Cluster, record: &VolumeRecord) -> Result<(), Refusal> {
     let Some(primary) = record.primary else { return Ok(()) };
     // A primary of an earlier release cannot answer this, and a dead primary has no clients.
-    let asked = node.cluster.call(primary.node, calls::Writers { volume: record.id }, CALL_TIMEOUT).await;
+    let asked = cluster.call(primary.node, calls::Writers { volume: record.id }, CALL_TIMEOUT).await;
     let Ok(writers) = asked else { return Ok(()) };
     let Some((last, others)) = writers.split_last().filter(|(_, others)| !others.is_empty()) else {
         return Ok(());
@@ -78,11 +79,11 @@ async fn check_alone(node: &Arc<Node>, record: &VolumeRecord) -> Result<(), Refu
 }
 
 /// Commits a command, and waits until it is applied on this node.
-async fn commit(node: &Arc<Node>, name: &str, op: ClusterOp, what: &str) -> Result<(), Refusal> {
-    let Applied::Done { index, .. } = node.cluster.submit(op).await? else {
+async fn commit(cluster: &Cluster, name: &str, op: ClusterOp, what: &str) -> Result<(), Refusal> {
+    let Applied::Done { index, .. } = cluster.submit(op).await? else {
         return Err(format!("{what} of {name} was refused").into());
     };
-    if !node.cluster.applied(index, CHANGE_TIMEOUT).await {
+    if !cluster.applied(index, CHANGE_TIMEOUT).await {
         return Err(not_shown(name, what));
     }
     Ok(())
@@ -90,7 +91,7 @@ async fn commit(node: &Arc<Node>, name: &str, op: ClusterOp, what: &str) -> Resu
 
 /// Makes a newly created volume shared if `sharing` asks for that, and joins the two results.
 pub(crate) async fn and_share(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     volume: &str,
     created: Result<Done, Refusal>,
     sharing: SharingWord,
@@ -99,25 +100,25 @@ pub(crate) async fn and_share(
     if sharing == SharingWord::Exclusive {
         return Ok(created);
     }
-    let shared = share(node, volume, sharing).await;
+    let shared = share(ops, volume, sharing).await;
     let but = |why| format!("{}. Its sharing was not changed: {why}", created.text);
     let shared = shared.map_err(|refusal| refusal.reworded(but))?;
     Ok(Done { text: format!("{}; {}", created.text, shared.text), ..shared })
 }
 
-impl Handler<calls::Writers> for Node {
+impl Handler<calls::Writers> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Writers) -> Result<Vec<String>, Refusal> {
         Ok(self.attachments.writers(call.volume))
     }
 }
 
-impl Handler<calls::Clients> for Node {
+impl Handler<calls::Clients> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Clients) -> Result<Vec<String>, Refusal> {
         Ok(self.attachments.clients(call.volume))
     }
 }
 
-impl Handler<calls::Dismiss> for Node {
+impl Handler<calls::Dismiss> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Dismiss) -> Result<(), Refusal> {
         let calls::Dismiss { volume, client } = call;
         if self.attachments.dismiss(volume, &client) {

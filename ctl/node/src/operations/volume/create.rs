@@ -26,11 +26,12 @@ use blkrepl_host::config::check_name;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
 
+use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::find_node;
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::{done, wait_served, with_service_note};
 use crate::volumes::Opening;
 
@@ -69,14 +70,14 @@ struct DiskSurvey<'a> {
     asked: BTreeMap<NodeId, Examination>,
 }
 
-pub(crate) async fn create(node: &Arc<Node>, wanted: &VolumeCreate) -> Result<Done, Refusal> {
-    let state = free_name(node, &wanted.volume).await?;
+pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Done, Refusal> {
+    let state = free_name(&ops.cluster, &wanted.volume).await?;
     let (first, nodes) = replicas(&state, &wanted.replicas)?;
     let overwrite = overwritten(&state, &wanted.overwrite, first, &nodes)?;
     let new = new_volume(&state, &wanted.volume, wanted.size, nodes)?;
     let examine = |id| calls::Examine { new: Box::new(new.clone()), overwrite: overwrite.contains(&id) };
     let asked = new.replicas.iter().map(|&id| (id, id, examine(id))).collect();
-    let results = node.cluster.call_all(asked, CALL_TIMEOUT).await;
+    let results = ops.cluster.call_all(asked, CALL_TIMEOUT).await;
     let asked = results.into_iter().map(|(id, result)| (id, Examination::from(result))).collect();
     let is_named = !&wanted.replicas.is_empty();
     let survey = DiskSurvey { state: &state, first, is_named, overwrite: &overwrite, asked };
@@ -85,20 +86,20 @@ pub(crate) async fn create(node: &Arc<Node>, wanted: &VolumeCreate) -> Result<Do
     let home = new.home.as_ref().map_or_else(String::new, |home| {
         format!(". Another volume had this name, so the files and the section in node.toml are named {home}")
     });
-    let is_served = make(node, new, first, wanted.durability).await.map_err(|refusal| match refusal.kind {
+    let is_served = make(ops, new, first, wanted.durability).await.map_err(|refusal| match refusal.kind {
         RefusalKind::Uncertain => refusal.reworded(|why| {
             format!("{why}. The volume may still appear in `blkrepl volume list`; if it does not, repeat the command")
         }),
         _ => refusal,
     })?;
     let text = format!("volume {} is created{}{home}", &wanted.volume, survey.remarks());
-    Ok(done(node, id, with_service_note(text, is_served)))
+    Ok(done(&ops.cluster, id, with_service_note(text, is_served)))
 }
 
 /// Returns the cluster state, or fails if the cluster cannot create a volume of this name.
-pub(crate) async fn free_name(node: &Arc<Node>, name: &str) -> Result<Arc<ClusterState>, Refusal> {
+pub(crate) async fn free_name(cluster: &Cluster, name: &str) -> Result<Arc<ClusterState>, Refusal> {
     check_name(name).map_err(Refusal::invalid)?;
-    let state = node.state();
+    let state = cluster.state();
     if state.cluster.is_none() {
         let text = "the cluster is not formed yet: start every founder of node.toml";
         return Err(RefusalKind::NoQuorum.with(text));
@@ -107,7 +108,7 @@ pub(crate) async fn free_name(node: &Arc<Node>, name: &str) -> Result<Arc<Cluste
         return Err(RefusalKind::Exists.with(format!("a volume named '{name}' exists; choose another name")));
     }
     // Detect a missing quorum sooner than a commit would, and before any files exist.
-    node.cluster.check_quorum().await?;
+    cluster.check_quorum().await?;
     Ok(state)
 }
 
@@ -128,23 +129,23 @@ pub(crate) fn new_volume(
 /// Creates the first member's files, commits the volume, and returns whether it is served in time. After
 /// [`RefusalKind::Uncertain`] the volume may still be committed. After any other refusal it never will be.
 pub(crate) async fn make(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     new: NewVolume,
     first: NodeId,
     durability: Durability,
 ) -> Result<bool, Refusal> {
-    let state = node.state();
+    let state = ops.state();
     let extra = time_to_create(new.geometry.size());
     let prepared =
-        node.cluster.call(first, calls::Prepare { new: Box::new(new.clone()) }, CALL_TIMEOUT + extra).await;
+        ops.cluster.call(first, calls::Prepare { new: Box::new(new.clone()) }, CALL_TIMEOUT + extra).await;
     let first = prepared.map_err(|error| match error {
         CallError::Unanswered(refusal) => {
-            discard_later(node, first, &new);
+            discard_later(ops, first, &new);
             refusal
         }
         refused => Refusal::from(refused).reworded(|why| format!("{}: {why}", state.node_label(first))),
     })?;
-    node.cluster.wait_registered(first).await;
+    ops.cluster.wait_registered(first).await;
     let settings = VolumeSettings { durability, ..state.default_settings() };
     let (id, name, geometry) = (new.id, new.name.clone(), new.geometry);
     let op = ClusterOp::CreateVolume {
@@ -157,31 +158,31 @@ pub(crate) async fn make(
         lineage: new.lineage,
         home: new.home.clone(),
     };
-    if let Err(refusal) = node.cluster.submit(op).await {
+    if let Err(refusal) = ops.cluster.submit(op).await {
         // If the outcome is uncertain, the files stay, because the volume may still appear.
         if refusal.kind != RefusalKind::Uncertain {
-            let undone = node
+            let undone = ops
                 .cluster
                 .call(first.node, calls::Discard { new: Box::new(new.clone()) }, CALL_TIMEOUT)
                 .await;
             tracing::debug!("files of the refused volume: {undone:?}");
             if undone.is_err_and(|error| error.is_unanswered()) {
-                discard_later(node, first.node, &new);
+                discard_later(ops, first.node, &new);
             }
         }
         return Err(refusal);
     }
-    let is_served = wait_served(node, id, CREATE_TIMEOUT + extra).await;
+    let is_served = wait_served(&ops.cluster, id, CREATE_TIMEOUT + extra).await;
     let text = format!("volume of {} bytes created", geometry.size());
-    node.events.record(Some(&name), NewEvent::new(EventKind::Created, text));
+    ops.events.record(Some(&name), NewEvent::new(EventKind::Created, text));
     Ok(is_served)
 }
 
 /// Keeps telling an unreachable node, in the background, to remove any files that it has created or is still creating.
-fn discard_later(node: &Arc<Node>, on: NodeId, new: &NewVolume) {
-    let (node, discard) = (Arc::clone(node), calls::Discard { new: Box::new(new.clone()) });
+fn discard_later(ops: &Arc<Operations>, on: NodeId, new: &NewVolume) {
+    let (ops, discard) = (Arc::clone(ops), calls::Discard { new: Box::new(new.clone()) });
     task::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
-        while node
+        while ops
             .cluster
             .call(on, discard.clone(), CALL_TIMEOUT)
             .await
@@ -348,22 +349,22 @@ impl DiskSurvey<'_> {
 }
 
 /// Inspects the file or disk that a new replica would use on this node.
-async fn examine(node: &Arc<Node>, new: NewVolume, overwrite: bool) -> Inspection {
+async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Inspection {
     let refused = |why: &str| Inspection { refusal: Some(why.to_string()), ..Inspection::default() };
-    let (me, state) = (node.cluster.me(), node.state());
+    let (me, state) = (ops.cluster.me(), ops.state());
     let Some(cluster) = state.cluster else { return refused("the cluster is not formed yet") };
-    if let Some(home) = new.home.as_ref().filter(|home| !overwrite && node.config.volumes.contains_key(*home))
+    if let Some(home) = new.home.as_ref().filter(|home| !overwrite && ops.config.volumes.contains_key(*home))
     {
         return refused(&format!(
             "another volume had the name {}, so this one gets the files and the section of node.toml that are called \
              {home}, and there is such a section. If it is for this volume, add `--overwrite {}`; else choose another \
              name",
-            new.name, node.config.name
+            new.name, ops.config.name
         ));
     }
-    let (place, neighbours) = (new.place(&node.config), node.volumes.neighbours(new.file_stem()));
+    let (place, neighbours) = (new.place(&ops.config), ops.volumes.neighbours(new.file_stem()));
     let (id, is_unnamed) =
-        (new.id, node.config.volumes.get(new.file_stem()).is_none_or(|paths| paths.data.is_none()));
+        (new.id, ops.config.volumes.get(new.file_stem()).is_none_or(|paths| paths.data.is_none()));
     let looking = task::spawn_blocking(move || {
         let removed = orphan_files::remove(&place, cluster, me.node, &state);
         tracing::debug!(volume = %new.name, ?removed, "files of an earlier creation");
@@ -376,19 +377,19 @@ async fn examine(node: &Arc<Node>, new: NewVolume, overwrite: bool) -> Inspectio
     });
     let Ok(findings) = looking.await else { return refused("looking at its place panicked; see the log") };
     if overwrite && findings.refusal.is_none() {
-        node.volumes.give_up_content(id);
+        ops.volumes.give_up_content(id);
     }
     Inspection { is_unnamed: is_unnamed && findings.device.is_none(), ..findings }
 }
 
 /// Makes the files of the first member.
-async fn prepare(node: &Arc<Node>, new: NewVolume) -> Result<Member, Refusal> {
-    let me = node.cluster.me();
-    let state = node.state();
+async fn prepare(ops: &Arc<Operations>, new: NewVolume) -> Result<Member, Refusal> {
+    let me = ops.cluster.me();
+    let state = ops.state();
     let cluster = state.cluster.ok_or("the cluster is not formed yet")?;
-    let (place, neighbours) = (new.place(&node.config), node.volumes.neighbours(new.file_stem()));
-    let os_boot = node.volumes.os_boot;
-    let here = Arc::clone(node);
+    let (place, neighbours) = (new.place(&ops.config), ops.volumes.neighbours(new.file_stem()));
+    let os_boot = ops.volumes.os_boot;
+    let here = Arc::clone(ops);
     let made = task::spawn_blocking(move || {
         inspect::check_free(&place, &neighbours)?;
         if orphan_files::remove(&place, cluster, me.node, &state)? {
@@ -407,33 +408,33 @@ async fn prepare(node: &Arc<Node>, new: NewVolume) -> Result<Member, Refusal> {
 }
 
 /// Removes the files that [`prepare`] created.
-async fn discard(node: &Arc<Node>, new: NewVolume) -> Result<(), Refusal> {
-    if node.state().volumes.contains_key(&new.id) {
+async fn discard(ops: &Arc<Operations>, new: NewVolume) -> Result<(), Refusal> {
+    if ops.state().volumes.contains_key(&new.id) {
         return Err("the volume was created after all; its files stay".into());
     }
-    node.volumes.creations.undo(new.id);
-    let place = new.place(&node.config);
-    let (me, home) = (node.config.id, new.file_stem().to_owned());
+    ops.volumes.creations.undo(new.id);
+    let place = new.place(&ops.config);
+    let (me, home) = (ops.config.id, new.file_stem().to_owned());
     let removed = task::spawn_blocking(move || files::remove_first(&place, &new, me));
     let removed = removed.await.map_err(|e| format!("removing the files panicked: {e}"))?;
     // Another volume may have been created under this name meanwhile, and have failed to open because of these files.
-    node.volumes.open_again(&home, Opening::AsFound).await;
+    ops.volumes.open_again(&home, Opening::AsFound).await;
     Ok(removed?)
 }
 
-impl Handler<calls::Examine> for Node {
+impl Handler<calls::Examine> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Examine) -> Result<Inspection, Refusal> {
         Ok(examine(self, *call.new, call.overwrite).await)
     }
 }
 
-impl Handler<calls::Prepare> for Node {
+impl Handler<calls::Prepare> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Prepare) -> Result<Member, Refusal> {
         prepare(self, *call.new).await
     }
 }
 
-impl Handler<calls::Discard> for Node {
+impl Handler<calls::Discard> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Discard) -> Result<(), Refusal> {
         discard(self, *call.new).await
     }

@@ -10,53 +10,54 @@ use blkrepl_core::replica::HANDOVER_TIMEOUT;
 use blkrepl_core::types::{Member, NodeId, VolumeId};
 use tokio::sync::oneshot;
 
+use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Call, Handler};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 
 /// Interval at which the primary is asked again for a handover that has not taken effect.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) async fn demote(node: &Arc<Node>, name: &str) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(crate) async fn demote(ops: &Arc<Operations>, name: &str) -> Result<Done, Refusal> {
+    let state = ops.state();
     let record = find_volume(&state, name)?;
     let id = record.id;
     let Some(primary) = record.primary else {
-        return Ok(done(node, id, format!("volume {name} is demoted already")));
+        return Ok(done(&ops.cluster, id, format!("volume {name} is demoted already")));
     };
-    let after = carry_out(node, record, primary, calls::Demote { volume: id }, None).await?;
+    let after = carry_out(&ops.cluster, record, primary, calls::Demote { volume: id }, None).await?;
     if after.primary.is_some() {
         return Err(overtaken(name, "the demotion"));
     }
     let text = format!("volume {name} has no primary now; `blkrepl promote {name}` on a node gives it one");
-    node.events.record(Some(name), NewEvent::new(EventKind::Demoted, text.clone()));
-    Ok(done(node, id, text))
+    ops.events.record(Some(name), NewEvent::new(EventKind::Demoted, text.clone()));
+    Ok(done(&ops.cluster, id, text))
 }
 
-pub(crate) async fn move_to(node: &Arc<Node>, name: &str, to: &str) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(crate) async fn move_to(ops: &Arc<Operations>, name: &str, to: &str) -> Result<Done, Refusal> {
+    let state = ops.state();
     let to = find_node(&state, to)?;
     let record = find_volume(&state, name)?;
     let Some(primary) = record.primary else {
         let text = format!("volume {name} has no primary (demoted): use `blkrepl promote {name}` on a node");
         return Err(text.into());
     };
-    do_move(node, record, primary, to).await
+    do_move(ops, record, primary, to).await
 }
 
 pub(crate) async fn do_move(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     record: &VolumeRecord,
     primary: Member,
     to: NodeId,
 ) -> Result<Done, Refusal> {
-    let state = node.state();
+    let state = ops.state();
     let (id, name, to_name) = (record.id, record.name.clone(), state.node_label(to));
     if primary.node == to {
-        return Ok(done(node, id, format!("{to_name} is primary of {name} already")));
+        return Ok(done(&ops.cluster, id, format!("{to_name} is primary of {name} already")));
     }
     if record.replica(to).is_none() {
         return Err(RefusalKind::NotFound.with(format!("{to_name} holds no replica of {name}")));
@@ -68,7 +69,7 @@ pub(crate) async fn do_move(
         )));
     }
     let begun = Instant::now();
-    let after = carry_out(node, record, primary, calls::Move { volume: id, to }, Some(to)).await?;
+    let after = carry_out(&ops.cluster, record, primary, calls::Move { volume: id, to }, Some(to)).await?;
     match after.primary.map(|member| member.node) {
         Some(now) if now == to => {}
         Some(now) if now == primary.node => {
@@ -82,8 +83,8 @@ pub(crate) async fn do_move(
         "{to_name} is primary of {name} now (before: {from}), after {} ms",
         begun.elapsed().as_millis()
     );
-    node.events.record(Some(&name), NewEvent::new(EventKind::Moved, text.clone()));
-    Ok(done(node, id, text))
+    ops.events.record(Some(&name), NewEvent::new(EventKind::Moved, text.clone()));
+    Ok(done(&ops.cluster, id, text))
 }
 
 /// Asks the primary to hand its role to `to`, or to give it up. Returns the volume's record as soon as the primary's
@@ -93,16 +94,16 @@ pub(crate) async fn do_move(
 /// repeated: a primary that is still handing over refuses the request, and a primary that serves again restarts the
 /// handover. A handover that lasts until [`HANDOVER_TIMEOUT`] is not restarted, or clients would be held again.
 async fn carry_out(
-    node: &Node,
+    cluster: &Cluster,
     record: &VolumeRecord,
     primary: Member,
     call: impl Call<Answer = ()> + Clone,
     to: Option<NodeId>,
 ) -> Result<VolumeRecord, Refusal> {
     let mut begun = Instant::now();
-    begin_at_primary(node, record, primary, call.clone()).await?;
+    begin_at_primary(cluster, record, primary, call.clone()).await?;
     let mut after = None;
-    let decided = node.cluster.wait_for(record.id, CHANGE_TIMEOUT, |v| {
+    let decided = cluster.wait_for(record.id, CHANGE_TIMEOUT, |v| {
         let has_role = v.primary.is_some_and(|member| member.node == primary.node);
         after = (!has_role || to.is_some_and(|to| v.member(to).is_none())).then(|| v.clone());
         after.is_some()
@@ -112,7 +113,7 @@ async fn carry_out(
             tokio::time::sleep(REPEAT_INTERVAL).await;
             let asked = Instant::now();
             if asked - begun < HANDOVER_TIMEOUT - REPEAT_INTERVAL
-                && node.cluster.call(primary.node, call.clone(), CALL_TIMEOUT).await.is_ok()
+                && cluster.call(primary.node, call.clone(), CALL_TIMEOUT).await.is_ok()
             {
                 begun = asked;
             }
@@ -133,12 +134,12 @@ fn overtaken(name: &str, what: &str) -> Refusal {
 
 /// Asks the primary of a volume to begin a change.
 pub(crate) async fn begin_at_primary(
-    node: &Node,
+    cluster: &Cluster,
     record: &VolumeRecord,
     primary: Member,
     call: impl Call<Answer = ()>,
 ) -> Result<(), Refusal> {
-    node.cluster.call(primary.node, call, CALL_TIMEOUT).await.map_err(|error| match error {
+    cluster.call(primary.node, call, CALL_TIMEOUT).await.map_err(|error| match error {
         CallError::Unanswered(refusal) => refusal.reworded(|reason| {
             format!(
                 "the primary of {} has to take part: {reason}. If it is gone, an in-sync replica takes over by itself \
@@ -150,19 +151,19 @@ pub(crate) async fn begin_at_primary(
     })
 }
 
-impl Handler<calls::Move> for Node {
+impl Handler<calls::Move> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Move) -> Result<(), Refusal> {
         begin(self, call.volume, RoleChange::Move(call.to)).await
     }
 }
 
-impl Handler<calls::Demote> for Node {
+impl Handler<calls::Demote> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Demote) -> Result<(), Refusal> {
         begin(self, call.volume, RoleChange::Demotion).await
     }
 }
 
-impl Handler<calls::DropReplica> for Node {
+impl Handler<calls::DropReplica> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::DropReplica) -> Result<(), Refusal> {
         begin(self, call.volume, RoleChange::Removal(call.node)).await
     }
@@ -175,9 +176,9 @@ enum RoleChange {
     Removal(NodeId),
 }
 
-async fn begin(node: &Node, volume: VolumeId, change: RoleChange) -> Result<(), Refusal> {
-    let name = &node.config.name;
-    let handle = node.volumes.handle(volume).ok_or_else(|| format!("the volume does not run on {name}"))?;
+async fn begin(ops: &Operations, volume: VolumeId, change: RoleChange) -> Result<(), Refusal> {
+    let name = &ops.config.name;
+    let handle = ops.volumes.handle(volume).ok_or_else(|| format!("the volume does not run on {name}"))?;
     let (reply, begun) = oneshot::channel();
     let reply = move |result| {
         // The receiver is gone if the call timed out.

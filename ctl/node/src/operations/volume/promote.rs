@@ -14,7 +14,7 @@ use super::handover::do_move;
 use super::ways::{self, Way};
 use crate::cluster::lookup::find_volume;
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown, wait_served, with_service_note};
 use crate::operations::status::status;
 use crate::volumes::Opening;
@@ -22,28 +22,28 @@ use crate::volumes::Opening;
 /// The end of the message for a replica that has not failed, but does not run yet.
 const NOT_OPEN: &str = "is not open yet; try again once `blkrepl status` shows a Raft leader";
 
-pub(crate) async fn promote(node: &Arc<Node>, request: &Promote) -> Result<Done, Refusal> {
+pub(crate) async fn promote(ops: &Arc<Operations>, request: &Promote) -> Result<Done, Refusal> {
     let Promote { volume: ref name, force, discard_inconsistent } = *request;
-    let me = node.cluster.me();
-    if !node.state().is_newest(me) && node.cluster.no_quorum().await.is_none() {
-        node.cluster.wait_registered(me).await;
+    let me = ops.cluster.me();
+    if !ops.state().is_newest(me) && ops.cluster.no_quorum().await.is_none() {
+        ops.cluster.wait_registered(me).await;
     }
-    let state = node.state();
+    let state = ops.state();
     let record = find_volume(&state, name)?;
-    let my_name = &node.config.name;
+    let my_name = &ops.config.name;
     let way = Way::of(&state, record, me);
     if way == Way::NoReplica {
         return Err(RefusalKind::NotFound
             .with(format!("{my_name} holds no replica of {name}; ask a node that does (--admin)")));
     }
-    let already = || Ok(done(node, record.id, format!("{my_name} is primary of {name} already")));
+    let already = || Ok(done(&ops.cluster, record.id, format!("{my_name} is primary of {name} already")));
     // Succeed at once, so that the command can be repeated. With `--force` the operator suspects a problem, so the
     // quorum is checked first.
     if way == Way::Already && !force {
         return already();
     }
     // A forced promotion needs a quorum too, because Raft has to commit it.
-    if let Some(why) = node.cluster.no_quorum().await {
+    if let Some(why) = ops.cluster.no_quorum().await {
         return Err(
             RefusalKind::NoQuorum.with(format!("{my_name} cannot become or stay primary of {name}: {why}"))
         );
@@ -51,36 +51,36 @@ pub(crate) async fn promote(node: &Arc<Node>, request: &Promote) -> Result<Done,
     let (volume, expected_epoch, text) = (record.id, record.epoch, format!("{my_name} is primary of {name}"));
     match way {
         Way::Already => return already(),
-        Way::Move(primary) => return do_move(node, record, primary, me.node).await,
+        Way::Move(primary) => return do_move(ops, record, primary, me.node).await,
         Way::Vacant => {
             let op = ClusterOp::Promote { volume, expected_epoch, to: me, operator: true };
-            return commit_promotion(node, record, op, text).await;
+            return commit_promotion(ops, record, op, text).await;
         }
         Way::Restarted if !force => {
-            eligible(node, record)?;
+            eligible(ops, record)?;
             let op = ClusterOp::PromoteRestarted { volume, expected_epoch, to: me, operator: true };
-            return commit_promotion(node, record, op, text).await;
+            return commit_promotion(ops, record, op, text).await;
         }
         Way::Restarted | Way::Force | Way::NoReplica => {}
     }
-    let loss = loss(node, record).await;
+    let loss = loss(ops, record).await;
     if !force {
         return Err(RefusalKind::NotInSync.with(format!(
             "{my_name} is not in sync with {name}{}: {loss}. Wait for the resync. To accept the loss and start a new \
              lineage: `blkrepl promote {name} --force`",
-            why_not(node, record)
+            why_not(ops, record)
         )));
     }
-    force_promote(node, record, discard_inconsistent, &loss).await
+    force_promote(ops, record, discard_inconsistent, &loss).await
 }
 
 /// For a volume whose members have all restarted: fails unless this node's replica still holds the data of the
 /// incarnation that the in-sync set names [R6].
-fn eligible(node: &Node, record: &VolumeRecord) -> Result<(), Refusal> {
-    let handle = node.volumes.handle(record.id).ok_or_else(|| {
-        node.volumes.failure(record.id).unwrap_or_else(|| format!("the replica here {NOT_OPEN}"))
+fn eligible(ops: &Operations, record: &VolumeRecord) -> Result<(), Refusal> {
+    let handle = ops.volumes.handle(record.id).ok_or_else(|| {
+        ops.volumes.failure(record.id).unwrap_or_else(|| format!("the replica here {NOT_OPEN}"))
     })?;
-    if !ways::continues(record, node.config.id, &handle.status().report) {
+    if !ways::continues(record, ops.config.id, &handle.status().report) {
         return Err(RefusalKind::NotInSync.with(format!(
             "every in-sync replica of {} restarted, and this one cannot show that it still holds what it held before. \
              Promote another replica, or use --force",
@@ -90,9 +90,9 @@ fn eligible(node: &Node, record: &VolumeRecord) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn why_not(node: &Node, record: &VolumeRecord) -> String {
-    let Some(handle) = node.volumes.handle(record.id) else {
-        return node
+fn why_not(ops: &Operations, record: &VolumeRecord) -> String {
+    let Some(handle) = ops.volumes.handle(record.id) else {
+        return ops
             .volumes
             .failure(record.id)
             .map_or_else(String::new, |reason| format!(" (its replica failed: {reason})"));
@@ -101,51 +101,51 @@ fn why_not(node: &Node, record: &VolumeRecord) -> String {
     if status.report.inconsistent {
         return " (a resync into it has begun and not ended)".to_string();
     }
-    let restarted = record.member(node.config.id).is_some();
+    let restarted = record.member(ops.config.id).is_some();
     if restarted { " (it restarted since it was)".to_string() } else { String::new() }
 }
 
 /// What a forced promotion of this node would discard.
-async fn loss(node: &Arc<Node>, record: &VolumeRecord) -> String {
-    let me = node.config.id;
-    let view = status(node).await;
+async fn loss(ops: &Arc<Operations>, record: &VolumeRecord) -> String {
+    let me = ops.config.id;
+    let view = status(ops).await;
     let my_view = view.volumes.iter().find(|v| v.name == record.name);
-    let mine = my_view.and_then(|v| v.replicas.iter().find(|r| r.node == node.config.name));
+    let mine = my_view.and_then(|v| v.replicas.iter().find(|r| r.node == ops.config.name));
     let holders: Vec<String> =
-        record.in_sync.iter().filter(|m| m.node != me).map(|m| node.state().node_label(m.node)).collect();
+        record.in_sync.iter().filter(|m| m.node != me).map(|m| ops.state().node_label(m.node)).collect();
     let holders = if holders.is_empty() { "no other node".to_string() } else { holders.join(", ") };
     let answered = my_view.is_some_and(|v| {
-        let knows = |name: &str| record.in_sync.iter().any(|m| node.state().node_label(m.node) == name);
-        v.replicas.iter().any(|r| r.node != node.config.name && knows(&r.node) && r.epoch.is_some())
+        let knows = |name: &str| record.in_sync.iter().any(|m| ops.state().node_label(m.node) == name);
+        v.replicas.iter().any(|r| r.node != ops.config.name && knows(&r.node) && r.epoch.is_some())
     });
     match mine.and_then(|r| r.dirty_bytes).filter(|_| answered) {
         Some(bytes) => format!(
             "--force would discard up to {bytes} bytes ({}) that {holders} holds and {} lacks",
             size::bytes(bytes),
-            node.config.name
+            ops.config.name
         ),
         None => format!(
             "--force would discard an unknown number of bytes that {holders} may hold and {} lacks (no in-sync \
              replica answers)",
-            node.config.name
+            ops.config.name
         ),
     }
 }
 
 async fn force_promote(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     record: &VolumeRecord,
     discard_inconsistent: bool,
     loss: &str,
 ) -> Result<Done, Refusal> {
-    let (name, my_name) = (&record.name, &node.config.name);
-    if node.volumes.handle(record.id).is_none() {
-        node.volumes.open_again(record.file_stem(), Opening::Claimed).await;
+    let (name, my_name) = (&record.name, &ops.config.name);
+    if ops.volumes.handle(record.id).is_none() {
+        ops.volumes.open_again(record.file_stem(), Opening::Claimed).await;
     }
-    let handle = node.volumes.handle(record.id).ok_or_else(|| {
+    let handle = ops.volumes.handle(record.id).ok_or_else(|| {
         format!(
             "the replica of {name} on {my_name} does not run, so even --force cannot promote it: {}",
-            node.volumes.failure(record.id).unwrap_or_else(|| format!("it {NOT_OPEN}"))
+            ops.volumes.failure(record.id).unwrap_or_else(|| format!("it {NOT_OPEN}"))
         )
     })?;
     let (reply, judged) = tokio::sync::oneshot::channel();
@@ -159,7 +159,7 @@ async fn force_promote(
     let op = ClusterOp::ForcePromote {
         volume: record.id,
         expected_epoch: record.epoch,
-        to: node.cluster.me(),
+        to: ops.cluster.me(),
         lineage: LineageId(random_id().map_err(Refusal::failed)?),
         fork_epoch: record.shared_epoch(&report),
     };
@@ -167,33 +167,33 @@ async fn force_promote(
         "{my_name} is primary of {name} by force, in a new lineage; {}",
         loss.replacen("--force would discard", "discarded:", 1)
     );
-    if let Err(refusal) = node.cluster.submit(op).await {
+    if let Err(refusal) = ops.cluster.submit(op).await {
         // If the outcome is unknown, a newer epoch or a timeout ends the replica's wait for the forced promotion.
         if refusal.kind != RefusalKind::Uncertain {
             handle.end_force();
         }
         return Err(refusal);
     }
-    promoted(node, record, text).await
+    promoted(ops, record, text).await
 }
 
 async fn commit_promotion(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     record: &VolumeRecord,
     op: ClusterOp,
     text: String,
 ) -> Result<Done, Refusal> {
-    node.cluster.submit(op).await?;
-    promoted(node, record, text).await
+    ops.cluster.submit(op).await?;
+    promoted(ops, record, text).await
 }
 
 /// Waits until a committed promotion of this node appears in the local cluster state.
-async fn promoted(node: &Arc<Node>, record: &VolumeRecord, text: String) -> Result<Done, Refusal> {
-    let me = node.config.id;
-    if !node.cluster.wait_for(record.id, CHANGE_TIMEOUT, |v| v.primary.is_some_and(|p| p.node == me)).await {
+async fn promoted(ops: &Arc<Operations>, record: &VolumeRecord, text: String) -> Result<Done, Refusal> {
+    let me = ops.config.id;
+    if !ops.cluster.wait_for(record.id, CHANGE_TIMEOUT, |v| v.primary.is_some_and(|p| p.node == me)).await {
         return Err(not_shown(&record.name, "the promotion"));
     }
-    node.events.record(Some(&record.name), NewEvent::new(EventKind::Promoted, text.clone()));
-    let is_served = wait_served(node, record.id, Duration::from_secs(5)).await;
-    Ok(done(node, record.id, with_service_note(text, is_served)))
+    ops.events.record(Some(&record.name), NewEvent::new(EventKind::Promoted, text.clone()));
+    let is_served = wait_served(&ops.cluster, record.id, Duration::from_secs(5)).await;
+    Ok(done(&ops.cluster, record.id, with_service_note(text, is_served)))
 }

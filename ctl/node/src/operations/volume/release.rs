@@ -20,12 +20,12 @@ use blkrepl_disks::drbd::{DiskOwner, Parting};
 use tokio::time::Instant;
 
 use super::handover::demote;
-use crate::cluster::calls;
 use crate::cluster::calls::payload::Remains;
 use crate::cluster::lookup::find_volume;
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
+use crate::cluster::{Cluster, calls};
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done};
 
 /// How long to wait for the attachment of a client that has just left to end.
@@ -37,13 +37,13 @@ fn refusal_of(state: &ClusterState, node: NodeId) -> impl FnOnce(CallError) -> R
     move |error| error.naming(&state.node_label(node), "give disks back")
 }
 
-pub(crate) async fn release(node: &Arc<Node>, name: &str, to_drbd: bool) -> Result<Done, Refusal> {
+pub(crate) async fn release(ops: &Arc<Operations>, name: &str, to_drbd: bool) -> Result<Done, Refusal> {
     if !to_drbd {
         return Err(RefusalKind::Invalid.with("--to-drbd is missing: a volume can be released to DRBD only"));
     }
-    node.cluster.check_quorum().await?;
-    let state = node.state();
-    let Ok(record) = find_volume(&state, name) else { return finish(node, &state, name).await };
+    ops.cluster.check_quorum().await?;
+    let state = ops.state();
+    let Ok(record) = find_volume(&state, name) else { return finish(&ops.cluster, &state, name).await };
     let id = record.id;
     // Refuse a renamed volume: a command that is repeated after the deletion can find the disks only by the name of the
     // volume's files.
@@ -54,18 +54,18 @@ pub(crate) async fn release(node: &Arc<Node>, name: &str, to_drbd: bool) -> Resu
         return Err(RefusalKind::Invalid.with(text));
     }
     check_in_sync(&state, record)?;
-    check_unused(node, record, LEAVING_TIMEOUT).await?;
+    check_unused(&ops.cluster, record, LEAVING_TIMEOUT).await?;
     for replica in &record.replicas {
-        let looked = node.cluster.call(replica.node, calls::ReleaseLook { volume: id }, CALL_TIMEOUT).await;
+        let looked = ops.cluster.call(replica.node, calls::ReleaseLook { volume: id }, CALL_TIMEOUT).await;
         looked.map_err(refusal_of(&state, replica.node))?;
     }
-    let reign = wait_equal(node, id).await?;
+    let reign = wait_equal(&ops.cluster, id).await?;
     if record.primary.is_some() {
-        demote(node, name).await?;
+        demote(ops, name).await?;
     }
-    let left = leave(node, name, id, reign).await;
+    let left = leave(&ops.cluster, name, id, reign).await;
     let last = left.map_err(|refusal| {
-        refusal.reworded(|why| match node.state().volumes.contains_key(&id) {
+        refusal.reworded(|why| match ops.state().volumes.contains_key(&id) {
             true => {
                 format!(
                     "{why}. Nothing was given back; `blkrepl promote {name}` on a node serves {name} again"
@@ -75,18 +75,18 @@ pub(crate) async fn release(node: &Arc<Node>, name: &str, to_drbd: bool) -> Resu
         })
     })?;
     let nodes = record.replicas.iter().map(|replica| replica.node);
-    let returns = give_back(node, &state, name, id, nodes).await?;
+    let returns = give_back(&ops.cluster, &state, name, id, nodes).await?;
     let text = told(&state, name, &returns, last);
-    node.events.record(Some(name), NewEvent::new(EventKind::Released, text.clone()));
-    Ok(done(node, id, text))
+    ops.events.record(Some(name), NewEvent::new(EventKind::Released, text.clone()));
+    Ok(done(&ops.cluster, id, text))
 }
 
 /// Waits until all replicas are equal, and returns the reign in which they are. A demoted volume has no primary to
 /// compare them.
-async fn wait_equal(node: &Arc<Node>, id: VolumeId) -> Result<Reign, Refusal> {
+async fn wait_equal(cluster: &Cluster, id: VolumeId) -> Result<Reign, Refusal> {
     let begun = Instant::now();
     loop {
-        let state = node.state();
+        let state = cluster.state();
         let record = state.volumes.get(&id).ok_or("the volume is gone")?;
         let asked = match record.primary {
             Some(primary) => vec![primary.node],
@@ -94,7 +94,7 @@ async fn wait_equal(node: &Arc<Node>, id: VolumeId) -> Result<Reign, Refusal> {
         };
         let mut differing = None;
         for of in asked {
-            let own = node.cluster.call(of, calls::Replicas {}, CALL_TIMEOUT).await?;
+            let own = cluster.call(of, calls::Replicas {}, CALL_TIMEOUT).await?;
             let status = own.of(id).and_then(|own| own.status.as_ref());
             if !status.is_some_and(|status| are_equal(record, status)) {
                 differing = Some(of);
@@ -129,8 +129,8 @@ fn are_equal(record: &VolumeRecord, status: &ReplicaStatus) -> bool {
 
 /// Has every node record what DRBD is to find, then deletes the volume. Returns the node that was primary last.
 /// `equal`: the reign in which all replicas were equal.
-async fn leave(node: &Arc<Node>, name: &str, id: VolumeId, equal: Reign) -> Result<Option<NodeId>, Refusal> {
-    let state = node.state();
+async fn leave(cluster: &Cluster, name: &str, id: VolumeId, equal: Reign) -> Result<Option<NodeId>, Refusal> {
+    let state = cluster.state();
     let record = find_volume(&state, name)?;
     if !record.demoted {
         return Err(RefusalKind::InUse.with(format!("{name} was promoted again")));
@@ -146,9 +146,9 @@ async fn leave(node: &Arc<Node>, name: &str, id: VolumeId, equal: Reign) -> Resu
     let parting = Parting { generation: generation(record), reign: record.reign, nodes: nodes.clone() };
     for id_of_node in nodes {
         let leave = calls::ReleaseLeave { volume: id, parting: parting.clone() };
-        node.cluster.call(id_of_node, leave, CALL_TIMEOUT).await.map_err(refusal_of(&state, id_of_node))?;
+        cluster.call(id_of_node, leave, CALL_TIMEOUT).await.map_err(refusal_of(&state, id_of_node))?;
     }
-    node.cluster.submit(ClusterOp::DeleteVolume { volume: id, expected_epoch: record.epoch }).await?;
+    cluster.submit(ClusterOp::DeleteVolume { volume: id, expected_epoch: record.epoch }).await?;
     Ok(record.primary_last.map(|member| member.node))
 }
 
@@ -163,18 +163,18 @@ fn generation(record: &VolumeRecord) -> u64 {
 
 /// Gives DRBD the disks on these nodes. Returns for each node whether DRBD's earlier metadata was restored.
 async fn give_back(
-    node: &Arc<Node>,
+    cluster: &Cluster,
     state: &ClusterState,
     name: &str,
     id: VolumeId,
     nodes: impl Iterator<Item = NodeId>,
 ) -> Result<BTreeMap<NodeId, bool>, Refusal> {
-    let known = node.state().applied;
+    let known = cluster.state().applied;
     let mut reasons: Vec<Refusal> = Vec::new();
     let mut returns = BTreeMap::new();
     for of in nodes {
         let give = calls::ReleaseReturn { name: name.to_string(), volume: id, known };
-        match node.cluster.call(of, give, CHANGE_TIMEOUT).await {
+        match cluster.call(of, give, CHANGE_TIMEOUT).await {
             Ok(here) => drop(returns.insert(of, here)),
             Err(error) => reasons.push(refusal_of(state, of)(error)),
         }
@@ -184,11 +184,11 @@ async fn give_back(
 }
 
 /// Completes an interrupted release or adoption of a volume that does not exist.
-async fn finish(node: &Arc<Node>, state: &ClusterState, name: &str) -> Result<Done, Refusal> {
+async fn finish(cluster: &Cluster, state: &ClusterState, name: &str) -> Result<Done, Refusal> {
     let mut remains = BTreeMap::new();
     let mut away: Vec<Refusal> = Vec::new();
     for of in state.nodes.values().filter(|of| of.kind == NodeKind::Data) {
-        match node.cluster.call(of.id, calls::ReleaseRemains { name: name.to_string() }, CALL_TIMEOUT).await {
+        match cluster.call(of.id, calls::ReleaseRemains { name: name.to_string() }, CALL_TIMEOUT).await {
             Ok(found) => remains.extend(found.map(|found| (of.id, found))),
             Err(error) => away.push(refusal_of(state, of.id)(error)),
         }
@@ -203,12 +203,12 @@ async fn finish(node: &Arc<Node>, state: &ClusterState, name: &str) -> Result<Do
         && let Some(id) = never_created(&remains)
     {
         // The creation may still be uncommitted in some node's Raft log. Committing a later entry settles that.
-        node.cluster.submit(ClusterOp::SetLease { lease: node.state().lease }).await?;
-        if node.state().volumes.contains_key(&id) {
+        cluster.submit(ClusterOp::SetLease { lease: cluster.state().lease }).await?;
+        if cluster.state().volumes.contains_key(&id) {
             return Err(RefusalKind::Exists.with(format!("volume {name} was created after all")));
         }
         let of_it = remains.iter().filter(|(_, found)| found.volume == id).map(|(of, _)| *of);
-        give_back(node, state, name, id, of_it).await?;
+        give_back(cluster, state, name, id, of_it).await?;
         let text = format!("volume {name} was never created, and DRBD has its disks again as they were");
         return Ok(Done::of_cluster(text));
     }
@@ -220,7 +220,7 @@ async fn finish(node: &Arc<Node>, state: &ClusterState, name: &str) -> Result<Do
              RESOURCE`"
         )
     })?;
-    let returns = give_back(node, state, name, id, nodes.into_iter()).await?;
+    let returns = give_back(cluster, state, name, id, nodes.into_iter()).await?;
     Ok(Done::of_cluster(told(state, name, &returns, None)))
 }
 
@@ -312,19 +312,19 @@ fn check_in_sync(state: &ClusterState, record: &VolumeRecord) -> Result<(), Refu
 
 /// Fails if a client uses the volume. `leave_timeout`: how long to wait for connected clients to leave.
 pub(crate) async fn check_unused(
-    node: &Arc<Node>,
+    cluster: &Cluster,
     record: &VolumeRecord,
     leave_timeout: Duration,
 ) -> Result<(), Refusal> {
     let begun = Instant::now();
     loop {
-        let state = node.state();
+        let state = cluster.state();
         let Some(now) = state.volumes.get(&record.id) else { return Ok(()) };
         let mut users: Vec<String> = now.holder().map(str::to_owned).into_iter().collect();
         let mut limit = LEAVING_TIMEOUT;
         if let Some(primary) = now.primary {
             let clients =
-                node.cluster.call(primary.node, calls::Clients { volume: record.id }, CALL_TIMEOUT).await;
+                cluster.call(primary.node, calls::Clients { volume: record.id }, CALL_TIMEOUT).await;
             let clients = clients.map_err(refusal_of(&state, primary.node))?;
             if !clients.is_empty() {
                 users.extend(clients);

@@ -10,9 +10,9 @@ use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::{NodeId, VolumeId};
 
 use super::stored;
-use crate::cluster::calls;
 use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
-use crate::operations::Node;
+use crate::cluster::{Cluster, calls};
+use crate::operations::Operations;
 use crate::operations::status::status;
 
 /// How long a node may take to stop a replica and remove its files.
@@ -33,7 +33,7 @@ pub(crate) struct RemovalOptions {
 
 /// Refuses to give up a copy on `on` of a volume whose copies are known to differ: it may be the only right one.
 pub(crate) async fn check_equal(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     volumes: &[&VolumeRecord],
     on: &str,
     terms: RemovalOptions,
@@ -41,7 +41,7 @@ pub(crate) async fn check_equal(
     if terms.lost || terms.discard_differing || volumes.is_empty() {
         return Ok(());
     }
-    flaws(node, volumes).await.map_or(Ok(()), |flaws| {
+    flaws(ops, volumes).await.map_or(Ok(()), |flaws| {
         Err(RefusalKind::NotInSync.with(format!(
             "{flaws}. The copy on {on} may be the right one; to give it up all the same, add --discard-differing"
         )))
@@ -50,8 +50,8 @@ pub(crate) async fn check_equal(
 
 /// Describes the differences that verifications have found and not repaired in these volumes, with advice; `None` if
 /// there are none.
-pub(crate) async fn flaws(node: &Arc<Node>, volumes: &[&VolumeRecord]) -> Option<String> {
-    let all = status(node).await.volumes;
+pub(crate) async fn flaws(ops: &Arc<Operations>, volumes: &[&VolumeRecord]) -> Option<String> {
+    let all = status(ops).await.volumes;
     let concerned = all.iter().filter(|view| volumes.iter().any(|volume| volume.name == view.name));
     let flawed: Vec<_> = concerned.filter_map(|view| Some((&view.name, view.verify?.flaws()?))).collect();
     let (first, _) = flawed.first()?;
@@ -64,8 +64,9 @@ pub(crate) async fn flaws(node: &Arc<Node>, volumes: &[&VolumeRecord]) -> Option
 }
 
 /// Describes a volume: its size, and the time of its last write if an in-sync node reports it.
-pub(crate) async fn describe(node: &Arc<Node>, volume: &VolumeRecord) -> String {
-    let used = match stored::of_members(node, volume).await.iter().map(|(_, stored)| stored.written).max() {
+pub(crate) async fn describe(cluster: &Cluster, volume: &VolumeRecord) -> String {
+    let used = match stored::of_members(cluster, volume).await.iter().map(|(_, stored)| stored.written).max()
+    {
         Some(Some(time)) => format!("last written {}", date(time)),
         Some(None) => "empty".into(),
         None => "last write unknown".into(),
@@ -75,14 +76,14 @@ pub(crate) async fn describe(node: &Arc<Node>, volume: &VolumeRecord) -> String 
 
 /// Waits until the nodes that answer have removed their replicas, so that the next command finds the places free.
 /// Returns a remark, which begins with a semicolon, about the nodes that take too long.
-pub(crate) async fn wait_gone(node: &Arc<Node>, volume: VolumeId, nodes: &[NodeId]) -> String {
+pub(crate) async fn wait_gone(cluster: &Cluster, volume: VolumeId, nodes: &[NodeId]) -> String {
     let (give_up, mut late) = (Instant::now() + GONE_TIMEOUT, Vec::new());
     for &id in nodes {
-        while let Ok(own) = node.cluster.call(id, calls::Replicas {}, 2 * STATUS_CALL_TIMEOUT).await
+        while let Ok(own) = cluster.call(id, calls::Replicas {}, 2 * STATUS_CALL_TIMEOUT).await
             && own.replicas.iter().any(|replica| replica.volume == volume)
         {
             if Instant::now() >= give_up {
-                late.push(node.state().node_label(id));
+                late.push(cluster.state().node_label(id));
                 break;
             }
             tokio::time::sleep(GONE_INTERVAL).await;

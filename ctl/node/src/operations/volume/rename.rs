@@ -12,37 +12,37 @@ use blkrepl_host::config::check_name;
 use super::release;
 use crate::cluster::lookup::{check_level, find_volume, renamed_from};
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::done;
 
 /// How long to wait for the connections of a client that has just left to end.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Renames a volume that no client uses, because a client would look for it under the old name. May be repeated.
-pub(crate) async fn rename(node: &Arc<Node>, volume: &str, to: &str) -> Result<Done, Refusal> {
+pub(crate) async fn rename(ops: &Arc<Operations>, volume: &str, to: &str) -> Result<Done, Refusal> {
     check_name(to).map_err(Refusal::invalid)?;
-    let state = node.state();
+    let state = ops.state();
     if state.volume_by_name(volume).is_none()
         && let Some(renamed) = renamed_from(&state, volume).find(|renamed| renamed.name == to)
     {
         // An earlier rename took effect, but its command was interrupted.
-        return Ok(done(node, renamed.id, told(renamed.file_stem(), volume, to)));
+        return Ok(done(&ops.cluster, renamed.id, told(renamed.file_stem(), volume, to)));
     }
     let record = find_volume(&state, volume)?;
     if volume == to {
-        return Ok(done(node, record.id, format!("volume {to} has that name")));
+        return Ok(done(&ops.cluster, record.id, format!("volume {to} has that name")));
     }
     if state.volume_by_name(to).is_some() {
         return Err(RefusalKind::Exists.with(format!("a volume named '{to}' exists; choose another name")));
     }
     check_level(&state, Level::REPLACING, "rename a volume")?;
-    node.cluster.check_quorum().await?;
-    release::check_unused(node, record, CLOSING_TIMEOUT).await?;
+    ops.cluster.check_quorum().await?;
+    release::check_unused(&ops.cluster, record, CLOSING_TIMEOUT).await?;
     let (from, to_name) = (volume.to_owned(), to.to_owned());
-    node.cluster.submit(ClusterOp::RenameVolume { volume: record.id, from, to: to_name }).await?;
+    ops.cluster.submit(ClusterOp::RenameVolume { volume: record.id, from, to: to_name }).await?;
     let text = told(record.file_stem(), volume, to);
-    node.events.record(Some(to), NewEvent::new(EventKind::Renamed, text.clone()));
-    Ok(done(node, record.id, text))
+    ops.events.record(Some(to), NewEvent::new(EventKind::Renamed, text.clone()));
+    Ok(done(&ops.cluster, record.id, text))
 }
 
 /// The success message of a rename, which also says what keeps the old name.

@@ -16,11 +16,11 @@ use super::handover::{begin_at_primary, do_move};
 use super::removal::{self, RemovalOptions};
 use super::retry::is_overtaken;
 use super::stored;
-use crate::cluster::calls;
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
+use crate::cluster::{Cluster, calls};
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, is_served, not_shown, wait_served};
 use crate::operations::status::status;
 use crate::volumes::OldCopy;
@@ -40,10 +40,10 @@ pub(crate) struct Placing {
 }
 
 /// Adds a replica. Repeated calls report its progress until it is in sync.
-pub(crate) async fn add(node: &Arc<Node>, request: &ReplicaAdd) -> Result<Done, Refusal> {
+pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<Done, Refusal> {
     let ReplicaAdd { ref volume, ref on, overwrite, as_file, copy_differing } = *request;
     let placing = Placing { overwrite, as_file };
-    let state = node.state();
+    let state = ops.state();
     let on = find_node(&state, on)?;
     let record = find_volume(&state, volume)?;
     // Refuse to copy a volume with known differences only while a repair is possible, which needs all replicas in sync.
@@ -52,19 +52,19 @@ pub(crate) async fn add(node: &Arc<Node>, request: &ReplicaAdd) -> Result<Done, 
     if may_be_repaired
         && !copy_differing
         && record.replica(on).is_none()
-        && let Some(flaws) = removal::flaws(node, &[record]).await
+        && let Some(flaws) = removal::flaws(ops, &[record]).await
     {
         return Err(RefusalKind::NotInSync.with(format!(
             "{flaws}. A new replica is a copy of the primary's, and would vote for it in a repair, right or wrong. To \
              add it all the same, add --copy-differing"
         )));
     }
-    add_on(node, &state, record, on, placing).await
+    add_on(ops, &state, record, on, placing).await
 }
 
 /// Like [`add`], for a caller that has already resolved the names.
 async fn add_on(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
@@ -72,23 +72,23 @@ async fn add_on(
 ) -> Result<Done, Refusal> {
     let (id, name, on_name) = (record.id, &record.name, state.node_label(on));
     if record.member(on).is_some_and(|member| state.is_newest(member)) {
-        return Ok(done(node, id, format!("volume {name} has a replica in sync on {on_name}")));
+        return Ok(done(&ops.cluster, id, format!("volume {name} has a replica in sync on {on_name}")));
     }
     if record.replica(on).is_none() {
-        let warning = examine(node, state, record, on, placing).await?;
-        node.cluster
+        let warning = examine(&ops.cluster, state, record, on, placing).await?;
+        ops.cluster
             .submit(ClusterOp::AddReplica { volume: id, expected_epoch: record.epoch, node: on })
             .await?;
-        if !node.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.replica(on).is_some()).await {
+        if !ops.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.replica(on).is_some()).await {
             return Err(not_shown(name, "the new replica"));
         }
         let warning = warning.map_or_else(String::new, |warning| format!(". {warning}"));
         let text = format!("volume {name} gets a replica on {on_name}{warning}");
-        node.events.record(Some(name), NewEvent::new(EventKind::ReplicaAdded, text.clone()));
-        return Ok(done(node, id, text).going());
+        ops.events.record(Some(name), NewEvent::new(EventKind::ReplicaAdded, text.clone()));
+        return Ok(done(&ops.cluster, id, text).going());
     }
-    wait_served(node, id, SERVICE_TIMEOUT).await;
-    let view = status(node).await;
+    wait_served(&ops.cluster, id, SERVICE_TIMEOUT).await;
+    let view = status(ops).await;
     let volume = view.volumes.iter().find(|v| v.name == *name);
     if let Some(note) = volume.and_then(|v| v.note.as_ref()) {
         let text = format!("volume {name} cannot be copied to {on_name} while no node serves it: {note}");
@@ -99,13 +99,13 @@ async fn add_on(
         return Err(format!("the replica of {name} on {on_name} cannot be used: {failure}").into());
     }
     let how_far = replica.map_or_else(String::new, |replica| how_far(&view, replica));
-    Ok(done(node, id, format!("volume {name} is copied to {on_name}{how_far}")).going())
+    Ok(done(&ops.cluster, id, format!("volume {name} is copied to {on_name}{how_far}")).going())
 }
 
 /// One step of moving the replicas of the node `old` to `new`; `None` when it has none. A blocked volume does not hold
 /// up the others, because after a loss each waiting volume lacks a copy.
 pub(crate) async fn pass_on(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     state: &ClusterState,
     old: NodeId,
     new: NodeId,
@@ -115,18 +115,18 @@ pub(crate) async fn pass_on(
     let serves = |view: &StatusView, record: &VolumeRecord| {
         view.volumes.iter().any(|v| v.name == record.name && v.serving)
     };
-    let mut view = status(node).await;
+    let mut view = status(ops).await;
     let here = state.volumes.values().filter(|v| v.replica(old).is_some());
     let (served, unserved): (Vec<_>, Vec<_>) = here.partition(|record| serves(&view, record));
     let mut held = Vec::new();
     for record in served {
         let step = if record.member(new).is_some_and(|member| state.is_newest(member)) {
-            remove_from(node, state, record, old).await
+            remove_from(ops, state, record, old).await
         } else {
-            add_on(node, state, record, new, Placing { overwrite: false, as_file }).await
+            add_on(ops, state, record, new, Placing { overwrite: false, as_file }).await
         };
         match step {
-            Err(refusal) if is_overtaken(&refusal) => return Ok(Some(changing(node, record))),
+            Err(refusal) if is_overtaken(&refusal) => return Ok(Some(changing(&ops.cluster, record))),
             // The other kinds of refusal concern a node or the cluster, and would hit every volume.
             Err(refusal) if matches!(refusal.kind, RefusalKind::InUse | RefusalKind::Failed) => {
                 held.push((record, refusal));
@@ -138,11 +138,11 @@ pub(crate) async fn pass_on(
     let give_up = Instant::now() + SERVICE_TIMEOUT;
     while !unserved.is_empty() && Instant::now() < give_up {
         tokio::time::sleep(RETRY_INTERVAL).await;
-        view = status(node).await;
-        let now = node.state();
+        view = status(ops).await;
+        let now = ops.state();
         let is_over = |v: &VolumeRecord| now.volumes.get(&v.id).is_none_or(|now| serves(&view, now));
         if let Some(record) = unserved.iter().find(|record| is_over(record)) {
-            return Ok(Some(changing(node, record)));
+            return Ok(Some(changing(&ops.cluster, record)));
         }
     }
     for record in unserved {
@@ -159,8 +159,8 @@ pub(crate) async fn pass_on(
 }
 
 /// The result of a step that did nothing, because the volume has changed since the step was chosen.
-fn changing(node: &Node, record: &VolumeRecord) -> Done {
-    done(node, record.id, format!("volume {} is changing", record.name))
+fn changing(cluster: &Cluster, record: &VolumeRecord) -> Done {
+    done(cluster, record.id, format!("volume {} is changing", record.name))
 }
 
 /// Fails if any volume is held up, with the first volume's refusal and the names of the others.
@@ -218,7 +218,7 @@ pub(crate) fn how_far(view: &StatusView, replica: &ReplicaView) -> String {
 /// Inspects the place of a new replica on the node `on`. Fails if the place is unfit, or holds content that the
 /// operator has not given up. Returns a warning for the operator, if any.
 async fn examine(
-    node: &Arc<Node>,
+    cluster: &Cluster,
     state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
@@ -237,7 +237,7 @@ async fn examine(
         adopted: false,
         home: record.home.clone(),
     };
-    match node.cluster.call(on, calls::Examine { new: Box::new(new), overwrite }, CALL_TIMEOUT).await? {
+    match cluster.call(on, calls::Examine { new: Box::new(new), overwrite }, CALL_TIMEOUT).await? {
         Inspection { refusal: Some(refusal), .. } => {
             Err(format!("{on_name}: {refusal}").into())
         }
@@ -249,7 +249,7 @@ async fn examine(
         }
         Inspection { warning, is_unnamed, .. } => {
             if is_unnamed && !as_file
-                && let Some((other, _)) = stored::of_members(node, record).await.iter().find(|(_, s)| s.on_device)
+                && let Some((other, _)) = stored::of_members(cluster, record).await.iter().find(|(_, s)| s.on_device)
             {
                 return Err(format!(
                     "volume {name} is on a disk on {}, but would be a file in the directory of {on_name}. Name a disk \
@@ -265,25 +265,25 @@ async fn examine(
 }
 
 /// Takes one step of removing a replica. If the replica is the primary, that role moves to another member first.
-pub(crate) async fn remove(node: &Arc<Node>, request: &ReplicaRemove) -> Result<Done, Refusal> {
+pub(crate) async fn remove(ops: &Arc<Operations>, request: &ReplicaRemove) -> Result<Done, Refusal> {
     let ReplicaRemove { ref volume, on: ref on_name, discard_differing, dry_run: is_dry } = *request;
     let terms = RemovalOptions { lost: false, discard_differing, dry_run: is_dry };
-    let state = node.state();
+    let state = ops.state();
     let on = find_node(&state, on_name)?;
     let record = find_volume(&state, volume)?;
     if record.replica(on).is_some() {
         check_removable(&state, record, on)?;
-        removal::check_equal(node, &[record], on_name, terms).await?;
+        removal::check_equal(ops, &[record], on_name, terms).await?;
         if terms.dry_run {
-            return Ok(dry_run(node, record, plan(node, &state, record, on).await?));
+            return Ok(dry_run(&ops.cluster, record, plan(&ops.cluster, &state, record, on).await?));
         }
     }
-    remove_from(node, &state, record, on).await
+    remove_from(ops, &state, record, on).await
 }
 
 /// What [`remove_from`] would do.
 pub(crate) async fn plan(
-    node: &Arc<Node>,
+    cluster: &Cluster,
     state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
@@ -291,40 +291,41 @@ pub(crate) async fn plan(
     let (primary, successor) = check_removable(state, record, on)?;
     let left = record.replicas.iter().filter(|r| r.node != on).map(|r| state.node_label(r.node));
     let left = left.collect::<Vec<_>>().join(", ");
-    let mut text = removal::describe(node, record).await;
+    let mut text = removal::describe(cluster, record).await;
     if primary.node == on {
         text += &format!(" would move to {}, and", state.node_label(successor.node));
     }
     Ok(format!("{text} would lose its copy on {}; left: {left}", state.node_label(on)))
 }
 
-fn dry_run(node: &Arc<Node>, record: &VolumeRecord, text: String) -> Done {
-    Done { size: Some(record.geometry.size()), ..done(node, record.id, text) }
+fn dry_run(cluster: &Cluster, record: &VolumeRecord, text: String) -> Done {
+    Done { size: Some(record.geometry.size()), ..done(cluster, record.id, text) }
 }
 
 /// Like [`remove`], for a caller that has already resolved the names.
 pub(crate) async fn remove_from(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
 ) -> Result<Done, Refusal> {
     let (id, name, on_name) = (record.id, &record.name, state.node_label(on));
     if record.replica(on).is_none() {
-        return Ok(done(node, id, format!("volume {name} has no replica on {on_name}")));
+        return Ok(done(&ops.cluster, id, format!("volume {name} has no replica on {on_name}")));
     }
     let (primary, successor) = check_removable(state, record, on)?;
     if primary.node == on {
-        return Ok(hand_over(node, record, primary, successor.node).await?.going());
+        return Ok(hand_over(ops, record, primary, successor.node).await?.going());
     }
     if record.member(on).is_some() {
-        let begin = || begin_at_primary(node, record, primary, calls::DropReplica { volume: id, node: on });
-        if insist(node, record, |_| true, begin).await?.is_none() {
-            return Ok(changing(node, record).going());
+        let begin =
+            || begin_at_primary(&ops.cluster, record, primary, calls::DropReplica { volume: id, node: on });
+        if insist(&ops.cluster, record, |_| true, begin).await?.is_none() {
+            return Ok(changing(&ops.cluster, record).going());
         }
     } else {
         // If the volume is not served, its members may be gone, and this copy may be the last one.
-        if !is_served(node, id, primary).await {
+        if !is_served(&ops.cluster, id, primary).await {
             return Err(format!(
                 "volume {name} is not served at the moment, so the copy on {on_name} may be the last one. Repeat the \
                  command when `blkrepl status` shows the volume as serving"
@@ -332,20 +333,24 @@ pub(crate) async fn remove_from(
             .into());
         }
         let op = ClusterOp::RemoveReplica { volume: id, expected_epoch: record.epoch, node: on };
-        if let Err(refusal) = node.cluster.submit(op).await {
+        if let Err(refusal) = ops.cluster.submit(op).await {
             // If the config has changed meanwhile, for example because the replica became a member, the caller tries
             // again.
-            return if is_overtaken(&refusal) { Ok(changing(node, record).going()) } else { Err(refusal) };
+            return if is_overtaken(&refusal) {
+                Ok(changing(&ops.cluster, record).going())
+            } else {
+                Err(refusal)
+            };
         }
     }
-    if !node.cluster.wait_for(id, SERVICE_TIMEOUT, |v| v.replica(on).is_none()).await {
+    if !ops.cluster.wait_for(id, SERVICE_TIMEOUT, |v| v.replica(on).is_none()).await {
         // Another change of the config may have overtaken the removal, so the caller tries again.
-        return Ok(done(node, id, format!("volume {name} still has a replica on {on_name}")).going());
+        return Ok(done(&ops.cluster, id, format!("volume {name} still has a replica on {on_name}")).going());
     }
-    let late = removal::wait_gone(node, id, &[on]).await;
+    let late = removal::wait_gone(&ops.cluster, id, &[on]).await;
     let text = format!("volume {name} has no replica on {on_name} any more{late}");
-    node.events.record(Some(name), NewEvent::new(EventKind::ReplicaRemoved, text.clone()));
-    Ok(done(node, id, text))
+    ops.events.record(Some(name), NewEvent::new(EventKind::ReplicaRemoved, text.clone()));
+    Ok(done(&ops.cluster, id, text))
 }
 
 /// Fails if the volume cannot do without the replica on `on`, or is demoted. Returns the primary, and a member that
@@ -374,7 +379,7 @@ pub(crate) fn check_removable(
 /// Retries a request to a volume's primary, which may have only just taken over, or have another change in progress.
 /// Returns `None` if the volume's config has changed meanwhile; the caller then has to check it again.
 async fn insist<T, F: Future<Output = Result<T, Refusal>>>(
-    node: &Arc<Node>,
+    cluster: &Cluster,
     record: &VolumeRecord,
     may_pass: fn(&Refusal) -> bool,
     ask: impl Fn() -> F,
@@ -387,7 +392,7 @@ async fn insist<T, F: Future<Output = Result<T, Refusal>>>(
             }
             answer => return answer.map(Some),
         }
-        if node.state().volumes.get(&record.id).is_none_or(|v| v.epoch != record.epoch) {
+        if cluster.state().volumes.get(&record.id).is_none_or(|v| v.epoch != record.epoch) {
             return Ok(None);
         }
     }
@@ -396,23 +401,23 @@ async fn insist<T, F: Future<Output = Result<T, Refusal>>>(
 /// Moves a volume, and waits until it is served again. If its config changes first, or `to` is no longer in sync, the
 /// volume stays where it is, and the caller has to choose again.
 pub(crate) async fn hand_over(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     record: &VolumeRecord,
     primary: Member,
     to: NodeId,
 ) -> Result<Done, Refusal> {
     let (id, name) = (record.id, &record.name);
     let may_pass = |refusal: &Refusal| refusal.kind == RefusalKind::Failed;
-    match insist(node, record, may_pass, || do_move(node, record, primary, to)).await {
+    match insist(&ops.cluster, record, may_pass, || do_move(ops, record, primary, to)).await {
         Ok(Some(moved)) => {
-            wait_served(node, id, SERVICE_TIMEOUT).await;
+            wait_served(&ops.cluster, id, SERVICE_TIMEOUT).await;
             Ok(moved)
         }
-        Ok(None) => Ok(changing(node, record)),
+        Ok(None) => Ok(changing(&ops.cluster, record)),
         // The successor has restarted or failed since the caller chose it.
-        Err(refusal) if refusal.kind == RefusalKind::NotInSync => Ok(changing(node, record)),
+        Err(refusal) if refusal.kind == RefusalKind::NotInSync => Ok(changing(&ops.cluster, record)),
         Err(refusal) if may_pass(&refusal) => {
-            let to = node.state().node_label(to);
+            let to = ops.state().node_label(to);
             Err(refusal.reworded(|why| format!("volume {name} cannot move to {to}: {why}")))
         }
         Err(refusal) => Err(refusal),
@@ -432,7 +437,7 @@ fn successor(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Optio
 }
 
 /// Recreates the replica on this node.
-pub(crate) async fn recreate(node: &Arc<Node>, request: &VolumeRecreate) -> Result<Done, Refusal> {
+pub(crate) async fn recreate(ops: &Arc<Operations>, request: &VolumeRecreate) -> Result<Done, Refusal> {
     let VolumeRecreate { volume: ref name, discard_data: discard, compare, discard_differing } = *request;
     let old_copy = match (discard, compare) {
         (true, true) => return Err(RefusalKind::Invalid.with("a copy is given up or compared, not both")),
@@ -440,32 +445,32 @@ pub(crate) async fn recreate(node: &Arc<Node>, request: &VolumeRecreate) -> Resu
         (false, true) => OldCopy::Compared,
         (false, false) => OldCopy::Lost,
     };
-    let state = node.state();
+    let state = ops.state();
     let record = find_volume(&state, name)?;
-    if compare && record.replica(node.config.id).is_some() {
+    if compare && record.replica(ops.config.id).is_some() {
         let terms = RemovalOptions { lost: false, discard_differing, dry_run: false };
-        removal::check_equal(node, &[record], &node.config.name, terms).await?;
+        removal::check_equal(ops, &[record], &ops.config.name, terms).await?;
     }
-    node.volumes.recreate(record.id, old_copy).await?;
+    ops.volumes.recreate(record.id, old_copy).await?;
     let what = match old_copy {
         OldCopy::Compared => "is compared in full with the primary's; the resync copies what differs",
         OldCopy::Discarded | OldCopy::Lost => "is recreated; the resync copies everything to it",
     };
-    let text = format!("the replica of {name} on {} {what}", node.config.name);
-    node.events.record(Some(name), NewEvent::new(EventKind::Recreated, text.clone()));
-    Ok(done(node, record.id, text))
+    let text = format!("the replica of {name} on {} {what}", ops.config.name);
+    ops.events.record(Some(name), NewEvent::new(EventKind::Recreated, text.clone()));
+    Ok(done(&ops.cluster, record.id, text))
 }
 
 /// Deletes a volume that no client uses. Its nodes remove the files of their replicas.
-pub(crate) async fn delete(node: &Arc<Node>, request: &VolumeDelete) -> Result<Done, Refusal> {
+pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Result<Done, Refusal> {
     let VolumeDelete { volume: ref name, lost, dry_run: is_dry } = *request;
-    let state = node.state();
+    let state = ops.state();
     let record = find_volume(&state, name)?;
     let mut users: Vec<String> = record.holder().map(str::to_owned).into_iter().collect();
     if let Some(primary) = record.primary {
         let primary_name = state.node_label(primary.node);
         let is_last = successor(&state, record, primary.node).is_none();
-        match node.cluster.call(primary.node, calls::Writers { volume: record.id }, CALL_TIMEOUT).await {
+        match ops.cluster.call(primary.node, calls::Writers { volume: record.id }, CALL_TIMEOUT).await {
             Ok(_) | Err(CallError::Refused(_) | CallError::Unknown(_)) if lost => {
                 let text = format!("{primary_name} answers, so volume {name} is not lost; leave --lost out");
                 return Err(RefusalKind::Invalid.with(text));
@@ -494,19 +499,20 @@ pub(crate) async fn delete(node: &Arc<Node>, request: &VolumeDelete) -> Result<D
     let nodes: Vec<NodeId> = record.replicas.iter().map(|r| r.node).collect();
     if is_dry {
         let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();
-        let text = removal::describe(node, record).await;
-        return Ok(dry_run(node, record, format!("{text} would be deleted on {}", on.join(", "))));
+        let text = removal::describe(&ops.cluster, record).await;
+        return Ok(dry_run(&ops.cluster, record, format!("{text} would be deleted on {}", on.join(", "))));
     }
-    let answers = status(node).await;
+    let answers = status(ops).await;
     let away = record.replicas.iter().map(|r| state.node_label(r.node));
     let away: Vec<String> =
         away.filter(|name| answers.nodes.iter().any(|n| n.name == *name && !n.reachable)).collect();
-    node.cluster.submit(ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch }).await?;
-    let mut text = format!("volume {name} is deleted{}", removal::wait_gone(node, record.id, &nodes).await);
+    ops.cluster.submit(ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch }).await?;
+    let mut text =
+        format!("volume {name} is deleted{}", removal::wait_gone(&ops.cluster, record.id, &nodes).await);
     if !away.is_empty() {
         text +=
             &format!("; its files stay on {}, which did not answer: remove them by hand", away.join(", "));
     }
-    node.events.record(Some(name), NewEvent::new(EventKind::Deleted, text.clone()));
+    ops.events.record(Some(name), NewEvent::new(EventKind::Deleted, text.clone()));
     Ok(Done { volume: Some(name.to_owned()), ..Done::of_cluster(text) })
 }

@@ -24,12 +24,13 @@ use blkrepl_disks::files::{self, Place};
 use blkrepl_disks::inspect::{self, Neighbour};
 use blkrepl_host::task;
 
+use crate::cluster::Cluster;
 use crate::cluster::calls::payload::{GrowStep, Growing, Obstacle};
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::{check_level, find_volume};
 use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 
 /// How long one request waits for replicas to get ready. The caller then repeats the request.
@@ -44,8 +45,8 @@ struct Answers<'a> {
     answers: BTreeMap<NodeId, Result<Growing, Refusal>>,
 }
 
-pub(crate) async fn resize(node: &Arc<Node>, name: &str, size: u64) -> Result<Done, Refusal> {
-    let state = node.state();
+pub(crate) async fn resize(ops: &Arc<Operations>, name: &str, size: u64) -> Result<Done, Refusal> {
+    let state = ops.state();
     let record = find_volume(&state, name)?;
     let (id, old) = (record.id, record.geometry.size());
     check_level(&state, Level::REPLACING, "grow a volume")?;
@@ -58,44 +59,50 @@ pub(crate) async fn resize(node: &Arc<Node>, name: &str, size: u64) -> Result<Do
         )));
     }
     if size == old {
-        return Ok(resized(node, id, size, format!("volume {name} has {size} bytes already")));
+        return Ok(resized(&ops.cluster, id, size, format!("volume {name} has {size} bytes already")));
     }
-    node.cluster.check_quorum().await?;
-    Answers::gather(node, record, size, GrowStep::Look).await.judge(GrowStep::Look)?;
-    let grown = grow_all(node, id, name, size, old).await;
+    ops.cluster.check_quorum().await?;
+    Answers::gather(&ops.cluster, record, size, GrowStep::Look).await.judge(GrowStep::Look)?;
+    let grown = grow_all(ops, id, name, size, old).await;
     if grown.as_ref().is_err_and(|refusal| refusal.kind != RefusalKind::Uncertain) {
         // Tell the replicas to give up, or they would keep preparing space that is no longer wanted.
-        let _as_far_as_they_answer = Answers::gather(node, record, old, GrowStep::GiveUp).await;
+        let _as_far_as_they_answer = Answers::gather(&ops.cluster, record, old, GrowStep::GiveUp).await;
     }
     grown
 }
 
 /// Has all replicas prepare the new space, and then commits the new size.
-async fn grow_all(node: &Arc<Node>, id: VolumeId, name: &str, size: u64, old: u64) -> Result<Done, Refusal> {
+async fn grow_all(
+    ops: &Arc<Operations>,
+    id: VolumeId,
+    name: &str,
+    size: u64,
+    old: u64,
+) -> Result<Done, Refusal> {
     let gone = || RefusalKind::NotFound.with(format!("volume {name} was deleted meanwhile"));
     let end = Instant::now() + READY_TIMEOUT;
     let mut task = GrowStep::Begin;
     let remarks = loop {
-        let state = node.state();
+        let state = ops.state();
         // Look the volume up by id: it may be renamed meanwhile, and another volume may get its name.
         let record = state.volumes.get(&id).ok_or_else(gone)?;
         if record.geometry.size() >= size {
             break String::new();
         }
-        let asked = Answers::gather(node, record, size, task).await;
+        let asked = Answers::gather(&ops.cluster, record, size, task).await;
         asked.judge(task)?;
         task = GrowStep::GoOn;
         if let Some(left) = asked.left(size) {
             if Instant::now() >= end {
                 let text = format!("volume {name} is getting ready for {}: {left}", bytes(size));
-                return Ok(resized(node, id, record.geometry.size(), text).going());
+                return Ok(resized(&ops.cluster, id, record.geometry.size(), text).going());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
         let op =
             ClusterOp::Resize { volume: id, expected_epoch: record.epoch, size, prepared: asked.prepared() };
-        match node.cluster.submit(op).await {
+        match ops.cluster.submit(op).await {
             Ok(_) => break asked.remarks(),
             // Try again: most likely the in-sync set has changed meanwhile.
             Err(refusal) if refusal.kind != RefusalKind::Uncertain && Instant::now() < end => {
@@ -104,33 +111,33 @@ async fn grow_all(node: &Arc<Node>, id: VolumeId, name: &str, size: u64, old: u6
             Err(refusal) => return Err(refusal),
         }
     };
-    if !node.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.geometry.size() >= size).await {
+    if !ops.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.geometry.size() >= size).await {
         return Err(not_shown(name, "the new size"));
     }
-    wait_new_size(node, id, size).await;
+    wait_new_size(&ops.cluster, id, size).await;
     // Read the size again: a concurrent resize may have made the volume larger still.
-    let size = node.state().volumes.get(&id).ok_or_else(gone)?.geometry.size();
+    let size = ops.state().volumes.get(&id).ok_or_else(gone)?.geometry.size();
     let text = format!(
         "volume {name} has {} now (before: {}). Devices of `blkrepl map` grow at once, other clients see the new size \
          when they connect again{remarks}",
         bytes(size),
         if bytes(old) == bytes(size) { format!("{} less", bytes(size.abs_diff(old))) } else { bytes(old) }
     );
-    node.events.record(Some(name), NewEvent::new(EventKind::Resized, text.clone()));
-    Ok(resized(node, id, size, text))
+    ops.events.record(Some(name), NewEvent::new(EventKind::Resized, text.clone()));
+    Ok(resized(&ops.cluster, id, size, text))
 }
 
-fn resized(node: &Node, id: VolumeId, size: u64, text: String) -> Done {
-    Done { size: Some(size), ..done(node, id, text) }
+fn resized(cluster: &Cluster, id: VolumeId, size: u64, text: String) -> Done {
+    Done { size: Some(size), ..done(cluster, id, text) }
 }
 
 /// Waits until the primary tells its clients of the new size.
-async fn wait_new_size(node: &Arc<Node>, id: VolumeId, size: u64) {
+async fn wait_new_size(cluster: &Cluster, id: VolumeId, size: u64) {
     let end = Instant::now() + CALL_TIMEOUT;
     while Instant::now() < end {
-        let Some(primary) = node.state().volumes.get(&id).and_then(|v| v.primary) else { return };
+        let Some(primary) = cluster.state().volumes.get(&id).and_then(|v| v.primary) else { return };
         let grow = calls::Grow { volume: id, size, task: GrowStep::Look };
-        if let Ok(answer) = node.cluster.call(primary.node, grow, CALL_TIMEOUT).await
+        if let Ok(answer) = cluster.call(primary.node, grow, CALL_TIMEOUT).await
             && answer.growth.is_some_and(|growth| growth.size >= size)
         {
             return;
@@ -141,13 +148,13 @@ async fn wait_new_size(node: &Arc<Node>, id: VolumeId, size: u64) {
 
 impl<'a> Answers<'a> {
     /// Has all nodes with a replica take a step.
-    async fn gather(node: &Node, record: &'a VolumeRecord, size: u64, task: GrowStep) -> Self {
-        let (state, volume) = (node.state(), record.id);
+    async fn gather(cluster: &Arc<Cluster>, record: &'a VolumeRecord, size: u64, task: GrowStep) -> Self {
+        let (state, volume) = (cluster.state(), record.id);
         let names = record.replicas.iter().map(|r| (r.node, state.node_label(r.node))).collect();
         let asked =
             record.replicas.iter().map(|r| (r.node, r.node, calls::Grow { volume, size, task })).collect();
         let mut answers = BTreeMap::new();
-        for (id, result) in node.cluster.call_all(asked, CALL_TIMEOUT).await {
+        for (id, result) in cluster.call_all(asked, CALL_TIMEOUT).await {
             answers.insert(id, result.map(|growing| *growing).map_err(Refusal::from));
         }
         Self { record, names, answers }
@@ -231,19 +238,24 @@ impl<'a> Answers<'a> {
 
 /// Checks whether this node's replica can grow to `size`, and starts, continues or abandons the preparation as `task`
 /// says.
-async fn grow(node: &Arc<Node>, volume: VolumeId, size: u64, task: GrowStep) -> Result<Growing, Refusal> {
-    let state = node.state();
+async fn grow(
+    ops: &Arc<Operations>,
+    volume: VolumeId,
+    size: u64,
+    task: GrowStep,
+) -> Result<Growing, Refusal> {
+    let state = ops.state();
     let record =
-        state.volumes.get(&volume).ok_or_else(|| format!("{} knows no such volume", node.config.name))?;
+        state.volumes.get(&volume).ok_or_else(|| format!("{} knows no such volume", ops.config.name))?;
     let to = record.geometry.of_size(size).map_err(|error| error.to_string())?;
-    let me = node.config.id;
+    let me = ops.config.id;
     let others = record.replicas.iter().filter(|replica| replica.node != me);
     let others: Vec<_> = others.map(|replica| (replica.slot, Epoch(0))).collect();
-    let (place, neighbours) = (node.volumes.place(record), node.volumes.neighbours(record.file_stem()));
+    let (place, neighbours) = (ops.volumes.place(record), ops.volumes.neighbours(record.file_stem()));
     let looking = task::spawn_blocking(move || look(&place, &to, &others, &neighbours, task));
     let looked = looking.await.map_err(|error| format!("looking at its disk panicked: {error}"))?;
-    let handle = node.volumes.handle(volume).filter(|handle| !handle.is_stopped());
-    let mut growing = Growing { member: node.cluster.me(), obstacle: None, warning: None, growth: None };
+    let handle = ops.volumes.handle(volume).filter(|handle| !handle.is_stopped());
+    let mut growing = Growing { member: ops.cluster.me(), obstacle: None, warning: None, growth: None };
     match looked {
         Ok(warning) => growing.warning = warning,
         Err(obstacle) => growing.obstacle = Some(obstacle),
@@ -352,7 +364,7 @@ fn check_device(device: &Path, needed: u64) -> Result<(), Refusal> {
     )))
 }
 
-impl Handler<calls::Grow> for Node {
+impl Handler<calls::Grow> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Grow) -> Result<Box<Growing>, Refusal> {
         Ok(Box::new(grow(self, call.volume, call.size, call.task).await?))
     }

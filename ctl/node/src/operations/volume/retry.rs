@@ -7,7 +7,7 @@ use std::time::Duration;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterState, Refused};
 
-use crate::operations::Node;
+use crate::cluster::Cluster;
 
 /// Limit of tries. Changes of a volume come in bursts of a few.
 const TRIES_MAX: usize = 8;
@@ -21,18 +21,18 @@ pub(super) fn is_overtaken(refusal: &Refusal) -> bool {
 
 /// Runs a command, and repeats it with its checks as long as it fails while the volume's epoch changes.
 pub(crate) async fn while_overtaken<F: Future<Output = Result<Done, Refusal>>>(
-    node: &Node,
+    cluster: &Cluster,
     volume: &str,
     command: impl Fn() -> F,
 ) -> Result<Done, Refusal> {
     let standing_in =
         |state: &ClusterState| state.volume_by_name(volume).map(|record| (record.id, record.epoch));
-    let standing = || standing_in(&node.state());
+    let standing = || standing_in(&cluster.state());
     for _ in 1..TRIES_MAX {
         let (before, result) = (standing(), command().await);
         // Wait for the change that caused the refusal: this node may not have applied that change yet.
         if result.as_ref().is_err_and(is_overtaken) {
-            let mut states = node.cluster.control.cluster_state();
+            let mut states = cluster.control.cluster_state();
             let shown = states.wait_for(|state| standing_in(state) != before);
             let _in_time = tokio::time::timeout(STATE_TIMEOUT, shown).await.is_ok();
         }

@@ -11,58 +11,59 @@ use blkrepl_core::types::{LogIndex, Member};
 use super::clients;
 use crate::cluster::lookup::find_volume;
 use crate::events::NewEvent;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 use crate::operations::security::certificates;
 
 /// Changes a volume's settings and, if given, its sharing and its allowed clients. Fails if another change of the
 /// volume came first.
-pub(crate) async fn set(node: &Arc<Node>, request: &VolumeSet) -> Result<Done, Refusal> {
+pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeSet) -> Result<Done, Refusal> {
     let VolumeSet { volume: ref name, change, sharing, ref allow } = *request;
-    let Some(clients) = allow.clone() else { return set_and_share(node, name, change, sharing).await };
-    certificates::check_clients(node, clients.keys()).await?;
+    let Some(clients) = allow.clone() else { return set_and_share(ops, name, change, sharing).await };
+    certificates::check_clients(ops, clients.keys()).await?;
     if change == SettingsChange::default() && sharing.is_none() {
-        return certificates::allow(node, name, clients).await;
+        return certificates::allow(&ops.cluster, name, clients).await;
     }
-    let set = set_and_share(node, name, change, sharing).await?;
+    let set = set_and_share(ops, name, change, sharing).await?;
     let but = |why| format!("{}. Its clients were not changed: {why}", set.text);
-    let allowed = certificates::allow(node, name, clients).await.map_err(|refusal| refusal.reworded(but))?;
+    let allowed =
+        certificates::allow(&ops.cluster, name, clients).await.map_err(|refusal| refusal.reworded(but))?;
     Ok(Done { text: format!("{}; {}", set.text, allowed.text), ..allowed })
 }
 
 async fn set_and_share(
-    node: &Arc<Node>,
+    ops: &Arc<Operations>,
     name: &str,
     change: SettingsChange,
     sharing: Option<SharingWord>,
 ) -> Result<Done, Refusal> {
     // Validate the settings, then change the sharing, and commit the settings last. Sharing may be refused because of
     // connected clients, whereas valid settings are not, so such a refusal leaves everything unchanged.
-    if let Some(op) = command(&node.state(), name, change)? {
-        judge(&node.state(), node.cluster.me(), op)?;
+    if let Some(op) = command(&ops.state(), name, change)? {
+        judge(&ops.state(), ops.cluster.me(), op)?;
     }
-    let Some(sharing) = sharing else { return set_settings(node, name, change).await };
-    let shared = clients::share(node, name, sharing).await?;
-    let set = set_settings(node, name, change).await;
+    let Some(sharing) = sharing else { return set_settings(ops, name, change).await };
+    let shared = clients::share(ops, name, sharing).await?;
+    let set = set_settings(ops, name, change).await;
     let but = |why| format!("{}. Its settings were not changed: {why}", shared.text);
     let set = set.map_err(|refusal| refusal.reworded(but))?;
     Ok(Done { text: format!("{}; {}", set.text, shared.text), ..set })
 }
 
-async fn set_settings(node: &Arc<Node>, name: &str, change: SettingsChange) -> Result<Done, Refusal> {
-    let state = node.state();
+async fn set_settings(ops: &Arc<Operations>, name: &str, change: SettingsChange) -> Result<Done, Refusal> {
+    let state = ops.state();
     let record = find_volume(&state, name)?;
     let (id, settings) = (record.id, change.of(record.settings));
     let Some(op) = command(&state, name, change)? else {
-        return Ok(done(node, id, format!("volume {name} has these settings already")));
+        return Ok(done(&ops.cluster, id, format!("volume {name} has these settings already")));
     };
-    node.cluster.submit(op).await?;
-    if !node.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.settings == settings).await {
+    ops.cluster.submit(op).await?;
+    if !ops.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.settings == settings).await {
         return Err(not_shown(name, "the change of settings"));
     }
     let text = format!("volume {name} has its new settings: {}", SettingsView::from(settings));
-    node.events.record(Some(name), NewEvent::new(EventKind::SettingsChanged, text.clone()));
-    Ok(done(node, id, text))
+    ops.events.record(Some(name), NewEvent::new(EventKind::SettingsChanged, text.clone()));
+    Ok(done(&ops.cluster, id, text))
 }
 
 /// The command that makes the change; `None` if the volume has these settings already.

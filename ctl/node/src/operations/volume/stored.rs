@@ -10,19 +10,18 @@ use blkrepl_disks::files::is_block_device;
 use blkrepl_host::task;
 use blkrepl_storage::holds_nothing;
 
+use crate::cluster::Cluster;
 use crate::cluster::calls::payload::Stored;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
-use crate::operations::Node;
+use crate::operations::Operations;
 
 /// How the in-sync replicas are stored, for the nodes that answer.
-pub(crate) async fn of_members(node: &Arc<Node>, volume: &VolumeRecord) -> Vec<(NodeId, Stored)> {
+pub(crate) async fn of_members(cluster: &Cluster, volume: &VolumeRecord) -> Vec<(NodeId, Stored)> {
     let mut all = Vec::new();
     for member in &volume.in_sync {
-        let answer = node
-            .cluster
-            .call(member.node, calls::HowStored { volume: volume.id }, 4 * STATUS_CALL_TIMEOUT)
-            .await;
+        let answer =
+            cluster.call(member.node, calls::HowStored { volume: volume.id }, 4 * STATUS_CALL_TIMEOUT).await;
         if let Ok(stored) = answer {
             all.push((member.node, stored));
         }
@@ -30,7 +29,7 @@ pub(crate) async fn of_members(node: &Arc<Node>, volume: &VolumeRecord) -> Vec<(
     all
 }
 
-impl Handler<calls::HowStored> for Node {
+impl Handler<calls::HowStored> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::HowStored) -> Result<Stored, Refusal> {
         let calls::HowStored { volume: id } = call;
         let state = self.state();

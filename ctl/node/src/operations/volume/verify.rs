@@ -20,12 +20,13 @@ use serde_json::json;
 use tokio::sync::OwnedMutexGuard;
 
 use super::handover::move_to;
+use crate::cluster::Cluster;
 use crate::cluster::calls::payload::{Allocation, VerifyRecord};
 use crate::cluster::calls::{self, Call, Handler};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::CallError;
 use crate::events::{NewEvent, wall_seconds};
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::volumes::verify::record::{VolumeLayout, next_run};
 
 /// How long a node may take to give or take a record, or to look for holes.
@@ -36,8 +37,8 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(15);
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(28);
 
 /// Starts or resumes a verification run, and returns without waiting for its end.
-pub(crate) async fn begin(node: &Arc<Node>, wanted: Verify) -> Result<VerifyView, Refusal> {
-    let (state, name) = (node.state(), wanted.volume.clone());
+pub(crate) async fn begin(ops: &Arc<Operations>, wanted: Verify) -> Result<VerifyView, Refusal> {
+    let (state, name) = (ops.state(), wanted.volume.clone());
     let volume = find_volume(&state, &name)?;
     let mut primary = primary_of(volume)?;
     check_in_sync(&state, volume).map_err(|refusal| {
@@ -48,7 +49,7 @@ pub(crate) async fn begin(node: &Arc<Node>, wanted: Verify) -> Result<VerifyView
         })
     })?;
     if wanted.repair {
-        check_repairable(node, volume).await?;
+        check_repairable(&ops.cluster, volume).await?;
     }
     if let Some(from) = &wanted.from {
         if !wanted.repair {
@@ -56,30 +57,36 @@ pub(crate) async fn begin(node: &Arc<Node>, wanted: Verify) -> Result<VerifyView
         }
         primary = find_node(&state, from)?;
         // Check first, so that the volume is not moved for a request that the new primary would refuse.
-        let shown = node.cluster.call(primary, calls::VerifyShow { volume: volume.id }, RECORD_TIMEOUT).await;
-        shown.map_err(|error| refusal_of(node, primary, error))?;
-        next_run(show(node, &name).await?.run.as_ref(), &wanted, from, shape(volume), wall_seconds())?;
-        move_to(node, &name, from).await?;
+        let shown = ops.cluster.call(primary, calls::VerifyShow { volume: volume.id }, RECORD_TIMEOUT).await;
+        shown.map_err(|error| refusal_of(&ops.cluster, primary, error))?;
+        next_run(
+            show(&ops.cluster, &name).await?.run.as_ref(),
+            &wanted,
+            from,
+            shape(volume),
+            wall_seconds(),
+        )?;
+        move_to(ops, &name, from).await?;
     }
     let record =
-        node.cluster.call(primary, calls::VerifyBegin { volume: volume.id, wanted }, PRIMARY_TIMEOUT).await;
-    Ok(view(volume, record.map_err(|error| refusal_of(node, primary, error))?))
+        ops.cluster.call(primary, calls::VerifyBegin { volume: volume.id, wanted }, PRIMARY_TIMEOUT).await;
+    Ok(view(volume, record.map_err(|error| refusal_of(&ops.cluster, primary, error))?))
 }
 
 /// Stops a verification run after its current pass.
-pub(crate) async fn stop(node: &Arc<Node>, name: &str) -> Result<VerifyView, Refusal> {
-    let state = node.state();
+pub(crate) async fn stop(cluster: &Cluster, name: &str) -> Result<VerifyView, Refusal> {
+    let state = cluster.state();
     let volume = find_volume(&state, name)?;
     let primary = primary_of(volume)?;
-    let record = node.cluster.call(primary, calls::VerifyStop { volume: volume.id }, PRIMARY_TIMEOUT).await;
-    Ok(view(volume, record.map_err(|error| refusal_of(node, primary, error))?))
+    let record = cluster.call(primary, calls::VerifyStop { volume: volume.id }, PRIMARY_TIMEOUT).await;
+    Ok(view(volume, record.map_err(|error| refusal_of(cluster, primary, error))?))
 }
 
 /// The newest verification run that any replica's node has on record.
-pub(crate) async fn show(node: &Arc<Node>, name: &str) -> Result<VerifyView, Refusal> {
-    let state = node.state();
+pub(crate) async fn show(cluster: &Arc<Cluster>, name: &str) -> Result<VerifyView, Refusal> {
+    let state = cluster.state();
     let volume = find_volume(&state, name)?;
-    let answers = call_replicas(node, volume, calls::VerifyShow { volume: volume.id }).await;
+    let answers = call_replicas(cluster, volume, calls::VerifyShow { volume: volume.id }).await;
     if answers.values().all(Result::is_err) {
         let refusals: Vec<Refusal> = answers.into_values().filter_map(Result::err).collect();
         return Err(Refusal::of_all(&refusals).unwrap_or_else(|| "the volume has no replica".into()));
@@ -122,21 +129,21 @@ fn check_in_sync(state: &ClusterState, volume: &VolumeRecord) -> Result<(), Refu
 
 /// Fails unless every replica's node answers and supports verification. A node of an earlier release would treat a
 /// repair as an ordinary write, and after a failover could copy its own bad blocks over the good ones.
-async fn check_repairable(node: &Arc<Node>, volume: &VolumeRecord) -> Result<(), Refusal> {
+async fn check_repairable(cluster: &Arc<Cluster>, volume: &VolumeRecord) -> Result<(), Refusal> {
     let mut answers =
-        call_replicas(node, volume, calls::VerifyShow { volume: volume.id }).await.into_values();
+        call_replicas(cluster, volume, calls::VerifyShow { volume: volume.id }).await.into_values();
     answers
         .try_for_each(|answer| answer.map(drop))
         .map_err(|refusal| refusal.reworded(|why| format!("{} cannot be repaired: {why}", volume.name)))
 }
 
 /// The refusal for a call about a verification that has failed.
-fn refusal_of(node: &Node, id: NodeId, error: CallError) -> Refusal {
+fn refusal_of(cluster: &Cluster, id: NodeId, error: CallError) -> Refusal {
     match error {
         CallError::Unanswered(refusal) => refusal.reworded(|why| format!("{why}; see `blkrepl status`")),
         CallError::Refused(refusal) => refusal,
         CallError::Unknown(_) => {
-            let name = node.state().node_label(id);
+            let name = cluster.state().node_label(id);
             RefusalKind::Unsupported
                 .with(format!("the release on {name} cannot verify; install this one there"))
         }
@@ -145,123 +152,129 @@ fn refusal_of(node: &Node, id: NodeId, error: CallError) -> Refusal {
 
 /// Makes the same call to the nodes of all replicas.
 async fn call_replicas<C: Call + Clone>(
-    node: &Node,
+    cluster: &Arc<Cluster>,
     volume: &VolumeRecord,
     call: C,
 ) -> BTreeMap<NodeId, Result<C::Answer, Refusal>> {
     let asked = volume.replicas.iter().map(move |r| (r.node, r.node, call.clone())).collect();
-    let results = node.cluster.call_all(asked, RECORD_TIMEOUT).await;
+    let results = cluster.call_all(asked, RECORD_TIMEOUT).await;
     results
         .into_iter()
-        .map(|(id, result)| (id, result.map_err(|error| refusal_of(node, id, error))))
+        .map(|(id, result)| (id, result.map_err(|error| refusal_of(cluster, id, error))))
         .collect()
 }
 
-impl Handler<calls::VerifyBegin> for Node {
+impl Handler<calls::VerifyBegin> for Operations {
     async fn handle(
         self: &Arc<Self>,
         call: calls::VerifyBegin,
     ) -> Result<Option<Box<VerifyRecord>>, Refusal> {
         let calls::VerifyBegin { volume, wanted } = call;
-        replica_here(self, &self.state(), volume)?;
+        replica_here(&self.cluster, &self.state(), volume)?;
         begin_here(self, volume, &wanted).await?;
         Ok(self.verifications.get(volume).map(Box::new))
     }
 }
 
-impl Handler<calls::VerifyStop> for Node {
+impl Handler<calls::VerifyStop> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::VerifyStop) -> Result<Option<Box<VerifyRecord>>, Refusal> {
         let calls::VerifyStop { volume } = call;
-        replica_here(self, &self.state(), volume)?;
+        replica_here(&self.cluster, &self.state(), volume)?;
         stop_here(self, volume).await?;
         Ok(self.verifications.get(volume).map(Box::new))
     }
 }
 
-impl Handler<calls::VerifyShow> for Node {
+impl Handler<calls::VerifyShow> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::VerifyShow) -> Result<Option<Box<VerifyRecord>>, Refusal> {
         let calls::VerifyShow { volume } = call;
-        replica_here(self, &self.state(), volume)?;
+        replica_here(&self.cluster, &self.state(), volume)?;
         Ok(self.verifications.get(volume).map(Box::new))
     }
 }
 
-impl Handler<calls::VerifyKeep> for Node {
+impl Handler<calls::VerifyKeep> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::VerifyKeep) -> Result<Option<Box<VerifyRecord>>, Refusal> {
         let calls::VerifyKeep { volume, record } = call;
-        replica_here(self, &self.state(), volume)?;
+        replica_here(&self.cluster, &self.state(), volume)?;
         let version = record.version;
         keep(self, volume, Some(record)).await;
         Ok(self.verifications.get(volume).filter(|own| own.version > version).map(Box::new))
     }
 }
 
-impl Handler<calls::VerifyAllocation> for Node {
+impl Handler<calls::VerifyAllocation> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::VerifyAllocation) -> Result<Allocation, Refusal> {
         let state = self.state();
-        let volume = replica_here(self, &state, call.volume)?;
+        let volume = replica_here(&self.cluster, &state, call.volume)?;
         let (path, geometry) = (self.volumes.place(volume).paths().data.clone(), volume.geometry);
         let found = task::spawn_blocking(move || Allocation::of(&path, geometry, call.from)).await;
         Ok(found.map_err(|error| error.to_string())?)
     }
 }
 
-fn replica_here<'a>(node: &Node, state: &'a ClusterState, id: VolumeId) -> Result<&'a VolumeRecord, Refusal> {
-    let volume = state.volumes.get(&id).filter(|volume| volume.replica(node.config.id).is_some());
-    volume.ok_or_else(|| format!("{} holds no replica of the volume", node.config.name).into())
+fn replica_here<'a>(
+    cluster: &Cluster,
+    state: &'a ClusterState,
+    id: VolumeId,
+) -> Result<&'a VolumeRecord, Refusal> {
+    let volume = state.volumes.get(&id).filter(|volume| volume.replica(cluster.config.id).is_some());
+    volume.ok_or_else(|| format!("{} holds no replica of the volume", cluster.config.name).into())
 }
 
 /// Takes the lock on the volume's verification record, and fails unless this node is primary. Also returns the volume's
 /// current record in the cluster state.
-async fn take_turn(node: &Node, id: VolumeId) -> Result<(OwnedMutexGuard<()>, VolumeRecord), Refusal> {
-    let turn = tokio::time::timeout(TURN_TIMEOUT, node.verifications.turn(id).lock_owned()).await;
+async fn take_turn(ops: &Operations, id: VolumeId) -> Result<(OwnedMutexGuard<()>, VolumeRecord), Refusal> {
+    let turn = tokio::time::timeout(TURN_TIMEOUT, ops.verifications.turn(id).lock_owned()).await;
     let turn = turn.map_err(|_| "a disk does not answer the verification under way; see `blkrepl status`")?;
-    let is_primary = |volume: &VolumeRecord| volume.primary == Some(node.cluster.me());
+    let is_primary = |volume: &VolumeRecord| volume.primary == Some(ops.cluster.me());
     // The calling node may have learned of a move before this node.
-    node.cluster.wait_for(id, RECORD_TIMEOUT, is_primary).await;
-    let volume = node.state().volumes.get(&id).filter(|volume| is_primary(volume)).cloned();
-    let volume = volume.ok_or_else(|| format!("{} is not primary any more; try again", node.config.name))?;
+    ops.cluster.wait_for(id, RECORD_TIMEOUT, is_primary).await;
+    let volume = ops.state().volumes.get(&id).filter(|volume| is_primary(volume)).cloned();
+    let volume = volume.ok_or_else(|| format!("{} is not primary any more; try again", ops.config.name))?;
     Ok((turn, volume))
 }
 
-async fn begin_here(node: &Arc<Node>, id: VolumeId, wanted: &Verify) -> Result<(), Refusal> {
-    let (_turn, volume) = take_turn(node, id).await?;
-    catch_up(node, &volume).await?;
-    let before = node.verifications.get(id);
+async fn begin_here(ops: &Arc<Operations>, id: VolumeId, wanted: &Verify) -> Result<(), Refusal> {
+    let (_turn, volume) = take_turn(ops, id).await?;
+    catch_up(ops, &volume).await?;
+    let before = ops.verifications.get(id);
     let earlier = before.as_ref().map(|record| &record.run);
-    if let Some(run) = next_run(earlier, wanted, &node.config.name, shape(&volume), wall_seconds())? {
-        change(node, &volume, before.as_ref(), run);
-        publish(node, &volume).await;
+    if let Some(run) = next_run(earlier, wanted, &ops.config.name, shape(&volume), wall_seconds())? {
+        change(ops, &volume, before.as_ref(), run);
+        publish(ops, &volume).await;
     }
     Ok(())
 }
 
-async fn stop_here(node: &Arc<Node>, id: VolumeId) -> Result<(), Refusal> {
-    let (_turn, volume) = take_turn(node, id).await?;
+async fn stop_here(ops: &Arc<Operations>, id: VolumeId) -> Result<(), Refusal> {
+    let (_turn, volume) = take_turn(ops, id).await?;
     // Ignore unreachable nodes: it must be possible to stop a run that is waiting for such a node.
-    let _away = catch_up(node, &volume).await;
-    if let Some(record) = node.verifications.get(id).filter(|record| record.run.state == RunState::Running) {
+    let _away = catch_up(ops, &volume).await;
+    if let Some(record) = ops.verifications.get(id).filter(|record| record.run.state == RunState::Running) {
         let run =
             VerifyRun { state: RunState::Stopped, note: None, updated: wall_seconds(), ..record.run.clone() };
-        change(node, &volume, Some(&record), run);
-        publish(node, &volume).await;
+        change(ops, &volume, Some(&record), run);
+        publish(ops, &volume).await;
     }
     Ok(())
 }
 
 /// Keeps another node's record if it is newer.
-async fn keep(node: &Node, id: VolumeId, record: Option<Box<VerifyRecord>>) {
-    if record.is_some_and(|record| record.volume == id && node.verifications.take(*record)) {
-        node.verifications.save(id).await;
+async fn keep(ops: &Operations, id: VolumeId, record: Option<Box<VerifyRecord>>) {
+    if record.is_some_and(|record| record.volume == id && ops.verifications.take(*record)) {
+        ops.verifications.save(id).await;
     }
 }
 
 /// Gets the newest record. Fails if a node that may have it does not answer.
-async fn catch_up(node: &Arc<Node>, volume: &VolumeRecord) -> Result<(), Refusal> {
+async fn catch_up(ops: &Arc<Operations>, volume: &VolumeRecord) -> Result<(), Refusal> {
     let mut result = Ok(());
-    for answer in call_replicas(node, volume, calls::VerifyShow { volume: volume.id }).await.into_values() {
+    for answer in
+        call_replicas(&ops.cluster, volume, calls::VerifyShow { volume: volume.id }).await.into_values()
+    {
         match answer {
-            Ok(answer) => keep(node, volume.id, answer).await,
+            Ok(answer) => keep(ops, volume.id, answer).await,
             Err(refusal) if refusal.kind == RefusalKind::Unsupported => {}
             Err(refusal) => result = Err(refusal),
         }
@@ -271,7 +284,7 @@ async fn catch_up(node: &Arc<Node>, volume: &VolumeRecord) -> Result<(), Refusal
 
 /// As the primary, stores `run` in the in-memory record, unless a later primary has changed that record. Records an
 /// event if the run has ended.
-fn change(node: &Node, volume: &VolumeRecord, before: Option<&VerifyRecord>, run: VerifyRun) {
+fn change(ops: &Operations, volume: &VolumeRecord, before: Option<&VerifyRecord>, run: VerifyRun) {
     let (name, found) = (&volume.name, run.found);
     let event = match run.state {
         RunState::Running => None,
@@ -285,18 +298,23 @@ fn change(node: &Node, volume: &VolumeRecord, before: Option<&VerifyRecord>, run
         RunState::Stopped => Some(NewEvent::new(EventKind::VerifyStopped, run.line())),
         RunState::Finished => Some(NewEvent::new(EventKind::Verified, run.line())),
     };
-    if node.verifications.take(VerifyRecord::after(before, volume.id, volume.reign.0, run))
+    if ops.verifications.take(VerifyRecord::after(before, volume.id, volume.reign.0, run))
         && let Some(event) = event
     {
         let data = json!(found).as_object().cloned().unwrap_or_default();
-        node.events.record(Some(name), NewEvent { data, ..event });
+        ops.events.record(Some(name), NewEvent { data, ..event });
     }
 }
 
 /// Saves the record here, and on the other replicas' nodes as far as they answer.
-async fn publish(node: &Arc<Node>, volume: &VolumeRecord) {
-    node.verifications.save(volume.id).await;
-    if let Some(record) = node.verifications.get(volume.id) {
-        call_replicas(node, volume, calls::VerifyKeep { volume: volume.id, record: Box::new(record) }).await;
+async fn publish(ops: &Arc<Operations>, volume: &VolumeRecord) {
+    ops.verifications.save(volume.id).await;
+    if let Some(record) = ops.verifications.get(volume.id) {
+        call_replicas(
+            &ops.cluster,
+            volume,
+            calls::VerifyKeep { volume: volume.id, record: Box::new(record) },
+        )
+        .await;
     }
 }

@@ -13,47 +13,48 @@ use blkrepl_disks::size::{self, AdoptedSize};
 use blkrepl_disks::{boot_mounts, file_users, orphan_files};
 
 use super::hashes;
+use crate::cluster::Cluster;
 use crate::cluster::calls::payload::Location;
 use crate::cluster::calls::{self, Handler};
-use crate::operations::Node;
+use crate::operations::Operations;
 
-impl Handler<calls::AdoptMeasure> for Node {
+impl Handler<calls::AdoptMeasure> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::AdoptMeasure) -> Result<(AdoptedSize, PathBuf), Refusal> {
         let calls::AdoptMeasure { file_stem, data } = call;
-        self.blocking(move |node| {
-            let place = Place::at(&node.config, &file_stem, Some(&data));
-            check_agrees(node, &file_stem, &data)?;
-            clear_remains(node, &place)?;
-            inspect::check_free(&place, &node.volumes.neighbours(&file_stem))?;
+        self.blocking(move |ops| {
+            let place = Place::at(&ops.config, &file_stem, Some(&data));
+            check_agrees(&ops.cluster, &file_stem, &data)?;
+            clear_remains(ops, &place)?;
+            inspect::check_free(&place, &ops.volumes.neighbours(&file_stem))?;
             let meta = place.paths().meta.clone();
             if meta.symlink_metadata().is_ok() {
                 let text =
                     format!("{} exists, and may be a replica's metadata; move it away", meta.display());
                 return Err(RefusalKind::InUse.with(text));
             }
-            let left = left_on(node, &data).and_then(|left| left.deleted);
+            let left = left_on(&ops.cluster, &data).and_then(|left| left.deleted);
             Ok((size::measure(&data, left)?, meta))
         })
         .await
     }
 }
 
-impl Handler<calls::AdoptLook> for Node {
+impl Handler<calls::AdoptLook> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::AdoptLook) -> Result<Inspection, Refusal> {
         let calls::AdoptLook { location } = call;
-        self.blocking(move |node| {
+        self.blocking(move |ops| {
             let refused = |why| Inspection { refusal: Some(why), ..Inspection::default() };
-            Ok(look(node, &place(node, &location), &location).unwrap_or_else(|why| refused(why.text)))
+            Ok(look(ops, &place(ops, &location), &location).unwrap_or_else(|why| refused(why.text)))
         })
         .await
     }
 }
 
-impl Handler<calls::AdoptHash> for Node {
+impl Handler<calls::AdoptHash> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::AdoptHash) -> Result<Vec<String>, Refusal> {
         let calls::AdoptHash { location, from, len, piece } = call;
-        self.blocking(move |node| {
-            let place = place(node, &location);
+        self.blocking(move |ops| {
+            let place = place(ops, &location);
             let data = &place.paths().data;
             Ok(hashes::of(data, from, len, piece)
                 .map_err(|e| format!("{} cannot be read: {e}", data.display()))?)
@@ -62,19 +63,19 @@ impl Handler<calls::AdoptHash> for Node {
     }
 }
 
-impl Handler<calls::AdoptTake> for Node {
+impl Handler<calls::AdoptTake> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::AdoptTake) -> Result<(), Refusal> {
         let calls::AdoptTake { location, side, overwrite } = call;
-        self.blocking(move |node| {
+        self.blocking(move |ops| {
             let new = &location.new;
-            node.volumes.creations.begin(new.id, &new.name)?;
-            take(node, &place(node, &location), new, side.as_ref())?;
-            if let Err(why) = node.volumes.creations.check_wanted(new.id, &new.name) {
-                clear_creation(node, new.file_stem(), new.id)?;
+            ops.volumes.creations.begin(new.id, &new.name)?;
+            take(&ops.cluster, &place(ops, &location), new, side.as_ref())?;
+            if let Err(why) = ops.volumes.creations.check_wanted(new.id, &new.name) {
+                clear_creation(ops, new.file_stem(), new.id)?;
                 return Err(why.into());
             }
             if overwrite {
-                node.volumes.give_up_content(new.id);
+                ops.volumes.give_up_content(new.id);
             }
             Ok(())
         })
@@ -82,32 +83,32 @@ impl Handler<calls::AdoptTake> for Node {
     }
 }
 
-impl Handler<calls::AdoptUndo> for Node {
+impl Handler<calls::AdoptUndo> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::AdoptUndo) -> Result<(), Refusal> {
         let calls::AdoptUndo { new } = call;
-        self.blocking(move |node| {
-            if node.state().volumes.contains_key(&new.id) {
+        self.blocking(move |ops| {
+            if ops.state().volumes.contains_key(&new.id) {
                 return Err("the volume was created after all".into());
             }
-            node.volumes.creations.undo(new.id);
-            let place = new.place(&node.config);
+            ops.volumes.creations.undo(new.id);
+            let place = new.place(&ops.config);
             if files::is_of(&place, new.id) {
                 // The files were created, but the answer did not reach the leading node in time.
-                files::remove_first(&place, &new, node.config.id)?;
+                files::remove_first(&place, &new, ops.config.id)?;
             }
-            Ok(clear_creation(node, new.file_stem(), new.id)?)
+            Ok(clear_creation(ops, new.file_stem(), new.id)?)
         })
         .await
     }
 }
 
-fn place(node: &Node, Location { new, data }: &Location) -> Place {
-    Place::at(&node.config, new.file_stem(), data.as_deref()).called(&node.config, &new.name)
+fn place(ops: &Operations, Location { new, data }: &Location) -> Place {
+    Place::at(&ops.config, new.file_stem(), data.as_deref()).called(&ops.config, &new.name)
 }
 
-fn take(node: &Node, place: &Place, new: &NewVolume, side: Option<&Side>) -> Result<(), Refusal> {
+fn take(cluster: &Cluster, place: &Place, new: &NewVolume, side: Option<&Side>) -> Result<(), Refusal> {
     let (data, name) = (&place.paths().data, &new.name);
-    if node.state().volume_by_name(name).is_some() {
+    if cluster.state().volume_by_name(name).is_some() {
         // Keep the existing volume's records of its place and its disk.
         return Err(RefusalKind::Exists.with(format!("a volume named '{name}' exists; choose another name")));
     }
@@ -122,23 +123,23 @@ fn take(node: &Node, place: &Place, new: &NewVolume, side: Option<&Side>) -> Res
         return Err(RefusalKind::InUse.with(text));
     }
     let given = place.give_to(new.id);
-    given.map_err(|error| format!("cannot write to {}: {error}", node.config.dir.display()))?;
-    Ok(drbd::take(place.drbd(), new.id, data, left_on(node, data))?)
+    given.map_err(|error| format!("cannot write to {}: {error}", cluster.config.dir.display()))?;
+    Ok(drbd::take(place.drbd(), new.id, data, left_on(cluster, data))?)
 }
 
 /// The saved DRBD metadata of a disk whose earlier volume has been deleted; see [`drbd::left_on`].
-fn left_on(node: &Node, data: &Path) -> Option<drbd::SavedMetadata> {
-    let state = node.state();
-    drbd::left_on(&node.config.dir, data, |volume| state.volumes.contains_key(&volume))
+fn left_on(cluster: &Cluster, data: &Path) -> Option<drbd::SavedMetadata> {
+    let state = cluster.state();
+    drbd::left_on(&cluster.config.dir, data, |volume| state.volumes.contains_key(&volume))
 }
 
 /// Fails if node.toml has another place for the volume.
-fn check_agrees(node: &Node, home: &str, data: &Path) -> Result<(), Refusal> {
-    let configured = node.config.volumes.get(home).and_then(|paths| paths.data.as_deref());
+fn check_agrees(cluster: &Cluster, home: &str, data: &Path) -> Result<(), Refusal> {
+    let configured = cluster.config.volumes.get(home).and_then(|paths| paths.data.as_deref());
     match configured.filter(|configured| !inspect::is_same(configured, data)) {
         Some(configured) => Err(Refusal::failed(format!(
             "{} puts {home} on {}, not on {}; correct it, or leave `data` out, and restart the node",
-            node.config.file.display(),
+            cluster.config.file.display(),
             configured.display(),
             data.display()
         ))),
@@ -147,49 +148,49 @@ fn check_agrees(node: &Node, home: &str, data: &Path) -> Result<(), Refusal> {
 }
 
 /// Cleans up what interrupted creations have left at a place.
-fn clear_remains(node: &Node, place: &Place) -> Result<(), Refusal> {
-    let (state, data) = (node.state(), &place.paths().data);
+fn clear_remains(ops: &Operations, place: &Place) -> Result<(), Refusal> {
+    let (state, data) = (ops.state(), &place.paths().data);
     let exists = |volume| state.volumes.contains_key(&volume);
-    let given = given::all(&node.config.dir).into_iter();
+    let given = given::all(&ops.config.dir).into_iter();
     let given: Vec<_> =
         given.filter(|(_, volume, there)| !exists(*volume) && inspect::is_same(there, data)).collect();
-    let taken = drbd::taken_for(&node.config.dir, data)?;
+    let taken = drbd::taken_for(&ops.config.dir, data)?;
     for volume in given.iter().map(|(_, volume, _)| *volume).chain(taken).filter(|volume| !exists(*volume)) {
-        node.volumes.creations.check_idle(volume)?;
+        ops.volumes.creations.check_idle(volume)?;
     }
     // Also search the DRBD records by disk: `given` lacks a disk that node.toml names, or whose path has changed.
-    drbd::undo_for(&node.config.dir, data, exists)?;
+    drbd::undo_for(&ops.config.dir, data, exists)?;
     for (home, volume, _) in given {
-        clear_creation(node, &home, volume)?;
+        clear_creation(ops, &home, volume)?;
     }
     if let Some(cluster) = state.cluster {
-        let removed = orphan_files::remove(place, cluster, node.config.id, &state);
+        let removed = orphan_files::remove(place, cluster, ops.config.id, &state);
         tracing::debug!(data = %data.display(), ?removed, "files of an earlier creation");
     }
     Ok(())
 }
 
 /// Undoes what is left of the creation of a volume that does not exist.
-pub(crate) fn clear_creation(node: &Node, home: &str, volume: VolumeId) -> Result<(), Refusal> {
-    node.volumes.creations.undo(volume);
-    let place = Place::of(&node.config, home, volume);
+pub(crate) fn clear_creation(ops: &Operations, home: &str, volume: VolumeId) -> Result<(), Refusal> {
+    ops.volumes.creations.undo(volume);
+    let place = Place::of(&ops.config, home, volume);
     drbd::undo(place.drbd(), volume)?;
-    let state = node.state();
+    let state = ops.state();
     let cluster = state.cluster.ok_or("the cluster is not formed yet")?;
-    let removed = orphan_files::remove(&place, cluster, node.config.id, &state);
+    let removed = orphan_files::remove(&place, cluster, ops.config.id, &state);
     removed.map_err(Refusal::failed)?;
     place.take_from(volume).map_err(Refusal::failed)
 }
 
-fn look(node: &Node, place: &Place, Location { new, data }: &Location) -> Result<Inspection, Refusal> {
+fn look(ops: &Operations, place: &Place, Location { new, data }: &Location) -> Result<Inspection, Refusal> {
     if let Some(data) = data {
-        check_agrees(node, new.file_stem(), data)?;
+        check_agrees(&ops.cluster, new.file_stem(), data)?;
     }
     let data = &place.paths().data;
-    clear_remains(node, place)?;
+    clear_remains(ops, place)?;
     let others = new.replicas.len().saturating_sub(1);
     let mut findings =
-        inspect::examine(place, &new.geometry, others, &node.volumes.neighbours(new.file_stem()));
+        inspect::examine(place, &new.geometry, others, &ops.volumes.neighbours(new.file_stem()));
     if findings.refusal.is_none() {
         findings.drbd = drbd::of(data)?.map(|found| found.superblock.side());
         findings.refusal = user_of_file(data).or_else(|| boot_mounts::of(data, &new.name));

@@ -11,58 +11,59 @@ use blkrepl_disks::files::{self, Place};
 use blkrepl_disks::inspect::{self, Neighbour};
 use blkrepl_storage::{Expected, NodeKnowledge};
 
+use crate::cluster::Cluster;
 use crate::cluster::calls::payload::Remains;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::rpc::CALL_TIMEOUT;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::operations::volume::adopt::disk::clear_creation;
 
 /// How long a replica may take to close after its volume was deleted.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(15);
 
-impl Handler<calls::ReleaseLook> for Node {
+impl Handler<calls::ReleaseLook> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ReleaseLook) -> Result<(), Refusal> {
         on_disk(self, call.volume, None).await
     }
 }
 
-impl Handler<calls::ReleaseLeave> for Node {
+impl Handler<calls::ReleaseLeave> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ReleaseLeave) -> Result<(), Refusal> {
         on_disk(self, call.volume, Some(call.parting)).await
     }
 }
 
-impl Handler<calls::ReleaseRemains> for Node {
+impl Handler<calls::ReleaseRemains> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ReleaseRemains) -> Result<Option<Remains>, Refusal> {
-        self.blocking(move |node| remains(node, &call.name)).await
+        self.blocking(move |ops| remains(&ops.cluster, &call.name)).await
     }
 }
 
-impl Handler<calls::ReleaseReturn> for Node {
+impl Handler<calls::ReleaseReturn> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ReleaseReturn) -> Result<bool, Refusal> {
         let calls::ReleaseReturn { name, volume, known } = call;
-        if !is_gone(self, volume, known).await {
+        if !is_gone(&self.cluster, volume, known).await {
             return Err("the volume is still there".into());
         }
-        self.blocking(move |node| take_leave(node, &name, volume)).await
+        self.blocking(move |ops| take_leave(ops, &name, volume)).await
     }
 }
 
 /// Waits until this node has applied the log index `known`. Returns true if the volume does not exist then.
-async fn is_gone(node: &Node, volume: VolumeId, known: LogIndex) -> bool {
-    node.cluster.applied(known, CALL_TIMEOUT).await && !node.state().volumes.contains_key(&volume)
+async fn is_gone(cluster: &Cluster, volume: VolumeId, known: LogIndex) -> bool {
+    cluster.applied(known, CALL_TIMEOUT).await && !cluster.state().volumes.contains_key(&volume)
 }
 
 /// Checks that a replica can go back to DRBD. With `parting`, also records that it will.
-async fn on_disk(node: &Arc<Node>, volume: VolumeId, parting: Option<Parting>) -> Result<(), Refusal> {
-    let state = node.state();
+async fn on_disk(ops: &Arc<Operations>, volume: VolumeId, parting: Option<Parting>) -> Result<(), Refusal> {
+    let state = ops.state();
     let record = state.volumes.get(&volume).ok_or("the volume is gone")?;
-    let handle = node.volumes.handle(volume).ok_or_else(|| {
-        node.volumes.failure(volume).unwrap_or_else(|| "its replica is not open yet; try again".to_string())
+    let handle = ops.volumes.handle(volume).ok_or_else(|| {
+        ops.volumes.failure(volume).unwrap_or_else(|| "its replica is not open yet; try again".to_string())
     })?;
     let status = handle.status();
-    let (report, named) = (status.report, record.member(node.config.id));
-    let restarted = named != Some(node.cluster.me());
+    let (report, named) = (status.report, record.member(ops.config.id));
+    let restarted = named != Some(ops.cluster.me());
     let is_whole = report.member == named.map(|member| member.incarnation) && !report.inconsistent;
     // After a reboot without a clean stop, the disk may hold changes that the replication has not seen.
     if !is_whole || status.failure.is_some() || (restarted && !report.clean && !report.same_os_boot) {
@@ -78,9 +79,9 @@ async fn on_disk(node: &Arc<Node>, volume: VolumeId, parting: Option<Parting>) -
             record.name
         )));
     }
-    let (place, size) = (node.volumes.place(record), record.geometry.size());
-    let neighbours = node.volumes.neighbours(record.file_stem());
-    node.blocking(move |_| {
+    let (place, size) = (ops.volumes.place(record), record.geometry.size());
+    let neighbours = ops.volumes.neighbours(record.file_stem());
+    ops.blocking(move |_| {
         let data = data_now(&place, &neighbours)?;
         if data.is_file() {
             let data = data.display();
@@ -103,11 +104,11 @@ fn data_now(place: &Place, neighbours: &[Neighbour]) -> Result<PathBuf, Refusal>
     now.map_err(Refusal::failed)
 }
 
-fn remains(node: &Node, name: &str) -> Result<Option<Remains>, Refusal> {
-    let memory = drbd::RecordFile::new(&node.config.dir, name);
-    let record = memory.read()?.filter(|record| !node.state().volumes.contains_key(&record.volume));
+fn remains(cluster: &Cluster, name: &str) -> Result<Option<Remains>, Refusal> {
+    let memory = drbd::RecordFile::new(&cluster.config.dir, name);
+    let record = memory.read()?.filter(|record| !cluster.state().volumes.contains_key(&record.volume));
     Ok(record.map(|record| {
-        let place = Place::of(&node.config, name, record.volume);
+        let place = Place::of(&cluster.config, name, record.volume);
         let superblock = blkrepl_storage::superblock_of(place.paths()).ok();
         let reign = superblock.filter(|found| found.volume == record.volume).map(|found| found.reign);
         Remains { volume: record.volume, stage: record.stage, reign }
@@ -116,13 +117,13 @@ fn remains(node: &Node, name: &str) -> Result<Option<Remains>, Refusal> {
 
 /// Gives a disk to DRBD, and removes what this node had of the replica. May be repeated. Returns true if DRBD's
 /// earlier metadata was restored.
-fn take_leave(node: &Node, name: &str, volume: VolumeId) -> Result<bool, Refusal> {
-    let place = Place::of(&node.config, name, volume);
+fn take_leave(ops: &Operations, name: &str, volume: VolumeId) -> Result<bool, Refusal> {
+    let place = Place::of(&ops.config, name, volume);
     let record = place.drbd().of(volume)?.ok_or("this node has no record of the volume")?;
     let parting = match record.stage {
         DiskOwner::Taken => {
-            node.volumes.creations.check_over(volume)?;
-            clear_creation(node, name, volume)?;
+            ops.volumes.creations.check_over(volume)?;
+            clear_creation(ops, name, volume)?;
             return Ok(true);
         }
         DiskOwner::InUse => return Err("its disk was not released to DRBD".into()),
@@ -147,12 +148,11 @@ fn take_leave(node: &Node, name: &str, volume: VolumeId) -> Result<bool, Refusal
     let expected = Expected {
         cluster: None,
         volume,
-        node: node.config.id,
+        node: ops.config.id,
         geometry: found.geometry,
         other_slots: Vec::new(),
     };
-    let known =
-        NodeKnowledge { others: inspect::places(&node.volumes.neighbours(name)), written: Vec::new() };
+    let known = NodeKnowledge { others: inspect::places(&ops.volumes.neighbours(name)), written: Vec::new() };
     // The volume's thread may still be closing the replica. While the disk is held open here, DRBD cannot take it.
     let open = blkrepl_storage::open_knowing(place.paths(), &expected, &known, CLOSING_TIMEOUT);
     let open = open.map_err(Refusal::failed)?;

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::cluster::calls;
 use crate::events::wall_seconds;
-use crate::operations::Node;
+use crate::operations::Operations;
 use crate::volumes::verify::allocation::to_read;
 
 /// Interval at which progress without findings is saved.
@@ -34,18 +34,18 @@ const PASS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Starts a task for each running verification, and drops the records of replicas that are gone. Runs until the task is
 /// dropped.
-pub(crate) async fn follow(node: Arc<Node>) {
-    let (mut states, records) = (node.cluster.control.cluster_state(), &node.verifications);
+pub(crate) async fn follow(ops: Arc<Operations>) {
+    let (mut states, records) = (ops.cluster.control.cluster_state(), &ops.verifications);
     let (mut tasks, mut driven) = (JoinSet::new(), BTreeSet::new());
     loop {
         let state = states.borrow_and_update().clone();
         // Do nothing until this incarnation is registered: an older state may lack a volume, whose record would then be
         // deleted.
-        for id in records.volumes().into_iter().filter(|_| state.is_newest(node.cluster.me())) {
-            if replica_here(&node, &state, id).is_err() {
+        for id in records.volumes().into_iter().filter(|_| state.is_newest(ops.cluster.me())) {
+            if replica_here(&ops.cluster, &state, id).is_err() {
                 records.forget(id).await;
             } else if records.runs(id) && driven.insert(id) {
-                tasks.spawn(drive(Arc::clone(&node), id));
+                tasks.spawn(drive(Arc::clone(&ops), id));
             }
         }
         tokio::select! {
@@ -56,19 +56,19 @@ pub(crate) async fn follow(node: Arc<Node>) {
     }
 }
 
-async fn drive(node: Arc<Node>, id: VolumeId) -> VolumeId {
-    let mut driver = Driver { node: Arc::clone(&node), id, caught_up: None, saved: Instant::now() };
-    while node.verifications.runs(id) {
-        let primary = node.state().volumes.get(&id).and_then(|volume| volume.primary);
-        if primary == Some(node.cluster.me()) {
+async fn drive(ops: Arc<Operations>, id: VolumeId) -> VolumeId {
+    let mut driver = Driver { ops: Arc::clone(&ops), id, caught_up: None, saved: Instant::now() };
+    while ops.verifications.runs(id) {
+        let primary = ops.state().volumes.get(&id).and_then(|volume| volume.primary);
+        if primary == Some(ops.cluster.me()) {
             if let Err(refusal) = driver.step().await {
-                node.verifications.note_wait(id, &refusal.text);
+                ops.verifications.note_wait(id, &refusal.text);
                 sleep(RETRY_INTERVAL).await;
             }
             continue;
         }
-        if let (Some(primary), Some(record)) = (primary, node.verifications.get(id))
-            && let Ok(answer) = node
+        if let (Some(primary), Some(record)) = (primary, ops.verifications.get(id))
+            && let Ok(answer) = ops
                 .cluster
                 .call(
                     primary.node,
@@ -77,9 +77,9 @@ async fn drive(node: Arc<Node>, id: VolumeId) -> VolumeId {
                 )
                 .await
         {
-            keep(&node, id, answer).await;
+            keep(&ops, id, answer).await;
         }
-        if !node.cluster.wait_for(id, REMIND_INTERVAL, |volume| volume.primary != primary).await {
+        if !ops.cluster.wait_for(id, REMIND_INTERVAL, |volume| volume.primary != primary).await {
             // `wait_for` returns at once when the node stops, so pause to avoid a busy loop.
             sleep(RETRY_INTERVAL).await;
         }
@@ -88,7 +88,7 @@ async fn drive(node: Arc<Node>, id: VolumeId) -> VolumeId {
 }
 
 struct Driver {
-    node: Arc<Node>,
+    ops: Arc<Operations>,
     id: VolumeId,
     /// The reign in which this node has fetched the newest record.
     caught_up: Option<Reign>,
@@ -98,21 +98,21 @@ struct Driver {
 impl Driver {
     /// Verifies one pass. The error says what the run is waiting for.
     async fn step(&mut self) -> Result<(), Refusal> {
-        let node = Arc::clone(&self.node);
-        let (_turn, volume) = take_turn(&node, self.id).await?;
-        check_in_sync(&node.state(), &volume)?;
+        let ops = Arc::clone(&self.ops);
+        let (_turn, volume) = take_turn(&ops, self.id).await?;
+        check_in_sync(&ops.state(), &volume)?;
         if self.caught_up != Some(volume.reign) {
-            catch_up(&node, &volume).await?;
+            catch_up(&ops, &volume).await?;
             self.caught_up = Some(volume.reign);
         }
-        let before = node.verifications.get(self.id);
+        let before = ops.verifications.get(self.id);
         let run = before.as_ref().map(|record| record.run.clone());
         let Some(mut run) = run.filter(|run| run.state == RunState::Running) else { return Ok(()) };
         let (mut is_news, mut interrupted) = (true, None);
         if run.by_majority && volume.replicas.len() > 2 {
-            run.repair_from = Some(node.config.name.clone());
+            run.repair_from = Some(ops.config.name.clone());
         }
-        if let Some(source) = run.repair_from.as_ref().filter(|source| **source != node.config.name) {
+        if let Some(source) = run.repair_from.as_ref().filter(|source| **source != ops.config.name) {
             // Stop the repair: continuing from this primary would overwrite the copy that the operator chose as the
             // source.
             let again = format!("`blkrepl volume verify {} --repair --from {source}` goes on", volume.name);
@@ -130,9 +130,9 @@ impl Driver {
             is_news = run.state == RunState::Finished || !pass.findings.is_empty();
             interrupted = pass.interrupted;
         }
-        change(&node, &volume, before.as_ref(), VerifyRun { updated: wall_seconds(), ..run });
+        change(&ops, &volume, before.as_ref(), VerifyRun { updated: wall_seconds(), ..run });
         if is_news || interrupted.is_some() || self.saved.elapsed() >= SAVE_INTERVAL {
-            publish(&node, &volume).await;
+            publish(&ops, &volume).await;
             self.saved = Instant::now();
         }
         interrupted.map_or(Ok(()), |why| Err(why.into()))
@@ -140,26 +140,27 @@ impl Driver {
 
     /// Verifies the next blocks. Blocks that are holes in every copy count as verified.
     async fn pass(&self, volume: &VolumeRecord, run: &VerifyRun) -> Result<Verified, Refusal> {
-        let (node, end) = (&self.node, volume.geometry.blocks());
+        let (ops, end) = (&self.ops, volume.geometry.blocks());
         let from = (run.done_bytes / u64::from(volume.geometry.block_size())).min(end - 1);
-        let answers = call_replicas(node, volume, calls::VerifyAllocation { volume: self.id, from }).await;
+        let answers =
+            call_replicas(&ops.cluster, volume, calls::VerifyAllocation { volume: self.id, from }).await;
         let copies = answers.into_values().map(Result::ok);
         let (ranges, until) = to_read(BlockRange::between(from, end), copies.collect());
         let last = ranges.last().map_or(0, BlockRange::end);
-        let gone = || format!("the volume does not run on {}", node.config.name);
+        let gone = || format!("the volume does not run on {}", ops.config.name);
         let (reply, mut ended) = tokio::sync::oneshot::channel();
         let mode = match run.repair_from {
             None => VerifyMode::Look,
             Some(_) if run.by_majority => VerifyMode::Majority,
             Some(_) => VerifyMode::Primary,
         };
-        node.volumes.handle(self.id).ok_or_else(gone)?.verify(ranges, mode, move |pass| {
+        ops.volumes.handle(self.id).ok_or_else(gone)?.verify(ranges, mode, move |pass| {
             let _stopping = reply.send(pass);
         });
         let pass = if let Ok(pass) = timeout(PASS_TIMEOUT, &mut ended).await {
             pass
         } else {
-            node.verifications.note_wait(self.id, "a disk is slow to answer");
+            ops.verifications.note_wait(self.id, "a disk is slow to answer");
             ended.await
         };
         let pass = pass.map_err(|_| gone())??;
@@ -171,12 +172,12 @@ impl Driver {
         RangeView {
             offset: bytes.offset,
             length: bytes.len,
-            node: self.node.state().node_label(finding.node),
+            node: self.ops.state().node_label(finding.node),
             flaw: match finding.flaw {
                 Flaw::Differs => FlawWord::Differs,
                 Flaw::Unreadable => FlawWord::Unreadable,
             },
-            primary: self.node.config.name.clone(),
+            primary: self.ops.config.name.clone(),
             repaired: finding.repaired,
         }
     }
