@@ -191,31 +191,24 @@ impl Machine for ThisMachine {
     }
 
     fn unmount(&mut self, at: &Path) -> UnmountOutcome {
-        // `child::ask` does not fit: the timeout restarts with each request that the device completes.
-        let mut command = Command::new("umount");
-        command.arg(at).env("LC_ALL", "C").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = match command.spawn() {
-            Ok(child) => child,
-            Err(error) => return UnmountOutcome::Busy(format!("cannot run umount: {error}")),
-        };
         let look = || progress(self.device.index);
-        let begun = Instant::now();
-        let mut seen = (look(), begun);
-        loop {
-            match child.try_wait() {
-                Ok(Some(status)) if status.success() => return UnmountOutcome::Done,
-                Ok(None) => {}
-                // The output of `umount` fits into the pipe, so it can be read after the exit.
-                _ => {
-                    let said = child.wait_with_output().map(|output| output.stderr).unwrap_or_default();
-                    return UnmountOutcome::Busy(String::from_utf8_lossy(&said).trim().to_owned());
-                }
-            }
-            std::thread::sleep(child::poll_interval(begun.elapsed()));
+        let mut seen = (look(), Instant::now());
+        // The timeout restarts with each request that the device completes.
+        let watch = |_| {
             seen = since(seen, look());
-            if seen.1.elapsed() >= PRIMARY_TIMEOUT {
-                return UnmountOutcome::Stuck;
-            }
+            child::check_timeout("umount", seen.1.elapsed(), PRIMARY_TIMEOUT)
+        };
+        let ended = child::in_memory("").and_then(|errors| {
+            let mut command = Command::new("umount");
+            command.arg(at).env("LC_ALL", "C").stdin(Stdio::null()).stdout(Stdio::null());
+            let status = child::run(command.stderr(errors.try_clone()?), child::OnGivingUp::Leave, watch)?;
+            Ok((status, child::read_output(errors)?))
+        });
+        match ended {
+            Ok((status, _)) if status.success() => UnmountOutcome::Done,
+            Ok((_, errors)) => UnmountOutcome::Busy(errors.trim().to_owned()),
+            Err(error) if error.kind() == std::io::ErrorKind::TimedOut => UnmountOutcome::Stuck,
+            Err(error) => UnmountOutcome::Busy(format!("cannot run umount: {error}")),
         }
     }
 

@@ -5,10 +5,12 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::os::unix::fs::FileExt;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::system_text;
 
@@ -38,21 +40,20 @@ pub fn ask(tool: &str, args: &[&OsStr], timeout: Duration) -> io::Result<ChildOu
     let mut command = Command::new(tool);
     command.env("PATH", path()).env("LC_ALL", "C").args(args);
     command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(err.try_clone()?);
-    let mut child = crate::sandbox::spawn(&mut command)?;
-    let status = wait(tool, &mut child, [&out, &err], timeout).inspect_err(|_| {
-        let _gone = child.kill();
-        // Reap the child on another thread: if it is blocked on a hung disk, it exits only when the disk answers.
-        std::thread::spawn(move || child.wait());
-    })?;
-    let read = |mut file: File| {
-        let mut bytes = Vec::new();
-        file.rewind()?;
-        file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes).map(|_| system_text::escape(&bytes))
+    // Too much output is an error, because truncated output would be mistaken for the whole.
+    let check_length = || {
+        if out.metadata()?.len() + err.metadata()?.len() > OUTPUT_BYTES_MAX {
+            return Err(io::Error::other(format!("{tool} prints more than {} MiB", OUTPUT_BYTES_MAX >> 20)));
+        }
+        Ok(())
     };
+    let watch = |age| check_length().and_then(|()| check_timeout(tool, age, timeout));
+    let status = run(&mut command, OnGivingUp::Kill, watch)?;
+    check_length()?;
     Ok(ChildOutput {
         status,
-        out: read(out)?,
-        err: if status.success() { String::new() } else { read(err)? },
+        out: read_output(out)?,
+        err: if status.success() { String::new() } else { read_output(err)? },
     })
 }
 
@@ -85,23 +86,72 @@ pub fn poll_interval(age: Duration) -> Duration {
     (age / 8).clamp(Duration::from_millis(2), Duration::from_millis(100))
 }
 
-/// Waits for the tool to exit. Too much output is an error, because truncated output would be mistaken for the whole.
-fn wait(tool: &str, child: &mut Child, said: [&File; 2], timeout: Duration) -> io::Result<ExitStatus> {
-    let begun = Instant::now();
-    loop {
-        let ended = child.try_wait()?;
-        if said[0].metadata()?.len() + said[1].metadata()?.len() > OUTPUT_BYTES_MAX {
-            return Err(io::Error::other(format!("{tool} prints more than {} MiB", OUTPUT_BYTES_MAX >> 20)));
-        }
-        match ended {
-            Some(status) => return Ok(status),
-            None if begun.elapsed() < timeout => std::thread::sleep(poll_interval(begun.elapsed())),
-            None => {
-                let text = format!("{tool} has not ended within {} s", timeout.as_secs());
-                return Err(io::Error::new(io::ErrorKind::TimedOut, text));
-            }
-        }
+/// What [`run`] does with a program when it gives up waiting.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OnGivingUp {
+    /// Kills the program.
+    Kill,
+    /// Kills the program and its descendants. The program gets a process group of its own for this.
+    KillGroup,
+    /// Lets the program go on.
+    Leave,
+}
+
+/// Starts a program, and blocks until it exits. While the program runs, `watch` is called repeatedly with the
+/// program's age, and returns an error to give up.
+///
+/// # Errors
+/// The program cannot be started, or the error of `watch`.
+pub fn run(
+    command: &mut Command,
+    on_giving_up: OnGivingUp,
+    mut watch: impl FnMut(Duration) -> io::Result<()>,
+) -> io::Result<ExitStatus> {
+    if on_giving_up == OnGivingUp::KillGroup {
+        command.process_group(0);
     }
+    let (mut child, begun) = (crate::sandbox::spawn(command)?, Instant::now());
+    let error = loop {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status);
+        }
+        match watch(begun.elapsed()) {
+            Ok(()) => std::thread::sleep(poll_interval(begun.elapsed())),
+            Err(error) => break error,
+        }
+    };
+    let _already_gone = match on_giving_up {
+        OnGivingUp::Kill => kill_process(Pid::from_child(&child), Signal::KILL),
+        OnGivingUp::KillGroup => kill_process_group(Pid::from_child(&child), Signal::KILL),
+        OnGivingUp::Leave => Ok(()),
+    };
+    // Reap the child on another thread: if it is blocked on a hung disk, it exits only when the disk answers.
+    let _stays_a_zombie = std::thread::Builder::new().spawn(move || child.wait());
+    Err(error)
+}
+
+/// The usual `watch` of [`run`].
+///
+/// # Errors
+/// [`io::ErrorKind::TimedOut`] once `age` has reached `timeout`.
+pub fn check_timeout(program: &str, age: Duration, timeout: Duration) -> io::Result<()> {
+    if age < timeout {
+        return Ok(());
+    }
+    Err(io::Error::new(
+        io::ErrorKind::TimedOut,
+        format!("{program} has not ended within {} s", timeout.as_secs()),
+    ))
+}
+
+/// Reads what a program has written to a file of [`in_memory`], up to 16 MiB.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn read_output(mut file: File) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes).map(|_| system_text::escape(&bytes))
 }
 
 #[cfg(test)]
@@ -121,6 +171,27 @@ mod tests {
         assert!(ages.take_while(|age| age.as_secs() < 2).count() < 60);
         assert_eq!(poll_interval(Duration::from_millis(10)), Duration::from_millis(2));
         assert_eq!(poll_interval(Duration::from_secs(600)), Duration::from_millis(100));
+    }
+
+    #[test]
+    fn giving_up_ends_the_program_its_group_or_nothing() {
+        let cases = [
+            (OnGivingUp::Kill, "child\n"),
+            (OnGivingUp::KillGroup, ""),
+            (OnGivingUp::Leave, "child\nparent\n"),
+        ];
+        for (on_giving_up, survivors) in cases {
+            let ((input, release), (mut output, writer)) = (io::pipe().unwrap(), io::pipe().unwrap());
+            let mut command = Command::new("sh");
+            command.args(["-c", "(echo; read x; echo child); echo parent"]).stdin(input).stdout(writer);
+            let once_started = |_| output.read_exact(&mut [0]).and(Err(io::ErrorKind::TimedOut.into()));
+            assert_eq!(
+                run(&mut command, on_giving_up, once_started).unwrap_err().kind(),
+                io::ErrorKind::TimedOut
+            );
+            drop((command, release));
+            assert_eq!(io::read_to_string(output).unwrap(), survivors);
+        }
     }
 
     #[test]

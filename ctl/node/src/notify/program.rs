@@ -3,14 +3,12 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitStatus};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use blkrepl_host::child::{in_memory, poll_interval};
+use blkrepl_host::child::{self, OnGivingUp, in_memory};
 use blkrepl_host::sandbox::{self, quoted};
 use rustix::fs::{CWD, Mode, mkfifoat};
-use rustix::process::{Pid, Signal, kill_process_group};
 
 /// Where the files of a program outside the sandbox are, in memory.
 const RUN_DIR: &str = "/run/blkrepl";
@@ -68,23 +66,21 @@ fn watch(
     mut errors: impl Read,
     limit: Duration,
 ) -> io::Result<(ExitStatus, Vec<u8>)> {
-    let spawned = sandbox::spawn(command.current_dir("/").process_group(0));
-    let mut child =
-        spawned.map_err(|e| io::Error::other(format!("cannot run {name}: {e}; is it installed?")))?;
-    let (begun, mut said) = (Instant::now(), Vec::new());
-    while begun.elapsed() < limit {
-        let ended = child.try_wait()?;
+    let mut said = Vec::new();
+    let mut drain = || {
         let _would_block = (&mut errors).take(1 << 20).read_to_end(&mut said);
         said.truncate(SAID_BYTES_MAX);
-        match ended {
-            None => std::thread::sleep(poll_interval(begun.elapsed())),
-            Some(status) => return Ok((status, said)),
-        }
+    };
+    let ended = child::run(command.current_dir("/"), OnGivingUp::KillGroup, |age| {
+        drain();
+        child::check_timeout(name, age, limit)
+    });
+    drain();
+    match ended {
+        Ok(status) => Ok((status, said)),
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
+        Err(error) => Err(io::Error::other(format!("cannot run {name}: {error}; is it installed?"))),
     }
-    let _gone = kill_process_group(Pid::from_child(&child), Signal::KILL);
-    // Reap the child on another thread: if it is blocked on a hung disk, it exits only when the disk answers.
-    std::thread::spawn(move || child.wait());
-    Err(io::Error::other(format!("{name} has not ended within {} s", limit.as_secs())))
 }
 
 #[cfg(test)]
