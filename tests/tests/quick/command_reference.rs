@@ -1,16 +1,14 @@
 //! docs/reference/commands.md is generated from the definitions of the commands. With `BLKREPL_BLESS=1` the test
 //! writes the page; otherwise it compares.
 
-use std::fs;
-
 use blkrepl_ctl::cli::tree;
 use blkrepl_ctl::help::{GROUPS, examples_of, listed_commands};
-use blkrepl_tests::binary::workspace;
 use clap::builder::StyledStr;
 use clap::{Arg, Command};
 
+use crate::generated::{self, BLESS};
+
 const PAGE: &str = "docs/reference/commands.md";
-const BLESS: &str = "BLKREPL_BLESS=1 cargo test --test quick command_reference";
 
 fn page() -> String {
     let mut tree = tree().disable_help_subcommand(true);
@@ -108,11 +106,5 @@ fn cell(text: &str) -> String {
 
 #[test]
 fn the_reference_of_commands_matches_their_definitions() {
-    let (file, wanted) = (workspace().join(PAGE), page());
-    if std::env::var_os("BLKREPL_BLESS").is_some_and(|value| value == "1") {
-        fs::write(&file, &wanted).unwrap();
-    }
-    let found = fs::read_to_string(&file).unwrap_or_default();
-    let differing = wanted.lines().zip(found.lines()).find(|(wanted, found)| wanted != found);
-    assert!(found == wanted, "{PAGE} is out of date; run `{BLESS}`. Wanted and found: {differing:#?}");
+    generated::check(PAGE, &page());
 }

@@ -60,13 +60,10 @@ fn optional_lines_show_the_defaults() {
 
 #[test]
 fn the_reference_has_every_key_with_its_default() {
-    // A row begins with one key or several of a section, as in "`cluster.control`, `peer`".
     let mut defaults = BTreeMap::new();
     for row in REFERENCE.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-        let names = cells[1].replace('`', "").replace(".NAME.", ".");
-        let (section, keys) = names.split_once('.').expect("a key is named with its section");
-        defaults.extend(keys.split(", ").map(|key| (format!("{section}.{key}"), cells[3].replace('`', ""))));
+        defaults.insert(cells[1].replace('`', "").replace(".NAME.", "."), cells[3].replace('`', ""));
     }
     let mut keys = BTreeSet::new();
     for (name, section) in &whole().parse::<Table>().unwrap() {

@@ -4,8 +4,10 @@
 mod activation;
 mod bad_input;
 mod command_reference;
+mod config_reference;
 mod example_config;
 mod examples;
+mod generated;
 mod giving_up;
 mod joining;
 mod kills;

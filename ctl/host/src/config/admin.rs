@@ -6,9 +6,11 @@ use serde::Deserialize;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AdminConfig {
-    /// Name of the group whose members may make changes. The group need not exist. An empty name means no group.
+    /// Members of this group may [run commands that change the cluster](docs/how-to/access.md).
+    /// Values: group name; `""` for no group. Default: `blkrepl`.
     pub group: String,
-    /// Whether all other users may make read-only requests.
+    /// Whether all other users may run commands that only read.
+    /// Values: `true`, `false`. Default: `false`.
     pub others_may_look: bool,
 }
 

@@ -1,4 +1,6 @@
 //! The keys of `node.toml` as serde reads them, unchecked. Values keep their positions, so that errors can name a line.
+//!
+//! The comment on a key is its row in docs/reference/config.md; see CONTRIBUTING.md#how-to-rewrite-the-references.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,48 +35,98 @@ pub(super) struct RawConfig {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawVolume {
+    /// The file or block device that holds this node's replica of the volume NAME.
+    /// Values: path. Default: the path recorded in `DIR/NAME.place`, or else `DIR/NAME.data`.
     pub(super) data: Option<Spanned<PathBuf>>,
+    /// The file that holds the replica's metadata. It cannot be a block device.
+    /// Values: path. Default: `DIR/NAME.meta`.
     pub(super) meta: Option<Spanned<PathBuf>>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawNode {
+    /// The node's id, unique in the cluster. Never give the same id to another node.
+    /// Values: integer from 1. Default: required.
     pub(super) id: Spanned<u64>,
+    /// The node's name, unique in the cluster.
+    /// Values: name. Default: required.
     pub(super) name: Spanned<String>,
+    /// A data node can hold replicas. A witness stores no volume data.
+    /// Values: `data`, `witness`. Default: required.
     pub(super) kind: Spanned<NodeKind>,
+    /// Holds the node's store (its copy of the cluster state) and the files of its volumes.
+    /// Values: path. Default: the directory of this file.
     pub(super) dir: Option<Spanned<PathBuf>>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawListen {
+    /// Listener for Raft, leases and calls between nodes.
+    /// Values: address. Default: required.
     pub(super) control: Spanned<String>,
+    /// Listener for replication.
+    /// Values: address. Default: required.
     pub(super) peer: Spanned<String>,
+    /// Listener for NBD clients over TCP.
+    /// Values: address. Default: none.
     pub(super) nbd_tcp: Option<Spanned<String>>,
+    /// Socket for NBD clients on this machine.
+    /// Values: path. Default: `DIR/nbd.sock`.
     pub(super) nbd_unix: Option<Spanned<PathBuf>>,
+    /// Socket for `blkrepl` commands.
+    /// Values: path. Default: `DIR/admin.sock`.
     pub(super) admin: Option<Spanned<PathBuf>>,
+    /// HTTP listener, without authentication. It serves [which node runs each
+    /// service](docs/how-to/services.md#for-programs), the [metrics](docs/how-to/monitoring.md) and the [status
+    /// page](docs/how-to/watching.md#in-a-browser).
+    /// Values: address. Default: none.
     pub(super) http: Option<Spanned<String>>,
+    /// The host at which other machines reach the ports of `control`, `peer` and `nbd_tcp`, for example behind NAT.
+    /// Only for a file without a `[[cluster]]` list.
+    /// Values: host. Default: none.
     pub(super) advertise: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawTiming {
+    /// Length of the [lease](docs/reference/config.md#lease). Used only when a new cluster is formed.
+    /// Values: 100 to 60000. Default: 1500.
     pub(super) lease_ms: Option<Spanned<u64>>,
+    /// Time between renewals of the lease.
+    /// Values: ms, up to half of `lease_ms`. Default: 400.
     pub(super) renew_ms: Option<Spanned<u64>>,
+    /// Time between Raft heartbeats.
+    /// Values: ms, up to half of `election_min_ms`. Default: 100.
     pub(super) heartbeat_ms: Option<Spanned<u64>>,
+    /// Shortest Raft election timeout.
+    /// Values: ms, below `election_max_ms`. Default: 400.
     pub(super) election_min_ms: Option<Spanned<u64>>,
+    /// Longest Raft election timeout.
+    /// Values: ms. Default: 800.
     pub(super) election_max_ms: Option<Spanned<u64>>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawNbd {
+    /// Maximum number of NBD connections to this node.
+    /// Values: 1 to 65536. Default: 4096.
     pub(super) connections_max: Option<Spanned<u64>>,
+    /// Maximum number of NBD connections from one IP address. All clients on this machine count as one address.
+    /// Values: 1 to `connections_max`. Default: 1024.
     pub(super) connections_per_client_max: Option<Spanned<u64>>,
+    /// Seconds after which the node closes a connection that has not finished its handshake.
+    /// Values: 1 to 600. Default: 10.
     pub(super) handshake_timeout_s: Option<Spanned<u64>>,
+    /// Seconds after which the node closes an [idle connection](docs/reference/config.md#idle-connections).
+    /// Values: 0, or 10 to 604800. Default: 0 (never).
     pub(super) idle_timeout_s: Option<Spanned<u64>>,
+    /// Users of this machine who, like operators, [need no
+    /// certificate](docs/how-to/security.md#users-of-a-nodes-own-machine) to use volumes.
+    /// Values: user names or user ids. Default: none.
     #[serde(default)]
     pub(super) local_users: Vec<User>,
 }
@@ -98,10 +150,22 @@ impl User {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawFounder {
+    /// The founder's id.
+    /// Values: as `node.id`. Default: required.
     pub(super) id: Spanned<u64>,
+    /// The founder's name.
+    /// Values: as `node.name`. Default: required.
     pub(super) name: Spanned<String>,
+    /// The founder's kind.
+    /// Values: as `node.kind`. Default: required.
     pub(super) kind: Spanned<NodeKind>,
+    /// The address at which other nodes reach the founder's `listen.control`.
+    /// Values: address. Default: required.
     pub(super) control: Spanned<String>,
+    /// The address at which other nodes reach the founder's `listen.peer`.
+    /// Values: address. Default: required.
     pub(super) peer: Spanned<String>,
+    /// The address at which NBD clients reach the founder. A mistake in this address is only logged.
+    /// Values: address; the port is optional. Default: none.
     pub(super) nbd: Option<String>,
 }

@@ -12,7 +12,9 @@ const NO_WATCHDOG: &str = "off: a hung node may run a service twice";
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ServicesConfig {
-    /// The watchdog device; `None`: off.
+    /// The watchdog device, or the text `off: a hung node may run a service twice` to run without a watchdog. The node
+    /// runs [services](docs/how-to/services.md) only if the file has a `[services]` section.
+    /// Values: device. Default: `/dev/watchdog`.
     #[serde(deserialize_with = "watchdog")]
     pub watchdog: Option<PathBuf>,
 }

@@ -28,17 +28,23 @@ pub enum NbdTls {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TlsConfig {
-    /// The TLS policy for NBD clients.
+    /// [TLS](docs/how-to/security.md) for NBD clients on other machines. `require`: TLS only. `on`: TLS if the client
+    /// asks for it. `off`: no TLS.
+    /// Values: `require`, `on`, `off`. Default: `require`.
     pub nbd: NbdTls,
-    /// Addresses that other machines reach may be served without TLS.
+    /// Allows listeners that serve other machines without TLS: for NBD, for HTTP and between nodes.
+    /// Values: `true`, `false`. Default: `false`.
     pub insecure: bool,
-    /// More host names and addresses for the node's certificate.
+    /// Additional names for the node's certificate.
+    /// Values: host names, IP addresses. Default: none.
     #[serde(deserialize_with = "names")]
     pub names: Vec<String>,
-    /// How long a certificate of this node is valid.
+    /// How long the node's certificate is valid.
+    /// Values: `10s` to `3650d`. Default: `365d`.
     #[serde(deserialize_with = "lifetime")]
     pub certificate_lifetime: Duration,
-    /// Replication may use kernel TLS.
+    /// Whether replication uses kernel TLS when the kernel's `tls` module is loaded.
+    /// Values: `true`, `false`. Default: `true`.
     pub kernel: bool,
 }
 
