@@ -52,11 +52,11 @@ pub const CLIENTS: KeepaliveTimeouts = KeepaliveTimeouts {
 ///
 /// # Errors
 /// The kernel refuses an option: the socket is not a TCP socket, or a value is out of range.
-pub fn watch<S: AsFd>(socket: S, patience: KeepaliveTimeouts) -> rustix::io::Result<()> {
+pub fn watch<S: AsFd>(socket: S, timeouts: KeepaliveTimeouts) -> rustix::io::Result<()> {
     let socket = socket.as_fd();
-    sockopt::set_tcp_keepidle(socket, patience.probe_idle)?;
-    sockopt::set_tcp_keepintvl(socket, patience.probe_interval)?;
-    sockopt::set_tcp_keepcnt(socket, patience.probes)?;
-    sockopt::set_tcp_user_timeout(socket, patience.gone_after.as_millis() as u32)?;
+    sockopt::set_tcp_keepidle(socket, timeouts.probe_idle)?;
+    sockopt::set_tcp_keepintvl(socket, timeouts.probe_interval)?;
+    sockopt::set_tcp_keepcnt(socket, timeouts.probes)?;
+    sockopt::set_tcp_user_timeout(socket, timeouts.gone_after.as_millis() as u32)?;
     sockopt::set_socket_keepalive(socket, true)
 }

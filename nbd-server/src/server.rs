@@ -113,7 +113,7 @@ impl Server {
         let limiter = ConnectionLimiter::new(exports, options.connections);
         let watch = Arc::clone(limiter.watch());
         for listener in listeners {
-            let acceptor = Acceptor { listener, limiter: limiter.clone(), options };
+            let acceptor = ListenerTask { listener, limiter: limiter.clone(), options };
             loops.spawn(acceptor.run(stopped.clone()));
         }
         Ok(Self { stop, loops, addrs, watch })
@@ -140,13 +140,13 @@ impl Server {
     }
 }
 
-struct Acceptor {
+struct ListenerTask {
     listener: Listener,
     limiter: ConnectionLimiter,
     options: ServerOptions,
 }
 
-impl Acceptor {
+impl ListenerTask {
     async fn run(self, mut stopped: watch::Receiver<bool>) {
         // Dropping the set at the end aborts the negotiations that are still under way.
         let mut negotiations = JoinSet::new();
@@ -199,7 +199,7 @@ impl Acceptor {
     }
 }
 
-impl Acceptor {
+impl ListenerTask {
     /// Records a negotiation that was aborted to make room for other connections.
     fn cut_short(&self, host: ClientHost) {
         self.limiter.watch().note(CounterKind::HandshakeTimeout, host, || {

@@ -85,9 +85,9 @@ pub struct UriError {
 
 /// What is wrong with a part of a URI; becomes the `reason` of a [`UriError`].
 #[derive(Debug)]
-struct Flaw(String);
+struct UriFlaw(String);
 
-impl<T: Into<String>> From<T> for Flaw {
+impl<T: Into<String>> From<T> for UriFlaw {
     fn from(reason: T) -> Self {
         Self(reason.into())
     }
@@ -117,7 +117,7 @@ impl FromStr for NbdUri {
     type Err = UriError;
 
     fn from_str(uri: &str) -> Result<Self, UriError> {
-        parse(uri).map_err(|Flaw(reason)| UriError { uri: uri.to_owned(), reason })
+        parse(uri).map_err(|UriFlaw(reason)| UriError { uri: uri.to_owned(), reason })
     }
 }
 
@@ -157,7 +157,7 @@ struct Query {
     hostname: Option<OsString>,
 }
 
-fn parse(uri: &str) -> Result<NbdUri, Flaw> {
+fn parse(uri: &str) -> Result<NbdUri, UriFlaw> {
     let (scheme, rest) = uri.split_once("://").ok_or("it has no ://")?;
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -192,7 +192,7 @@ fn parse(uri: &str) -> Result<NbdUri, Flaw> {
     Ok(NbdUri { target, export, tls: Some(UriTls { certificates: certificates.into(), hostname }) })
 }
 
-fn parse_query(text: &str, is_tls: bool) -> Result<Query, Flaw> {
+fn parse_query(text: &str, is_tls: bool) -> Result<Query, UriFlaw> {
     let mut query = Query::default();
     for pair in text.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -215,7 +215,7 @@ fn parse_query(text: &str, is_tls: bool) -> Result<Query, Flaw> {
     Ok(query)
 }
 
-fn parse_authority(authority: &str) -> Result<(String, u16), Flaw> {
+fn parse_authority(authority: &str) -> Result<(String, u16), UriFlaw> {
     let (host, port) = if let Some(rest) = authority.strip_prefix('[') {
         let (host, port) = rest.split_once(']').ok_or("a [ without its ]")?;
         let port = match port.strip_prefix(':') {
@@ -243,7 +243,7 @@ fn parse_authority(authority: &str) -> Result<(String, u16), Flaw> {
     Ok((host.to_owned(), port))
 }
 
-fn unescape(text: &str) -> Result<Vec<u8>, Flaw> {
+fn unescape(text: &str) -> Result<Vec<u8>, UriFlaw> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&byte, tail)) = rest.split_first() {

@@ -26,10 +26,10 @@ const PLAIN_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Opens NBD connections, with TLS where it applies. Clones share their cached state; the default has no certificate.
 #[derive(Clone, Debug, Default)]
-pub struct NbdAccess(Arc<Shared>);
+pub struct NbdAccess(Arc<SharedAccess>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct SharedAccess {
     folder: Folder,
     /// The certificates that were read last. They are cached so that a failover works even if the disk with the
     /// certificate folder has failed.
@@ -70,7 +70,7 @@ fn demands_tls<T>(answer: &Result<T, NbdError>) -> bool {
 
 impl NbdAccess {
     fn of(folder: Folder) -> Self {
-        Self(Arc::new(Shared { folder, ..Shared::default() }))
+        Self(Arc::new(SharedAccess { folder, ..SharedAccess::default() }))
     }
 
     /// Uses TLS for every connection, with the certificates in `dir`.

@@ -11,7 +11,7 @@ use blkrepl_device::shutdown;
 
 use crate::job::{Job, Timeout};
 use crate::steps::Steps;
-use crate::volumes::{self, Volumes};
+use crate::volumes::{self, VolumeAccess};
 use crate::{TICK, address, domain, unit};
 
 /// Least time for unmounting, in milliseconds: a short `stop_timeout` is meant for programs.
@@ -31,7 +31,7 @@ pub(super) fn run(job: &Arc<Job>) {
     if let Err(error) = free {
         return job.refuse(format!("{error:#}"));
     }
-    let mut runner = Runner { job, volumes: Volumes::default(), steps: Steps::default() };
+    let mut runner = Runner { job, volumes: VolumeAccess::default(), steps: Steps::default() };
     let end = runner.start().and_then(|()| runner.watch()).unwrap_or_else(|error| {
         // Report no failure during a shutdown: the machine ends programs itself, and its node is about to hand the
         // service over.
@@ -59,7 +59,7 @@ fn idle(job: &Job, is_over: impl Fn() -> bool) -> bool {
 
 struct Runner<'j> {
     job: &'j Arc<Job>,
-    volumes: Volumes,
+    volumes: VolumeAccess,
     steps: Steps,
 }
 

@@ -139,12 +139,12 @@ fn needs_small_blocks(mapped: &Mapped) -> Result<bool> {
 
 /// The keepers and relays that give a run access to its volumes.
 #[derive(Default)]
-pub(super) struct Volumes {
+pub(super) struct VolumeAccess {
     keepers: Vec<Program>,
     relays: Vec<Relay>,
 }
 
-impl Volumes {
+impl VolumeAccess {
     pub(super) fn attach(&mut self, job: &Arc<Job>, timeout: Timeout) -> Result<()> {
         for (place, used) in job.spec().volumes.iter().enumerate() {
             let attached = match job.spec().map {

@@ -27,7 +27,7 @@ const TIME_SINCE_ELECTION: Duration = Duration::from_secs(3600);
 /// and starts one by one.
 const ROUNDS_MAX: usize = 4 * SERVICES_MAX;
 /// No node has this id, so the cluster state remembers no results of requests made under it.
-const NOBODY: NodeId = NodeId(0);
+const NO_NODE: NodeId = NodeId(0);
 
 /// True if `present` voters out of `voters` are a majority.
 #[must_use]
@@ -149,7 +149,7 @@ struct Play<'a> {
 }
 
 impl<'a> Play<'a> {
-    const LEADERSHIP: Leadership = Leadership { term: 0, node: NOBODY };
+    const LEADERSHIP: Leadership = Leadership { term: 0, node: NO_NODE };
 
     /// Starts the simulation: every node that has a report is registered and gets a lease.
     fn new(scene: &'a Scene) -> Self {
@@ -189,7 +189,7 @@ impl<'a> Play<'a> {
     fn commit(&mut self, op: ClusterOp) -> bool {
         let index = LogIndex(self.state.applied.0.saturating_add(1));
         let request =
-            RequestId { node: NOBODY, incarnation: Incarnation::default(), volume: None, number: index.0 };
+            RequestId { node: NO_NODE, incarnation: Incarnation::default(), volume: None, number: index.0 };
         apply(&mut self.state, index, Command { request, only_under: None, op }).is_done()
     }
 

@@ -83,7 +83,7 @@ impl fmt::Display for Token {
 
 /// Why a node cannot ask to join.
 #[derive(Debug, PartialEq, Eq, Error)]
-pub enum JoinError {
+pub enum TokenError {
     /// The text does not decode as a join token.
     #[error("this is no token, or not all of one: it is what `blkrepl node add` prints, from {PREFIX} on")]
     NoToken,
@@ -93,14 +93,14 @@ pub enum JoinError {
 }
 
 impl FromStr for Token {
-    type Err = JoinError;
+    type Err = TokenError;
 
     /// Parses a token. Ignores whitespace, because a terminal or a mail program may have broken the token into lines.
-    fn from_str(text: &str) -> Result<Self, JoinError> {
+    fn from_str(text: &str) -> Result<Self, TokenError> {
         let text: String = text.chars().filter(|c| !c.is_whitespace()).take(TEXT_MAX + 1).collect();
         let bytes = text.strip_prefix(PREFIX).filter(|_| text.len() <= TEXT_MAX);
         let bytes = bytes.and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok());
-        bytes.and_then(|bytes| codec::decode(&bytes).ok()).ok_or(JoinError::NoToken)
+        bytes.and_then(|bytes| codec::decode(&bytes).ok()).ok_or(TokenError::NoToken)
     }
 }
 
@@ -215,7 +215,7 @@ pub enum JoinReply {
 ///
 /// # Errors
 /// Why none of them answered.
-pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<JoinReply, JoinError> {
+pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<JoinReply, TokenError> {
     let env = System::new(crate::boot_time);
     let me = Sender {
         cluster: Some(token.cluster),
@@ -239,7 +239,7 @@ pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<Join
     }
     match refused.filter(|_| failures.is_empty()) {
         Some(why) => Ok(JoinReply::Refused(why)),
-        None => Err(JoinError::Unreachable(failures)),
+        None => Err(TokenError::Unreachable(failures)),
     }
 }
 

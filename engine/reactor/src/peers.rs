@@ -33,7 +33,7 @@ enum SessionState {
     Bulk { header: FrameHeader, buf: BufId, len: usize, got: usize },
 }
 
-struct PeerSession {
+struct PeerConnection {
     node: NodeId,
     incarnation: Incarnation,
     socket: Socket,
@@ -43,7 +43,7 @@ struct PeerSession {
 /// All sessions of one volume.
 pub(super) struct PeerSessions {
     geometry: Geometry,
-    sessions: BTreeMap<SessionId, PeerSession>,
+    sessions: BTreeMap<SessionId, PeerConnection>,
     next_session: u64,
     /// Sessions with frames to send, each listed once. A listed session may have ended since.
     to_flush: Vec<SessionId>,
@@ -92,7 +92,7 @@ impl PeerSessions {
         let session = SessionId(self.next_session);
         self.next_session += 1;
         let socket = Socket::new(io, socket);
-        let entry = PeerSession { node, incarnation, socket, state: SessionState::Header };
+        let entry = PeerConnection { node, incarnation, socket, state: SessionState::Header };
         self.sessions.insert(session, entry);
         session
     }
@@ -215,7 +215,7 @@ impl PeerSessions {
     }
 }
 
-impl PeerSession {
+impl PeerConnection {
     /// Adds the session to `to_flush`, unless it is already listed.
     fn list(&mut self, session: SessionId, to_flush: &mut Vec<SessionId>) {
         if self.socket.list() {

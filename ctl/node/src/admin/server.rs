@@ -45,7 +45,7 @@ pub(crate) trait AdminApi: Send + Sync + 'static {
     "cannot serve the admin socket {path}: {source}; remove what stands there or set listen.admin in \
     node.toml"
 )]
-pub(crate) struct ListenError {
+pub(crate) struct AdminListenError {
     path: PathBuf,
     source: std::io::Error,
 }
@@ -53,9 +53,9 @@ pub(crate) struct ListenError {
 /// Binds the socket. The caller holds the node's directory lock, so a leftover socket file is stale and is replaced.
 ///
 /// # Errors
-/// [`ListenError`].
-pub(crate) fn listen(path: &Path) -> Result<UnixListener, ListenError> {
-    let fail = |source| ListenError { path: path.to_path_buf(), source };
+/// [`AdminListenError`].
+pub(crate) fn listen(path: &Path) -> Result<UnixListener, AdminListenError> {
+    let fail = |source| AdminListenError { path: path.to_path_buf(), source };
     if let Some(parent) = path.parent() {
         let missing: Vec<_> =
             parent.ancestors().take_while(|dir| dir.is_absolute() && !dir.exists()).collect();

@@ -48,8 +48,8 @@ pub(crate) async fn change(
         ServiceAction::Start => (ServiceOp::Enable { name, enabled: true }, "is to run"),
         ServiceAction::Stop => (ServiceOp::Enable { name, enabled: false }, "is to stop"),
         ServiceAction::Restart => {
-            // Applying the first command ends the run for good. So the second one can follow at once, and a caller that
-            // goes away while the service stops does not leave it stopped.
+            // Disabling marks the run to end, and enabling does not undo that. So enable at once: a caller that
+            // goes away while the service stops then cannot leave the service stopped.
             ops.cluster
                 .submit(ClusterOp::Service(ServiceOp::Enable { name: name.clone(), enabled: false }))
                 .await?;

@@ -24,9 +24,9 @@ use crate::peers::session::{self, REDIAL_INTERVAL_MAX, REDIAL_INTERVAL_MIN};
 
 /// The dialing tasks of one volume. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Redial(Arc<Inner>);
+pub(crate) struct Redial(Arc<DialerState>);
 
-struct Inner {
+struct DialerState {
     cluster: Arc<Cluster>,
     trust: Arc<Trust>,
     volume: VolumeId,
@@ -42,7 +42,7 @@ impl Redial {
         volume: VolumeId,
         handle: VolumeHandle,
     ) -> Self {
-        Self(Arc::new(Inner { cluster, trust, volume, handle, tasks: Mutex::default() }))
+        Self(Arc::new(DialerState { cluster, trust, volume, handle, tasks: Mutex::default() }))
     }
 
     /// Dials the replicas that cluster state names (those with a higher node id), and no others.
@@ -81,7 +81,7 @@ impl Redial {
     }
 }
 
-impl Inner {
+impl DialerState {
     async fn keep_up(self: Arc<Self>, peer: NodeId, lost: Arc<Notify>) {
         let mut pause = REDIAL_INTERVAL_MIN;
         let mut said = String::new();

@@ -10,7 +10,7 @@ use super::finding::{Findings, Severity, Subject, millis};
 /// The oldest Linux that maps volumes and runs services. Support for replicas is judged by probing io_uring, not by the
 /// version.
 const KERNEL_TO_MAP: (u32, u32) = (5, 14);
-/// The oldest that is recommended.
+/// The oldest recommended Linux version.
 const KERNEL_RECOMMENDED: (u32, u32) = (6, 1);
 /// With less room a file system counts as full.
 const ROOM_MIN: u64 = 64 << 20;

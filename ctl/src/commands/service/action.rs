@@ -71,8 +71,8 @@ fn failure_count(service: &ServiceView) -> u64 {
     service.failures.iter().map(|failures| u64::from(failures.count)).sum()
 }
 
-/// Waits for the result of an action. The wait has no timeout while a service starts or stops, because those steps have
-/// timeouts of their own.
+/// Waits for the result of an action. Gives up once no service in the cluster has been starting, stopping or migrating
+/// for [`IDLE_TIMEOUT`]. Starts and stops have timeouts of their own.
 fn wait(
     invocation: &Invocation,
     name: &str,

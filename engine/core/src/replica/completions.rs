@@ -2,7 +2,7 @@
 
 use super::Replica;
 use super::io::{DiskDone, DiskErrorKind, DiskResult};
-use super::local::disk::{DiskOwner, DiskPurpose};
+use super::local::disk::{DiskLockOwner, DiskPurpose};
 use super::local::range_lock::LockId;
 use crate::mutation::{Mutation, mutated};
 
@@ -62,14 +62,14 @@ impl Replica {
         }
     }
 
-    fn disk_granted(&mut self, owner: DiskOwner) {
+    fn disk_granted(&mut self, owner: DiskLockOwner) {
         match owner {
-            DiskOwner::Local(seq) => {
+            DiskLockOwner::Local(seq) => {
                 if let Some(primary) = &mut self.primary {
                     primary.local_write_granted(&mut self.local, seq);
                 }
             }
-            DiskOwner::Incoming(id) => self.secondary.incoming_granted(&mut self.local, id),
+            DiskLockOwner::Incoming(id) => self.secondary.incoming_granted(&mut self.local, id),
         }
     }
 

@@ -154,9 +154,9 @@ pub(super) async fn stand(inner: Arc<Inner>) {
         let sign = inner.signs.last();
         // The only voter has no other node to wait for.
         let alone = voters.len() == 1 && sign.round <= 1;
-        let patience = if alone { Duration::ZERO } else { inner.patience(sign) };
+        let silence_max = if alone { Duration::ZERO } else { inner.election_timeout(sign) };
         let silence = |until| inner.signs.silence(sign, until, pause, || inner.busy() > Duration::ZERO);
-        if !silence(sign.at + patience).await {
+        if !silence(sign.at + silence_max).await {
             continue;
         }
         // If another voter's log is more up to date, give that voter time to stand first.
@@ -196,7 +196,7 @@ impl Inner {
     }
 
     /// The election timeout: how long to wait for another sign after `sign`.
-    fn patience(&self, sign: Sign) -> Duration {
+    fn election_timeout(&self, sign: Sign) -> Duration {
         let (shortest, longest) = self.options.election;
         let (from, to) = match sign.round {
             // The other voters refuse candidates for `stands_by` after they have heard the leader, so wait longer than
@@ -224,13 +224,13 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Waits until `patience` after the last sign of life. Returns whether no newer sign came, and how long the wait
+    /// Waits until `silence_max` after the last sign of life. Returns whether no newer sign came, and how long the wait
     /// took.
-    fn wait(signs: &Arc<Signs>, patience: Duration) -> impl Future<Output = (bool, Duration)> + use<> {
+    fn wait(signs: &Arc<Signs>, silence_max: Duration) -> impl Future<Output = (bool, Duration)> + use<> {
         let (signs, start) = (Arc::clone(signs), Instant::now());
         let task = spawn(async move {
             let sign = signs.last();
-            let silent = signs.silence(sign, sign.at + patience, HEARTBEAT, || false).await;
+            let silent = signs.silence(sign, sign.at + silence_max, HEARTBEAT, || false).await;
             (silent, start.elapsed())
         });
         async move { task.await.unwrap() }

@@ -25,8 +25,8 @@ use crate::type_config::Vote;
 const JOBS_MAX: usize = 64;
 
 /// A job does its work on the database, and returns a closure that delivers the result.
-type StoreJob = Box<dyn FnOnce(&Db) -> Delivery + Send>;
-type Delivery = Box<dyn FnOnce() + Send>;
+type StoreJob = Box<dyn FnOnce(&Db) -> JobCompletion + Send>;
+type JobCompletion = Box<dyn FnOnce() + Send>;
 
 /// Facts about the store that can be read without queueing a job.
 struct CachedFacts {
@@ -67,13 +67,13 @@ impl StoreWorker {
         self.close();
     }
 
-    fn begin(&self, job: StoreJob) -> (Delivery, u32) {
+    fn begin(&self, job: StoreJob) -> (JobCompletion, u32) {
         lock(&self.known.pace).begin(Instant::now());
         let before = self.db.flushes();
         (job(&self.db), self.db.flushes().wrapping_sub(before))
     }
 
-    fn end(&self, answer: Delivery, flushes: u32) {
+    fn end(&self, answer: JobCompletion, flushes: u32) {
         // Record the time first, because the receiver of the answer may read it at once.
         lock(&self.known.pace).end(Instant::now(), flushes);
         answer();

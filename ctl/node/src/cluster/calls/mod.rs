@@ -24,7 +24,8 @@ use blkrepl_disks::size::AdoptedSize;
 
 use super::reports::OwnReplicas;
 use payload::{
-    Allocation, ClockReading, GrowStep, Growing, Keys, Location, NodeStanding, Remains, Stored, VerifyRecord,
+    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, Stored,
+    VerifyRecord,
 };
 use wire::{
     AdoptAnswer, AdoptCall, DoctorAnswer, DoctorCall, NodeAnswer, NodeCall, RefusalForm, ReleaseAnswer,
@@ -273,7 +274,7 @@ calls! {
     }
 
     /// Take one step towards growing your replica to `size` bytes.
-    Grow { volume: VolumeId, size: u64, task: GrowStep } -> Box<Growing> {
+    Grow { volume: VolumeId, size: u64, task: ResizeStep } -> Box<Growing> {
         call: [NodeCall::Grow { volume, size, task }],
         answer: |growing| [NodeAnswer::Growing(growing)],
         refusal: Plain,

@@ -48,7 +48,7 @@ pub(crate) struct Remains {
 
 /// The step of a resize that a node is asked to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum GrowStep {
+pub(crate) enum ResizeStep {
     /// Only check; change nothing.
     Look,
     /// Start preparing the new space, whatever became of an earlier try.

@@ -128,10 +128,10 @@ fn calls_about_a_volume_keep_their_lines() {
         r#""growth":{"size":1,"ready":2,"done":3,"total":4,"failure":null}}}"#
     );
     for (task, word) in [
-        (GrowStep::Look, "Look"),
-        (GrowStep::Begin, "Begin"),
-        (GrowStep::GoOn, "GoOn"),
-        (GrowStep::GiveUp, "GiveUp"),
+        (ResizeStep::Look, "Look"),
+        (ResizeStep::Begin, "Begin"),
+        (ResizeStep::GoOn, "GoOn"),
+        (ResizeStep::GiveUp, "GiveUp"),
     ] {
         let sent = r#"{"Grow":{"volume":$VOLUME,"size":9,"task":"$TASK"}}"#.replace("$TASK", word);
         check(Grow { volume, size: 9, task }, &sent, growing);

@@ -15,7 +15,8 @@ use blkrepl_disks::size::AdoptedSize;
 use serde::{Deserialize, Serialize};
 
 use super::payload::{
-    Allocation, ClockReading, GrowStep, Growing, Keys, Location, NodeStanding, Remains, Stored, VerifyRecord,
+    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, Stored,
+    VerifyRecord,
 };
 use crate::cluster::reports::OwnReplicas;
 
@@ -36,7 +37,7 @@ pub(crate) enum NodeCall {
     Dismiss { volume: VolumeId, client: String },
     Admit { node: NodeId, secret: u128, store: StoreId, addrs: NodeAddrs },
     Drop { volume: VolumeId, node: NodeId },
-    Grow { volume: VolumeId, size: u64, task: GrowStep },
+    Grow { volume: VolumeId, size: u64, task: ResizeStep },
     Verify(VolumeId, VerifyCall),
     Stored(VolumeId),
     Keys,

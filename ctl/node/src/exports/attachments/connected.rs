@@ -196,9 +196,9 @@ impl Connected {
 
     /// The only writer of an exclusive volume, if no attachment is recorded for it yet. That happens when sharing ends.
     pub(super) fn unrecorded(&self, record: &VolumeRecord) -> Option<&str> {
-        let nobody = !record.shared && record.attached.is_none() && record.evicted.is_none();
+        let is_free = !record.shared && record.attached.is_none() && record.evicted.is_none();
         let mut writers = self.writers();
-        writers.pop_first().filter(|_| nobody && writers.is_empty())
+        writers.pop_first().filter(|_| is_free && writers.is_empty())
     }
 
     /// Applies the volume's current cluster state. Revokes the connections that may no longer be served, or that must
@@ -399,7 +399,10 @@ mod tests {
         t.remove(ClientKey(1), CloseReason::Client, now);
         v.primary = None;
         t.follow(Some(&v), me(), now);
-        assert!(!t.is_over("a", now + 2 * ATTACHMENT_GRACE), "whoever is not primary waits for nobody");
+        assert!(
+            !t.is_over("a", now + 2 * ATTACHMENT_GRACE),
+            "a node that is not primary waits for no client"
+        );
         (v.primary, v.reign) = (Some(me()), Reign(9));
         t.follow(Some(&v), me(), now);
         assert!(!t.is_over("a", now), "its end was that of the primary before");

@@ -25,7 +25,7 @@ use blkrepl_disks::inspect::{self, Neighbour};
 use blkrepl_host::task;
 
 use crate::cluster::Cluster;
-use crate::cluster::calls::payload::{GrowStep, Growing, Obstacle};
+use crate::cluster::calls::payload::{Growing, Obstacle, ResizeStep};
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::{check_level, find_volume};
 use crate::cluster::rpc::CALL_TIMEOUT;
@@ -62,11 +62,11 @@ pub(crate) async fn resize(ops: &Arc<Operations>, name: &str, size: u64) -> Resu
         return Ok(resized(&ops.cluster, id, size, format!("volume {name} has {size} bytes already")));
     }
     ops.cluster.check_quorum().await?;
-    Answers::gather(&ops.cluster, record, size, GrowStep::Look).await.judge(GrowStep::Look)?;
+    Answers::gather(&ops.cluster, record, size, ResizeStep::Look).await.judge(ResizeStep::Look)?;
     let grown = grow_all(ops, id, name, size, old).await;
     if grown.as_ref().is_err_and(|refusal| refusal.kind != RefusalKind::Uncertain) {
         // Tell the replicas to give up, or they would keep preparing space that is no longer wanted.
-        let _as_far_as_they_answer = Answers::gather(&ops.cluster, record, old, GrowStep::GiveUp).await;
+        let _as_far_as_they_answer = Answers::gather(&ops.cluster, record, old, ResizeStep::GiveUp).await;
     }
     grown
 }
@@ -81,7 +81,7 @@ async fn grow_all(
 ) -> Result<Done, Refusal> {
     let gone = || RefusalKind::NotFound.with(format!("volume {name} was deleted meanwhile"));
     let end = Instant::now() + READY_TIMEOUT;
-    let mut task = GrowStep::Begin;
+    let mut task = ResizeStep::Begin;
     let remarks = loop {
         let state = ops.state();
         // Look the volume up by id: it may be renamed meanwhile, and another volume may get its name.
@@ -91,7 +91,7 @@ async fn grow_all(
         }
         let asked = Answers::gather(&ops.cluster, record, size, task).await;
         asked.judge(task)?;
-        task = GrowStep::GoOn;
+        task = ResizeStep::GoOn;
         if let Some(left) = asked.left(size) {
             if Instant::now() >= end {
                 let text = format!("volume {name} is getting ready for {}: {left}", bytes(size));
@@ -136,7 +136,7 @@ async fn wait_new_size(cluster: &Cluster, id: VolumeId, size: u64) {
     let end = Instant::now() + CALL_TIMEOUT;
     while Instant::now() < end {
         let Some(primary) = cluster.state().volumes.get(&id).and_then(|v| v.primary) else { return };
-        let grow = calls::Grow { volume: id, size, task: GrowStep::Look };
+        let grow = calls::Grow { volume: id, size, task: ResizeStep::Look };
         if let Ok(answer) = cluster.call(primary.node, grow, CALL_TIMEOUT).await
             && answer.growth.is_some_and(|growth| growth.size >= size)
         {
@@ -148,7 +148,7 @@ async fn wait_new_size(cluster: &Cluster, id: VolumeId, size: u64) {
 
 impl<'a> Answers<'a> {
     /// Has all nodes with a replica take a step.
-    async fn gather(cluster: &Arc<Cluster>, record: &'a VolumeRecord, size: u64, task: GrowStep) -> Self {
+    async fn gather(cluster: &Arc<Cluster>, record: &'a VolumeRecord, size: u64, task: ResizeStep) -> Self {
         let (state, volume) = (cluster.state(), record.id);
         let names = record.replicas.iter().map(|r| (r.node, state.node_label(r.node))).collect();
         let asked =
@@ -166,7 +166,7 @@ impl<'a> Answers<'a> {
 
     /// Fails, with all reasons, if a replica has no room, or if a member cannot grow or does not answer. A replica's
     /// recorded failure counts only at the step `GoOn`: at other steps it stems from an earlier attempt.
-    fn judge(&self, task: GrowStep) -> Result<(), Refusal> {
+    fn judge(&self, task: ResizeStep) -> Result<(), Refusal> {
         let mut reasons = Vec::new();
         for (node, answer) in &self.answers {
             let name = &self.names[node];
@@ -175,7 +175,7 @@ impl<'a> Answers<'a> {
                 Ok(Growing { obstacle: Some(Obstacle::State(why)), .. }) if self.is_member(*node) => {
                     reasons.push(format!("{name}: {why}"));
                 }
-                Ok(Growing { growth: Some(Growth { failure: Some(why), .. }), .. }) if task == GrowStep::GoOn => {
+                Ok(Growing { growth: Some(Growth { failure: Some(why), .. }), .. }) if task == ResizeStep::GoOn => {
                     reasons.push(format!("{name}: {why}; its log says more"));
                 }
                 Ok(Growing { growth: None, .. }) if self.is_member(*node) => reasons.push(format!(
@@ -242,7 +242,7 @@ async fn grow(
     ops: &Arc<Operations>,
     volume: VolumeId,
     size: u64,
-    task: GrowStep,
+    task: ResizeStep,
 ) -> Result<Growing, Refusal> {
     let state = ops.state();
     let record =
@@ -262,12 +262,12 @@ async fn grow(
     }
     let Some(handle) = handle else { return Ok(growing) };
     let begins = match task {
-        GrowStep::Look => false,
-        GrowStep::Begin | GrowStep::GiveUp => true,
+        ResizeStep::Look => false,
+        ResizeStep::Begin | ResizeStep::GiveUp => true,
         // Begin again unless the try has failed: the node may have restarted since the try began.
-        GrowStep::GoOn => handle.status().growth.failure.is_none(),
+        ResizeStep::GoOn => handle.status().growth.failure.is_none(),
     };
-    let needed = task == GrowStep::GiveUp || handle.status().growth.ready < size;
+    let needed = task == ResizeStep::GiveUp || handle.status().growth.ready < size;
     if begins && growing.obstacle.is_none() && needed {
         let (reply, begun) = tokio::sync::oneshot::channel();
         handle.begin_grow(size, move |result| {
@@ -293,7 +293,7 @@ fn look(
     to: &Geometry,
     others: &[(ReplicaSlot, Epoch)],
     neighbours: &[Neighbour],
-    task: GrowStep,
+    task: ResizeStep,
 ) -> Result<Option<String>, Obstacle> {
     let state = |error: &dyn std::error::Error| Obstacle::State(error.to_string());
     let paths = place.paths();
@@ -305,7 +305,7 @@ fn look(
     let metadata = MetaGrowth::new(superblock.volume, from, layout, others).byte_len();
     // Skip this check once growing has begun, since its own writes use up the space. Space that an earlier try has
     // allocated counts as available.
-    if task != GrowStep::GoOn {
+    if task != ResizeStep::GoOn {
         let has = std::fs::metadata(&paths.meta).map_or(0, |found| found.blocks() * 512);
         let areas = others.iter().map(|(slot, _)| Area::Dirty(*slot)).chain([Area::Intent]);
         let used: u64 = areas.map(|area| from.area(area).byte_len()).sum();
@@ -400,7 +400,7 @@ mod tests {
         let refused =
             Growing { obstacle: Some(Obstacle::Room("/dev/sdb is too small".into())), ..growing(5) };
         let why = answers(&record, Ok(refused), Err("n2 cannot be reached".into()))
-            .judge(GrowStep::Look)
+            .judge(ResizeStep::Look)
             .unwrap_err();
         assert!(
             why.to_string().contains("n1: /dev/sdb is too small; n2 cannot be reached, and it is in sync"),
@@ -408,7 +408,7 @@ mod tests {
         );
         assert!(why.to_string().ends_with("Volume vol0 keeps its size"), "{why}");
         let stands_still = Growing { growth: None, ..growing(5) };
-        assert!(answers(&record, Ok(growing(5)), Ok(stands_still)).judge(GrowStep::Look).is_err());
+        assert!(answers(&record, Ok(growing(5)), Ok(stands_still)).judge(ResizeStep::Look).is_err());
     }
 
     #[test]
@@ -420,8 +420,8 @@ mod tests {
             growing
         };
         let judged = |task| answers(&record, Ok(growing(9)), Ok(failed())).judge(task);
-        assert_eq!([judged(GrowStep::Look), judged(GrowStep::Begin)], [Ok(()), Ok(())]);
-        assert!(judged(GrowStep::GoOn).unwrap_err().to_string().contains("n2: no space left"));
+        assert_eq!([judged(ResizeStep::Look), judged(ResizeStep::Begin)], [Ok(()), Ok(())]);
+        assert!(judged(ResizeStep::GoOn).unwrap_err().to_string().contains("n2: no space left"));
     }
 
     #[test]
@@ -429,15 +429,15 @@ mod tests {
         let mut record = record();
         record.in_sync.retain(|member| member.node == NodeId(1));
         let asked = answers(&record, Ok(growing(9)), Err("n2 did not answer".into()));
-        assert_eq!((asked.judge(GrowStep::GoOn), asked.left(9)), (Ok(()), None));
+        assert_eq!((asked.judge(ResizeStep::GoOn), asked.left(9)), (Ok(()), None));
         assert_eq!(asked.prepared().iter().map(|p| p.size).collect::<Vec<_>>(), [9]);
         let broken = |obstacle| Growing { obstacle: Some(obstacle), ..growing(5) };
         let failed = broken(Obstacle::State("its disk is gone".into()));
         let asked_failed = answers(&record, Ok(growing(9)), Ok(failed));
-        assert_eq!((asked_failed.judge(GrowStep::Begin), asked_failed.left(9)), (Ok(()), None));
+        assert_eq!((asked_failed.judge(ResizeStep::Begin), asked_failed.left(9)), (Ok(()), None));
         assert!(asked_failed.remarks().contains("n2: its disk is gone; its replica grows once"));
         let small = broken(Obstacle::Room("/dev/sdb is too small".into()));
-        assert!(answers(&record, Ok(growing(9)), Ok(small)).judge(GrowStep::Look).is_err());
+        assert!(answers(&record, Ok(growing(9)), Ok(small)).judge(ResizeStep::Look).is_err());
         assert_eq!(
             asked.remarks(),
             ". n2 did not answer; it grows when it is back, if its disk has the room"

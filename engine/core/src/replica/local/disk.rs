@@ -17,7 +17,7 @@ use crate::wire::WriteSeq;
 
 /// The owner of a disk lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DiskOwner {
+pub(crate) enum DiskLockOwner {
     /// The primary's write to its own disk.
     Local(WriteSeq),
     /// A request that a secondary or target received from the primary.
@@ -79,7 +79,7 @@ struct InFlight {
 pub(crate) struct DiskBook {
     next: u64,
     ops: RisingMap<DiskOpId, InFlight>,
-    pub(crate) locks: RangeLocks<DiskOwner>,
+    pub(crate) locks: RangeLocks<DiskLockOwner>,
 }
 
 impl DiskBook {
@@ -88,7 +88,12 @@ impl DiskBook {
     }
 
     /// Enters the queue for the disk lock of `blocks`; true if it is granted at once [R7].
-    pub(crate) fn lock(&mut self, blocks: BlockRange, exclusive: bool, owner: DiskOwner) -> (LockId, bool) {
+    pub(crate) fn lock(
+        &mut self,
+        blocks: BlockRange,
+        exclusive: bool,
+        owner: DiskLockOwner,
+    ) -> (LockId, bool) {
         self.locks.acquire(blocks, exclusive && !mutated(Mutation::R7), owner)
     }
 

@@ -9,7 +9,7 @@ use super::{HeldReply, LockOwner, Op, Primary, Stage};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{ClientError, ClientOp, ClientRequest, ConnId, Cookie, Output, ReplyData};
 use crate::replica::local::Local;
-use crate::replica::local::disk::DiskOwner;
+use crate::replica::local::disk::DiskLockOwner;
 use crate::replica::local::ids::OpId;
 use crate::replica::local::range_lock::LockId;
 use crate::types::{BlockRange, ByteRange};
@@ -295,7 +295,7 @@ impl Primary {
         for part in parts.into_values().filter(|p| !p.local_issued) {
             // Only other dropped writes can wait for this lock, so no grant has to be followed up.
             let granted = local.disk.locks.release(part.local_lock);
-            debug_assert!(granted.iter().all(|owner| matches!(owner, DiskOwner::Local(_))));
+            debug_assert!(granted.iter().all(|owner| matches!(owner, DiskLockOwner::Local(_))));
         }
         for op in ops.into_values() {
             if let Some(lock) = op.lock {

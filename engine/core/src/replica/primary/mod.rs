@@ -199,7 +199,7 @@ pub(super) struct Primary {
     ops: RisingMap<OpId, Op>,
     queue: VecDeque<OpId>,
     intent_queue: VecDeque<OpId>,
-    /// A write waits for room in the intent map: later ones queue behind it.
+    /// A write waits because the intent map has `intent_regions_max` bits set. Later writes queue behind it.
     intent_full: bool,
     solo_queue: Vec<OpId>,
     locks: RangeLocks<LockOwner>,

@@ -15,7 +15,7 @@ use super::{Planned, Primary, Stage, WritePart, WritePlan};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{ClientError, ClientOp, DiskErrorKind, DiskOp, DiskResult, ReplyData};
 use crate::replica::local::Local;
-use crate::replica::local::disk::{DiskOwner, DiskPurpose, PrimaryIo};
+use crate::replica::local::disk::{DiskLockOwner, DiskPurpose, PrimaryIo};
 use crate::replica::local::ids::OpId;
 use crate::types::{BlockRange, Durability, LogIndex, NodeId};
 use crate::wire::{PeerMsg, WriteSeq};
@@ -239,7 +239,7 @@ impl Primary {
         let mut launched: SmallVec<[_; 1]> = SmallVec::new();
         for planned in plan {
             let seq = self.take_seq();
-            let owner = DiskOwner::Local(seq);
+            let owner = DiskLockOwner::Local(seq);
             let (local_lock, granted) = local.disk.lock(planned.blocks, true, owner);
             let part = WritePart {
                 op: id,

@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use self::join::{Joining, ResyncRequest};
 use super::io::{Digest, DiskErrorKind, DiskOp, DiskResult, Output};
 use super::local::Local;
-use super::local::disk::{DiskOwner, DiskPurpose};
+use super::local::disk::{DiskLockOwner, DiskPurpose};
 use super::local::flusher::FlushTicket;
 use super::local::ids::IncomingId;
 use super::local::range_lock::LockId;
@@ -191,7 +191,7 @@ impl Secondary {
         self.next += 1;
         let exclusive = work.writes();
         // Queue for the disk lock on arrival, so that overlapping requests keep their order.
-        let (lock, granted) = local.disk.lock(blocks, exclusive, DiskOwner::Incoming(id));
+        let (lock, granted) = local.disk.lock(blocks, exclusive, DiskLockOwner::Incoming(id));
         if work.needs_intent() {
             local.intents.begin(&mut local.store, blocks, local.now);
         }
@@ -351,10 +351,10 @@ impl Secondary {
         for lock in locks {
             for owner in local.disk.locks.release(lock) {
                 debug_assert!(
-                    matches!(owner, DiskOwner::Incoming(_)),
+                    matches!(owner, DiskLockOwner::Incoming(_)),
                     "a primary's write waited for a secondary's"
                 );
-                if let DiskOwner::Incoming(id) = owner {
+                if let DiskLockOwner::Incoming(id) = owner {
                     self.incoming_granted(local, id);
                 }
             }

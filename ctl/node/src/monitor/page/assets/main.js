@@ -6,7 +6,7 @@ import { byId, html, show } from "./dom.js";
 import { showEvents, showServices, showVolumes } from "./lists.js";
 import { clock, sign } from "./words.js";
 
-const [PAUSE_MS, PATIENCE_MS, HISTORY_MS] = [2000, 6000, 3000];
+const [PAUSE_MS, TIMEOUT_MS, HISTORY_MS] = [2000, 6000, 3000];
 const HEADLINES = { good: "All is well", busy: "Work in progress", warn: "Needs attention", bad: "Not everything is served" };
 
 const view = { minutes: 60, pointer: null, showsAll: false };
@@ -19,7 +19,7 @@ const chosen = () => now?.volumes.find((volume) => `#${volume.name}` === locatio
 const historyPath = () => (chosen() ? `page/history/${chosen().id}` : "page/history");
 
 async function get(path) {
-  const answer = await fetch(path, { signal: AbortSignal.timeout(PATIENCE_MS) });
+  const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS) });
   if (!answer.ok) throw new Error(`${path}: ${answer.status}`);
   return answer.json();
 }
@@ -40,7 +40,7 @@ async function read() {
   if (reading) await readHistory();
 }
 
-// A page that nobody sees asks nothing.
+// A hidden page sends no requests.
 async function follow() {
   try {
     if (!document.hidden || !now) await read();
