@@ -42,6 +42,6 @@ pub fn package(program: &Path, out: &Path) -> Result<PathBuf> {
 /// Commands of a document, which are given in the directory of the sources, as they are run in a machine.
 #[must_use]
 pub fn in_machine(commands: &str) -> String {
-    let built = commands.replace("target/dist/", "/host/bin/").replace("target/debian/", "/host/");
+    let built = commands.replace("target/dist/", "/host/bin/").replace("dpkg -i ", "dpkg -i /host/");
     built.replace("ctl/dist/", "/host/")
 }
