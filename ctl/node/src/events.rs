@@ -14,9 +14,9 @@ use blkrepl_core::replica::Event;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 
-/// Events kept; the oldest is dropped for a new one.
+/// Capacity of the ring buffer. When the buffer is full, a new event replaces the oldest event.
 pub(crate) const EVENTS_MAX: usize = 10_000;
-/// Events handed out at once.
+/// The most events that one call of [`EventLog::after`] returns.
 pub(crate) const EVENTS_BATCH_MAX: usize = 1000;
 
 /// An event that is not yet recorded in the ring.

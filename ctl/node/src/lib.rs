@@ -17,7 +17,8 @@
 //! events      the ring of events
 //! ```
 //!
-//! The modules are floors. Each uses only those that come after it in this chain, which fills two lines:
+//! The modules form layers, called floors. Each module uses only the modules that come after it in this chain, which
+//! fills two lines:
 //!
 //! daemon -> setup -> admin -> monitor -> services -> operations -> notify -> exports -> volumes -> peers
 //! cluster -> access -> listener -> events

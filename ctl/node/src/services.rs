@@ -108,7 +108,7 @@ struct Agent {
 /// The background tasks for one run of a service.
 #[derive(Default)]
 struct Tasks {
-    /// Moves the primaries here.
+    /// The task that moves the primaries of the run's volumes to this node.
     fetch: Option<JoinHandle<()>>,
     report: Option<JoinHandle<()>>,
     /// How many entries of the run's record have been handed to `report`.

@@ -45,7 +45,7 @@ fn show(args: &[&str]) -> Result<Vec<IpEntry>> {
         .context("cannot parse the output of `ip -json`")
 }
 
-/// The interface that has an address.
+/// The interface that has the address `ip`, if any.
 fn holder(ip: IpAddr) -> Result<Option<IpEntry>> {
     let shown = show(&["address", "show", "to", &ip.to_string()])?;
     Ok(shown.into_iter().find(|interface| !interface.ifname.is_empty()))
@@ -83,8 +83,8 @@ pub(super) fn add(job: &Arc<Job>, timeout: Timeout) -> Result<()> {
             IpAddr::V4(_) if shown.addr_info.iter().any(|own| own.surrounds(*address)) => &["noprefixroute"],
             IpAddr::V4(_) => &[],
         };
-        // Otherwise, removing the first address of a subnet also removes the addresses of other services in that
-        // subnet.
+        // Enable `promote_secondaries`. Without it, removing the first address of a subnet also removes the addresses
+        // of other services in that subnet.
         let _read_only = std::fs::write(format!("/proc/sys/net/ipv4/conf/{name}/promote_secondaries"), "1");
         job.tool(timeout, &[&["ip", "address", "add", &text, "dev", &name], flags].concat())?;
         if let Some(link) = link {

@@ -66,14 +66,15 @@ impl Cgroup {
         pids.lines().filter_map(|pid| pid.parse().ok()).collect()
     }
 
-    /// Sends SIGTERM to its processes, and SIGCONT in case they are stopped.
+    /// Sends SIGTERM to the processes of this group, and SIGCONT in case they are stopped.
     pub(super) fn terminate(&self) {
         for pid in self.processes() {
             let _lives = signal(pid, Signal::TERM) && signal(pid, Signal::CONT);
         }
     }
 
-    /// Kills all processes in it and below. No process runs its own code after that, however long it takes to exit.
+    /// Kills all processes in this group and its descendants. No process runs its own code after that, however long it
+    /// takes to exit.
     pub(super) fn kill(&self) -> Result<()> {
         match fs::write(self.0.join("cgroup.kill"), "1") {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

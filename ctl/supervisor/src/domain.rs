@@ -146,7 +146,7 @@ pub(super) fn stop(job: &Job, timeout: Timeout) -> Result<Option<String>> {
         let ended = job.wait(timeout, || {
             if asked.is_none_or(|at| at.elapsed() >= SHUTDOWN_REQUEST_INTERVAL) {
                 asked = Some(Instant::now());
-                // It may have ended meanwhile.
+                // Ignore a failure: the guest may have shut down meanwhile.
                 let _asked_again = job.tool(timeout, &["virsh", CONNECT, "shutdown", domain]);
             }
             Ok(process(domain).is_none().then_some(()))

@@ -122,10 +122,10 @@ impl Exchange {
         self.0.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 
-    /// Makes the directory, for its owner alone.
+    /// Creates the exchange directory with mode 0700.
     ///
     /// # Errors
-    /// It cannot be made.
+    /// The directory cannot be created.
     pub fn create(&self) -> Result<()> {
         fs::create_dir_all(BASE)
             .and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0))

@@ -14,9 +14,10 @@ use crate::cgroup::Cgroup;
 use crate::job::{Job, KEEPERS, TOOLS};
 use crate::{TICK, address, domain, unit, volumes};
 
-/// How long a killed tool may be inside a call that still adds an address or a device.
+/// How long the fence waits for killed tools and keepers to exit. A killed process may be inside a system call that
+/// still adds an address or a device.
 const TOOLS_EXIT_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long killed programs are waited for before their file systems are taken from under them.
+/// How long the fence waits for killed programs to exit before it unmounts their file systems.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The highest priority, as a nice value.
 const PRIORITY: i32 = -20;

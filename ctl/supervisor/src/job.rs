@@ -21,7 +21,8 @@ use crate::{TICK, paths};
 
 /// The control group of short commands, below that of the run.
 pub(super) const TOOLS: &str = "tools";
-/// The control group of the processes that keep the devices on their primaries.
+/// The control group of the keepers: the `blkrepl map` processes that keep the run's devices connected to their
+/// primaries.
 pub(super) const KEEPERS: &str = "keepers";
 /// Timeout for a tool that only queries, or has to act at once.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);

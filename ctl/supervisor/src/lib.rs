@@ -1,7 +1,7 @@
 //! `blkrepl supervise`: runs the services of one node, and ends them when their lease expires [R28].
 //!
-//! It is a process of its own, so that services outlive a restart of the node and end when the node stays away. The
-//! node starts it when there is a run, and it exits with the last one.
+//! The supervisor is a separate process, so that services outlive a restart of the node and end when the node stays
+//! down. The node starts the supervisor when there is a run, and the supervisor exits when the last run has ended.
 //!
 //! ```text
 //! exchange   the two files through which node and supervisor talk
@@ -213,7 +213,7 @@ impl Supervisor {
         if phase != Phase::Starting {
             return job.report(Progress::Aborted("its machine restarted".into()));
         }
-        // Save the record before starting: if this supervisor dies, the next one has to know what to end.
+        // Save the record before starting: if this supervisor dies, the next supervisor has to know what to end.
         if self.save().is_err() {
             return drop(self.runs.remove(&id));
         }

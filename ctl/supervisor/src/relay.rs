@@ -1,8 +1,8 @@
 //! A unix socket that leads to the primary of a volume, for services that speak NBD themselves (`map = false`).
 //!
 //! The relay starts TLS for its clients if the primary is on another machine. After that it forwards bytes without
-//! parsing them. When the primary changes it closes its connections, and the client connects again. It ends with its
-//! run, so that nothing of an aborted run reaches the volume.
+//! parsing them. When the primary changes, the relay closes its connections, and the client connects again. The relay
+//! ends with its run, so that nothing of an aborted run reaches the volume.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

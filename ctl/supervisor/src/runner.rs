@@ -133,8 +133,8 @@ impl Runner<'_> {
         Ok(Progress::Stopped)
     }
 
-    /// Stops the run in order, and returns a message if a part had to be ended by force. The volumes are written out in
-    /// either case.
+    /// Stops the run in order, and returns a message if a part had to be ended by force. The volumes are flushed and
+    /// unmounted in either case.
     fn stop(mut self) -> Result<Option<String>> {
         let (job, timeout_ms) = (self.job, self.job.order(|order| order.spec.stop_timeout_ms));
         job.unless_aborted(|| Ok(()))?;

@@ -21,7 +21,8 @@ use crate::job::{Job, KEEPERS, Program, Timeout, ask};
 use crate::paths::{DEVICE_DIR, device_link};
 use crate::relay::{self, Relay};
 
-/// Runs a keeper, and restarts it if a signal has killed it. The device keeps working meanwhile.
+/// Runs a keeper (a `blkrepl map` process), and restarts the keeper if a signal has killed it. The device keeps working
+/// meanwhile.
 const KEEP: &str = r#""$@"; while [ $? -gt 128 ]; do sleep 0.2; "$@"; done; exit 1"#;
 /// Runs `fsck`. Exit codes below 4 mean that the file system is clean or has been repaired.
 const FSCK: &str =
@@ -38,7 +39,8 @@ const PROBE: &str = r#"blkid -p -u filesystem "$0" && exit; [ $? = 2 ] || exit 1
 const PROBED_BYTES: u64 = 129 << 20;
 /// How long an orderly stop waits before it kills the users of a busy device: udev opens the device for a moment.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an ended device is waited for. The kernel keeps it until its last user has gone.
+/// How long to wait for a disconnected device to disappear. The kernel keeps the device until its last user has closed
+/// it.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn find(volume: &str) -> Result<Option<Mapped>> {
@@ -123,7 +125,8 @@ pub(super) fn check_free(spec: &ServiceSpec) -> Result<()> {
     Ok(())
 }
 
-/// Records whether the service owns its devices. If it does not, `blkrepl unmap` may end them, as it does at shutdown.
+/// Records whether the service owns its devices. If it does not, `blkrepl unmap` may disconnect them, as it does at
+/// shutdown.
 pub(super) fn reserve(job: &Job, is_reserved: bool) -> Result<()> {
     let service = is_reserved.then(|| job.name());
     devices(job.spec())?

@@ -29,11 +29,11 @@ const PACE_PER_BYTE: Duration = Duration::from_nanos(250);
 /// The peer process of a connection, with the credentials that it had when it connected.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
-    /// Its effective user.
+    /// The effective user id of the process.
     pub uid: u32,
-    /// Its process id; 0 if it is in another PID namespace.
+    /// The process id; 0 if the process is in another PID namespace.
     pub pid: i32,
-    /// Its effective and its supplementary groups.
+    /// The effective and the supplementary group ids of the process.
     pub groups: Vec<u32>,
 }
 
@@ -65,7 +65,7 @@ pub(crate) enum Rights {
     Nothing,
     /// Only read-only requests, with secrets removed from the replies.
     Look,
-    /// Everything: an operator.
+    /// Every request is allowed: the caller is an operator.
     Change,
 }
 

@@ -1,4 +1,4 @@
-//! Removes what may hold a password from services and events, for callers who are no operators.
+//! Removes text that may hold a password from services and events, for callers who are not operators.
 
 use blkrepl_api::events::{EventKind, EventRecord};
 use blkrepl_api::services::{ServiceState, ServiceView};

@@ -29,7 +29,8 @@ pub(crate) struct Audit {
     stepping: Mutex<VecDeque<(u32, Request, Instant)>>,
 }
 
-/// A command under way. Its line is written when this is dropped, so also when the node stops meanwhile.
+/// A command in progress. Dropping the entry writes the audit line, so a command is logged even if the node stops
+/// before the command ends.
 pub(crate) struct AuditEntry<'a> {
     audit: &'a Audit,
     caller: &'a Caller,

@@ -26,9 +26,9 @@ use crate::access::{AccessGate, Caller, Rights};
 use crate::events::EventLog;
 use crate::listener::Acceptor;
 
-/// Connections of operators that are served at once.
+/// Limit of concurrent connections of operators.
 pub(crate) const CONNECTIONS_MAX: usize = 128;
-/// Connections of all other users together.
+/// Limit of concurrent connections of all non-operators together.
 pub(crate) const OTHERS_MAX: usize = 16;
 
 /// A boxed future of a reply.
@@ -106,7 +106,8 @@ struct Places {
 }
 
 impl Places {
-    /// If all `max` places are taken, aborts the oldest idle connection. False if every connection is busy.
+    /// If `max` connections are open, aborts the oldest idle connection. Returns false if the limit is reached and
+    /// every connection is busy.
     fn make_room(&mut self, max: usize) -> bool {
         while self.tasks.try_join_next().is_some() {}
         self.by_age.retain(|(connection, _)| !connection.is_finished());

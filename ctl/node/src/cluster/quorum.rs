@@ -9,7 +9,8 @@ impl Cluster {
     /// Names the missing voters, if no majority of the voters is reachable.
     pub(crate) async fn missing_quorum(&self) -> Option<String> {
         let missing = self.control.missing().await;
-        // A leader needs a majority for each lease that it grants. It may reach voters that this node does not.
+        // With a lease and a reachable leader there is a quorum: the leader needs a majority for each lease that it
+        // grants, and may reach voters that this node does not.
         let reaches_leader =
             self.control.leader().is_some_and(|leader| missing.iter().all(|m| m.node != leader));
         if reaches_leader && self.has_lease() {

@@ -16,7 +16,7 @@ pub(crate) struct OwnReplica {
     pub volume: VolumeId,
     /// The replica's status; `None` if it does not run.
     pub status: Option<ReplicaStatus>,
-    /// Why it does not run.
+    /// Why the replica does not run.
     pub failure: Option<String>,
     /// Counters of the clients' requests; `None` if the replica does not run, or its node runs an earlier release.
     #[serde(default)]
@@ -54,7 +54,7 @@ impl OwnReplica {
 /// A node's status report on all its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OwnReplicas {
-    /// One per volume with a replica here.
+    /// One report for each replica on the node.
     pub replicas: Vec<OwnReplica>,
     /// The node's summaries of the verifications of its volumes.
     #[serde(default)]
@@ -67,7 +67,7 @@ pub(crate) struct OwnReplicas {
     /// Counters of the node's NBD clients since its start, by name; empty from a node of an earlier release.
     #[serde(default)]
     pub clients: BTreeMap<String, u64>,
-    /// Milliseconds that the disk of its control store takes for a flush; `None`: not known.
+    /// The flush latency of the node's control store, in milliseconds; `None` if it is not known.
     #[serde(default)]
     pub flush_ms: Option<u64>,
     /// The node's TLS status; `None` from a node of an earlier release.

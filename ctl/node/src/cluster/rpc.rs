@@ -112,7 +112,7 @@ impl Cluster {
         }
     }
 
-    /// Lets `responder` carry out the calls to this node, as long as it lives.
+    /// Registers the responder that carries out the calls to this node. Only a weak reference is kept.
     pub(crate) fn set_responder(&self, responder: &Arc<impl Responder + 'static>) {
         let responder = Arc::downgrade(responder);
         let _set_before = self.responder.set(responder);

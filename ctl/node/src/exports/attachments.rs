@@ -5,8 +5,8 @@
 //! that it outlives the primary; the connections are tracked here. Only clients that may write are attached. A kernel
 //! client may write from its handshake on, because it cannot be told anything later. A program that understands
 //! structured replies (qemu, libnbd's tools) is attached at its first write, unless it is a known writer, and is
-//! admitted read-only while another host has the volume. The first write of a tenure also needs the cluster's
-//! agreement, from any client. Rules kept:
+//! admitted read-only while another host has the volume. The first write of a tenure (a period in which only one host
+//! may write, or the volume is shared) also needs the cluster's agreement, from any client. Rules kept:
 //! - a connection that may write is handed to the volume's reactor, or its first write is released, only while the
 //!   locally applied cluster state admits its client; when that ends, the connection is closed before any other
 //!   client's connection is handed over;
@@ -158,8 +158,9 @@ impl Attachments {
         })
     }
 
-    /// Fails unless there is room for one more read-only connection. One client's readers get half of the per-host
-    /// limit, and all readers three quarters of the node's limit. The rest is reserved for writers.
+    /// Fails if one more read-only connection would exceed a limit. The read-only connections of one client may use
+    /// half of the per-client connection limit, and those of all clients three quarters of the node's limit. The rest
+    /// is reserved for writers.
     fn check_place_to_read(&self, client: &str, limits: ConnectionLimits) -> Result<(), Refusal> {
         let volumes = self.lock();
         let readers = || volumes.values().flat_map(Connected::readers);
@@ -244,8 +245,8 @@ impl Drop for Ticket {
     }
 }
 
-/// An admitted client's request to change the volume. The client is then attached, unless another client is, and what
-/// clients of earlier tenures have cached is out of date.
+/// An admitted client's request for permission to write. The request attaches the client, unless another client is
+/// attached. Once the request is granted, data that clients of earlier tenures have cached is out of date.
 struct WriteRequest {
     attachments: Arc<Attachments>,
     volume: VolumeId,
@@ -310,7 +311,8 @@ enum Turned {
 /// The answer to a client that has to wait for another client.
 struct WaitReply {
     why: String,
-    /// The name under which the client may read meanwhile, because the holder is connected.
+    /// The name under which the client may be admitted read-only instead. Set only while the attached client is
+    /// connected.
     reader: Option<String>,
     /// Waiting would change nothing: the client reads already, or what it has read is out of date.
     at_once: bool,

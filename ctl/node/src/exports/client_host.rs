@@ -5,11 +5,11 @@
 //! Without TLS, NBD has no client names, so only hosts are told apart. Connections over the unix socket and over
 //! loopback come from the node's own machine; other connections are identified by their address. A node's address maps
 //! to that node's name, so a client on a node's machine has the same name whichever node it reaches, and by whichever
-//! route. Nodes with the same control address are on one machine, which has the name of the first of them. An `nbd`
-//! address that several machines share (a floating service address) maps to no machine. A host name stands for the
-//! result of its last lookup, which [`follow_names`] does. The first release looks up no names. So no node uses host
-//! names while a node of that release may become the next primary, which has to know the client by the same name as
-//! this node.
+//! route. Nodes with the same control address are on one machine, which has the name of the node with the lowest id
+//! among them. An `nbd` address that several machines share (a floating service address) maps to no machine. A host
+//! name stands for the result of its last lookup, which [`follow_names`] does. The first release looks up no names. So
+//! no node uses host names while a node of that release may become the next primary, which has to know the client by
+//! the same name as this node.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

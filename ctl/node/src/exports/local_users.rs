@@ -18,7 +18,7 @@ use crate::access::{AccessGate, Caller, Rights};
 
 /// The kernel's lists of TCP sockets. A socket for IPv6 may have an address of IPv4.
 const TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
-/// A list that changes while it is read may leave a socket out, so it is read up to this many times.
+/// How many times each socket table is read at most. A table that changes while it is read may omit a socket.
 const READINGS_MAX: usize = 3;
 
 /// Decides which users of this machine may use NBD without a certificate.

@@ -14,7 +14,7 @@ use blkrepl_nbd::ListenAddr;
 
 /// Number of the first descriptor that is passed.
 pub const FIRST: i32 = 3;
-/// Most descriptors that are taken.
+/// The most descriptors that the service manager may pass.
 pub(crate) const MAX: i32 = 64;
 /// Name of a socket that is for NBD, wherever it listens.
 const NBD: &str = "nbd";
@@ -22,7 +22,7 @@ const NBD: &str = "nbd";
 /// A listening socket inherited from the service manager.
 #[derive(Debug)]
 pub struct Passed {
-    /// Its name; empty if it has none.
+    /// The socket's name from `LISTEN_FDNAMES`; empty if the socket has no name.
     pub name: String,
     /// The socket.
     pub socket: OwnedFd,

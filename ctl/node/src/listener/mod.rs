@@ -1,4 +1,4 @@
-//! Accepts connections on the node's sockets, and bounds what other machines cost until they are authenticated.
+//! Accepts connections on the node's sockets, and limits the number of connections that are not yet authenticated.
 
 pub mod activation;
 
@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// File descriptors that are reserved, and never given to NBD clients: connections of other nodes and operators (128
 /// each, and 128 handshakes), those to up to 63 other nodes (4 each), and files.
 pub(crate) const DESCRIPTORS_KEPT: i32 = 768;
-/// Handshakes at once on one port; further ones wait in the listen queue.
+/// Limit of concurrent handshakes on one port. Further connections wait in the listen queue.
 pub(crate) const HANDSHAKES_MAX: usize = 64;
-/// How long a handshake may take while others wait, so that unknown peers that connect and send nothing do not lock the
-/// nodes out.
+/// How long a handshake may take while [`HANDSHAKES_MAX`] is reached, so that unknown peers that connect and send
+/// nothing do not lock the nodes out.
 const CROWDED_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pause after a failed accept. The usual cause, a lack of descriptors, lasts a while.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -22,7 +22,8 @@ use crate::cluster::Cluster;
 use crate::listener::Acceptor;
 use crate::monitor::page::{Page, PagePart};
 
-/// Limit of concurrent connections. A further connection closes the oldest, so idle connections block no client.
+/// Limit of concurrent connections. A further connection closes the oldest connection, so idle connections block no
+/// client.
 const CONNECTIONS_MAX: usize = 32;
 /// Longest life of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);

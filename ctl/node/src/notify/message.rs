@@ -12,9 +12,9 @@ const SUBJECT_MAX: usize = 120;
 /// The JSON payload for a webhook or a command. Fields are only ever added.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Notification {
-    /// The node that sends it.
+    /// The name of the node that sends the notification.
     sender: String,
-    /// The gravest event, as one line of ASCII.
+    /// The most severe event, as one line of ASCII.
     pub(super) subject: String,
     /// All events, one a line.
     pub(super) text: String,

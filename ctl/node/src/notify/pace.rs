@@ -10,7 +10,8 @@ use crate::notify::send::SEND_TIMEOUT;
 
 /// Messages that a quiet channel may send without a pause.
 const BURST: f64 = 10.0;
-/// Events that come together go into one message. It also keeps the claim out of the way of a failover.
+/// The shortest delay before a node claims a channel. Events within this delay go into one message, and the claim's
+/// Raft commit does not compete with a failover.
 const GATHER: Duration = Duration::from_millis(500);
 /// Each node waits this much longer to claim a channel than the node before it.
 const STAGGER: Duration = Duration::from_millis(250);

@@ -10,7 +10,7 @@ use blkrepl_host::child::{self, OnGivingUp, in_memory};
 use blkrepl_host::sandbox::{self, quoted};
 use rustix::fs::{CWD, Mode, mkfifoat};
 
-/// Where the files of a program outside the sandbox are, in memory.
+/// The in-memory directory for the input, error output and exit status of a program that runs outside the sandbox.
 const RUN_DIR: &str = "/run/blkrepl";
 /// How much of a program's standard error is kept.
 const SAID_BYTES_MAX: usize = 300;

@@ -23,7 +23,7 @@ use crate::cluster::calls::{self, Handler};
 use crate::cluster::rpc::CallError;
 use machine::RunningFacts;
 
-/// How long a node may take for a question that needs no work.
+/// Timeout for an echo call or a TCP handshake with another node.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long until a node counts as away, and a volume as not served: a busy machine is not a problem worth reporting.
 const PRESENCE_TIMEOUT: Duration = Duration::from_secs(4);

@@ -1,4 +1,5 @@
-//! Carries out the requests of operators, and the calls of other nodes. Each operation has a file with both its sides.
+//! Carries out the requests of operators, and the calls of other nodes. The file of an operation holds both the calling
+//! side and the handlers of its calls.
 //!
 //! The node whose admin socket was asked leads the operation. Where a step has to happen on another node (a move
 //! starts at the primary; a new volume's first files are created on its first member), it calls that node. Every check
@@ -33,8 +34,8 @@ use crate::peers::tls::Trust;
 use crate::volumes::Volumes;
 use crate::volumes::verify::Verifications;
 
-/// What the operations work on. The fields are private, so a higher floor can use this only to run an operation.
-/// A function that needs no part but the cluster takes a [`Cluster`] instead.
+/// The parts of the node that the operations use. The fields are private, so the modules above `operations` can use
+/// this struct only to run an operation. A function that needs only the cluster takes a [`Cluster`] instead.
 pub(crate) struct Operations {
     config: Arc<NodeConfig>,
     cluster: Arc<Cluster>,

@@ -15,7 +15,7 @@ use crate::notify::deliver;
 use crate::notify::message::Notification;
 use crate::notify::send::may_use;
 
-/// Replaces the settings.
+/// Replaces the notification settings.
 pub(crate) async fn set(cluster: &Cluster, settings: Box<Settings>) -> Result<Done, Refusal> {
     settings.validate().map_err(Refusal::invalid)?;
     check_level(&cluster.state(), Level::SERVICES, "send notifications")?;
@@ -27,7 +27,7 @@ pub(crate) async fn set(cluster: &Cluster, settings: Box<Settings>) -> Result<Do
     Ok(Done::of_cluster(text))
 }
 
-/// Forgets the settings and the outbox.
+/// Turns notifications off, and deletes their settings and the outbox.
 pub(crate) async fn off(cluster: &Cluster) -> Result<Done, Refusal> {
     cluster.submit(ClusterOp::Notice(NoticeOp::Off)).await?;
     Ok(Done::of_cluster("notifications are off".into()))

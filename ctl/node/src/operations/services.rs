@@ -140,7 +140,8 @@ pub(crate) fn plan_move_off(state: &ClusterState, from: NodeId) -> Result<Vec<St
     Ok(going.iter().map(|name| format!("service {name} would move to another node")).collect())
 }
 
-/// One step of moving the services off a node. `None` when it runs none.
+/// Takes one step of moving the services off the node `from`. Returns `None` when that node runs no service, and no
+/// service that has left it is still starting.
 pub(crate) async fn move_off(ops: &Arc<Operations>, from: NodeId) -> Result<Option<Done>, Refusal> {
     let state = ops.state();
     let label = state.node_label(from);

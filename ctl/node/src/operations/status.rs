@@ -24,7 +24,7 @@ use crate::cluster::reports::OwnReplicas;
 use crate::cluster::rpc::{STATUS_CALL_TIMEOUT, answered};
 use merge::Gathered;
 
-/// How long another node may take to ask a third.
+/// Timeout for a status call that another node relays to a third node.
 const RELAYED_CALL_TIMEOUT: Duration = Duration::from_millis(600);
 /// Longest wait of a patient status, whatever is asked for.
 const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(20);
@@ -38,8 +38,8 @@ pub(crate) async fn status(ops: &Arc<Operations>) -> StatusView {
     complete(ops, answers, RELAYED_CALL_TIMEOUT).await
 }
 
-/// Like [`status`], but waits up to `wait` until every node has answered and every volume is served. A silent
-/// primary may add a quarter of `wait`, or the time that it adds to [`status`].
+/// Like [`status`], but waits up to `wait` until every node has answered and every volume is served. If a primary does
+/// not answer, the relayed call to it adds up to a quarter of `wait` or [`RELAYED_CALL_TIMEOUT`], whichever is longer.
 ///
 /// The nodes are polled meanwhile, because a report from before a failover does not fit the cluster state after it.
 pub(crate) async fn patient_status(ops: &Arc<Operations>, wait: Duration) -> StatusView {

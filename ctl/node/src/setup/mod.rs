@@ -39,13 +39,13 @@ const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
 /// The addresses and paths of a new node.
 pub struct Site<'a> {
-    /// The address or name at which it listens.
+    /// The address or host name at which the node listens.
     pub listen: &'a str,
     /// The address or name at which other machines reach the node, if it differs from `listen`.
     pub advertise: Option<&'a str>,
-    /// Its config file.
+    /// The node's config file.
     pub config: &'a Path,
-    /// Its directory.
+    /// The node's directory.
     pub dir: &'a Path,
     /// NBD clients of other machines need no TLS.
     pub insecure: bool,
@@ -56,11 +56,11 @@ pub struct Site<'a> {
 pub struct SetUp {
     /// Name of the node.
     pub node: String,
-    /// Its directory.
+    /// The node's directory.
     pub dir: PathBuf,
-    /// Its config file.
+    /// The node's config file.
     pub config: PathBuf,
-    /// Identity of its store.
+    /// The id of the node's store.
     pub store: String,
     /// A summary for the operator.
     pub text: String,

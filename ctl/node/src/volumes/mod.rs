@@ -85,13 +85,13 @@ struct ReplicaEntry {
 }
 
 enum SlotPhase {
-    /// Its files are being opened.
+    /// The replica's files are being opened.
     Opening,
-    /// Its reactor runs.
+    /// The replica's reactor runs.
     Running(RunningReplica),
     /// The replica cannot run, for this reason.
     Failed(String),
-    /// It is no replica any more, and its files are being removed.
+    /// The replica was removed from its volume, or the volume was deleted. The replica's files are being removed.
     Leaving,
 }
 
@@ -305,7 +305,7 @@ impl Volumes {
             .called(&self.cluster.config, &volume.name)
     }
 
-    /// The volumes with a replica here, and their places, except the volume whose files are named `home`.
+    /// The volumes with a replica here, and the paths of their files, except the volume whose files are named `home`.
     pub(crate) fn neighbours(&self, home: &str) -> Vec<Neighbour> {
         let state = self.cluster.state();
         let others = state

@@ -30,7 +30,7 @@ const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Free space that is enough for a retry, even if the volume may need more.
 const ROOM_ENOUGH: u64 = 1 << 30;
 
-/// When a volume may be tried again, and how long the pause after that is.
+/// When a failed replica may next be restarted, and the current backoff interval, which the next attempt doubles.
 struct Next {
     at: Instant,
     pause: Duration,
@@ -121,8 +121,8 @@ fn is_for_want_of_room(failure: &str) -> bool {
     failure.contains(&format!("failed: {}", DiskErrorKind::NoSpace))
 }
 
-/// True if a file has room to grow to `size`, or by `ROOM_ENOUGH`. Always true of a device, whose free space is
-/// unknown.
+/// True if the file system has enough free space for a file to grow to `size`, or by `ROOM_ENOUGH`. Always true of a
+/// device, whose free space is unknown.
 fn has_room_for(file: &Path, size: u64) -> bool {
     let taken = match std::fs::metadata(file) {
         Ok(found) if found.is_file() => found.blocks() * 512,

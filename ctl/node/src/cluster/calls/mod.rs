@@ -39,7 +39,7 @@ pub(crate) trait Call: Send + 'static {
 
     fn into_wire(self) -> NodeCall;
 
-    /// `None` if the answer is not one to this call.
+    /// Extracts this call's answer; `None` if `answer` belongs to another kind of call.
     fn answer_from_wire(answer: NodeAnswer) -> Option<Self::Answer>;
 }
 
@@ -159,8 +159,8 @@ calls! {
         refusal: Plain,
     }
 
-    /// Inspect the place where your replica of a new volume would be. `overwrite`: the operator agrees to discard
-    /// the existing content.
+    /// Inspect the file or disk that your replica of a new volume would use. `overwrite`: the operator agrees to
+    /// discard the existing content.
     Examine { new: Box<NewVolume>, overwrite: bool } -> Inspection {
         call: [NodeCall::Examine { new, overwrite }],
         answer: |findings| [NodeAnswer::Found(findings)],
@@ -188,7 +188,7 @@ calls! {
         refusal: InAdopted,
     }
 
-    /// Inspect the place where your replica of an adopted volume would be.
+    /// Inspect the file or disk that your replica of an adopted volume would use.
     AdoptLook { location: Box<Location> } -> Inspection {
         call: [NodeCall::Adopt(AdoptCall::Look(location))],
         answer: |findings| [NodeAnswer::Adopted(AdoptAnswer::Found(findings))],
@@ -202,7 +202,7 @@ calls! {
         refusal: InAdopted,
     }
 
-    /// Reserve the place for the volume, and take the disk from DRBD, whose metadata must still show `side`.
+    /// Reserve the file or disk for the volume, and take the disk from DRBD, whose metadata must still show `side`.
     AdoptTake { location: Box<Location>, side: Option<Side>, overwrite: bool } -> () {
         call: [NodeCall::Adopt(AdoptCall::Take(location, side, overwrite))],
         answer: |()| [NodeAnswer::Adopted(AdoptAnswer::Done)],
@@ -223,7 +223,7 @@ calls! {
         refusal: InReleased,
     }
 
-    /// Check that DRBD can have your replica.
+    /// Check that your replica's disk can be released to DRBD.
     ReleaseLook { volume: VolumeId } -> () {
         call: [NodeCall::Release(ReleaseCall::Look(volume))],
         answer: |()| [NodeAnswer::Released(ReleaseAnswer::Done)],
@@ -301,7 +301,7 @@ calls! {
         refusal: InVerify,
     }
 
-    /// Keep this record, or answer with your newer one.
+    /// Store this verification record. If your own record is newer, answer with that record instead.
     VerifyKeep { volume: VolumeId, record: Box<VerifyRecord> } -> Option<Box<VerifyRecord>> {
         call: [NodeCall::Verify(volume, VerifyCall::Keep(record))],
         answer: |record| [NodeAnswer::Verify(Ok(VerifyAnswer::Record(record)))],
@@ -322,7 +322,8 @@ calls! {
         refusal: Plain,
     }
 
-    /// Name the keys that you hold. Make your own if you lack it.
+    /// Report the fingerprints of your node key and of your certificate authorities. Generate the node key if you have
+    /// none.
     ShowKeys {} -> Keys {
         call: [NodeCall::Keys],
         answer: |keys| [NodeAnswer::Keys(keys)],

@@ -42,7 +42,7 @@ pub(crate) struct Location {
 pub(crate) struct Remains {
     pub volume: VolumeId,
     pub stage: DiskOwner,
-    /// The last reign that its replica heard of; none if it has no metadata any more.
+    /// The reign in the superblock of the node's replica; `None` if that replica's metadata is gone or unreadable.
     pub reign: Option<Reign>,
 }
 
@@ -59,7 +59,7 @@ pub(crate) enum ResizeStep {
     GiveUp,
 }
 
-/// Why a replica does not get ready for a larger volume.
+/// Why a replica cannot grow.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Obstacle {
     /// The disk is too small or too full to hold the larger volume. The text says what to do.
@@ -85,7 +85,7 @@ pub(crate) struct Growing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VerifyRecord {
     pub volume: VolumeId,
-    /// Of two records the one with the higher version counts.
+    /// Orders the records of a volume: a record with a higher version replaces a record with a lower version.
     pub version: Version,
     /// The newest run.
     pub run: VerifyRun,

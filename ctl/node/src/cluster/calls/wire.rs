@@ -70,13 +70,13 @@ pub(crate) enum NodeAnswer {
     Refused(RefusalBody),
 }
 
-/// Where in its answer a node that knows a call refuses it. A node that does not know the call always answers
+/// The variant of [`NodeAnswer`] that carries the refusal of a call. A node that does not know the call always answers
 /// [`NodeAnswer::Refused`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RefusalForm {
-    /// In [`NodeAnswer::Refused`] too, so the caller cannot tell the two cases apart.
+    /// [`NodeAnswer::Refused`], so the caller cannot tell a refused call from an unknown call.
     Plain,
-    /// Nowhere: a node that knows the call always answers it.
+    /// No variant: a node that knows the call never refuses it.
     Never,
     InAdopted,
     InReleased,

@@ -62,7 +62,7 @@ struct Returning {
 #[derive(Clone, Debug)]
 pub(super) struct ClientConnection {
     pub(super) client: String,
-    /// The client session that it belongs to.
+    /// The client session that the connection belongs to.
     pub(super) session: Option<u128>,
     /// The tenure that the client was told on this connection.
     pub(super) tenure: Option<u64>,
@@ -72,7 +72,7 @@ pub(super) struct ClientConnection {
     pub(super) only_reads: bool,
     /// Another client was admitted for writing after this connection began, so what it has read may be out of date.
     pub(super) outdated: bool,
-    /// Its client may not be served any more.
+    /// The connection may no longer be served, and is being closed.
     pub(super) revoked: bool,
     /// The key of the client's certificate, and the access that this key must be allowed.
     pub(super) needs: Option<(Fingerprint, Access)>,

@@ -20,7 +20,7 @@ const POINTS_MAX: usize = 360;
 pub(super) struct History {
     meter: Meter,
     all: Curve,
-    /// By the id of the volume, with its last primary.
+    /// For each volume id: the volume's last known primary, and its load curve.
     volumes: BTreeMap<String, (Option<String>, Curve)>,
 }
 

@@ -29,9 +29,9 @@ use history::History;
 pub(crate) use route::PagePart;
 use route::{answer, refusal};
 
-/// How long a reading is cached for all viewers.
+/// How long the cluster status is cached for all viewers.
 const CACHE_AGE_MAX: Duration = Duration::from_secs(2);
-/// How long a viewer waits for a reading.
+/// How long a viewer waits for a fresh cluster status.
 const READING_TIMEOUT: Duration = Duration::from_secs(4);
 /// How many events the page shows.
 const EVENTS_SHOWN: usize = 40;
@@ -39,7 +39,7 @@ const EVENTS_SHOWN: usize = 40;
 /// The cached cluster status and load history, shared by all viewers of the web page.
 #[derive(Default)]
 pub(crate) struct Page {
-    /// The last reading as JSON, and when it was complete.
+    /// The latest cluster status as JSON, and the time at which it was collected.
     latest: watch::Sender<Option<(Instant, Arc<str>)>>,
     wanted: Notify,
     history: Mutex<History>,

@@ -21,7 +21,7 @@ use crate::events::{NewEvent, wall_seconds};
 use crate::operations::{Operations, security};
 use crate::peers::tls::enrol::Newcomer;
 
-/// How long a token lets a node in, unless another time is asked for.
+/// The default validity of a join token, in seconds.
 const TOKEN_SECONDS: u64 = 3600;
 /// The longest validity that can be requested for a token.
 const TOKEN_SECONDS_MAX: u64 = 7 * 24 * 3600;
@@ -35,7 +35,7 @@ fn validity(wanted: Option<u64>) -> Result<u64, Refusal> {
     seconds.ok_or_else(|| RefusalKind::Invalid.with("a token is valid for one second to seven days"))
 }
 
-/// Reserves a place in the cluster for a node, and returns its join token.
+/// Reserves a name and an id in the cluster for a new node, and returns the node's join token.
 pub(crate) async fn add(ops: &Arc<Operations>, request: &NodeAdd) -> Result<Invited, Refusal> {
     let NodeAdd { node: ref name, witness, vote_only, valid_s } = *request;
     let valid_s = validity(valid_s)?;

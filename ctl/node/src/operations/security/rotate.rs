@@ -1,7 +1,7 @@
 //! Replaces the cluster's authority while volumes are in use.
 //!
-//! First every node gets the next authority and trusts both. Then clients get certificates of the next one. Then only
-//! the next authority is trusted. The command resumes where an earlier try has ended.
+//! First every node gets the next authority and trusts both. Then clients get certificates of the next authority. Then
+//! only the next authority is trusted. The command resumes where an earlier try has ended.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Creating a volume of a file or disk that has content, in place: its size is the volume's, and nothing in it changes.
+//! Adoption: makes an existing file or disk a volume, in place. The volume gets the size and the content of that file
+//! or disk.
 //!
 //! A disk that was DRBD's has a peer, which is made a replica without a copy. The order of the steps keeps DRBD and
 //! blkrepl from serving the two disks at once: every node inspects its disk first; sides that differ are reported
@@ -138,8 +139,9 @@ impl AdoptionPlan<'_> {
             .map_err(|error| error.naming(&self.name(to), ABILITY))
     }
 
-    /// Collects what each node has where its replica would be. A node that does not answer may be left out if nothing
-    /// on it is needed, because it inspects the place itself when it is back.
+    /// Has each node inspect the file or disk for its replica. A node that does not answer is left out, because it does
+    /// the inspection itself when it is back. But the node must answer if the adopted disk was DRBD's, or if `--adopt`,
+    /// `--disk` or `--overwrite` names the node.
     async fn look(&self) -> Result<BTreeMap<NodeId, Inspection>, Refusal> {
         let mut found = BTreeMap::new();
         let mut away = Vec::new();

@@ -1,7 +1,8 @@
-//! Creates a volume: every node inspects its place, then the first member creates its files, then the cluster commits.
+//! Creates a volume: every node inspects the file or disk for its replica, then the first member creates its files,
+//! then the cluster commits.
 //!
 //! The first replica starts the volume. If it is on a block device, the device's content becomes the volume's content,
-//! and all other replicas are overwritten with a copy. So if the place of any node holds something, the volume is
+//! and all other replicas are overwritten with a copy. So if the file or disk of any node holds data, the volume is
 //! refused unless the operator named that node. Nothing has been written anywhere at that point. Each node checks again
 //! when it creates its replica after the commit, because the disk may have been put to another use, or the node did not
 //! answer before.
@@ -44,7 +45,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The outcome of asking a node to inspect the file or disk for its replica.
 enum Examination {
     Found(Inspection),
-    /// The node runs the first release, which cannot inspect a place.
+    /// The node runs the first release, which cannot inspect a file or disk.
     Unaware,
     /// The node did not answer, for this reason.
     Away(Refusal),

@@ -236,7 +236,7 @@ fn never_created(remains: &BTreeMap<NodeId, Remains>) -> Option<VolumeId> {
 struct Agreed {
     volume: VolumeId,
     nodes: Vec<NodeId>,
-    /// No node is known to have a disk left to give.
+    /// All of the volume's nodes that have reported a record have already returned their disks to DRBD.
     is_done: bool,
 }
 

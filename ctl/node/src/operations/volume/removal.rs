@@ -23,15 +23,16 @@ const GONE_INTERVAL: Duration = Duration::from_millis(20);
 /// The operator's options for a command that removes a copy.
 #[derive(Clone, Copy)]
 pub(crate) struct RemovalOptions {
-    /// The node never comes back.
+    /// The operator declares the node permanently lost.
     pub(crate) lost: bool,
     /// A copy may be removed although the copies differ and it may be the correct one.
     pub(crate) discard_differing: bool,
-    /// Nothing is changed.
+    /// Only report what the command would do.
     pub(crate) dry_run: bool,
 }
 
-/// Refuses to give up a copy on `on` of a volume whose copies are known to differ: it may be the only right one.
+/// Refuses to remove a replica on the node `on` if a verification has found that the volume's replicas differ: that
+/// replica may be the only correct copy.
 pub(crate) async fn check_equal(
     ops: &Arc<Operations>,
     volumes: &[&VolumeRecord],
@@ -74,8 +75,8 @@ pub(crate) async fn describe(cluster: &Cluster, volume: &VolumeRecord) -> String
     format!("volume {} ({}, {used})", volume.name, size::bytes(volume.geometry.size()))
 }
 
-/// Waits until the nodes that answer have removed their replicas, so that the next command finds the places free.
-/// Returns a remark, which begins with a semicolon, about the nodes that take too long.
+/// Waits until the nodes that answer have removed their replicas, so that the next command finds their paths and disks
+/// unused. Returns a remark, which begins with a semicolon, about the nodes that take too long.
 pub(crate) async fn wait_gone(cluster: &Cluster, volume: VolumeId, nodes: &[NodeId]) -> String {
     let (give_up, mut late) = (Instant::now() + GONE_TIMEOUT, Vec::new());
     for &id in nodes {

@@ -33,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The operator's options for the file or disk of a new replica.
 #[derive(Clone, Copy)]
 pub(crate) struct Placing {
-    /// Existing content at the place is discarded.
+    /// Existing content of the file or disk is discarded.
     pub(crate) overwrite: bool,
     /// The replica may be a file in the node's directory, although other replicas are on disks.
     pub(crate) as_file: bool,
@@ -102,8 +102,8 @@ async fn add_on(
     Ok(done(&ops.cluster, id, format!("volume {name} is copied to {on_name}{how_far}")).going())
 }
 
-/// One step of moving the replicas of the node `old` to `new`; `None` when it has none. A blocked volume does not hold
-/// up the others, because after a loss each waiting volume lacks a copy.
+/// Takes one step of moving the replicas of the node `old` to the node `new`; `None` when `old` has no replica left. A
+/// blocked volume does not hold up the other volumes, because after the loss of a node each waiting volume is degraded.
 pub(crate) async fn pass_on(
     ops: &Arc<Operations>,
     state: &ClusterState,
@@ -215,8 +215,8 @@ pub(crate) fn how_far(view: &StatusView, replica: &ReplicaView) -> String {
     }
 }
 
-/// Inspects the place of a new replica on the node `on`. Fails if the place is unfit, or holds content that the
-/// operator has not given up. Returns a warning for the operator, if any.
+/// Inspects the file or disk for a new replica on the node `on`. Fails if that file or disk is unfit, or holds content
+/// that the operator has not agreed to overwrite. Returns a warning for the operator, if any.
 async fn examine(
     cluster: &Cluster,
     state: &ClusterState,

@@ -164,8 +164,8 @@ impl<'a> Answers<'a> {
         self.record.member(node).is_some()
     }
 
-    /// Fails, with all reasons, if a replica has no room, or if a member cannot grow or does not answer. A replica's
-    /// recorded failure counts only at the step `GoOn`: at other steps it stems from an earlier attempt.
+    /// Fails, with all reasons, if a replica lacks disk space, or if a member cannot grow or does not answer. A
+    /// replica's recorded failure counts only at the step `GoOn`: at other steps it stems from an earlier attempt.
     fn judge(&self, task: ResizeStep) -> Result<(), Refusal> {
         let mut reasons = Vec::new();
         for (node, answer) in &self.answers {

@@ -1,4 +1,5 @@
-//! Changes a volume's settings: all requested changes, or none.
+//! `volume set`: changes a volume's settings, sharing and allowed clients. These are separate commits, so all are
+//! checked before the first commit. If a later commit still fails, the refusal says what was changed.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! `volume verify`: the operator's requests, and the calls between nodes that serve them (docs/how-to/verify.md).
 //!
-//! Only the primary changes a volume's record, and only after it has asked the other replicas' nodes for a newer one.
-//! `drive` does the work.
+//! Only the primary changes a volume's verification record, and only after it has asked the other replicas' nodes for a
+//! newer record. The module `drive` runs the verification.
 
 pub(crate) mod drive;
 
@@ -29,9 +29,9 @@ use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
 use crate::volumes::verify::record::{VolumeLayout, next_run};
 
-/// How long a node may take to give or take a record, or to look for holes.
+/// Timeout for a call that fetches or stores a verification record, or scans a replica for holes.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a request waits for the blocks that are being verified.
+/// How long a request waits for the lock on the verification record, which is held during each pass.
 const TURN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the primary may take for a request.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(28);
@@ -267,7 +267,8 @@ async fn keep(ops: &Operations, id: VolumeId, record: Option<Box<VerifyRecord>>)
     }
 }
 
-/// Gets the newest record. Fails if a node that may have it does not answer.
+/// Fetches the newest verification record from the replicas' nodes. Fails if a node that may have that record does not
+/// answer.
 async fn catch_up(ops: &Arc<Operations>, volume: &VolumeRecord) -> Result<(), Refusal> {
     let mut result = Ok(());
     for answer in

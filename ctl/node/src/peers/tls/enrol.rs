@@ -30,15 +30,15 @@ use super::files::{Authorities, Files, Members};
 use super::{Trust, lock};
 use crate::cluster::Cluster;
 
-/// Most applicants that wait, and most that are being answered.
+/// Limit of enrolling nodes in the queue, and also of enrolling nodes that are answered concurrently.
 pub(crate) const APPLICANTS_MAX: usize = 16;
-/// Longest question, in bytes.
+/// Longest enrolment request, in bytes.
 const QUESTION_LEN_MAX: u64 = 4 << 10;
 /// Longest answer, in bytes.
 const ANSWER_LEN_MAX: u64 = 1 << 20;
 /// How long an admission may take.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a node may take to name the members.
+/// Timeout for fetching the list of cluster members from another node.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A request from a node that has no certificate.
@@ -50,9 +50,9 @@ pub enum EnrolRequest {
         node: NodeId,
         /// The token's secret.
         secret: u128,
-        /// Identity of its Raft state.
+        /// The id of the joining node's store.
         store: StoreId,
-        /// Where it is reached.
+        /// The joining node's addresses.
         addrs: NodeAddrs,
     },
     /// Send me the members and the authority. The key that I have shown is a member's.
@@ -75,15 +75,15 @@ struct Welcome {
 
 /// A node that asks to join with a token.
 pub(crate) struct Newcomer {
-    /// The id that the token gives it.
+    /// The node id that the token assigns.
     pub id: NodeId,
     /// The token's secret.
     pub secret: u128,
-    /// Identity of its Raft state.
+    /// The id of the joining node's store.
     pub store: StoreId,
-    /// Where it is reached.
+    /// The joining node's addresses.
     pub addrs: NodeAddrs,
-    /// The key that it has shown, in a cluster with TLS.
+    /// The key that the joining node has presented in the TLS handshake; `None` in a cluster without TLS.
     pub key: Option<Fingerprint>,
 }
 
@@ -115,12 +115,13 @@ async fn write_line(stream: &mut TlsStream<TcpStream>, value: &impl Serialize) -
     stream.flush().await
 }
 
-/// Reads the question of an unauthenticated peer; `None` if the input is no question.
+/// Reads the enrolment request of an unauthenticated peer; `None` if the input is not such a request.
 pub async fn read_question(stream: impl AsyncRead + Unpin) -> Option<EnrolRequest> {
     read_line(stream, QUESTION_LEN_MAX).await
 }
 
-/// Reads the question of a connection, and makes the connection an [`EnrollingNode`]. The caller sets the timeout.
+/// Reads the enrolment request of a connection, and makes the connection an [`EnrollingNode`]. The caller sets the
+/// timeout.
 pub(super) async fn hear(
     mut stream: BufReader<TlsStream<TcpStream>>,
     key: Fingerprint,
@@ -192,7 +193,8 @@ async fn answer<F: Future<Output = Result<String, Refusal>>>(
     Ok(Welcome { authority: Some(authority), next: security.next.and_then(pem), members, remark })
 }
 
-/// Asks the node at `addr` that has the key `contact`. The inner error is its refusal.
+/// Sends an enrolment request to the node at `addr`, which must have the key `contact`. The inner error is that node's
+/// refusal.
 async fn ask(
     addr: &str,
     contact: Fingerprint,

@@ -51,7 +51,7 @@ pub(crate) struct Members {
     pub index: LogIndex,
     /// The nodes' keys. Clients are left out.
     pub security: Security,
-    /// Their control addresses.
+    /// The nodes' control addresses.
     pub addrs: BTreeMap<NodeId, String>,
 }
 
@@ -85,7 +85,6 @@ impl Files {
         Self(node_dir.join("tls"))
     }
 
-    /// The directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.0
     }

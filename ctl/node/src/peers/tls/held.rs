@@ -1,7 +1,7 @@
 //! The keys that a node has, and the certificate that it issues itself with them.
 //!
-//! While the authority is being replaced a node has two, and trusts both. It shows a certificate of the present one
-//! until cluster state says that only the next one is trusted.
+//! While the certificate authority is being replaced, a node holds two authorities, and trusts both. The node presents
+//! a certificate of the present authority until the cluster state says that only the next authority is trusted.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -54,9 +54,9 @@ pub(crate) struct Trust {
     held: Mutex<Option<Arc<Credentials>>>,
     /// The members as read from the files, or as received from another node.
     told: Mutex<Option<Members>>,
-    /// Held while the node takes another authority.
+    /// Held while the node changes its certificate authorities or renews its certificate.
     adopting: tokio::sync::Mutex<()>,
-    /// Notified when a node shows up that is not known here.
+    /// Notified to refresh the list of cluster members, for example when an unknown node connects.
     unknown: Notify,
     /// Another node has said that this one was removed.
     removed: watch::Sender<bool>,
@@ -78,7 +78,7 @@ pub(crate) struct Certified {
 pub(crate) enum Standing {
     /// The connection may send requests.
     Member,
-    /// Its node may be told that it was removed, and nothing else.
+    /// The connecting node may be told that it was removed, and nothing else.
     Removed,
     /// The connection is closed.
     Refused,
@@ -461,7 +461,6 @@ impl Trust {
 }
 
 impl Certified {
-    /// The node.
     pub(crate) fn node(self) -> NodeId {
         self.node
     }

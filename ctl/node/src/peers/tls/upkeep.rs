@@ -13,9 +13,9 @@ use crate::cluster::Cluster;
 
 /// Longest time between two checks of the certificate. Setting the clock may make the certificate invalid at once.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Shortest time between two rounds of questions about the members.
+/// Shortest time between two refreshes of the list of cluster members.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause between two tries to enter the keys.
+/// Pause between two attempts to record the founders' keys in the cluster state.
 const ENTER_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs until the task is dropped.

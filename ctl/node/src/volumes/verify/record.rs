@@ -30,7 +30,7 @@ impl VerifyRecord {
 pub(crate) struct VolumeLayout {
     /// The volume's size in bytes.
     pub size: u64,
-    /// How many copies it has.
+    /// The number of the volume's replicas.
     pub replicas: usize,
 }
 

@@ -27,14 +27,14 @@ pub use settings::of_file;
 /// How long a caller waits for an examination.
 pub(crate) const EXAMINATION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What the last examination has found so far. The channel is closed once it has ended.
+/// What the last examination has found so far. The channel is closed once the examination has ended.
 static UNDER_WAY: Mutex<Option<watch::Receiver<Facts>>> = Mutex::new(None);
 
 /// Facts that only a running node knows.
 pub struct RunningFacts {
     /// The node's replicas: the volume's name, the name of its files, and its id.
     pub replicas: Vec<(String, String, VolumeId)>,
-    /// How long a flush of its control store takes.
+    /// The flush latency of the node's control store.
     pub store_flush: Duration,
 }
 

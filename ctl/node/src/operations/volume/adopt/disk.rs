@@ -133,7 +133,7 @@ fn left_on(cluster: &Cluster, data: &Path) -> Option<drbd::SavedMetadata> {
     drbd::left_on(&cluster.config.dir, data, |volume| state.volumes.contains_key(&volume))
 }
 
-/// Fails if node.toml has another place for the volume.
+/// Fails if node.toml configures a data path other than `data` for the volume.
 fn check_agrees(cluster: &Cluster, home: &str, data: &Path) -> Result<(), Refusal> {
     let configured = cluster.config.volumes.get(home).and_then(|paths| paths.data.as_deref());
     match configured.filter(|configured| !inspect::is_same(configured, data)) {
@@ -147,7 +147,7 @@ fn check_agrees(cluster: &Cluster, home: &str, data: &Path) -> Result<(), Refusa
     }
 }
 
-/// Cleans up what interrupted creations have left at a place.
+/// Cleans up the files and records that interrupted volume creations have left for this file or disk.
 fn clear_remains(ops: &Operations, place: &Place) -> Result<(), Refusal> {
     let (state, data) = (ops.state(), &place.paths().data);
     let exists = |volume| state.volumes.contains_key(&volume);
