@@ -1,7 +1,7 @@
 //! Blocking client of a node's admin socket, for the commands, `dev` and `demo`.
 //!
-//! It never retries a request that may have taken effect. A change may have been made even if no answer came, and the
-//! error says so.
+//! The client never retries a request that may have taken effect. A change may have been made even if no answer came,
+//! and the error says so.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -16,14 +16,14 @@ use crate::{Refusal, RefusalBody, RefusalKind, Reply, Request, StatusView, Typed
 
 /// Admin socket that is asked when neither `--admin` nor `BLKREPL_ADMIN` says otherwise.
 pub const ADMIN_SOCKET_DEFAULT: &str = "/run/blkrepl/admin.sock";
-/// How long an answer may take. Longer than the longest wait of a node on behalf of a request.
+/// Timeout for a reply. It exceeds the longest time that a node itself waits while it handles a request.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Extra time that a node may need to create or open the metadata of a volume of `size` bytes.
 pub fn time_to_create(size: u64) -> Duration {
     Duration::from_secs((size >> 40) * 10)
 }
-/// How long a status may take when a program polls for it.
+/// Timeout for the reply to a status request, for callers that poll the status.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a request to the admin socket failed.
@@ -38,7 +38,7 @@ pub enum ClientError {
     Connect {
         /// The socket.
         socket: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// File permissions deny this user access to the socket.
@@ -55,7 +55,7 @@ pub enum ClientError {
     Broken {
         /// The socket.
         socket: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// The reply cannot be parsed.
@@ -129,7 +129,7 @@ impl AdminClient {
         self.stream.get_mut().write_all(line.as_bytes()).map_err(|source| self.broken(source))
     }
 
-    /// Waits without limit for lines from now on (for `events --follow`).
+    /// Removes the read timeout of the connection (for `events --follow`).
     ///
     /// # Errors
     /// [`ClientError::Broken`].
@@ -203,7 +203,7 @@ fn ask_through<T: DeserializeOwned>(mut client: AdminClient, request: &Request) 
     answer?.ok_or_else(|| client.broken(std::io::ErrorKind::UnexpectedEof.into()))
 }
 
-/// The status that a node gives.
+/// Asks the node at `socket` for the status of the cluster.
 ///
 /// # Errors
 /// [`ClientError`].

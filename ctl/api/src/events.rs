@@ -13,13 +13,13 @@ mod kind;
 /// One event, as `events --json` prints it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EventRecord {
-    /// Counts from 1 within one run of the node.
+    /// Sequence number. It starts at 1 again whenever the node restarts.
     pub seq: u64,
     /// Wall clock, milliseconds since 1970 (UTC).
     pub time_ms: u64,
-    /// Name of the node that saw it.
+    /// Name of the node that recorded the event.
     pub node: String,
-    /// The volume, if it concerns one.
+    /// The volume, if the event concerns a volume.
     pub volume: Option<String>,
     /// What the event is about.
     pub kind: EventKind,

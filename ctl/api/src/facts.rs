@@ -1,6 +1,6 @@
 //! The facts that nodes collect about themselves for `blkrepl doctor`. Plain data: the command evaluates them.
 //!
-//! Nodes of other releases read it, so every field has a default.
+//! Nodes of other releases read these types, so every field has a default.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -98,9 +98,9 @@ pub struct Process {
     pub open_files_max: Option<u64>,
     /// The limit of open files that it needs to accept all clients that its config allows.
     pub open_files_wanted: u64,
-    /// Its memory is locked.
+    /// The process has locked its memory (`mlockall`).
     pub memory_locked: bool,
-    /// Its program was replaced since it started.
+    /// The executable file was replaced or deleted since the process started.
     pub program_replaced: bool,
     /// Typical duration of the recent flushes of its control store.
     pub store_flush_us: u64,
@@ -110,9 +110,9 @@ pub struct Process {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
-    /// The file.
+    /// The path of node.toml.
     pub file: PathBuf,
-    /// Why the file is refused as it is now.
+    /// Why the current content of the file cannot be loaded; `null` if the file is valid.
     pub refused: Option<String>,
     /// The file now differs from the config that the node is running with.
     pub changed: bool,
@@ -150,9 +150,9 @@ pub struct Storage {
 pub struct DiskFacts {
     /// The device, or a directory.
     pub path: PathBuf,
-    /// The control store lies on it.
+    /// The node's control store is on this file system.
     pub control_store: bool,
-    /// The volumes with data or metadata on it.
+    /// The volumes with data or metadata on this file system or device.
     pub volumes: Vec<String>,
     /// Free space of the file system; `null` for a block device.
     pub free_bytes: Option<u64>,
@@ -162,7 +162,7 @@ pub struct DiskFacts {
     pub in_memory: bool,
     /// Median duration of a few test flushes.
     pub flush_us: Option<u64>,
-    /// Why it cannot be examined.
+    /// Why the file system or device cannot be examined.
     pub error: Option<String>,
     /// For a block device: the signatures that the local machine can see on it.
     pub content: Option<DeviceContent>,
@@ -172,9 +172,9 @@ pub struct DiskFacts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceContent {
-    /// File systems and the like, in words.
+    /// The signatures on the device (file system, LVM, partition table and so on), as text.
     pub signatures: String,
-    /// The udev rule has hidden them.
+    /// The udev rule has hidden the signatures from the system.
     pub hidden: bool,
     /// libblkid asks udev for a UUID instead of scanning all disks itself.
     pub blkid_asks_udev: bool,
@@ -204,11 +204,11 @@ pub struct LinkFacts {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Clock {
-    /// How far its wall clock is ahead.
+    /// How far this node's wall clock is ahead of the other node's.
     pub offset_ms: f64,
     /// Margin of error of `offset_ms`.
     pub offset_error_ms: f64,
-    /// How much faster the clock of its leases runs.
+    /// How much faster the clock that times leases runs on this node than on the other node.
     pub drift_percent: f64,
     /// Margin of error of `drift_percent`.
     pub drift_error_percent: f64,

@@ -6,22 +6,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::table::table;
 
-/// Why a command is not run.
+/// The message for a notification command that cannot run, because no node runs services.
 pub const NO_HOST: &str = "no node runs the command: that needs [services] in node.toml";
-/// What is said while nothing is configured.
+/// The message for a cluster that has no notification channel.
 pub const OFF: &str = "notifications are off; see `blkrepl notify set --help`";
 
 /// The settings and delivery state of one notification channel.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChannelView {
     channel: NotifyChannel,
-    /// Its receiver, for people.
+    /// The destination as text: the command, the webhook's host, or the mail recipients.
     to: String,
     /// Seconds between two messages after a burst.
     interval: u32,
-    /// Events that it has yet to send.
+    /// The number of events that the channel has not sent yet.
     waiting: usize,
-    /// Why they wait.
+    /// Why the channel cannot send its events.
     failure: Option<String>,
 }
 
@@ -56,7 +56,7 @@ fn receiver(settings: &Settings, channel: NotifyChannel) -> Option<String> {
     })
 }
 
-/// The channels for people.
+/// Formats the channels as a table, followed by their failures.
 pub fn render(views: &[ChannelView]) -> String {
     if views.is_empty() {
         return OFF.into();

@@ -15,7 +15,7 @@ pub enum RefusalKind {
     Exists,
     /// The request is wrong whatever the state of the cluster is.
     Invalid,
-    /// Clients are in the way, or data that the operator has not agreed to discard.
+    /// Clients still use the volume, or the request would destroy data that the operator has not agreed to discard.
     InUse,
     /// A replica that has to be in sync is not.
     NotInSync,
@@ -27,7 +27,7 @@ pub enum RefusalKind {
     Unsupported,
     /// The change did not complete in time, and may still take effect.
     Uncertain,
-    /// The caller lacks the right.
+    /// The caller lacks the permission.
     Denied,
     /// Any other reason, also a kind that only a later release knows.
     #[serde(other)]
@@ -88,7 +88,7 @@ impl Refusal {
         Some(kind.with(texts.join("; ")))
     }
 
-    /// The same refusal in other words.
+    /// Rewrites the text of the refusal with `words`, and keeps the kind.
     #[must_use]
     pub fn reworded(self, words: impl FnOnce(String) -> String) -> Self {
         Self { text: words(self.text), ..self }

@@ -184,7 +184,7 @@ pub fn event(e: &EventRecord) -> String {
     format!("{}  {}  {}  {}", format_wall(e.time_ms), e.node, e.volume.as_deref().unwrap_or("-"), e.text)
 }
 
-/// What a command that changed something says.
+/// The result line of a command that changed something.
 pub fn done(d: &Done) -> String {
     format!("{}\n", d.text)
 }

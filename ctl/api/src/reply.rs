@@ -25,13 +25,13 @@ impl From<Refusal> for Reply {
 /// The result of a command that changes something.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Done {
-    /// The volume, if it concerns one.
+    /// The volume, if the command concerns a volume.
     pub volume: Option<String>,
-    /// Its epoch afterwards, if known.
+    /// The volume's epoch afterwards, if known.
     pub epoch: Option<u64>,
-    /// Its primary afterwards.
+    /// The volume's primary afterwards.
     pub primary: Option<String>,
-    /// Bytes of the volume, after `volume resize`, and after a dry run that would delete a copy of it.
+    /// The volume's size in bytes. Set by `volume resize`, and by a dry run that would delete a replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
     /// The result in words.
@@ -58,9 +58,9 @@ impl Done {
 pub struct Invited {
     /// The new node's name.
     pub node: String,
-    /// Its id.
+    /// The new node's id.
     pub id: u64,
-    /// What `blkrepl join` needs.
+    /// The join token, for `blkrepl join`.
     pub token: String,
     /// Seconds until the token expires.
     pub expires_s: u64,

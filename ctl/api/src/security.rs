@@ -1,4 +1,4 @@
-//! Requests and replies of the admin socket about TLS, clients and tokens.
+//! Replies of the admin socket about TLS, clients and join tokens, and their text output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,20 +30,20 @@ pub struct TlsView {
     pub checks_local_users: bool,
 }
 
-/// A token that is valid. Its secret is stored nowhere.
+/// A join token that is still valid. Its secret is stored nowhere.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenView {
-    /// Name of the node that it lets in.
+    /// Name of the node that may join with the token.
     pub node: String,
     /// `data` or `witness`.
     pub kind: NodeKind,
-    /// That node has no right but its vote.
+    /// The joining node is a vote-only witness.
     pub vote_only: bool,
-    /// That node belongs to the cluster, and comes back with a new store.
+    /// The joining node already belongs to the cluster, and comes back with a new store.
     pub rejoins: bool,
-    /// Name of the node that has issued it; `null` if an earlier release issued it.
+    /// Name of the node that issued the token; `null` if an earlier release issued it.
     pub issued_by: Option<String>,
-    /// Seconds until it expires.
+    /// Seconds until the token expires.
     pub expires_s: u64,
 }
 
@@ -71,11 +71,11 @@ pub struct NodeTlsView {
     pub certificate_ends: Option<String>,
     /// The keys of `[listen]` whose addresses serve other machines without TLS.
     pub insecure: Vec<String>,
-    /// Sessions between replicas that it has given to kernel TLS since its start.
+    /// The number of replication sessions that the node has offloaded to kernel TLS since its process started.
     pub kernel_sessions: u64,
 }
 
-/// The files of a new client. Holds its key, so it has no `Debug`.
+/// The certificate files of a new client. They include the private key, so this type has no `Debug`.
 #[derive(Serialize, Deserialize)]
 pub struct ClientFiles {
     /// `ca-cert.pem`.
@@ -95,7 +95,7 @@ pub struct ClientView {
     pub key: String,
     /// When its certificate expires; `null`: never.
     pub certificate_ends: Option<String>,
-    /// What it may do, by the names of volumes.
+    /// The client's access rights, by volume name.
     pub volumes: BTreeMap<String, Access>,
     /// Its certificate was issued by an authority that is being replaced or has been replaced.
     #[serde(default)]

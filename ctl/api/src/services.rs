@@ -12,31 +12,31 @@ use crate::{Refusal, RefusalKind};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ServiceAction {
-    /// Create it.
+    /// Create the service.
     Create {
-        /// What it is.
+        /// The service's description.
         spec: Box<ServiceSpec>,
-        /// Do not start it.
+        /// Do not start the service.
         #[serde(default)]
         stopped: bool,
     },
-    /// Replace its description.
+    /// Replace the service's description.
     Update(Box<ServiceSpec>),
-    /// Delete it.
+    /// Delete the service.
     Delete,
-    /// Have it run.
+    /// Start the service, and keep it running.
     Start,
-    /// Have it stop.
+    /// Stop the service.
     Stop,
-    /// Have it stop, and then run again.
+    /// Stop the service, and then start it again.
     Restart,
-    /// Have it run on this node.
+    /// Move the service to the named node.
     Move(String),
     /// Begin maintenance.
     Pause,
     /// End maintenance.
     Resume,
-    /// Forget its failures.
+    /// Clear the service's failure counts.
     Reset,
 }
 
@@ -44,19 +44,19 @@ pub enum ServiceAction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceState {
-    /// It is not to run.
+    /// The service is disabled, and does not run.
     Stopped,
-    /// It is to run, and has no node.
+    /// The service is enabled, but is not placed on any node.
     Waiting,
-    /// A node starts it.
+    /// A node is starting the service.
     Starting,
-    /// It has passed its first check.
+    /// The service has passed its first health check.
     Running,
-    /// It runs, and is migrating live to another node.
+    /// The service runs, and is migrating live to another node.
     Migrating,
-    /// Its run is ending.
+    /// The service's run is ending.
     Stopping,
-    /// It failed too often on every node.
+    /// The service failed too often on every node.
     Failed,
 }
 
@@ -67,9 +67,9 @@ pub struct ServiceView {
     pub name: String,
     /// Its state.
     pub state: ServiceState,
-    /// Where it runs.
+    /// Name of the node that runs the service.
     pub node: Option<String>,
-    /// Since when, in seconds since 1970.
+    /// When the current run finished starting, in seconds since 1970.
     pub since: Option<u64>,
     /// It is in maintenance.
     pub paused: bool,
@@ -89,14 +89,14 @@ pub struct ServiceView {
 pub struct FailuresView {
     /// The node.
     pub node: String,
-    /// How many.
+    /// The number of failures.
     pub count: u32,
-    /// The node does not get the service again until its failures are forgiven or reset.
+    /// The node may not run the service until an operator or the leader clears these failures.
     pub barred: bool,
 }
 
 impl ServiceView {
-    /// All services of a state, by name.
+    /// The views of all services in the cluster state, sorted by name.
     pub fn all(state: &ClusterState) -> Vec<Self> {
         state.services.by_name.iter().map(|(name, service)| Self::of(state, name, service)).collect()
     }
@@ -147,7 +147,7 @@ impl ServiceView {
         format!("{:?}", self.state).to_lowercase()
     }
 
-    /// Its state with node and reason, for a command that waits for it.
+    /// The service's state, node and reason as one sentence, for a command that waits for the service.
     pub fn sentence(&self) -> String {
         let node = self.node.as_ref().map_or_else(String::new, |node| format!(" on {node}"));
         let reason = self.reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));

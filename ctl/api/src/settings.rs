@@ -27,13 +27,13 @@ pub enum SharingWord {
 /// Settings of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsView {
-    /// A member that answers nothing for so many milliseconds is taken out of the in-sync set.
+    /// A secondary that does not answer for this many milliseconds is removed from the in-sync set.
     pub peer_timeout_ms: u64,
-    /// A disk request that takes more milliseconds makes its replica unhealthy.
+    /// A disk request that takes longer than this many milliseconds makes its replica unhealthy.
     pub disk_timeout_ms: u64,
-    /// Most intent regions set at once.
+    /// Maximum number of regions that may be marked in the intent map at once.
     pub intent_regions_max: u32,
-    /// Bytes of resync copies in flight per target.
+    /// Maximum bytes of resync data in flight per target.
     pub resync_window_bytes: u32,
     /// Latency budget in milliseconds: a resync should make at most one client request in a hundred take longer.
     pub resync_latency_ms: u64,
@@ -68,7 +68,7 @@ pub struct SettingsChange {
 }
 
 impl SettingsChange {
-    /// The settings with this change.
+    /// Returns the settings `now` with this change applied.
     #[must_use]
     pub fn of(&self, now: VolumeSettings) -> VolumeSettings {
         let time = |ms: Option<u64>, old| ms.map_or(old, Duration::from_millis);
@@ -121,7 +121,7 @@ fn parse_window(text: &str) -> Result<u32, Refusal> {
 /// The word for an unlimited number of intent regions.
 const ALL: &str = "all";
 
-/// A bound on intent regions as it is shown.
+/// Formats a limit on intent regions: a number, or `all`.
 fn regions_text(max: u32) -> String {
     if max < VolumeSettings::ALL_INTENT_REGIONS { max.to_string() } else { ALL.into() }
 }

@@ -6,12 +6,12 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// None.
+    /// No attention is needed.
     Good,
     /// A change is in progress, or an operator has asked for this state.
     Busy,
-    /// It works, but with a smaller safety margin.
+    /// The node, volume or service works, but with a smaller safety margin.
     Warn,
-    /// It does not work.
+    /// The node, volume or service does not work.
     Bad,
 }

@@ -39,7 +39,7 @@ RefusalKind::Invalid.with(allowed)
     })
 }
 
-/// Reads the size of a volume. One that is given with a unit is rounded up to whole blocks; a number of bytes is meant
+/// Reads the size of a volume. A size with a unit is rounded up to whole blocks; a number of bytes is meant
 /// to the byte, and stays as it is.
 ///
 /// # Errors
@@ -51,7 +51,7 @@ pub fn parse_volume_size(text: &str) -> Result<u64, Refusal> {
     Ok(if exact { size } else { size.checked_next_multiple_of(blocks).unwrap_or(size) })
 }
 
-/// The number, and how many bytes its unit has.
+/// Splits a size into its number and the bytes per unit.
 fn split(text: &str) -> Option<(&str, u64)> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());

@@ -63,7 +63,7 @@ pub struct NodeView {
     pub reachable: bool,
     /// The asked node sees it as Raft leader.
     pub leader: bool,
-    /// Number of its newest registered start; 0 before the first.
+    /// The boot counter of the node's newest registered incarnation; 0 if the node has never registered.
     pub boot: u64,
     /// Control address.
     pub control: String,
@@ -78,7 +78,7 @@ pub struct NodeView {
     /// Milliseconds that the disk of its control store takes for a flush; `null`: not known.
     #[serde(default)]
     pub control_flush_ms: Option<u64>,
-    /// Why it takes no part: its release is too old or too new for the cluster.
+    /// Why the node is refused: its release is too old or too new for the cluster.
     #[serde(default)]
     pub refused: Option<String>,
     /// `drained` or `leaving`; `null`: it is in normal operation.
@@ -87,7 +87,7 @@ pub struct NodeView {
     /// It votes, as far as the asked node knows.
     #[serde(default)]
     pub votes: bool,
-    /// It has no right but its vote.
+    /// The node is a vote-only witness.
     #[serde(default)]
     pub vote_only: bool,
     /// Its certificate, and what it serves without TLS; `null` if it did not say.
@@ -141,7 +141,7 @@ pub struct VolumeView {
     pub in_sync: Vec<String>,
     /// Why it is not served, and what to do; `null` if it is.
     pub note: Option<String>,
-    /// Its verifications; `null`: there never was one.
+    /// The summary of the volume's verifications; `null` if no verification was ever started.
     #[serde(default)]
     pub verify: Option<verify::Summary>,
     /// Replicas by node id.
@@ -172,7 +172,7 @@ pub struct ReplicaView {
     pub epoch: Option<u64>,
     /// Client writes that it acknowledged as primary since its process started.
     pub writes_acked: Option<u64>,
-    /// Intent regions set at the moment.
+    /// The number of regions that are currently marked in the replica's intent map.
     pub intent_regions: Option<u64>,
     /// Writes that found their region's intent bit already set, since its process started.
     #[serde(default)]
@@ -208,12 +208,12 @@ pub struct Traffic {
     pub flush_us: u64,
 }
 
-/// A resync that has not begun yet.
+/// Why a resync has not begun yet, or cannot end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResyncWaitView {
     /// Why, in words.
     pub reason: String,
-    /// Seconds until it begins; `null` if it waits for something other than a timer.
+    /// Seconds until the resync begins; `null` if the resync waits for something other than a timer.
     pub seconds_left: Option<u64>,
 }
 
@@ -237,7 +237,7 @@ pub struct ResyncView {
     pub moved_bytes: u64,
     /// Recent speed.
     pub bytes_per_s: u64,
-    /// Seconds left at that speed; `null` while it is zero.
+    /// Seconds left at that speed; `null` while the speed is zero.
     pub eta_s: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! `volume verify` on the admin socket: the request, the progress and result of a run, and their text output
+//! `volume verify` on the admin socket: the progress and result of a run, and their text output
 //! (docs/how-to/verify.md).
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -9,7 +9,7 @@ use crate::size::bytes;
 use crate::table::table;
 use crate::time::DATE_SECONDS_MAX;
 
-/// Ranges that a run lists. Further ones are only counted.
+/// Maximum number of flawed ranges that a run lists. Further ranges are only counted.
 pub const RANGES_MAX: usize = 1000;
 
 /// Orders the reports on one volume: the reign of the primary that made the report, then the report's number on that
@@ -24,7 +24,7 @@ pub enum RunState {
     Running,
     /// The run resumes when it is requested again.
     Stopped,
-    /// It has reached the end of the volume.
+    /// The run has reached the end of the volume.
     Finished,
 }
 
@@ -34,7 +34,7 @@ pub enum RunState {
 pub enum FlawWord {
     /// The range differs from the primary's copy. For the primary itself: it differs from the majority.
     Differs,
-    /// The disk reports an error for it.
+    /// The disk reports a read error for the range.
     Unreadable,
 }
 
@@ -49,7 +49,7 @@ pub struct RangeView {
     pub node: String,
     /// What was found.
     pub flaw: FlawWord,
-    /// Name of the node that was primary then.
+    /// Name of the node that was primary when the flaw was found.
     pub primary: String,
     /// The range was repaired, and the repair is on stable storage.
     pub repaired: bool,
@@ -69,11 +69,11 @@ pub struct FlawedBytes {
 /// One verification of a volume, from its first block to its last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyRun {
-    /// Where it stands.
+    /// The state of the run.
     pub state: RunState,
-    /// What it waits for, or why it was stopped.
+    /// What the run waits for, or why it was stopped.
     pub note: Option<String>,
-    /// Name of the node whose copy the others get; `null`: nothing is written.
+    /// Name of the node whose replica is the source of the repair; `null`: the run only compares.
     pub repair_from: Option<String>,
     /// The source of the repair is the current primary, but more than half of the replicas overrule it.
     #[serde(default)]
@@ -82,14 +82,14 @@ pub struct VerifyRun {
     pub started: u64,
     /// Time of its last progress or of its end, in seconds since 1970.
     pub updated: u64,
-    /// All before this byte is done.
+    /// The byte offset up to which the volume has been verified.
     pub done_bytes: u64,
     /// Bytes of the volume.
     pub total_bytes: u64,
-    /// All that it has found.
+    /// The totals of the flaws that the run has found.
     #[serde(flatten)]
     pub found: FlawedBytes,
-    /// The first of the ranges, ascending.
+    /// The flawed ranges in ascending order of offset, at most [`RANGES_MAX`].
     pub ranges: Vec<RangeView>,
     /// The run found more ranges than `ranges` lists.
     pub more_ranges: bool,
@@ -98,9 +98,9 @@ pub struct VerifyRun {
 /// The result of the last run that finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastResult {
-    /// Seconds since 1970 of its end.
+    /// When the run finished, in seconds since 1970.
     pub time: u64,
-    /// What it found.
+    /// The totals of the flaws that the run found.
     #[serde(flatten)]
     pub found: FlawedBytes,
 }
@@ -110,7 +110,7 @@ pub struct LastResult {
 pub struct VerifyView {
     /// Name of the volume.
     pub volume: String,
-    /// Rises with each change.
+    /// The version of this report, which increases with each change.
     pub version: Version,
     /// The newest run; `null`: there never was one.
     pub run: Option<VerifyRun>,
@@ -148,7 +148,7 @@ impl FlawedBytes {
         self.differing_bytes > 0 || self.unreadable_bytes > 0
     }
 
-    /// In a few words.
+    /// Formats the totals, such as `4 KiB different, 8 KiB repaired`.
     pub fn words(&self) -> String {
         let amounts = [
             (self.differing_bytes, "different"),
@@ -179,7 +179,7 @@ impl VerifyRun {
         }
     }
 
-    /// Counts further ranges, and lists them as far as there is room.
+    /// Adds flawed ranges to the totals and to the list. Merges adjacent ranges, and caps the list at [`RANGES_MAX`].
     pub fn add(&mut self, ranges: Vec<RangeView>) {
         for range in &ranges {
             let sum = match range.flaw {
@@ -205,7 +205,7 @@ impl VerifyRun {
         self.ranges.truncate(RANGES_MAX);
     }
 
-    /// In one line.
+    /// Formats the run's progress and findings as one line.
     pub fn line(&self) -> String {
         let what = match &self.repair_from {
             None => "verification".into(),
@@ -225,7 +225,7 @@ impl VerifyRun {
 }
 
 impl VerifyView {
-    /// For people, with the ranges.
+    /// Formats the newest run as text, with a table of its flawed ranges.
     pub fn text(&self) -> String {
         let Some(run) = &self.run else { return format!("{}: never verified\n", self.volume) };
         let mut out = format!("{}: {}\n", self.volume, run.line());

@@ -11,11 +11,11 @@ pub struct WhyView {
     pub volume: String,
     /// Name of the node that answered.
     pub asked: String,
-    /// Its primary serves clients now.
+    /// The volume's primary serves clients now.
     pub served: bool,
-    /// Name of that node; `null` after a demote.
+    /// Name of the primary's node; `null` after a demote.
     pub primary: Option<String>,
-    /// Why it is served or not, and what to do.
+    /// Why the volume is served or not, and what to do.
     pub reason: String,
     /// A majority of the voters runs.
     pub quorum: bool,
@@ -30,9 +30,9 @@ pub struct CandidateView {
     pub node: String,
     /// The cluster may promote this node automatically when the present primary fails.
     pub may_take_over: bool,
-    /// Why, or why not.
+    /// Why the node may take over, or why not.
     pub reason: String,
-    /// What `blkrepl promote` on it does now.
+    /// What `blkrepl promote` would do on this node now.
     pub promote: PromoteWord,
     /// The resulting state of the cluster if this node dies now; `null` if the node does not answer.
     pub if_it_dies: Option<OutcomeView>,
@@ -44,11 +44,11 @@ pub struct CandidateView {
 pub enum PromoteWord {
     /// The node is primary already.
     Nothing,
-    /// It becomes primary, and nothing is lost.
+    /// The node becomes primary, and nothing is lost.
     Works,
-    /// Only `--force` makes it primary, which may give up data.
+    /// Only `--force` makes the node primary, which may lose acknowledged writes.
     NeedsForce,
-    /// It is refused.
+    /// The promotion is refused.
     Refused,
 }
 

@@ -54,7 +54,7 @@ enum Folder {
 pub(crate) struct DeviceConnection {
     /// The socket, past its negotiation.
     pub connection: OwnedFd,
-    /// What the server says of the volume.
+    /// What the server reported about the volume during the negotiation.
     pub facts: ExportFacts,
     /// The kernel encrypts the connection.
     pub encrypted: bool,
@@ -76,7 +76,7 @@ impl NbdAccess {
     /// Uses TLS for every connection, with the certificates in `dir`.
     ///
     /// # Errors
-    /// A file is not usable, or the kernel cannot take the keys.
+    /// A certificate or key file is not usable, or kernel TLS is not available.
     pub(crate) fn with_folder(dir: &Path) -> Result<Self> {
         let access = Self::of(Folder::Given(std::path::absolute(dir)?));
         access.identity().context("--tls-certificates")?;
@@ -93,7 +93,7 @@ impl NbdAccess {
         Self::of(Folder::Own(config.dir.join("tls"), without))
     }
 
-    /// The folder that the operator named.
+    /// The certificate folder from `--tls-certificates`, if that option was given.
     pub(crate) fn given_folder(&self) -> Option<&Path> {
         if let Folder::Given(dir) = &self.0.folder { Some(dir) } else { None }
     }

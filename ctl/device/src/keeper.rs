@@ -55,7 +55,7 @@ pub(crate) struct Keeper<'a, F> {
     /// Consecutive answers of nodes that named another primary.
     contradicted: u32,
     stall: StallDetector,
-    /// How long requests wait for a primary.
+    /// How long requests wait for a primary before they fail; `None`: no timeout.
     give_up_after: Option<Duration>,
     /// Whether `held` is connected to the refuser, the local server that fails every request.
     refusing: bool,
@@ -107,7 +107,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         keeper
     }
 
-    /// Adopts the tenure that the primary reported: later connections name it, and the record saves it.
+    /// Adopts the tenure that the primary reported: later connections send this tenure, and the record saves it.
     fn belongs_to(&mut self, tenure: Option<u64>) {
         self.locator.belong_to(tenure);
         self.recorder.belongs_to(tenure);
@@ -148,7 +148,8 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         loop {
             if !self.front.is_there().context("cannot read the state of the device")? {
                 // The device may have been unmapped just before it got this connection. Linux 6.1 accepts a socket
-                // while anything has the device open, and its receiver then holds the device until the socket ends.
+                // while anything has the device open, and the kernel's receive worker then holds the device until the
+                // socket is shut down.
                 self.held.iter().for_each(shut_down);
                 return Ok(KeeperExit::Unmapped);
             }

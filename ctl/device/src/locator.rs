@@ -19,7 +19,7 @@ use crate::access::{DeviceConnection, NbdAccess};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long answers are waited for before the nodes that have answered are asked again.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(250);
-/// Most addresses that are remembered.
+/// The locator learns no further node addresses once it knows this many.
 const ADDRESSES_MAX: usize = 64;
 /// TCP keepalive for the connection to the primary. It is short, so that the kernel itself soon detects a dead machine:
 /// the device may have no keeper.

@@ -21,7 +21,7 @@ use crate::locator::{Locator, PrimaryConnection, Refusals, target_of};
 use crate::nbd::kernel::{self, DeviceParameters, KernelNbd};
 use crate::record::{self, RUN_DIR, Recorder};
 
-/// Block size of a new device unless told otherwise: the volume's own, bytes.
+/// Default block size of a new device in bytes. It equals the block size of volumes.
 const BLOCK_SIZE: u32 = 4096;
 /// Pause between two searches for the primary before there is a device.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -188,7 +188,7 @@ pub(crate) fn attach(
 /// Waits for a primary; `None` if interrupted.
 ///
 /// # Errors
-/// The cluster has no such volume.
+/// Every reachable server gives a permanent error, for example because the cluster has no such volume.
 fn wait_for_primary(locator: &mut Locator, interrupt: &Interrupt) -> Result<Option<PrimaryConnection>> {
     let mut warnings = Throttle::new(keeper::WARNING_INTERVAL);
     while !interrupt.is_set() {

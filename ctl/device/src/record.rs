@@ -1,6 +1,7 @@
 //! Reports a device's state from its keeper: to systemd, and in a file for `blkrepl mapped`.
 //!
-//! The file is not needed to continue, because the kernel knows what is mapped. A failure to write it is logged once.
+//! The next keeper can take over without the file, because the kernel knows what is mapped. A failure to write the file
+//! is logged once.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener, UnixStream};
@@ -208,7 +209,7 @@ pub(crate) fn forget_end(dir: &Path, volume: &str) {
 /// Records the service that owns a device and will unmap it; `None`: no service owns it any more.
 ///
 /// # Errors
-/// It cannot be written.
+/// The file that names the service cannot be written.
 pub fn note_service(dir: &Path, identity: &DeviceIdentity, service: Option<&str>) -> anyhow::Result<()> {
     use anyhow::Context;
     let file = service_of(dir, &identity.volume);

@@ -30,13 +30,13 @@ const SERVICES_TIMEOUT: Duration = Duration::from_secs(600);
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a file system may refuse to be unmounted although no user of it is visible.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an unmount may make no progress on its requests in flight before the primary counts as gone for good.
+/// How long an unmount may make no progress on its requests in flight before the primary counts as lost.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);
-/// Longest time for a command that only asks, or flushes.
+/// Timeout for `systemctl`, `swapoff` and `sync`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// Shortest and longest pause between two looks at systemd's jobs, or at the users of a device.
+/// Shortest and longest pause between two polls of systemd's jobs, or of the users of a device.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-/// Within those bounds, a pause is this many times as long as the look before it.
+/// Within the bounds of `POLL_INTERVAL`, a pause lasts this many times as long as the preceding poll took.
 const PAUSE_FACTOR: u32 = 4;
 /// The file that an `unmap` process locks while it polls systemd.
 const LOCK_FILE: &str = "shutdown.lock";
@@ -67,7 +67,8 @@ pub(crate) enum UnmountError {
 pub trait Machine {
     /// Whether systemd is still stopping services.
     fn ends_services(&mut self) -> bool;
-    /// The mount points of the device and of the devices stacked on it, oldest first.
+    /// The mount points of the device and of the devices stacked on it, in the order of mounting. [`ThisMachine`] also
+    /// turns off swap on these devices.
     fn mounts(&mut self) -> Vec<PathBuf>;
     /// Tries once to unmount the file system at `at`.
     fn unmount(&mut self, at: &Path) -> UnmountOutcome;
@@ -75,13 +76,13 @@ pub trait Machine {
     fn users(&mut self) -> BTreeMap<u32, String>;
     /// Sends a signal.
     fn signal(&mut self, pid: u32, signal: Signal);
-    /// The time since the start.
+    /// The time since this value was created.
     fn now(&self) -> Duration;
     /// Sleeps.
     fn sleep(&mut self, duration: Duration);
 }
 
-/// Sleeps after a look that began at `begun`: the slower the machine, the longer. Returns the time after the sleep.
+/// Sleeps after a poll that began at `begun`, in proportion to the poll's duration. Returns the time after the sleep.
 fn pause(machine: &mut impl Machine, begun: Duration) -> Duration {
     let took = machine.now().saturating_sub(begun);
     machine.sleep((took * PAUSE_FACTOR).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
@@ -136,7 +137,7 @@ pub(crate) fn unmount_all(machine: &mut impl Machine, run_dir: &Path) -> Result<
                 machine.signal(pid, Signal::KILL);
             }
         }
-        // A process that outlives SIGKILL for this long is blocked for good.
+        // A process that outlives SIGKILL for this long counts as stuck in uninterruptible sleep.
         let hopeless = |pid: &u32| now.saturating_sub(asked[pid]) >= TERMINATE_TIMEOUT + BUSY_TIMEOUT;
         if users.keys().all(hopeless) {
             let since = *busy_since.get_or_insert(now);
@@ -229,7 +230,7 @@ impl Machine for ThisMachine {
     }
 
     fn signal(&mut self, pid: u32, kind: Signal) {
-        // It may have ended meanwhile.
+        // The process may have exited meanwhile.
         let _gone = signal(pid, kind);
     }
 

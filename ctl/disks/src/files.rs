@@ -1,10 +1,10 @@
 //! Opens, creates and removes the files of this node's replicas. All functions block.
 //!
-//! Files are created only if neither of the two exists: for a new replica, or for a replica whose files were moved
-//! away. The first member of a new volume gets its files *before* the volume is committed, with its membership recorded
-//! in them, so that a crash right after the commit does not require a forced promotion. An existing file is never
-//! overwritten here. [`remove()`] is for files that an operator gave up, and [`remove_first`] for files that never
-//! belonged to a committed volume.
+//! Files are created only if neither the data file nor the metadata file exists: for a new replica, or for a replica
+//! whose files were moved away. The first member of a new volume gets its files *before* the volume is committed, with
+//! its membership recorded in them, so that a crash right after the commit does not require a forced promotion. An
+//! existing file is never overwritten here. [`remove()`] is for files that an operator gave up, and [`remove_first`]
+//! for files that never belonged to a committed volume.
 //!
 //! A file or disk that an operator named when the volume was created existed before the volume, and is never removed
 //! when the creation fails.

@@ -206,7 +206,7 @@ fn look_at_data(path: &Path, geometry: &Geometry, findings: &mut Inspection) -> 
 /// Fails if a missing path is under /dev, because a file created there would be in memory.
 ///
 /// # Errors
-/// There is no such device; what to do.
+/// The path is under /dev. The message says that the device is missing, and what to do.
 pub fn is_no_device(path: &Path) -> Result<(), FilesError> {
     if blkrepl_storage::names_device(path) {
         return Err(FilesError::Unfit(format!(

@@ -83,7 +83,7 @@ impl Place {
         Self { name: name.to_owned(), is_misnamed, ..self }
     }
 
-    /// The files.
+    /// The paths of the replica's data and metadata.
     pub fn paths(&self) -> &VolumePaths {
         &self.paths
     }

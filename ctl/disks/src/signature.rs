@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use crate::error::FilesError;
 
-/// How long the search may take: it reads a few megabytes at most.
+/// Timeout for `wipefs`, which reads a few megabytes at most.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// The most signatures that a message names. There are seldom more than three.
 const TOLD_MAX: usize = 4;

@@ -6,13 +6,13 @@ use std::os::fd::{AsFd, AsRawFd};
 /// The supplementary groups that the peer of a unix socket had when it connected.
 ///
 /// # Errors
-/// It is no connected unix socket.
+/// `socket` is not a connected unix socket.
 pub fn peer_groups(socket: impl AsFd) -> io::Result<Vec<libc::gid_t>> {
     let socket = socket.as_fd().as_raw_fd();
     let ask = |groups: &mut [libc::gid_t]| {
         let mut len = libc::socklen_t::try_from(size_of_val(groups)).unwrap_or(0);
         let at = groups.as_mut_ptr().cast();
-        // SAFETY: the kernel writes at most `len` bytes at `at`, and `groups` has so many.
+        // SAFETY: the kernel writes at most `len` bytes at `at`, and `groups` is at least `len` bytes long.
         let result =
             unsafe { libc::getsockopt(socket, libc::SOL_SOCKET, libc::SO_PEERGROUPS, at, &raw mut len) };
         let error = (result != 0).then(io::Error::last_os_error);

@@ -3,7 +3,7 @@
 //! If a node and a device that it serves are on one machine, the kernel may have to write back pages of that device to
 //! free memory, and waits for the node to do so. If the node then waits for memory itself, both deadlock. So the
 //! process locks its pages, and marks itself as an I/O flusher: its allocations never wait for writeback, and may use
-//! what the kernel keeps for such processes.
+//! the reserves that the kernel keeps for such processes.
 //!
 //! Best effort: without the privilege the process runs on, and says once what is missing.
 

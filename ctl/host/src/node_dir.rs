@@ -22,7 +22,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum DirError {
-    /// Another process runs in it.
+    /// Another process holds the directory's lock.
     #[error(
         "this {what} is locked out of directory {dir}: process {pid} already runs in it; stop that one \
         first or use another directory"

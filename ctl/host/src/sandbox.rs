@@ -40,7 +40,7 @@ pub fn needs_systemd() -> bool {
 /// Starts a program as a child. In the sandbox it cannot use io_uring.
 ///
 /// # Errors
-/// It cannot be started.
+/// The program cannot be started.
 pub fn spawn(command: &mut Command) -> io::Result<Child> {
     if !is_on() {
         return command.spawn();

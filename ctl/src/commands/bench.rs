@@ -1,7 +1,7 @@
-//! `blkrepl bench`: the load generator for people.
+//! `blkrepl bench`: the command line of the NBD load generator.
 //!
 //! It turns the command line into a run and the report into a table or JSON; the load itself is
-//! `blkrepl_nbd::bench`. It judges no number.
+//! `blkrepl_nbd::bench`. The command checks no result against a limit.
 
 use std::fmt::Write;
 use std::time::Duration;

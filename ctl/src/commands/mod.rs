@@ -1,4 +1,4 @@
-//! One file or folder for each command, with its flags, its help text and examples, its request and its output.
+//! One file or folder for each command, with its flags, its help text and examples, and its output.
 //!
 //! A command is a struct that derives `clap::Args` and has a method `run`. The doc comment of the struct is its help,
 //! whose first paragraph stands in the list of commands. A noun such as `volume` is a folder whose `mod.rs` lists its

@@ -1,6 +1,6 @@
 //! What the help has beyond clap's own: examples for each command, and groups in the top-level list.
 //!
-//! `--help`, the man pages, docs/reference/commands.md and the test that runs the examples all read both from here.
+//! `--help`, the man pages, docs/reference/commands.md and the test that runs the examples all use this module.
 
 mod example;
 mod groups;

@@ -40,7 +40,7 @@ impl Invocation {
         self.repeat(&request.clone().into(), ANSWER_TIMEOUT, Some(volume))
     }
 
-    /// Requests a change that may have to read whole disks, without a timeout. The node's events say how far it is.
+    /// Requests a change that may have to read whole disks, without a timeout. The node's events report the progress.
     pub(crate) fn change_reading_disks(
         &self,
         volume: &str,

@@ -10,10 +10,10 @@ use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use serde::Serialize;
 
-/// Refused or failed; the reason and the next step are on standard error.
+/// Exit code of a command that was refused or failed. The reason and the next step are on standard error.
 const EXIT_FAILED: u8 = 1;
 
-/// What the global flags say.
+/// The values of the global flags `--admin` and `--json`.
 pub(crate) struct Invocation {
     /// The admin socket of the node to ask.
     pub(crate) socket: PathBuf,

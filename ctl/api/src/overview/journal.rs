@@ -12,7 +12,7 @@ use super::Severity;
 use crate::StatusView;
 use crate::events::{EventKind, EventRecord};
 
-/// Events kept.
+/// Maximum number of events in the journal. When the journal is full, the oldest event is dropped.
 const KEPT_MAX: usize = 2000;
 /// Similar events of several volumes are merged if they lie within this many milliseconds.
 const TOGETHER_MS: u64 = 10_000;
@@ -22,7 +22,7 @@ const TOGETHER_MS: u64 = 10_000;
 pub struct JournalLine {
     /// Wall clock, milliseconds since 1970.
     pub time_ms: u64,
-    /// How bad it is.
+    /// The severity of the event.
     pub level: Severity,
     /// The volume that the text is about.
     pub volume: Option<String>,
@@ -36,14 +36,14 @@ pub struct JournalLine {
 #[derive(Debug, Default)]
 pub struct Journal {
     events: VecDeque<EventRecord>,
-    /// Whether each node answered last time.
+    /// Whether each node was reachable in the previous status.
     answered: BTreeMap<String, bool>,
-    /// The primary of each volume, by its id.
+    /// The primary of each volume in the previous status, by volume id.
     primaries: BTreeMap<String, Option<String>>,
 }
 
 impl Journal {
-    /// Takes an event of the node.
+    /// Appends an event to the journal.
     pub fn add(&mut self, event: EventRecord) {
         // This event accompanies every other change, and adds no information.
         if event.kind == EventKind::ConfigFollowed {
@@ -55,7 +55,7 @@ impl Journal {
         self.events.push_back(event);
     }
 
-    /// Notes what has changed since the last status.
+    /// Adds an event for each change of a node's reachability or of a volume's primary since the previous status.
     pub fn compare(&mut self, status: &StatusView, time_ms: u64) {
         let mut changes = Vec::new();
         for node in &status.nodes {

@@ -1,8 +1,8 @@
 //! Rates and mean latencies, from the counters of one status and the next.
 //!
-//! Each replica counts what it answered as primary, since its process started. So each replica's counters are compared
-//! with its own last reading, and a volume's load is the sum over its replicas: a move loses no counts. What is not
-//! known is `None`, never zero.
+//! Each replica counts the client requests that it answered as primary, since its process started. So each replica's
+//! counters are compared with its own last reading, and a volume's load is the sum over its replicas: a move loses no
+//! counts. What is not known is `None`, never zero.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -51,7 +51,7 @@ impl Load {
         self.requests.iter().sum()
     }
 
-    /// Mean microseconds of a read, a write and a flush; `None` where there was none.
+    /// Mean microseconds of a read, a write and a flush; `None` for a kind of request that did not occur.
     pub fn latencies(&self) -> [Option<f32>; 3] {
         std::array::from_fn(|i| (self.requests[i] > 0.0).then(|| self.spent_us[i] / self.requests[i]))
     }

@@ -28,13 +28,13 @@ pub struct Overview {
     pub asked: String,
     /// The level of the worst finding.
     pub level: Severity,
-    /// What is wrong, the worst first; or that nothing is. Never empty.
+    /// The findings as text, the most severe first. Never empty: a healthy cluster has a finding that says so.
     pub findings: Vec<String>,
     /// Nodes by id.
     pub machines: Vec<NodeSummary>,
-    /// Volumes, trouble first.
+    /// The volumes, highest severity first.
     pub volumes: Vec<VolumeSummary>,
-    /// Services, trouble first.
+    /// The services, highest severity first.
     pub services: Vec<ServiceSummary>,
     /// Total load of all volumes whose load is known.
     pub load: Option<Load>,
@@ -45,21 +45,21 @@ pub struct Overview {
 pub struct NodeSummary {
     /// Its name.
     pub name: String,
-    /// It only votes.
+    /// The node is a witness.
     pub witness: bool,
-    /// It leads the cluster.
+    /// The node is the Raft leader.
     pub leader: bool,
-    /// It votes.
+    /// The node is a Raft voter.
     pub votes: bool,
-    /// How bad it is.
+    /// The severity of `state`.
     pub level: Severity,
     /// `up`, `drained`, `leaving`, `slow`, `refused` or `down`.
     pub state: &'static str,
-    /// What else there is to say.
+    /// Details that `state` does not show: a drain or removal, why the node's release is refused, a slow control store.
     pub detail: String,
-    /// Volumes of which it is primary.
+    /// The number of volumes whose primary is on the node.
     pub primaries: usize,
-    /// Volumes of which it has a copy.
+    /// The number of replicas on the node.
     pub copies: usize,
 }
 
@@ -68,18 +68,18 @@ pub struct NodeSummary {
 pub struct ServiceSummary {
     /// Its name.
     pub name: String,
-    /// How bad it is.
+    /// The severity of `state`.
     pub level: Severity,
     /// As in `service list`.
     pub state: String,
-    /// Where it runs.
+    /// Name of the node that runs the service.
     pub node: Option<String>,
     /// Why it does not run, and how often it failed.
     pub detail: String,
 }
 
 impl Overview {
-    /// Judges a status.
+    /// Builds the overview from a status and the loads of its volumes.
     pub fn of(status: &StatusView, loads: &Loads) -> Self {
         let volume = |view: &crate::VolumeView| VolumeSummary::of(view, status, loads.get(&view.id).copied());
         let mut volumes: Vec<_> = status.volumes.iter().map(volume).collect();

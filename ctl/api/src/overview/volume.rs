@@ -16,11 +16,11 @@ pub struct VolumeSummary {
     pub name: String,
     /// Bytes.
     pub size: u64,
-    /// How bad it is.
+    /// The severity of `state`.
     pub level: Severity,
     /// `served`, `resync`, `differs`, `degraded`, `demoted` or `not served`.
     pub state: &'static str,
-    /// The node that is to serve it.
+    /// Name of the primary's node, even if the primary is not serving at the moment.
     pub primary: Option<String>,
     /// Why it is not served.
     pub note: Option<String>,
@@ -35,9 +35,9 @@ pub struct VolumeSummary {
 pub struct ReplicaSummary {
     /// Its node.
     pub node: String,
-    /// It is to serve the volume.
+    /// The replica is the primary.
     pub primary: bool,
-    /// How bad it is.
+    /// The severity of `state`.
     pub level: Severity,
     /// `in sync`, `comparing`, `growing`, `resync`, `behind`, `away` or `failed`.
     pub state: &'static str,

@@ -60,12 +60,12 @@ pub struct NotifyShow {}
 #[serde(deny_unknown_fields)]
 pub struct NotifyOff {}
 
-/// Send a message from the asked node.
+/// Send a test notification from the asked node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NotifyTest {}
 
-/// Events above `after`; with `follow` as they happen.
+/// The asked node's events with a sequence number above `after`. With `follow`, new events are streamed too.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Events {
@@ -115,13 +115,13 @@ pub struct Rotate {
 pub struct ClientAdd {
     /// Name of the client.
     pub client: String,
-    /// What it may do, by the names of volumes.
+    /// The client's access rights, by volume name.
     #[serde(default)]
     pub volumes: BTreeMap<String, Access>,
-    /// Seconds for which its certificate is valid; `null`: no end.
+    /// Seconds for which the client's certificate is valid; `null`: no expiry.
     #[serde(default)]
     pub valid_s: Option<u64>,
-    /// A client of this name gets a new key, and keeps its volumes.
+    /// An existing client of this name gets a new key, and keeps its volumes.
     #[serde(default)]
     pub replace: bool,
 }

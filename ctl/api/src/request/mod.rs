@@ -38,7 +38,8 @@ pub trait TypedRequest: Clone + Into<Request> {
 /// Who may send a request, and whether it leaves an audit line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// Changes nothing. Users who may look can send it, and get the reply without the secrets named here.
+    /// Changes nothing. Users with read-only access may send the request too, and get the reply without the secrets
+    /// named here.
     Look(Secrets),
     /// Changes nothing, but needs an operator.
     Inspect,

@@ -40,7 +40,7 @@ pub struct NodeRejoin {
     pub valid_s: Option<u64>,
 }
 
-/// The tokens that are valid.
+/// List the join tokens that are still valid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tokens {}

@@ -46,7 +46,7 @@ pub struct VolumeCreate {
     pub overwrite: Vec<String>,
 }
 
-/// Create a volume of a file or disk that has content.
+/// Adopt an existing file or disk: make it a volume in place, with its content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeAdopt {
@@ -113,7 +113,7 @@ pub struct VolumeSet {
 pub struct VolumeResize {
     /// Name of the volume.
     pub volume: String,
-    /// Bytes that it is to have.
+    /// The volume's new size in bytes.
     pub size: u64,
 }
 

@@ -38,7 +38,7 @@ const KERNEL_DEFAULTS: [(&str, &str); 2] = [("queue/io_timeout", "30000"), ("que
 /// Stands for "no timeout", within the range that the kernel can represent.
 const ENDLESS_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// Longest time that udev may take to name a new device.
+/// Timeout for udev to create the links of a new device.
 const UDEV_TIMEOUT: Duration = Duration::from_secs(10);
 
 const FAMILY: &str = "nbd";

@@ -13,7 +13,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The first Linux release in which XFS on a device with kernel TLS leaks memory.
 const XFS_HARMED_FROM: (u32, u32) = (6, 17);
 
-/// Why XFS should not lie on an encrypted device where [`harms_xfs`] says so.
+/// The warning against XFS on a device with kernel TLS, for kernels on which [`harms_xfs`] is true.
 pub const XFS_WARNING: &str = "with XFS on a device over TLS, Linux 6.17 and later lose memory and log \"Bad page \
                                state\"; use ext4, or WireGuard in the place of TLS (docs/how-to/map.md)";
 

@@ -1,7 +1,7 @@
 //! Generic netlink: requests to one family of the kernel, its answers, and its notifications.
 //!
-//! As much of it as [`kernel`](super::kernel) needs: attributes of numbers, strings and nests, one request at a time,
-//! each with a time limit. It does not interpret the attributes.
+//! This module implements only what [`kernel`](super::kernel) needs: integer, string and nested attributes, and one
+//! request at a time, each with a time limit. It does not interpret the attributes.
 //!
 //! Layout: `linux/netlink.h` and `linux/genetlink.h`. Everything is in the machine's byte order.
 
@@ -15,7 +15,7 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 
 /// Longest time that the kernel may take for an answer, once it has taken the request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest message of the kernel: the list of all devices of a machine fits, some thousands of them.
+/// Size of the receive buffer, and so the maximum size of a datagram from the kernel.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 const HEADER_LEN: usize = 16;
 const FAMILY_HEADER_LEN: usize = 4;
@@ -132,7 +132,7 @@ impl NetlinkFamily {
     /// Looks a family up.
     ///
     /// # Errors
-    /// `NotFound` where the kernel has none of that name, which may only mean that its module is not loaded.
+    /// `NotFound` if the kernel has no family of that name, which may only mean that its module is not loaded.
     pub(super) fn open(name: &str, version: u8) -> io::Result<Self> {
         let mut family = Self::controller(0)?;
         let wanted = Attributes::default().string(FAMILY_NAME, name);

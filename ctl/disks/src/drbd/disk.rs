@@ -47,7 +47,7 @@ pub fn of(data: &Path) -> Result<Option<DiskMetadata>, FilesError> {
 /// DRBD's internal metadata of a disk, which follows the content.
 ///
 /// # Errors
-/// The disk cannot be read, or its superblock makes no sense.
+/// The disk cannot be read, or its superblock is damaged.
 pub fn behind(data: &Path) -> Result<Option<DiskMetadata>, FilesError> {
     if !fs::metadata(data).is_ok_and(|found| found.file_type().is_block_device()) {
         return Ok(None);
@@ -68,7 +68,7 @@ pub(crate) fn place_behind(data: &Path) -> io::Result<Option<u64>> {
 /// Reads the superblock at offset `at` of a device, if there is one.
 ///
 /// # Errors
-/// The device cannot be read, or the superblock makes no sense.
+/// The device cannot be read, or the superblock is damaged.
 pub(crate) fn at_place(device: &Path, at: u64) -> Result<Option<DiskMetadata>, FilesError> {
     let bytes = read(device, at).map_err(|error| cannot_read(device, &error))?;
     let decoded = DrbdSuperblock::decode(&bytes).map_err(|what| {

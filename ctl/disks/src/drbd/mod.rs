@@ -6,8 +6,8 @@
 //!
 //! ```text
 //! superblock  what DRBD's metadata says (pure)
-//! disk        where it is; reading and writing it
-//! record      what this node remembers of it
+//! disk        locates, reads and writes DRBD's metadata
+//! record      this node's saved copy of DRBD's superblock, and the owner of the disk
 //! ```
 
 pub mod disk;

@@ -53,7 +53,7 @@ pub struct Parting {
 /// DRBD's metadata as it was found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedMetadata {
-    /// The path that the replica's disk had then.
+    /// The path that the replica's disk had when the metadata was saved.
     pub data: PathBuf,
     /// The device that holds the metadata, if the metadata is external.
     elsewhere: Option<PathBuf>,

@@ -254,7 +254,7 @@ impl DrbdSuperblock {
         u64::from(self.u32(BYTES_PER_BIT))
     }
 
-    /// How many peers the bitmap has room for.
+    /// The number of peer slots in the bitmap (DRBD's `max-peers`).
     fn peers(&self) -> u64 {
         if self.is_9() { u64::from(self.u32(PEERS_MAX)) } else { 1 }
     }

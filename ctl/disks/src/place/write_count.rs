@@ -82,7 +82,7 @@ impl WriteCountFile {
     }
 }
 
-/// Records the count of a running replica until it is dropped. Dropping waits until the last count is recorded.
+/// A thread that records a running replica's write count. Dropping this value waits until the last count is recorded.
 pub(crate) struct WriteCountThread {
     end: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -129,8 +129,8 @@ impl Drop for WriteCountThread {
     }
 }
 
-/// Hooks that own a [`WriteCountThread`] while the volume's thread has its files open. That thread is dropped before
-/// the volume counts as stopped.
+/// Hooks that own a [`WriteCountThread`] while the volume's thread has its files open. The `WriteCountThread` is
+/// dropped before the volume counts as stopped.
 pub(crate) struct HooksWithWriteCount<H> {
     pub(crate) hooks: Box<H>,
     pub(crate) _thread: WriteCountThread,

@@ -11,7 +11,7 @@ use tracing::{Event, Level};
 /// The level, target, message and fields of one `tracing` event.
 pub(super) struct LogLine {
     pub(super) level: Level,
-    /// The module that it comes from.
+    /// The module that logged the line.
     pub(super) target: &'static str,
     pub(super) message: String,
     pub(super) fields: Vec<(&'static str, Value)>,

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 /// How many times the same line is logged before repeats are suppressed.
 const UNSUPPRESSED_MAX: u64 = 5;
-/// The interval between logged repeats after that: its initial value, and the maximum that doubling reaches.
+/// The interval between logged repeats once suppression has begun: its initial value, and the maximum that doubling
+/// reaches.
 const REPEAT_INTERVAL: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 /// A line that has not occurred for this time counts as new again.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(600);
-/// Most distinct lines tracked at once. One more clears the table, so no line is suppressed wrongly.
+/// Most distinct lines tracked at once. A further line clears the table, so no line is suppressed wrongly.
 const LINES_MAX: usize = 4096;
 
 struct Seen {

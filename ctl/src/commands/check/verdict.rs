@@ -5,7 +5,7 @@ use blkrepl_api::services::ServiceState;
 use blkrepl_api::size::bytes;
 use blkrepl_api::{NodeView, ReplicaState, SLOW_FLUSH_MS, StatusView, VolumeView, word};
 
-/// Names that one finding lists; the others are counted.
+/// Maximum number of names that one finding lists. Further names are only counted.
 const NAMES_MAX: usize = 3;
 
 /// The states of a plugin, numbered as its exit codes.
@@ -33,7 +33,7 @@ impl PluginState {
 pub(super) struct Verdict {
     pub(super) state: PluginState,
     pub(super) text: String,
-    /// Performance data, each as `label=value;warning;critical;least;most`.
+    /// Performance data, each as `label=value;warning;critical;min;max`.
     figures: Vec<String>,
 }
 

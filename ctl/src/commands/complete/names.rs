@@ -9,7 +9,7 @@ use std::time::Duration;
 use blkrepl_api::{Request, client, request};
 use serde_json::Value;
 
-/// A node needs more than half a second when another node does not answer it.
+/// Timeout of a lookup. A status takes more than half a second if any other node does not answer the asked node.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A kind of names.

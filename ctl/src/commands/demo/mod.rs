@@ -29,13 +29,13 @@ use crate::run::{Invocation, write_out};
 use timeline::{Timeline, millis};
 use writer::{NodeUri, Prober, Writer, WriterEvent};
 
-/// Volume size for small files.
+/// Minimum size of the volume, unless `--size` is given.
 const SIZE_MIN: u64 = 64 << 20;
 /// Name of the volume.
 const VOLUME: &str = "vol0";
 /// How long a replica may take to get in sync, or a volume to be served.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the demo watches that the returned node does not take its role back.
+/// How long the demo watches that the restarted node does not become primary again.
 const ROLE_WATCH_TIME: Duration = Duration::from_secs(1);
 
 /// Kill a primary under load, and show that nothing is lost.

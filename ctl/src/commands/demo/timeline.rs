@@ -1,4 +1,4 @@
-//! What the demo saw: events with times, measured numbers, and what had to hold.
+//! What the demo saw: events with times, measured numbers, and the results of its checks.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,6 @@ pub(super) struct DemoResult {
     pub(super) timeline: Vec<TimelineEntry>,
     /// The checks and their results.
     pub(super) checks: Vec<DemoCheck>,
-    /// Numbers.
     pub(super) measured: Measured,
 }
 

@@ -17,7 +17,7 @@ use blkrepl_nbd::{ClientOptions, Handle, NbdClient, NbdErrno, NbdError, NbdUri, 
 pub(super) const CHUNK_BYTES_MAX: u64 = 256 << 10;
 /// Smallest request.
 const CHUNK_BYTES_MIN: u64 = 4096;
-/// Requests in flight.
+/// Maximum number of requests in flight.
 pub(super) const WINDOW: usize = 16;
 /// How long a client looks for a primary before it gives up.
 const FIND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,7 +29,6 @@ const FIND_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct NodeUri {
     /// Name of the node.
     pub(super) node: String,
-    /// Where.
     pub(super) uri: NbdUri,
 }
 
@@ -76,14 +75,14 @@ pub(super) enum WriterEvent<'a> {
     Lost,
     /// A chunk was acknowledged.
     Acked {
-        /// Bytes of it.
+        /// The chunk's size in bytes.
         bytes: u64,
-        /// By which node.
+        /// Name of the node that answered.
         node: &'a str,
     },
     /// Everything is acknowledged and flushed.
     Flushed {
-        /// By which node.
+        /// Name of the node that answered.
         node: &'a str,
     },
 }
@@ -92,9 +91,8 @@ pub(super) enum WriterEvent<'a> {
 pub(super) struct Writer<'a> {
     /// The nodes that may serve the volume.
     pub(super) targets: &'a [NodeUri],
-    /// The file.
     pub(super) file: &'a File,
-    /// Bytes.
+    /// The number of bytes to write.
     pub(super) len: u64,
     /// Stops the writer early.
     pub(super) interrupt: &'a Interrupt,

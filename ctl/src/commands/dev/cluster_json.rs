@@ -25,9 +25,7 @@ pub(crate) struct ClusterJson {
 /// One node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeJson {
-    /// Id.
     pub(crate) id: u64,
-    /// Name.
     pub(crate) name: String,
     /// `data` or `witness`.
     pub(crate) kind: String,
@@ -47,12 +45,12 @@ pub(crate) struct NodeJson {
     pub(crate) meta: Option<PathBuf>,
 }
 
-/// Reads the file of `dir`; `None` if there is none or it cannot be parsed.
+/// Reads cluster.json in `dir`; `None` if there is none or it cannot be parsed.
 pub(crate) fn read(dir: &Path) -> Option<ClusterJson> {
     serde_json::from_slice(&std::fs::read(dir.join(FILE_NAME)).ok()?).ok()
 }
 
-/// Replaces the file of `dir`.
+/// Atomically replaces cluster.json in `dir`.
 ///
 /// # Errors
 /// Any error of the file system.

@@ -1,4 +1,4 @@
-//! `blkrepl dev`: two data nodes and a witness on loopback until interrupted, and a true cluster.json.
+//! `blkrepl dev`: two data nodes and a witness on loopback until interrupted, and an up-to-date cluster.json.
 //!
 //! A directory that exists is reused. A node that dies stays dead until the user starts it again with `blkrepl serve`;
 //! cluster.json follows within [`POLL_INTERVAL`]. Ctrl-C ends every node cleanly, also a node that was started by hand.

@@ -54,11 +54,10 @@ pub(crate) struct NodeProcesses {
 pub(crate) struct Ended {
     /// Name of the node.
     pub(crate) name: String,
-    /// Process id.
     pub(crate) pid: u32,
     /// How it exited, in words.
     pub(crate) how: String,
-    /// Its config, to start it again.
+    /// The path of the node's config file, which the user needs to start the node again.
     pub(crate) config: PathBuf,
 }
 

@@ -10,9 +10,9 @@ use serde::Serialize;
 pub(super) enum Severity {
     /// Something does not work, or data is in danger.
     Problem,
-    /// It works, and will hurt when something fails or grows.
+    /// The cluster works, but is at risk when something fails or grows.
     Warning,
-    /// It matters only for some uses.
+    /// The finding matters only for some uses.
     Note,
 }
 

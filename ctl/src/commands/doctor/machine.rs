@@ -12,7 +12,7 @@ use super::finding::{Findings, Severity, Subject, millis};
 const KERNEL_TO_MAP: (u32, u32) = (5, 14);
 /// The oldest recommended Linux version.
 const KERNEL_RECOMMENDED: (u32, u32) = (6, 1);
-/// With less room a file system counts as full.
+/// A file system with fewer free bytes than this counts as full.
 const ROOM_MIN: u64 = 64 << 20;
 
 /// What a machine is used for, as far as the cluster knows.

@@ -15,7 +15,7 @@ use crate::run::Invocation;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of the wait while no service is starting, stopping or migrating. It is longer than a failover takes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// A command that is done within this prints its result only.
+/// Delay before a waiting command begins to print progress.
 const PROGRESS_DELAY: Duration = Duration::from_secs(3);
 
 /// Names a service whose change takes a while.

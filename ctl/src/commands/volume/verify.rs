@@ -15,7 +15,7 @@ use crate::run::Invocation;
 
 /// Pause between two polls of a run: initial value and maximum.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// Between two lines of progress: on a terminal, and in a log.
+/// Interval between two lines of progress: on a terminal, and in a log.
 const PROGRESS_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 /// The command ends when a run has made no progress for so long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);

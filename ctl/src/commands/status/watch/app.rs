@@ -11,9 +11,9 @@ use super::feed::Reading;
 
 /// Number of readings whose request rate is kept for the trend graph.
 const TREND_MAX: usize = 60;
-/// Lines of events that are kept ready.
+/// Maximum number of event lines that the view shows.
 const EVENTS_MAX: usize = 200;
-/// Lines that PgUp and PgDn pass.
+/// The number of lines by which PgUp and PgDn move.
 const PAGE: isize = 10;
 
 /// A line that can be selected. It is identified by name, because lines are reordered when trouble occurs.
@@ -32,7 +32,7 @@ pub(super) enum Dialog {
     Details(Item),
     /// Why a key does nothing here.
     Hint(String),
-    /// One of these changes is made after a `y`.
+    /// Asks for confirmation: the key `y` runs `choices[chosen]`.
     Confirm {
         choices: Vec<Change>,
         chosen: usize,
@@ -80,14 +80,14 @@ pub(super) struct App {
     /// Set while the node does not answer: why the shown status is out of date.
     pub(super) lost: Option<String>,
     pub(super) selected: Option<Item>,
-    /// Until a key is pressed, the selection stays on the first volume, where the trouble is.
+    /// Until a key is pressed, the selection stays on the first volume, which has the highest severity.
     is_touched: bool,
     pub(super) dialog: Option<Dialog>,
     /// The first line shown of the dialog.
     pub(super) scroll: usize,
-    /// The first lines shown of machines, volumes and services.
+    /// The scroll offsets of the lists of machines, volumes and services.
     pub(super) tops: [usize; 3],
-    /// By [`JobKind`].
+    /// The output of the last command of each kind, indexed by [`JobKind`].
     pub(super) outputs: [Option<CommandOutput>; 2],
 }
 

@@ -26,7 +26,7 @@ const BARS: [(&str, &str); 8] = [
     ("\u{2587}", "="),
     ("\u{2588}", "#"),
 ];
-/// Characters of a resync's bar.
+/// Width of a replica's progress bar, in characters.
 const BAR_WIDTH: usize = 10;
 
 const MACHINES: [Column; 7] = [
@@ -59,7 +59,7 @@ pub(super) struct Theme {
     pub(super) unicode: bool,
 }
 
-/// One of the three lists.
+/// The list of machines, of volumes or of services.
 struct List {
     title: &'static str,
     /// Titles, then rows.
@@ -330,7 +330,7 @@ fn draw_dialog(frame: &mut Frame, app: &mut App, dialog: &Dialog) {
     let widest = text.lines().chain([title.as_str()]).map(|line| line.chars().count()).max().unwrap_or(0);
     let width = fit(widest.max(44) + 4, area.width);
     let lines = wrap(&text, usize::from(width.saturating_sub(4)));
-    // Keep the header visible if there is room.
+    // Keep the header visible if the terminal is tall enough.
     let height = fit(lines.len().max(1) + 2, if area.height > 12 { area.height - 4 } else { area.height });
     let hidden = lines.len().saturating_sub(usize::from(height.saturating_sub(2)));
     app.scroll = app.scroll.min(hidden);

@@ -7,10 +7,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
-/// Bytes of output that are kept: the newest.
+/// Maximum bytes of output that are kept. Older output is dropped.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
-/// Dropping it ends the command, as Ctrl-C would.
+/// A `blkrepl` command in a child process. Dropping this value kills the process with SIGKILL.
 pub(super) struct ChildCommand {
     child: Child,
     said: Arc<Mutex<Vec<u8>>>,

@@ -1,4 +1,4 @@
-//! Columns that fit a width: the least important go first, and the last takes what is left.
+//! Fits a table into a width: the least important columns are dropped, and the last column gets the remaining width.
 
 use ratatui::style::{Style, Stylize};
 use ratatui::text::{Line, Span};

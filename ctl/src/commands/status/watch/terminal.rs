@@ -1,4 +1,4 @@
-//! The loop of the live view, and the terminal that it borrows and gives back.
+//! The main loop of the live view. It switches the terminal to raw mode, and restores the terminal at the end.
 //!
 //! The node and the keyboard are each read by a thread of their own: a node that hangs blocks no key, and a terminal
 //! that was closed, on which reading never returns, does not keep the process alive.
