@@ -39,7 +39,7 @@ pub struct Leadership {
 /// A request to change the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// Its id.
+    /// The request id, by which a retry is recognized.
     pub request: RequestId,
     /// The command applies only if its log entry was written under this leadership. The leader sets this on every
     /// command that it decided from its lease table, because the decision is valid for that table only [R1].
@@ -54,7 +54,8 @@ pub(super) const NOT_YET: &str =
 
 impl Command {
     /// Why this command must not enter the log of a cluster at `level`: it is too large, or needs a higher level.
-    /// `None` if it may. A node that cannot decode one entry would not receive the later entries either.
+    /// `None` if the command is acceptable. A node that cannot decode one entry would not receive the later entries
+    /// either.
     pub fn unfit(&self, level: Level) -> Option<String> {
         if !codec::named_len(self).is_ok_and(|len| len <= COMMAND_BYTES_MAX) {
             return Some(format!("the request is larger than {COMMAND_BYTES_MAX} bytes"));
@@ -83,7 +84,7 @@ pub enum ClusterOp {
         cluster: ClusterId,
         /// Length of leases.
         lease: Duration,
-        /// The founders.
+        /// The nodes that the cluster starts with.
         nodes: Vec<NodeRecord>,
     },
     /// A node's process has started. Only a newer incarnation replaces the registered incarnation [R2, R10].
@@ -94,7 +95,7 @@ pub enum ClusterOp {
         incarnation: Incarnation,
         /// Hash of the operating system's boot id.
         os_boot: u128,
-        /// Where it is reached from now on.
+        /// The node's addresses from now on.
         addrs: NodeAddrs,
     },
     /// Add a node without an invitation; refused in a cluster with TLS. The leader then adds the node to the Raft
@@ -141,13 +142,13 @@ pub enum ClusterOp {
         /// A data node.
         node: NodeId,
     },
-    /// Take a replica out. It must not be in the in-sync set.
+    /// Remove a replica from its volume. The replica must not be in the in-sync set.
     RemoveReplica {
         /// The volume.
         volume: VolumeId,
         /// The command is refused unless the volume is at this epoch.
         expected_epoch: Epoch,
-        /// The node that holds it.
+        /// The node that holds the replica.
         node: NodeId,
     },
     /// A change that the primary proposes, such as adding or removing a member, or a move [R9].
@@ -259,7 +260,7 @@ pub enum ClusterOp {
     /// Reserve an id and a name for a new node. Also drops an earlier invitation with that name, and all expired
     /// invitations.
     Invite {
-        /// Its name.
+        /// The new node's name.
         name: String,
         /// Data node or witness.
         kind: NodeKind,
@@ -275,13 +276,13 @@ pub enum ClusterOp {
     },
     /// Admit a node that was invited. This uses up its invitation.
     Admit {
-        /// The id that it was given.
+        /// The node id that the invitation reserves.
         node: NodeId,
         /// Hash of the join token's secret.
         key: u128,
         /// The id of the new node's Raft store.
         store: StoreId,
-        /// Where it is reached.
+        /// The node's addresses.
         addrs: NodeAddrs,
         /// The public key that the node presented, in a cluster with TLS.
         #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
@@ -299,9 +300,9 @@ pub enum ClusterOp {
     RenameVolume {
         /// The volume.
         volume: VolumeId,
-        /// Its name until now.
+        /// The volume's current name.
         from: String,
-        /// Its name from then on.
+        /// The volume's new name.
         to: String,
     },
     /// A change of services.

@@ -34,7 +34,7 @@ pub struct VolumeReport {
 pub struct NodeReport {
     /// The incarnation that sent the report.
     pub member: Member,
-    /// Its replicas.
+    /// The report of each of the node's replicas.
     pub volumes: BTreeMap<VolumeId, VolumeReport>,
 }
 
@@ -208,7 +208,8 @@ pub(super) fn fitness<'r>(
     }
 }
 
-/// A member that is not known to have restarted. While one exists, no restarted member may take over [R6].
+/// The first member that is not known to have restarted. While any such member exists, no restarted member may take
+/// over [R6].
 pub(super) fn not_restarted(state: &ClusterState, volume: &VolumeRecord) -> Option<Member> {
     volume.in_sync.iter().copied().find(|m| !state.has_restarted(*m))
 }

@@ -38,7 +38,7 @@ pub fn is_quorum(present: usize, voters: usize) -> bool {
 /// A cluster at one moment, real or hypothetical.
 #[derive(Clone, Debug)]
 pub struct Scene {
-    /// Its state.
+    /// The cluster state.
     pub state: ClusterState,
     /// The nodes that vote.
     pub voters: BTreeSet<NodeId>,
@@ -53,7 +53,7 @@ pub struct Scene {
 pub struct Forecast {
     /// Whether a quorum of voters runs. Without a quorum nothing changes, and all leases run out.
     pub has_quorum: bool,
-    /// The state once nothing more is decided.
+    /// The cluster state at the end of the simulation.
     pub state: ClusterState,
     /// Why volumes stay without a live primary.
     pub blocked: BTreeMap<VolumeId, String>,
@@ -99,7 +99,8 @@ impl Scene {
         let mut play = Play::new(self);
         let mut was_quiet = false;
         for _ in 0..ROUNDS_MAX {
-            // Stop only after two rounds without a change: a single one may be the wait for restarted members.
+            // Stop only after two rounds without a change: in a single such round, the failover controller may just be
+            // waiting for restarted members.
             let is_quiet = !play.round();
             if is_quiet && was_quiet {
                 break;

@@ -42,7 +42,7 @@ impl Level {
     /// The cluster records how often each replica's metadata was written. Nodes can rejoin under their ids, or be
     /// vote-only. Tokens can be revoked, the certificate authority can be replaced, and failures of services age out.
     pub const REJOINING: Self = Self(5);
-    /// The highest that this release knows.
+    /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::REJOINING;
 }
 
@@ -108,7 +108,7 @@ impl Speaks {
 
     /// Encodes the range for a greeting: an `Identify` request that carries the range in its `to` field, as a store id
     /// under node id 0, which no node has. The first release can decode such a request, and leaves `to` empty in its
-    /// own.
+    /// own `Identify` requests.
     pub fn as_addressee(self) -> (NodeId, StoreId) {
         (NodeId(0), StoreId(u128::from(self.oldest) << 32 | u128::from(self.newest)))
     }

@@ -12,7 +12,8 @@ use thiserror::Error;
 #[error("{0}")]
 pub struct Refused(pub String);
 
-/// Nodes of other releases recognise an overtaken command by these words, so they must not change.
+/// By these words, nodes of other releases recognise a command that was refused because another change committed first.
+/// So the words must not change.
 const OVERTAKEN: &str = "look again and retry";
 
 impl Refused {

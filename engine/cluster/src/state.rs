@@ -58,9 +58,9 @@ pub(crate) const RESYNC_LATENCY_MIN: Duration = Duration::from_millis(1);
 pub const RESYNC_WINDOW_MAX: u32 = 64 << 20;
 /// Upper limit for a volume's timeouts and resync latency budget, and for a service's timeouts.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
-/// How many results are remembered per node, so that a retried request has no second effect. With more than
-/// [`FIRST_NODES_MAX`] nodes, each node gets fewer, so that the total does not grow: the whole cluster state is written
-/// with each command, and has to fit into half a message.
+/// How many request results are remembered per node, so that a retried request has no second effect. With more than
+/// [`FIRST_NODES_MAX`] nodes, the limit per node is lower, so that the total does not grow: the whole cluster state is
+/// written with each command, and has to fit into half a message.
 pub(crate) const REQUESTS_REMEMBERED_MAX: usize = 64;
 /// How many results are remembered per replica. A replica has at most two proposals under way: one change, and a second
 /// proposal that cancels the first [R18].
@@ -107,7 +107,7 @@ pub struct NodeRecord {
     pub name: String,
     /// Data node or witness.
     pub kind: NodeKind,
-    /// Where it is reached.
+    /// The node's addresses.
     pub addrs: NodeAddrs,
     /// The id of the node's Raft store [R13].
     pub store: StoreId,
@@ -120,7 +120,7 @@ pub struct NodeRecord {
 /// A reservation for a node that has not joined yet, or that is to rejoin with a new store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// Its name.
+    /// The invited node's name.
     pub name: String,
     /// Data node or witness.
     pub kind: NodeKind,
@@ -186,7 +186,7 @@ pub struct VolumeRecord {
     pub continued_from: Vec<Incarnation>,
     /// Current lineage.
     pub lineage: LineageId,
-    /// Lineages before it, oldest first.
+    /// The earlier lineages, oldest first.
     pub history: Vec<LineageFork>,
     /// Log index of the last change of the config. The fields below are not part of the config.
     pub index: LogIndex,
@@ -329,8 +329,8 @@ impl VolumeRecord {
         self.holder().into_iter().chain(self.evicted.as_deref()).chain(tenure)
     }
 
-    /// Number of the tenure in which `client` writes: the present one, or the next if it has to be attached anew.
-    /// `None` below [`Level::TENURES`].
+    /// Number of the tenure in which `client` writes: the present tenure if it is that client's or the volume is
+    /// shared, else the next tenure. `None` below [`Level::TENURES`].
     #[must_use]
     pub fn tenure_of(&self, client: &str) -> Option<u64> {
         let tenure = self.tenure.as_ref()?;
@@ -405,7 +405,7 @@ pub struct ClusterState {
     pub nodes: BTreeMap<NodeId, NodeRecord>,
     /// Ids of removed nodes; an id is never reused [R13].
     pub retired: BTreeSet<NodeId>,
-    /// Nodes that are yet to join, by the ids that they will have.
+    /// The invitations of nodes that are to join or rejoin, by node id.
     #[serde(default, with = "codec::later")]
     pub invitations: BTreeMap<NodeId, Invitation>,
     /// Nodes that are drained or leaving.
@@ -574,7 +574,7 @@ impl ClusterState {
         if self.level < Level::REPLACING { FIRST_NODES_MAX } else { NODES_MAX }
     }
 
-    /// How many results of its own requests each node gets remembered; proposals of replicas are counted separately.
+    /// The limit on remembered results of each node's own requests; proposals of replicas are counted separately.
     #[must_use]
     pub fn requests_remembered(&self) -> usize {
         REQUESTS_REMEMBERED_MAX * FIRST_NODES_MAX / self.nodes.len().max(FIRST_NODES_MAX)
@@ -592,7 +592,8 @@ impl ClusterState {
         self.newest(member.node) == Some(member.incarnation)
     }
 
-    /// True if a newer incarnation than `member` has registered for its node, so that `member` has ended for good.
+    /// True if a newer incarnation than `member` has registered for its node, so that `member` never gets a lease
+    /// again.
     #[must_use]
     pub fn has_restarted(&self, member: Member) -> bool {
         self.newest(member.node).is_some_and(|newest| newest.boot > member.incarnation.boot)

@@ -36,7 +36,8 @@ macro_rules! rising {
 }
 pub use rising;
 
-/// A ring may always have this many empty places. With too many, its oldest value moves to `stragglers`.
+/// The ring may always have this many empty places. When the ring grows longer than this constant and
+/// `PLACES_PER_VALUE` allow, its oldest values move to `stragglers`.
 const GAPS_MIN: usize = 64;
 /// In addition to `GAPS_MIN`, the ring may have this many places per value in it.
 const PLACES_PER_VALUE: usize = 4;

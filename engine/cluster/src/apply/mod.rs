@@ -97,8 +97,8 @@ fn remember(state: &mut ClusterState, request: RequestId, applied: Applied) {
     let mine = origin(&request);
     let max = if mine.is_some() { PROPOSALS_REMEMBERED_MAX } else { state.requests_remembered() };
     let results = state.recent.entry(request.node).or_default();
-    // More than one result may have to go: the results of a deleted volume count as the node's own, and may exceed the
-    // limit.
+    // More than one result may have to be dropped: the results of a deleted volume's proposals count as the node's own
+    // requests, and may exceed the limit.
     while results.iter().filter(|(id, _)| origin(id) == mine).count() >= max {
         let oldest = results.iter().position(|(id, _)| origin(id) == mine);
         oldest.and_then(|at| results.remove(at));

@@ -106,8 +106,8 @@ pub(super) fn init_cluster(
     Ok(None)
 }
 
-/// A newer incarnation replaces the registered one. An older incarnation, or a different one with the same boot
-/// counter, is refused: it comes from a store that was rolled back or copied [R2, R10, R13].
+/// Registers an incarnation of a node. An incarnation that is older than the registered incarnation, or differs from it
+/// but has the same boot counter, is refused: it comes from a store that was rolled back or copied [R2, R10, R13].
 pub(super) fn register(
     state: &mut ClusterState,
     node: NodeId,

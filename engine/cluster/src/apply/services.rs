@@ -30,8 +30,8 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
             (service.enabled, service.stranded) = (enabled, false);
         }
         ServiceOp::Pause { name, paused } => {
-            // From this level on, a service may be paused while it starts, so that the start timeout does not end a
-            // long start, such as a crash recovery.
+            // From `Level::REJOINING` on, a service may be paused while it starts, so that the start timeout does not
+            // end a long start, such as a crash recovery.
             let may_start = state.level >= Level::REJOINING;
             let service = find(state, &name)?;
             let is_steady = |run: &Run| run.ending.is_none() && (may_start || run.started.is_some());

@@ -175,7 +175,8 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
     let mut settings = new.settings;
     let old_default = settings.intent_regions_max == VolumeSettings::FIRST_INTENT_REGIONS_MAX;
     if state.level >= Level::TENURES && old_default {
-        // The node that built the command did not know yet that the level had risen.
+        // The node that built the command did not know yet that the feature level had risen, and used the first
+        // release's default limit.
         settings.intent_regions_max = VolumeSettings::default().intent_regions_max;
     }
     let record = VolumeRecord {

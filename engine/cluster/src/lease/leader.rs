@@ -1,4 +1,4 @@
-//! The leader's side of leases. One table serves one leadership; a new leadership starts an empty one.
+//! The leader's side of leases. One lease table serves one leadership; a new leadership starts with an empty table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -51,8 +51,8 @@ pub struct LeaseTable {
     unhealthy: BTreeSet<(VolumeId, NodeId)>,
     /// For each volume that is excluded on a node: when the last lease that still covered the volume ends.
     frozen: BTreeMap<(VolumeId, NodeId), Nanos>,
-    /// The lowest log index that a grant may name. It is raised whenever an exclusion is lifted, so that a node applies
-    /// the outcome of that proposal before it uses a new lease.
+    /// The lowest log index that a grant may name. It is raised whenever the exclusion for a proposal is lifted, so
+    /// that a node applies the outcome of that proposal before it uses a new lease.
     floor: LogIndex,
     next_id: u64,
 }

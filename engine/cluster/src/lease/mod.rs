@@ -43,9 +43,9 @@ fn older_until(until: Nanos, now: Nanos, by: Duration) -> Nanos {
 /// The leader's answer to a renewal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseGrant {
-    /// The node that may use it.
+    /// The node that may use the lease.
     pub node: NodeId,
-    /// The incarnation that may use it.
+    /// The incarnation that may use the lease.
     pub incarnation: Incarnation,
     /// Identifies the renewal request that this grant answers.
     pub nonce: u64,

@@ -6,8 +6,8 @@ use blkrepl_core::types::{Incarnation, LogIndex, Nanos, NodeId, VolumeId};
 
 use super::LeaseGrant;
 
-/// Maximum number of grants that wait for their log index to be applied. Beyond this the oldest is dropped, since later
-/// grants supersede it.
+/// Maximum number of grants that wait for their log index to be applied. Beyond this the oldest grant is dropped, since
+/// later grants supersede it.
 const PENDING_MAX: usize = 8;
 
 /// Which volumes a node may serve at the moment, and until when.
@@ -62,7 +62,7 @@ impl NodeLease {
         self.sent = None;
         let mut excluded = grant.excluded.clone();
         excluded.sort_unstable();
-        // Exclusions take effect at once; the rest of the grant waits for its index.
+        // Exclusions take effect at once; the rest of the grant waits until its log index is applied.
         self.current.excluded.extend_from_slice(&excluded);
         self.current.excluded.sort_unstable();
         self.current.excluded.dedup();

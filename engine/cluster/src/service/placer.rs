@@ -28,8 +28,8 @@ pub struct Placer {
     chosen: Option<(PlacementInputs, Vec<ServiceOp>)>,
 }
 
-/// All inputs of the choice of nodes. The choice is recomputed only when they change, because lease grants wait
-/// meanwhile.
+/// All inputs of the choice of nodes. The choice is recomputed only when the inputs change, because no lease is granted
+/// during the computation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PlacementInputs {
     applied: LogIndex,

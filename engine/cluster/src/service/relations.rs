@@ -40,21 +40,21 @@ impl Services {
         self.reach(name, pairs.flat_map(|(a, b)| [(a, b), (b, a)]))
     }
 
-    /// This service and all that start after it, directly or not.
+    /// The service `name` and all services that start after it, directly or not.
     pub(crate) fn downstream(&self, name: &str) -> ServiceGroup<'_> {
         let edges =
             self.by_name.iter().flat_map(|(then, s)| s.spec.after.iter().map(move |first| (first, then)));
         self.reach(name, edges)
     }
 
-    /// A service that starts after `name` and has yet to stop. A paused service is not waited for.
+    /// The first service that starts after `name` and has yet to stop, if any. Paused services do not count.
     #[must_use]
     pub(crate) fn running_after(&self, name: &str) -> Option<&String> {
         let holds_up = |s: &Service| s.run.is_some() && !s.paused && s.spec.after.iter().any(|n| n == name);
         self.by_name.iter().find(|(_, service)| holds_up(service)).map(|(name, _)| name)
     }
 
-    /// A service in the `after` list of `service` that is not up.
+    /// The first service in the `after` list of `service` that is not up, if any.
     pub(crate) fn missing_before<'s>(&self, service: &'s Service) -> Option<&'s String> {
         service.spec.after.iter().find(|name| !self.by_name.get(*name).is_some_and(Service::is_up))
     }
@@ -66,7 +66,7 @@ impl ClusterState {
         service.spec.volumes.iter().filter_map(|used| self.volume_by_name(&used.name))
     }
 
-    /// True if a node may run a service, whether it is alive or not.
+    /// True if `node` may run `service`, whether or not the node is alive.
     #[must_use]
     pub(crate) fn may_run(&self, service: &Service, node: NodeId) -> bool {
         let listed = &service.spec.nodes;

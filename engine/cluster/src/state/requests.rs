@@ -39,15 +39,15 @@ pub enum Applied {
     Done {
         /// Log index at which it took effect.
         index: LogIndex,
-        /// The volume's epoch after it, for commands about a volume that still exists.
+        /// The volume's epoch after the command, for commands about a volume that still exists.
         epoch: Option<Epoch>,
     },
-    /// It had no effect and never will have under this request id. The text says why.
+    /// The command had no effect, and never will have under this request id. The text says why.
     Refused(String),
 }
 
 impl Applied {
-    /// True if it took effect.
+    /// True if the command took effect.
     #[must_use]
     pub fn is_done(&self) -> bool {
         matches!(self, Self::Done { .. })

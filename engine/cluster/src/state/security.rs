@@ -28,7 +28,7 @@ pub struct Security {
     pub authority: Fingerprint,
     /// Nodes use only TLS. False while the cluster is still changing over to TLS.
     pub required: bool,
-    /// The key of each node.
+    /// The fingerprint of each node's public key.
     pub nodes: BTreeMap<NodeId, Fingerprint>,
     /// NBD clients by name.
     pub clients: BTreeMap<String, ClientRecord>,
@@ -50,7 +50,7 @@ pub struct Security {
 /// An NBD client that has a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientRecord {
-    /// Its key.
+    /// The fingerprint of the client's public key.
     pub key: Fingerprint,
     /// When its certificate expires, in seconds since 1970; `None`: when the authority expires.
     pub expires: Option<u64>,
@@ -85,9 +85,9 @@ pub enum Owner<'a> {
 pub enum SecurityOp {
     /// Record the authority and the keys of all nodes. Replaces an unfinished earlier changeover to TLS.
     Begin {
-        /// The authority's key.
+        /// The fingerprint of the authority's public key.
         authority: Fingerprint,
-        /// The key of each node.
+        /// The fingerprint of each node's public key.
         nodes: BTreeMap<NodeId, Fingerprint>,
         /// Require TLS at once: the cluster is new, so every node has had the authority from its first start.
         required: bool,
@@ -114,11 +114,12 @@ pub enum SecurityOp {
     },
     /// Turn on [`Security::checks_local_users`].
     CheckLocalUsers,
-    /// Record the certificate authority that is to replace the present one. Both are trusted until [`Self::Switch`].
+    /// Record the certificate authority that is to replace the present authority. Both are trusted until
+    /// [`Self::Switch`].
     Rotate(Fingerprint),
     /// Trust only the new certificate authority from here on. Sent once every node has it.
     Switch {
-        /// The key of the new authority.
+        /// The fingerprint of the new authority's public key.
         next: Fingerprint,
         /// Switch even if that shuts out clients that still have certificates of the old authority.
         force: bool,

@@ -1,9 +1,9 @@
 //! One bitmap of a replica (the intent map or a dirty bitmap) in memory, with a record of the groups that still have to
 //! be written to disk. `bitmap_disk` encodes and decodes the groups.
 //!
-//! Invariants: `count` is the number of set bits; `short` is a subset of `unsaved`; a group that is
-//! not in `short` has no set bit that its last encoded content lacks; a group that is not in
-//! `unsaved` equals its last encoded content. What was encoded for an earlier `since` counts as all-set.
+//! Invariants: `count` is the number of set bits. A group that is not in `unsaved` equals its last encoded content.
+//! `short` is the subset of `unsaved` whose groups may have a set bit that their last encoded content lacks. Content
+//! that was encoded under an earlier `since` epoch counts as all-set.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +15,7 @@ use super::layout::{Area, AreaLayout, GROUP_BITS, Layout};
 use crate::types::{Epoch, VolumeId};
 use crate::wire::Run;
 
-/// The sequence number of a new group after its two initial writes, one to each slot.
+/// The sequence number of a new group after its two initial writes, one to each disk slot.
 const SEQ_MADE: u64 = 2;
 
 /// The error for a run of bits that is empty, or that extends beyond the end of its bitmap.
@@ -38,7 +38,7 @@ pub(super) struct Group {
     pub(super) bits: GroupBits,
     /// An upper bound on the sequence numbers in the group's two disk slots.
     pub(super) seq: u64,
-    /// The slot that the next write goes to.
+    /// The disk slot that the group's next write goes to.
     pub(super) slot_next: u8,
     /// Bit `n` is set if disk slot `n` was never written, or may contain an invalid page.
     pub(super) slots_bad: u8,
@@ -121,7 +121,7 @@ impl PagedBitmap {
         Self { area, volume, place, since: Epoch(0), groups, count: 0, unsaved, short }
     }
 
-    /// The epoch at which this dirty bitmap's replica got its slot; 0 for the slot's first replica.
+    /// The epoch at which this dirty bitmap's replica got its replica slot; 0 for the first replica in that slot.
     #[must_use]
     pub fn since(&self) -> Epoch {
         self.since
@@ -136,8 +136,8 @@ impl PagedBitmap {
         self.count = self.len();
     }
 
-    /// An upper bound on the number of group writes ever made. Each write raises it, and so does damage. Growing the
-    /// volume does not.
+    /// An upper bound on the number of group writes ever made. Each group write raises the bound, and so does a damaged
+    /// page. Growing the volume does not.
     #[must_use]
     pub fn writes(&self) -> u64 {
         let made = self.place.groups_made() as usize;

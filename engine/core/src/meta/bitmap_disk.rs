@@ -23,8 +23,8 @@ use crate::types::{Epoch, VolumeId};
 const PAIR_LEN: usize = 2 * META_GROUP_LEN;
 /// Groups read by one call of the reader: 1 MiB.
 const GROUPS_PER_READ: u32 = 128;
-/// Added to the highest readable sequence number of a damaged group. It exceeds the number of writes in a disk's life,
-/// so the next write also supersedes a damaged page that becomes readable again.
+/// Added to the highest readable sequence number of a damaged group. The jump exceeds the number of writes in a disk's
+/// life, so the next write also supersedes a damaged page that becomes readable again.
 const SEQ_JUMP: u64 = 1 << 40;
 /// A page with a higher sequence number was not written by blkrepl, and counts as damaged.
 const SEQ_MAX: u64 = 1 << 61;
@@ -140,8 +140,8 @@ impl PagedBitmap {
         let slot_next = match judged.slots_bad {
             0b01 => 0,
             0b10 => 1,
-            // Overwrite the slot that has the newest copy of fewer pages, so that another torn write can destroy the
-            // least.
+            // Overwrite the slot that has the newest copy of fewer pages, so that another torn write destroys as few of
+            // the newest copies as possible.
             _ => u8::from(judged.won[1] < judged.won[0]),
         };
         let damaged = judged.pages.iter().filter(|page| page.is_none()).count();
@@ -152,7 +152,8 @@ impl PagedBitmap {
             self.short.insert(group);
         }
         self.groups[group as usize] = Group { bits, seq, slot_next, slots_bad: judged.slots_bad };
-        // Not damage: the first write of a group fills one slot, and the replica may have closed before the second.
+        // Not damage: the first write of a group fills one slot, and the replica may have closed before the write to
+        // the second slot.
         let is_half_made = self.area != Area::Intent
             && (judged.seq, judged.slots_bad) == (1, 0b10)
             && pair[META_GROUP_LEN..].iter().all(|byte| *byte == 0);

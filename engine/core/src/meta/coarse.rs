@@ -1,4 +1,4 @@
-//! Lists of runs of bounded length, for sets whose bits may be scattered over a whole volume.
+//! Describes the set bits of a bitmap by a limited number of runs, even if they are scattered over a whole volume.
 //!
 //! A list that would be too long is coarsened: its runs are widened to multiples of a grain, the smallest power of two
 //! with which the list fits. Extra bits cost only a comparison of equal blocks, whereas a missing bit would lose a
@@ -10,7 +10,7 @@ use crate::wire::Run;
 /// a bitmap of `len` bits. If `max` allows, the result covers exactly these bits, with the fewest possible runs.
 ///
 /// # Panics
-/// If `max` is 0: then no set but the empty one could be named.
+/// If `max` is 0, because a list without runs covers no bit.
 #[must_use]
 pub(crate) fn coarse_runs(runs: impl IntoIterator<Item = Run>, len: u64, max: usize) -> Vec<Run> {
     assert!(max > 0, "a set is named by at least one run");

@@ -17,7 +17,7 @@ pub struct GrowthWrites {
     volume: VolumeId,
     from: Layout,
     to: Layout,
-    /// The areas still to be written, the next one last, each with the epoch at which its replica got the slot.
+    /// A stack of the areas still to be written, each with the epoch at which its replica got the replica slot.
     areas: Vec<(Area, Epoch)>,
     /// The bitmap that is being written, and its next group.
     current: Option<(PagedBitmap, u32)>,

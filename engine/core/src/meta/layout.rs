@@ -84,8 +84,8 @@ impl Made {
     }
 }
 
-/// A part of the file. The first part holds the areas at their original sizes. Each further part doubles the file: it
-/// holds one more stretch of each area, as long as all earlier stretches of that area together.
+/// A part of the metadata file. The first part holds the areas at their original sizes. Each further part doubles the
+/// file: it holds one more extent of each area, as long as all earlier extents of that area together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FilePart {
     /// The total length of the earlier parts, as a multiple of the first part's length.

@@ -31,7 +31,7 @@ const MAGIC: [u8; 8] = *b"BLKREPSB";
 const LENGTH: u32 = 4096;
 /// The highest valid sequence number. No superblock is written this often, so a higher number is invalid.
 const SEQ_MAX: u64 = 1 << 62;
-/// The highest sequence number that `read_pair` accepts, which leaves room below `SEQ_MAX` for further writes.
+/// The highest sequence number that `read_pair` accepts, so that further writes cannot reach `SEQ_MAX`.
 const SEQ_READ_MAX: u64 = SEQ_MAX / 2;
 const _: () = assert!(LENGTH as u128 == SUPERBLOCK_LEN as u128);
 
@@ -163,9 +163,9 @@ pub struct Superblock {
     /// The incarnation under which the replica was last a member of the in-sync set; `None` if it never was a member,
     /// or if its content has been replaced since.
     pub member: Option<Incarnation>,
-    /// The incarnations that opened this replica after `member` (all of them, if it was never a member) and continued
-    /// its content, oldest first, at most `CHAIN_MAX`. An in-sync set that names one of them also refers to this
-    /// content [R6, R17].
+    /// The incarnations that opened this replica after the incarnation `member` (all that opened it, if `member` is
+    /// `None`), oldest first, at most `CHAIN_MAX`. Each inherited the replica's content, so an in-sync set that names
+    /// one of these incarnations also refers to this content [R6, R17].
     pub chain: Vec<Incarnation>,
     /// The incarnation that wrote this superblock.
     pub current: Incarnation,

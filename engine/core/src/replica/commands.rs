@@ -88,9 +88,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Blocks resyncs into this copy for a forced promotion, and returns the copy's report. `discard_inconsistent` also
-    /// accepts a copy whose resync did not finish. The block ends with [`Self::end_force`], with a newer epoch, or
-    /// after 30 s.
+    /// Suspends new resyncs into this copy for a forced promotion, and returns the copy's report.
+    /// `discard_inconsistent` also accepts a copy whose resync did not finish. The suspension ends with
+    /// [`Self::end_force`], with a newer epoch, or after 30 s.
     ///
     /// # Errors
     /// Why this copy cannot be promoted.

@@ -7,8 +7,8 @@ use super::local::range_lock::LockId;
 use crate::mutation::{Mutation, mutated};
 
 impl Replica {
-    /// Routes a completion. The operation may outlive the request that caused it: its lock is still released here, and
-    /// so is its buffer if that request is gone.
+    /// Routes the completion of a disk operation, and releases the operation's disk lock. The operation may outlive the
+    /// request that caused it; the buffer of a read is then released too.
     pub(super) fn disk_done(&mut self, done: DiskDone) {
         let DiskDone { id, result } = done;
         let (purpose, lock) = self.local.disk.complete(id);

@@ -121,8 +121,8 @@ impl Replica {
         }
     }
 
-    /// Updates the dirty bitmaps: marks the intent regions for members that left, and clears the bitmaps of replicas
-    /// that joined.
+    /// Updates the dirty bitmaps: marks the set intent regions as dirty for members that left the in-sync set, and
+    /// clears the dirty bitmaps for replicas that joined it.
     fn follow_membership(&mut self, old: Option<&ConfigView>, config: &ConfigView) {
         let Some(old) = old else {
             if config.in_sync.contains(&self.local.me) {

@@ -34,7 +34,8 @@ pub enum CommandError {
     /// The replica to remove is not in the in-sync set.
     #[error("{0} is not in sync, so nothing is asked of the primary")]
     RemovesNoMember(NodeId),
-    /// A verification would report the writes that the old primary left unfinished.
+    /// The members are still being made equal after a takeover. A verification would report the old primary's
+    /// unfinished writes as differences.
     #[error("the copies are still being made equal after a change of primary")]
     Reconciling,
     /// A verification needs every replica in sync.

@@ -20,7 +20,7 @@ use crate::wire::BaseContent;
 
 /// Blocks zeroed by one request: the initial, minimum and maximum count.
 const ZERO_BLOCKS: (u64, u64, u64) = (4096, 256, 1 << 18);
-/// The range of time that one zeroing request should take, since clients use the same disk.
+/// The shortest and the longest time that one zeroing request should take, since clients use the same disk.
 const ZERO_TIME: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(200));
 
 /// Why `work` exists whenever a step ends: each step waits for one disk operation or flush, and `work` is removed only
@@ -114,8 +114,8 @@ impl Replica {
         self.local.config_version = self.local.store.change_superblock(|sb| {
             sb.grow(to);
             if doubtful {
-                // Growing rewrites the doubtful superblock, so its old claims can no longer be matched against the
-                // config [R16].
+                // Growing rewrites the doubtful superblock, after which it looks sound. So erase what it records about
+                // the content, because that was never matched against the config [R16].
                 (sb.member, sb.clean, sb.epoch, sb.base) = (None, None, Epoch(0), BaseContent::Unknown);
                 sb.chain.clear();
             }
@@ -132,8 +132,8 @@ impl Replica {
             let (before, lacks_all) = (bitmap.len(), bitmap.count() == bitmap.len());
             bitmap.grow(&layout, written);
             if lacks_all {
-                // The replica may have been added when the volume already had this size, so its disk may hold anything
-                // in the new space.
+                // The replica in this slot may have been added when the volume already had this size, so its disk may
+                // hold anything in the new space.
                 bitmap.set_range(before, bitmap.len() - before);
             }
         }
@@ -216,7 +216,8 @@ impl Replica {
                     took if took > ZERO_TIME.1 => (*count / 2).max(ZERO_BLOCKS.1),
                     _ => *count,
                 };
-                // Leave half of the disk's time to the clients, unless the new size is committed and they wait for it.
+                // Leave half of the disk's time to the clients, unless the new size is committed: then this replica
+                // executes no requests until it is prepared.
                 *not_before = if hurries { now } else { now.after(took) };
                 if end == work.to.blocks() {
                     work.step = GrowStep::Flush(self.local.flusher.request());
@@ -259,8 +260,8 @@ impl Replica {
         if self.local.geometry == self.growing.ready {
             self.growing.slots = slots;
         } else {
-            // Space from an earlier preparation is not in use yet, so only slots written in both preparations are
-            // complete.
+            // Space from an earlier preparation is not in use yet, so only the dirty bitmaps that both preparations
+            // extended are complete on disk.
             self.growing.slots.retain(|slot| slots.contains(slot));
         }
         self.growing.ready = to;

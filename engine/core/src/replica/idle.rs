@@ -3,8 +3,9 @@
 //! A replica is idle when it has had no work for a while, and nothing is left that a tick would advance. Any input that
 //! changes this wakes it. Safety does not depend on ticks: the lease is checked when an answer is sent [R26].
 //!
-//! An idle replica rarely pings, so a peer's silence means nothing. Silence counts from when the replica woke, and an
-//! unanswered ping wakes it. A peer that is not idle sends its own pings, and these are answered.
+//! An idle replica rarely pings, so a peer's silence is no sign of failure. The peer timeout counts from when the
+//! replica woke, and an unanswered ping wakes the replica. A peer that is not idle sends its own pings, which an idle
+//! replica answers.
 
 use std::time::Duration;
 

@@ -50,7 +50,7 @@ pub enum ClientOp {
     },
 }
 
-/// One request. The driver has checked that the range lies within the volume it announced.
+/// One client request. The driver has checked that the range lies within the volume size that the client was told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientRequest {
     /// The connection.
@@ -443,8 +443,8 @@ pub struct Boot {
     pub image: Image,
     /// The data object is not the one that the metadata belongs to: everything must be copied [R15].
     pub data_replaced: bool,
-    /// Why this copy failed when the same incarnation had it open before. Unflushed data may be lost, yet the
-    /// incarnation still identifies the copy, so the copy stays failed until the node restarts [R10].
+    /// Why this copy failed when the same incarnation had it open before. Unflushed data may be lost, but peers would
+    /// see an unchanged incarnation and trust the copy. So the copy stays failed until the node restarts [R10].
     pub failed: Option<String>,
     /// The present time.
     pub now: Nanos,
@@ -453,7 +453,7 @@ pub struct Boot {
 /// What a verification pass does with blocks in which the replicas differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VerifyMode {
-    /// The pass only reports them, and writes nothing.
+    /// The pass only reports the differing blocks, and writes nothing.
     Look,
     /// The other members get the primary's content.
     Primary,
@@ -466,7 +466,7 @@ pub enum VerifyMode {
 pub enum Flaw {
     /// The blocks differ from the primary's. If the copy is the primary's, they differ from the majority's.
     Differs,
-    /// The disk reports an error for them.
+    /// The disk reports a read error for the blocks.
     Unreadable,
 }
 

@@ -192,11 +192,11 @@ impl Replica {
         self.local.tick_store();
     }
 
-    /// The fixed list of steps after each input. Each is idempotent and cheap when there is nothing to do.
+    /// Runs the fixed list of steps after each input. Each step is idempotent, and cheap when it has nothing to do.
     ///
     /// While requests make ordinary progress on a volume that is in sync and whose in-sync set is not about to change,
-    /// the steps for members, targets and planned changes are skipped. They run after every other input, including each
-    /// tick, so that none can be forgotten.
+    /// the steps for membership, resyncs and planned changes are skipped. These steps run after any input of another
+    /// kind, including each tick, so that no step can be forgotten.
     fn maintain(&mut self) {
         let news = std::mem::take(&mut self.local.news) || self.is_changing();
         if news {

@@ -22,8 +22,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Begins a clean stop: the role is handed over, requests drain, everything is flushed, the superblock is
-    /// marked. Ends with [`Output::Stopped`].
+    /// Begins a clean stop: the primary role is handed over, requests drain, data and metadata are flushed, and the
+    /// superblock is marked clean. Ends with [`Output::Stopped`].
     pub fn begin_stop(&mut self, now: Nanos) {
         self.advance(now, true);
         if self.local.stop.is_no() {

@@ -8,8 +8,8 @@ use super::{
     ClusterId, Epoch, Geometry, Incarnation, LineageId, LogIndex, NodeId, Reign, ReplicaSlot, VolumeId, later,
 };
 
-/// A node together with the incarnation that the config names. Acknowledgements, flush answers and
-/// clears count only from exactly this incarnation [R2, R10].
+/// A node together with the incarnation that the config names. An acknowledgement of a write or flush, or a message
+/// that lets bits be cleared, counts only if it comes from exactly this incarnation [R2, R10].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
     /// The node.
@@ -22,10 +22,11 @@ pub struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
-    /// When every replica of the ack set has written it, possibly to a volatile cache. FLUSH and FUA make it stable.
+    /// When every replica of the ack set has completed the write, possibly into a volatile cache. FLUSH and FUA make
+    /// the write stable.
     #[default]
     Flush,
-    /// When it is on stable storage on every replica of the ack set, as if each write had the FUA flag.
+    /// When the write is on stable storage on every replica of the ack set, as if each write had the FUA flag.
     Always,
 }
 

@@ -116,7 +116,7 @@ pub struct ResyncProgress {
     pub bytes_per_s: u64,
 }
 
-/// Why a connected replica that is not in sync is not being resynced yet.
+/// Why the resync of a connected replica has not begun, or cannot finish.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResyncWait {
     /// The reason, as text for operators.
@@ -166,7 +166,7 @@ pub struct ReplicaStatus {
     pub node: NodeId,
     /// The epoch of the config that the replica follows.
     pub epoch: Epoch,
-    /// Reign of that config.
+    /// The reign of the config that the replica follows.
     pub reign: Reign,
     /// Whether the replica is primary or secondary.
     pub role: Role,
@@ -185,7 +185,7 @@ pub struct ReplicaStatus {
     /// How often a write found its region's intent bit already set. The first release does not report this.
     #[serde(default)]
     pub intent_hits: u64,
-    /// How often a write found the bit clear, and had to wait until the bit was durable.
+    /// How often a write found its region's intent bit clear, and had to wait until the bit was set durably.
     #[serde(default)]
     pub intent_misses: u64,
     /// The other replicas.

@@ -20,7 +20,8 @@ const FIXED_LEN: usize = 152;
 const MEMBER_LEN: usize = 24;
 const REPLICA_LEN: usize = 32;
 const FORK_LEN: usize = 24;
-/// Bytes of the epoch at which a replica was given its slot. In the first release they were zero.
+/// The encoded length of the epoch at which a replica was given its slot. The first release sends zeroes in these
+/// bytes.
 const SINCE_LEN: usize = 6;
 /// The largest slot epoch that can be encoded. No volume sees this many changes; a replica that got its slot at a later
 /// epoch would be mistaken for another replica.

@@ -17,7 +17,6 @@ impl<'a> Cursor<'a> {
         Self { what, len: bytes.len(), rest: bytes }
     }
 
-    /// Number of bytes not read yet.
     pub(super) fn remaining(&self) -> usize {
         self.rest.len()
     }

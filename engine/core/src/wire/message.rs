@@ -25,7 +25,8 @@ pub const REPAIR: u64 = 1 << 63;
 /// 128-bit hash of one block's content (BLAKE3 cut to 16 bytes).
 pub type BlockHash = [u8; BLOCK_HASH_LEN];
 
-/// The id of an I/O buffer that the driver owns. The core never sees the content: it passes the id on, and releases it.
+/// The id of an I/O buffer that the driver owns. The core never sees the content: it only passes the id on, and
+/// releases the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BufId(pub u32);
 
@@ -213,7 +214,8 @@ pub enum PeerMsg {
         epoch: Epoch,
         /// The receiver has writes of an abandoned lineage, and must send the union of its dirty bitmaps.
         send_foreign: bool,
-        /// Everything will be compared or copied, so the receiver must forget which member's content it held.
+        /// The whole volume will be compared or copied, so the receiver must erase its former membership from its
+        /// superblock.
         everything: bool,
     },
     /// The answer to `ResyncStart`: the sender's inconsistent mark is durable. If `send_foreign` was set, the `Runs` of

@@ -124,7 +124,7 @@ impl Outbox {
     }
 
     /// The notice to drop first. Prefers a notice that some channel has sent, then a notice that a later notice
-    /// repeats, then the least severe kind, then the oldest.
+    /// repeats, then the least severe kind, then the oldest notice.
     fn least_needed(&self) -> Option<u64> {
         let mut later = BTreeSet::new();
         let needs = self.notices.iter().rev().map(|(number, notice)| {

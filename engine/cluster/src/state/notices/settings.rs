@@ -26,7 +26,7 @@ pub enum NotifyChannel {
 }
 
 impl NotifyChannel {
-    /// All of them.
+    /// All channels.
     pub const ALL: [Self; 3] = [Self::Command, Self::Webhook, Self::Mail];
 
     /// The word for this channel in the settings and in output.
@@ -62,13 +62,13 @@ pub struct Settings {
     pub webhook_token: Option<Secret>,
     /// The addresses that get notices by mail.
     pub mail: Vec<String>,
-    /// The sender of mail; `None`: the first receiver.
+    /// The sender address of mail; `None`: the first address in `mail`.
     pub from: Option<String>,
     /// The URL of a mail server; `None`: sendmail.
     pub smtp: Option<String>,
-    /// The login at that server.
+    /// The user name for the mail server in `smtp`.
     pub smtp_user: Option<String>,
-    /// Its password.
+    /// The password of `smtp_user`.
     pub smtp_password: Option<Secret>,
     /// Rate limit: after an initial burst, a channel sends one message per this many seconds.
     pub interval: Option<u32>,
@@ -87,7 +87,7 @@ impl Settings {
     /// Checks every value.
     ///
     /// # Errors
-    /// The first key that is wrong, and what it takes. No secret is quoted.
+    /// Names the first key that is wrong, and the values that it accepts. No secret is quoted.
     pub fn validate(&self) -> Result<(), Refused> {
         if !codec::named_len(self).is_ok_and(|len| len <= SETTINGS_BYTES_MAX) {
             return Err(Refused(format!(

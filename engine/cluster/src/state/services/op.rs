@@ -23,7 +23,7 @@ pub enum ServiceOp {
     Reset { name: String },
     /// Move the service, with its group.
     Move { name: String, to: NodeId },
-    /// A node says whether it runs services.
+    /// A node reports whether it offers to run services.
     Offer { by: Member, offers: bool },
     /// A node reports how many seconds its watchdog may need beyond [`FENCE_TIME`](super::FENCE_TIME) to reset the
     /// machine [R28].

@@ -11,7 +11,7 @@ use super::spec::{RESTARTS_MAX, ServiceSpec};
 
 /// How many past runs are remembered per service.
 pub(crate) const HISTORY_MAX: usize = 10;
-/// Longest reason that is remembered, in bytes.
+/// Longest stored reason for the end of a run, in bytes.
 pub(crate) const REASON_BYTES_MAX: usize = 300;
 /// A failure counts against the service's `restarts` limit for this many seconds.
 pub(crate) const FAILURE_WINDOW: u64 = 3600;
@@ -35,7 +35,7 @@ pub struct Services {
 pub struct Service {
     /// The service's description.
     pub spec: ServiceSpec,
-    /// The operator wants it to run.
+    /// The operator wants the service to run.
     pub enabled: bool,
     /// Maintenance mode: the cluster does not check, start or stop the service.
     pub paused: bool,
@@ -68,7 +68,7 @@ pub struct Service {
 /// One node's right to run a service, from one start to the next stop.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// Log index of its assignment.
+    /// The log index of the command that assigned the run to its node.
     pub id: LogIndex,
     /// Its node.
     pub node: NodeId,
@@ -78,7 +78,7 @@ pub struct Run {
     pub pause_ms: u64,
     /// When the run finished starting.
     pub started: Option<u64>,
-    /// Why the run has to end. It is stopped once the services that start after it have ended.
+    /// Why the run has to end. The run is stopped once the services that name its service in `after` have stopped.
     pub ending: Option<String>,
 }
 
@@ -86,13 +86,13 @@ pub struct Run {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Its node is to start it.
+    /// The run's node is to start the service.
     Starting,
     /// The target node of a live migration has attached the volumes, and is ready to receive the virtual machine.
     Prepared,
     /// The service has started, and has passed its first health check.
     Running,
-    /// Its node is to stop it.
+    /// The run's node is to stop the service.
     Stopping,
 }
 
@@ -139,7 +139,7 @@ impl Services {
         FENCE_TIME + Duration::from_secs(self.slow_fences.get(&node).copied().unwrap_or(0).into())
     }
 
-    /// Why a volume may not be renamed or deleted: a service uses it.
+    /// The refusal for renaming or deleting `volume`, if any service uses that volume.
     #[must_use]
     pub fn refusal(&self, volume: &str) -> Option<String> {
         let uses = |service: &Service| service.spec.volumes.iter().any(|used| used.name == volume);
@@ -171,7 +171,7 @@ impl Service {
         self.run.iter_mut().chain(&mut self.incoming)
     }
 
-    /// True if the service has started and is not ending. Also true for a domain that has just migrated.
+    /// True if the service has started and is not ending. Also true for a virtual machine that has just migrated.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.run.as_ref().is_some_and(|run| run.started.is_some() && run.ending.is_none())

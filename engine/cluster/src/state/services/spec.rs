@@ -41,7 +41,7 @@ pub struct ServiceSpec {
     pub migrate: Option<String>,
     /// What is started, in order.
     pub start: Vec<Step>,
-    /// Shell commands that run before the steps are stopped.
+    /// Shell commands that run before the steps of `start` are stopped.
     pub stop: Vec<String>,
     /// The health check, which runs in addition to watching the steps of `start`.
     pub check: HealthCheck,
@@ -51,7 +51,7 @@ pub struct ServiceSpec {
     pub stop_timeout_ms: u64,
     /// Maximum number of restarts on one node within an hour.
     pub restarts: u32,
-    /// Names of the nodes that may run it; empty: all.
+    /// Names of the nodes that may run the service; an empty list allows all nodes.
     pub nodes: Vec<String>,
     /// Services that must be up before this service starts.
     pub after: Vec<String>,
@@ -123,7 +123,7 @@ pub enum Probe {
     Tcp(String),
     /// A URL gives a status below 400.
     Http(String),
-    /// A unit is active.
+    /// A systemd unit is active.
     Unit(String),
 }
 
@@ -308,7 +308,7 @@ impl ServiceSpec {
             .chain(self.units().map(|unit| format!("unit {unit}")))
     }
 
-    /// The units among its steps.
+    /// The systemd units among the steps of `start`.
     pub fn units(&self) -> impl DoubleEndedIterator<Item = &str> {
         self.start.iter().filter_map(|step| match step {
             Step::Unit(unit) => Some(unit.as_str()),

@@ -113,8 +113,8 @@ impl DiskBook {
         self.ops.is_empty()
     }
 
-    /// True if the oldest operation in flight is older than `limit`. Growing the volume is exempt, since it may take
-    /// long.
+    /// True if any disk operation has been in flight for longer than `limit`. Operations that grow the volume are
+    /// exempt, since they may take long.
     pub(crate) fn overdue(&self, now: Nanos, limit: Duration) -> bool {
         let oldest = self.ops.values().find(|op| !matches!(op.purpose, DiskPurpose::Growing));
         oldest.is_some_and(|op| now.since(op.since) > limit)

@@ -3,7 +3,7 @@
 //! A caller gets a ticket, which is *redeemed* once all writes that had completed before are stable. A flush that is
 //! already in flight does not redeem a new ticket, because that flush may have begun before those writes completed.
 
-/// Redeemed when all writes that had completed when the ticket was issued are stable.
+/// A handle for waiting on a flush. It is *redeemed* once all writes that had completed at its issue are stable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FlushTicket(u64);
 

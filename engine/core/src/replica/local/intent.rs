@@ -8,10 +8,10 @@
 //! - a bit is cleared in memory first. If the bit is set again, [`MetaStore`] orders that metadata write after the
 //!   write that cleared the bit [R22].
 //!
-//! The age of a region is tracked roughly, in periods called *ages*: a *young* region was written to since the current
-//! age began, and all others are *old*. Only regions that are being written to have their own entries. The rest share
-//! one summary for the young and one for the old regions. So the map costs two bits per region, however many are set,
-//! and a write costs one lookup.
+//! The time of a region's last write is tracked roughly, in generations called *ages*: a set region is *young* if it
+//! was written to since the current age began, and *old* otherwise. Only regions that are being written to have their
+//! own entries. All young regions share one summary of their writes, and all old regions share another. So the map
+//! costs two bits per region, however many are set, and a write costs one lookup.
 
 use std::collections::BTreeMap;
 
@@ -46,10 +46,11 @@ impl Busy {
 /// A summary of the writes to a group of regions.
 #[derive(Clone, Copy, Debug, Default)]
 struct Writes {
-    /// The number of the last write in this reign. `None`: all writes are older, and the reign's first flush covers
-    /// them.
+    /// The sequence number of the last write in this reign. `None`: no write has a number of this reign, so the reign's
+    /// first flush covers them all.
     last: Option<WriteSeq>,
-    /// Some writes arrived during a resync, so none counts as stable until this replica has joined.
+    /// Some writes arrived while this replica was outside the in-sync set, so no write counts as stable until this
+    /// replica has joined.
     outside: bool,
     /// When the last write began.
     begun: Nanos,
@@ -179,7 +180,8 @@ impl IntentBook {
         self.recent.add(Writes { last: written, outside, begun: self.earlier.begun });
     }
 
-    /// A new reign restarts the write numbers, so all set regions count as written before its first write.
+    /// A new reign restarts the write sequence numbers, so all set regions count as written before the reign's first
+    /// write.
     pub(crate) fn enter_reign(&mut self) {
         (self.recent.last, self.earlier.last) = (None, None);
         self.clearing = None;
@@ -228,10 +230,10 @@ impl IntentBook {
     }
 
     /// Clears the bits of old regions that have no write in flight and whose writes are all stable on the ack set. If
-    /// the last write to any old region began at or before `idle_before`, all are cleared; otherwise only as many as
-    /// are set beyond `keep_max`. One call clears a limited batch, and returns true if another call may clear more at
-    /// once. `save_bitmaps` requests that the missing replicas' dirty bitmaps become durable for some blocks, and
-    /// returns the open tickets. The bits are cleared when all tickets are redeemed.
+    /// no write to an old region began after `idle_before`, all old regions are cleared; otherwise only enough to bring
+    /// the number of set bits down to `keep_max`. One call clears a limited batch, and returns true if another call may
+    /// clear more at once. `save_bitmaps` requests that the missing replicas' dirty bitmaps become durable for some
+    /// blocks, and returns the unredeemed tickets. The bits are cleared when all tickets are redeemed.
     pub(super) fn clear_idle(
         &mut self,
         store: &mut MetaStore,

@@ -1,4 +1,5 @@
-//! Marking blocks in the dirty bitmaps of missing replicas [R3, R12], and clearing intents once that is durable [R5].
+//! Marks blocks in the dirty bitmaps for missing replicas [R3, R12], and clears intent bits once those dirty bits are
+//! durable [R5].
 
 use std::time::Duration;
 
@@ -63,8 +64,8 @@ impl Local {
 
     /// Clears the intent bits that are no longer needed [R5]. This requires that this replica is a member, that its
     /// superblock records the config [R16], that the region's writes are stable on the ack set, and that the missing
-    /// replicas' dirty bitmaps are durable. Normally only idle regions are cleared. `room_wanted` (the map is full)
-    /// also clears some busy regions, and `drain` clears all that it can.
+    /// replicas' dirty bitmaps are durable. Normally only idle regions are cleared. `room_wanted` (the map has reached
+    /// `intent_regions_max`) also clears some recently written regions, and `drain` treats every region as idle.
     pub(crate) fn clear_stable_intents(&mut self, stable: Option<WriteSeq>, room_wanted: bool, drain: bool) {
         if !self.is_member() || !self.config_usable() || self.failure.is_some() {
             return;
@@ -72,8 +73,8 @@ impl Local {
         let max = self.settings().intent_regions_max;
 
         let idle_before = if drain { self.now } else { self.idle_before() };
-        // If room is needed, free a quarter of the limit at once, and at least one region. Otherwise keep the regions
-        // that are being written to: clearing them would only make the next write wait.
+        // At `intent_regions_max`, clear down to three quarters of that limit, and at least one region. Otherwise keep
+        // the recently written regions: clearing them would only make the next write wait.
         let keep_max = if room_wanted { u64::from(max.saturating_sub((max / 4).max(1))) } else { u64::MAX };
         let missing = self.missing_slots();
         loop {
@@ -81,7 +82,7 @@ impl Local {
                 self.intents.clear_idle(&mut self.store, stable, idle_before, keep_max, |store, blocks| {
                     missing.iter().flat_map(|slot| store.save_dirty(slot, blocks)).collect()
                 });
-            // A drain clears all it can, because the next primary would have to compare what is left.
+            // A drain clears batch after batch, because the next primary would have to compare each region left set.
             if !drain || !more {
                 return;
             }

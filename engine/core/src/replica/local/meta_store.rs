@@ -235,8 +235,8 @@ impl MetaStore {
         }
     }
 
-    /// Requests that every set bit of `slot` in the groups that cover `blocks` becomes durable, and returns the open
-    /// tickets. Cleared bits need not be saved yet: an extra bit costs only a comparison.
+    /// Requests that the set bits of the dirty bitmap for `slot` become durable in the groups that cover `blocks`, and
+    /// returns the unredeemed tickets. Cleared bits need not be saved yet: an extra bit costs only a comparison.
     pub(super) fn save_dirty(&mut self, slot: ReplicaSlot, blocks: BlockRange) -> Vec<MetaTicket> {
         debug_assert!(blocks.count > 0, "an empty range has no last group");
         let Some(bitmap) = self.dirty.get(&slot) else { return Vec::new() };

@@ -61,7 +61,7 @@ pub(super) struct Local {
     /// Superblock version that must be durable before the config is used [R16].
     pub(super) config_version: u64,
     /// The superblock version that records this incarnation. Until that version is durable, the replica must not report
-    /// that its content continues a member's [R6].
+    /// that it still holds the content that it had as a member [R6].
     pub(super) opened_version: u64,
     pub(super) lease: Option<Lease>,
     pub(super) store: MetaStore,

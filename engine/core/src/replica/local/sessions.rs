@@ -1,4 +1,5 @@
-//! The sessions to the other replicas: who is connected, what a new session is told, and when a resync may use it.
+//! The sessions to the other replicas: which peers are connected, what is sent on a new session, and when a resync may
+//! use a session.
 
 use std::time::Duration;
 
@@ -41,7 +42,7 @@ impl Local {
     /// The peer announces a clean stop. It keeps answering until it is removed from the in-sync set or has stopped.
     pub(crate) fn peer_stops(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            // Keep the first time: the peer repeats the announcement at the end of its stop.
+            // Keep the time of the first announcement: the peer repeats the announcement at the end of its stop.
             peer.stopping = peer.stopping.or(peer.session.map(|s| (s.incarnation, self.now)));
             peer.backoff = Backoff::default();
         }
@@ -85,7 +86,7 @@ impl Local {
         }
     }
 
-    /// Sends a list of runs in messages of bounded size, the last one marked.
+    /// Sends a list of runs in messages of at most `RUNS_PER_MSG` runs. The final message has `last` set.
     pub(crate) fn send_runs(&mut self, session: SessionId, reign: Reign, kind: RunsKind, runs: &[Run]) {
         let mut chunks = runs.chunks(RUNS_PER_MSG).peekable();
         if chunks.peek().is_none() {

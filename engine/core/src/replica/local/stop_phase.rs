@@ -8,8 +8,8 @@ use crate::types::Nanos;
 #[derive(Debug)]
 pub(crate) enum Stop {
     No,
-    /// The primary role is handed over, then the primary removes this replica. `told`: the stop was announced to the
-    /// peers.
+    /// A primary hands its role over, and a secondary waits until the primary has removed it from the in-sync set.
+    /// `told`: the stop was announced to the peers.
     Leaving {
         until: Nanos,
         told: bool,

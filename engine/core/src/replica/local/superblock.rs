@@ -95,8 +95,8 @@ impl Local {
         }
     }
 
-    /// The incarnation whose content this replica holds as a member. If the superblock names several incarnations, the
-    /// one that the config refers to is preferred.
+    /// The incarnation under which this replica was last a member. If the superblock names several incarnations for its
+    /// content, the incarnation that the config refers to is preferred.
     pub(crate) fn claimed_member(&self) -> Option<Incarnation> {
         let superblock = self.store.superblock();
         let config = self.config.as_ref();
@@ -124,8 +124,8 @@ impl Local {
     }
 }
 
-/// True if the copy continues what incarnation `run` held as a member, and only later incarnations of this replica have
-/// opened it since [R6].
+/// True if the copy still holds the content that it had as a member under incarnation `run`: only later incarnations of
+/// this node have opened the copy since [R6].
 fn continues(superblock: &Superblock, run: Incarnation) -> bool {
     superblock.member.is_some_and(|member| member == run || superblock.chain.contains(&run))
 }

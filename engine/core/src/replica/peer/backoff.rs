@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::types::{Incarnation, Nanos};
 
-/// The longest delay. A longer delay would cost redundancy and gain little.
+/// The longest delay before a resync. A longer delay would cost redundancy and gain little.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The longest delay for a new incarnation that has not failed itself. A crash costs clients less than a hang.
 const NEW_RUN_PAUSE_MAX: Duration = Duration::from_secs(5);

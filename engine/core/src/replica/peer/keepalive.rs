@@ -23,7 +23,7 @@ const PADDING_RUNS: u64 = 1024;
 pub(crate) struct Echo {
     sent: u64,
     heard: u64,
-    /// One of the oldest unanswered pings: its number, and when it was sent.
+    /// The unanswered ping that is being timed: its number, and when it was sent or its timer was last restarted.
     watched: Option<(u64, Nanos)>,
     /// The last ping that followed a full-size frame: its number, and when it was sent.
     full_size: Option<(u64, Nanos)>,
@@ -51,8 +51,8 @@ impl Echo {
         self.full_size.filter(|_| !self.proven).map_or(Duration::ZERO, |(_, at)| now.since(at))
     }
 
-    /// Restarts the ping timer when another answer arrives: the path works, and the pings are only queued behind other
-    /// messages.
+    /// Restarts the ping timer when the peer acknowledges a request: the path works, and the pings are only queued
+    /// behind other messages.
     pub(crate) fn moves(&mut self, now: Nanos) {
         if let Some((_, since)) = &mut self.watched {
             *since = now;

@@ -27,7 +27,7 @@ pub(super) struct Peer {
     /// The epoch at which the replica got its slot.
     since: Epoch,
     pub(super) session: Option<PeerSession>,
-    /// When the session was lost, or when the present one came up.
+    /// When the last session was lost or, while a session is up, when that session came up.
     pub(super) down_since: Nanos,
     pub(super) last_heard: Nanos,
     /// The peer's silence before this time is ignored, because this replica was idle.

@@ -15,7 +15,7 @@ use crate::replica::local::range_lock::LockId;
 use crate::types::{BlockRange, ByteRange};
 use crate::wire::BufId;
 
-/// Most requests that may have started and not been answered; later ones wait in the queue.
+/// Most client requests that may have started and not finished; further requests wait in the queue.
 const STARTED_MAX: usize = 4096;
 
 impl Op {
@@ -183,8 +183,7 @@ impl Primary {
         self.lock_range(local, id);
     }
 
-    /// Takes the range lock of a read or a write. A read waits before that until its blocks are equal on all members
-    /// [R11].
+    /// Takes the range lock of a read or a write. A read first waits until its blocks are equal on all members [R11].
     fn lock_range(&mut self, local: &mut Local, id: OpId) {
         let op = &self.ops[&id];
         debug_assert!(op.lock.is_none(), "a request takes a second range lock");
@@ -293,7 +292,7 @@ impl Primary {
             round.ops.clear();
         }
         for part in parts.into_values().filter(|p| !p.local_issued) {
-            // Only other dropped writes can wait for this lock, so no grant has to be followed up.
+            // Only other dropped writes can wait for this disk lock, so no write that is granted the lock must start.
             let granted = local.disk.locks.release(part.local_lock);
             debug_assert!(granted.iter().all(|owner| matches!(owner, DiskLockOwner::Local(_))));
         }

@@ -53,12 +53,13 @@ impl Primary {
             self.finish(local, id, Ok(ReplyData::None));
         }
         self.spare_queue = round.ops;
-        // Clear intents now only to make room. Otherwise the next tick clears them, because scanning a large map after
-        // each flush would cost too much.
+        // Clear intent bits now only if a write is blocked by `intent_regions_max`. Otherwise the next tick clears
+        // them, because scanning a large map after each flush would cost too much.
         if self.intent_full {
             self.clear_intents(local, false);
         }
-        // The regions that must be cleared to make room may have been written after this round began.
+        // While a write is blocked by `intent_regions_max`, ask for another round: the regions that must be cleared may
+        // have been written after this round began.
         self.flush_wanted |= self.intent_full;
     }
 
@@ -140,14 +141,15 @@ impl Primary {
         local.clear_stable_intents(self.clearable, self.intent_full, drain);
     }
 
-    /// Asks for a round that no client waits for, if it would let the intents of idle regions be cleared.
+    /// Asks for a background flush round, if that would let the intent bits of idle regions be cleared.
     pub(crate) fn tick_flush(&mut self, local: &mut Local) {
         self.tell_untold(local);
         let unflushed = local.intents.wants_flush(&local.store, self.clearable, local.idle_before());
         self.flush_wanted |= unflushed && self.serving() && self.unequal.is_empty();
     }
 
-    /// Asks for a round if a write is not stable yet. True once no request is under way and every write is stable.
+    /// Asks for a flush round if any write is not stable yet. True once no request is under way and every write is
+    /// stable.
     pub(crate) fn drain_for_stop(&mut self) -> bool {
         let flushed = self.flushed() == Some(self.last_seq()) || !self.serving();
         self.flush_wanted |= !flushed;

@@ -69,8 +69,8 @@ impl Primary {
                 }
                 let drained = self.started() == 0 && self.held.is_empty() && self.parts.is_empty();
                 if drained && self.flushed() == Some(self.last_seq()) {
-                    // No intent bit is cleared while members may differ, so do not wait. The next primary compares
-                    // them.
+                    // No intent bit is cleared while members may differ, so do not wait in that case. The next primary
+                    // compares the regions that stay set.
                     let wait = if self.unequal.is_empty() { CLEAR_TIMEOUT } else { Duration::ZERO };
                     let until = local.now.after(wait);
                     self.handover = Handover::Clearing { to, until };

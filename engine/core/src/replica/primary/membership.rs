@@ -191,8 +191,9 @@ impl Primary {
         if let Some(reason) = &peer.failed {
             return Some(format!("it failed: {reason}"));
         }
-        // A primary that is stopping too gains nothing from a smaller set. So a stopping member gets a grace period, in
-        // which it keeps answering: if all nodes are stopped at once, any of them may then come back first [R6].
+        // A primary that is stopping too gains nothing from a smaller in-sync set. So a stopping member gets a grace
+        // period, in which it keeps answering. If all nodes are stopped at once, all replicas then stay members, and
+        // any node may come back first [R6].
         if local.stop.is_no() && local.stopping_for(member).is_some_and(|time| time >= STOPPING_GRACE) {
             return Some(STOPPING.into());
         }
@@ -235,7 +236,7 @@ impl Primary {
         let asked =
             |t: &ResyncTarget| t.requests.values().map(|r| r.asked).chain(t.owed.values().copied()).min();
         let request = target.and_then(asked);
-        // `down_since` is when the session came up, if there is one.
+        // While a session is up, `down_since` is when that session came up.
         let call = match self.phase {
             _ if peer.reported == Some(self.reign) => None,
             TakeoverPhase::TakingOver { since, .. } => Some(since.max(peer.down_since)),

@@ -86,7 +86,7 @@ enum Stage {
     Fill,
     /// A disk read, or a search for holes, is in flight.
     Read,
-    /// The write waits for room in the intent map, or until its intent bits are durable.
+    /// The write waits until the intent map is below `intent_regions_max`, or until its intent bits are durable.
     Intent,
     /// The write waits until the local disk and the ack set have committed all its parts.
     Commit,
@@ -110,7 +110,7 @@ struct Op {
     plan: WritePlan,
     /// The number of parts that are not filled yet (in `Stage::Fill`) or not committed yet (in `Stage::Commit`).
     left: usize,
-    /// The write is registered with `IntentBook::begin`, and must be ended there.
+    /// The write is registered with `IntentBook::begin`, so `IntentBook::end` must be called for it.
     intent: bool,
     /// The parts were issued as durable writes, so they are stable once they complete.
     durable: bool,
@@ -213,11 +213,11 @@ pub(super) struct Primary {
     clearable_untold: bool,
     round: Option<FlushRound>,
     flush_queue: Vec<OpId>,
-    /// The allocation of the last round's queue, kept for reuse.
+    /// The allocation of the last flush round's request list, kept for reuse as `flush_queue`.
     spare_queue: Vec<OpId>,
     flush_wanted: bool,
     held: VecDeque<HeldReply>,
-    /// Some repairs found no good copy, and wait until answers may be sent before they fail.
+    /// Some read repairs found no good copy while no reply could be sent. They are retried once replies may be sent.
     undecided: bool,
     /// The ack set without this replica: the other members, and the replicas that are joining.
     pub(super) acks: BTreeMap<NodeId, Incarnation>,
@@ -315,8 +315,8 @@ impl Primary {
         self.queue.push_back(id);
     }
 
-    /// Every write up to this number is stable on the whole ack set. Once all members are equal, the copies that made
-    /// them equal must be stable too, so that intents can be cleared.
+    /// Every write up to this number is stable on the whole ack set. Once all members are equal, the blocks that were
+    /// copied to make them equal must be stable too, so that intent bits can be cleared.
     fn flushed(&self) -> Option<WriteSeq> {
         if self.unequal.is_empty() { self.clearable } else { self.stable }
     }

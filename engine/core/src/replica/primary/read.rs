@@ -24,12 +24,12 @@ use crate::wire::{Payload, PeerMsg};
 /// How often a range that was repaired piece by piece is read again before this replica is failed.
 const READ_AGAIN_MAX: usize = 3;
 
-/// A repair under way.
+/// A read repair in progress: blocks are fetched from another replica, and rewritten on the local disk.
 #[derive(Debug)]
 pub(super) struct Repair {
-    /// The blocks being repaired now. At first these are the blocks of the read, or an unreadable edge of the write.
+    /// The blocks being repaired now. At first these are the blocks of the read, or a partial block of the write.
     blocks: BlockRange,
-    /// The ranges to repair afterwards, the next one last. They may turn out to be readable.
+    /// A stack of the ranges to repair afterwards. They may turn out to be readable.
     later: Vec<BlockRange>,
     /// The replicas that were already asked for `blocks`, or must not be asked.
     tried: Vec<NodeId>,
@@ -37,7 +37,7 @@ pub(super) struct Repair {
     request: Option<(u64, Nanos)>,
     /// No replica can be asked at the moment. The repair continues when one becomes available.
     waiting: bool,
-    /// The plan of the write whose edges were unreadable, saved to resume the write. `None` for a read.
+    /// The plan of the write whose partial blocks were unreadable, saved to resume the write. `None` for a read.
     resume: Option<WritePlan>,
     /// This repair belongs to a verification: the blocks are readable, but a majority of replicas has other content.
     pub(super) outvoted: bool,
@@ -181,7 +181,8 @@ impl Primary {
         self.finish(local, id, Ok(ReplyData::Read { buf: payload.buf, skip, len, zero }));
     }
 
-    /// Trades the shared lock for the exclusive lock. Requests that already wait for these blocks go first.
+    /// Starts the repair of a failed read: releases the shared range lock, and requests the exclusive range lock.
+    /// Requests that already wait for these blocks go first.
     fn begin_read_repair(&mut self, local: &mut Local, id: OpId) {
         let op = self.ops.get_mut(&id).expect("the request of a read exists");
         let blocks = op.blocks;
@@ -230,8 +231,9 @@ impl Primary {
         if edges.len() > 1 { self.read_for_repair(local, id) } else { self.ask_for_repair(local, id) }
     }
 
-    /// Handles blocks that are unreadable again after a repair. A disk that loses what it is given is as bad as one
-    /// that cannot be written, so this replica fails. If another member has the content, the client gets no error.
+    /// Handles blocks that are unreadable again after a repair. A disk that loses written data is as bad as a disk that
+    /// cannot be written, so this replica fails and another member takes over. If this replica is the only member, the
+    /// client gets an I/O error instead.
     fn not_kept(&mut self, local: &mut Local, id: OpId, repair: Repair) {
         let alone = local.is_only_member();
         let op = self.ops.get_mut(&id).expect("the request of a repair exists");
@@ -362,8 +364,8 @@ impl Primary {
         }
     }
 
-    /// Handles a `ReadReply` for a repair: writes the content to the local disk, or asks the next replica if there is
-    /// none.
+    /// Handles a `ReadReply` for a repair: writes the content to the local disk, or asks the next replica if the reply
+    /// has no usable content.
     pub(super) fn repair_answered(&mut self, local: &mut Local, request: u64, payload: Option<Payload>) {
         let found = self.ops.iter_mut().find(|(_, op)| {
             op.stage == Stage::Repair
@@ -408,8 +410,8 @@ impl Primary {
         }
     }
 
-    /// The blocks have been rewritten here. If they are the whole range of a read, the read is answered from that
-    /// buffer.
+    /// Called when a repair has rewritten its blocks on the local disk. If they are the whole range of a read, the read
+    /// is answered from the repair's buffer.
     pub(super) fn repaired(&mut self, local: &mut Local, id: OpId) {
         let op = self.ops.get_mut(&id).expect("a repaired request exists");
         debug_assert_eq!(op.plan.len(), 1, "a repair writes one part");

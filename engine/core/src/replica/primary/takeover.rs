@@ -16,7 +16,7 @@ use crate::replica::local::Local;
 use crate::types::{BlockRange, NodeId};
 
 impl Primary {
-    /// Begins the reign: asks every other replica to follow it.
+    /// Begins the reign: sends `Takeover` to every connected replica.
     pub(crate) fn take_over(&mut self, local: &mut Local) {
         debug_assert!(!self.serving() && self.ops.is_empty(), "a reign begins with no requests");
         let reign = self.reign;

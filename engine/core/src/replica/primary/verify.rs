@@ -38,14 +38,14 @@ use crate::replica::walker::{Pace, Ranges, Walker, lock_chunk};
 use crate::types::{BlockRange, Nanos, NodeId};
 use crate::wire::{BlockHash, Payload, PeerMsg, REPAIR, SessionId};
 
-/// A pass begins no new pieces after this time.
+/// A pass begins no new pieces once it has run for this long.
 const PASS_TIME_MAX: Duration = Duration::from_secs(1);
 /// A pass begins no new pieces once it has this many findings.
 pub(crate) const FINDINGS_MAX: usize = 1024;
-/// After a longer pause between passes, the latency budget's limit is reset.
+/// If the previous pass began its last piece longer ago than this, a new pass resets the limit on pieces in flight.
 const BUDGET_KEPT: Duration = Duration::from_secs(10);
-/// The most repair attempts per piece. The first can restore a block that the primary cannot read, and the second can
-/// then copy that block to members.
+/// The most repair attempts per piece. The first attempt can restore a block that the primary cannot read, and the
+/// second attempt can then copy that block to members.
 const REPAIRS_MAX: u8 = 2;
 
 #[derive(Clone, Copy, Debug)]

@@ -152,8 +152,8 @@ impl Primary {
         }
     }
 
-    /// Sets the intent bits of queued writes as far as the map has room, and launches the writes whose bits are
-    /// durable.
+    /// Sets the intent bits of queued writes as far as `intent_regions_max` allows, and launches the writes whose bits
+    /// are durable.
     pub(crate) fn pump_intent_queue(&mut self, local: &mut Local) {
         if local.failure.is_some() {
             return;
@@ -183,8 +183,8 @@ impl Primary {
         local.config_usable() && local.failure.is_none()
     }
 
-    /// Sets the intent bits of a write's regions, unless this write or an earlier write has to wait for room in the
-    /// intent map. Returns true if the bits are durable.
+    /// Sets the intent bits of a write's regions, unless this write or an earlier write is blocked because the intent
+    /// map has reached `intent_regions_max`. Returns true if the bits are durable.
     fn set_intent(&mut self, local: &mut Local, id: OpId) -> bool {
         let max = u64::from(local.settings().intent_regions_max);
         let op = self.ops.get_mut(&id).expect("a request waiting for its intent exists");
@@ -194,8 +194,8 @@ impl Primary {
         }
         let (intents, store) = (&mut local.intents, &mut local.store);
         if !op.intent {
-            // The limit does not apply until all members are equal: no intent is cleared before then, and a write that
-            // waited for room would keep them from becoming equal.
+            // `intent_regions_max` does not apply until all members are equal: no intent bit is cleared before then,
+            // and a blocked write would hold its range lock, and so keep the members from becoming equal.
             let full = store.intent().count() >= max && self.unequal.is_empty();
             self.intent_full |= full && intents.new_regions(store, op.blocks) > 0;
             self.flush_wanted |= self.intent_full;

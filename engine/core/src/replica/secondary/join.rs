@@ -48,7 +48,7 @@ impl Secondary {
     pub(super) fn resync_asked(&mut self, local: &mut Local, asked: ResyncRequest) {
         let ResyncRequest { session, reign, epoch, send_foreign, everything } = asked;
         let Some(source) = local.config.as_ref().and_then(|c| c.primary) else { return };
-        // Only a replica outside the in-sync set gets an inconsistent mark. A member is compared without one.
+        // Only a replica outside the in-sync set gets an inconsistent mark. A member is compared without that mark.
         if local.is_member() {
             return;
         }

@@ -6,8 +6,8 @@
 //!   for the disk lock, writes, and then acknowledges [R7, R12].
 //! - A repair sets no intent bit and no dirty bit, because it gives this copy what the other replicas already hold.
 //!   With an intent bit, a failover would copy the region's remaining bad blocks to the good copy.
-//! - A new session or reign first discards the old one's requests that have not begun. Operations already in the kernel
-//!   finish under their disk locks before the new reign is confirmed [R7, R11].
+//! - A new session or reign first discards the previous session's or reign's requests that have not begun. Operations
+//!   already in the kernel finish under their disk locks before the new reign is confirmed [R7, R11].
 
 mod join;
 
@@ -82,7 +82,7 @@ pub(super) struct Secondary {
 }
 
 impl Secondary {
-    /// True if some work that the primary asked for has not been started yet. Disk operations in flight do not count.
+    /// True if any request of the primary still waits to be submitted to the disk.
     pub(super) fn has_waiting_work(&self) -> bool {
         self.incoming.values().any(|incoming| !incoming.started)
     }
@@ -207,7 +207,7 @@ impl Secondary {
         }
     }
 
-    /// Starts the requests that waited until their intent bits or the superblock were durable, where that is the case.
+    /// Starts each waiting request that has its disk lock, if its intent bits and the superblock are durable by now.
     pub(super) fn intents_changed(&mut self, local: &mut Local) {
         let waiting: Vec<_> = self.incoming.iter().filter(|(_, i)| !i.started).map(|(id, _)| id).collect();
         for id in waiting {
@@ -373,7 +373,7 @@ impl Secondary {
                 local.send(session, answer);
             }
         }
-        // Flush tickets are redeemed in order, so only the oldest needs checking.
+        // Flush tickets are redeemed in order, so only the oldest ticket needs checking.
         while let Some((session, reign, id, ticket)) = self.flushes.front().copied()
             && local.flusher.redeemed(ticket)
         {
@@ -446,9 +446,9 @@ fn mark_for(local: &mut Local, blocks: BlockRange, missing: SlotSet, config: Log
     }
 }
 
-/// Marks the blocks that are copied to a member as dirty for the missing replicas: the copy may arrive after a
-/// replica was removed, and that replica lacks it too [R12]. A replica outside the set gets the bitmaps when it
-/// joins.
+/// On a member, marks the blocks of a `Copy` or `CopyZero` as dirty for the missing replicas: the message may arrive
+/// after a replica was removed, and that replica lacks the blocks too [R12]. A replica outside the in-sync set marks
+/// nothing, because it gets the primary's dirty bitmaps when it joins.
 fn mark_copied(local: &mut Local, request: u64, blocks: BlockRange) {
     if local.is_member() && !is_repair(request) {
         local.mark_missing(blocks);

@@ -20,8 +20,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(1);
 const ANSWERS_MIN: u32 = 100;
 /// The limit on chunks in flight when idle clients become active, or when a resync begins under client load.
 const START: usize = 2;
-/// At the floor, a batch grows by one chunk per this many client answers: a disk that serves many requests can also
-/// serve the extra chunk.
+/// At the minimum rate of one batch per tick, a batch grows by one chunk per this many answered client requests: a disk
+/// that serves many requests can also serve the extra chunk.
 const ANSWERS_PER_CHUNK: u64 = 8;
 
 /// Limits the chunks that a resync has in flight, based on the latency that clients see.
@@ -99,7 +99,8 @@ impl Budget {
         self.served
     }
 
-    /// The most chunks in a batch at the floor. `served` is the value of [`Self::served`] when the last chunk began.
+    /// The most chunks in a batch, at the minimum rate of one batch per tick. `served` is the value of [`Self::served`]
+    /// when the last chunk began.
     pub(super) fn batch(&self, served: u64, window: usize) -> usize {
         let earned = self.served.saturating_sub(served) / ANSWERS_PER_CHUNK;
         usize::try_from(1 + earned).map_or(window, |chunks| chunks.min(window))

@@ -5,8 +5,8 @@
 //! - a chunk is read under the range lock, so it sees every write whole or not at all ([`lock_chunk`]);
 //! - the clients' latency budget decides how many chunks are in flight ([`Walker::room`]).
 //!
-//! The user of a [`Walker`] picks the blocks, from a dirty bitmap or from [`Ranges`], decides what is done with their
-//! content, and releases the lock when a later write can no longer be overtaken.
+//! The user of a [`Walker`] picks the blocks, from a dirty bitmap or from [`Ranges`], and decides what is done with
+//! their content. It releases the range lock once the chunk's content can no longer overwrite a later client write.
 
 pub(super) mod budget;
 
@@ -60,8 +60,8 @@ impl<C> Walker<C> {
         self.pace
     }
 
-    /// How much may begin now, if anything, with at most `limit` chunks in flight. A limit of 0 is the floor of the
-    /// budget: one batch per tick, once the last batch has ended.
+    /// How many chunks and blocks may begin now, if any, with at most `limit` chunks in flight. A limit of 0 is the
+    /// floor of the budget: one batch per tick, once the last batch has ended.
     ///
     /// A chunk is one run, and random writes leave runs of only a block or two. One such chunk per tick would copy 80
     /// KiB per second, which is why the floor is a batch of chunks.

@@ -31,7 +31,7 @@ pub(crate) struct Chunk {
     compare: bool,
     /// The content that was read for the comparison, kept for copying, and whether it is all zeroes.
     payload: Option<(Payload, bool)>,
-    /// The number of this chunk's copies that the target has not acknowledged.
+    /// The number of this chunk's `Copy` and `CopyZero` requests that the target has yet to acknowledge.
     left: usize,
     /// Since when a client write has been waiting for this chunk's range lock.
     pub(crate) wanted: Option<Nanos>,

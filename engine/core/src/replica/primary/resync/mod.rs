@@ -10,8 +10,9 @@
 //! newest copy or write of a block clears that block's bit [R21]. `live` maps each such block to its newest write.
 //!
 //! A target that is slower than the clients would never finish, because the writes that it cannot keep up with stay
-//! dirty for the next round. So in the second round the target enters the ack set although blocks are left. From then
-//! on clients wait for it, and no more dirty blocks are added.
+//! dirty for the next *round*, that is, the next sweep over the dirty bitmap. So once the sweep has restarted
+//! `ROUNDS_MAX` times, the target enters the ack set although dirty blocks are left. From then on clients wait for the
+//! target, and no more dirty blocks are added.
 //!
 //! The same code makes the members equal after a promotion [R11]. No resync begins until all members are equal.
 
@@ -298,7 +299,7 @@ impl Primary {
             return;
         }
         // Only the first primary, in its first incarnation, knows that no other source has copied to the replica. If
-        // that primary was reopened, it has forgotten even its own copies.
+        // that primary was reopened, it has forgotten even its own resyncs of the replica.
         let copied_to = peer.copied_to;
         let untouched = config.reign == FIRST_REIGN && local.never_served && !copied_to;
         let verdict = judge(&report, node, local.me, config, ResyncHistory { untouched, copied_to });
@@ -446,7 +447,7 @@ impl Primary {
         let target = self.targets.get_mut(&node).expect("a replica in resync is a target");
         target.unanswered.insert(seq, (blocks, now));
         target.unanswered_bytes += bytes;
-        // Track only the dirty blocks: few of them for a member, all of them for a replica outside the set.
+        // Track only the dirty blocks of the write: few for a member, all for a replica outside the in-sync set.
         let lacking = local.store.dirty(target.slot);
         for block in blocks.iter().filter(|block| lacking.is_some_and(|bitmap| bitmap.get(block.0))) {
             target.live.insert(block.0, seq);

@@ -78,7 +78,8 @@ impl Primary {
         }
     }
 
-    /// Abandons the chunks, and removes from the ack set the joiners, whose deadlines have passed.
+    /// Abandons each chunk whose deadline has passed, and removes each joiner whose deadline has passed from the ack
+    /// set.
     pub(super) fn enforce_stall_limit(&mut self, local: &mut Local) {
         let (now, budget) = (local.now, local.settings().resync_latency_budget);
         if self.stall_deadline.is_none_or(|at| now < at) {
