@@ -1,4 +1,4 @@
-//! Admission of connections: each accepted one is served, refused with a reason, or closed.
+//! Admission of connections: each accepted connection is served, refused with a reason, or closed.
 //!
 //! A connection beyond a limit may still negotiate, so that the client learns the reason: each export that it names is
 //! refused with that reason. At most [`REFUSALS_MAX`] such connections exist at once, and further ones are closed. So a

@@ -67,7 +67,7 @@ pub struct Applicant {
     /// The client has declared that it will only read.
     pub only_reads: bool,
     /// The fingerprint of the key in the client's certificate. The negotiation leaves it `None`, and the [`Exports`]
-    /// that [`Exports::for_client`] returned sets it.
+    /// that [`Exports::for_client`] returned fills in the fingerprint.
     pub key: Option<Fingerprint>,
 }
 

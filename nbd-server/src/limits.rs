@@ -60,7 +60,7 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// Which limit leaves no room for a connection.
+/// The limit that a new connection would exceed, with the limit's configured value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Full {
     All(usize),

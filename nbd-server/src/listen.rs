@@ -87,7 +87,7 @@ pub enum ListenError {
         /// The system's reason.
         source: io::Error,
     },
-    /// Another process listens on the unix socket, or may do so.
+    /// Another process listens on the unix socket, or a probe of the socket could not rule that out.
     #[error("NBD socket {0} is in use: a process answers on it; stop that process or configure another path")]
     UnixInUse(PathBuf),
     /// The path of the unix socket is taken by something that is not a socket.
@@ -188,8 +188,8 @@ impl Listener {
         match self {
             Self::Tcp(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                // Without TCP_NODELAY, small replies wait for the client's delayed acknowledgement. It fails only if
-                // the connection is gone already, which shows soon enough.
+                // Without TCP_NODELAY, small replies wait for the client's delayed acknowledgement. Setting the option
+                // fails only if the connection is gone already, which the negotiation then notices.
                 let _ = stream.set_nodelay(true);
                 if let Err(error) = keepalive::watch(&stream, keepalive::CLIENTS) {
                     tracing::debug!(%peer, %error, "an NBD client's socket cannot be watched");

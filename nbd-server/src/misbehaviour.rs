@@ -163,7 +163,7 @@ impl Limiter {
 }
 
 /// Holds the slot of one client connection, and records that client's misbehaviour. The code that serves the connection
-/// owns this, and drops it when the connection has really ended.
+/// owns the `Guest`, and drops it when the connection is closed.
 #[derive(Debug)]
 pub(crate) struct Guest {
     _ticket: ConnectionPermit,

@@ -7,9 +7,9 @@
 //! enters the transmission phase, the state machine returns [`NegotiationStatus::Admit`]. The caller then has the
 //! client admitted, which may take a while, and passes the result to [`Negotiation::admitted`].
 //!
-//! Memory is bounded whatever the peer sends: an option's data is held only up to [`OPTION_BYTES_MAX`],
-//! longer data is thrown away as it comes, up to [`OPTION_DRAIN_MAX`], and there are at most
-//! [`OPTIONS_MAX`] options in a session.
+//! Memory is bounded whatever the peer sends: an option's data is held only up to [`OPTION_BYTES_MAX`], longer data is
+//! thrown away as it comes, up to [`OPTION_DRAIN_MAX`], and there are at most [`OPTIONS_MAX`] options in one
+//! negotiation.
 
 use blkrepl_reactor::ClientSession;
 use blkrepl_tls::TlsError;
@@ -234,7 +234,7 @@ impl Negotiation {
         }
     }
 
-    /// Takes the bytes that were wanted and appends what is to be sent to `out`.
+    /// Takes the bytes that [`Self::wants`] asked for, and appends what is to be sent to `out`.
     ///
     /// # Panics
     /// If `bytes` has another length than was wanted, if the negotiation has ended, or if it waits for a call of

@@ -5,8 +5,8 @@
 //! the transmission phase: the negotiation says how many bytes it wants, and exactly as many are read from the socket.
 //!
 //! At most [`ServerOptions::negotiations_max`] connections of one listener negotiate at once. At that limit the
-//! listener accepts nothing until a negotiation ends or the oldest is aborted after [`CROWDED_TIMEOUT`]; clients wait
-//! in the kernel's backlog. So silent connections cannot keep clients out for long.
+//! listener accepts nothing until a negotiation ends or the oldest negotiation is aborted after [`CROWDED_TIMEOUT`];
+//! clients wait in the kernel's backlog. So silent connections cannot keep clients out for long.
 
 use std::collections::VecDeque;
 use std::io;
@@ -200,7 +200,7 @@ impl ListenerTask {
 }
 
 impl ListenerTask {
-    /// Records a negotiation that was aborted to make room for other connections.
+    /// Records a negotiation that was aborted because the listener had reached `negotiations_max`.
     fn cut_short(&self, host: ClientHost) {
         self.limiter.watch().note(CounterKind::HandshakeTimeout, host, || {
             format!(
@@ -286,7 +286,7 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Unpin>(
         NegotiationResult::StartTls => policy.identity.expect("TLS is offered with a certificate only"),
     };
     let failed = |error: &TlsError| exports.tls_failed(from, error);
-    // No kernel TLS: clients update their keys, and most kernels cannot follow a key update.
+    // No kernel TLS: clients update their keys, and most kernels cannot handle a key update.
     let (mut stream, proof) =
         blkrepl_tls::accept(socket, &identity, Purpose::Plain).await.inspect_err(failed)?;
     let own = exports.for_client(from, proof);

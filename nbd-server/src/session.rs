@@ -2,8 +2,8 @@
 //!
 //! Pure: no I/O, no payload bytes, no stored requests. The codec checks each request header against the export, so a
 //! request that it passes on without an error lies within the export. Refusing a request never closes the connection.
-//! Only two things do: a wrong magic, because then no later byte can be trusted, and a payload of 4 GiB or more, which
-//! no client sends on purpose.
+//! Only two errors close the connection: a wrong magic, because then no later byte can be trusted, and a payload of
+//! 4 GiB or more, which no client sends on purpose.
 
 use std::sync::Arc;
 
@@ -104,7 +104,7 @@ impl Session {
         self
     }
 
-    /// Decodes a compact or extended request header, whichever was negotiated. The error is a text for the log.
+    /// Decodes a compact or extended request header, whichever was negotiated.
     fn decode(&self, header: &[u8]) -> Result<Header, HeaderError> {
         let wrong_len = |_| HeaderError::Length { found: header.len(), wanted: self.header_len() };
         let (decoded, magic) = if self.replies == Replies::Extended {
@@ -178,8 +178,8 @@ impl Session {
         if self.read_only && matches!(op, FrontOp::Write | FrontOp::Trim | FrontOp::WriteZeroes) {
             return Err(ClientError::Invalid);
         }
-        // The specification leaves a length of 0 undefined, except that the server should not disconnect. It is
-        // refused, so that no client mistakes an empty write with FUA for a flush.
+        // The specification leaves a length of 0 undefined, except that the server should not disconnect. Such a
+        // request is refused, so that no client mistakes an empty write with FUA for a flush.
         let align = u64::from(self.min_block);
         if header.len == 0 || !header.offset.is_multiple_of(align) || !header.len.is_multiple_of(align) {
             return Err(ClientError::Invalid);

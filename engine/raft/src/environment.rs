@@ -44,7 +44,7 @@ pub struct IncomingConnection {
     pub credentials: Option<Credentials>,
 }
 
-/// Accepts connections from other nodes.
+/// Accepts control-plane connections from other nodes.
 pub trait ControlListener: Send {
     /// The next connection.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<IncomingConnection>>;
@@ -146,9 +146,9 @@ pub trait Environment: Send + Sync {
     fn random(&self) -> io::Result<u128>;
     /// Connects to a node.
     fn connect(&self, node: NodeId, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Stream>>>;
-    /// Listens for nodes.
+    /// Listens on `addr` for connections from other nodes.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn ControlListener>>>;
-    /// A directory of a store.
+    /// Gives access to the store's files in the directory `dir`.
     fn store_dir(&self, dir: &Path) -> Box<dyn StoreDir>;
     /// Starts the worker that runs the store's jobs.
     ///
@@ -222,8 +222,8 @@ impl ControlListener for TcpListener {
 /// A directory of the file system.
 struct OsDir(PathBuf);
 
-/// Restricts the file to its owner, because the cluster state holds secrets of notifications and services. Earlier
-/// releases created the store world-readable.
+/// Restricts the file to its owner, because the cluster state holds secrets of notifications and services. An existing
+/// store may be world-readable.
 fn private(file: File) -> StoreFile {
     if let Err(error) = file.set_permissions(fs::Permissions::from_mode(durable::PRIVATE)) {
         tracing::warn!(%error, "cannot keep other users from reading the control store");

@@ -40,7 +40,7 @@ pub enum ControlError {
         /// The node that opens the store.
         me: NodeId,
     },
-    /// The store is older than a state that this node has already run with [R13].
+    /// The store was rolled back: it records fewer starts of the node than the file `boot` does [R13].
     #[error(
         "{path} was rolled back: it counts {store} starts, the file `boot` beside it {file}; it may have \
          forgotten votes and is refused; {REJOIN}"
@@ -112,7 +112,7 @@ impl ControlError {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum SubmitError {
-    /// It had no effect and never will have.
+    /// The request had no effect, and will never take effect.
     #[error("{0}")]
     Refused(String),
     /// The outcome is unknown: no leader answered in time. The request may still take effect.
@@ -152,7 +152,7 @@ pub enum CallError {
     Refused {
         /// The node.
         node: NodeId,
-        /// Its reason.
+        /// The reason that the node gave.
         reason: String,
     },
     /// The node that answered does not have the store, cluster or incarnation that this node expects [R13].
@@ -166,7 +166,7 @@ pub enum CallError {
         found: StoreId,
         /// The cluster that answered.
         cluster: Option<ClusterId>,
-        /// Details.
+        /// Why the identity in the answer was refused.
         what: String,
     },
 }

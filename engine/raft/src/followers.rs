@@ -13,7 +13,8 @@ use crate::type_config::Vote;
 /// Tracks what each follower has acknowledged, to detect a follower whose log has shrunk.
 #[derive(Debug, Default)]
 pub(super) struct Followers {
-    /// For each follower: its store id, the leader's vote under which it acknowledged entries, and the last such index.
+    /// For each follower: its store id, the leader's vote under which it acknowledged entries, and the index of the
+    /// last entry that it acknowledged.
     held: BTreeMap<NodeId, (StoreId, Vote, u64)>,
     /// The incarnations that were found to have lost entries.
     refused: BTreeMap<NodeId, Incarnation>,

@@ -1,9 +1,9 @@
 //! Joining a cluster: the token that an operator carries to the new machine, and the request that the machine makes
 //! with it.
 //!
-//! The token names the cluster, the id and name reserved for the node, and the nodes to contact. It works only once
-//! (see `blkrepl_cluster::apply`). The new node's store records the cluster id from its creation, so the node never
-//! founds a cluster, and accepts Raft messages from whichever node is the leader.
+//! The token names the cluster, the id and name reserved for the node, and the nodes to contact. The token works only
+//! once (see `blkrepl_cluster::apply`). The new node's store records the cluster id from its creation, so the node
+//! never founds a cluster, and accepts Raft messages from whichever node is the leader.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -24,7 +24,7 @@ use crate::rpc::{self, ReplyBody, RequestBody, RpcReply, RpcRequest, Sender};
 use crate::runtime::timeout;
 use crate::store;
 
-/// How long a node may take to answer.
+/// Timeout for the join request to one contact, including the connect.
 const JOIN_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The prefix of every join token.
 const PREFIX: &str = "blkrepl-";
@@ -36,11 +36,11 @@ const TEXT_MAX: usize = 8192;
 pub struct Contact {
     /// The node.
     pub node: NodeId,
-    /// Its store.
+    /// The id of the node's store.
     pub store: StoreId,
     /// Address of its control plane.
     pub control: String,
-    /// Its key, in a cluster with TLS.
+    /// The fingerprint of the node's key, in a cluster with TLS.
     pub key: Option<Fingerprint>,
 }
 
@@ -57,7 +57,7 @@ pub struct Token {
     pub kind: NodeKind,
     /// The secret that admits any machine that presents it.
     pub secret: u128,
-    /// The key of the cluster's authority; `None`: the cluster does not use TLS.
+    /// The key fingerprint of the cluster's certificate authority; `None`: the cluster does not use TLS.
     pub authority: Option<Fingerprint>,
     /// Nodes to contact.
     pub contacts: Vec<Contact>,
@@ -166,7 +166,7 @@ pub fn is_unused(dir: &Path, me: NodeId) -> bool {
 /// removed.
 ///
 /// # Errors
-/// It cannot be opened or removed.
+/// The store cannot be opened or removed.
 pub fn remove_unused(dir: &Path, me: NodeId) -> Result<bool, ControlError> {
     store::remove_unused(&System::new(crate::boot_time), dir, me)
 }
@@ -214,7 +214,7 @@ pub enum JoinReply {
 /// accepts it. For clusters without TLS.
 ///
 /// # Errors
-/// Why none of them answered.
+/// No contact accepted the request, and some could not be asked. The error gives the reason for each of those.
 pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<JoinReply, TokenError> {
     let env = System::new(crate::boot_time);
     let me = Sender {

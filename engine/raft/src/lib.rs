@@ -1,5 +1,5 @@
 //! The control plane: a small Raft group that decides who is primary and who is in sync. Block data never goes through
-//! it. The state machine and its decisions are in `blkrepl-cluster`; this crate replicates and stores them.
+//! Raft. The state machine and its decisions are in `blkrepl-cluster`; this crate replicates and stores them.
 //!
 //! - `store`: votes, log and state in redb, on a thread of its own;
 //! - `rpc`, `network`: messages, and who may send them;

@@ -57,8 +57,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for a vote request. The voter saves its vote before it answers, and its disk may be slow.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The leader delays entries for a vote-only node while another node, one that could lead, still lacks them. It does
-/// not wait for a node that has been silent for this long.
+/// The leader delays entries for a vote-only node while another node, one that could lead, still lacks them. The leader
+/// does not wait for a node that has been silent for this long.
 const CANDIDATE_SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Longest time for which an entry is held back from a vote-only node.
 const HOLD_BACK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,12 +83,12 @@ struct Deadlines {
 #[derive(Default)]
 struct PeerConnections {
     idle: Vec<Box<dyn Stream>>,
-    /// Counts the appends that run in tasks of their own: each holds a clone.
+    /// Counts the appends that run in tasks of their own: each such task holds a clone of this `Arc`.
     detached: Arc<()>,
     /// The addresses at which the node may be reached.
     addrs: Vec<String>,
-    /// Index of the address to try next, modulo their number: the address that worked last, or the one after an address
-    /// that failed.
+    /// Index of the address to try next, modulo the number of addresses: the address that worked last, or the one after
+    /// an address that failed.
     turn: usize,
     pause: Duration,
     retry_at: Option<Instant>,
@@ -243,7 +243,7 @@ impl Peers {
                 what: known.err().unwrap_or_else(|| "its answer was refused".into()).0,
             });
         }
-        // A vote-only node must not stop this node by calling it outdated or removed.
+        // A vote-only node must not be able to stop this node by reporting this node as outdated or removed.
         let ends = matches!(reply.body, ReplyBody::Outdated(_) | ReplyBody::Removed(_));
         if ends && self.inner.state.borrow().only_votes(node) {
             return Err(CallError::Refused { node, reason: "it refuses this node".into() });
@@ -355,7 +355,7 @@ impl Peers {
         if let Some(mut stream) = idle {
             match timeout_at(deadline, transact(&mut stream, request)).await {
                 Ok(Ok(reply)) => return self.finish(node, request, stream, reply),
-                // The other side may have restarted since; try once more from scratch.
+                // The other node may have restarted while the connection was idle, so retry on a new connection.
                 Ok(Err(_)) => {}
                 Err(_) => {
                     self.forget_idle(node);
@@ -641,7 +641,7 @@ impl RaftNetwork<TypeConfig> for RaftClient {
         _option: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, RPCError<u64, RaftNode, RaftError<u64, InstallSnapshotError>>>
     {
-        // Snapshots are small and travel whole, see `full_snapshot`.
+        // Snapshots are small, so `full_snapshot` sends each in one message, never in chunks.
         let e = io::Error::from(io::ErrorKind::Unsupported);
         Err(RPCError::Unreachable(Unreachable::new(&e)))
     }

@@ -22,8 +22,8 @@ use crate::error::ControlError;
 use crate::store::{self, AppliedState, DbError, apply_offline};
 use crate::type_config::{LogId, RaftNode, StoredMembership, Vote};
 
-/// Distance from the highest known epoch to the epochs of the new cluster. Large enough that the old cluster never
-/// reaches them, even if it still runs somewhere.
+/// The amount that a recovery adds to each volume's last known epoch. Large enough that the old cluster never reaches
+/// the new epochs, even if it still runs somewhere.
 pub const RECOVERED_EPOCH_STEP: u64 = 1 << 32;
 
 /// What a recovery did.
@@ -201,8 +201,8 @@ fn rewrite(
 }
 
 /// Invalidates all dirty bitmaps of the volume, and marks all replica slots as used. Without this node's knowledge, the
-/// old cluster may have removed this replica, and stopped marking the blocks that it lacks. It may also have given any
-/// other slot to another replica.
+/// old cluster may have removed this replica, and stopped marking the blocks that the replica lacks. The old cluster
+/// may also have given any other slot to another replica.
 fn doubt_bitmaps(v: &mut VolumeRecord, level: Level) {
     if level >= Level::REPLACING {
         v.begin_anew(v.epoch, |_| true);
@@ -220,10 +220,11 @@ fn recover_volume(
     v.replica(me)?;
     let known_epoch = v.epoch;
     let named = v.member(me);
-    // A copy that was not in sync ends at an epoch that this node does not know, so no epoch is known to be shared. The
-    // content of other replicas then counts as foreign, and is compared [R17].
+    // If this replica was not in sync, this node does not know up to which epoch the replica has all writes, so no
+    // epoch is known to be shared with the other replicas. The content of other replicas then counts as foreign, and is
+    // compared [R17].
     let fork_epoch = if named.is_some() { known_epoch } else { Epoch(0) };
-    // A copy that was not in sync gets an incarnation that no superblock records: the copy may have been a member
+    // A replica that was not in sync gets an incarnation that no superblock records: the replica may have been a member
     // before, and must not be taken for a member now. Only a forced promotion makes it primary [R6].
     let incarnation = named.map_or_else(Incarnation::default, |m| m.incarnation);
     let member = Member { node: me, incarnation };

@@ -196,9 +196,9 @@ pub fn removed(node: NodeId) -> String {
     )
 }
 
-/// Detects a sender whose store was rolled back or copied. Returns the registered incarnation of that store if it
-/// differs from the sender's, and its boot counter is not lower. This is conclusive, because a node counts each start
-/// durably before it sends any message [R13].
+/// Detects a sender whose store was rolled back or copied. Returns the registered incarnation of that store if that
+/// incarnation differs from the sender's, and its boot counter is at least the sender's. This is conclusive, because a
+/// node counts each start durably before it sends any message [R13].
 pub(super) fn newer_run(state: &ClusterState, from: &Sender) -> Option<Incarnation> {
     if mutated(Mutation::R13) {
         return None;

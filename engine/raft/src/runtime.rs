@@ -35,9 +35,9 @@ pub trait Host: Send + Sync {
     fn set_timer(&self, at: Duration) -> u64;
     /// True if the timer has fired; else `waker` is woken when it does.
     fn poll_timer(&self, timer: u64, waker: &Waker) -> bool;
-    /// Forgets a timer.
+    /// Cancels a timer, or frees a timer that has fired.
     fn drop_timer(&self, timer: u64);
-    /// A random number for openraft's timeouts.
+    /// A random number for election timeouts.
     fn random(&self) -> u64;
 }
 
@@ -89,7 +89,6 @@ pub(super) fn sleep(duration: Duration) -> Sleep {
     }
 }
 
-/// Waits until a point in time.
 pub(super) fn sleep_until(deadline: Instant) -> Sleep {
     match host() {
         Some(host) => Sleep::hosted(host, deadline - Instant::now()),
@@ -97,7 +96,6 @@ pub(super) fn sleep_until(deadline: Instant) -> Sleep {
     }
 }
 
-/// Runs a future with a timeout.
 pub(super) fn timeout<F: Future>(limit: Duration, future: F) -> TimeoutFuture<F> {
     TimeoutFuture { future: Box::pin(future), limit: sleep(limit) }
 }
@@ -122,7 +120,6 @@ impl Instant {
         }
     }
 
-    /// Time since this instant.
     pub(super) fn elapsed(&self) -> Duration {
         Self::now() - *self
     }
@@ -173,9 +170,7 @@ impl Sub for Instant {
 
 /// A future that completes when its timer fires.
 pub(super) enum Sleep {
-    /// On tokio.
     Tokio(Pin<Box<tokio::time::Sleep>>),
-    /// In a host.
     Hosted(Arc<dyn Host>, u64),
 }
 
@@ -295,11 +290,8 @@ pub(super) struct Hosted {
 
 /// A started task.
 pub(super) enum JoinHandle<T> {
-    /// On tokio.
     Tokio(tokio::task::JoinHandle<T>),
-    /// In a host.
     Hosted {
-        /// The task.
         task: Hosted,
         /// Receives the task's result.
         result: oneshot::Receiver<T>,
@@ -309,9 +301,9 @@ pub(super) enum JoinHandle<T> {
 /// Why a task returned no result.
 #[derive(Debug)]
 pub(super) enum JoinError {
-    /// On tokio: it was aborted, or panicked.
+    /// On tokio: the task was aborted, or panicked.
     Tokio(tokio::task::JoinError),
-    /// In a host: it was aborted. A panic is the host's to report.
+    /// In a [`Host`]: the task was aborted. The host itself reports a panic.
     Gone,
 }
 
@@ -335,16 +327,13 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
-/// A handle for aborting a task.
 pub(super) enum AbortHandle {
-    /// On tokio.
     Tokio(tokio::task::AbortHandle),
-    /// In a host.
     Hosted(Hosted),
 }
 
 impl AbortHandle {
-    /// Ends the task soon.
+    /// Aborts the task, without waiting for it to end.
     pub(super) fn abort(&self) {
         match self {
             Self::Tokio(handle) => handle.abort(),
@@ -352,7 +341,6 @@ impl AbortHandle {
         }
     }
 
-    /// True if the task has ended.
     pub(super) fn is_finished(&self) -> bool {
         match self {
             Self::Tokio(handle) => handle.is_finished(),
@@ -362,7 +350,6 @@ impl AbortHandle {
 }
 
 impl<T> JoinHandle<T> {
-    /// A handle that only ends the task.
     pub(super) fn abort_handle(&self) -> AbortHandle {
         match self {
             Self::Tokio(handle) => AbortHandle::Tokio(handle.abort_handle()),
@@ -393,14 +380,14 @@ impl TaskSet {
         self.tasks.retain(|(task, _)| !task.is_finished());
     }
 
-    /// Ends all tasks soon.
+    /// Aborts all tasks, without waiting for them to end.
     pub(super) fn abort_all(&self) {
         for (task, _) in &self.tasks {
             task.abort();
         }
     }
 
-    /// Ends all tasks and waits until they are gone.
+    /// Aborts all tasks, and waits until they have ended.
     pub(super) async fn shutdown(mut self) {
         self.abort_all();
         for (_, task) in std::mem::take(&mut self.tasks) {
@@ -417,7 +404,7 @@ impl Drop for TaskSet {
     }
 }
 
-/// The random number generator for openraft's timeouts.
+/// The random number generator for election timeouts.
 pub(super) enum Chance {
     /// The thread's ordinary generator.
     System(rand::rngs::ThreadRng),

@@ -1,8 +1,9 @@
 //! Plans the io_uring timers that end the event loop's waits, so that most waits need no timeout argument.
 //!
-//! A timeout passed with a wait makes the kernel set up and cancel a timer in each turn of the loop, four times for a
-//! single write. A timer operation stays pending from turn to turn, and completes like any other operation: a wait for
-//! `want` completions also ends when `want` timers expire. All pending timers expire at the same time.
+//! A timeout passed with a wait makes the kernel set up and cancel a timer in each turn of the loop, which is four
+//! times for a single client write. A timer operation stays pending from turn to turn, and completes like any other
+//! operation: a wait for `want` completions also ends when `want` timers expire. All pending timers expire at the same
+//! time.
 //!
 //! Invariant: [`Alarm::plan`] allows a wait without a timeout only if one timer is pending for each wanted completion,
 //! and none expires later than the wait's deadline. Every other wait gets a timeout.

@@ -16,8 +16,9 @@
 //! while is returned to the system ([`Buffers::trim`]).
 //!
 //! Large buffers use huge pages, if the system has them: a huge page reaches a device as one segment and is pinned by
-//! one reference, whereas 1 MiB in small pages takes 256 of each. Small buffers share the arena's first [`SMALL_LEN`]
-//! bytes, in small pages, so that a volume that is idle or transfers only small blocks uses no huge page.
+//! one reference, whereas 1 MiB in small pages takes 256 segments and 256 references. Small buffers share the arena's
+//! first [`SMALL_LEN`] bytes, in small pages, so that a volume that is idle or transfers only small blocks uses no huge
+//! page.
 //!
 //! Never does: I/O, or interpreting the bytes. A new buffer holds old block content or zeroes, and never uninitialised
 //! memory.
@@ -38,11 +39,11 @@ const FREE_BYTES_MAX: usize = 64 << 20;
 const CLASS_POW2_MAX: usize = 32 << 20;
 /// Number of size classes: 4 KiB, 8 KiB, .. 32 MiB, and the largest payload.
 const CLASSES: usize = (CLASS_POW2_MAX / ALIGN).trailing_zeros() as usize + 2;
-/// Buffers up to this size come from the arena, as long as the arena has room.
+/// Buffers up to this size come from the arena, until the arena is used up.
 const ARENA_BUFFER_MAX: usize = 256 << 10;
 /// Size of the pieces in which the arena is registered with io_uring. No buffer spans two pieces.
 pub(super) const PIECE_LEN: usize = ARENA_BUFFER_MAX;
-/// Bytes of a huge page.
+/// Size of a huge page in bytes.
 const HUGE_LEN: usize = 2 << 20;
 /// Length of the first part of the arena, which uses small pages. The rest of the arena uses huge pages.
 const SMALL_LEN: usize = HUGE_LEN;
@@ -120,8 +121,8 @@ impl Arena {
         Self { start, len, small: 0..middle, large: middle..len }
     }
 
-    /// Takes memory for a buffer of one of the size classes, if there is room. If the buffer does not fit into the rest
-    /// of the current piece, that rest stays unused.
+    /// Takes memory for a buffer of one of the size classes. `None` if the arena is used up, or `len` exceeds
+    /// [`ARENA_BUFFER_MAX`]. If the buffer does not fit into the rest of the current piece, that rest stays unused.
     fn take(&mut self, len: usize) -> Option<MappedPiece> {
         if len > ARENA_BUFFER_MAX {
             return None;
@@ -137,7 +138,7 @@ impl Arena {
 }
 
 /// Removes `len` bytes from the front of the free range `left`, and returns their offset. Skips to the next piece of
-/// the arena if the bytes would span two pieces. `None` if `left` has no room.
+/// the arena if the bytes would span two pieces. `None` if `left` is too short.
 fn cut(left: &mut Range<usize>, len: usize) -> Option<usize> {
     let of_piece = PIECE_LEN - left.start % PIECE_LEN;
     let start = if len <= of_piece { left.start } else { left.start + of_piece };

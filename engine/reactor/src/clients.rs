@@ -46,7 +46,7 @@ use crate::socket::{Broken, Socket};
 use crate::staging::{SHARED_LEN, STAGING_LEN};
 use sharing::Shares;
 
-/// Most client connections of one volume; further ones are closed at once.
+/// Most client connections of one volume; further connections are closed at once.
 pub(super) const CONNECTIONS_MAX: usize = 1024;
 /// Longest read or write in bytes.
 pub(super) const CLIENT_LEN_MAX: u64 = 32 << 20;
@@ -120,8 +120,8 @@ struct Connection {
     next_cookie: u64,
     /// When the reactor stopped reading this connection.
     unread_since: Option<Nanos>,
-    /// The start of the current stall: since then the client has owed the rest of a request or left replies unread, and
-    /// has transferred less than [`STALL_LEN`].
+    /// The start of the current stall: since then the client has left a request partly sent or replies unread, and has
+    /// transferred less than [`STALL_LEN`].
     owes_since: Option<Nanos>,
     /// Bytes transferred in either direction since `owes_since`.
     moved: usize,
@@ -203,9 +203,9 @@ impl Clients {
         states.filter(|(_, fd)| fd.revents().intersects(watched)).map(|(id, _)| *id).collect()
     }
 
-    /// The connections that a new connection of `session` replaces: those of earlier generations, and those of another
-    /// session from the same host that have long been unread, as after a forced unmap and a new map [R24]. `None` if
-    /// the client has already replaced the new connection too.
+    /// The connections that a new connection of `session` replaces: the session's connections of earlier generations,
+    /// and connections of another session from the same host that the reactor has not read for `unread_max`, as after a
+    /// forced unmap and a new map [R24]. `None` if the client has already replaced the new connection too.
     pub(super) fn replaced_by(
         &mut self,
         session: ClientSession,
@@ -687,7 +687,7 @@ impl Clients {
         !self.waiting.is_empty()
     }
 
-    /// The next connection in line for client bytes, if enough of them are free now.
+    /// The next connection in line for client bytes, if enough bytes for its request are free now.
     pub(super) fn first_waiting(&self, io: &Io) -> Option<ConnId> {
         let (conn, len) = self.first_in_turn(io)?;
         (len <= io.buffers.client_bytes_free()).then_some(conn)

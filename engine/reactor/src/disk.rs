@@ -125,7 +125,8 @@ impl MetaWrites {
     }
 
     /// Counts a completed durable write of `len` bytes at offset `at` of the metadata file. The two superblock copies
-    /// count as one write. A write of several groups only prepares for a larger volume, and does not count.
+    /// count as one write. A write of several bitmap groups at once only prepares for a larger volume, and does not
+    /// count.
     pub(super) fn count(&mut self, at: u64, len: usize) {
         if at < SUPERBLOCKS_END {
             self.half = !self.half;
@@ -248,7 +249,7 @@ impl Disk {
         }
     }
 
-    /// The largest geometry that the data object is known to have room for.
+    /// The volume's geometry as the files were opened, or as they were last extended.
     pub(super) fn geometry(&self) -> Geometry {
         self.geometry
     }
@@ -329,8 +330,8 @@ impl Disk {
         assert!(io.buffers.len(buf) >= len, "a buffer shorter than its blocks");
         io.buffers.retain(buf);
         let bounce = io.buffers.alloc(2 * block);
-        // A range of one or two blocks with a head takes one read. Otherwise read the first and last block separately,
-        // each only if it is needed.
+        // If the range has one or two blocks and its head must be filled, one read covers the range. Otherwise read the
+        // first and last block separately, each only if it is needed.
         let (first_at, first_len, start, last_pending) = if blocks.count <= 2 && head > 0 {
             (at, len, 0, false)
         } else if head > 0 {
@@ -455,8 +456,8 @@ impl Edges {
         let len = usize::try_from(self.blocks.count).expect("a buffer's blocks") * block;
         let bounce = self.transfer.span.buf;
         let head: Vec<u8> = buffers.bytes(bounce)[..self.head].to_vec();
-        // A single block was read into the first half of the bounce buffer. Otherwise the last block is in the second
-        // half.
+        // If the range is a single block whose head is filled, the block is in the first half of the bounce buffer.
+        // Otherwise the last block is in the second half.
         let last_end = if self.blocks.count == 1 && self.head > 0 { block } else { 2 * block };
         let tail: Vec<u8> = buffers.bytes(bounce)[last_end - self.tail..last_end].to_vec();
         let target = &mut buffers.bytes_mut(self.buf)[..len];

@@ -24,9 +24,9 @@ pub(super) const REQUESTS_MAX: u32 = 256;
 /// The limit instead of [`REQUESTS_MAX`] while another connection has unanswered requests. Enough to keep a disk busy.
 pub(super) const REQUESTS_SHARED_MAX: u32 = 64;
 
-/// A request of up to this many bytes is admitted at once if its connection holds no client bytes, however many other
-/// connections hold. Greedy connections therefore cannot block a client that sends one small request at a time. The
-/// volume's limit is exceeded by at most this much per connection, 64 MiB in all.
+/// A request of up to this many bytes is admitted at once if its connection holds no client bytes, regardless of how
+/// many bytes the other connections hold. Greedy connections therefore cannot block a client that sends one small
+/// request at a time. The volume's limit is exceeded by at most this much per connection, 64 MiB in all.
 pub(super) const FIRST_LEN_MAX: u64 = 64 << 10;
 
 /// Most unanswered requests per connection, when `busy` connections have unanswered requests.
@@ -41,7 +41,8 @@ pub(super) fn within_share(held: u64, len: u64, free: u64) -> bool {
     held == 0 || held + len + len <= free
 }
 
-/// Whether a read-only client may take `len` more client bytes. It holds `own`, and all read-only clients hold `all`.
+/// Whether a read-only client may take `len` more client bytes. The client holds `own` bytes, and all read-only clients
+/// together hold `all` bytes.
 pub(super) fn reader_may_take(own: u64, all: u64, len: u64) -> bool {
     own + len <= READER_BYTES_MAX && all + len <= READERS_BYTES_MAX
 }

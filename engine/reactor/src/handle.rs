@@ -31,7 +31,7 @@ use crate::error::ReactorError;
 use crate::meters::Meters;
 use crate::volume::{Volume, VolumeParts};
 
-/// Most client connections that wait in the mailbox; further ones are closed unanswered.
+/// Most client connections that wait in the mailbox; further connections are closed unanswered.
 pub const CONNECTIONS_WAITING_MAX: usize = 256;
 /// How long the reactor may leave a client connection unread before it closes the connection [R24]. This is less than
 /// the 30 s after which NBD clients commonly time a request out. Connections of a client session are exempt.
@@ -118,7 +118,7 @@ pub struct NegotiatedClient {
     /// The client's name, if the client may only read. All connections with this name share one limit on buffer memory.
     pub reader: Option<String>,
     /// Called with the reason when the connection is over, that is, when the volume takes no more requests from it.
-    /// Dropped without a call if the volume stops before it has taken the connection, or fails.
+    /// Dropped without a call if the volume refuses the connection, or stops before it has taken the connection.
     pub guard: ClientGuard,
 }
 
@@ -197,7 +197,7 @@ impl Shared {
         self.wake.try_clone()
     }
 
-    /// Wakes the thread.
+    /// Wakes the volume's thread through the eventfd.
     pub(super) fn wake(&self) {
         if let Err(error) = rustix::io::write(&self.wake, &1_u64.to_ne_bytes()) {
             tracing::error!(volume = self.name, %error, "the volume's thread cannot be woken");
@@ -226,7 +226,8 @@ impl Shared {
         left.into_iter().for_each(|command| refuse(command, &self.name, CloseReason::Server));
     }
 
-    /// Closes the mailbox, and wakes those who wait for the thread's end. Called after the volume's files are dropped.
+    /// Closes the mailbox, and wakes the callers of [`VolumeHandle::wait_stopped`]. Called after the volume's files are
+    /// dropped.
     fn ended(&self) {
         self.close();
         *lock(&self.stopped) = true;
@@ -380,7 +381,8 @@ impl VolumeHandle {
     }
 
     /// Compares blocks with the other members for a second or so, and repairs them as `mode` says. Call it on the
-    /// primary. `reply` gets the result, or why the pass cannot begin; it is dropped if the volume ends.
+    /// primary. `reply` gets the result, or why the pass cannot begin; `reply` is dropped without a call if the volume
+    /// stops during the pass.
     pub fn verify(
         &self,
         ranges: Vec<BlockRange>,
@@ -401,7 +403,8 @@ impl VolumeHandle {
     pub fn status(&self) -> Arc<ReplicaStatus> {
         let status = self.shared.status().expect("published before the handle is given out");
         let mailbox = lock(&self.shared.mailbox);
-        // A resting thread does not wake when its lease ends, so its published status may still say that it serves.
+        // The thread of an idle volume does not wake when the lease expires, so the published status may still say that
+        // the volume is served.
         let lapsed = status.serving && mailbox.is_idle && mailbox.lease_until <= boot_time();
         drop(mailbox);
         if lapsed { Arc::new(ReplicaStatus { serving: false, ..(*status).clone() }) } else { status }

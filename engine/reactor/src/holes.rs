@@ -3,7 +3,7 @@
 //! io_uring has no such operation, and lseek may block: it may read the disk, and on ext4 it waits while a hole is
 //! being punched, which in turn waits for writes in flight. A separate thread therefore searches, and wakes the
 //! volume's thread when it has the result. The search thread starts with the first search and ends with the volume. If
-//! it hangs, only searches hang.
+//! the search thread hangs, only searches hang.
 //!
 //! The search runs only on file systems whose `SEEK_HOLE` is known to account for recent writes. On other file systems,
 //! on a block device, and when lseek fails, all blocks are reported as data. lseek moves the file position, which is
@@ -53,7 +53,7 @@ impl Searcher {
         Self { file, block, waker, jobs: None, answers: channel(), waiting: 0 }
     }
 
-    /// Begins a search for at most `max` stretches; [`Self::poll`] returns the result.
+    /// Begins a search for at most `max` stretches of data or holes; [`Self::poll`] returns the result.
     pub(super) fn start(&mut self, id: DiskOpId, blocks: BlockRange, max: usize) {
         self.waiting += 1;
         if self.jobs.is_none() {

@@ -40,7 +40,8 @@ pub struct Meters {
     pub failed_requests: Tally,
     /// The number of client requests that the core has not answered yet. Updated together with the published status.
     pub held_requests: Tally,
-    /// When the oldest held request arrived, by [`boot_time`](crate::boot_time); 0 if there is none.
+    /// When the core got the oldest request that it has not answered yet, by [`boot_time`](crate::boot_time); 0 if
+    /// there is none.
     pub held_since: Tally,
     /// Latency of reads of the data object, for any purpose.
     pub disk_reads: Histogram,
@@ -157,7 +158,7 @@ impl Stopwatch {
         }
     }
 
-    /// Records the number of requests in the core, and the start time of the oldest.
+    /// Records the number of requests in the core, and the start time of the oldest request.
     pub(super) fn held(&self, (count, since): (usize, Option<Nanos>)) {
         self.meters.held_requests.set(count as u64);
         self.meters.held_since.set(since.map_or(0, |since| since.0));
@@ -217,7 +218,7 @@ impl Stopwatch {
         }
     }
 
-    /// Forgets all timed messages when a session ends, because some acknowledgements will never come.
+    /// Forgets all timed messages when a peer session ends, because some acknowledgements will never come.
     pub(super) fn session_ends(&mut self) {
         self.writes.0.fill(None);
         self.flushes.0.fill(None);

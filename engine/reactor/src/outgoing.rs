@@ -168,7 +168,8 @@ impl OutgoingMessage {
         self.parts.iter().map(Segment::len).sum::<usize>() <= AT_ONCE_MAX
     }
 
-    /// Advances by `sent` bytes through the parts, and releases the buffers that are passed. True if no part is left.
+    /// Advances by `sent` bytes through the parts, and releases the buffer of each completed part. True if no part is
+    /// left.
     fn advance(&mut self, mut sent: usize, buffers: &mut Buffers) -> bool {
         while let Some(part) = self.parts.get(self.next) {
             let left = part.len() - self.skip;
@@ -288,7 +289,8 @@ impl Outgoing {
         AfterSend { rest: None, answers }
     }
 
-    /// Drops the queued message. A message in the kernel, if any, returns with its completion.
+    /// Drops the queued message. A message in the kernel is not affected: the ring returns that message with its
+    /// completion.
     pub(super) fn abandon(&mut self, buffers: &mut Buffers) {
         self.gathering.abandon(buffers);
     }

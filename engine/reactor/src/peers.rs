@@ -4,7 +4,7 @@
 //! no message reaches the core unless header and body checksums match. An invalid frame ends its session: nothing after
 //! it can be trusted.
 //!
-//! Invariants: at most one session per node; a new one ends the old one before it delivers anything.
+//! Invariants: at most one session per node; the old session to a node ends before a new session delivers any message.
 //!
 //! Never does: opening connections or the handshake (done before the socket is handed over), or bounding what is sent
 //! (the core does).

@@ -43,7 +43,7 @@ const TIMER: u64 = u64::MAX;
 /// Identifies the owner of an operation, for its completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RingToken {
-    /// Another thread has put something into the mailbox.
+    /// The read of the eventfd: another thread has queued a command, or has finished a hole search or an extension.
     Wake,
     /// Part of a disk operation.
     Disk(DiskOpId),
@@ -67,7 +67,7 @@ pub(super) enum Hold {
     Buffer(BufId),
     /// A message that is being sent, which holds references to its buffers.
     Message(Box<OutgoingMessage>),
-    /// The counter read from an event descriptor.
+    /// The counter that is read from an eventfd.
     Word(#[expect(dead_code, reason = "owned so that the kernel can write to it")] Box<u64>),
 }
 
@@ -261,7 +261,7 @@ impl Ring {
         }
     }
 
-    /// Moves entries into the submission queue as far as it has room.
+    /// Moves entries from the backlog into the submission queue, until the queue is full or the backlog is empty.
     fn fill(&mut self) {
         let mut queue = self.uring.submission();
         while let Some(entry) = self.backlog.front() {
@@ -395,7 +395,7 @@ impl Io {
     }
 
     /// Like [`Self::turn`], but with an absolute deadline, and the first `quiet` completions do not end the wait. Those
-    /// belong to sends that complete on submission and cause no further work.
+    /// completions belong to sends that complete on submission and cause no further work.
     pub(super) fn turn_beyond(
         &mut self,
         quiet: usize,
@@ -461,8 +461,8 @@ impl Io {
         self.push_held(entry.build(), token, span.buf, socket);
     }
 
-    /// Sends the rest of a message, which returns with the completion. `all`: complete only when the socket has taken
-    /// all submitted bytes (`MSG_WAITALL`).
+    /// Sends the unsent bytes of a message. The completion gives the message back in its `hold`. `all`: complete only
+    /// when the socket has taken all submitted bytes (`MSG_WAITALL`).
     pub(super) fn send(
         &mut self,
         socket: &Rc<OwnedFd>,
@@ -511,7 +511,8 @@ impl Drop for Io {
             );
             return;
         }
-        // SAFETY: neither is used again; the ring goes first, as the arena is registered with it.
+        // SAFETY: neither the ring nor the buffers are used again. The ring is dropped first, because the arena is
+        // registered with the ring.
         unsafe {
             ManuallyDrop::drop(&mut self.ring);
             ManuallyDrop::drop(&mut self.buffers);

@@ -12,7 +12,8 @@
 use crate::client::ClientSession;
 
 /// Most client sessions that are remembered, in order to recognize a connection of an earlier generation that reaches
-/// the volume late. This assumes that fewer clients reconnect while one connection is being negotiated.
+/// the volume late. This assumes that fewer than this many other sessions connect while one connection is being
+/// negotiated.
 const SESSIONS_MAX: usize = 64;
 
 /// The client sessions of a volume.

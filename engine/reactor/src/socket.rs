@@ -96,7 +96,7 @@ impl Socket {
         } else {
             direct.unwrap_or_else(|| self.staging.room(&mut io.buffers, staged_max))
         };
-        // Kernel TLS does not say whether it holds more.
+        // With kernel TLS, a receive does not report whether the socket holds more data.
         let empty = !self.more && !matches!(self.protection, Protection::Kernel);
         io.receive(&self.fd, span, empty, token);
     }
@@ -191,7 +191,8 @@ impl Socket {
                 return Err(ConnectionError::Send(error(result)));
             }
         };
-        // Add 32 bytes per TLS record, because each record uses two extra cipher blocks of the key's usage limit.
+        // Each TLS record uses two extra cipher blocks (32 bytes) of the key's usage limit. The number of records is
+        // not known here, so count one record per send and one more per 8 KiB.
         self.key_left = self.key_left.saturating_sub((len + len / 256 + 32) as u64);
         let left = self.outgoing.on_sent(message, len, &mut io.buffers);
         let whole = left.rest.is_none();

@@ -91,8 +91,8 @@ impl Staging {
         left >= DIRECT_MIN || self.after_large
     }
 
-    /// The span for the next receive: the free room in the first `most` bytes, or only a little of it after a large
-    /// body. If room is short, the unparsed bytes are first moved to the front.
+    /// The span for the next receive: the free space in the buffer's first `most` bytes, limited to [`SHORT_LEN`] after
+    /// a large body. If less than a quarter of `most` is free, the unparsed bytes are first moved to the front.
     pub(super) fn room(&mut self, buffers: &mut Buffers, most: usize) -> Span {
         if self.end + most / 4 > most {
             buffers.bytes_mut(self.buf).copy_within(self.start..self.end, 0);

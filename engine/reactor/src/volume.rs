@@ -182,7 +182,8 @@ impl<C: Core> Volume<C> {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Handles the completions of one turn. `rested`: the mailbox may hold a lease that did not wake the thread.
+    /// Handles the completions of one turn. `rested`: the volume was idle, so the mailbox may hold a lease that did not
+    /// wake the thread.
     fn handle(&mut self, done: &mut Vec<RingCompletion>, rested: bool) {
         for completion in done.iter() {
             if let RingToken::ClientGone(conn) = completion.token {
@@ -336,7 +337,8 @@ impl<C: Core> Volume<C> {
             tracing::warn!(client = client.name, %error, "client connection refused: its socket cannot be used");
             return;
         }
-        // A reconnecting client's new requests must not be overwritten by those left in its old connection [R24].
+        // A reconnecting client's new requests must not be overwritten by stale requests that are left in its old
+        // connection [R24].
         for conn in self.clients.gone() {
             self.close_client(conn, CloseReason::Client, "the client has shut down");
         }
@@ -429,7 +431,7 @@ impl<C: Core> Volume<C> {
     }
 
     /// Carries out all outputs of the core, and feeds the core the pending inputs and finished disk operations, until
-    /// none of the three is left.
+    /// no output, input or finished operation is left.
     fn settle(&mut self) {
         loop {
             while let Some(output) = self.core.poll_output() {

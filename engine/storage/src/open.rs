@@ -131,8 +131,8 @@ pub struct OpenVolume {
     pub image: Image,
     /// The data object is not the one that the metadata was written for [R15].
     pub identity_changed: bool,
-    /// The metadata is older than the node or the cluster recorded: the disk was rolled back. The image then says that
-    /// the content is unknown, as for `identity_changed`.
+    /// The metadata counts fewer writes than the node or the cluster has recorded for it: the disk was rolled back. The
+    /// image then says that the content is unknown, as for `identity_changed`.
     pub reverted: bool,
 }
 
@@ -222,7 +222,7 @@ pub fn open_knowing(
         forget_content(&mut image, &why);
     }
     // Record the current identity even for a known disk: the stored identity may have an older format, or the disk's
-    // old place.
+    // old hardware address.
     image.superblock.identity = data.identity;
     let files = VolumeFiles {
         data: finish(data.file, &data.path)?,
@@ -316,7 +316,7 @@ pub fn data_path_now(
     }
 }
 
-/// The identity of an open data object, which distinguishes it from every other [R15].
+/// The identity of an open data object, which distinguishes it from every other file or device [R15].
 pub fn identity_of(data: &File) -> io::Result<DataIdentity> {
     let found = data.metadata()?;
     if found.file_type().is_block_device() {
@@ -391,8 +391,8 @@ pub fn names_device(path: &Path) -> bool {
     path.starts_with("/dev") && !path.starts_with("/dev/shm")
 }
 
-/// Checks that the data object holds the `expected` bytes that the replica's metadata records, and that a device has
-/// room for the `committed` size. A device may be larger, and so may a file that was extended with zeroes for a growth.
+/// Checks that the data object holds the `expected` bytes that the replica's metadata records, and that a device has at
+/// least the `committed` size. A device may be larger, and so may a file that was extended with zeroes for a growth.
 pub(crate) fn check_size(data: &DataObject, expected: u64, committed: u64) -> Result<(), OpenError> {
     let (file, path) = (&data.file, data.path.clone());
     let is_device = is_block_device(file, &path)?;

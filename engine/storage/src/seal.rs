@@ -4,7 +4,8 @@
 //! After a clean close, a hash of the beginning of the data object (the *seal*) is stored beside the metadata. The file
 //! system superblocks, which every writable mount changes, lie at the beginning, or 1 MiB in if the volume is
 //! partitioned. The seal names the blkrepl superblock that it belongs to, so it is void once any release has opened the
-//! replica again. Writes that touch only other places are not detected; that would require reading everything.
+//! replica again. Writes that leave the hashed beginning unchanged are not detected; that would require reading
+//! everything.
 //!
 //! The seal also stores identifying marks of the content, such as a file system's type and UUID, as text from the
 //! caller. A mount leaves these marks unchanged, whereas reformatting the disk changes them.

@@ -22,8 +22,8 @@ use crate::TlsError;
 pub const ANY_NODE: &str = "blkrepl";
 /// The prefix of the URI that holds a node's id, among the alternative names of its certificate.
 const NODE_URI: &str = "urn:blkrepl:node:";
-/// The authority expires at the end of this year. Clients keep its certificate, and there is no way to distribute a new
-/// one to them.
+/// The year at whose end the authority's certificate expires. It is far off, because clients keep that certificate, and
+/// there is no way to distribute a new certificate to them.
 const LAST_YEAR: i32 = 2199;
 
 /// A private key.

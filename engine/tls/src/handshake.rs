@@ -43,8 +43,8 @@ pub enum Purpose {
     /// An ordinary TLS connection: [`Records`] encrypts at this end, and the other end handles key updates as TLS
     /// requires.
     Plain,
-    /// Replication. An end that gives its keys to the kernel cannot update them, so the ends negotiate whether key
-    /// updates are allowed.
+    /// A replication connection between two nodes. An end that gives its keys to the kernel cannot update them, so the
+    /// ends negotiate whether key updates are allowed.
     Peer {
         /// This end gives its keys to the kernel.
         kernel: bool,
@@ -61,8 +61,8 @@ pub enum Expect<'a> {
     Host(&'a str),
     /// The node with this id in a certificate from a trusted authority, and with this key fingerprint.
     Node(NodeId, Fingerprint),
-    /// Any server whose key has this fingerprint, whoever issued its certificate. Used by a node that has no authority
-    /// yet.
+    /// Any server whose key has this fingerprint, regardless of its certificate's issuer. Used by a node that has no
+    /// authority yet.
     Key(Fingerprint),
 }
 

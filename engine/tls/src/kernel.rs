@@ -22,7 +22,8 @@ pub fn is_loaded() -> bool {
 /// the module `tls` on demand.
 ///
 /// # Errors
-/// [`io::ErrorKind::NotFound`]: the kernel has no TLS, or not this cipher. After any error the socket is of no use.
+/// [`io::ErrorKind::NotFound`]: the kernel does not support TLS, or does not support this cipher. After any error the
+/// caller must close the socket.
 pub fn install(socket: BorrowedFd<'_>, records: &Records) -> io::Result<()> {
     set(socket, libc::SOL_TCP, libc::TCP_ULP, b"tls")?;
     set(socket, libc::SOL_TLS, libc::TLS_TX, &crypto_info(&records.tx)?)?;

@@ -37,7 +37,7 @@ pub use identity::{CA_CERT, CA_KEY, CLIENT_CERT, CLIENT_KEY, Identity, SERVER_CE
 pub use records::{DecryptedRecord, KEY_BYTES_MAX, PLAIN_LEN_MAX, RECORD_LEN_MAX, Records};
 pub use stream::{TlsStream, accept, connect, connect_blocking};
 
-/// Who encrypts what goes over a socket.
+/// Whether a socket's traffic is encrypted, and whether by the kernel or in userspace.
 #[derive(Debug, Default)]
 pub enum Protection {
     /// No encryption.

@@ -114,7 +114,7 @@ pub struct Records {
     schedule: Schedule,
     pub(super) tx: Direction,
     pub(super) rx: Direction,
-    /// The other end can follow a key update.
+    /// The other end can handle a key update, so this end may send one.
     may_update: bool,
     /// The other end has requested a key update.
     update_asked: bool,

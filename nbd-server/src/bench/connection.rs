@@ -1,8 +1,8 @@
 //! One connection of the load generator, in the transmission phase.
 //!
 //! Each operation in flight has a slot; the slot's number is the request's handle. A slot begins its next operation as
-//! soon as its last one is answered, and the next send carries all requests that have begun. Replies are received in
-//! bulk; the data of reads is received and discarded.
+//! soon as its previous operation is answered, and the next send carries all requests that have begun. Replies are
+//! received in bulk; the data of reads is received and discarded.
 //!
 //! Invariants: a slot is in `unsent` at most once; replies are taken only for slots that wait for one.
 //! Allocates nothing after [`BenchConnection::new`].

@@ -2,8 +2,8 @@
 //!
 //! `/proc/PID/task/*/schedstat` counts nanoseconds, but only of live threads. `/proc/PID/stat` also counts threads that
 //! have ended, but in clock ticks. Differences are taken from `schedstat`, thread by thread, so that a thread that ends
-//! does not reduce what the others have used. If `stat` has advanced further than that, by more than its rounding
-//! error, `stat` is used instead.
+//! does not reduce what the others have used. If `stat` has advanced further than the sum of these differences, by more
+//! than its rounding error, `stat` is used instead.
 
 use std::collections::BTreeMap;
 use std::fs;

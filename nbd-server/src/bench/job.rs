@@ -43,13 +43,13 @@ impl Default for Workload {
 }
 
 impl Workload {
-    /// Whether any of its operations writes.
+    /// True if the workload includes writes.
     #[must_use]
     pub fn writes(&self) -> bool {
         self.read_percent < 100
     }
 
-    /// Whether any of its operations reads.
+    /// True if the workload includes reads.
     #[must_use]
     pub fn reads(&self) -> bool {
         self.read_percent > 0

@@ -4,9 +4,9 @@
 //! All buffers are allocated before the first request. At a queue depth above one, a single system call sends several
 //! requests or receives several replies.
 //!
-//! Writes destroy the export's data, so it refuses to write unless [`BenchOptions::destroys_data`] is set. It never
-//! verifies the data that it reads. A failed request ends the run, because a measurement of errors would mean nothing.
-//! A run ends after its time, or earlier after a given number of operations.
+//! Writes destroy the export's data, so the load generator refuses to write unless [`BenchOptions::destroys_data`] is
+//! set. It never verifies the data that it reads. A failed request ends the run, because a measurement of errors would
+//! mean nothing. A run ends after its time, or earlier after a given number of operations.
 //!
 //! ```text
 //! job         the workload: pattern, sizes, the next offset

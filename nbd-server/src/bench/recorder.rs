@@ -117,7 +117,6 @@ impl LatencyRecorder {
 
     pub(super) fn report(&self, area: u64) -> BenchReport {
         let mut all = self.reads.clone();
-        // Both have the same bounds.
         all.add(&self.writes).expect("histograms of the same bounds add up");
         let some = |histogram: &Histogram<u64>| (!histogram.is_empty()).then(|| LatencyReport::of(histogram));
         BenchReport {

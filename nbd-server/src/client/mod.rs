@@ -1,8 +1,8 @@
 //! A small NBD client: blocking calls, and a pipelined interface under them.
 //!
 //! Used by `blkrepl map`, `blkrepl bench` and the tests. The client runs on the calling thread, starts no thread, and
-//! waits for the server only in poll(2), always with a deadline. While it waits for room to send, it also receives
-//! replies, so that client and server cannot deadlock on full socket buffers.
+//! waits for the server only in poll(2), always with a deadline. While it waits for the socket to become writable, it
+//! also receives replies, so that client and server cannot deadlock on full socket buffers.
 //!
 //! It never retries, reconnects or sends a request twice: after an error the caller decides, with
 //! [`NbdClient::in_flight`], what to do about requests whose outcome is not known.
@@ -390,7 +390,7 @@ impl NbdClient {
     /// connection. Answers that come in meanwhile are dropped.
     ///
     /// # Errors
-    /// [`NbdError::TimedOut`] if the server does not close it in time.
+    /// [`NbdError::TimedOut`] if the server does not close the connection in time.
     pub fn disconnect(mut self) -> Result<(), NbdError> {
         self.check()?;
         let disc = RequestHeader { flags: 0, command: proto::NBD_CMD_DISC, handle: 0, offset: 0, len: 0 };
@@ -437,8 +437,8 @@ impl NbdClient {
         self.sock.send(&[io::IoSlice::new(header), io::IoSlice::new(payload)]).unwrap_or(0)
     }
 
-    /// Sends from the queue without waiting; true if bytes moved. A send error is left for the receiving side to find,
-    /// so that replies that have already arrived are not lost.
+    /// Sends from the queue without waiting; true if any bytes were sent. A send error is ignored, and `receive`
+    /// reports the broken connection instead, so that replies that have already arrived are not lost.
     fn send_queued(&mut self) -> bool {
         let before = self.out_at;
         let _found_by_receiving = self.sock.flush();

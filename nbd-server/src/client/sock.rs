@@ -19,8 +19,8 @@ use rustix::net::{
 use super::error::NbdError;
 use crate::uri::ServerAddress;
 
-/// Pause between attempts to connect to a unix socket whose backlog is full. poll(2) cannot wait for room in the
-/// backlog.
+/// Pause between attempts to connect to a unix socket whose backlog is full. poll(2) cannot wait for a free slot in the
+/// listener's backlog.
 const BACKLOG_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// With TLS, short parts of a send are copied into one buffer of up to this many bytes, so that they share records and
 /// a system call.
@@ -100,9 +100,10 @@ enum Transport {
 pub(crate) struct Sock {
     way: Transport,
     gathered: Vec<u8>,
-    /// The TLS stream has buffered bytes for which the socket had no room.
+    /// The TLS stream has buffered bytes that did not fit into the socket's send buffer.
     unsent: bool,
-    /// The last receive filled its buffer, and TLS may hold more.
+    /// The last receive filled its buffer, so the TLS stream may hold more data, or that receive left an error in
+    /// `failure`.
     unread: bool,
     /// An error that followed the bytes of the last receive. The next receive returns it.
     failure: Option<io::Error>,
@@ -151,7 +152,7 @@ impl Sock {
         Ok(Self::of(Transport::Tls(TlsStream::new(raw, records))))
     }
 
-    /// Enables TLS read-ahead, for a socket that will not be handed over.
+    /// Enables TLS read-ahead. After the next receive, [`Self::into_channel`] may fail.
     pub(super) fn settle(&mut self) {
         if let Transport::Tls(stream) = &mut self.way {
             stream.read_ahead();

@@ -24,7 +24,8 @@ use crate::type_config::{LogId, Vote};
 const ALIVE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a probe that found no live incarnation stays valid before it is repeated.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout for the other nodes to report their last log entry. Each may first probe the registered incarnation.
+/// Timeout for the other nodes to report their last log entry. Before it answers, each node may probe this node's
+/// registered incarnation.
 const LOG_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Queries the other nodes, and lets this incarnation register and stand for election unless their answers show that
@@ -66,8 +67,8 @@ pub(super) fn contradicts(applied: Option<LogId>, entry: LogId) -> bool {
 }
 
 /// If the command registers a new incarnation on another machine, at another address or after a reboot, returns the
-/// node. Its previous incarnation may then still run: only a start with the same OS boot id and address proves that the
-/// previous process has ended [R2].
+/// node. The node's previous incarnation may then still run: only a start with the same OS boot id and address proves
+/// that the previous process has ended [R2].
 pub(super) fn replaced_elsewhere(state: &ClusterState, command: &Command) -> Option<NodeId> {
     let ClusterOp::Register { node, incarnation, os_boot, addrs } = &command.op else { return None };
     let known = state.nodes.get(node)?;
@@ -124,7 +125,8 @@ impl Inner {
         found
     }
 
-    /// As leader, registers an incarnation once its predecessor's lease is over and the node has no service run [R30].
+    /// As leader, registers a new incarnation of `node` once the previous incarnation's lease is over and the node has
+    /// no service run [R30].
     pub(super) async fn register_elsewhere(&self, node: NodeId, command: Command) -> ReplyBody {
         match self.hold_node(node) {
             Some((leadership, held)) => self.propose_held(leadership, command, held).await,

@@ -1,7 +1,8 @@
 //! Founding a cluster: once, by the data founder with the lowest id, after it has reached all founders and
 //! found that none of them belongs to a cluster.
 //!
-//! A founder that lost its disk never founds anew, because the others still belong to the cluster [R13].
+//! A founder that lost its disk never founds a second cluster, because the other founders still belong to the existing
+//! cluster [R13].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::type_config::RaftNode;
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a founder's answer to `Identify`.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the first command may take before it is tried again.
+/// How long the cluster's first command, `InitCluster`, may take before it is tried again.
 const FIRST_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// A founder that cannot found the cluster logs the reason once in this many attempts.
 const ROUNDS_PER_LOG_LINE: u32 = 50;
@@ -94,7 +95,7 @@ async fn initialise(inner: &Inner, members: BTreeMap<u64, RaftNode>) -> io::Resu
 }
 
 impl Inner {
-    /// Asks a founder, or a voter, who it is.
+    /// Asks a founder or voter for its identity. Fails if that node does not answer, or belongs to another cluster.
     async fn find(&self, node: NodeId) -> Result<Sender, Missing> {
         let missing = |why| Missing { node, addr: self.peers.addrs(node).join(" or "), why };
         let sender = self.peers.identify(node, IDENTIFY_TIMEOUT).await.map_err(|e| match e {
@@ -135,8 +136,8 @@ impl Inner {
         missing
     }
 
-    /// As leader of a cluster whose state is still empty, writes the first command. Any leader may do so, because the
-    /// command follows from the membership, the config and the adopted cluster id.
+    /// As leader of a cluster whose state is still empty, writes the first command, `InitCluster`. Any leader may do
+    /// so, because the command follows from the membership, the config and the adopted cluster id.
     pub(super) async fn found_state(&self) {
         let (state, me) = (self.current(), self.peers.me());
         let (None, Some(cluster)) = (state.cluster, me.cluster) else { return };

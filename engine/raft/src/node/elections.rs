@@ -18,10 +18,10 @@ use crate::lock;
 use crate::rpc::ReplyBody;
 use crate::runtime::{Instant, Runtime, sleep};
 
-/// An election round allows time for this many consecutive flushes: those between the candidacy and the winner's first
-/// message, plus a margin.
+/// An election round allows time for this many consecutive flushes: the flushes between the candidacy and the winner's
+/// first message, plus a margin.
 const FLUSHES: u32 = 8;
-/// Rounds without a leader before the timeout starts to double.
+/// Number of election rounds without a winner before the election timeout starts to double.
 const ROUNDS_SHORT: u32 = 2;
 /// Maximum number of times that the election timeout doubles after `ROUNDS_SHORT`.
 const DOUBLED_MAX: u32 = 4;
@@ -31,8 +31,8 @@ pub(super) const STORE_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// After its own process was stalled, a node waits this many heartbeat intervals before it stands for election, so that
 /// the leader can reach it again.
 const HEARTBEATS_TO_RETURN: u32 = 4;
-/// Maximum number of times that one wait is extended after a stall of this process, so that a machine that always lags
-/// still stands for election.
+/// Maximum number of times that one election timeout is extended after a stall of this process, so that a machine that
+/// always lags still stands for election.
 const RETURNS_MAX: u32 = 3;
 
 /// The last sign of life of a leader or candidate.
@@ -79,8 +79,8 @@ impl Signs {
         *sign = Sign { at: Instant::now(), round: sign.round + 1 };
     }
 
-    /// Records that this node has refused a candidate that cannot win against it. Resets the backoff: the other nodes
-    /// are back, and may be waiting for this node to stand.
+    /// Records that this node has refused a candidate whose vote or log is older than this node's. Resets the backoff:
+    /// the other nodes are back, and may be waiting for this node to stand.
     fn outdoes(&self) {
         let mut sign = lock(&self.last);
         if sign.round > 1 {
@@ -195,7 +195,7 @@ impl Inner {
         }
     }
 
-    /// The election timeout: how long to wait for another sign after `sign`.
+    /// The election timeout: how long after `sign` this node waits to hear from a leader or candidate.
     fn election_timeout(&self, sign: Sign) -> Duration {
         let (shortest, longest) = self.options.election;
         let (from, to) = match sign.round {

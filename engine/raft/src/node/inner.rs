@@ -26,14 +26,15 @@ use crate::runtime::{Instant, TaskSet, sleep, timeout_at};
 use crate::store::{Closed, OpenStore, StateMachine, StoreHandle};
 use crate::type_config::{Raft, Vote};
 
-/// Timeouts for commands allow for this many consecutive flushes: those until a command is applied, plus a margin.
+/// Timeouts for commands allow for this many consecutive flushes: the flushes needed to commit and apply a command,
+/// plus a margin.
 pub(super) const FLUSHES_OF_A_COMMAND: u32 = 12;
 /// Total time for which a command is retried. A promotion gets one lease length more, because it waits for the old
 /// primary's lease to end.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long one attempt waits for the leader's answer.
+/// How long one attempt to submit a command waits for the leader's answer.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between attempts.
+/// Pause between two attempts to submit a command.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for sending this node's registration, with its possibly new address, to a node that may be the leader.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -256,9 +257,9 @@ impl Inner {
         });
     }
 
-    /// Fails the node because the cluster knows more of this store than the store does, so the store was rolled back or
-    /// copied. Records that in the store for all later starts: otherwise the growing boot counter would get the store
-    /// accepted again, although it has forgotten votes [R13].
+    /// Fails the node because its store was rolled back or copied: the cluster knows an incarnation, vote or log entry
+    /// of this node that the store lacks. Records that in the store for all later starts: otherwise the growing boot
+    /// counter would get the store accepted again, although it has forgotten votes [R13].
     pub(super) async fn give_up(&self, newest: Incarnation) {
         if let Some(store) = self.store()
             && let Err(e) = store.run(move |db| db.set_outdated(newest)).await

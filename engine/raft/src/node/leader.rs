@@ -2,8 +2,8 @@
 //!
 //! Every decision about leases happens under one lock, with no await under it. A change of primary takes three steps:
 //! exclude the volume from the old primary's grants, check that primary's lease, and propose. The exclusion outlives
-//! the call that made it. It is lifted by the task that sees the entry applied, or by the tick that sees the volume's
-//! epoch advance, or it ends with the leadership.
+//! the call that made it. The exclusion is lifted by the task that sees the entry applied, or by the tick that sees the
+//! volume's epoch advance, or it ends with the leadership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,15 +48,15 @@ const PLACING_MAX: usize = 8;
 /// Why this node cannot answer as leader.
 struct NotLeading(String);
 
-/// A guard for an exclusion whose change is not proposed yet. Dropping the guard, for whatever reason, lifts the
-/// exclusion: nothing was proposed, so there is no outcome to wait for.
+/// A guard for an exclusion from lease grants, held until the command that needs the exclusion is proposed. Dropping
+/// the guard, for whatever reason, lifts the exclusion: nothing was proposed, so there is no outcome to wait for.
 pub(super) struct ExclusionGuard {
     inner: Arc<Inner>,
     id: Option<ExclusionId>,
 }
 
 impl ExclusionGuard {
-    /// Disarms the guard, because the change may be in a log from now on. The caller lifts the exclusion when the
+    /// Disarms the guard, because the command may be in a Raft log from now on. The caller lifts the exclusion when the
     /// outcome is known.
     fn into_id(mut self) -> Option<ExclusionId> {
         self.id.take()
@@ -146,8 +146,8 @@ pub(super) async fn speak_up(inner: Arc<Inner>) {
     }
 }
 
-/// The leader's slower periodic task: writes the first command, keeps the Raft membership in step, and raises the
-/// feature level.
+/// The leader's slower periodic task: writes `InitCluster` in a new cluster, matches the Raft membership to the nodes
+/// of the cluster state, and raises the feature level.
 pub(super) async fn keep_membership(inner: Arc<Inner>) {
     let mut tick = Ticker::new(MEMBERSHIP_INTERVAL);
     let mut led: Option<(Leadership, Instant)> = None;
@@ -481,7 +481,8 @@ impl Inner {
         }
     }
 
-    /// One run of the placer. It decides under the same lock under which leases are granted [R28].
+    /// One run of the placer, which decides where services run. The placer decides under the same lock under which
+    /// leases are granted [R28].
     fn place_services(self: &Arc<Self>) {
         let mut guard = lock(&self.lead);
         let lead = &mut *guard;

@@ -17,10 +17,10 @@ pub(super) struct LeaderState {
     pub(super) logged: BTreeMap<VolumeId, String>,
     pub(super) failover: Failover,
     pub(super) placer: Placer,
-    /// What the placer has proposed, until its result is known.
+    /// Service commands that the placer has proposed and whose result is not known yet.
     pub(super) placing: Vec<ServiceOp>,
-    /// Changes that the failover controller has proposed and whose outcome is not known.
+    /// Changes of primary that the failover controller has proposed and whose outcome is not known.
     pub(super) under_way: BTreeMap<VolumeId, Epoch>,
-    /// Changes of primary that are written again until their outcome is known.
+    /// Changes of primary that are proposed again until their outcome is known.
     pub(super) unsettled: BTreeSet<RequestId>,
 }

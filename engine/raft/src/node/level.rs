@@ -14,7 +14,7 @@ use crate::runtime::timeout;
 /// A node's announced levels count only if it has answered within this time. An absent node may come back with its old
 /// release.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the command may take before it is tried again.
+/// How long the `RaiseLevel` command may take before it is tried again.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {

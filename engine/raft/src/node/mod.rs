@@ -1,7 +1,7 @@
 //! A node of the control plane, running: Raft, the listener, renewals and, while it leads, the failover
 //! controller. [`Control`] is what the rest of the process sees of it.
 //!
-//! Runs on tokio and needs a runtime with I/O and time; disk writes happen on a thread of their own. It
+//! Runs on tokio and needs a runtime with I/O and time; disk writes happen on a thread of their own. The control plane
 //! never touches block data, and knows of replicas only what their reactors report.
 
 mod arrival;
@@ -57,18 +57,18 @@ pub struct Founder {
     pub name: String,
     /// Data node or witness.
     pub kind: NodeKind,
-    /// Where it is reached.
+    /// The addresses at which the node is reached.
     pub addrs: NodeAddrs,
 }
 
-/// How a node runs.
+/// The settings of a node's control plane.
 #[derive(Clone, Debug)]
 pub struct ControlOptions {
     /// Directory of the store (`control.redb`, `boot`).
     pub dir: PathBuf,
     /// This node.
     pub me: NodeId,
-    /// Where to listen.
+    /// The address on which the control plane listens for other nodes.
     pub listen: SocketAddr,
     /// The nodes that the config names, including this node. Together they found the cluster if none of them belongs to
     /// a cluster; otherwise they are the contacts through which this node finds the cluster.
@@ -119,7 +119,7 @@ pub struct LeaderView {
     pub reports: Reports,
 }
 
-/// Creates the store of a new node and draws its identity. Starting a node never creates a store [R13].
+/// Creates the store of a new node with a random store id. Starting a node never creates a store [R13].
 ///
 /// # Errors
 /// [`ControlError::Exists`] if the directory holds a store; I/O errors.
@@ -192,7 +192,7 @@ impl Drop for Running {
     }
 }
 
-/// A running node of the control plane. Clones are handles to the same node; when the last is dropped it
+/// A running node of the control plane. Clones are handles to the same node; when the last handle is dropped, the node
 /// stops as if it had been killed.
 #[derive(Clone)]
 pub struct Control {

@@ -5,9 +5,9 @@
 //! longest, so Raft makes it refuse every candidate; and openraft lets no node stand that is not a voter in its own
 //! log. No leader would ever be elected again.
 //!
-//! So the outgoing voter ignores the entries that such a candidate lacks. This is safe: every entry after the first of
-//! the two is committed by a majority of the new set, and a candidate that holds the first entry needs the votes of
-//! such a majority, too.
+//! So the outgoing voter ignores the entries that such a candidate lacks. This is safe: every entry after the first
+//! membership entry is committed by a majority of the new set, and a candidate that holds the first entry needs the
+//! votes of such a majority, too.
 
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::NodeId;
@@ -17,9 +17,9 @@ use super::inner::Inner;
 use crate::type_config::{Entry, LogId};
 
 impl Inner {
-    /// The last log id by which a candidate's vote request is judged. Normally that is the candidate's own. If the
-    /// candidate only lacks the end of a membership change that takes away this node's vote, it is this node's last log
-    /// id [R31].
+    /// The last log id by which a candidate's vote request is judged. Normally that is the candidate's own last log id.
+    /// If the candidate only lacks the end of a membership change that takes away this node's vote, it is this node's
+    /// last log id [R31].
     pub(super) async fn credited_entry(&self, candidate: Option<LogId>) -> Option<LogId> {
         let Some((theirs, store)) = candidate.zip(self.store()) else { return candidate };
         if self.voters().contains(&self.me) {

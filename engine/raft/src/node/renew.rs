@@ -97,7 +97,8 @@ pub(super) async fn watch_removed(inner: Arc<Inner>) {
     }
 }
 
-/// Registers this incarnation. False if the cluster refuses it for good.
+/// Registers this incarnation. Returns false, and fails the node, if the registration is refused. After a timeout it
+/// returns true, and the caller tries again.
 async fn register(inner: &Arc<Inner>) -> bool {
     let mine = inner.options.founders.iter().find(|f| f.id == inner.me);
     let Some(mine) = mine else {
@@ -162,7 +163,7 @@ async fn renew_once(inner: &Arc<Inner>, member: Member) -> bool {
     }
 }
 
-/// Activates each waiting grant as soon as its log index is applied.
+/// Activates each pending lease grant as soon as this node has applied the log index that the grant names.
 pub(super) async fn follow_applied(inner: Arc<Inner>) {
     let mut state = inner.state.clone();
     loop {

@@ -23,8 +23,8 @@ use crate::runtime::{AbortHandle, Instant, TaskSet, sleep, timeout};
 use crate::store::decode_snapshot;
 use crate::type_config::{Snapshot, TypeConfig};
 
-/// Maximum number of connections that are served at once. At this limit, `make_room` closes a connection for each new
-/// one.
+/// Maximum number of connections that are served at once. At this limit, `make_room` closes an idle connection for each
+/// new connection.
 pub(super) const CONNECTIONS_MAX: usize = 128;
 /// A connection that stays silent for this long is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -68,7 +68,7 @@ impl Seldom {
     }
 }
 
-/// Serves until aborted; the connections end with it.
+/// Accepts and serves connections until this task is aborted, which also closes the connections.
 pub(super) async fn serve(inner: Arc<Inner>, mut listener: Box<dyn ControlListener>) {
     let warnings = Seldom(std::sync::Mutex::default());
     let served = Arc::new(ServerState { inner, answered: AtomicU64::new(1), warnings });
@@ -102,7 +102,8 @@ pub(super) async fn serve(inner: Arc<Inner>, mut listener: Box<dyn ControlListen
     }
 }
 
-/// Closes the connection that was useful least recently; in a tie, the oldest. False if all connections are busy.
+/// Closes the connection that was useful least recently; in a tie, the connection that was accepted first. False if all
+/// connections are busy.
 fn make_room(open: &mut BTreeMap<u64, (AbortHandle, Activity)>) -> bool {
     let least = open
         .iter()
@@ -249,7 +250,7 @@ async fn disproves(inner: &Inner, request: &RpcRequest) -> Option<Incarnation> {
     inner.living_run(&request.from).await
 }
 
-/// Handles the leader's entries, or its probe of whether this node still follows it.
+/// Handles the leader's entries, or the probe by which the leader checks that this node still follows it.
 async fn append(inner: &Inner, rpc: AppendEntriesRequest<TypeConfig>) -> ReplyBody {
     inner.hear(&rpc.vote);
     let (vote, asks) = (rpc.vote, rpc.entries.is_empty() && rpc.prev_log_id.is_none());

@@ -39,7 +39,7 @@ struct VoterCandidate {
     answers: bool,
     /// The node has answered within `NEW_VOTER_SILENCE_TIMEOUT`.
     is_here: bool,
-    /// It is the leader.
+    /// The node is the leader.
     leads: bool,
 }
 
@@ -90,7 +90,8 @@ fn next_change(
     seen: impl Fn(NodeId) -> VoterCandidate,
 ) -> Option<ChangeMembers<u64, RaftNode>> {
     // Change nothing until an entry of this term is committed. Until then the other voters' logs may diverge from this
-    // log. If this leader gave up its vote and then lost power, it could not vote for any of them afterwards [R31].
+    // log. If this leader gave up its vote and then lost power, it could not vote for any of those voters afterwards
+    // [R31].
     metrics.last_applied.filter(|applied| applied.leader_id.term == metrics.current_term)?;
     let membership = metrics.membership_config.membership();
     if let [_, .., target] = membership.get_joint_config().as_slice() {
@@ -102,7 +103,8 @@ fn next_change(
         return Some(ChangeMembers::AddNodes([(new.id.0, node)].into()));
     }
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    // A node that has rejoined leaves the group with its old store, and enters it with the new one [R13].
+    // A node that has rejoined leaves the group with its old store, and enters the group again with its new store
+    // [R13].
     let is_stale = |id: &u64| {
         let stores = state.nodes.get(&NodeId(*id)).zip(membership.get_node(id));
         stores.is_none_or(|(node, member)| node.store != member.store)

@@ -122,7 +122,6 @@ pub(crate) struct AppliedState {
     pub(crate) state: ClusterState,
 }
 
-/// The database.
 pub(crate) struct Db {
     db: Database,
     /// Number of flushes since the database was opened.
@@ -204,7 +203,7 @@ impl Db {
         self.get(IDENTITY)?.ok_or_else(|| DbError::Value(IDENTITY.into()))
     }
 
-    /// The identity before the last recovery, if there was one.
+    /// The store id before the last recovery; `None` if there was no recovery.
     pub(crate) fn identity_before(&self) -> Result<Option<StoreId>, DbError> {
         self.get(IDENTITY_BEFORE)
     }
@@ -344,7 +343,7 @@ impl Db {
         self.put(WriteDurability::Once, SNAPSHOT, snapshot)
     }
 
-    /// Replaces the applied state by that of a snapshot, and the snapshot with it, in one transaction.
+    /// Stores a snapshot, and replaces the applied state by the snapshot's state, in one transaction.
     pub(crate) fn install(
         &self,
         machine: &AppliedState,

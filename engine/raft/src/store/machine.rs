@@ -72,7 +72,7 @@ pub(crate) fn apply_offline(machine: &mut AppliedState, entries: Vec<Entry>) {
 /// Decodes and checks the state in a snapshot.
 ///
 /// # Errors
-/// The bytes are no cluster state, or one that breaks its invariants.
+/// The bytes do not decode as a cluster state, or the state breaks its invariants.
 pub(crate) fn decode_snapshot(data: &[u8]) -> io::Result<ClusterState> {
     let state: ClusterState = codec::decode(data).map_err(io::Error::other)?;
     state.check().map_err(io::Error::other)?;

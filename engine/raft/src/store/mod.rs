@@ -88,8 +88,9 @@ pub(super) fn create(
     if files.exists(STORE_FILE) {
         return Err(ControlError::Exists(path));
     }
-    // The boot file is written before the store gets its name, so a lone boot file with no start is left over from an
-    // interrupted creation. If it counts a start, or is unreadable, a store existed here and is lost [R13].
+    // The boot file is written before the store is renamed into place, so a boot file that counts no start and has no
+    // store beside it is left over from an interrupted creation. If it counts a start, or is unreadable, a store
+    // existed here and is lost [R13].
     if files.exists(boot::FILE) && !matches!(boot::read(files), Ok((_, 0))) {
         return Err(ControlError::Exists(files.path(boot::FILE)));
     }

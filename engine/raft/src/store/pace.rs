@@ -10,7 +10,7 @@ use crate::runtime::Instant;
 /// Number of recent writes that the median covers: few enough to notice that a disk's speed has changed.
 const KEPT: usize = 9;
 
-/// Times of the store's last writes.
+/// The flush times of the store's writes, and the start time of the running job.
 #[derive(Debug, Default)]
 pub(super) struct WriteTimes {
     since: Option<Instant>,

@@ -43,8 +43,8 @@ impl<'a> Shares<'a> {
 }
 
 impl Clients {
-    /// The first connection that waits for client bytes held by others, and how many bytes it needs. A connection that
-    /// has used up its own share is skipped, so that it holds up no other connection.
+    /// The first connection that waits for client bytes held by other connections, and how many bytes it needs. A
+    /// connection that has used up its own share is skipped, so that it holds up no other connection.
     pub(super) fn first_in_turn(&self, io: &Io) -> Option<(ConnId, u64)> {
         let shares = Shares::of(self, io);
         self.waiting.iter().find_map(|conn| {

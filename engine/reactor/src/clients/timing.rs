@@ -27,7 +27,7 @@ impl Clients {
         }
     }
 
-    /// The number of requests in the core, and the start time of the oldest.
+    /// The number of requests in the core, and the start time of the oldest request.
     pub(crate) fn held(&self) -> (usize, Option<Nanos>) {
         let requests = || self.connections.values().map(|c| &c.requests);
         (requests().map(|r| r.len()).sum(), requests().filter_map(|r| r.values().next()?.began).min())

@@ -2,10 +2,10 @@
 //! name.
 //!
 //! A name like `/dev/sdb` and its device number are assigned in the order in which disks are detected, so they do not
-//! identify a disk. Its marks do: the UUID of a mapped device or an array, the WWID or serial number of a disk, the
-//! backing file of a loop device, and for a partition the disk and the start sector. The place (the address of the
-//! controller, the position on the bus) distinguishes disks that have no mark, or the same mark. A disk without a mark
-//! is also identified by its size, because a replacement disk rarely has the same size.
+//! identify a disk. A device's marks identify it: the UUID of a mapped device or an array, the WWID or serial number of
+//! a disk, the backing file of a loop device, and for a partition the disk and the start sector. The place (the address
+//! of the controller, the position on the bus) distinguishes disks that have no mark, or the same mark. A disk without
+//! a mark is also identified by its size, because a replacement disk rarely has the same size.
 //!
 //! An identifier that a hypervisor derives from the slot is not a mark: the next disk in that slot gets the same
 //! identifier.
@@ -54,7 +54,7 @@ const SLOTS: [&str; 8] = [
 /// VMware identifies a SATA disk by its port number, followed by this suffix.
 const AFTER_PORT: &str = "000000000000000001";
 
-/// Classes of devices, each identified by other marks. A search for a device covers only its own class.
+/// Classes of devices. Each class has its own kinds of marks. A search for a device covers only its own class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
     /// A disk, an array, or any other device.
@@ -90,8 +90,8 @@ pub(super) struct Device {
     pub(super) class: Class,
     /// Persistent identifiers, the most reliable first. Empty if the device has none.
     pub(super) marks: Vec<String>,
-    /// Where the device is attached: its hardware address. A virtual device has none, and gets its device number here
-    /// unless it has a mark.
+    /// Where the device is attached: its hardware address. A virtual device has no such address: its place is empty if
+    /// it has a mark, and otherwise its device number.
     pub(super) place: String,
     /// The size of the device and of its whole disk, as text. A device without a mark is identified by this text and
     /// its place.

@@ -29,8 +29,8 @@ pub(crate) fn open_existing(path: &Path, part: ReplicaFile, wait: Duration) -> R
     if !kind.is_file() && !is_device {
         return Err(OpenError::NotAFile { part, path: path.to_owned() });
     }
-    // O_EXCL on a block device prevents a mount while it is open, and fails if it is mounted already. A killed
-    // predecessor holds the device until its last request has completed.
+    // O_EXCL on a block device prevents a mount while it is open, and fails if it is mounted already. A killed blkrepl
+    // process holds the device until its last I/O request has completed.
     let exclusive = if is_device { OFlags::EXCL } else { OFlags::empty() };
     let mut options = OpenOptions::new();
     options.read(true).write(true).custom_flags(exclusive.bits().cast_signed());
@@ -48,7 +48,7 @@ pub(crate) fn open_existing(path: &Path, part: ReplicaFile, wait: Duration) -> R
     }
 }
 
-/// Takes the exclusive lock [R7].
+/// Takes an exclusive flock on the file, and waits up to `wait` for another holder to release it [R7].
 pub(crate) fn lock(file: &File, path: &Path, part: ReplicaFile, wait: Duration) -> Result<(), OpenError> {
     if mutated(Mutation::R7) {
         return Ok(());
@@ -131,8 +131,8 @@ pub(crate) fn finish(file: File, path: &Path) -> Result<OpenFile, OpenError> {
 
 /// Makes the ring carry out requests on a tmpfs file inline. io_uring does not know that tmpfs never waits for a
 /// device, and would hand each request to a worker thread, which costs more than the copy. O_NONBLOCK, which otherwise
-/// means nothing for a regular file, makes it try inline first. Other file systems may block, so they do not get the
-/// flag. Returns true for a regular file on tmpfs; false for a device, although its node lies on tmpfs too.
+/// means nothing for a regular file, makes io_uring try inline first. Other file systems may block, so they do not get
+/// the flag. Returns true for a regular file on tmpfs; false for a device, although its device node lies on tmpfs too.
 pub(super) fn run_in_place(fd: &OwnedFd) -> io::Result<bool> {
     let regular = FileType::from_raw_mode(rustix::fs::fstat(fd)?.st_mode).is_file();
     let in_memory = regular && rustix::fs::fstatfs(fd)?.f_type == libc::TMPFS_MAGIC;
@@ -143,8 +143,8 @@ pub(super) fn run_in_place(fd: &OwnedFd) -> io::Result<bool> {
     Ok(in_memory)
 }
 
-/// Sets O_DIRECT, and tests it with an aligned read. Returns false, with O_DIRECT off, if the file system refuses
-/// either.
+/// Sets O_DIRECT, and tests it with an aligned read. Returns false, with O_DIRECT off, if the file system refuses the
+/// flag or the read.
 pub(super) fn try_direct(fd: &OwnedFd) -> io::Result<bool> {
     let flags = rustix::fs::fcntl_getfl(fd)?;
     match rustix::fs::fcntl_setfl(fd, flags | OFlags::DIRECT) {

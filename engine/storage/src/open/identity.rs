@@ -24,7 +24,7 @@ use super::{OpenError, VolumePaths, superblock_of};
 
 /// Extended attribute of a data file that holds its random tag.
 pub(crate) const TAG_NAME: &str = "user.blkrepl.id";
-/// Bytes of the tag.
+/// Length of a data file's random tag in bytes.
 pub(crate) const TAG_LEN: usize = 16;
 
 // The first byte of an identity gives its kind. A release that does not know the kind treats the data object as
@@ -185,9 +185,9 @@ pub(super) fn choose(
     }
 }
 
-/// The volume whose metadata records this device, or may do so. Several disks may share a serial number, so a disk at
-/// another place than the recorded one counts only if no matching disk is at the recorded place. A device that holds
-/// the root file system belongs to no volume.
+/// The volume whose metadata records this device, exactly or as a moved or resized disk. Several disks may share a
+/// serial number, so a disk at another place than the recorded one counts only if no matching disk is at the recorded
+/// place. A device that holds the root file system belongs to no volume.
 fn volume_of(machine: &DeviceRecords, device: &Device, volumes: &[(String, VolumePaths)]) -> Option<String> {
     let may_speak = |(_, paths): &&(String, VolumePaths)| {
         superblock_of(paths).is_ok_and(|found| {
@@ -309,7 +309,7 @@ impl PathSearch<'_> {
     /// that the config does not name may be a foreign disk, and the error asks the operator to name it. Among several
     /// candidates only a persistent link decides. The disks of the root file system and of other volumes are not
     /// candidates. A disk that is merely in use stays a candidate: LVM and others claim a replica's disk because of
-    /// what the client wrote.
+    /// signatures that the client wrote to the volume.
     fn named_among(
         &self,
         mut candidates: Vec<&Device>,
