@@ -11,7 +11,7 @@ use super::Replica;
 use super::io::Output;
 use super::local::stop_phase::Stop;
 use crate::meta::CleanMark;
-use crate::types::Nanos;
+use crate::types::{Nanos, SuperblockTrust};
 use crate::wire::{PeerMsg, STOPPING};
 
 /// How long a stopping primary tries to hand its role over.
@@ -62,7 +62,10 @@ impl Replica {
                     // The drain may have timed out with local writes still pending. They would reach the disk after the
                     // clean mark, so the mark is set only if there are none.
                     let idle = self.primary.as_ref().is_none_or(|p| p.started() == 0);
-                    let clean = idle && self.local.disk.locks.is_empty();
+                    // Writing the mark would make both copies of a doubtful superblock equal, and the next start would
+                    // trust that superblock [R16].
+                    let is_sound = self.local.store.trust == SuperblockTrust::Sound;
+                    let clean = idle && is_sound && self.local.disk.locks.is_empty();
                     self.local.stop = Stop::Flushing { flush, clean };
                 }
             }

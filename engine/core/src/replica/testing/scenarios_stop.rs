@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::Nanos;
+use crate::types::{Nanos, SuperblockTrust};
 
 use super::{Options, World, node, three, two};
 
@@ -169,4 +169,21 @@ fn a_stop_ends_if_the_clean_mark_cannot_be_written() {
     ticks_until(&mut world, |w| is_over(w, 2));
     assert!(world.replica(node(2)).status().failure.is_some(), "no write of metadata has failed");
     assert_eq!(world.image(node(2)).superblock.clean, None);
+}
+
+#[test]
+fn r16_a_clean_stop_leaves_a_doubtful_superblock_doubtful() {
+    let mut world = two();
+    world.crash(node(2));
+    world.run(20);
+    assert!(world.config.member(node(2)).is_none(), "its superblock no longer matches the config");
+    // Without the primary, no resync rewrites the superblock.
+    world.crash(node(1));
+    world.nodes.get_mut(&node(2)).unwrap().disk.meta.get_mut(&4096).unwrap()[200] ^= 1;
+    world.start(node(2));
+    world.run(20);
+    assert_eq!(world.image(node(2)).trust, SuperblockTrust::Doubtful, "while it runs");
+    stop(&mut world, 2);
+    ticks_until(&mut world, |w| is_over(w, 2));
+    assert_eq!(world.image(node(2)).trust, SuperblockTrust::Doubtful, "after the stop");
 }
