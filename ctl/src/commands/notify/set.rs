@@ -127,7 +127,11 @@ fn parse(text: &str) -> anyhow::Result<Settings> {
     let tables: Tables = toml::from_str(text).map_err(|error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         let line = before.filter(|byte| *byte == b'\n').count() + 1;
-        anyhow!("line {line}: {}; see `blkrepl notify set --help`", error.message())
+        // For a value of the wrong type, the message itself quotes the value.
+        let message = error.message();
+        let expected = message.strip_prefix("invalid type").and_then(|rest| rest.rsplit_once(", expected "));
+        let message = expected.map_or_else(|| message.to_owned(), |(_, kind)| format!("expected {kind}"));
+        anyhow!("line {line}: {message}; see `blkrepl notify set --help`")
     })?;
     tables.notify.settings()
 }
@@ -150,6 +154,8 @@ mod tests {
             let why = parse(text).unwrap_err();
             assert!(why.to_string().starts_with("line 2: ") && !why.to_string().contains("s3cret"), "{why}");
         }
+        let unquoted = parse("[notify]\nsmtp_password = 123456").unwrap_err().to_string();
+        assert_eq!(unquoted, "line 2: expected a string; see `blkrepl notify set --help`");
         assert!(read(Path::new("/dev/zero")).unwrap_err().to_string().contains("more than"));
     }
 }
