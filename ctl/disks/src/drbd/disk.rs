@@ -145,7 +145,8 @@ fn write(device: &Path, at: u64, bytes: &[u8]) -> io::Result<()> {
 
 /// The device and offset of a disk's external metadata, according to DRBD's config.
 fn elsewhere(data: &Path) -> Result<Option<(PathBuf, u64)>, FilesError> {
-    let is_it = |disk: &str| number_of(Path::new(disk)).is_some_and(|number| number_of(data) == Some(number));
+    let Some(number) = number_of(data) else { return Ok(None) };
+    let is_it = |disk: &str| number_of(Path::new(disk)) == Some(number);
     place_of(is_it, configured).map_err(|why| unknown(data, &why.to_string()))
 }
 
