@@ -654,7 +654,7 @@ impl ClusterState {
             return Some("its geometry breaks the rules");
         }
         if check_settings(&v.settings).is_err() {
-            return Some("a timeout is out of range");
+            return Some("a setting is out of range");
         }
         let mut slots = SlotSet::default();
         for slot in v.replicas.iter().map(|r| r.slot) {

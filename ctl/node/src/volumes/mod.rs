@@ -469,7 +469,7 @@ impl Volumes {
             let status = handle.status();
             let why = status.failure.clone().unwrap_or_else(|| "its thread ended".to_string());
             self.events.record(
-                Some(&name),
+                Some(self.cluster.state().volumes.get(&id).map_or(&name, |volume| &volume.name)),
                 NewEvent::new(EventKind::VolumeFailed, format!("the replica here runs no longer: {why}")),
             );
             self.cluster.control.set_volume_report(id, Health::Unhealthy(why), status.report);

@@ -104,8 +104,8 @@ fn a_state_that_breaks_an_invariant_is_named() {
     let breaks: [(Break, &str); 14] = [
         (|v| v.replicas[1].since = v.epoch.next(), "given out after the last change"),
         (|v| v.replicas[1].since = v.epoch, "does not fit the level"),
-        (|v| v.settings.intent_regions_max = 0, "a timeout is out of range"),
-        (|v| v.settings.peer_timeout = Duration::ZERO, "a timeout is out of range"),
+        (|v| v.settings.intent_regions_max = 0, "a setting is out of range"),
+        (|v| v.settings.peer_timeout = Duration::ZERO, "a setting is out of range"),
         (|v| v.replicas[1].slot = ReplicaSlot(8), "slot is out of range"),
         (|v| v.replicas[1].slot = v.replicas[0].slot, "or doubled"),
         (|v| v.in_sync.clear(), "in-sync set is empty"),
