@@ -82,7 +82,7 @@ fn search_path(given: Option<&str>) -> String {
 
 /// How long to sleep before polling a child again that has run for `age`. The interval grows with the age, so that
 /// polling does not take the processor from a child that is slow because the machine is busy.
-pub fn poll_interval(age: Duration) -> Duration {
+fn poll_interval(age: Duration) -> Duration {
     (age / 8).clamp(Duration::from_millis(2), Duration::from_millis(100))
 }
 

@@ -1,7 +1,7 @@
 //! `blkrepl why`.
 
 use blkrepl_api::request;
-use blkrepl_api::why::{self};
+use blkrepl_api::why;
 use clap::Args;
 
 use crate::help::examples;

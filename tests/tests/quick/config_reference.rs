@@ -25,14 +25,15 @@ const SECTIONS: [(&str, &str, &str); 9] = [
 fn rows(section: &str) -> String {
     let (_, module, name) =
         SECTIONS.iter().find(|known| known.0 == section).expect("SECTIONS has the section");
-    let source = fs::read_to_string(workspace().join(format!("ctl/host/src/config/{module}.rs"))).unwrap();
+    let source = fs::read_to_string(workspace().join(format!("ctl/host/src/config/{module}.rs")))
+        .expect("the module exists");
     let (_, fields) = source.split_once(&format!("struct {name} {{\n")).expect("the module has the struct");
     let (mut rows, mut comment) = (String::new(), Vec::new());
     for line in fields.lines().take_while(|line| *line != "}").map(str::trim) {
         if let Some(text) = line.strip_prefix("/// ") {
             comment.push(text);
         } else if let Some((field, _)) = line.split_once(": ") {
-            let key = format!("{section}.{}", field.rsplit(' ').next().unwrap());
+            let key = format!("{section}.{}", field.rsplit(' ').next().unwrap_or(field));
             rows += &row(&key, &std::mem::take(&mut comment).join(" ")).unwrap_or_else(|| {
                 panic!("{key} needs the comment `MEANING. Values: TYPE. Default: VALUE.`")
             });

@@ -10,7 +10,7 @@ pub(crate) const BLESS: &str = "BLKREPL_BLESS=1 cargo test --test quick _referen
 pub(crate) fn check(page: &str, wanted: &str) {
     let file = workspace().join(page);
     if std::env::var_os("BLKREPL_BLESS").is_some_and(|value| value == "1") {
-        fs::write(&file, wanted).unwrap();
+        fs::write(&file, wanted).expect("the page is writable");
     }
     let found = fs::read_to_string(&file).unwrap_or_default();
     let differing = wanted.lines().zip(found.lines()).find(|(wanted, found)| wanted != found);

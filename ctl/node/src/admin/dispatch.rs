@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::operations::node::{drain, join, remove};
 use crate::operations::security::{self, certificates, rotate};
 use crate::operations::status::{patient_status, status};
-use crate::operations::volume::replicas::{self};
+use crate::operations::volume::replicas;
 use crate::operations::volume::retry::while_overtaken;
 use crate::operations::volume::{
     adopt, clients, create, handover, promote, release, rename, resize, settings, verify,

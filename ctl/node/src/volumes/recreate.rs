@@ -58,7 +58,7 @@ impl Volumes {
         };
         if let Err(reason) = self.clear_away(record, &old, old_copy).await {
             self.put_back(id, old).await;
-            return Err(reason.into());
+            return Err(reason);
         }
         if let Some(slot) = self.lock().get_mut(&id) {
             slot.failed = None;

@@ -1,7 +1,7 @@
 //! `blkrepl client list`.
 
 use blkrepl_api::request;
-use blkrepl_api::security::{self};
+use blkrepl_api::security;
 use clap::Args;
 
 use crate::help::examples;

@@ -1,6 +1,6 @@
 //! `blkrepl notify show`.
 
-use blkrepl_api::notify::{self};
+use blkrepl_api::notify;
 use blkrepl_api::request;
 use clap::Args;
 

@@ -80,7 +80,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
     let asked = new.replicas.iter().map(|&id| (id, id, examine(id))).collect();
     let results = ops.cluster.call_all(asked, CALL_TIMEOUT).await;
     let asked = results.into_iter().map(|(id, result)| (id, Examination::from(result))).collect();
-    let is_named = !&wanted.replicas.is_empty();
+    let is_named = !wanted.replicas.is_empty();
     let survey = DiskSurvey { state: &state, first, is_named, overwrite: &overwrite, asked };
     survey.judge()?;
     let id = new.id;
@@ -93,7 +93,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
         }),
         _ => refusal,
     })?;
-    let text = format!("volume {} is created{}{home}", &wanted.volume, survey.remarks());
+    let text = format!("volume {} is created{}{home}", wanted.volume, survey.remarks());
     Ok(done(&ops.cluster, id, with_service_note(text, is_served)))
 }
 

@@ -72,7 +72,7 @@ impl Handler<calls::AdoptTake> for Operations {
             take(&ops.cluster, &place(ops, &location), new, side.as_ref())?;
             if let Err(why) = ops.volumes.creations.check_wanted(new.id, &new.name) {
                 clear_creation(ops, new.file_stem(), new.id)?;
-                return Err(why.into());
+                return Err(why);
             }
             if overwrite {
                 ops.volumes.give_up_content(new.id);
@@ -96,7 +96,7 @@ impl Handler<calls::AdoptUndo> for Operations {
                 // The files were created, but the answer did not reach the leading node in time.
                 files::remove_first(&place, &new, ops.config.id)?;
             }
-            Ok(clear_creation(ops, new.file_stem(), new.id)?)
+            clear_creation(ops, new.file_stem(), new.id)
         })
         .await
     }
