@@ -223,7 +223,10 @@ mod tests {
                 || ["m", "ki", "mi", "gi", "ti", "t"].contains(&unit.as_str());
             match parse_size(&text) {
                 Ok(size) => prop_assert!(size > 0 && known, "{} is {}", text, size),
-                Err(error) => prop_assert!(error.to_string().contains(&text) && error.to_string().contains("GiB"), "{}", error),
+                Err(error) => {
+                    let error = error.to_string();
+                    prop_assert!(error.contains(&text) && error.contains("GiB"), "{}", error);
+                }
             }
         }
     }

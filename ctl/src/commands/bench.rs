@@ -290,7 +290,10 @@ mod tests {
         fn any_text_is_a_time_or_refused(text in "-?(inf|nan|[0-9]{0,25})(\\.[0-9]{0,9})?(e-?[0-9]{1,4})?|.{0,12}") {
             match parse_seconds(&text) {
                 Ok(time) => prop_assert!(time <= TIME_MAX && text.parse::<f64>().unwrap_or(0.0) > -1e-9),
-                Err(error) => prop_assert!(error.to_string().contains(&text) && error.to_string().contains("such as"), "{}", error),
+                Err(error) => {
+                    let error = error.to_string();
+                    prop_assert!(error.contains(&text) && error.contains("such as"), "{}", error);
+                }
             }
         }
     }

@@ -329,7 +329,7 @@ mod tests {
                     Request::Demote(request::Demote { volume }) => {
                         RefusalKind::NotFound.with(format!("no volume named '{volume}'")).into()
                     }
-                    other => to_reply(&format!("{other:?}")),
+                    other => to_reply(&describe(&other)),
                 }
             })
         }
@@ -368,7 +368,7 @@ mod tests {
         let (socket, events) = start(dir.path());
         let second = Duration::from_secs(5);
         let text: String = ask_as(&socket, &Request::Status(request::Status {}), second).unwrap();
-        assert_eq!(text, "Status");
+        assert_eq!(text, "status");
         let error =
             ask_as::<String>(&socket, &Request::Demote(request::Demote { volume: "v".into() }), second)
                 .unwrap_err();
@@ -396,7 +396,7 @@ mod tests {
             .collect();
         let text: String =
             ask_as(&socket, &Request::Status(request::Status {}), Duration::from_secs(5)).unwrap();
-        assert_eq!(text, "Status");
+        assert_eq!(text, "status");
         drop(open);
     }
 
@@ -409,7 +409,7 @@ mod tests {
         stream.write_all(b"{\"op\":\"fly\"}\n{\"op\":\"status\"}\n").unwrap();
         let mut lines = std::io::BufReader::new(stream).lines();
         assert!(lines.next().unwrap().unwrap().contains("does not understand"));
-        assert_eq!(lines.next().unwrap().unwrap(), r#"{"ok":"Status"}"#);
+        assert_eq!(lines.next().unwrap().unwrap(), r#"{"ok":"status"}"#);
     }
 
     /// Programs written for the first release expect a refusal to be a plain string.
@@ -422,7 +422,7 @@ mod tests {
                 r#"{"op":"demote","volume":"v","kinds":true}"#,
                 r#"{"error":{"kind":"not_found","text":"no volume named 'v'"}}"#,
             ),
-            (r#"{"op":"status","kinds":true}"#, r#"{"ok":"Status"}"#),
+            (r#"{"op":"status","kinds":true}"#, r#"{"ok":"status"}"#),
         ];
         for (request, answer) in cases {
             assert_eq!(serde_json::to_string(&answers(request.into()).unwrap()[0]).unwrap(), answer);
