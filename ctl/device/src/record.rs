@@ -177,7 +177,7 @@ fn lock_of(volume: &str) -> String {
     format!("{volume}.pid")
 }
 
-/// What the keeper of a volume wrote last.
+/// The state that the volume's `blkrepl map` process (the keeper) last wrote; `None` if it cannot be read.
 pub(crate) fn read(dir: &Path, volume: &str) -> Option<KeeperRecord> {
     serde_json::from_slice(&std::fs::read(file_of(dir, volume)).ok()?).ok()
 }

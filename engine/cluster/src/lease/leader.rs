@@ -214,8 +214,8 @@ impl LeaseTable {
         }
     }
 
-    /// Lifts the exclusions of proposals that can never take effect any more because the volume's applied
-    /// epoch has moved on.
+    /// While a change of primary is proposed, the volume is excluded from a node's leases. Lifts each such exclusion
+    /// whose proposal can no longer apply, because the volume has a newer epoch or was deleted.
     pub fn lift_void(&mut self, state: &ClusterState) {
         let void = |e: &Exclusion| state.volumes.get(&e.volume).is_none_or(|v| v.epoch > e.expected_epoch);
         let ids: Vec<_> = self.proposals.iter().filter(|(_, e)| void(e)).map(|(id, _)| *id).collect();

@@ -137,7 +137,7 @@ async fn check_repairable(cluster: &Arc<Cluster>, volume: &VolumeRecord) -> Resu
         .map_err(|refusal| refusal.reworded(|why| format!("{} cannot be repaired: {why}", volume.name)))
 }
 
-/// The refusal for a call about a verification that has failed.
+/// Turns the error of a verification call to node `id` into a refusal for the operator.
 fn refusal_of(cluster: &Cluster, id: NodeId, error: CallError) -> Refusal {
     match error {
         CallError::Unanswered(refusal) => refusal.reworded(|why| format!("{why}; see `blkrepl status`")),
