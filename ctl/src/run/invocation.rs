@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use blkrepl_api::client::{self, ADMIN_SOCKET_DEFAULT, ANSWER_TIMEOUT};
 use blkrepl_api::{Refusal, Reply, StatusView, TypedRequest, VolumeView, request};
@@ -12,6 +13,9 @@ use serde::Serialize;
 
 /// Exit code of a command that was refused or failed. The reason and the next step are on standard error.
 const EXIT_FAILED: u8 = 1;
+
+/// Whether [`write_out`] has been called.
+static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
 
 /// The values of the global flags `--admin` and `--json`.
 pub(crate) struct Invocation {
@@ -60,11 +64,14 @@ impl Invocation {
         if let Some(ExitWith(code)) = error.downcast_ref() {
             return ExitCode::from(*code);
         }
-        if let Some(refusal) = error.downcast_ref::<Refusal>().filter(|_| self.json) {
+        let text = with_next_step(&error);
+        // A command that fails after it has printed its result must not print a second JSON value.
+        let other = || (!HAS_PRINTED.load(Ordering::Relaxed)).then(|| Refusal::failed(&text));
+        if let Some(refusal) = error.downcast_ref::<Refusal>().cloned().or_else(other).filter(|_| self.json) {
             // Ignore a failed write: the reason is also printed to standard error below.
-            let _unread = self.print(&Reply::from(refusal.clone()), String::new);
+            let _unread = self.print(&Reply::from(refusal), String::new);
         }
-        console::err(format_args!("blkrepl: {}", with_next_step(&error)));
+        console::err(format_args!("blkrepl: {text}"));
         ExitCode::from(EXIT_FAILED)
     }
 }
@@ -77,6 +84,7 @@ pub(crate) fn admin_socket(flag: Option<PathBuf>) -> PathBuf {
 
 /// Writes text to standard output as it is, also with `--json`.
 pub(crate) fn write_out(text: &str) -> anyhow::Result<()> {
+    HAS_PRINTED.store(true, Ordering::Relaxed);
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(text.as_bytes())?;
     Ok(stdout.flush()?)

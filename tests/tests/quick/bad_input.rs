@@ -169,6 +169,9 @@ fn a_refusal_has_its_kind_with_json() {
             ("volume create vol0 --size 1MiB", "exists"),
             ("volume create .. --size 1MiB", "invalid"),
             ("volume set vol0 --peer-timeout 1", "invalid"),
+            ("volume add-replica vol0 --on n3", "invalid"),
+            ("client add db --volume vol0 --dir /dev/null/db", "failed"),
+            ("volume on /dev/null --config /dev/null/node.toml", "failed"),
             (recreate, "in_use"),
         ] {
             check(cluster, &primary, asked, kind)?;

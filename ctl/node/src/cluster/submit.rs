@@ -3,7 +3,7 @@
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::security::SecurityOp;
 use blkrepl_cluster::service::ServiceOp;
-use blkrepl_cluster::{Applied, ClusterOp, ClusterState};
+use blkrepl_cluster::{Applied, ClusterOp, ClusterState, NodeKind};
 use blkrepl_core::types::VolumeId;
 use blkrepl_raft::SubmitError;
 
@@ -45,6 +45,14 @@ fn kind_of_refused(op: &ClusterOp, state: &ClusterState) -> RefusalKind {
             if state.security.as_ref().is_some_and(|all| all.clients.contains_key(name)) =>
         {
             RefusalKind::Exists
+        }
+        ClusterOp::Security(SecurityOp::AddClient { name, .. }) if state.node_by_name(name).is_some() => {
+            RefusalKind::Exists
+        }
+        ClusterOp::AddReplica { node, .. }
+            if state.nodes.get(node).is_some_and(|node| node.kind == NodeKind::Witness) =>
+        {
+            RefusalKind::Invalid
         }
         ClusterOp::Evict { .. } => RefusalKind::NotFound,
         ClusterOp::SetLease { .. } => RefusalKind::Invalid,
