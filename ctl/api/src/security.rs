@@ -149,7 +149,18 @@ pub fn parse_grants(text: &str) -> Result<BTreeMap<String, Access>, Refusal> {
     match text.trim() {
         "none" => Ok(BTreeMap::new()),
         "" => Err(RefusalKind::Invalid.with("name the clients, or write `none`")),
-        text => text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(one).collect(),
+        text => {
+            let mut all = BTreeMap::new();
+            for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {
+                let (name, access) = one(item)?;
+                if all.insert(name.clone(), access).is_some_and(|earlier| earlier != access) {
+                    return Err(Refusal::invalid(format!(
+                        "{name} is named with and without :ro; name it once"
+                    )));
+                }
+            }
+            Ok(all)
+        }
     }
 }
 
@@ -198,6 +209,8 @@ mod tests {
     fn grants_are_read_as_people_type_them() {
         let read = |text| parse_grants(text).map(|all| grants(&all));
         assert_eq!(read(" db:rw, backup:read-only,web,").unwrap(), "backup:ro,db,web");
+        assert_eq!(read("db,db:rw").unwrap(), "db");
+        assert!(read("db:ro,db").unwrap_err().text.contains("name it once"));
         assert_eq!(read("none").unwrap(), "none");
         assert!(
             read("db:r").unwrap_err().to_string().contains("NAME:ro")
