@@ -303,15 +303,30 @@ impl Checker<'_> {
         let low = value(&raw.election_min_ms, "timing.election_min_ms", ELECTION_MIN_MS_DEFAULT)?;
         let high = value(&raw.election_max_ms, "timing.election_max_ms", ELECTION_MAX_MS_DEFAULT)?;
         let rules = [
-            ((100..=60_000).contains(&lease), &raw.lease_ms, "timing.lease_ms", "between 100 and 60000"),
-            (renew * 2 <= lease, &raw.renew_ms, "timing.renew_ms", "at most half of lease_ms"),
+            (
+                (100..=60_000).contains(&lease),
+                [&raw.lease_ms, &None],
+                "timing.lease_ms",
+                "between 100 and 60000",
+            ),
+            (
+                renew * 2 <= lease,
+                [&raw.renew_ms, &raw.lease_ms],
+                "timing.renew_ms",
+                "at most half of lease_ms",
+            ),
             (
                 heartbeat * 2 <= low,
-                &raw.heartbeat_ms,
+                [&raw.heartbeat_ms, &raw.election_min_ms],
                 "timing.heartbeat_ms",
                 "at most half of election_min_ms",
             ),
-            (low < high, &raw.election_min_ms, "timing.election_min_ms", "less than election_max_ms"),
+            (
+                low < high,
+                [&raw.election_min_ms, &raw.election_max_ms],
+                "timing.election_min_ms",
+                "less than election_max_ms",
+            ),
         ];
         for (holds, given, key, allowed) in rules {
             if !holds {
@@ -319,8 +334,8 @@ impl Checker<'_> {
                     "must be {allowed} (lease {lease}, renew {renew}, heartbeat {heartbeat}, election \
                     {low} to {high} ms)"
                 );
-                let anywhere = given.as_ref().or(raw.lease_ms.as_ref()).or(raw.election_max_ms.as_ref());
-                return match anywhere {
+                // If the key has its default, name the line of the other key in the rule.
+                return match given.into_iter().flatten().next() {
                     Some(at) => self.refuse(at, key, problem),
                     None => self.refuse(&Spanned::new(0..0, ()), key, problem),
                 };

@@ -103,6 +103,7 @@ fn values_that_break_a_rule_name_line_and_key() {
             format!("{GOOD}\n[timing]\nlease_ms = 500\n"),
             "key timing.renew_ms: must be at most half of lease_ms",
         ),
+        (format!("[timing]\nelection_min_ms = 199\n{GOOD}"), "line 2, key timing.heartbeat_ms"),
         (format!("{GOOD}\n[timing]\nlease_ms = 1\n"), "not in 10 to 600000"),
         (
             format!("{GOOD}\n[timing]\nlease_ms = 80000\n"),
