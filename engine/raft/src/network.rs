@@ -94,6 +94,8 @@ struct PeerConnections {
     retry_at: Option<Instant>,
     /// Why the last connect failed.
     failure: String,
+    /// The last connect was refused: the node's machine is up, so another attempt is answered at once.
+    was_refused: bool,
     /// The feature levels that the node announced in its last greeting.
     speaks: Option<Speaks>,
     /// When the node last answered a request.
@@ -364,7 +366,8 @@ impl Peers {
             }
             self.forget_idle(node);
         }
-        let (mut stream, addr) = self.connect(node, deadlines).await?;
+        let is_admin = matches!(request.body, RequestBody::Admin(_));
+        let (mut stream, addr) = self.connect(node, deadlines, is_admin).await?;
         match timeout_at(deadline, self.greet_and_transact(node, &mut stream, request)).await {
             Ok(Ok(reply)) => self.finish(node, request, stream, reply),
             Ok(Err(e)) => {
@@ -457,17 +460,20 @@ impl Peers {
         &self,
         node: NodeId,
         deadlines: Deadlines,
+        is_admin: bool,
     ) -> Result<(Box<dyn Stream>, String), CallError> {
         let deadline = deadlines.call;
         let (addrs, first) = {
             let mut targets = lock(&self.inner.targets);
             let target = targets.entry(node).or_default();
-            if target.retry_at.is_some_and(|at| Instant::now() < at) {
+            // Raft repeats its requests, but an operator's command would fail on a node that has just restarted.
+            let skips_backoff = is_admin && target.was_refused;
+            if !skips_backoff && target.retry_at.is_some_and(|at| Instant::now() < at) {
                 return Err(unreachable(node, &target.addrs.join(" or "), &target.failure));
             }
             (target.addrs.clone(), target.turn % target.addrs.len().max(1))
         };
-        let mut what = String::from("its address is not known");
+        let (mut what, mut was_refused) = (String::from("its address is not known"), false);
         for turn in first..first + addrs.len() {
             let addr = &addrs[turn % addrs.len()];
             // Advance before connecting: the caller may cancel this future before the connect ends.
@@ -481,7 +487,10 @@ impl Peers {
                     (target.turn, target.pause, target.retry_at) = (turn, Duration::ZERO, None);
                     return Ok((stream, addr.clone()));
                 }
-                Ok(Err(e)) => what = e.to_string(),
+                Ok(Err(e)) => {
+                    was_refused |= e.kind() == io::ErrorKind::ConnectionRefused;
+                    what = e.to_string();
+                }
                 Err(_) => what = "no answer".into(),
             }
             if Instant::now() >= deadline {
@@ -490,6 +499,7 @@ impl Peers {
         }
         let mut targets = lock(&self.inner.targets);
         let target = targets.entry(node).or_default();
+        target.was_refused = was_refused;
         target.pause = (target.pause * 2).clamp(BACKOFF.0, BACKOFF.1);
         // Count the backoff from the caller's deadline at the latest. An attempt that ran on in the background must not
         // extend the backoff, which would delay the connection to a node that has returned.

@@ -500,6 +500,22 @@ async fn admin_calls_reach_the_handler_of_another_node_and_of_this_one() {
     assert!(g.node(1).call(NodeId(9), vec![], Delivery::Once).await.is_err());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_admin_call_reaches_a_node_that_has_just_restarted() {
+    let mut g = Group::new().await;
+    for _ in 0..3 {
+        g.kill(2).await;
+        // These failures raise the backoff to its maximum.
+        for _ in 0..10 {
+            sleep(Duration::from_millis(40)).await;
+            g.node(1).call(NodeId(2), Vec::new(), Delivery::Once).await.unwrap_err();
+        }
+        g.start(2).await;
+        g.node(2).set_admin_handler(Arc::new(|_, bytes| Box::pin(async move { bytes })));
+        assert_eq!(g.node(1).call(NodeId(2), b"x".to_vec(), Delivery::Once).await.unwrap(), b"x");
+    }
+}
+
 /// Otherwise the node would keep renewing its lease although one of its tasks has ended.
 #[tokio::test]
 async fn a_node_whose_task_panics_says_that_it_failed() {
