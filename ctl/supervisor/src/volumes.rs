@@ -217,7 +217,8 @@ impl VolumeAccess {
                 })
             })?;
         }
-        // A keeper that was still looking for the primary may have found it since.
+        // A keeper that was still looking for the primary may have mapped a device meanwhile. So kill the keepers, and
+        // disconnect any device that is left.
         let keepers = job.cgroup.child(KEEPERS);
         keepers.kill()?;
         job.wait_empty(timeout, &keepers)?;

@@ -314,7 +314,8 @@ struct WaitReply {
     /// The name under which the client may be admitted read-only instead. Set only while the attached client is
     /// connected.
     reader: Option<String>,
-    /// Waiting would change nothing: the client reads already, or what it has read is out of date.
+    /// Answer at once, without waiting for the attached client to leave. Set if this client already has a connection
+    /// without write permission, or must reconnect because what it has read may be out of date.
     at_once: bool,
 }
 

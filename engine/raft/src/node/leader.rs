@@ -267,8 +267,9 @@ impl Inner {
         if matches!(command.op, ClusterOp::Service(ServiceOp::Lapse { .. })) {
             return ReplyBody::Declined("only the leader's own judgement lets a run lapse".into());
         }
-        // The only voter registers without waiting for its old lease. Waiting would protect nothing: a copy of that
-        // node could lead a cluster of its own anyway.
+        // A node's new incarnation may have to wait for the end of the old lease, because the old process may still
+        // run, as with a cloned machine. A cluster's only voter does not wait: its old process would be a quorum by
+        // itself, and could renew its own lease.
         let is_alone = |node| node == self.me && self.voters().into_iter().eq([node]);
         if let Some(node) = replaced_elsewhere(&self.current(), &command).filter(|node| !is_alone(*node)) {
             return self.register_elsewhere(node, command).await;
