@@ -333,8 +333,8 @@ pub enum Output {
     Event(Event),
     /// The pass that `begin_verify` began has ended.
     Verified(Verified),
-    /// The stop that `begin_stop` began has ended. Unless the replica failed or writes were pending, it is marked
-    /// clean.
+    /// The stop that `begin_stop` began has ended. The superblock is marked clean, unless the replica failed, writes
+    /// were pending, or the superblock was doubtful.
     Stopped,
 }
 
@@ -353,7 +353,7 @@ pub enum Event {
     TookOver {
         /// The reign.
         reign: Reign,
-        /// The number of regions set in its intent map, which it must compare with the other members.
+        /// The number of regions set in the new primary's intent map. They must be compared with the other members.
         regions: u64,
     },
     /// This replica serves clients.
@@ -386,7 +386,7 @@ pub enum Event {
         /// Why the resync covers these blocks, for example because the target's disk was replaced.
         reason: String,
     },
-    /// A returning replica holds writes of another lineage that will be thrown away.
+    /// A returning replica holds writes of another lineage. Its resync will discard these writes.
     Discarding {
         /// The replica.
         node: NodeId,

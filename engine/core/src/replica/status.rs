@@ -18,8 +18,8 @@ impl Replica {
         if let Some(reason) = &self.local.failure {
             return Health::Unhealthy(reason.clone());
         }
-        // The replica's report is not complete until the superblock records this incarnation. A better replica must not
-        // be passed over because it is slower to start [R6].
+        // Report unhealthy until the superblock records this incarnation. Until then the replica's report is
+        // incomplete, and the failover controller could prefer a worse replica that started sooner [R6].
         if !self.local.store.superblock_durable(self.local.opened_version) {
             return Health::Unhealthy("it has just started and records its start".into());
         }

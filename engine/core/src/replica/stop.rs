@@ -62,8 +62,8 @@ impl Replica {
                     // The drain may have timed out with local writes still pending. They would reach the disk after the
                     // clean mark, so the mark is set only if there are none.
                     let idle = self.primary.as_ref().is_none_or(|p| p.started() == 0);
-                    // Writing the mark would make both copies of a doubtful superblock equal, and the next start would
-                    // trust that superblock [R16].
+                    // A doubtful superblock gets no clean mark: writing the mark would make its two copies equal, and
+                    // the next start would trust that superblock [R16].
                     let is_sound = self.local.store.trust == SuperblockTrust::Sound;
                     let clean = idle && is_sound && self.local.disk.locks.is_empty();
                     self.local.stop = Stop::Flushing { flush, clean };

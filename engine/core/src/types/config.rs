@@ -37,7 +37,7 @@ pub struct VolumeSettings {
     pub durability: Durability,
     /// The primary proposes to remove a member that is silent for this long.
     pub peer_timeout: Duration,
-    /// A disk request that takes longer makes the replica unhealthy.
+    /// A replica is unhealthy while one of its disk requests has been in flight for longer than this.
     pub disk_timeout: Duration,
     /// The limit on regions that are set in the intent map at one time. It bounds how much is compared after a crash.
     pub intent_regions_max: u32,

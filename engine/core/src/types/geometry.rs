@@ -19,7 +19,7 @@ pub enum GeometryError {
     Size {
         /// The size given, bytes.
         size: u64,
-        /// The block size it must be a multiple of.
+        /// The block size, of which the volume size must be a multiple.
         block_size: u32,
     },
     /// Block size is not 4096.

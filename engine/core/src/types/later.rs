@@ -6,8 +6,8 @@ use serde::de::{Deserialize, Error as _};
 use serde::ser::Error as _;
 use serde::{Deserializer, Serialize, Serializer};
 
-/// Serializes an added field. In the compact encoding the field takes no bytes and must have its default value; any
-/// other value is an error.
+/// Serializes a field that was added after the first release. In the compact (positional) encoding the field takes no
+/// bytes and must have its default value; any other value is an error.
 pub fn serialize<T, S>(value: &T, out: S) -> Result<S::Ok, S::Error>
 where
     T: Serialize + Default + PartialEq,

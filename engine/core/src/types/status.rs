@@ -44,7 +44,8 @@ pub enum Health {
 pub enum SuperblockTrust {
     /// Both copies are valid, and are either equal or one version apart, as after a crash between their two writes.
     Sound,
-    /// One copy is invalid, or the copies disagree. The content is trusted only if it matches the committed config.
+    /// One of the two superblock copies is invalid, or they disagree. The superblock is trusted only if it matches the
+    /// committed config.
     Doubtful,
     /// There is no valid copy of this replica's superblock.
     None,
@@ -99,7 +100,7 @@ pub struct Written {
     pub boot: u64,
     /// An upper bound on the epoch in every superblock that `writes` counts.
     pub epoch: Epoch,
-    /// Durable writes of superblock and intent map.
+    /// The number of durable writes of the superblock and the intent map.
     pub writes: u64,
 }
 

@@ -46,7 +46,7 @@ pub(crate) enum PrimaryIo {
     ZeroBuffer(OpId, usize),
     FillEdges(OpId, usize),
     LocalWrite(WriteSeq),
-    /// A read of a whole resync chunk for the target on this node.
+    /// A local read of a whole resync chunk. The `NodeId` names the resync target.
     Chunk(NodeId, ChunkId),
     /// A read of one run of a resync chunk that differs on the target.
     ChunkRun(NodeId, ChunkId, BlockRange),

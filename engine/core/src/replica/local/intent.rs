@@ -81,7 +81,7 @@ struct Clearing {
 pub(crate) struct IntentBook {
     geometry: Geometry,
     busy: BTreeMap<RegionIndex, Busy>,
-    /// The set regions that are young. Never written to disk.
+    /// The set regions that are young: written to in the current age (see the module comment). Kept only in memory.
     young: PagedBitmap,
     /// The summary of the writes since the current age began.
     recent: Writes,
@@ -174,7 +174,8 @@ impl IntentBook {
             if busy.is_over(store) {
                 self.busy.remove(&index);
             }
-            // A new age may have begun since the write began, so mark the region as young again.
+            // A new age (see the module comment) may have begun during the write. Mark the region as young (recently
+            // written) again, so that its bit is not cleared with those of the old regions.
             self.young.set(index.0);
         }
         self.recent.add(Writes { last: written, outside, begun: self.earlier.begun });
@@ -187,7 +188,8 @@ impl IntentBook {
         self.clearing = None;
     }
 
-    /// Restarts a pending clear, because new dirty bits for a missing replica must be durable first, too [R12].
+    /// Abandons a pending clearing of intent bits, so that the next attempt also waits until the newly set dirty bits
+    /// for a missing replica are durable [R12].
     pub(super) fn reconsider_clears(&mut self) {
         self.clearing = None;
     }
@@ -273,8 +275,8 @@ impl IntentBook {
         !clearing.regions.is_empty()
     }
 
-    /// Picks the next old regions to clear, starting at `hand`. Each region is visited once per age, and a region that
-    /// was being written to at that moment is visited again after a wrap-around.
+    /// Picks up to `room` old regions to clear, and requests that their dirty bitmaps be saved. The search starts at
+    /// `hand` and skips regions with a write in flight. If it finds nothing, it starts again at region 0.
     fn next_clearing(
         &mut self,
         store: &mut MetaStore,

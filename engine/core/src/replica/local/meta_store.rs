@@ -191,7 +191,8 @@ impl MetaStore {
             .dirty
             .entry(slot)
             .or_insert_with(|| PagedBitmap::new_full(Area::Dirty(slot), geometry.blocks(), volume, &layout));
-        // A bitmap of a later epoch is kept: this config is older than a config that this replica followed before.
+        // Reset the bitmap only if it belongs to an earlier replica in this slot. A bitmap with a later `since` is
+        // kept: it comes from a newer config that this replica followed before.
         let anew = bitmap.since() < since && !mutated(Mutation::OldBitmapKept);
         if anew {
             bitmap.begin_anew(since);

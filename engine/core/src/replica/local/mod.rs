@@ -87,7 +87,7 @@ pub(super) struct Local {
     pub(super) next_tick: Nanos,
     /// When a client, a peer or a config last gave this replica work.
     pub(super) last_active: Nanos,
-    /// A metadata write has followed all data writes that began before this time.
+    /// Every data write that began before this time has been followed by a metadata write; see `tick_store`.
     pub(super) recorded: Nanos,
     /// An input since the last `maintain` did more than advance a client request, so `maintain` must run all its steps.
     pub(super) news: bool,

@@ -53,7 +53,8 @@ impl Local {
         if config.in_sync == [self.me] && self.begins_lineage(config) {
             self.doubt_all_copies();
         }
-        // This includes a copy that was promoted by force: the next config may name it together with other members.
+        // From now on, an in-sync set that names this incarnation means this copy. A copy that was promoted by force
+        // needs the flag too, because the next config may name it together with other members.
         self.belongs = true;
         let (os_boot, slot) = (self.os_boot, self.slot);
         let doubtful = self.store.trust != SuperblockTrust::Sound;
@@ -103,8 +104,8 @@ impl Local {
         let named = config.and_then(|c| c.member(self.me.node)).map(|m| m.incarnation);
         let last = config.and_then(|c| c.replica(self.me.node)).and_then(|r| r.last_member);
         let meant = [named, last].into_iter().flatten().find(|run| continues(superblock, *run));
-        // This copy was never a member's, but an incarnation of it was promoted by force and ended before it recorded
-        // the promotion.
+        // Even a copy that was never a member claims the incarnation that the config names, if that incarnation opened
+        // the copy, was promoted by force, and ended before it recorded the promotion.
         let from_nothing = config.is_some_and(|c| self.begins_from_nothing(c));
         let forced = named.filter(|run| from_nothing && superblock.chain.contains(run));
         meant.or(forced).or(superblock.member)

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use crate::meta::PagedBitmap;
 use crate::types::{RegionIndex, ReplicaSlot};
 
-/// The suspect regions of one other replica.
+/// The regions in which blocks that are marked dirty for one other replica may in fact be equal. A resync compares such
+/// blocks before it copies them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Suspect {
     all: bool,
@@ -38,7 +39,7 @@ impl Suspect {
     }
 }
 
-/// The suspect regions of each other replica, by slot.
+/// For each other replica, by slot: the regions whose dirty blocks a resync compares before it copies them.
 #[derive(Debug, Default)]
 pub(crate) struct Suspects {
     slots: BTreeMap<ReplicaSlot, Suspect>,

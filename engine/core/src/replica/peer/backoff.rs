@@ -13,7 +13,8 @@ use crate::types::{Incarnation, Nanos};
 
 /// The longest delay before a resync. A longer delay would cost redundancy and gain little.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The longest delay for a new incarnation that has not failed itself. A crash costs clients less than a hang.
+/// The longest resync delay for a replica whose node has restarted since its last failure. It is shorter than
+/// `PAUSE_MAX`, because a crash delays clients less than a hang does.
 const NEW_RUN_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Each period of this length without a failure cancels one failure.
 const FORGIVEN_AFTER: Duration = Duration::from_secs(60);

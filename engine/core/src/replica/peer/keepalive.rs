@@ -31,7 +31,8 @@ pub(crate) struct Echo {
 }
 
 impl Echo {
-    /// True once a full-size frame is known to have reached the peer on this session.
+    /// True once a full-size frame (16 KiB of padding) is known to have reached the peer on this session, which shows
+    /// that the network path does not drop large packets.
     pub(crate) fn carries_writes(&self) -> bool {
         self.proven
     }

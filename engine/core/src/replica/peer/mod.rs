@@ -13,7 +13,7 @@ use crate::wire::{PeerReport, Run, SessionId};
 /// If a full-size frame stays unanswered for this long, the session is taken to drop large packets.
 const FULL_SIZE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A session to a peer that is up.
+/// An established session with a peer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PeerSession {
     pub(super) id: SessionId,
@@ -85,7 +85,7 @@ impl Peer {
         (self.slot, self.since) == (replica.slot, replica.since)
     }
 
-    /// How long the peer has been silent, not counting the time until this replica was last idle.
+    /// The time since the peer was last heard, or since this replica was last idle if that is more recent.
     pub(super) fn silence(&self, now: Nanos) -> Duration {
         now.since(self.last_heard.max(self.excused))
     }

@@ -215,7 +215,8 @@ impl Primary {
     }
 
     fn op_granted(&mut self, local: &mut Local, id: OpId) {
-        // While requests are being dropped, releasing one request's lock may grant the lock to another dropped request.
+        // Ignore a grant to a request that is gone: while requests are being dropped, releasing one request's lock may
+        // grant the lock to another dropped request.
         let Some(op) = self.ops.get(&id) else { return };
         debug_assert_eq!(op.stage, Stage::Lock, "a range lock was granted to a request that waits for none");
         match op.request.op {
@@ -292,7 +293,7 @@ impl Primary {
             round.ops.clear();
         }
         for part in parts.into_values().filter(|p| !p.local_issued) {
-            // Only other dropped writes can wait for this disk lock, so no write that is granted the lock must start.
+            // Do not start the writes that get this disk lock next: they are all being dropped too.
             let granted = local.disk.locks.release(part.local_lock);
             debug_assert!(granted.iter().all(|owner| matches!(owner, DiskLockOwner::Local(_))));
         }

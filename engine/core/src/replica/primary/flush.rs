@@ -99,7 +99,7 @@ impl Primary {
         let through = self.committed_through();
         let equal = self.unequal.is_empty() || mutated(Mutation::ClearBeforeEqual);
         // Compare with `last_seq`, not with `through`: a write may have been acknowledged while an older write is still
-        // in flight, and a flush must cover it.
+        // in flight, and a flush must cover the acknowledged write.
         if self.clearable == Some(self.last_seq()) {
             // Nothing was written or copied to a member since the last round, so answer the flushes without a new
             // round.

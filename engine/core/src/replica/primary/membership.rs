@@ -144,7 +144,8 @@ impl Primary {
         }
         if let Some(removal) = &self.removal {
             let (member, replica) = (removal.member, removal.replica);
-            // The replica that is being dropped may hold the only good copy of a block under repair.
+            // Do not drop a replica from the volume while a read repair waits for its answer: that replica may hold the
+            // only good copy of the block.
             let mends = replica && self.repair_asked(member.node).is_some();
             if !mends && local.flusher.redeemed(removal.flush) || mutated(Mutation::R9) {
                 self.removal_flushed(local, member, replica);
@@ -332,7 +333,7 @@ impl Primary {
         }
     }
 
-    /// Only for the mutation that treats an unknown outcome as a failure.
+    /// A deliberate bug for tests (`Mutation::R18`): resumes serving although the move or demotion may still commit.
     fn give_planned_change_up(&mut self, local: &mut Local) {
         self.pending = None;
         self.resume(local, "its fate is not known");

@@ -365,7 +365,8 @@ impl Primary {
         !self.is_changing() && !flushes && self.ops.is_empty() && self.held.is_empty()
     }
 
-    /// A primary is not idle if a member has no session (a removal is due) or a non-member has one (a resync is due).
+    /// True if this primary may become idle: it has no work, its lease is valid, every member is connected and healthy
+    /// (else a removal is due), and no other replica is connected (else a resync is due).
     pub(super) fn may_idle(&self, local: &Local) -> bool {
         let settled = |(node, peer): (_, &Peer)| match peer.session {
             Some(_) => self.acks.contains_key(node) && self.is_well(local, *node),

@@ -42,7 +42,8 @@ use crate::wire::{BlockHash, Payload, PeerMsg, REPAIR, SessionId};
 const PASS_TIME_MAX: Duration = Duration::from_secs(1);
 /// A pass begins no new pieces once it has this many findings.
 pub(crate) const FINDINGS_MAX: usize = 1024;
-/// If the previous pass began its last piece longer ago than this, a new pass resets the limit on pieces in flight.
+/// If the previous pass began its last piece longer ago than this, a new pass resets the limit on pieces in flight. A
+/// piece is a range of at most one chunk.
 const BUDGET_KEPT: Duration = Duration::from_secs(10);
 /// The most repair attempts per piece. The first attempt can restore a block that the primary cannot read, and the
 /// second attempt can then copy that block to members.
@@ -60,7 +61,7 @@ enum VerifyStep {
         blocks: BlockRange,
         to: NodeId,
     },
-    /// Fetches blocks that the primary cannot read from a member [R20].
+    /// Repairs blocks that are unreadable on the primary, by fetching them from a member [R20].
     Mend(BlockRange),
     /// A comparison in which the members also send their content, to find a majority.
     Vote(BlockRange),
@@ -195,7 +196,8 @@ impl Piece {
     }
 
     fn into_findings(mut self, me: NodeId) -> Vec<FlawedRange> {
-        // A block that cannot be read here was not compared with any member.
+        // An earlier flaw does not count as repaired if the block is still flawed on that replica or on the primary: a
+        // block that the primary cannot read was not compared with any member.
         let stays =
             |(node, block): (NodeId, u64)| [node, me].iter().any(|n| self.flaws.contains_key(&(*n, block)));
         // If the primary was outvoted but did not get the majority's content, the members are reported as differing.

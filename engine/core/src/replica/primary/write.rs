@@ -177,8 +177,8 @@ impl Primary {
         }
     }
 
-    /// A failed replica sends no more writes: the data that it read to fill partial blocks may be older than what was
-    /// acknowledged.
+    /// True if writes may be issued: the config is durable, and this replica has not failed. On a failed replica, the
+    /// data that was read to fill partial blocks may be older than what was acknowledged.
     fn may_launch(&self, local: &Local) -> bool {
         local.config_usable() && local.failure.is_none()
     }
@@ -188,7 +188,8 @@ impl Primary {
     fn set_intent(&mut self, local: &mut Local, id: OpId) -> bool {
         let max = u64::from(local.settings().intent_regions_max);
         let op = self.ops.get_mut(&id).expect("a request waiting for its intent exists");
-        // A repair by majority sets no intent bit: the next resync would spread this region's remaining bad blocks.
+        // A verification's repair with the majority's content sets no intent bit. With the bit set, the next resync
+        // would copy this replica's remaining bad blocks in the region to other replicas.
         if op.repair.as_ref().is_some_and(|repair| repair.outvoted) {
             return true;
         }
@@ -284,7 +285,8 @@ impl Primary {
         }
     }
 
-    /// Only for the mutation that reorders: the members get the older overlapping writes once more, last.
+    /// A deliberate bug for tests (`Mutation::ReorderOverlapping`): resends the older writes that overlap `newer`, so
+    /// that the members execute them last.
     fn send_older_again(&self, local: &mut Local, newer: WriteSeq) {
         let blocks = self.parts[&newer].blocks;
         let older: Vec<(WriteSeq, Vec<NodeId>)> = self

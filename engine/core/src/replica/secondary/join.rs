@@ -15,8 +15,8 @@ use crate::wire::{BaseContent, InconsistentMark, PeerMsg, Run, RunsKind, Session
 /// The state of a resync target while it prepares for the resync, and while it prepares for its join.
 #[derive(Debug, Default)]
 pub(super) struct Joining {
-    /// `ResyncReady` is sent once this version of the superblock is durable. If the flag is set, the foreign runs are
-    /// sent first.
+    /// A pending `ResyncReady`: its session, its reign, the superblock version that must be durable before it is sent,
+    /// and whether to first report the blocks that may hold writes of an abandoned lineage (`RunsKind::Foreign`).
     preparing: Option<(SessionId, Reign, u64, bool)>,
     /// A resync request that waits while a forced promotion of this copy is pending.
     postponed: Option<ResyncRequest>,

@@ -93,7 +93,7 @@ impl Secondary {
 }
 
 impl Secondary {
-    /// Handles a message of the named primary of the present reign.
+    /// Handles a message from the primary of the current reign.
     pub(super) fn primary_msg(&mut self, local: &mut Local, session: SessionId, reign: Reign, msg: PeerMsg) {
         if local.stop.is_closing() {
             return local.release_msg(msg); // nothing may be written after the final flush of a stop
@@ -455,8 +455,9 @@ fn mark_copied(local: &mut Local, request: u64, blocks: BlockRange) {
     }
 }
 
-/// False if this copy was recreated while its incarnation was about to join. The primary still asks that
-/// incarnation for blocks that it cannot read itself, and would mistake a blank block for the content [R10, R20].
+/// True if this copy holds volume content, as a past or present member or as a resync target. A copy that was recreated
+/// while its incarnation was about to join holds none. The primary may still ask such a copy for blocks during a read
+/// repair, and would mistake blank blocks for the content [R10, R20].
 fn holds_the_content(local: &Local) -> bool {
     local.belongs || local.store.superblock().inconsistent.is_some()
 }

@@ -27,7 +27,7 @@ const ANSWERS_PER_CHUNK: u64 = 8;
 /// Limits the chunks that a resync has in flight, based on the latency that clients see.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    /// The most chunks in flight. 0 means the floor: one batch per tick.
+    /// The most chunks in flight. 0 selects the minimum rate: one batch of chunks per tick.
     limit: usize,
     /// The total number of client requests answered.
     served: u64,
@@ -89,7 +89,7 @@ impl Budget {
         self.judge_from(now);
     }
 
-    /// Chunks that may be in flight, at most `window`. 0 means the floor: one batch per tick.
+    /// The most chunks in flight, capped at `window`. 0 selects the minimum rate: one batch of chunks per tick.
     pub(crate) fn limit(&self, window: usize) -> usize {
         self.limit.min(window)
     }

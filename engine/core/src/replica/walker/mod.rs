@@ -43,7 +43,7 @@ pub(super) struct Room {
     pub(super) blocks: u64,
 }
 
-/// The chunks that one walk has in flight. `C` is what its user keeps for each chunk.
+/// The chunks that one walk over the volume (a resync or a verification) has in flight. `C` is the state of one chunk.
 #[derive(Debug)]
 pub(super) struct Walker<C> {
     pub(super) chunks: BTreeMap<ChunkId, C>,

@@ -143,8 +143,8 @@ impl Primary {
 
     /// Called when a chunk gets its range lock: reads the first run of its blocks that is still dirty.
     pub(crate) fn chunk_granted(&mut self, local: &mut Local, node: NodeId, id: ChunkId) {
-        // When a target is dropped, its chunks release their locks one by one, which may grant a lock to another of
-        // these chunks.
+        // The target may be gone: the chunks of a dropped target release their locks one by one, which may grant a lock
+        // to another of these chunks. Ignore such a grant.
         let Some(target) = self.targets.get_mut(&node) else { return };
         let bitmap = local.store.dirty(target.slot).expect("a target has a bitmap");
         let chunk = target.walker.chunks.get_mut(&id).expect("a chunk that has ended waits for no lock");

@@ -37,12 +37,14 @@ use crate::types::{
 };
 use crate::wire::{BaseContent, PeerMsg, PeerReport, RunsKind, WriteSeq};
 
-/// A target may have this many resync windows of live writes unanswered (32 MiB by default). Further writes are not
-/// sent to it, and their dirty bits stay set. A target in the ack set has no such limit, because clients wait for it.
+/// The limit on unacknowledged live writes (client writes forwarded during a resync) per target, in resync windows: 32
+/// MiB by default. Further writes are not sent to the target, and their dirty bits stay set. A target in the ack set
+/// has no such limit, because clients wait for it.
 const LIVE_WINDOWS_MAX: u64 = 8;
 
-/// After the cursor has wrapped around this often and found dirty blocks, clients wait for the target. One wrap proves
-/// nothing: a chunk skips the blocks that follow a block which a client write has delivered in the meantime.
+/// After this many further rounds over the dirty bitmap, the target is due to enter the ack set, so that client writes
+/// wait for it. One round does not show that the target falls behind: a chunk ends early at a block that a client write
+/// has delivered in the meantime, and leaves its remaining blocks to the next round.
 const ROUNDS_MAX: u32 = 2;
 
 /// The reign in which a volume is created.
@@ -101,8 +103,8 @@ pub(crate) struct ResyncTarget {
     unanswered_bytes: u64,
     /// The target must acknowledge every write up to this number before it is asked to flush for its join.
     joins_after: WriteSeq,
-    /// The target answers too slowly to enter the ack set, and gets no live writes until it has answered those in
-    /// flight.
+    /// The target answers too slowly to enter the ack set. No further client writes are forwarded to it until it has
+    /// caught up with those in flight.
     pub(super) catching_up: bool,
     /// The blocks of a chunk that stalled a client or could not be read. They are copied one at a time.
     pub(super) one_by_one: BlockRange,
@@ -144,8 +146,9 @@ impl ResyncTarget {
         self.requests.remove(&request)
     }
 
-    /// True if the target's dirty set shrinks only when clients wait for the target. An unreadable block does not
-    /// count, because waiting would not deliver it.
+    /// True if the resync does not converge, so that client writes must wait for the target: dirty blocks remain after
+    /// `ROUNDS_MAX` rounds. False for a member, and if the primary could not read a block that the target lacks,
+    /// because waiting would not deliver that block.
     fn must_be_waited_for(&self) -> bool {
         self.rounds >= ROUNDS_MAX && self.unreadable.is_none() && !self.member
     }
@@ -177,8 +180,9 @@ pub(crate) struct ResyncHistory {
     pub(crate) copied_to: bool,
 }
 
-/// True if a resync from this source into the replica was interrupted and can be resumed. A source that was reopened in
-/// the same incarnation still matches the mark, but has lost its bitmap in memory.
+/// True if a resync from this source into the replica was interrupted and can be resumed. The replica's inconsistent
+/// mark must name this source and reign. `copied_to` must be true too: a source that was reopened in the same
+/// incarnation still matches the mark, but has lost its dirty bitmap in memory.
 fn is_resumed(report: &PeerReport, me: Member, config: &ConfigView, copied_to: bool) -> bool {
     let ours = report.inconsistent.is_some_and(|mark| mark.reign == config.reign && mark.source == me);
     ours && copied_to
@@ -195,7 +199,8 @@ pub(crate) fn judge(
 ) -> ResyncScope {
     let ResyncHistory { untouched, copied_to } = history;
     let blank = report.member.is_none() && report.inconsistent.is_none();
-    // A later lineage may have started from an older epoch than an earlier one did.
+    // The replica shares content with the current lineage only up to the lowest fork epoch since its own lineage. That
+    // need not be the first fork: a later lineage may have started from an older epoch.
     let forks = config.history.iter().skip_while(|f| f.lineage != report.lineage).map(|f| f.fork_epoch);
     let mut common = None;
     let foreign = if report.lineage == config.lineage || report.trust == SuperblockTrust::None {
@@ -627,7 +632,7 @@ impl Primary {
         }
     }
 
-    /// Only for the mutation that fails back: moves the primary role to the replica that has just joined.
+    /// A deliberate bug for tests (`Mutation::FailBack`): moves the primary role to the replica that has just joined.
     fn give_role_back(&mut self, local: &Local, to: Member) {
         let since = local.now;
         if self.handover.is_none() {
@@ -669,7 +674,7 @@ impl Primary {
     fn stop_resync(&mut self, local: &mut Local, node: NodeId, reason: &str) {
         let session = local.peers[&node].session.expect("a target has a session");
         local.has_failed_clients(Member { node, incarnation: session.incarnation }, true);
-        // A serving primary follows no other replica, so it has no work of a secondary to discard with the session.
+        // Closing the session needs no cleanup in `Secondary`: a serving primary has no requests from another replica.
         local.reset_session(node);
         self.peer_lost(local, node);
         local.event(Event::Session { node, up: false });
