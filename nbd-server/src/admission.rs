@@ -16,7 +16,8 @@ use crate::export::{
 use crate::limits::{ClientHost, ConnectionLimits, ConnectionPermit, Connections, Full};
 use crate::misbehaviour::{CounterKind, Guest, Misbehaviour};
 
-/// Most connections beyond a limit that are kept open at once to tell their clients the reason.
+/// Most connections that are kept open at once although they exceed a connection limit. They negotiate only so that
+/// their clients learn why they are refused. Further connections are closed at once.
 const REFUSALS_MAX: usize = 16;
 
 /// The connection limits and counters that all listeners of a server share. Cheap to clone.
@@ -24,14 +25,14 @@ const REFUSALS_MAX: usize = 16;
 pub(crate) struct ConnectionLimiter {
     exports: Arc<dyn Exports>,
     connections: Arc<Connections>,
-    /// Counts the connections that are being refused with a reason.
+    /// Counts the connections that exceed a limit and are kept open only to tell their clients so.
     refusals: Arc<Connections>,
     watch: Arc<Misbehaviour>,
 }
 
 /// A connection that may negotiate.
 pub(crate) struct AdmittedConnection {
-    /// The connection's slot, and the recorder of its misbehaviour.
+    /// Counts the connection against the connection limits until it is dropped, and records the client's misbehaviour.
     pub(crate) guest: Guest,
     /// The exports that the client may ask for.
     pub(crate) exports: Arc<dyn Exports>,

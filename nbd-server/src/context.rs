@@ -145,9 +145,9 @@ fn split_string(data: &[u8]) -> Option<(&str, &[u8])> {
     Some((proto::parse_string(text)?, rest))
 }
 
-/// The descriptors of one context: length and status flags, with adjacent extents of equal state merged. They end with
-/// the request, or with the first descriptor that is too long for the wire format, which is truncated. There is at
-/// least one descriptor if there is an extent and the request is not empty.
+/// Iterates over the block status descriptors of one context: length and status flags, with adjacent extents of equal
+/// state merged. It stops at the end of the requested range. A descriptor that is too long for the wire format is
+/// truncated, and is the last one. There is at least one descriptor if there is an extent and the request is not empty.
 #[derive(Clone, Debug)]
 pub(crate) struct Descriptors<'a> {
     context: MetaContext,

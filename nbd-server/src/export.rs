@@ -258,7 +258,7 @@ impl ExportInfo {
         format!("replicated volume {} of blkrepl{why}", self.name)
     }
 
-    /// True if the client may not write, because the export is read-only or the client's admission is.
+    /// True if the client may not write, because the export is read-only or the client was admitted only to read.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.read_only || self.grant.read_only.is_some()

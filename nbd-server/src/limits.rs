@@ -130,7 +130,7 @@ impl Connections {
     }
 }
 
-/// The slot of one connection, freed on drop.
+/// Counts one connection against the connection limits until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     connections: Arc<Connections>,

@@ -18,7 +18,7 @@ use crate::proto::NbdErrno;
 
 /// Minimum time between two log lines of the same kind about the same client host.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Most pairs of kind and client host that have a rate limit of their own.
+/// Most combinations of client host and [`CounterKind`] that have a log rate limit of their own.
 const LINES_MAX: usize = 256;
 
 /// The kinds of connection events and client errors that the server counts.
@@ -123,7 +123,8 @@ impl Misbehaviour {
     }
 }
 
-/// The log rate limit: when each line was last written. Hosts beyond [`LINES_MAX`] share the key `None`.
+/// The log rate limit: when a line was last logged, by client host and kind of event. While the table has [`LINES_MAX`]
+/// recent entries, further hosts share one entry per kind, with the host `None`.
 #[derive(Debug, Default)]
 struct Limiter {
     lines: BTreeMap<(Option<ClientHost>, CounterKind), Line>,
@@ -136,7 +137,8 @@ struct Line {
 }
 
 impl Limiter {
-    /// `None` if the line is to be suppressed. Otherwise, how many such lines were suppressed since the last one.
+    /// Applies the rate limit to a log line. `None` if the line is to be suppressed. Otherwise, how many such lines
+    /// were suppressed since the last one that was logged.
     fn say(&mut self, kind: CounterKind, host: ClientHost, now: Instant) -> Option<u64> {
         let mut key = (Some(host), kind);
         if !self.lines.contains_key(&key) && self.lines.len() >= LINES_MAX {

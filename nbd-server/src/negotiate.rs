@@ -138,8 +138,8 @@ enum NegotiationState {
 enum Tls {
     Off,
     Offered,
-    /// `offered`: false if the server lacks a certificate. `told`: a refusal has been reported to
-    /// [`Exports::tls_failed`].
+    /// The client must start TLS, and has not done so yet. `offered`: false if the server lacks a certificate. `told`:
+    /// a refusal has been reported to [`Exports::tls_failed`].
     Required {
         offered: bool,
         told: bool,

@@ -13,7 +13,7 @@ pub const NBDMAGIC: u64 = 0x4e42_444d_4147_4943;
 pub const IHAVEOPT: u64 = 0x4948_4156_454f_5054;
 /// First 8 bytes of every option reply.
 pub const NBD_REP_MAGIC: u64 = 0x0003_e889_0455_65a9;
-/// First 4 bytes of every request.
+/// First 4 bytes of every request with a compact (not extended) header.
 pub const NBD_REQUEST_MAGIC: u32 = 0x2560_9513;
 /// First 4 bytes of every simple reply.
 pub const NBD_SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
@@ -118,7 +118,7 @@ pub const NBD_REP_ERR_TOO_BIG: u32 = NBD_REP_FLAG_ERROR + 9;
 pub const NBD_REP_ERR_EXT_HEADER_REQD: u32 = NBD_REP_FLAG_ERROR + 10;
 
 /// Option reply of blkrepl: the volume may have been written since the tenure that the client named, so the client's
-/// cached data is stale.
+/// cached data is stale. [`NBD_INFO_BLKREPL_TENURE`] defines a tenure.
 pub const NBD_REP_ERR_BLKREPL_TENURE: u32 = NBD_REP_FLAG_ERROR + 0x424c;
 
 /// Information: size and transmission flags.

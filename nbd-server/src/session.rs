@@ -169,7 +169,7 @@ impl Session {
             return Err(ClientError::Invalid);
         }
         if op == FrontOp::Flush {
-            // Offset and length of a flush are reserved.
+            // The specification reserves the offset and length of a flush, so both must be 0.
             return if header.offset == 0 && header.len == 0 { Ok(()) } else { Err(ClientError::Invalid) };
         }
         if op == FrontOp::BlockStatus && self.contexts.is_empty() {

@@ -76,8 +76,8 @@ struct Awaited {
     acks: u32,
 }
 
-/// A table of unacknowledged messages, indexed by message number modulo its size. Within one reign a replica either
-/// only sends or only receives such messages.
+/// The send or receive times of unacknowledged writes or flushes, indexed by message number modulo the table's size.
+/// One table serves both directions, because within one reign a replica either only sends or only receives them.
 struct Unacknowledged(Vec<Option<Awaited>>);
 
 impl Unacknowledged {

@@ -282,7 +282,8 @@ impl Outgoing {
         }
         let answers = message.answers;
         message.clear();
-        // Only one message is in the kernel at a time, so pass the record buffer on to the next message.
+        // Let the next message reuse the buffer for TLS records. One buffer is enough, because only one message is in
+        // the kernel at a time.
         std::mem::swap(&mut message.sealed, &mut self.gathering.sealed);
         self.in_kernel = false;
         self.spare = Some(message);

@@ -37,13 +37,14 @@ pub(super) const RING_ENTRIES: u32 = 256;
 const COMPLETIONS_PER_ENTRY: u32 = 16;
 /// `IORING_RECVSEND_POLL_FIRST`: the kernel waits until the socket is readable before it attempts the receive.
 const POLL_FIRST: u16 = 1;
-/// `user_data` of timers; no slot has such an index.
+/// The `user_data` of timers. Other operations use their index in `operations`, which is never this large.
 const TIMER: u64 = u64::MAX;
 
 /// Identifies the owner of an operation, for its completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RingToken {
-    /// The read of the eventfd: another thread has queued a command, or has finished a hole search or an extension.
+    /// The read of the eventfd: another thread has queued a command, or has finished searching the data object for
+    /// holes or extending it.
     Wake,
     /// Part of a disk operation.
     Disk(DiskOpId),
@@ -120,9 +121,9 @@ pub(super) struct Ring {
 pub(super) struct Io {
     ring: ManuallyDrop<Ring>,
     pub(super) buffers: ManuallyDrop<Buffers>,
-    /// Which pieces of the arena are registered.
+    /// For each piece of the buffer arena, whether it is registered with io_uring as a fixed buffer.
     registered: Vec<bool>,
-    /// The kernel has refused a registration, so no more pieces are registered.
+    /// The kernel has refused to register buffers with io_uring, so no more pieces of the arena are registered.
     refused: bool,
 }
 
@@ -281,7 +282,7 @@ impl Ring {
         while !self.backlog.is_empty() {
             match self.uring.submit() {
                 Ok(_) => self.fill(),
-                // The kernel wants completions reaped first.
+                // The kernel takes no more entries until completions are reaped, so return without waiting.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::EAGAIN)) => return Ok(()),
                 Err(e) if e.raw_os_error() == Some(libc::EINTR) => {}
                 Err(e) => return Err(e),
@@ -357,7 +358,7 @@ impl Io {
         known.then_some(piece)
     }
 
-    /// Registers a piece with the kernel. After one refusal, no further registration is tried.
+    /// Registers a piece of the arena with io_uring as a fixed buffer. After one refusal, no further piece is tried.
     #[cold]
     fn register(&mut self, piece: u16) -> bool {
         let region = libc::iovec { iov_base: self.buffers.piece(piece).cast(), iov_len: PIECE_LEN };

@@ -96,7 +96,7 @@ impl Socket {
         } else {
             direct.unwrap_or_else(|| self.staging.room(&mut io.buffers, staged_max))
         };
-        // With kernel TLS, a receive does not report whether the socket holds more data.
+        // With kernel TLS, a receive does not report whether more data waits, so never assume that the socket is empty.
         let empty = !self.more && !matches!(self.protection, Protection::Kernel);
         io.receive(&self.fd, span, empty, token);
     }
@@ -137,15 +137,15 @@ impl Socket {
         Ok(ReceiveResult { len, direct })
     }
 
-    /// Marks the socket as listed for sending. True if it was not listed yet, so that the caller must add it to its
-    /// list.
+    /// Notes that the connection has something to send. True if the caller must add the connection to its list of
+    /// connections to flush, false if the connection is on that list already.
     pub(super) fn list(&mut self) -> bool {
         !std::mem::replace(&mut self.listed, true)
     }
 
-    /// Submits the queued message; the caller has taken the owner off its send list. `None` if nothing was submitted,
-    /// for example because the queue is empty or a message is still in the kernel. Otherwise, whether the send will
-    /// complete at once.
+    /// Submits the queued message. The caller must have taken the connection off its list of connections to flush.
+    /// Returns whether the send is expected to complete at once, or `None` if nothing was submitted, for example
+    /// because the queue is empty or a message is still in the kernel.
     pub(super) fn send(&mut self, io: &mut Io, token: RingToken) -> Option<bool> {
         self.listed = false;
         let message = self.outgoing.take()?;
@@ -209,7 +209,7 @@ impl Socket {
             && self.outgoing.is_idle()
             && records.seal_end(&mut last).is_ok()
         {
-            // Without TLS's close_notify, a client reports an error although the connection ends normally.
+            // Send TLS's close_notify. Without it, a client reports an error although the connection ends normally.
             let _failed = rustix::net::send(&*self.fd, &last, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
         }
         self.outgoing.abandon(buffers);

@@ -70,7 +70,7 @@ struct StatusBoard {
     at: Nanos,
     /// The status may have changed since it was last published.
     touched: bool,
-    /// Role, health or serving may have changed, so the status must be checked in this turn.
+    /// Role, health or serving may have changed, so the status must be checked before the event loop waits again.
     urgent: bool,
 }
 
@@ -92,7 +92,7 @@ pub(super) struct Volume<C> {
     verifying: Option<VerifyReply>,
     /// When unused free memory is next returned to the system.
     trim_at: Nanos,
-    /// When the current turn began to wait. Used only by the deliberate fault `Mutation::R27` [R27].
+    /// When the event loop last began to wait. Used only by the deliberate fault `Mutation::R27` [R27].
     began: Nanos,
 }
 
@@ -182,8 +182,8 @@ impl<C: Core> Volume<C> {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Handles the completions of one turn. `rested`: the volume was idle, so the mailbox may hold a lease that did not
-    /// wake the thread.
+    /// Handles the completions of one iteration of the event loop. `rested`: the volume was idle during the wait. A
+    /// lease renewal does not wake an idle volume, so the queued commands are then read even without a wake-up.
     fn handle(&mut self, done: &mut Vec<RingCompletion>, rested: bool) {
         for completion in done.iter() {
             if let RingToken::ClientGone(conn) = completion.token {
@@ -337,8 +337,8 @@ impl<C: Core> Volume<C> {
             tracing::warn!(client = client.name, %error, "client connection refused: its socket cannot be used");
             return;
         }
-        // A reconnecting client's new requests must not be overwritten by stale requests that are left in its old
-        // connection [R24].
+        // First close the connections that their clients have shut down. Otherwise a stale write in a reconnecting
+        // client's old connection could overwrite what the client writes on its new connection [R24].
         for conn in self.clients.gone() {
             self.close_client(conn, CloseReason::Client, "the client has shut down");
         }

@@ -65,7 +65,8 @@ pub struct Expected {
     pub volume: VolumeId,
     /// The id of the node that holds the replica.
     pub node: NodeId,
-    /// The committed geometry. The replica may not have grown to it yet, or the committed state may be out of date.
+    /// The geometry in the volume's config. The replica may not have grown to it yet, or this node's view of the config
+    /// may be out of date.
     pub geometry: Geometry,
     /// The slots of the other replicas. The metadata has one dirty bitmap for each.
     pub other_slots: Vec<ReplicaSlot>,
@@ -391,8 +392,9 @@ pub fn names_device(path: &Path) -> bool {
     path.starts_with("/dev") && !path.starts_with("/dev/shm")
 }
 
-/// Checks that the data object holds the `expected` bytes that the replica's metadata records, and that a device has at
-/// least the `committed` size. A device may be larger, and so may a file that was extended with zeroes for a growth.
+/// Checks that the data object has the size `expected`, which the replica's metadata records, and that a device has at
+/// least `committed`, the size in the volume's config. A device may be larger. A file may be larger only if the excess
+/// is all zeroes, as it is when the file was extended to grow the volume.
 pub(crate) fn check_size(data: &DataObject, expected: u64, committed: u64) -> Result<(), OpenError> {
     let (file, path) = (&data.file, data.path.clone());
     let is_device = is_block_device(file, &path)?;

@@ -33,9 +33,10 @@ const TEXT_LEN_MAX: u64 = 64 << 10;
 /// The result of checking the seal of a cleanly closed replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sealed {
-    /// The sealed part of the data object is unchanged.
+    /// The beginning of the data object still has the hash that was stored at the clean close.
     pub whole: bool,
-    /// The content's identifying marks at the time of sealing; `None` if they could not be determined.
+    /// What identified the content at the clean close, such as a file system's type and UUID; `None` if that could not
+    /// be determined.
     pub marks: Option<String>,
 }
 
@@ -74,8 +75,9 @@ pub fn sealed(data: &Path, paths: &VolumePaths, superblock: &Superblock) -> Opti
     Some(Sealed { whole: found.trim_end() == left, marks: marks.strip_suffix('\n').map(str::to_owned) })
 }
 
-/// True if the beginning of `data` matches the seal of a replica of this volume, whichever disk it is on now and
-/// whatever became of the metadata. The content may be out of date, so a match is no reason to trust it.
+/// True if the beginning of `data` matches the hash in the replica's seal file, and the seal names `volume`. Neither
+/// the disk's identity nor the metadata is checked. The content may be out of date, so a match is no reason to trust
+/// it.
 #[must_use]
 pub fn bears_seal(data: &Path, paths: &VolumePaths, volume: VolumeId) -> bool {
     let Some(text) = read_seal(paths).filter(|text| text.starts_with(&format!("{volume} "))) else {

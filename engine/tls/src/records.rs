@@ -55,7 +55,7 @@ pub(super) struct Direction {
     pub(super) sequence: u64,
     key: LessSafeKey,
     iv: [u8; aead::NONCE_LEN],
-    /// Bytes that the key may still protect.
+    /// How many more bytes the key may encrypt before it reaches its usage limit.
     left: u64,
 }
 

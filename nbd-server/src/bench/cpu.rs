@@ -13,7 +13,8 @@ use crate::client::NbdError;
 
 /// Clock ticks per second in `/proc` (`USER_HZ`), which is the same on all supported architectures.
 const TICKS_PER_SECOND: u64 = 100;
-/// The rounding error of `stat` in ticks: one per sample, for user time and for system time.
+/// The largest rounding error between two samples of `/proc/PID/stat`, in ticks: one each for user and system time in
+/// each sample. If `schedstat` falls short of `stat` by more than this, the time from `stat` is used.
 const TICKS_COARSE: u64 = 4;
 
 /// CPU time of some processes at one moment, from both `schedstat` and `stat`, per process.

@@ -25,7 +25,8 @@ const PLACES_MAX: u32 = 64;
 /// What a client tells the server about itself, in NBD options that only a blkrepl server understands.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Membership {
-    /// The client session. Once the server accepts this connection, no request of an earlier generation starts.
+    /// The client session: the successive connections of one client for one device. Once the server accepts this
+    /// connection, it starts no more requests from the session's connections with a lower generation number.
     pub session: Option<ClientSession>,
     /// The tenure (a numbered period in which one client host may write) that the server reported when it last admitted
     /// this client. The server refuses the client if the volume may have been written in a later tenure.
@@ -161,7 +162,7 @@ impl ClientNegotiation {
         membership: Membership,
     ) -> Result<(Sock, ExportFacts), NbdError> {
         let facts = go(&mut self.sock, export, membership, self.deadline)?;
-        // Read-ahead takes effect only with the next receive, so the socket can still be handed over.
+        // Enable TLS read-ahead. It takes effect only with the next receive, so `Sock::into_channel` still works.
         self.sock.settle();
         Ok((self.sock, facts))
     }

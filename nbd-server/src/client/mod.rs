@@ -191,8 +191,8 @@ pub fn connect_to_read(uri: &NbdUri, options: ClientOptions) -> Result<(OwnedFd,
     open_raw(uri, Membership { only_reads: true, ..Membership::default() }, options)
 }
 
-/// As [`connect_raw`], for a connection of a client session. Once the server accepts it, no request of an earlier
-/// generation starts.
+/// As [`connect_raw`], for a connection of a client session. Once the server accepts the connection, it starts no more
+/// requests from the session's connections with a lower generation number.
 ///
 /// # Errors
 /// As for [`connect_raw`]. Also fails if the server is not a blkrepl server, and so does not support client sessions.
@@ -538,7 +538,7 @@ impl NbdClient {
                     self.done.push_back(Completion { handle, op: pending.op, result: Err(errno) });
                 }
                 None => {
-                    // This length comes from the client's own request, not from the server.
+                    // The server cannot force a large allocation: the length comes from the client's own request.
                     let data = vec![0; pending.reply_len as usize];
                     self.reading = Some(ReceiveState { handle, op: pending.op, data, got: 0 });
                 }
@@ -552,7 +552,7 @@ impl NbdClient {
 
     fn fail_text(&mut self, reason: &str) -> NbdError {
         if let Some(reading) = self.reading.take() {
-            // A partly received reply does not count, so its request is in flight again.
+            // Discard the partly received reply, so that `in_flight` reports its request as unanswered.
             let reply_len = u32::try_from(reading.data.len()).unwrap_or(u32::MAX);
             self.in_flight.insert(reading.handle, PendingRequest { op: reading.op, reply_len });
         }

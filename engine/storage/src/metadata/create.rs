@@ -86,7 +86,7 @@ fn make(
     let mine = is_at(&meta, &making);
     let exists = paths.meta.symlink_metadata().is_ok();
     if mine && exists {
-        // The other creator finished first, and this call made a new temporary file. The lock makes it safe to remove.
+        // A concurrent call finished first, so remove the needless temporary file. This call holds the file's lock.
         std::fs::remove_file(&making).map_err(failed("removing", &making))?;
     }
     if !mine || exists {

@@ -32,12 +32,13 @@ const RECORD_LEN_MAX: u64 = 64 << 10;
 const DEPTH_MAX: u32 = 8;
 /// Most symbolic links that are followed; the kernel has the same limit.
 const LINKS_MAX: u32 = 40;
-/// Prefixes of persistent udev links, which serve as marks of devices for which the kernel reports none.
+/// Prefixes of persistent udev links. Such a link identifies a device for which the kernel reports no identifier.
 const LINKS: [&str; 5] = ["disk/by-id/", "zvol/", "rbd/", "drbd/by-res/", "bcache/by-uuid/"];
-/// Prefix of udev links that do not count as marks although they match [`LINKS`], because they derive from content that
-/// a client wrote.
+/// Prefix of udev links that are not used to identify a device although they match [`LINKS`], because they derive from
+/// content that a client wrote.
 const LINK_OF_CONTENT: &str = "disk/by-id/lvm-pv-uuid-";
-/// A mark whose last word has one of these prefixes identifies a disk slot of a virtual machine, not the disk in it.
+/// A persistent identifier whose last word has one of these prefixes names a disk slot of a virtual machine, not the
+/// disk in that slot.
 const SLOTS: [&str; 8] = [
     // QEMU: a SCSI disk without a serial number gets its drive's name, and an NVMe namespace a sequence number.
     "drive-",
@@ -54,7 +55,8 @@ const SLOTS: [&str; 8] = [
 /// VMware identifies a SATA disk by its port number, followed by this suffix.
 const AFTER_PORT: &str = "000000000000000001";
 
-/// Classes of devices. Each class has its own kinds of marks. A search for a device covers only its own class.
+/// Classes of devices, each with its own kinds of persistent identifiers. A search for a device covers only that
+/// device's class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
     /// A disk, an array, or any other device.
@@ -93,8 +95,8 @@ pub(super) struct Device {
     /// Where the device is attached: its hardware address. A virtual device has no such address: its place is empty if
     /// it has a mark, and otherwise its device number.
     pub(super) place: String,
-    /// The size of the device and of its whole disk, as text. A device without a mark is identified by this text and
-    /// its place.
+    /// The size of the device and of its whole disk, as text. A device without a persistent identifier is recognized by
+    /// this text and `place`.
     extent: String,
 }
 
@@ -206,8 +208,8 @@ impl DeviceRecords {
             for mark in &of_disk {
                 add(mark, Some(format!("from {start}")));
             }
-            // The partition UUID is copied with the disk, so it is the last resort. Read it from the kernel, because
-            // udev's record depends on udev's rules.
+            // A cloned disk has the same partition UUIDs, so use the UUID only if the disk has neither an identifier
+            // nor a hardware address. Read the UUID from the kernel, because udev's record depends on udev's rules.
             if of_disk.is_empty() && place(dir).is_empty() {
                 let uuid = property(&read(&dir.join("uevent"), ATTRIBUTE_LEN_MAX), "PARTUUID=");
                 add("partition", uuid.map(|uuid| uuid.to_lowercase()));
@@ -248,7 +250,8 @@ impl DeviceRecords {
         marks
     }
 
-    /// The most reliable mark of each underlying device; for a device without marks, its place and size.
+    /// The most reliable persistent identifier of each underlying device; for a device that has none, its hardware
+    /// address and size.
     fn below(&self, dir: &Path, depth: u32) -> Vec<String> {
         let known_by = |dir: PathBuf| {
             let mark = self.marks(&dir, number_in(&dir)?, depth - 1).into_iter().next();
@@ -407,10 +410,10 @@ fn read(path: &Path, len_max: u64) -> Vec<u8> {
 pub(super) enum Likeness {
     /// The device is the recorded device.
     Same,
-    /// The device has the recorded mark, but is attached at another place.
+    /// The device has the recorded persistent identifier, but another hardware address.
     Moved,
-    /// The device has no mark, and is attached at the recorded place but has another size: the disk was enlarged, or
-    /// replaced.
+    /// The device has no persistent identifier. It has the recorded hardware address but another size: the disk was
+    /// enlarged, or replaced.
     InPlace,
     /// The device is not the recorded device.
     Other,
@@ -426,8 +429,8 @@ impl Device {
         identity::of_device(self.class, mark.unwrap_or(&self.extent), &self.place)
     }
 
-    /// Compares the device with the identity in a superblock. Any of its marks may match, because another kernel may
-    /// report more marks.
+    /// Compares the device with the identity in a superblock. Any of the device's persistent identifiers may match,
+    /// because this kernel may report more of them than the kernel under which the identity was recorded.
     pub(super) fn likeness(&self, recorded: &DataIdentity) -> Likeness {
         let marks = self.marks.iter().map(|mark| Some(mark.as_str())).chain([None]);
         let as_marked: Vec<DataIdentity> = marks.map(|mark| self.known_by(mark)).collect();

@@ -36,7 +36,8 @@ const DISK: u8 = 4;
 const MAPPED: u8 = 5;
 const LOOP: u8 = 6;
 
-/// Offset of the hash of the place in a device's identity. The hash of the mark comes before it.
+/// Offset of the hash of the hardware address in a device's identity. The hash of the persistent identifier comes
+/// before it.
 const AT_PLACE: usize = 16;
 /// The major numbers that the kernel assigns dynamically at each boot, from the top down.
 const DYNAMIC_MAJORS: RangeInclusive<u32> = 234..=254;
@@ -45,7 +46,7 @@ const MINORS: u32 = 4096;
 /// An identity of the first release hashes the device's size. For an enlarged device, earlier sizes are tried in steps
 /// of this many bytes. LVM's sizes are multiples of this step.
 const GROWTH_STEP: u64 = 1 << 20;
-/// The most earlier sizes that are tried, which covers 4 TiB.
+/// Most sizes that are tried when guessing the size of a device before it was enlarged. They span 4 TiB.
 const GROWTH_STEPS_MAX: u64 = 1 << 22;
 
 /// The identity of a file: a hash of its random tag (if the file system has extended attributes), inode number and
@@ -90,7 +91,8 @@ pub(super) fn text_of_file(path: &Path) -> String {
     }
 }
 
-/// The identity of a device: a hash of its mark (or of its size if it has no mark), and a hash of its place.
+/// The identity of a device: a hash of its persistent identifier `mark` (or of its size if it has no identifier), and a
+/// hash of its hardware address `place`.
 pub(super) fn of_device(class: Class, mark: &str, place: &str) -> DataIdentity {
     let mut identity = [0; 32];
     identity[0] = match class {
@@ -205,8 +207,8 @@ fn volume_of(machine: &DeviceRecords, device: &Device, volumes: &[(String, Volum
     found.map(|(name, _)| name.clone())
 }
 
-/// The volume whose metadata records exactly this device, including its place. Metadata of the first release counts
-/// only until the machine reboots.
+/// The volume whose metadata records exactly this device, including its hardware address. Metadata of the first release
+/// records a device number instead, so it matches only if it was written since the last reboot.
 fn volume_at<'a>(
     machine: &DeviceRecords,
     device: &Device,
@@ -288,7 +290,7 @@ impl PathSearch<'_> {
         let classes = [Class::Disk, Class::Mapped, Class::Loop];
         let devices: Vec<Device> = classes.into_iter().flat_map(|c| self.machine.devices(c)).collect();
         if same_boot {
-            // Without a reboot, device numbers are unchanged.
+            // Without a reboot, device numbers are unchanged, so each device is compared under its current number.
             let as_it_was = devices.iter().find(|device| is(device, device.size));
             return Ok(as_it_was.or(self.named().filter(has_grown)).cloned());
         }
