@@ -45,11 +45,11 @@ pub fn spawn(command: &mut Command) -> io::Result<Child> {
     if !is_on() {
         return command.spawn();
     }
-    // A child inherits the seccomp filter of the thread that starts it. A hook before `exec` would need a fork, which
-    // copies the node's buffers.
+    // Start the child from a temporary thread that denies itself io_uring: the child inherits that thread's seccomp
+    // filter. Installing the filter in a hook before `exec` would need a fork, which copies the node's buffers.
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, || {
-            // Where the kernel has no seccomp, the unit has no filter either.
+            // Ignore a failure: on a kernel without seccomp, the systemd unit has no filter for io_uring to bypass.
             let _unfiltered = kernel::deny_io_uring();
             command.spawn()
         })?;

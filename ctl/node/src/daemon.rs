@@ -56,7 +56,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 pub fn run(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     let lock = DirLock::take(&config.dir, PID_FILE, "daemon")?;
     end_with_any_panic();
-    // A volume may be mapped on this same machine, and its I/O proceeds only while a quorum of nodes keeps running.
+    // Lock the memory and set the I/O flusher flag, so that this process does not wait for I/O to a volume that is
+    // mapped on this machine. That could deadlock: such I/O proceeds only while a quorum of nodes keeps running.
     memory::hold_for_block_io();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

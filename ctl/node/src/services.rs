@@ -95,10 +95,11 @@ struct Agent {
     /// Why the watchdog could not be armed, as of the last check while the node had no run.
     no_watchdog: Option<String>,
     written: Option<Orders>,
-    /// Set while the orders cannot be written: no service lease that the supervisor has read ends later than this.
+    /// Set while the supervisor's orders file cannot be written: the latest possible end of any service lease that the
+    /// supervisor has read. Once this time and the fence time have passed, the node reports its runs as aborted.
     cut_off: Option<Nanos>,
-    /// Runs that this node has reported as ended because it could not write the orders. They are never ordered again
-    /// [R28].
+    /// Runs that this node has reported as ended because it could not write the supervisor's orders file. They are left
+    /// out of all later orders, so that the supervisor never starts them again [R28].
     abandoned: BTreeSet<LogIndex>,
     offer: Option<JoinHandle<()>>,
     tasks: BTreeMap<LogIndex, Tasks>,
@@ -169,7 +170,8 @@ impl Agent {
             self.abandon(name, run.id);
         }
         mine.retain(|(_, _, run)| !self.abandoned.contains(&run.id));
-        // Assume that the supervisor is cut off until the orders below are written.
+        // Set `cut_off` in advance, so that an I/O error below leaves it set. It is cleared once the supervisor's
+        // orders are written.
         self.cut_off = self.cut_off.or(until.filter(|_| is_known));
         let records = self.exchange.records()?;
         let mut is_needed = records.iter().any(|record| !record.has_ended());
@@ -267,7 +269,7 @@ impl Agent {
             run: run.id,
             service: name.into(),
             spec: service.spec.clone(),
-            // Whatever the cluster says, only this machine's own config lets programs run.
+            // If this node's config or privileges do not allow services, order a stop, whatever the cluster state says.
             phase: if self.is_able { run.phase } else { Phase::Stopping },
             pause_ms: run.pause_ms,
             held: !is_free(tasks.fetch.as_ref()),

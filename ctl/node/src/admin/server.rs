@@ -263,7 +263,8 @@ impl AdminServer {
     }
 }
 
-/// Parses a request, and its extra field `kinds`, which asks for the kind in a refusal.
+/// Parses a request. Also returns its optional field `kinds`: whether the client wants a refusal to include its
+/// `RefusalKind`.
 fn read_request(line: &[u8]) -> (serde_json::Result<Request>, bool) {
     if let Ok(mut fields) = serde_json::from_slice::<Map<String, Value>>(line)
         && let Some(Value::Bool(kinds)) = fields.remove("kinds")

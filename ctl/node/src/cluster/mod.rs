@@ -61,8 +61,9 @@ impl Cluster {
         matches!(tokio::time::timeout(limit, shown).await, Ok(Ok(_)))
     }
 
-    /// Waits a limited time for the cluster state to know the incarnation `run`. A command that names an unregistered
-    /// incarnation is refused, and a node answers requests as soon as it has started.
+    /// Waits a limited time until the cluster state records the incarnation `run`, or a newer one. A node answers
+    /// requests before its incarnation is recorded, but until then the cluster refuses any command that names that
+    /// incarnation.
     pub(crate) async fn wait_registered(&self, run: Member) {
         let mut states = self.control.cluster_state();
         let known = states.wait_for(|state| state.newest(run.node) >= Some(run.incarnation));

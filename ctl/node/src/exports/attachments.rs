@@ -53,7 +53,7 @@ use connected::{ClientConnection, Connected};
 const HOLDER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a waiting client's admission is retried.
 const HOLDER_INTERVAL: Duration = Duration::from_millis(20);
-/// Pause before retrying a first write's attachment that the cluster could not agree on.
+/// Pause before retrying to attach a client at its first write, if the cluster could not commit the attachment.
 const AGREE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait for a committed attachment to be applied to this node's cluster state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -387,7 +387,7 @@ impl Ticket {
         grant: Grant,
         write_request: Option<Arc<WriteRequest>>,
     ) -> Self {
-        // Until the connection is handed over to the reactor, only the client can end it.
+        // `end` starts as `Client`: until the connection is handed over to the reactor, only the client can end it.
         Self {
             attachments: Arc::clone(attachments),
             volume,
@@ -529,7 +529,8 @@ async fn claim(attachments: &Arc<Attachments>, volume: VolumeId, key: ClientKey)
                 tracing::info!("a client that was let in before may not write now: {}", held.why);
                 return false;
             }
-            // Keep retrying: the connection is closed if this takes too long [R24].
+            // Retry without a deadline here: the connection is closed if its write waits too long [R24], and that ends
+            // this loop.
             Err(Turned::Away(_)) if attachments.connection(volume, key).is_some() => {
                 tokio::time::sleep(AGREE_INTERVAL).await;
             }

@@ -49,7 +49,7 @@ pub(crate) fn applicant_name(
 ) -> String {
     match client.key.and_then(|key| state.security.as_ref()?.owner(key)) {
         Some(Owner::Client(name, _)) => name.to_owned(),
-        // The same name as a client on that node's unix socket.
+        // A client with a node's key gets the same name as a client on that node's unix socket.
         Some(Owner::Node(node)) => client_host(state, node, ClientOrigin::Unix),
         None => client_name(state, volume, here, client.peer),
     }
@@ -92,7 +92,8 @@ fn machine(state: &ClusterState, node: &NodeRecord) -> String {
     state.nodes.values().find(same).unwrap_or(node).name.clone()
 }
 
-/// The IP addresses that a node's address stands for. Host names count only if every node resolves them.
+/// The IP addresses that a node's address stands for. At the first feature level a host name yields none, because some
+/// nodes may run a release that does not resolve host names.
 fn ips(state: &ClusterState, address: &str) -> Vec<IpAddr> {
     let is_name = address.parse::<SocketAddr>().is_err();
     if is_name && state.level == Level::FIRST { Vec::new() } else { known_ips(address) }

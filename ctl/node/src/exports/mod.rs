@@ -38,7 +38,8 @@ pub(crate) struct NodeExports {
     started: Arc<OnceLock<Started>>,
     trust: Arc<Trust>,
     users: Arc<LocalUsers>,
-    /// The key of the client that this view is for, if it has shown a certificate; or why the client is refused.
+    /// The certificate key of the client that these exports are offered to; `Ok(None)` if it has shown no certificate.
+    /// The error says why the client is refused.
     key: Result<Option<Fingerprint>, ExportRefusal>,
     /// Why the client, a user of this machine, is not served without a certificate.
     stranger: Option<String>,

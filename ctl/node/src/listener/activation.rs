@@ -16,7 +16,7 @@ use blkrepl_nbd::ListenAddr;
 pub const FIRST: i32 = 3;
 /// The most descriptors that the service manager may pass.
 pub(crate) const MAX: i32 = 64;
-/// Name of a socket that is for NBD, wherever it listens.
+/// A passed socket with this name (`FileDescriptorName=`) serves NBD, even if its address is not in the node's config.
 const NBD: &str = "nbd";
 
 /// A listening socket inherited from the service manager.

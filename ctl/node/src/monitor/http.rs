@@ -111,7 +111,8 @@ pub(crate) async fn serve(
         }
         let connection = connection(stream, Arc::clone(&cluster), Arc::clone(&page), Arc::clone(&metrics));
         by_age.push_back(connections.spawn(tokio::time::timeout(CONNECTION_TIMEOUT, connection)));
-        // Yield, so that a burst is answered as it is accepted, and leases are renewed in between.
+        // Yield after each accept, so that a burst of connections delays neither the answers nor the lease renewals,
+        // which run on this thread.
         tokio::task::yield_now().await;
     }
 }

@@ -37,7 +37,7 @@ pub(super) async fn watch(notifier: Arc<Notifier>, volumes: Arc<Volumes>, posts:
             read = event.seq;
             let trouble = match event.kind {
                 EventKind::Repaired | EventKind::MetadataDamaged => Trouble::Damaged,
-                // Use the event, because the replica may work again before the next check.
+                // Detect a failure from its event: polling alone would miss a replica that recovers between two checks.
                 EventKind::Failed => Trouble::Failed,
                 EventKind::CopiesDiffer => Trouble::Differs,
                 _ => continue,

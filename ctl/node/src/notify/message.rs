@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::events::wall_seconds;
 
-/// Longest subject, in characters, before the count of further events.
+/// The most characters of an event's text that go into the subject.
 const SUBJECT_MAX: usize = 120;
 
 /// The JSON payload for a webhook or a command. Fields are only ever added.

@@ -15,7 +15,8 @@ const BURST: f64 = 10.0;
 const GATHER: Duration = Duration::from_millis(500);
 /// Each node waits this much longer to claim a channel than the node before it.
 const STAGGER: Duration = Duration::from_millis(250);
-/// A claim of this age is assumed to belong to a dead node.
+/// How long a node waits for another node's claim (its right to send on a channel) to be released. After that, it
+/// assumes that the holder is dead, and claims the channel itself.
 const CLAIM_TIMEOUT: Duration = SEND_TIMEOUT.saturating_add(Duration::from_secs(10));
 
 /// The rate limit of notifications, as a leaky bucket.
@@ -42,7 +43,8 @@ pub(super) fn backoff(failures: u32) -> Duration {
     (GATHER * (1 << failures.min(7))).min(Duration::from_secs(60))
 }
 
-/// How long a node waits before it claims a channel. The last sender comes first; after a failure, the next node.
+/// How long the node `me` waits before it claims a channel. The delays are staggered in order of node id. The last
+/// sender has the shortest delay, or the node after it if the last attempt to send failed.
 pub(super) fn takeover_delay(queue: &Queue, nodes: impl Iterator<Item = NodeId>, me: NodeId) -> Duration {
     let first = queue.sender.map_or(0, |node| node.0.wrapping_add(u64::from(queue.failures > 0)));
     let ahead = nodes.filter(|node| node.0.wrapping_sub(first) < me.0.wrapping_sub(first));

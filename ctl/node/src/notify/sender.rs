@@ -22,7 +22,8 @@ pub(super) async fn run(notifier: Arc<Notifier>, channel: NotifyChannel) {
     let (mut states, by) = (notifier.cluster.control.cluster_state(), notifier.cluster.config.id);
     let (mut rate, mut sent) = (Rate::default(), None);
     let mut seen = BTreeMap::new();
-    // The turn after which this node wants to claim the channel, and since when it has been waiting.
+    // While this node waits to claim the channel (to become its sender): the value of `queue.turn`, and when the wait
+    // began. The wait restarts when `queue.turn` changes.
     let mut waits = None;
     let mut sending = JoinSet::new();
     loop {
@@ -39,7 +40,8 @@ pub(super) async fn run(notifier: Arc<Notifier>, channel: NotifyChannel) {
                 .map(|(n, _)| (*n, seen.get(n).copied().unwrap_or_else(wall_seconds)))
                 .collect();
             sending.try_join_next();
-            // Time without a quorum does not count: a sender cannot release its claim then.
+            // Without a lease, reset the wait for the channel. The current sender cannot release its claim while there
+            // is no quorum, and must not be taken for dead because of that.
             let is_able =
                 sending.is_empty() && notifier.cluster.has_lease() && !notifier.cluster.is_stopping();
             let is_due = is_able && !seen.is_empty() && rate.allows(&outbox.settings, Instant::now());

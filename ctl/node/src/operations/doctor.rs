@@ -25,7 +25,8 @@ use machine::RunningFacts;
 
 /// Timeout for an echo call or a TCP handshake with another node.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long until a node counts as away, and a volume as not served: a busy machine is not a problem worth reporting.
+/// How long to wait before reporting a node as unreachable, or a volume as not served. Long enough that a machine that
+/// is merely busy is not reported.
 const PRESENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for a node's facts. The node's own examination times out sooner.
 const FACTS_TIMEOUT: Duration = machine::EXAMINATION_TIMEOUT.saturating_add(Duration::from_secs(5));

@@ -44,7 +44,8 @@ pub(crate) async fn test(ops: &Arc<Operations>) -> Result<Done, Refusal> {
     let (mut lines, mut failed) = (Vec::new(), false);
     for channel in outbox.settings.channels() {
         let result = deliver(Arc::clone(&ops.notifier), channel, message.clone()).await;
-        // A node that may not run the command has not failed, as long as other nodes can run it.
+        // If this node may not run the notification command, that fails the test only if no node offers to run
+        // services, and thus the command.
         failed |= result.is_err() && (may_use(&ops.config, channel) || state.services.hosts.is_empty());
         lines.push(result.map_or_else(|why| why.text, |()| format!("{} from {name}: sent", channel.word())));
     }

@@ -39,7 +39,7 @@ pub(crate) async fn settled(ops: &Operations, level: Level) -> Arc<ClusterState>
     ops.state()
 }
 
-/// The refusal for a node that has not done its part of the change-over.
+/// The refusal for the operator when a call to the node `id` about its keys or certificate authorities has failed.
 fn absent(cluster: &Cluster, id: NodeId, error: CallError) -> Refusal {
     let name = cluster.state().node_label(id);
     Refusal::from(error).reworded(|why| {

@@ -26,9 +26,9 @@ use merge::Gathered;
 
 /// Timeout for a status call that another node relays to a third node.
 const RELAYED_CALL_TIMEOUT: Duration = Duration::from_millis(600);
-/// Longest wait of a patient status, whatever is asked for.
+/// Upper limit for the `wait` argument of [`patient_status`].
 const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(20);
-/// Pause of a patient status between a node's answer and the next question to that node.
+/// Pause in [`patient_status`] between a node's answer and the next call to that node.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Merges the cluster state with every node's own report.

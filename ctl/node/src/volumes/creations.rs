@@ -10,7 +10,7 @@ use blkrepl_api::Refusal;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::VolumeId;
 
-/// The leading node has committed or abandoned a creation within this time.
+/// The time within which the node that coordinates a volume creation is assumed to commit or abandon it.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The creations that are in progress or were undone on this node.
@@ -30,7 +30,7 @@ impl Creations {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a creation that is about to take its disk here.
+    /// Records a volume creation as in progress, before it reserves its disk on this node.
     ///
     /// # Errors
     /// The creation was undone, or another creation with this name is in progress.
@@ -70,7 +70,8 @@ impl Creations {
         self.lock().under_way.get(&volume).map_or(Ok(()), |(name, _)| Err(busy(name).into()))
     }
 
-    /// Fails if a creation began so recently that its leading node may not have given it up yet.
+    /// Fails if the volume's creation began here less than [`CREATION_TIMEOUT`] ago, so that the coordinating node may
+    /// still commit it.
     ///
     /// # Errors
     /// A message that says how long the creation may still go on.

@@ -51,7 +51,8 @@ const GIVEN_UP_MAX: usize = 64;
 /// How long to wait for a replica's files that are being opened.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Marker file in the node's directory: at the next start, data whose metadata is lost is compared with its volume.
+/// Marker file in the node's directory, left by a rejoin with `--compare`. At the next start, a replica whose metadata
+/// is lost keeps its data, which is then compared with the primary's.
 pub(crate) const COMPARE_FILE: &str = "compare";
 
 /// The volumes that have a replica on this node.
@@ -64,7 +65,7 @@ pub(crate) struct Volumes {
     slots: Mutex<BTreeMap<VolumeId, ReplicaEntry>>,
     /// Volumes about to be created for which the operator has agreed to discard the existing content on this node.
     given_up: Mutex<BTreeSet<VolumeId>>,
-    /// Creations of volumes that take disks here.
+    /// The volume creations that reserve a disk on this node: those in progress, and those that were undone.
     pub creations: Creations,
     /// The node has rejoined with `--compare`, and has not yet tried to open all its replicas.
     compares: AtomicBool,
@@ -80,7 +81,8 @@ struct ReplicaEntry {
     failed: Option<String>,
     /// The replica could not be opened because there was no space left.
     lacks_room: bool,
-    /// The replica has belonged to the volume at some time since this incarnation was registered.
+    /// The replica has belonged to the volume at some time since the cluster state recorded this incarnation. Only then
+    /// are the replica's files deleted when it is removed from the volume.
     is_current: bool,
 }
 

@@ -230,7 +230,7 @@ calls! {
         refusal: InReleased,
     }
 
-    /// Record what DRBD is to find on your disk once the volume is deleted.
+    /// Record the DRBD generation with which your disk goes back to DRBD once the volume is deleted.
     ReleaseLeave { volume: VolumeId, parting: Parting } -> () {
         call: [NodeCall::Release(ReleaseCall::Leave(volume, parting))],
         answer: |()| [NodeAnswer::Released(ReleaseAnswer::Done)],

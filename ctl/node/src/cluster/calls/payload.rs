@@ -64,7 +64,8 @@ pub(crate) enum ResizeStep {
 pub(crate) enum Obstacle {
     /// The disk is too small or too full to hold the larger volume. The text says what to do.
     Room(String),
-    /// The replica is out of order, and grows once it is repaired.
+    /// The replica cannot grow now for a reason other than space, such as unreadable metadata. It grows once it is
+    /// repaired.
     State(String),
 }
 

@@ -14,7 +14,8 @@ use blkrepl_core::types::{Fingerprint, LogIndex, Member, Reign, VolumeId};
 use blkrepl_reactor::{ClientKey, CloseReason};
 use tokio::time::Instant;
 
-/// How long an attachment waits for its client after the primary changed, restarted, or closed its connections.
+/// How long a disconnected client stays attached, so that it can reconnect, after the primary has changed, has
+/// restarted, or has closed the client's connections.
 pub(super) const ATTACHMENT_GRACE: Duration = Duration::from_secs(60);
 /// How long a client is refused after an operator has ended its connections. A live client reconnects at once, so the
 /// pause lets the volume's intended next client connect first.
@@ -30,7 +31,7 @@ pub(super) struct Connected {
     reign: Option<(Reign, Instant)>,
     /// The client whose last writable connection ended in this reign, and the time at which its attachment is over.
     ended: Option<(String, Instant)>,
-    /// The client that an operator evicted, as cluster state named it last.
+    /// The evicted client in the last cluster state that `follow` saw. Used to detect a new eviction.
     evicted: Option<String>,
     /// The last client whose connections an operator ended, and the time until which it is refused.
     dismissed: Option<(String, Instant)>,
@@ -38,9 +39,11 @@ pub(super) struct Connected {
     session: Option<(u128, String)>,
     /// The client session that reconnects to learn its tenure. No other client has written since.
     returning: Option<Returning>,
-    /// The volume has tenures. In a cluster with nodes of the first release it has none.
+    /// `follow` has seen a tenure (a numbered period of write access) in the volume's record. Used to detect the first
+    /// tenure: a volume has none while the cluster has nodes of the first release.
     counted: bool,
-    /// A detach was proposed, and its outcome is unknown.
+    /// A detach was proposed, and may still take effect. So the next writer of an exclusive volume is attached through
+    /// Raft again, even if the cluster state still shows it as attached.
     pub(super) in_doubt: bool,
     /// The client that the last `attached` event named.
     pub(super) told: Option<String>,
@@ -52,7 +55,7 @@ pub(super) struct Connected {
 struct Returning {
     client: String,
     session: u128,
-    /// The tenure that the session was told, if any.
+    /// The number of the tenure (period of write access) that was sent to the session on its old connection, if any.
     mine: Option<u64>,
     /// Until when other clients wait for the session.
     until: Instant,
@@ -64,7 +67,7 @@ pub(super) struct ClientConnection {
     pub(super) client: String,
     /// The client session that the connection belongs to.
     pub(super) session: Option<u128>,
-    /// The tenure that the client was told on this connection.
+    /// The number of the tenure (period of write access) that was sent to the client on this connection.
     pub(super) tenure: Option<u64>,
     /// The connection may write.
     pub(super) writes: bool,
@@ -289,8 +292,8 @@ impl Connected {
         held.or_else(|| self.pause(record, client, now))
     }
 
-    /// Notes that attaching `client` had an unknown outcome and the client was refused. Other clients need not wait for
-    /// it.
+    /// Notes that `client` was refused because the attempt to attach it had an unknown outcome. If that attachment was
+    /// committed after all, other clients need not wait for `client` to connect.
     pub(super) fn never_came(&mut self, client: &str, now: Instant) {
         if !self.holds(client) {
             self.ended = Some((client.to_owned(), now));
@@ -336,7 +339,7 @@ impl Connected {
 /// client session.
 fn reconnect_timeout(end: CloseReason, session: bool) -> Duration {
     match end {
-        // A device that was cut off connects again as soon as it can.
+        // A mapped device that has lost its connection reconnects as soon as it can, so a short wait is enough.
         CloseReason::Lost if session => RETURN_TIMEOUT,
         CloseReason::Client | CloseReason::Lost | CloseReason::Violation | CloseReason::Idle => {
             Duration::ZERO

@@ -166,7 +166,8 @@ fn stages(sheet: &mut Sheet, volume: VolumeLabel<'_>, meters: &Meters) {
     sheet.counter("resync_sent_bytes", &[volume], meters.resync_bytes.get() as f64, help);
 }
 
-/// The stage totals of all replicas. A replica's share stays when the replica is gone, or the counters would decrease.
+/// The durations of each stage of request processing, summed over this node's replicas. Replicas that are gone stay in
+/// the sums, because a counter must not decrease.
 #[derive(Default)]
 pub(super) struct StageTotals {
     running: Vec<Arc<Meters>>,

@@ -98,7 +98,7 @@ async fn check_removal(
         return Err(RefusalKind::Invalid.with(text));
     }
     cluster.check_quorum().await?;
-    // A node that is already leaving may have stopped.
+    // Do not probe a node that is already leaving: it may have stopped, and its removal must still finish.
     if state.duties.get(&id) == Some(&Duty::Leaving) {
         return Ok(());
     }

@@ -40,7 +40,7 @@ const PIECE: u64 = 1 << 20;
 /// Interval between the progress events of a comparison.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Completes "an earlier release, which cannot".
+/// The end of the refusal text "... an earlier release, which cannot ...", for a node that lacks the adoption calls.
 const ABILITY: &str = "take disks over";
 
 /// The parameters of an adoption, resolved before any disk is changed.

@@ -221,7 +221,7 @@ pub(crate) fn replicas(state: &ClusterState, named: &[String]) -> Result<(NodeId
     Ok((first, nodes))
 }
 
-/// The nodes whose content the operator gives up.
+/// Resolves and checks the nodes `named`, on which the operator allows existing content to be overwritten.
 pub(crate) fn overwritten(
     state: &ClusterState,
     named: &[String],

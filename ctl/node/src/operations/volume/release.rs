@@ -81,8 +81,8 @@ pub(crate) async fn release(ops: &Arc<Operations>, name: &str, to_drbd: bool) ->
     Ok(done(&ops.cluster, id, text))
 }
 
-/// Waits until all replicas are equal, and returns the reign in which they are. A demoted volume has no primary to
-/// compare them.
+/// Waits until all replicas are equal, and returns the reign in which they are. For a demoted volume it fails after
+/// `LEAVING_TIMEOUT` if they may still differ, because there is no primary to compare them.
 async fn wait_equal(cluster: &Cluster, id: VolumeId) -> Result<Reign, Refusal> {
     let begun = Instant::now();
     loop {
@@ -127,8 +127,8 @@ fn are_equal(record: &VolumeRecord, status: &ReplicaStatus) -> bool {
     }
 }
 
-/// Has every node record what DRBD is to find, then deletes the volume. Returns the node that was primary last.
-/// `equal`: the reign in which all replicas were equal.
+/// Has each replica's node record the DRBD generation for its disk, then deletes the volume. Returns the node that was
+/// primary last. `equal`: the reign in which all replicas were equal.
 async fn leave(cluster: &Cluster, name: &str, id: VolumeId, equal: Reign) -> Result<Option<NodeId>, Refusal> {
     let state = cluster.state();
     let record = find_volume(&state, name)?;
@@ -295,7 +295,8 @@ fn told(state: &ClusterState, name: &str, returns: &BTreeMap<NodeId, bool>, last
 fn check_in_sync(state: &ClusterState, record: &VolumeRecord) -> Result<(), Refusal> {
     let is_in_sync = |node| {
         let member = record.member(node);
-        // A member that has restarted since the demotion is checked by its own node.
+        // A member that has restarted does not count as in sync, unless the volume is demoted. In that case the
+        // member's own node checks the replica before it releases the disk.
         member.is_some_and(|member| record.demoted || state.is_newest(member))
     };
     let missing = record.replicas.iter().map(|replica| replica.node).find(|node| !is_in_sync(*node));

@@ -264,7 +264,7 @@ async fn grow(
     let begins = match task {
         ResizeStep::Look => false,
         ResizeStep::Begin | ResizeStep::GiveUp => true,
-        // Begin again unless the try has failed: the node may have restarted since the try began.
+        // Request the growth again, in case a restart of this node has interrupted it, but not if it has failed.
         ResizeStep::GoOn => handle.status().growth.failure.is_none(),
     };
     let needed = task == ResizeStep::GiveUp || handle.status().growth.ready < size;

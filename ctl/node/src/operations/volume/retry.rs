@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 
 /// Limit of tries. Changes of a volume come in bursts of a few.
 const TRIES_MAX: usize = 8;
-/// How long this node may lag behind the leader.
+/// How long to wait for this node to apply the concurrent change that made the cluster refuse a command.
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// True if the cluster has refused a command because another change came first.

@@ -44,7 +44,7 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// A request from a node that has no certificate.
 #[derive(Serialize, Deserialize)]
 pub enum EnrolRequest {
-    /// Let me in, with the key that I have shown.
+    /// Asks to join the cluster, with the key that the sender has presented in the TLS handshake.
     Join {
         /// The node id that the token assigns.
         node: NodeId,
@@ -55,7 +55,8 @@ pub enum EnrolRequest {
         /// The joining node's addresses.
         addrs: NodeAddrs,
     },
-    /// Send me the members and the authority. The key that I have shown is a member's.
+    /// Asks for the list of cluster nodes and the certificate authority. The sender must have presented the key of a
+    /// cluster node in the TLS handshake.
     Members,
     /// Like `Members`, from the vote-only node with this id. The answer says so if that node was removed.
     MembersFor(NodeId),

@@ -56,7 +56,7 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// The members in a cluster state, if the state has keys.
+    /// Extracts the nodes' keys and addresses from a cluster state; `None` if the state records no keys.
     pub(crate) fn of(state: &ClusterState) -> Option<Self> {
         let Security { authority, required, nodes, vote_only, next, rotated, checks_local_users, clients: _ } =
             state.security.as_ref()?;

@@ -58,7 +58,8 @@ impl Credentials {
 }
 
 impl Trust {
-    /// Issues this node a new certificate, if it has an authority.
+    /// Makes `key` and `authorities` this node's credentials, with a new certificate from the present authority.
+    /// Without such an authority, the node identifies itself by its key alone.
     pub(super) fn hold(
         &self,
         authorities: Authorities<Arc<Authority>>,

@@ -271,7 +271,7 @@ impl Trust {
         }
     }
 
-    /// The newest members that this node knows of.
+    /// The newest list of cluster nodes, with their keys and addresses, that this node has.
     fn members(&self) -> Option<Members> {
         self.newer_state().map_or_else(|| lock(&self.told).clone(), |state| Members::of(&state))
     }
@@ -417,7 +417,7 @@ impl Trust {
             None => Protection::None,
             Some(records) if purpose == (Purpose::Peer { kernel: true }) => {
                 kernel::install(std::os::fd::AsFd::as_fd(&channel.fd), &records).inspect_err(|error| {
-                    // A connection that is gone already says nothing about the kernel.
+                    // Stop using kernel TLS after an error, unless the error only means that the connection is gone.
                     if error.kind() != std::io::ErrorKind::NotConnected {
                         self.kernel_failed.store(true, Ordering::Relaxed);
                         tracing::warn!(

@@ -18,7 +18,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two attempts to record the founders' keys in the cluster state.
 const ENTER_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs until the task is dropped.
+/// Keeps this node's certificate, its authorities and the known node keys up to date, until the task is dropped.
 pub(crate) async fn run(cluster: Arc<Cluster>, trust: Arc<Trust>) {
     tokio::join!(
         renew(&trust),

@@ -93,7 +93,8 @@ impl Handler<calls::AdoptUndo> for Operations {
             ops.volumes.creations.undo(new.id);
             let place = new.place(&ops.config);
             if files::is_of(&place, new.id) {
-                // The files were created, but the answer did not reach the leading node in time.
+                // Remove the first member's files: they were created, but the coordinating node did not get the answer
+                // in time.
                 files::remove_first(&place, &new, ops.config.id)?;
             }
             clear_creation(ops, new.file_stem(), new.id)
@@ -109,7 +110,7 @@ fn place(ops: &Operations, Location { new, data }: &Location) -> Place {
 fn take(cluster: &Cluster, place: &Place, new: &NewVolume, side: Option<&Side>) -> Result<(), Refusal> {
     let (data, name) = (&place.paths().data, &new.name);
     if cluster.state().volume_by_name(name).is_some() {
-        // Keep the existing volume's records of its place and its disk.
+        // Refuse before writing anything, or the existing volume's records of its path and disk would be overwritten.
         return Err(RefusalKind::Exists.with(format!("a volume named '{name}' exists; choose another name")));
     }
     // Hold the disk exclusively until its DRBD magic number is removed.

@@ -27,7 +27,7 @@ use crate::volumes::verify::allocation::to_read;
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause before a blocked run is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often another node reminds the primary of a run.
+/// How often a secondary's node sends its record of a running verification to the primary, which may not have it.
 const REMIND_INTERVAL: Duration = Duration::from_secs(10);
 /// A pass that takes this long is reported as waiting for a disk.
 const PASS_TIMEOUT: Duration = Duration::from_secs(15);
