@@ -225,7 +225,7 @@ impl Peers {
         let request = RpcRequest { from: mine, to: Some((node, store)), body };
         let reply = self.exchange(node, hint, request, limit, sent).await?;
         if (reply.from.node, reply.from.store) != (node, store) {
-            // Another node may have this address now.
+            // Another node may have this address now, so make the next call try the wanted node's next address.
             self.turn_away(node, None);
         }
         if let ReplyBody::Refused(reason) = reply.body {
@@ -233,8 +233,8 @@ impl Peers {
         }
         let from = reply.from;
         let known = rpc::check_sender(&self.inner.state.borrow(), &from);
-        // The other side may have adopted this node's cluster while handling the request. A node without a cluster
-        // refuses the request.
+        // The reply must carry this node's cluster id. That also holds for a receiver that had no cluster: it has
+        // either adopted the id while handling the request, or refused the request.
         let same = from.node == node && from.store == store && from.cluster == mine.cluster;
         if !same || known.is_err() || self.is_refused(&from) {
             return Err(CallError::Impostor {
@@ -466,7 +466,8 @@ impl Peers {
         let (addrs, first) = {
             let mut targets = lock(&self.inner.targets);
             let target = targets.entry(node).or_default();
-            // Raft repeats its requests, but an operator's command would fail on a node that has just restarted.
+            // An admin call skips the backoff after ECONNREFUSED, because the other node may just have restarted. Raft
+            // retries its requests, but an operator's command would fail.
             let skips_backoff = is_admin && target.was_refused;
             if !skips_backoff && target.retry_at.is_some_and(|at| Instant::now() < at) {
                 return Err(unreachable(node, &target.addrs.join(" or "), &target.failure));
@@ -476,7 +477,8 @@ impl Peers {
         let (mut what, mut was_refused) = (String::from("its address is not known"), false);
         for turn in first..first + addrs.len() {
             let addr = &addrs[turn % addrs.len()];
-            // Advance before connecting: the caller may cancel this future before the connect ends.
+            // Advance the address index before connecting, so that the next call tries the next address even if the
+            // caller cancels this connect.
             lock(&self.inner.targets).entry(node).or_default().turn = turn + 1;
             let last = turn + 1 == first + addrs.len();
             let limit = if last { deadline } else { deadline.min(Instant::now() + CONNECT_TIMEOUT) };
@@ -562,7 +564,8 @@ impl RaftClient {
         if !self.peers.inner.state.borrow().only_votes(self.target) {
             return;
         }
-        // openraft gives up after a heartbeat interval and retries, so keep the start time of the earlier attempt.
+        // openraft cancels an append after a heartbeat interval and retries it. Count `HOLD_BACK_TIMEOUT` from the
+        // first attempt, or it would never expire.
         let earlier = self.held_back.filter(|(held, _)| *held <= index);
         let (_, since) = *self.held_back.insert(earlier.unwrap_or((index, Instant::now())));
         while since.elapsed() < HOLD_BACK_TIMEOUT && self.peers.a_successor_lacks(leader, index) {

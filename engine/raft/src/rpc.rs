@@ -106,7 +106,7 @@ pub(super) enum ReplyBody {
     Vote(VoteResponse<u64>),
     /// The answer to a snapshot: the Raft vote of the node that received it.
     Snapshot(Vote),
-    /// The command went through the log.
+    /// The command was committed to the Raft log and applied, with this result, which may be a refusal.
     Applied(Applied),
     /// The leader did not propose the command or grant the lease, for this reason. An earlier attempt under the same
     /// request id may still take effect.

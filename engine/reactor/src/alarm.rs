@@ -47,8 +47,8 @@ impl Alarm {
         self.set == 0
     }
 
-    /// Decides how a wait for `want` completions ends at `deadline`. If the result asks for additional timers, they
-    /// already count as pending, so the caller must set them.
+    /// Chooses between io_uring timers and a timeout, so that a wait for `want` completions ends by `deadline`. If the
+    /// result asks for additional timers, they already count as pending, so the caller must set them.
     pub(super) fn plan(&mut self, want: usize, deadline: Nanos) -> WakePlan {
         let later = self.set > 0 && deadline < self.at;
         if self.refused || later || want > TIMERS_MAX {

@@ -91,7 +91,7 @@ enum ConnectionState {
 /// A request that was passed to the core, whole or piece by piece.
 struct ActiveRequest {
     front: FrontRequest,
-    /// Client bytes that are reserved for the reply, or for each piece in turn, and are not charged to a buffer.
+    /// Bytes of buffer memory reserved for the reply, or for one piece at a time, and not charged to a buffer.
     reserved: u64,
     /// The buffer of zeroes that is being written for this request. The request holds a reference to it.
     piece: Option<BufId>,
@@ -478,7 +478,7 @@ impl Clients {
         self.geometry.blocks_of(range).count * u64::from(self.geometry.block_size())
     }
 
-    /// Reserves the client bytes of a request if it is this connection's turn. False if the connection must wait.
+    /// Reserves buffer memory for a request. Returns false, and queues the connection, if the request must wait.
     fn admit(&mut self, io: &mut Io, conn: ConnId, request: FrontRequest) -> bool {
         let len = self.share(request);
         let Some(connection) = self.connections.get(&conn) else { return false };
@@ -808,7 +808,7 @@ impl Connection {
         }
     }
 
-    /// True if the connection may hold client bytes that are freed only when the client sends or reads.
+    /// True if the connection may hold buffer memory that is freed only when the client sends a payload or reads.
     fn holds_up(&self) -> bool {
         matches!(self.state, ConnectionState::Payload { .. }) || !self.socket.outgoing.is_idle()
     }

@@ -47,7 +47,8 @@ pub(super) fn reader_may_take(own: u64, all: u64, len: u64) -> bool {
     own + len <= READER_BYTES_MAX && all + len <= READERS_BYTES_MAX
 }
 
-/// Whether a request is admitted even beyond the volume's limit on client bytes.
+/// True if a request of `len` bytes is small and its connection holds no buffer memory (`held` is 0). Such a request is
+/// admitted even beyond the volume's limit on buffer memory.
 pub(super) fn is_first_and_small(held: u64, len: u64) -> bool {
     held == 0 && len <= FIRST_LEN_MAX
 }

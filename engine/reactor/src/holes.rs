@@ -89,7 +89,7 @@ impl Searcher {
         let search = |file: OwnedFd| {
             move || {
                 let trusted = is_trusted(&file);
-                // Ends when the volume drops its side of either queue.
+                // The search thread ends when the `Searcher` is dropped, which closes the job and result channels.
                 while let Ok(HoleSearch { id, blocks, max }) = queue.recv() {
                     let found = if trusted { stretches(&file, block, blocks, max) } else { None };
                     let found = found.unwrap_or_else(|| all_data(blocks));

@@ -15,7 +15,8 @@ pub(super) const FLAG_DURABLE: u8 = 1 << 0;
 pub(super) const FLAG_LAST: u8 = 1 << 1;
 /// `Stable`: the receiver is to clear its intent bits at once, without waiting until the regions are idle.
 pub(super) const FLAG_DRAIN: u8 = 1 << 2;
-/// `ResyncStart`: the receiver is to send the union of its dirty bitmaps, which covers its foreign writes.
+/// `ResyncStart`: the receiver is to send the union of its dirty bitmaps, which covers its writes of an abandoned
+/// lineage.
 pub(super) const FLAG_FOREIGN: u8 = 1 << 3;
 /// `ReadReply`: block content follows the header.
 pub(super) const FLAG_CONTENT: u8 = 1 << 4;

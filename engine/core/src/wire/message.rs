@@ -306,7 +306,8 @@ pub enum PeerMsg {
         /// The content of the blocks; `None` if the sender cannot supply them.
         payload: Option<Payload>,
     },
-    /// The sender's replica failed, or is about to stop ([`STOPPING`]); the primary should propose to remove it.
+    /// The sender's replica failed, or is about to stop ([`STOPPING`]). The primary should propose to remove that
+    /// replica from the in-sync set.
     Failed {
         /// The sender's reign, as the fencing token.
         reign: Reign,

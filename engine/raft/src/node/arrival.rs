@@ -20,7 +20,7 @@ use crate::runtime::{Instant, spawn};
 use crate::store::Remembers;
 use crate::type_config::{LogId, Vote};
 
-/// Timeout for the probe of a node's registered incarnation.
+/// Timeout for the probe that checks whether the incarnation that the cluster state records for a node still runs.
 const ALIVE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a probe that found no live incarnation stays valid before it is repeated.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -52,7 +52,8 @@ pub(super) async fn arrive(inner: Arc<Inner>, remembers: Remembers) {
 /// node's present vote if it is the only voter. A leader stores an entry before it sends it.
 fn has_forgotten(me: NodeId, remembers: Remembers, alone: Option<Vote>, theirs: LogId) -> bool {
     let author = theirs.leader_id;
-    // A later leader may have truncated this node's older entries, but then this node has a newer vote.
+    // Ignore an entry from a leadership older than this node's stored vote: a later leader may have truncated that
+    // entry, so its absence proves no rollback.
     let wrote_it = author.node_id == me.0 && author >= remembers.vote.leader_id;
     let lacks_it = Some(theirs) > remembers.last_entry;
     let forgot = wrote_it && lacks_it || alone.is_some_and(|vote| author > vote.leader_id);
@@ -91,8 +92,9 @@ impl Inner {
             return None;
         }
         let found = self.peers.identify(sender.node, ALIVE_TIMEOUT).await.ok();
-        // If this node runs from a copy, the original may have restarted since the copy was taken, so any other
-        // incarnation counts.
+        // Look for a second process with the sender's store id. Normally only the incarnation in the cluster state
+        // counts. When this node checks itself, any other incarnation counts: this store may be a copy, and the
+        // original node may have restarted since the copy was taken.
         let is_twin = |found: &Sender| {
             let is_asker = sender.node == self.me;
             found.store == sender.store
@@ -106,8 +108,8 @@ impl Inner {
         None
     }
 
-    /// The last log entry of each other node. Asks with a vote request that no node can grant, because every release
-    /// answers such a request.
+    /// Asks the other nodes for their last log ids; vote-only nodes neither ask nor are asked. The query is a vote
+    /// request that no node can grant, because every release answers a vote request with its last log id.
     async fn last_entry_of_others(self: &Arc<Self>, state: &ClusterState) -> Vec<LogId> {
         let counts =
             |node: &NodeId| *node != self.me && !state.only_votes(*node) && !state.only_votes(self.me);

@@ -39,7 +39,8 @@ const RETURNS_MAX: u32 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Sign {
     at: Instant,
-    /// Candidacies since a leader was last heard; zero if this sign came from a leader.
+    /// The election round: counts candidacies since a leader was last heard. Zero if the sign of life came from a
+    /// leader.
     round: u32,
 }
 
@@ -124,7 +125,7 @@ impl Signs {
             let step = if left.is_zero() { heartbeat / 10 } else { left.min(heartbeat / 2) };
             sleep(step).await;
             if begun.elapsed() > step + heartbeat / 2 && returns < RETURNS_MAX {
-                // This process was paused, so messages that the leader sent meanwhile are still unread.
+                // This process was paused, so messages from the leader may still be unread. Extend the timeout.
                 returns += 1;
                 until = until.max(Instant::now() + heartbeat * HEARTBEATS_TO_RETURN);
             }

@@ -355,7 +355,8 @@ impl Inner {
             limit += lease;
         }
         let deadline = Instant::now() + limit;
-        // An attempt that got no answer may still be in some node's log.
+        // Set once an attempt has an unknown outcome: the command may then be in some node's log, and still take
+        // effect.
         let mut uncertain = false;
         let mut last = String::from("no leader is known");
         while Instant::now() < deadline {
@@ -449,7 +450,7 @@ impl Drop for FailsOnPanic {
 
 /// The result of one attempt to submit a command.
 enum Attempt {
-    /// The command went through the log.
+    /// The command was committed to the Raft log and applied, with this result, which may be a refusal.
     Applied(Applied),
     /// The leader did not propose the command.
     Declined(String),

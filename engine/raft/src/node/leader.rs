@@ -56,8 +56,8 @@ pub(super) struct ExclusionGuard {
 }
 
 impl ExclusionGuard {
-    /// Disarms the guard, because the command may be in a Raft log from now on. The caller lifts the exclusion when the
-    /// outcome is known.
+    /// Disarms the guard, so that the exclusion from lease grants stays: the command may be in a Raft log from now on.
+    /// The caller lifts the exclusion, by the returned id, when the command's outcome is known.
     fn into_id(mut self) -> Option<ExclusionId> {
         self.id.take()
     }
@@ -112,7 +112,8 @@ pub(super) async fn watch_raft(inner: Arc<Inner>) {
             }
         }
         if metrics.changed().await.is_err() {
-            // A node that stops ends its tasks before its Raft, so Raft must have panicked.
+            // The metrics channel has closed, so Raft has ended. A shutdown ends this task before it stops Raft, so
+            // Raft must have panicked.
             inner.fail("Raft ended without a reason; restart the node and report the log above".into());
             return;
         }
@@ -232,9 +233,10 @@ impl Inner {
         let state = self.current();
         volumes.retain(|(id, ..)| state.volumes.get(id).is_some_and(|v| v.replica(member.node).is_some()));
         let mut lead = lock(&self.lead);
-        // Read the state again under the lock, so that it includes the outcome of every exclusion that was lifted.
+        // Read the cluster state again under the lock. A change of primary suspends the old primary's lease grants only
+        // until the change is applied, so an older state could give that primary a lease again.
         let state = self.current();
-        // Exclude unhealthy replicas before the grant is made.
+        // Record each replica's health first, so that the lease does not cover a volume whose replica is unhealthy.
         if state.is_newest(member) && lead.table.leadership() == Some(leadership) {
             let mut said = BTreeMap::new();
             for (volume, mut health, report) in volumes {
@@ -292,8 +294,8 @@ impl Inner {
         self.propose_held(leadership, command, held).await
     }
 
-    /// First step of every change of primary [R1]: no grant from here on covers the volume for the node that
-    /// is primary at the epoch that the command expects.
+    /// First step of every change of primary [R1]: stops granting leases for the volume to the old primary, that is, to
+    /// the node that is primary at the epoch that the command expects.
     pub(super) fn exclude_primary(
         &self,
         leadership: Leadership,
@@ -317,8 +319,8 @@ impl Inner {
                 v.name, v.epoch
             )));
         }
-        // If the epoch has moved on, the command cannot take effect any more and needs no exclusion. Applying its entry
-        // gives the result.
+        // If the volume is past the expected epoch, the command cannot take effect any more, so the primary keeps
+        // getting leases. Applying the command's log entry gives the result.
         let primary = v.primary.filter(|_| v.epoch == epoch);
         let id = primary.map(|p| lead.table.exclude(volume, p.node, epoch));
         Ok((ExclusionGuard { inner, id }, primary))
@@ -336,7 +338,7 @@ impl Inner {
         Some((leadership, ExclusionGuard { inner, id: Some(id) }))
     }
 
-    /// Second step of a change of primary: waits until the excluded primary's lease is certainly over, and checks
+    /// Second step of a change of primary: waits until the old primary's last lease is certainly over, and checks
     /// whether the command may be proposed at all.
     async fn wait_lease_over(
         &self,
@@ -374,8 +376,9 @@ impl Inner {
         }
     }
 
-    /// Third step of a change of primary: writes the command, and lifts the exclusion once the command is applied. Both
-    /// happen in a task of their own, so that the exclusion stays even if the caller gives up.
+    /// Third step of a change of primary: writes the command, and lifts the old primary's exclusion from lease grants
+    /// once the command is applied. Both happen in a task of their own, so that the exclusion stays even if the caller
+    /// gives up.
     pub(super) async fn propose_held(
         &self,
         leadership: Leadership,
@@ -411,16 +414,17 @@ impl Inner {
         };
         lift(fate);
         say(reply);
-        // If the outcome is unknown, one task per request keeps retrying. Its exclusion also covers all other attempts
-        // of the same request.
+        // If the outcome is unknown, one task per request keeps retrying. That task keeps its exclusion from lease
+        // grants in place, so other attempts of the same request can lift theirs.
         if fate.is_some() || id.is_none() {
             return;
         }
         if !lock(&self.lead).unsettled.insert(command.request) {
             return lift(Some(LogIndex(0)));
         }
-        // Without an applied index, the entry may or may not be in a log. A second entry comes after the first, and a
-        // request takes effect at most once, so the outcome of the second entry is the outcome of both.
+        // Without an applied index, the entry may or may not be in a log, so write the command again. The second entry
+        // comes after the first, and a request takes effect at most once, so the outcome of the second entry is the
+        // outcome of both.
         while fate.is_none() && lock(&self.lead).table.leadership() == Some(leadership) {
             sleep(SETTLE_INTERVAL).await;
             if self.confirm().await.is_ok() {
@@ -457,7 +461,8 @@ impl Inner {
         }
     }
 
-    /// One run of the failover controller: decides and excludes under one lock, then proposes.
+    /// One run of the failover controller. Under one lock, it decides on changes of primary and stops the old
+    /// primaries' lease grants. Then it proposes the changes.
     fn fail_over(&self) {
         for (leadership, command, held) in self.decide() {
             let Some((volume, epoch)) = command.op.changes_primary() else { continue };
@@ -500,7 +505,8 @@ impl Inner {
                 Command { request: self.next_request(), only_under, op: ClusterOp::Service(op.clone()) };
             let this = Arc::clone(self);
             self.spawn(async move {
-                // A leader without a quorum would only fill its log.
+                // Write the command only if a quorum still follows this leader. Otherwise the log would fill with
+                // entries that cannot be committed.
                 if this.confirm().await.is_ok() {
                     let (_, reply) = this.write(command).await;
                     tracing::debug!(?op, ?reply, "placed a service");

@@ -18,7 +18,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(30);
 /// How often a node without a lease asks another node whether it has been removed from the cluster.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Registers this incarnation, then renews its lease as long as the node runs.
+/// Registers this incarnation in the cluster state, then renews its lease as long as the node runs.
 pub(super) async fn renew(inner: Arc<Inner>) {
     loop {
         let state = inner.current();

@@ -196,7 +196,7 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
         && let Some(why) = speaks.refusal(&state.node_label(request.from.node), state.level)
     {
         tracing::warn!(node = inner.me.0, why, "refused a node");
-        // Record the levels for `status`: the refused node may exit before this node ever calls it.
+        // Record the sender's feature levels for `blkrepl status`: the sender may exit before this node ever calls it.
         inner.peers.heard(request.from.node, speaks);
         return ReplyBody::Declined(why);
     }

@@ -95,7 +95,7 @@ fn next_change(
     metrics.last_applied.filter(|applied| applied.leader_id.term == metrics.current_term)?;
     let membership = metrics.membership_config.membership();
     if let [_, .., target] = membership.get_joint_config().as_slice() {
-        // A leader died between the two halves of a change; finish it.
+        // The group is still in joint consensus, as after a leader died during a change of voters. Finish that change.
         return Some(ChangeMembers::ReplaceAllVoters(target.clone()));
     }
     if let Some(new) = state.nodes.values().find(|node| membership.get_node(&node.id.0).is_none()) {

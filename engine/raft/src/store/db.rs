@@ -110,7 +110,8 @@ enum WriteDurability {
     /// Durable in redb's newest commit only. For writes whose loss is harmless if redb falls back to the previous
     /// commit, such as the applied state, which follows from the log.
     Once,
-    /// Durable in both of redb's commits, because other nodes rely on the write.
+    /// Durable in both of the last two commits, which redb keeps, so the write survives a fallback to the older commit.
+    /// For writes that other nodes rely on.
     Twice,
 }
 
@@ -255,8 +256,8 @@ impl Db {
     }
 
     pub(crate) fn set_vote(&self, vote: &Vote) -> Result<(), DbError> {
-        // If only the mark that the candidate has won changes, this node promises nothing new, so the vote may reach
-        // the disk later, with that leader's first entry.
+        // A vote is normally flushed at once. A vote for the same term and candidate as the stored vote only records
+        // that the candidate has won. It promises nothing new, so it may reach the disk with the next durable write.
         let won = self.vote()?.is_some_and(|last| last.leader_id == vote.leader_id);
         self.put(if won { WriteDurability::Soon } else { WriteDurability::Twice }, VOTE, vote)
     }

@@ -166,7 +166,7 @@ pub(super) fn open_uncounted(
     match files.len(STORE_FILE) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Err(ControlError::Missing(path)),
         Err(e) => return Err(ControlError::io(format!("cannot read {}", path.display()))(e)),
-        // redb would make a new database of an empty file.
+        // Refuse an empty file: redb would silently initialise it as a new database.
         Ok(0) => {
             return Err(ControlError::Damaged { path, what: "it is empty".into() });
         }

@@ -74,7 +74,7 @@ impl StoreWorker {
     }
 
     fn end(&self, answer: JobCompletion, flushes: u32) {
-        // Record the time first, because the receiver of the answer may read it at once.
+        // Record the job's duration before answering, because the caller may read the flush times at once.
         lock(&self.known.pace).end(Instant::now(), flushes);
         answer();
     }
