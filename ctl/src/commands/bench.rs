@@ -95,9 +95,9 @@ enum RwArg {
     Write,
 }
 
-/// Measured time without `--seconds` and without `--count`.
+/// How long the benchmark measures if neither `--seconds` nor `--count` is given.
 const TIME_DEFAULT: Duration = Duration::from_secs(10);
-/// Limit of the measured time with `--count` alone.
+/// Time limit of the benchmark if `--count` is given without `--seconds`.
 const TIME_OF_COUNT: Duration = Duration::from_secs(600);
 
 impl BenchArgs {

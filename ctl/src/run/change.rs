@@ -69,7 +69,8 @@ impl Invocation {
             pause = if at == reached { (pause * 2).min(STEP_INTERVAL.1) } else { STEP_INTERVAL.0 };
             reached = at;
             std::thread::sleep(pause);
-            // Between two steps, another command may give the volume's name to another volume.
+            // Fail if the name no longer refers to the same volume: between two steps, another command may give the
+            // name to another volume.
             if let Some(name) = volume {
                 let now = self.status()?.volumes.into_iter().find(|volume| volume.name == name);
                 let now = now.map(|volume| volume.id);

@@ -23,7 +23,8 @@ struct IpEntry {
     addr_info: Vec<InterfaceAddress>,
 }
 
-/// An address of an interface. `ip` prints one that does not match its filter as an empty object.
+/// An address of an interface, as `ip -json` prints it. All fields have defaults, because `ip` prints an empty object
+/// for each address that does not match the filter on its command line.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct InterfaceAddress {

@@ -66,8 +66,8 @@ pub(super) fn check_free(spec: &ServiceSpec) -> Result<()> {
 pub(super) fn start(job: &Job, timeout: Timeout) -> Result<()> {
     let Some(domain) = &job.spec().domain else { return Ok(()) };
     if process(domain).is_some() {
-        // The guest arrived by migration. Unless the source has resumed it, its memory may be partial or older than the
-        // disk.
+        // The guest arrived by migration. Keep it only if the source node has resumed it here. Otherwise destroy it and
+        // boot afresh, because its memory may be partial or older than the disk.
         if job.retry(timeout, || state(domain))?.starts_with("running") {
             return Ok(());
         }
@@ -157,7 +157,8 @@ pub(super) fn stop(job: &Job, timeout: Timeout) -> Result<Option<String>> {
         }
     }
     job.unless_aborted(|| Ok(()))?;
-    // Do this even if there is no process: libvirt may still work on a start that this stop has interrupted.
+    // Destroy the domain even if it has no qemu process: libvirt may still work on a start that this stop has
+    // interrupted.
     kill(job.spec())?;
     clear(job.spec());
     Ok(forced)

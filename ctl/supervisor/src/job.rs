@@ -26,7 +26,7 @@ pub(super) const TOOLS: &str = "tools";
 pub(super) const KEEPERS: &str = "keepers";
 /// Timeout for a tool that only queries, or has to act at once.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A longer line of a program's output is logged in pieces.
+/// Maximum length, in bytes, of a logged line of a program's output. A longer line is logged in pieces.
 const LINE_BYTES_MAX: u64 = 4096;
 /// How many of a program's last output lines are kept, to explain a failure.
 const KEPT_LINES_MAX: usize = 2;
@@ -291,7 +291,7 @@ impl Program {
     /// If the program has exited, fails with its last lines of output.
     pub(super) fn runs(&mut self) -> Result<()> {
         let Some(status) = self.status() else { return Ok(()) };
-        // The last lines may still be in the pipe.
+        // Wait briefly for the program's last lines of output, which may still be in the pipe.
         std::thread::sleep(TICK);
         bail!(
             lock(&self.said)

@@ -17,7 +17,8 @@ const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<u32>(b'W', 6);
 const WDIOF_MAGICCLOSE: u32 = 0x100;
 const WDIOF_ALARMONLY: u32 = 0x400;
 
-/// Why the watchdog cannot fence a machine, by the options that its driver claims.
+/// Checks the `WDIOF_*` options that the watchdog's driver reports. Returns why the watchdog cannot fence the machine,
+/// or `None` if it can.
 pub(super) fn watchdog_flaw(device: &File) -> io::Result<Option<&'static str>> {
     let mut info = WatchdogInfo::default();
     // SAFETY: the opcode writes one `struct watchdog_info`, and `info` has its size and alignment.
@@ -37,7 +38,8 @@ pub(super) fn set_watchdog_timeout(device: &File, mut seconds: u32) -> io::Resul
     Ok(seconds)
 }
 
-/// The Ethernet frames of one type on one interface. The kernel adds and removes their headers.
+/// An `AF_PACKET` socket for the frames of one EtherType on one interface. The kernel adds and removes the Ethernet
+/// headers.
 pub(super) struct PacketSocket {
     socket: OwnedFd,
     address: libc::sockaddr_ll,

@@ -64,8 +64,8 @@ const FORCE_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn run(dir: &Path) -> Result<()> {
     let _lock = DirLock::take(dir, LOCK_FILE, "supervisor")?;
     memory::hold_for_block_io();
-    // Clear the I/O flusher flag, which the service's programs would inherit. A process that may not clear the flag
-    // could not set it either.
+    // Clear the I/O flusher flag, which the service's programs would inherit. Ignore a failure: a process that lacks
+    // the privilege to clear the flag could not have set it either.
     let _unset = rustix::process::configure_io_flusher_behavior(false);
     let exchange = Exchange::at(dir);
     let orders = exchange.orders()?.context("there are no orders; only a node starts this command")?;
@@ -135,7 +135,8 @@ impl Supervisor {
     fn add(&mut self, record: RunRecord) -> Arc<Job> {
         let Order { run, service, .. } = &record.order;
         let (run, name) = (*run, format!("{}-{service}-{run}", self.exchange.name()));
-        // Without control groups no run starts, and nothing is found at this path.
+        // If control groups are unavailable, no run starts. The job then gets a placeholder path in the exchange
+        // directory, where no control group exists.
         let base = self.cgroups.as_deref().unwrap_or(self.exchange.dir());
         let job = Arc::new(Job::new(record, self.orders.site.clone(), Cgroup::at(base.join(name))));
         let is_ordered = self.orders.runs.iter().any(|order| order.run == run);
@@ -151,7 +152,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// One turn of the supervisor's loop. False when nothing is left to do.
+    /// One iteration of the supervisor's loop. Returns false when nothing is left to do.
     fn turn(&mut self) -> bool {
         // If the orders cannot be read, the old orders stay in force, and their lease runs out.
         if let Ok(Some(orders)) = self.exchange.orders() {

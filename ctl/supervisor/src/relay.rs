@@ -29,7 +29,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 const CONNECTIONS_MAX: usize = 64;
 /// Longest time from the server's greeting to the end of the handshake of TLS.
 const TLS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest text of a refusal, in bytes.
+/// Maximum payload, in bytes, of the server's reply to `NBD_OPT_STARTTLS`. The payload is the text of a refusal.
 const REFUSAL_BYTES_MAX: usize = 16 << 10;
 
 pub(super) fn remove(volume: &str) {
@@ -91,8 +91,8 @@ impl Drop for Relay {
     }
 }
 
-/// Checks that the primary lets this host write. This happens beforehand because few clients retry their first
-/// connection.
+/// Checks that the primary lets this host write. The relay starts only after this check has passed, because few clients
+/// retry their first connection.
 fn admits(access: &NbdAccess, target: &ServerAddress, volume: &str) -> Result<()> {
     let server = access.open(target, ClientOptions::default(), Purpose::Plain, || true)?;
     server.hand_over(volume, Membership::default())?;
@@ -142,7 +142,8 @@ async fn pass(mut client: UnixStream, access: &NbdAccess, target: &ServerAddress
         ServerAddress::Tcp { host, port } => TcpStream::connect((host.as_str(), *port)).await?,
     };
     server.set_nodelay(true)?;
-    // A client that only waits for an answer would never learn that the other end has given the connection up.
+    // Enable TCP keepalive. Without it, a client that only waits for a reply would never learn that the server has
+    // dropped the connection.
     keepalive::watch(&server, keepalive::CLIENTS)?;
     // Discard unsent data on close: it must not reach the volume after the run has ended.
     rustix::net::sockopt::set_socket_linger(&server, Some(Duration::ZERO))?;
@@ -162,8 +163,8 @@ async fn pass(mut client: UnixStream, access: &NbdAccess, target: &ServerAddress
     Ok(())
 }
 
-/// Lets both ends greet each other, and puts `NBD_OPT_STARTTLS` before the client's first option. True if the server
-/// agrees. The client sees nothing of it.
+/// Relays the server's NBD greeting and the client's flags, then sends `NBD_OPT_STARTTLS` ahead of the client's first
+/// option. Returns true if the server agrees to TLS. The client sees neither that option nor its reply.
 async fn ask_for_tls(client: &mut UnixStream, server: &mut TcpStream) -> Result<bool> {
     let (mut greeting, mut flags) = ([0; proto::GREETING_LEN], [0; 4]);
     server.read_exact(&mut greeting).await?;

@@ -14,7 +14,8 @@ use crate::steps::Steps;
 use crate::volumes::{self, VolumeAccess};
 use crate::{TICK, address, domain, unit};
 
-/// Least time for unmounting, in milliseconds: a short `stop_timeout` is meant for programs.
+/// Minimum timeout for unmounting, in milliseconds. It overrides a shorter `stop_timeout`, which is meant for the
+/// service's programs.
 const UNMOUNT_TIMEOUT_MS_MIN: u64 = 30_000;
 
 pub(super) fn run(job: &Arc<Job>) {
@@ -148,7 +149,7 @@ impl Runner<'_> {
         job.cgroup.kill()?;
         job.wait_empty(timeout, &job.cgroup)?;
         job.cgroup.remove();
-        // After an abort only the fence reports.
+        // Fail if the run was aborted meanwhile: `fence::end` then reports the end of the run.
         job.unless_aborted(|| Ok(killed.or(switched_off)))
     }
 }

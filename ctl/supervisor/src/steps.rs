@@ -21,7 +21,7 @@ struct StartedStep {
 enum Watched {
     Nothing,
     Daemon(Program),
-    /// At least one of the processes that a command left behind.
+    /// The step's control group, in which at least one background process of the command must stay alive.
     Group,
 }
 
@@ -48,7 +48,8 @@ impl Steps {
         Ok(())
     }
 
-    /// Fails if a command's processes have ended.
+    /// Checks that the steps still run. Fails if a daemon has exited, or if a command left background processes and all
+    /// of them have exited.
     pub(super) fn run(&mut self) -> Result<()> {
         for StartedStep { step, cgroup, watched } in &mut self.0 {
             match watched {

@@ -18,14 +18,14 @@ fn values<'s>(shown: &'s str, prefix: &'s str) -> impl Iterator<Item = &'s str> 
     shown.lines().filter_map(move |line| line.strip_prefix(prefix))
 }
 
-/// Properties of units, of their parts (`PartOf=`), and of what they start as a timer, socket or path. A unit such as
-/// `postgresql.service` has no process of its own.
+/// Runs `systemctl show` for `units` and, recursively, for their parts (`PartOf=`) and the units that they trigger as a
+/// timer, socket or path. The parts matter because a unit such as `postgresql.service` has no process of its own.
 fn show_with_parts(units: &[&str]) -> Result<String> {
     let mut known: Vec<String> = units.iter().map(|&unit| unit.into()).collect();
     loop {
         let names: Vec<_> = known.iter().map(String::as_str).collect();
         let shown = show(&names, "Id,ConsistsOf,Triggers,ControlGroup,ActiveState")?;
-        // A name with a backslash is shown in quotes.
+        // Undo the quoting: systemctl puts a name that has a backslash in quotes, and doubles the backslash.
         let parts = values(&shown, "ConsistsOf=")
             .chain(values(&shown, "Triggers="))
             .flat_map(str::split_whitespace)

@@ -282,8 +282,8 @@ fn wait_gone(spec: &ServiceSpec, goes_on: impl Fn() -> bool) {
     }
 }
 
-/// Removes what is left of volumes that were cut off. Anything that remains makes the next run on this node refuse to
-/// start, with the reason.
+/// Removes the relay sockets, mounts and devices that are left after `cut`. Anything that remains makes the next run on
+/// this node refuse to start, with the reason.
 pub(super) fn clear(spec: &ServiceSpec) {
     spec.volumes.iter().filter(|_| !spec.map).for_each(|used| relay::remove(&used.name));
     for mapped in devices(spec).unwrap_or_default() {

@@ -35,7 +35,8 @@ pub fn watchdog_at(path: &Path) -> Result<PathBuf> {
     // Check the name, so that nothing is written to a device that may be a disk.
     ensure!(name.starts_with("watchdog") && !path.is_file(), "it is no watchdog device");
     ensure!(attribute(&path, "nowayout") != "1", "it could never be stopped again (nowayout)");
-    // ipmi_watchdog is not in the sysfs class `watchdog`. If it owns /dev/watchdog, there is no /dev/watchdog0.
+    // If there is no /dev/watchdog0, /dev/watchdog may belong to ipmi_watchdog. That driver is not in the sysfs class
+    // `watchdog`, so check its module parameters instead.
     if name == "watchdog" && !path.with_file_name("watchdog0").exists() {
         check_ipmi(Path::new("/sys/module/ipmi_watchdog/parameters"))?;
     }
@@ -76,8 +77,9 @@ pub fn late_by(path: &Path) -> u8 {
     late_by_name(&watchdog_at(path).map(|device| attribute(&device, "identity")).unwrap_or_default())
 }
 
-/// iTCO resets at its second expiry, and its driver allows for that only in version 1. Firmware may put the same timer
-/// behind another driver. So only softdog is trusted to fire on time.
+/// By how many seconds the watchdog with this sysfs `identity` may fire late: zero for softdog, one more timeout for
+/// any other. Intel's iTCO resets only at its second expiry, and its driver allows for that only on iTCO version 1.
+/// Firmware may put the same timer behind another driver, so only softdog is trusted to fire on time.
 fn late_by_name(identity: &str) -> u8 {
     if identity == "Software Watchdog" { 0 } else { TIMEOUT_S }
 }

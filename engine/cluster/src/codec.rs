@@ -19,9 +19,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-/// Version of an envelope with a compact body.
+/// The version byte of an envelope whose body is compact: bincode, with fields by position.
 pub const COMPACT: u8 = 2;
-/// Version of an envelope with a named body.
+/// The version byte of an envelope whose body is named: JSON, with fields by name.
 pub const NAMED: u8 = 3;
 /// Bytes in front of the body.
 pub const HEADER_LEN: usize = 9;

@@ -214,8 +214,9 @@ pub(super) fn not_restarted(state: &ClusterState, volume: &VolumeRecord) -> Opti
     volume.in_sync.iter().copied().find(|m| !state.has_restarted(*m))
 }
 
-/// A member other than the primary whose named incarnation is alive and healthy. Prefers a node that is neither drained
-/// nor leaving, then a node that renewed its lease recently, then the lowest node id.
+/// Chooses a member, other than the primary, that is alive and healthy as the incarnation that the in-sync set names.
+/// Prefers a node that is neither drained nor leaving, then a node that renewed its lease recently, then the lowest
+/// node id.
 fn alive_member(
     state: &ClusterState,
     leases: &LeaseTable,

@@ -26,7 +26,8 @@ const TIME_SINCE_ELECTION: Duration = Duration::from_secs(3600);
 /// Maximum number of rounds of a simulation. It grows with the number of services, because a chain of services stops
 /// and starts one by one.
 const ROUNDS_MAX: usize = 4 * SERVICES_MAX;
-/// No node has this id, so the cluster state remembers no results of requests made under it.
+/// The node id under which the simulation leads and submits commands. No real node has this id, so the cluster state
+/// remembers no results of these commands.
 const NO_NODE: NodeId = NodeId(0);
 
 /// True if `present` voters out of `voters` are a majority.

@@ -230,7 +230,8 @@ impl Tenure {
     /// Records that `client` is attached. This begins a new tenure, unless the present tenure is already that client's.
     /// `writes`: the client begins to write.
     pub(super) fn attach(&mut self, client: &str, writes: bool) {
-        // A tenure without a client may have been shared, and clients of a shared volume write without announcing it.
+        // If the present tenure has no client, treat this attachment as a write: the volume may have been shared, and
+        // clients of a shared volume write without announcing it.
         let writes = writes || self.client.is_none();
         if self.client.as_deref() != Some(client) {
             (self.number, self.client) = (self.number.saturating_add(1), Some(client.into()));
@@ -353,8 +354,8 @@ impl VolumeRecord {
         })
     }
 
-    /// True if the attached client has not written in the present tenure yet, so that its first write must be committed
-    /// as an `Attach` with `writes`.
+    /// True if the attached client has not written in the present tenure yet. Before the client's first write, the
+    /// cluster must then commit an `Attach` command with `writes` set.
     #[must_use]
     pub fn is_unwritten(&self) -> bool {
         self.tenure.as_ref().is_some_and(|now| now.written < now.number)
@@ -562,7 +563,7 @@ impl ClusterState {
         NodeId(ids.map(|id| id.0).max().unwrap_or(0).saturating_add(1))
     }
 
-    /// True if a node is neither drained nor leaving, so it may become primary even when other members can.
+    /// True if a node is neither drained nor leaving. Such nodes are preferred when a primary is chosen.
     #[must_use]
     pub fn does_full_part(&self, node: NodeId) -> bool {
         !self.duties.contains_key(&node)

@@ -13,20 +13,21 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{SlotPhase, Volumes};
 
-/// Interval at which the counts are polled.
+/// Interval at which the replicas' counts of metadata writes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Pause between two notes while the counts keep changing.
+/// Pause between two notes (`ClusterOp::Wrote` commands) while the counts of metadata writes keep changing.
 const NOTE_INTERVAL: Duration = Duration::from_secs(5);
-/// How many notes may be sent in a burst, without `NOTE_INTERVAL` between them.
+/// How many `ClusterOp::Wrote` commands may be sent in a burst, without `NOTE_INTERVAL` between them.
 const BURST_MAX: u32 = 10;
-/// How long a node that stops waits for its last note.
+/// How long a stopping node waits for the cluster to record its final counts of metadata writes.
 const LAST_NOTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Counts the durable writes of one replica's metadata.
 pub(super) struct Count {
     now: Arc<AtomicU64>,
-    /// The count at opening, which is never noted: if the disk was rolled back, that is on record on the disk only once
-    /// this incarnation has written its first superblock.
+    /// The count when the replica was opened. This value is never reported to the cluster: if the disk was rolled back,
+    /// the report would replace the cluster's evidence of the rollback, and the disk itself records the rollback only
+    /// once this incarnation has written its first superblock.
     at_opening: u64,
 }
 
@@ -58,7 +59,7 @@ impl Volumes {
         let _without_a_quorum = timeout(LAST_NOTE_TIMEOUT, self.note()).await;
     }
 
-    /// Submits the counts that have changed. Returns true if the cluster has accepted a note.
+    /// Submits the changed counts of metadata writes. Returns true if there were any, and the cluster accepted them.
     async fn note(&self) -> bool {
         let replicas = self.not_noted();
         !replicas.is_empty()

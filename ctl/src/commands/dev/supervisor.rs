@@ -222,7 +222,8 @@ impl NodeProcesses {
     fn stop(&mut self, others: Vec<Option<u32>>) -> Vec<String> {
         let mut pids: Vec<(String, u32)> = Vec::new();
         for (node, other) in self.nodes.iter().zip(others) {
-            // A child that just started may not have taken its lock yet.
+            // Include the child's own pid: `others` comes from the nodes' lock files, and a child that has just started
+            // may not have taken its lock yet.
             let child = node.child.as_ref().map(Child::id);
             for pid in [other, child].into_iter().flatten() {
                 if !pids.iter().any(|(_, p)| *p == pid) {
@@ -284,7 +285,8 @@ pub(crate) fn describe_exit(status: ExitStatus) -> String {
 }
 
 fn lay_out(dir: &Path, names: &[&str], tls: bool, timing: &TimingArgs) -> anyhow::Result<()> {
-    // Keys are written before any store. So once a node has a store, the existing keys are kept.
+    // Create or remove the TLS keys only while no node has a store. Keys are written before any store, so once a store
+    // exists, the keys are complete and are kept.
     if names.iter().all(|name| !dir.join(name).join("control.redb").exists()) {
         let founders: Vec<_> =
             (1..).map(NodeId).zip(names.iter().map(|name| Files::of(&dir.join(name)))).collect();

@@ -13,7 +13,8 @@ const OFFSET_MS: (f64, f64) = (2000.0, 3_600_000.0);
 /// Clock drifts, in percent, that count as a warning and as a problem. Leases allow for 1 %; a quartz is off by a
 /// hundredth of that.
 const DRIFT_PERCENT: (f64, f64) = (0.2, 1.0);
-/// A longer round trip between replicas is reported, because every write waits for a round trip.
+/// The round-trip time between two data nodes, in microseconds, from which `doctor` adds a note. Every write waits for
+/// one round trip.
 const REPLICATION_US: u64 = 5000;
 
 pub(super) fn judge(survey: &Survey) -> Findings {

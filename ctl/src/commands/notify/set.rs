@@ -19,7 +19,7 @@ use crate::run::Invocation;
 
 const FILE_BYTES_MAX: usize = 64 << 10;
 
-// Also the table `[notify]` of the file.
+// This struct is also deserialized from the table `[notify]` of the file that `--file` names.
 /// Configure notifications for the whole cluster.
 ///
 /// This replaces all earlier settings. Passwords have no flag, because other users can see a command line: use --file.
@@ -127,7 +127,7 @@ fn parse(text: &str) -> anyhow::Result<Settings> {
     let tables: Tables = toml::from_str(text).map_err(|error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         let line = before.filter(|byte| *byte == b'\n').count() + 1;
-        // For a value of the wrong type, the message itself quotes the value.
+        // An "invalid type" message quotes the value, which may be a password, so keep only its "expected" part.
         let message = error.message();
         let expected = message.strip_prefix("invalid type").and_then(|rest| rest.rsplit_once(", expected "));
         let message = expected.map_or_else(|| message.to_owned(), |(_, kind)| format!("expected {kind}"));

@@ -63,7 +63,7 @@ enum VolumeEntry {
     Table { name: String, mount: Option<String>, options: Option<String> },
 }
 
-/// A list, or its one element alone.
+/// A TOML array, or a single value that stands for an array of one element.
 #[derive(Deserialize)]
 #[serde(try_from = "Value", bound = "T: DeserializeOwned")]
 struct OneOrMany<T>(Vec<T>);
@@ -95,7 +95,7 @@ impl TryFrom<Value> for Millis {
     }
 }
 
-/// Reads a time of the file or of a flag, and returns its milliseconds.
+/// Parses a duration such as `90s`, from a service file or a command line flag, into milliseconds.
 pub(super) fn parse_millis(text: &str) -> anyhow::Result<u64> {
     parse_time(text)
         .and_then(|time| time.as_millis().try_into().ok())

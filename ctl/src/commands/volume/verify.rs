@@ -202,7 +202,8 @@ fn watch(invocation: &Invocation, mut view: VerifyView) -> Result<VerifyView, Re
             Ok(next) if next.version > view.version => (view, moved) = (next, Instant::now()),
             Ok(_) if !is_in_time => break,
             Ok(next) if next.version == view.version => view = next,
-            // The answer is older than what was seen before: the node with the newest record is unreachable.
+            // The answer is older than the last one, because the node with the newest record is unreachable. Keep the
+            // newer record, and take only the answer's note on what the verification is waiting for.
             Ok(older) => {
                 let note = older.run.filter(|run| run.state == RunState::Running).and_then(|run| run.note);
                 view.run.iter_mut().for_each(|run| run.note.clone_from(&note));

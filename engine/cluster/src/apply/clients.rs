@@ -95,7 +95,7 @@ fn find(state: &mut ClusterState, volume: VolumeId) -> Result<&mut VolumeRecord,
     state.volumes.get_mut(&volume).ok_or_else(|| Refused(format!("volume {volume} does not exist")))
 }
 
-/// The cluster state stores client names, so their length is limited.
+/// Refuses a client name that is empty, or too long to be stored in the cluster state.
 fn check_client(client: &str) -> Result<(), Refused> {
     if client.is_empty() || client.len() > CLIENT_LEN_MAX {
         return Err(Refused(format!(
@@ -106,8 +106,8 @@ fn check_client(client: &str) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Only the incarnation that the config names as primary knows the volume's clients. A former primary does not: the
-/// client may have reconnected to the new primary since.
+/// Refuses unless `by` is the incarnation that the config names as primary. Only that incarnation knows the volume's
+/// clients: a client that left a former primary may have reconnected to the new primary since.
 fn check_primary(record: &VolumeRecord, by: Member) -> Result<(), Refused> {
     if record.primary == Some(by) {
         return Ok(());

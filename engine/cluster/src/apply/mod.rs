@@ -29,7 +29,8 @@ use crate::notify;
 use crate::refused::Refused;
 use crate::state::{ClusterState, Invitation, PROPOSALS_REMEMBERED_MAX, VolumeRecord};
 
-/// The epoch after the change, for commands about a volume that still exists.
+/// The result of applying a command. On success it holds the volume's epoch after the change, if the command is about a
+/// volume that still exists.
 type Effect = Result<Option<Epoch>, Refused>;
 
 /// Applies one committed command. Returns the remembered result if this request was applied before.

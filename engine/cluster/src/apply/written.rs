@@ -10,7 +10,7 @@ pub(super) fn note(state: &mut ClusterState, by: Member, replicas: Vec<(VolumeId
     check_newest(state, by)?;
     let ClusterState { written, volumes, .. } = state;
     for (volume, new) in replicas {
-        // An earlier report may arrive after a later report.
+        // Keep the higher value, because reports may arrive out of order.
         let known = written.entry(volume).or_default().entry(by.node).or_insert(new);
         *known = new.max(*known);
     }

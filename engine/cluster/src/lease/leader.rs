@@ -47,12 +47,13 @@ pub struct LeaseTable {
     /// Nodes that get no lease while a new incarnation of theirs, on another machine or after a reboot, is being
     /// registered.
     replaced: BTreeMap<ExclusionId, NodeId>,
-    /// Exclusions because the volume is unhealthy on the node.
+    /// The unhealthy replicas. A node's lease grants leave out each volume that is listed here for that node.
     unhealthy: BTreeSet<(VolumeId, NodeId)>,
     /// For each volume that is excluded on a node: when the last lease that still covered the volume ends.
     frozen: BTreeMap<(VolumeId, NodeId), Nanos>,
-    /// The lowest log index that a grant may name. It is raised whenever the exclusion for a proposal is lifted, so
-    /// that a node applies the outcome of that proposal before it uses a new lease.
+    /// The lowest log index that a grant may require its node to have applied. It is raised whenever a proposed change
+    /// of primary stops excluding a volume from grants, so that a node applies the outcome of that proposal before it
+    /// uses a new lease.
     floor: LogIndex,
     next_id: u64,
 }
@@ -181,7 +182,8 @@ impl LeaseTable {
         None
     }
 
-    /// If a node's lease is over, excludes the node from all grants until the outcome of a registration is known [R30].
+    /// Stops granting leases to `node` until it is known whether the cluster state has accepted a new incarnation of
+    /// the node [R30]. Returns `None`, and changes nothing, if the node may still hold a valid lease.
     pub fn exclude_node_if_over(
         &mut self,
         state: &ClusterState,
@@ -204,8 +206,8 @@ impl LeaseTable {
         settled && now >= self.quiet_until(state.lease_longest)
     }
 
-    /// Lifts an exclusion once its proposal was applied at or before the index `applied`, or if the proposal was never
-    /// handed to Raft.
+    /// Ends the exclusion `id`, which kept a volume or a node out of lease grants during a proposal. Call this once the
+    /// proposal was applied at or before the index `applied`, or if the proposal was never handed to Raft.
     pub fn lift(&mut self, id: ExclusionId, applied: LogIndex) {
         self.replaced.remove(&id);
         if let Some(e) = self.proposals.remove(&id) {

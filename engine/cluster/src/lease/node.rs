@@ -62,7 +62,8 @@ impl NodeLease {
         self.sent = None;
         let mut excluded = grant.excluded.clone();
         excluded.sort_unstable();
-        // Exclusions take effect at once; the rest of the grant waits until its log index is applied.
+        // Stop serving the volumes that the grant excludes at once. The rest of the grant takes effect only when its
+        // log index is applied.
         self.current.excluded.extend_from_slice(&excluded);
         self.current.excluded.sort_unstable();
         self.current.excluded.dedup();
@@ -99,7 +100,7 @@ impl NodeLease {
         self.sent = None;
     }
 
-    /// How many grants wait for their index, for the model.
+    /// For the model test: the number of grants whose log index is not applied on this node yet.
     #[cfg(test)]
     pub(crate) fn waiting(&self) -> usize {
         self.pending.len()

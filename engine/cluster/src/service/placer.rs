@@ -21,15 +21,16 @@ use crate::state::services::record::Service;
 pub struct Placer {
     /// For each node: when the last lease ends that this leadership granted to any incarnation of the node.
     granted: BTreeMap<NodeId, Nanos>,
-    /// Runs that this leader has decided to let lapse, for as long as they are in the state.
+    /// The runs that this leader has decided to end because their service lease is over. While such a run is still in
+    /// the cluster state, its node gets no lease.
     lapsed: BTreeSet<LogIndex>,
     forgiving: Forgiving,
     /// The last choice of nodes, cached with its inputs.
     chosen: Option<(PlacementInputs, Vec<ServiceOp>)>,
 }
 
-/// All inputs of the choice of nodes. The choice is recomputed only when the inputs change, because no lease is granted
-/// during the computation.
+/// All inputs of the choice of nodes for services. Computing that choice holds up lease grants, so it is recomputed
+/// only when these inputs change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PlacementInputs {
     applied: LogIndex,

@@ -153,7 +153,8 @@ impl PagedBitmap {
         let before = self.groups.len();
         let last = self.groups.last_mut().expect("an area has a group");
         last.bits.grow(self.place.bits_of(group_number(before - 1)));
-        // On disk, the last group holds zeroes beyond the old end, unless a slot is damaged or was never written.
+        // Rewrite the old last group only if one of its disk slots is damaged or was never written. Otherwise the disk
+        // already holds zeroes for the group's new bits.
         if last.slots_bad != 0 {
             self.unsaved.insert(group_number(before - 1));
         }

@@ -16,7 +16,7 @@ const STRETCHES_MAX: usize = 1024;
 const GRAIN: u64 = 64;
 
 impl Allocation {
-    /// Scans a copy for holes. This call blocks.
+    /// Scans the replica's data at `path` for holes, starting at block `from`. This call blocks.
     pub(crate) fn of(path: &Path, geometry: Geometry, from: u64) -> Self {
         let mut found = Self { data: Vec::new(), until: from.min(geometry.blocks()) };
         let blocks = BlockRange::between(found.until, geometry.blocks());

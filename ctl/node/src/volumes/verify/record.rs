@@ -8,7 +8,8 @@ use blkrepl_core::types::VolumeId;
 use crate::cluster::calls::payload::VerifyRecord;
 
 impl VerifyRecord {
-    /// The record that follows `before` when the primary of `reign` has changed the run.
+    /// Builds the successor of the record `before`, with a higher version. `run` is the new state of the verification,
+    /// as set by the primary of `reign`.
     pub(crate) fn after(before: Option<&Self>, volume: VolumeId, reign: u64, run: VerifyRun) -> Self {
         // A recovered cluster may restart its reigns at a lower number, and the version must not decrease.
         let (earlier, number) = before.map(|record| record.version).unwrap_or_default();

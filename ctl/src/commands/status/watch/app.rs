@@ -46,7 +46,8 @@ pub(super) struct Change {
     pub(super) words: Vec<String>,
 }
 
-/// One command of each kind runs at a time, so that a long drain does not keep `why` from being asked.
+/// The kind of a command that the view runs. One command of each kind can run at a time, so that a long change, such as
+/// a drain, does not block a question, such as `blkrepl why`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JobKind {
     Change,

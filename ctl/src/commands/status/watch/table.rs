@@ -30,7 +30,7 @@ pub(super) fn lines(columns: &[Column], rows: Vec<Vec<Line<'static>>>, width: us
     let natural = |(at, column): (usize, &Column)| {
         let widest = rows.iter().filter_map(|row| row.get(at)).map(Line::width).max().unwrap_or(0);
         let widest = widest.max(column.title.len());
-        // Figures change with each reading; the width of their columns should not.
+        // Numeric columns get a minimum width, so that the layout does not shift whenever their values change.
         Some(match (at == last, column.is_figure) {
             (true, _) => widest.min(LAST_WIDTH),
             (false, true) => widest.max(7),

@@ -133,7 +133,8 @@ fn theme() -> Theme {
     Theme { colours: set("NO_COLOR").is_none(), unicode: locale.replace('-', "").contains("utf8") }
 }
 
-/// The terminal in raw mode, on its alternate screen. ratatui's own drop would panic on a terminal that was closed.
+/// The terminal in raw mode, on its alternate screen. `ManuallyDrop` skips ratatui's destructor, which would panic if
+/// the terminal has been closed.
 struct Screen(ManuallyDrop<Terminal<CrosstermBackend<Stdout>>>);
 
 impl Screen {

@@ -34,7 +34,8 @@ pub struct Outbox {
 pub struct Queue {
     /// Number of the last notice that was sent over this channel.
     pub sent: u64,
-    /// Log index of the last claim or release.
+    /// Log index at which a node last claimed this channel for sending, or released it. The next claim or release must
+    /// name this index.
     pub turn: LogIndex,
     /// The node that last claimed the channel.
     pub sender: Option<NodeId>,

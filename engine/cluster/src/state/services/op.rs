@@ -21,7 +21,7 @@ pub enum ServiceOp {
     Pause { name: String, paused: bool },
     /// Forget the service's failures.
     Reset { name: String },
-    /// Move the service, with its group.
+    /// Move the service to `to`, together with the services that must run on the same node.
     Move { name: String, to: NodeId },
     /// A node reports whether it offers to run services.
     Offer { by: Member, offers: bool },
@@ -33,12 +33,14 @@ pub enum ServiceOp {
     Report { name: String, run: LogIndex, by: Member, time: u64, progress: Progress },
     /// The leader assigns the service to a node.
     Assign { name: String, node: NodeId },
-    /// The leader moves the group of a service that may not run where the group is.
+    /// The leader moves the group of service `name` (the services that must run on one node with it) to `to`, because
+    /// `name` may not run on the group's present node.
     Regroup { name: String, to: NodeId },
     /// The leader has found no live node to which it could move the group of a waiting service. The group stays where
     /// it is, even if a suitable node returns later.
     Strand { name: String },
-    /// The leader ends a run whose service lease is over. Applies only under the leadership that decided so [R28].
+    /// The leader ends a run whose service lease is over. The command applies only if its log entry was written under
+    /// the leadership that made this decision [R28].
     Lapse { name: String, run: LogIndex },
     /// The leader lets these nodes try the service again. Each node comes with the failure count that the leader saw.
     /// `aged`: the failures are old, and are forgotten.

@@ -121,7 +121,7 @@ pub enum Probe {
     Exec(String),
     /// `HOST:PORT` accepts a connection.
     Tcp(String),
-    /// A URL gives a status below 400.
+    /// The check passes if a request to this URL returns an HTTP status below 400.
     Http(String),
     /// A systemd unit is active.
     Unit(String),
