@@ -26,7 +26,7 @@ pub struct Survey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Unexamined {
-    /// Its release does not support the request.
+    /// The node runs an earlier release, which does not support the request for facts.
     Earlier,
     /// It did not answer; holds the error.
     Silent(String),
@@ -46,7 +46,7 @@ pub struct Facts {
     pub kernel: Kernel,
     /// The node's process; `null` if the node is not running.
     pub process: Option<Process>,
-    /// `null` on a machine without a node.
+    /// The facts about node.toml; `null` on a machine without a node.
     pub config: Option<Config>,
     /// Its disks.
     pub storage: Storage,
@@ -82,7 +82,7 @@ pub enum Module {
     Installed,
     /// The kernel lacks it.
     Missing,
-    /// Not loaded, and the node's sandbox hides what is installed.
+    /// The module is not loaded, and the node's sandbox hides whether it is installed.
     #[default]
     #[serde(other)]
     Unknown,

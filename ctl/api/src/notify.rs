@@ -17,7 +17,7 @@ pub struct ChannelView {
     channel: NotifyChannel,
     /// The destination as text: the command, the webhook's host, or the mail recipients.
     to: String,
-    /// Seconds between two messages after a burst.
+    /// The rate limit: seconds between two messages once the channel has used up its burst allowance.
     interval: u32,
     /// The number of events that the channel has not sent yet.
     waiting: usize,

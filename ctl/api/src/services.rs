@@ -105,7 +105,7 @@ impl ServiceView {
     pub fn of(cluster: &ClusterState, name: &str, service: &Service) -> Self {
         let run = service.run.as_ref();
         let waits = || {
-            // The cluster state does not say which nodes are alive.
+            // List all nodes on which the service could start: the cluster state does not say which are alive.
             let needs = |nodes: Vec<_>| {
                 let nodes: Vec<String> = nodes.into_iter().map(|node| cluster.node_label(node)).collect();
                 let volumes =

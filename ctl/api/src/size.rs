@@ -75,10 +75,11 @@ fn split(text: &str) -> Option<(&str, u64)> {
     Some((number, step.pow(power)))
 }
 
-/// Multiplies with exact integer arithmetic; `None` for zero, and for a result that does not fit in 64 bits.
+/// Converts the decimal `number` of units, each of `unit` bytes, to bytes without floating point. `None` if the number
+/// is malformed or zero, or the result does not fit in 64 bits.
 fn in_bytes(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = match number.split_once('.') {
-        // A part of a byte is no size, and a point needs a digit on each side.
+        // Accept a fraction only with a unit larger than a byte, and with digits on both sides of the point.
         Some((whole, fraction)) if unit > 1 && !whole.is_empty() && !fraction.is_empty() => (whole, fraction),
         Some(_) => return None,
         None => (number, "0"),

@@ -192,13 +192,13 @@ pub struct ReplicaView {
 pub struct Traffic {
     /// Reads.
     pub reads: u64,
-    /// Writes, also of zeroes, and trims.
+    /// The number of write requests, including write-zeroes and trims.
     pub writes: u64,
     /// Flushes.
     pub flushes: u64,
     /// Bytes that were read.
     pub read_bytes: u64,
-    /// Bytes of content that were written.
+    /// Payload bytes of the client writes. Write-zeroes and trims are not counted.
     pub written_bytes: u64,
     /// Microseconds that the reads took.
     pub read_us: u64,

@@ -22,7 +22,7 @@ pub type Version = (u64, u64);
 pub enum RunState {
     /// The run proceeds whenever all replicas are in sync.
     Running,
-    /// The run resumes when it is requested again.
+    /// The run was stopped before the end of the volume. It resumes when the verification is requested again.
     Stopped,
     /// The run has reached the end of the volume.
     Finished,
@@ -75,7 +75,8 @@ pub struct VerifyRun {
     pub note: Option<String>,
     /// Name of the node whose replica is the source of the repair; `null`: the run only compares.
     pub repair_from: Option<String>,
-    /// The source of the repair is the current primary, but more than half of the replicas overrule it.
+    /// The repair gives each block the content that more than half of the replicas have, even if the primary differs.
+    /// `repair_from` then only names the current primary.
     #[serde(default)]
     pub by_majority: bool,
     /// Time of its start, in seconds since 1970.

@@ -19,7 +19,7 @@ pub struct WhyView {
     pub reason: String,
     /// A majority of the voters runs.
     pub quorum: bool,
-    /// All nodes by id, or the one that was asked for.
+    /// All nodes, sorted by id, or only the node that the request named.
     pub nodes: Vec<CandidateView>,
 }
 

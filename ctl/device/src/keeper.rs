@@ -59,7 +59,7 @@ pub(crate) struct Keeper<'a, F> {
     give_up_after: Option<Duration>,
     /// Whether `held` is connected to the refuser, the local server that fails every request.
     refusing: bool,
-    /// One of this keeper's connections had TLS.
+    /// Whether any connection of this keeper has used TLS, so that the XFS warning is logged only once.
     was_encrypted: bool,
 }
 
@@ -248,7 +248,8 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         // tenure when it reconnects.
         self.belongs_to(facts.tenure);
         if let Err(error) = self.front.replace(resize, &connection) {
-            // An unmapped device may have accepted the connection, and refused only the size.
+            // A device that was unmapped meanwhile may have accepted the socket, and refused only the resize. Shut the
+            // socket down, so that the kernel releases the device.
             if self.front.is_there().is_ok_and(|is_there| !is_there) {
                 shut_down(&connection);
             }

@@ -17,7 +17,8 @@ use crate::access::{DeviceConnection, NbdAccess};
 
 /// Timeout of one attempt. Attempts at other nodes run in parallel.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long answers are waited for before the nodes that have answered are asked again.
+/// How long one round of the search for the primary waits for answers. The next round retries the failed attempts, and
+/// keeps waiting for the unanswered ones.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(250);
 /// The locator learns no further node addresses once it knows this many.
 const ADDRESSES_MAX: usize = 64;
@@ -121,7 +122,8 @@ pub(crate) struct Locator {
 }
 
 impl Locator {
-    /// `seeds`: nodes of the cluster, in the order of preference; a unix socket is a node of this machine.
+    /// Creates the locator of a volume. `seeds`: the NBD addresses to ask first, in the order of preference. A unix
+    /// socket among them belongs to a node on this machine.
     pub(crate) fn new(volume: &str, session: u128, seeds: Vec<ServerAddress>) -> Self {
         let (volume, access) = (volume.to_owned(), NbdAccess::default());
         let (search, opinion, sign, size) = (None, None, None, None);

@@ -172,7 +172,7 @@ pub struct ThisMachine {
 }
 
 impl ThisMachine {
-    /// Creates the view for the device that is being unmapped.
+    /// Creates the [`Machine`] for unmapping `device`, and starts its clock.
     pub fn new(device: &Mapped) -> Self {
         Self { device: device.clone(), begun: Instant::now() }
     }
@@ -243,7 +243,8 @@ impl Machine for ThisMachine {
     }
 }
 
-/// Updates a device's counters, and the time since which they have not changed although requests are in flight.
+/// Returns a device's current counters and the time at which its stall began. That time is reset to the present
+/// whenever the counters change or no request is in flight.
 fn since(
     before: (Option<RequestCounters>, Instant),
     now: Option<RequestCounters>,

@@ -24,8 +24,8 @@ impl Default for StallDetector {
 }
 
 impl StallDetector {
-    /// Restarts the count for a new connection. The raised threshold stays: the old connection may have been slow, not
-    /// stuck.
+    /// Resets the count of unanswered probes for a new connection. The threshold `enough`, which doubles with each
+    /// connection dropped as stuck, is not reset: the old connection may only have been slow.
     pub(crate) fn begin_again(&mut self) {
         (self.seen, self.silent) = (None, 0);
     }

@@ -30,9 +30,10 @@ fn opener(path: &Path, found: &Metadata) -> Option<String> {
     if let Some(doubt) = mounts::doubt(&own) {
         return Some(doubt);
     }
-    // On btrfs, the mount's device number differs from the device number of its files.
+    // Also match by the mount that contains `path`: on btrfs, a file's device number differs from its mount's.
     let around = mounts::at(&own, path);
-    // A mount has another id in each namespace, and a node in its sandbox has a namespace of its own.
+    // Collect the file system's mount ids from all mount namespaces: the ids differ in each namespace, and a sandboxed
+    // node does not share its namespace with the processes to be found.
     let shows =
         |mount: &&mounts::Mount| mount.number == number || around.is_some_and(|a| a.number == mount.number);
     let ids: BTreeSet<u64> = mounts::everywhere().iter().filter(shows).map(|mount| mount.id).collect();
@@ -43,7 +44,8 @@ fn opener(path: &Path, found: &Metadata) -> Option<String> {
 /// Describes a process that has a disk open for writing, under any name. Readers are ignored, because they are common
 /// and harmless: udev probes each disk that was written.
 fn writer(found: &Metadata) -> Option<String> {
-    // A file system without a device may be a network file system.
+    // Skip file systems without a device (major 0), unless they are in memory: they may be network file systems, on
+    // which `stat` can hang.
     let is_local = |mount: &mounts::Mount| mount.is_in_memory() || !mount.number.starts_with("0:");
     let ids = mounts::everywhere().iter().filter(|mount| is_local(mount)).map(|mount| mount.id).collect();
     let is_it = |fd: &Path| {

@@ -29,7 +29,7 @@ use crate::{drbd, file_users};
 /// Less free space than this counts as none, because a disk is never full to the last byte.
 pub const ROOM_MIN: u64 = 1 << 20;
 
-/// The result of inspecting a place.
+/// The result of inspecting the file or disk on which a replica is to be created.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inspection {
     /// The path of the data, if it is a block device.

@@ -32,13 +32,14 @@ pub fn remove(
     let found = unborn(place, cluster, me, state).filter(|(_, maker)| state.has_restarted(*maker));
     let Some((found, _)) = found else { return Ok(false) };
     if place.was_given_to(found.volume) {
-        // The data existed before the creation, and the volume never wrote to it.
+        // Keep a file or disk that the operator named: it predates the failed creation, and the volume never wrote to
+        // it.
         remove_all_but_data(place)?;
         return Ok(true);
     }
     let data = place.paths().data.symlink_metadata();
     if data.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-        // An earlier removal was itself interrupted.
+        // The data file is already gone, because an earlier removal was interrupted. Remove the remaining metadata.
         blkrepl_storage::remove_lone_metadata(place.paths(), LOCK_WAIT_DEFAULT)?;
         return Ok(true);
     }
@@ -82,8 +83,8 @@ pub fn next_step(place: &Place, cluster: ClusterId, me: Member, state: &ClusterS
     })
 }
 
-/// The superblock at this place and the incarnation that made it, if it belongs to the first member of a volume that
-/// `state` lacks.
+/// Detects files that this node created as the first member of a volume that is not in `state`. Returns their
+/// superblock and the incarnation that created them.
 fn unborn(
     place: &Place,
     cluster: ClusterId,

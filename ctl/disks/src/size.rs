@@ -28,8 +28,8 @@ pub struct AdoptedSize {
     pub block_size: u32,
 }
 
-/// Measures a file or disk that is not in use. `left`: the size of an earlier, deleted volume that was followed by
-/// DRBD's leftover metadata. This call blocks.
+/// Measures a file or disk that is not in use. `left`: the size of a deleted volume that was on this disk, if DRBD's
+/// leftover metadata still lies beyond that volume's end. This call blocks.
 ///
 /// # Errors
 /// The file or disk is in use, or cannot become a volume as it is. The message says what to do.

@@ -130,7 +130,7 @@ pub fn run(
     Err(error)
 }
 
-/// The usual `watch` of [`run`].
+/// Fails once `program` has run for `timeout`. Meant to be called from the `watch` callback of [`run`].
 ///
 /// # Errors
 /// [`io::ErrorKind::TimedOut`] once `age` has reached `timeout`.

@@ -35,8 +35,8 @@ pub fn hold_for_block_io() {
     }
 }
 
-/// Whether the process may lock memory without a limit. A limit also counts reserved but unused memory, so a later
-/// mapping would fail.
+/// Whether the process may lock memory without a limit. Under a finite `RLIMIT_MEMLOCK`, `mlockall` could make later
+/// allocations fail, because reserved but unused memory counts against the limit too.
 fn may_lock_all() -> bool {
     let privileged = capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
     privileged || getrlimit(Resource::Memlock).current.is_none()

@@ -8,7 +8,7 @@ use crate::severity::Severity;
 
 macro_rules! event_kinds {
     ($($kind:ident = $word:literal, $level:ident;)*) => {
-        /// What an event is about. Programs match on the words, so a word never changes.
+        /// The kind of an event. Programs match on the serialized names, so these names never change.
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(from = "String", into = "String")]
         pub enum EventKind {

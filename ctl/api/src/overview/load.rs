@@ -77,7 +77,7 @@ pub type Loads = BTreeMap<String, Load>;
 /// Computes loads from successive traffic counters. Keeps the last sample of each replica.
 #[derive(Debug, Default)]
 pub struct Meter {
-    /// By id of the volume and name of the node.
+    /// The last traffic sample of each replica, by volume id and node name.
     last: BTreeMap<(String, String), TrafficSample>,
 }
 

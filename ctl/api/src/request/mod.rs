@@ -50,7 +50,7 @@ pub enum Policy {
 /// Where a reply holds the commands of services, which may contain passwords.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Secrets {
-    /// The reply holds no command of a service.
+    /// The reply contains no service's command line, so nothing has to be redacted.
     Nowhere,
     /// The reply is a [`StatusView`].
     InStatus,

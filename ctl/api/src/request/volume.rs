@@ -126,8 +126,8 @@ pub struct Verify {
     /// Make the copies equal.
     #[serde(default)]
     pub repair: bool,
-    /// Name of the node whose copy is right, and which becomes primary for that; `null`: the majority's copy, and
-    /// the primary's where there is a tie.
+    /// Name of the node to repair from, which becomes primary for the repair. `null`: repair by majority, or from the
+    /// primary where at least half of the replicas have its content.
     #[serde(default)]
     pub from: Option<String>,
     /// Begin at the first block, whatever an earlier run has done.

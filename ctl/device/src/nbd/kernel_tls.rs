@@ -62,7 +62,7 @@ fn probe() -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
     match listener.and_then(|listener| Ok((TcpStream::connect(listener.local_addr()?)?, listener))) {
         Ok((socket, _listener)) => blkrepl_tls::kernel::install(socket.as_fd(), &throwaway_keys()?),
-        // Without a loopback network the first real connection is the probe.
+        // Without a loopback network, assume that a loaded `tls` module works. The first real connection tests it.
         Err(_) if blkrepl_tls::kernel::is_loaded() => Ok(()),
         Err(_) => Err(io::ErrorKind::NotFound.into()),
     }

@@ -129,7 +129,7 @@ pub(super) struct NetlinkFamily {
 }
 
 impl NetlinkFamily {
-    /// Looks a family up.
+    /// Opens a generic netlink socket, and resolves the id and the multicast groups of the family `name`.
     ///
     /// # Errors
     /// `NotFound` if the kernel has no family of that name, which may only mean that its module is not loaded.

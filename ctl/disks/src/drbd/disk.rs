@@ -91,7 +91,7 @@ fn cannot_read(device: &Path, error: &io::Error) -> FilesError {
 /// An I/O error of the disk.
 pub fn read(device: &Path, at: u64) -> io::Result<Vec<u8>> {
     let file = File::open(device)?;
-    // DRBD bypasses the page cache, so cached pages may be stale.
+    // Drop the device's cached pages first: DRBD bypasses the page cache, so they may be stale.
     let _as_it_was = fadvise(&file, 0, None, Advice::DontNeed);
     let mut bytes = vec![0; LEN];
     let mut done = 0;

@@ -40,7 +40,8 @@ pub fn take(
     if let Some(DrbdRecord { volume: other, stage: DiskOwner::Taken, kept: Some(kept) }) = memory.read()?
         && other != volume
     {
-        // The record is stored under the volume's name, so writing a new record would lose DRBD's metadata.
+        // Refuse: there is one record per volume name, so a new record would overwrite the DRBD metadata that was saved
+        // for the other volume.
         return Err(FilesError::Drbd(format!(
             "{} was taken from DRBD for another volume of this name, which was never created; `blkrepl volume release \
              VOL --to-drbd` gives it back",
@@ -170,8 +171,8 @@ fn is_on(kept: &SavedMetadata, data: &Path) -> bool {
     is_same(&kept.data, data) || (kept.device(data) == data && as_left(kept, data).is_some())
 }
 
-/// DRBD's metadata, if it is valid again where its magic number was removed. External metadata must also have the same
-/// id, because the device's path may now lead to another disk with unrelated metadata.
+/// Returns DRBD's metadata if a valid superblock has reappeared at the offset where blkrepl zeroed the magic number.
+/// External metadata must also have the saved id, because the device's path may now lead to another disk.
 fn there_again(kept: &SavedMetadata, data: &Path) -> Result<Option<DiskMetadata>, FilesError> {
     let device = kept.device(data);
     let is_it = |found: &DiskMetadata| {
@@ -209,13 +210,13 @@ pub(crate) fn keep_off(
         return Err(FilesError::Unfit(format!("{shown} was given back to DRBD")));
     }
     let found = match &kept {
-        // The volume's content now covers the place of the metadata.
+        // The volume has grown over DRBD's internal superblock. That offset now holds client data, so ignore it.
         Some(kept) if kept.device(data) == data && kept.at < size => Ok(None),
         Some(kept) => there_again(kept, data),
         None => disk::behind(data).map(|found| found.filter(|found| found.at >= size)),
     };
     let found = found.unwrap_or_else(|error| {
-        // DRBD could not use this metadata either.
+        // Treat unreadable or damaged DRBD metadata as absent: DRBD could not attach the disk with it either.
         tracing::debug!(%error, "no DRBD");
         None
     });
@@ -235,8 +236,8 @@ pub(crate) fn keep_off(
     }
 }
 
-/// The metadata that can be restored, if any. A volume that has grown may cover the metadata's place, and on a disk
-/// that has grown DRBD looks for the metadata elsewhere.
+/// The saved DRBD metadata and its superblock, if they can still be restored. Internal metadata cannot be restored once
+/// the volume has grown over it, or once the disk has grown, since DRBD looks for it at the disk's end.
 fn returning<'a>(
     record: &'a DrbdRecord,
     data: &Path,

@@ -20,7 +20,7 @@ const SUFFIX: &str = "drbd";
 pub struct DrbdRecord {
     /// The volume.
     pub volume: VolumeId,
-    /// How far the disk's handover has come.
+    /// Whether the disk belongs to the volume or to DRBD, or is passing from one to the other.
     pub stage: DiskOwner,
     /// DRBD's metadata; none if the disk was never DRBD's.
     pub kept: Option<SavedMetadata>,

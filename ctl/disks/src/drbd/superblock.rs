@@ -234,7 +234,7 @@ impl DrbdSuperblock {
         }
         self.left_behind_at().for_each(|at| new.put_u64(at, 0));
         new.put_u64(CURRENT, generation & !WAS_PRIMARY);
-        // `drbdadm up` replays an activity log that is not marked clean, and reinitializes it.
+        // Clear `LOG_CLEAN` too, so that `drbdadm up` replays the activity log and then reinitializes it.
         let of_peer = if self.is_9() { LOST_QUORUM } else { PEER_8 };
         let flags = self.u32(FLAGS) & !(PRIMARY | CRASHED | LOG_CLEAN | of_peer);
         new.put_u32(FLAGS, flags | CONSISTENT | UP_TO_DATE);

@@ -83,8 +83,8 @@ pub fn open_or_create(place: &Place, wanted: &ReplicaContext<'_>) -> Result<Open
             let opened = doubt_if_touched(opened, place, sealed)?;
             keep_drbd_off(opened, place, wanted, is_claimed(wanted))
         }
-        // The creation of the files was interrupted: the metadata file comes last, and nothing was ever written to the
-        // data file. A data file with content is refused.
+        // An empty data file without metadata is left from an interrupted creation, which writes the metadata file
+        // last: create the files again. A data file with content is refused by the next arm.
         Err(blkrepl_storage::OpenError::Missing { part: blkrepl_storage::ReplicaFile::Meta, .. })
             if blkrepl_storage::holds_nothing(&place.paths.data) =>
         {
@@ -96,7 +96,8 @@ pub fn open_or_create(place: &Place, wanted: &ReplicaContext<'_>) -> Result<Open
 
 fn open(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, blkrepl_storage::OpenError> {
     let expected = Expected {
-        // The lineage is checked instead: a forced recovery keeps the content and changes the cluster's id.
+        // Do not check the cluster id: a cluster recovery changes it but keeps the content. The lineage is checked
+        // instead.
         cluster: None,
         volume: wanted.view.volume,
         node: wanted.me.node,
@@ -106,7 +107,7 @@ fn open(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, blkre
     let written = place.write_count.read(wanted.view.volume).into_iter().chain(wanted.noted).collect();
     let known = NodeKnowledge { others: inspect::places(&wanted.neighbours), written };
     let volume = blkrepl_storage::open_knowing(&place.paths, &expected, &known, LOCK_WAIT_DEFAULT)?;
-    // The core reports any oddities of the metadata, as events.
+    // Only a changed disk path gets a note here. The core reports anomalies of the metadata itself, as events.
     let (config, data) = (&place.paths.data, volume.files.data_path());
     let moved = (config != data).then(|| {
         let (config, data) = (config.display(), data.display());
@@ -148,8 +149,9 @@ fn doubt(volume: &mut OpenVolume, place: &Place) -> Result<(), FilesError> {
         .map_err(|source| FilesError::Replace { path: place.paths.meta.clone(), source })
 }
 
-/// Keeps DRBD off the disk of a replica that is about to run. If DRBD has had the disk meanwhile, the disk is compared
-/// in full once the operator has given up DRBD's writes, even if DRBD's metadata is gone by then.
+/// Makes sure that DRBD cannot attach the disk of a replica that is about to run. If DRBD may have written to the disk
+/// meanwhile, this fails unless `claimed`. Before it fails, it marks the whole replica for comparison, so that DRBD's
+/// writes are found later even if DRBD's metadata is gone by then.
 fn keep_drbd_off(
     mut opened: OpenReplica,
     place: &Place,
@@ -200,11 +202,11 @@ fn is_anothers(volume: &OpenVolume, sealed: Option<&Sealed>) -> bool {
     );
     match sealed {
         _ if volume.identity_changed => true,
-        // A rolled-back disk holds earlier content of this volume.
+        // A rolled-back disk holds earlier content of this volume, which is not foreign.
         _ if volume.reverted => false,
         Some(sealed) if sealed.whole => false,
         _ if got_nothing => true,
-        // Mounting the disk changes its content, but not its signatures.
+        // Compare the signatures with those in the seal: `mkfs` changes them, but a mere mount does not.
         Some(Sealed { marks: Some(left), .. }) => {
             inspect::marks_of_device(volume.files.data_path()).is_some_and(|found| found != *left)
         }
@@ -220,7 +222,8 @@ pub fn seal(place: &Place) -> io::Result<()> {
     blkrepl_storage::seal(&place.paths, inspect::marks_of_device)
 }
 
-/// Fails if a place is another volume's, or if its block device holds content that may still be needed.
+/// Fails if the replica's paths belong to another volume, or if the block device `data` holds content that may still be
+/// needed. The content is not checked if [`is_claimed`] is true.
 fn check_blank(data: &Path, place: &Place, wanted: &ReplicaContext<'_>) -> Result<(), FilesError> {
     inspect::check_free(place, &wanted.neighbours)?;
     if is_claimed(wanted) {

@@ -11,7 +11,7 @@ use blkrepl_storage::durable;
 /// The extension of a record's file name.
 const SUFFIX: &str = "place";
 
-/// The file that records the place of one replica.
+/// The file that records which data file or disk the operator named for one replica.
 #[derive(Clone, Debug)]
 pub(crate) struct PlaceFile {
     path: PathBuf,
@@ -35,7 +35,7 @@ impl PlaceFile {
         Some((VolumeId(u128::from_str_radix(of, 16).ok()?), data.into()))
     }
 
-    /// Records a place durably.
+    /// Durably records `data` as the file or disk that the operator named for the replica of `volume`.
     ///
     /// # Errors
     /// An error of the file system.

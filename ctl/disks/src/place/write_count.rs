@@ -98,7 +98,8 @@ impl WriteCountThread {
         writes: Arc<AtomicU64>,
     ) -> io::Result<Self> {
         let (end, ended) = channel::<()>();
-        // The starting count is not recorded. The incarnation's first write is its superblock.
+        // Record only counts above the starting count, which stems from before this incarnation. The count first rises
+        // when this incarnation writes its superblock.
         let mut known = writes.load(Ordering::Relaxed);
         let keep = move || {
             let mut pause = RECORD_INTERVAL_MIN;

@@ -334,7 +334,8 @@ impl Checker<'_> {
                     "must be {allowed} (lease {lease}, renew {renew}, heartbeat {heartbeat}, election \
                     {low} to {high} ms)"
                 );
-                // If the key has its default, name the line of the other key in the rule.
+                // Point the error at the line of `key`. If the file does not set `key`, point it at the other key of
+                // the violated rule.
                 return match given.into_iter().flatten().next() {
                     Some(at) => self.refuse(at, key, problem),
                     None => self.refuse(&Spanned::new(0..0, ()), key, problem),

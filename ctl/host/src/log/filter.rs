@@ -11,7 +11,8 @@ use tracing::{Metadata, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-/// The alias of the node. Any path below it selects the whole node, whose modules have no aliases of their own.
+/// The log filter name for all modules of the node daemon. A longer name, such as `blkrepl_ctl::node::x`, also selects
+/// all of them, because these modules have no aliases of their own.
 const NODE_ALIAS: &str = "blkrepl_ctl::node";
 
 /// Modules and their aliases. The first row that matches a target counts.
@@ -66,7 +67,8 @@ impl Filter {
     fn level(&self, target: &str) -> LevelFilter {
         let alias = alias(target);
         let rank = |(position, (name, level)): (usize, &(String, LevelFilter))| {
-            // Several names may stand for the whole node. The highest level wins, so that no wanted line is lost.
+            // All names at or below `NODE_ALIAS` select the same modules. Among these names the most verbose level
+            // wins, so that no wanted line is lost.
             let is_node =
                 name.strip_prefix(NODE_ALIAS).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"));
             let name = if is_node { NODE_ALIAS } else { name };
