@@ -21,7 +21,7 @@ use crate::run::Invocation;
 
 /// Measure an NBD server under load.
 ///
-/// An access pattern that writes overwrites the data of the volume, and therefore needs --destroys-data.
+/// A write pattern destroys the data of the volume, and therefore needs --destroys-data.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     (

@@ -91,7 +91,7 @@ enum ConnectionState {
 /// A request that was passed to the core, whole or piece by piece.
 struct ActiveRequest {
     front: FrontRequest,
-    /// Bytes of buffer memory reserved for the reply, or for one piece at a time, and not charged to a buffer.
+    /// Bytes of the memory limit that this request has reserved for its reply or current piece, and must give back.
     reserved: u64,
     /// The buffer of zeroes that is being written for this request. The request holds a reference to it.
     piece: Option<BufId>,

@@ -201,7 +201,7 @@ impl AsyncWrite for UntilSecured {
     }
 }
 
-/// A listener that yields only authenticated connections.
+/// Yields the connections that `greet` has admitted. Once the cluster requires TLS, all of them are authenticated.
 struct Proven {
     proven: mpsc::Receiver<IncomingConnection>,
     /// The accept task, which is aborted when the listener is dropped.
