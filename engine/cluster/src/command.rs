@@ -284,7 +284,7 @@ pub enum ClusterOp {
         store: StoreId,
         /// The node's addresses.
         addrs: NodeAddrs,
-        /// The public key that the node presented, in a cluster with TLS.
+        /// The fingerprint of the public key that the node presented; `None` without TLS.
         #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
         public_key: Option<Fingerprint>,
     },

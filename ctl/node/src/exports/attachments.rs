@@ -319,7 +319,8 @@ struct WaitReply {
     at_once: bool,
 }
 
-/// Admits a client: for writing unless another client has the volume, or read-only if that is enough for the client.
+/// Admits a client for writing, or read-only if its request or certificate limits it to reading. If another host stays
+/// attached, the client is admitted read-only or refused.
 ///
 /// # Errors
 /// The reason for the refusal: which client has the volume, or that this cannot be decided.

@@ -43,7 +43,7 @@ pub use bootstrap::Missing;
 pub use counts::Counts;
 use inner::Inner;
 
-/// How long an admin call to another node may take.
+/// The default timeout of an admin call to another node. `call_within` can only lengthen it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `shutdown` waits for the store to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -461,7 +461,7 @@ pub(crate) async fn recreate(ops: &Arc<Operations>, request: &VolumeRecreate) ->
     Ok(done(&ops.cluster, record.id, text))
 }
 
-/// Deletes a volume that no client uses. Its nodes remove the files of their replicas.
+/// Deletes a volume, unless a client host is attached or connected as a writer. Its nodes remove their files.
 pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Result<Done, Refusal> {
     let VolumeDelete { volume: ref name, lost, dry_run: is_dry } = *request;
     let state = ops.state();

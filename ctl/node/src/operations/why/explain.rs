@@ -1,4 +1,4 @@
-//! Puts into words what the engine's [`Scene`] and the ways of `promote` say of a volume. Pure; it decides nothing.
+//! Words the answer of `why`, from the engine's forecast ([`Scene`]) and from what `promote` would allow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
