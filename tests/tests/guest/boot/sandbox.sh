@@ -50,6 +50,13 @@ refused '(sleep) has it open' blkrepl volume create image --adopt n1:/home/guest
 kill $!
 wait $! || true
 blkrepl volume create image --adopt n1:/home/guest/image --replicas n1
+# DRBD uses only block devices, so the node asks drbdadm about a disk and not about a file.
+[ ! -e /run/tool ]
+modprobe loop
+truncate -s 16M /run/disk
+disk=$(losetup --find --show /run/disk)
+refused '16777216' blkrepl volume create disk --adopt "n1:$disk" --size 1MiB --replicas n1
+losetup --detach "$disk"
 filters() { sed -n 's/^Seccomp_filters:.//p' "$1"; }
 [ "$(filters /run/tool)" -gt "$(filters "$(status_of blkrepl)")" ]
 
