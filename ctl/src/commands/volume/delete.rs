@@ -6,7 +6,7 @@ use clap::Args;
 use crate::help::examples;
 use crate::run::{ConfirmArgs, Invocation};
 
-/// Delete a volume that is not in use.
+/// Delete a volume that no client has open for writing.
 ///
 /// The files of its replicas are deleted too. Disks and adopted files keep their content.
 #[derive(Debug, Args)]
