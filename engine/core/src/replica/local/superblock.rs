@@ -1,7 +1,8 @@
 //! What the superblock records of the config, and which content this copy may claim to hold [R6, R16, R17].
 
 use super::Local;
-use crate::meta::Superblock;
+use super::stop_phase::Stop;
+use crate::meta::{CleanMark, Superblock};
 use crate::types::{ConfigView, Epoch, Incarnation, SuperblockTrust};
 use crate::wire::{BaseContent, PeerReport};
 
@@ -58,6 +59,9 @@ impl Local {
         self.belongs = true;
         let (os_boot, slot) = (self.os_boot, self.slot);
         let doubtful = self.store.trust != SuperblockTrust::Sound;
+        // A config may arrive after a stop has set the clean mark. No data is written any more, so the mark stays.
+        let stays_clean =
+            !doubtful && self.failure.is_none() && matches!(self.stop, Stop::Marking { .. } | Stop::Done);
         self.config_version = self.store.change_superblock(|sb| {
             sb.cluster = config.cluster;
             sb.epoch = config.epoch;
@@ -70,7 +74,10 @@ impl Local {
             sb.slot = slot;
             sb.inconsistent = None;
             sb.base = BaseContent::Member;
-            sb.clean = None;
+            sb.clean = sb
+                .clean
+                .filter(|mark| stays_clean && mark.incarnation == me)
+                .map(|mark| CleanMark { epoch: config.epoch, ..mark });
         });
         if doubtful {
             self.store.trust = SuperblockTrust::Sound;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::world::Hang;
 use crate::types::{Nanos, SuperblockTrust};
 
 use super::{Options, World, node, three, two};
@@ -186,4 +187,24 @@ fn r16_a_clean_stop_leaves_a_doubtful_superblock_doubtful() {
     stop(&mut world, 2);
     ticks_until(&mut world, |w| is_over(w, 2));
     assert_eq!(world.image(node(2)).trust, SuperblockTrust::Doubtful, "after the stop");
+}
+
+/// Without the mark the replica gets no seal, so the next start cannot tell whether another program has written to it.
+#[test]
+fn a_config_that_arrives_while_the_clean_mark_is_written_leaves_the_mark() {
+    let mut world = two();
+    world.hold_proposals = true;
+    world.nodes.get_mut(&node(2)).unwrap().hangs.push(Hang::Meta(0, 8192));
+    stop(&mut world, 2);
+    ticks_until(&mut world, |w| {
+        w.nodes[&node(2)].replica.as_ref().unwrap().local.store.superblock().clean.is_some()
+    });
+    world.config.epoch.0 += 1;
+    world.config.index.0 += 1;
+    world.give_config(node(2));
+    world.nodes.get_mut(&node(2)).unwrap().hangs.clear();
+    ticks_until(&mut world, |w| is_over(w, 2));
+    let superblock = world.image(node(2)).superblock;
+    assert_eq!(superblock.epoch, world.config.epoch);
+    assert_eq!(superblock.clean.map(|mark| mark.epoch), Some(superblock.epoch));
 }
