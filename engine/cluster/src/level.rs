@@ -42,8 +42,11 @@ impl Level {
     /// The cluster records how often each replica's metadata was written. Nodes can rejoin under their ids, or be
     /// vote-only. Tokens can be revoked, the certificate authority can be replaced, and failures of services age out.
     pub const REJOINING: Self = Self(5);
+    /// The cluster records its findings and its history. Nodes have pools and second addresses. There is a maintenance
+    /// mode, and a service can run on every node.
+    pub const HEALTH: Self = Self(6);
     /// The highest feature level that this release knows.
-    pub const NEWEST: Self = Self::REJOINING;
+    pub const NEWEST: Self = Self::HEALTH;
 }
 
 impl From<Level> for u32 {
