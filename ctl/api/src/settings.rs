@@ -43,8 +43,8 @@ pub struct SettingsView {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Args)]
 #[serde(deny_unknown_fields)]
 pub struct SettingsChange {
-    /// A secondary that does not answer for this long is no longer in sync, and writes go on without it. At least 200ms
-    /// [initially: 1s].
+    /// A secondary that does not answer for this long is no longer in sync, and writes go on without it. A disk that
+    /// hangs gets about this long, and up to eight times as long if it is usually slow. At least 200ms [initially: 1s].
     #[arg(long = "peer-timeout", value_name = "TIME", value_parser = millis(0..=u64::MAX))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_timeout_ms: Option<u64>,

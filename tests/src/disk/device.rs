@@ -30,6 +30,15 @@ pub struct Device {
     device: Option<String>,
 }
 
+/// Heals a disk however the test ends: a node that waits for a hung disk cannot be killed.
+pub struct Sick<'a>(&'a Disk);
+
+impl Drop for Sick<'_> {
+    fn drop(&mut self) {
+        self.0.set(Sickness::default());
+    }
+}
+
 impl Device {
     /// Makes a disk of `len` bytes and a block device of it; all files lie in `dir`.
     ///
@@ -63,6 +72,13 @@ impl Device {
     #[must_use]
     pub fn disk(&self) -> &Disk {
         &self.disk
+    }
+
+    /// Makes the disk sick until the result is dropped.
+    #[must_use]
+    pub fn sicken(&self, sickness: Sickness) -> Sick<'_> {
+        self.disk.set(sickness);
+        Sick(&self.disk)
     }
 
     /// Path of the block device.

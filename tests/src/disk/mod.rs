@@ -26,7 +26,7 @@ use anyhow::{Context, Result};
 
 use crate::bits::Random;
 use cache::Cache;
-pub use device::{Device, unavailable};
+pub use device::{Device, Sick, unavailable};
 pub use loops::LoopDisk;
 
 /// Bytes of a sector: what a disk writes whole or not at all.

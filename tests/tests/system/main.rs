@@ -14,6 +14,7 @@ mod doctor;
 mod domains;
 mod faults;
 mod filesystem;
+mod hanging_disk;
 mod harness;
 mod logs;
 mod monitoring;

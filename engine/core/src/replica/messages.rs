@@ -51,6 +51,7 @@ impl Replica {
             peer.last_heard = self.local.now;
             if is_answer(&msg) {
                 peer.echo.moves(self.local.now);
+                peer.stall.answer();
             }
         }
         match msg {

@@ -25,6 +25,7 @@
 //! | `walker/` | background work on blocks, in chunks, within the clients' latency budget |
 //! | `local/` | what every role uses: config, disk, metadata, sessions, outputs |
 //! | `peer/` | what is known of one other replica |
+//! | `stall` | tells a disk that hangs from a disk that is slow |
 //! | `io` | inputs and outputs, as plain data |
 
 // Lengths are bounded by Geometry and PAYLOAD_BYTES_MAX; a silent truncation would corrupt data.
@@ -44,6 +45,7 @@ mod model;
 mod peer;
 mod primary;
 mod secondary;
+mod stall;
 mod status;
 mod stop;
 #[cfg(test)]
@@ -186,7 +188,9 @@ impl Replica {
     fn tick(&mut self) {
         self.tick_peers();
         self.tick_intents();
+        self.local.tick_disk();
         if let Some(primary) = &mut self.primary {
+            primary.tick_hangs(&mut self.local);
             primary.tick_resync(&mut self.local);
         }
         self.local.tick_store();

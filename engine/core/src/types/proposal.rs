@@ -38,7 +38,7 @@ pub enum ProposalKind {
     /// Give up the primary role, leaving the volume without a primary until an operator promotes one. The proposer has
     /// stopped serving, drained and flushed.
     Demote,
-    /// The proposer's disk failed: hand the role to a member and leave the in-sync set.
+    /// The proposer's disk failed or hangs: hand the role to a member and leave the in-sync set.
     HandOver(Member),
     /// Only increment the epoch, so that no other proposal that expects the current epoch can commit [R18].
     Bump,

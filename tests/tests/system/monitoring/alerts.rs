@@ -108,22 +108,6 @@ impl Drop for SlowDir {
     }
 }
 
-/// Heals a disk however the test ends: a node that waits for a hung one cannot be killed.
-struct Sick<'a>(&'a Device);
-
-impl<'a> Sick<'a> {
-    fn new(device: &'a Device, sickness: Sickness) -> Self {
-        device.disk().set(sickness);
-        Self(device)
-    }
-}
-
-impl Drop for Sick<'_> {
-    fn drop(&mut self) {
-        self.0.disk().set(Sickness::default());
-    }
-}
-
 #[test]
 fn every_alert_fires_and_ends_and_the_dashboard_has_data() -> Result<()> {
     if let Some(reason) = proc::missing(&["prometheus", "promtool"]).or_else(disk::unavailable) {
@@ -191,11 +175,11 @@ fn a_disk_fails_and_hangs(cluster: &Cluster, watch: &mut Watch, data: &Device) -
     let mut link = connect_any(&cluster.targets()?, LIMIT)?;
     watch.prometheus.wait(r#"blkrepl_volume_serving{node="n1",volume="vol0"} == 1"#)?;
     watch.prometheus.wait(r#"blkrepl_failovers_total{node="n1"} == 0"#).context("a move is no failover")?;
-    let sick = Sick::new(data, Sickness { reads: true, ..Sickness::default() });
+    let sick = data.sicken(Sickness { reads: true, ..Sickness::default() });
     ensure!(link.read(0, 4096)? == [7; 4096], "n2 supplies the block");
     drop(sick);
     watch.fires("DiskErrors", "volume verify vol0")?;
-    let sick = Sick::new(data, Sickness { hung: true, ..Sickness::default() });
+    let sick = data.sicken(Sickness { hung: true, ..Sickness::default() });
     link.submit(&Request::Write { offset: 0, data: vec![7; 4096], fua: false })?;
     watch.fires("RequestsHeld", "why vol0")?;
     must(cluster, "n2", "volume set vol0 --disk-timeout 2000")?;
@@ -228,7 +212,7 @@ fn a_control_store_is_slow(cluster: &Cluster, watch: &mut Watch, store: &Device)
         std::thread::sleep(Duration::from_millis(200));
         must(cluster, "n3", &format!("volume set vol0 --resync-latency {latency}"))
     };
-    let sick = Sick::new(store, Sickness { delay: Duration::from_millis(60), ..Sickness::default() });
+    let sick = store.sicken(Sickness { delay: Duration::from_millis(60), ..Sickness::default() });
     watch.fires_with("ControlStoreSlow", "doctor", &mut write)?;
     drop(sick);
     watch.quiet_with(write)

@@ -11,6 +11,7 @@ use super::meta_store::{MetaIo, MetaWrite};
 use super::range_lock::{LockId, RangeLocks};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Output};
+use crate::replica::stall::{CEILING_FACTOR, Owes, Stall};
 use crate::rising_map::RisingMap;
 use crate::types::{BlockRange, Nanos, NodeId};
 use crate::wire::WriteSeq;
@@ -72,6 +73,14 @@ struct InFlight {
     since: Nanos,
     purpose: DiskPurpose,
     lock: Option<LockId>,
+    /// The operation may take long on a healthy disk, because its range has no bound.
+    is_long: bool,
+}
+
+impl InFlight {
+    fn is_meta(&self) -> bool {
+        matches!(self.purpose, DiskPurpose::Meta(_))
+    }
 }
 
 /// The disk operations in flight, and the disk locks.
@@ -79,12 +88,13 @@ struct InFlight {
 pub(crate) struct DiskBook {
     next: u64,
     ops: RisingMap<DiskOpId, InFlight>,
+    stall: Stall,
     pub(crate) locks: RangeLocks<DiskLockOwner>,
 }
 
 impl DiskBook {
     pub(crate) fn new() -> Self {
-        Self { next: 1, ops: RisingMap::new(), locks: RangeLocks::new() }
+        Self { next: 1, ops: RisingMap::new(), stall: Stall::default(), locks: RangeLocks::new() }
     }
 
     /// Enters the queue for the disk lock of `blocks`; true if it is granted at once [R7].
@@ -104,13 +114,23 @@ impl DiskBook {
 
     /// Removes a completed operation. Returns its purpose, and the disk lock to release after the result is handled.
     pub(crate) fn complete(&mut self, id: DiskOpId) -> (DiskPurpose, Option<LockId>) {
+        let waits_for_meta = self.ops.values().next().is_some_and(InFlight::is_meta);
         let op = self.ops.remove(&id).expect("a disk operation completes exactly once");
+        // Metadata and data may lie on two disks. Only the disk with the oldest operation can end a stall.
+        if op.is_meta() == waits_for_meta {
+            self.stall.answer();
+        }
         (op.purpose, op.lock)
     }
 
     /// True if no disk operation is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.ops.is_empty()
+    }
+
+    /// True if operations are in flight, and none of them may take long.
+    fn is_due(&self) -> bool {
+        !self.is_idle() && self.ops.values().all(|op| !op.is_long)
     }
 
     /// True if any disk operation has been in flight for longer than `limit`. Operations that grow the volume are
@@ -131,8 +151,25 @@ impl Local {
         );
         let id = DiskOpId(self.disk.next);
         self.disk.next += 1;
-        self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock });
+        let is_long = matches!(op, DiskOp::Zero { .. })
+            || matches!(purpose, DiskPurpose::Growing | DiskPurpose::Primary(PrimaryIo::Extents(_)));
+        self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long });
         self.out.push_back(Output::Disk(DiskRequest { id, op }));
+    }
+
+    /// Counts the stalls of the local disk. A secondary does so too, so that it knows its disk when it becomes primary.
+    pub(crate) fn tick_disk(&mut self) {
+        let owes = if self.disk.is_due() { Owes::Alone } else { Owes::Nothing };
+        let peer_timeout = self.settings().peer_timeout;
+        self.disk.stall.tick(self.now, owes, peer_timeout);
+    }
+
+    /// True if the local disk hangs. It gets a little longer than a secondary's disk, because a change of primary
+    /// disconnects the clients.
+    pub(crate) fn disk_hangs(&self) -> bool {
+        let floor = self.settings().peer_timeout;
+        let has_passed_ceiling = self.disk.stall.present() >= floor * CEILING_FACTOR;
+        self.disk.stall.is_hang(self.now, floor) || has_passed_ceiling
     }
 
     pub(crate) fn put_meta(&mut self, io: MetaIo) {

@@ -1,4 +1,4 @@
-//! What a replica knows of each other replica: its session, its report, its pings and its backoff.
+//! What a replica knows of each other replica: its session, its report, its pings, its disk's stalls and its backoff.
 
 pub(super) mod backoff;
 pub(super) mod keepalive;
@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use self::backoff::Backoff;
 use self::keepalive::Echo;
+use super::stall::Stall;
 use crate::types::{ConfiguredReplica, Epoch, Incarnation, Nanos, Reign, ReplicaSlot};
-use crate::wire::{PeerReport, Run, SessionId};
+use crate::wire::{PeerMsg, PeerReport, Run, SessionId};
 
 /// If a full-size frame stays unanswered for this long, the session is taken to drop large packets.
 const FULL_SIZE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -18,6 +19,14 @@ const FULL_SIZE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct PeerSession {
     pub(super) id: SessionId,
     pub(super) incarnation: Incarnation,
+}
+
+/// The answer that a replica still owed when it was removed for a stall of its disk.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LateAnswer {
+    /// When the stall began.
+    pub(super) since: Nanos,
+    pub(super) is_flush: bool,
 }
 
 /// What is known of one other replica.
@@ -39,6 +48,9 @@ pub(super) struct Peer {
     /// The path to the peer seems to drop large packets: on an earlier session, no full-size frame was answered in
     /// time.
     pub(super) narrow: bool,
+    /// The stalls of the peer's disk, as far as this replica has seen them as primary.
+    pub(super) stall: Stall,
+    pub(super) late: Option<LateAnswer>,
     /// The delay before the peer's next resync.
     pub(super) backoff: Backoff,
     /// The incarnation of the peer that announced its stop, and when.
@@ -68,6 +80,8 @@ impl Peer {
             last_sent: now,
             echo: Echo::default(),
             narrow: false,
+            stall: Stall::default(),
+            late: None,
             backoff: Backoff::default(),
             stopping: None,
             reported: None,
@@ -90,6 +104,19 @@ impl Peer {
         now.since(self.last_heard.max(self.excused))
     }
 
+    /// Learns how long the stall lasted for which the peer was removed, if `msg` shows that the stall has ended. A
+    /// removed replica drops the writes that it has not begun, so the start of its resync counts as their answer.
+    pub(super) fn note_late_answer(&mut self, now: Nanos, msg: &PeerMsg, peer_timeout: Duration) {
+        let ends = |late: &mut LateAnswer| match msg {
+            PeerMsg::FlushAck { .. } => late.is_flush,
+            PeerMsg::WriteAck { .. } | PeerMsg::ResyncReady { .. } => !late.is_flush,
+            _ => false,
+        };
+        if let Some(late) = self.late.take_if(ends) {
+            self.stall.learn(now, now.since(late.since), peer_timeout);
+        }
+    }
+
     pub(super) fn reset(&mut self, now: Nanos) {
         if self.echo.carries_writes() {
             self.narrow = false;
@@ -97,6 +124,7 @@ impl Peer {
             self.narrow = true;
         }
         self.echo = Echo::default();
+        self.late = None;
         self.session = None;
         self.down_since = now;
         self.last_heard = now;
@@ -107,6 +135,7 @@ impl Peer {
 
     /// Forgets the peer's report and everything derived from it.
     pub(super) fn forget_report(&mut self) {
+        self.stall.end();
         self.refused = None;
         self.reported = None;
         self.report = None;

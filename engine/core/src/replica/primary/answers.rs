@@ -66,6 +66,10 @@ impl Primary {
         if self.reign != reign {
             return local.release_msg(msg);
         }
+        let (now, peer_timeout) = (local.now, local.settings().peer_timeout);
+        if let Some(peer) = local.peers.get_mut(&node) {
+            peer.note_late_answer(now, &msg, peer_timeout);
+        }
         if let PeerMsg::Report { report, .. } = msg {
             self.drop_target(local, node); // a new report voids the requests sent to this peer before
             if let Some(peer) = local.peers.get_mut(&node) {
@@ -79,7 +83,10 @@ impl Primary {
         }
         match msg {
             PeerMsg::WriteAck { seq, .. } => self.write_acked(local, node, seq),
-            PeerMsg::FlushAck { id, .. } => self.flush_acked(node, id),
+            PeerMsg::FlushAck { id, .. } => {
+                self.flush_acked(node, id);
+                self.probe_answered(local, node, id);
+            }
             PeerMsg::ResyncReady { .. } => self.target_ready(local, node),
             PeerMsg::CompareResult { id, differ, .. } => self.compared(local, node, id, &differ),
             PeerMsg::CopyAck { id, .. } => self.copied(local, node, id),

@@ -255,10 +255,12 @@ impl Primary {
         }
     }
 
-    /// True if replies may be sent: the lease is valid, the config is durable, and this replica has not failed [R26].
+    /// True if replies may be sent: the lease is valid, the config is durable, this replica has not failed [R26], and
+    /// it has not proposed to give its role up [R18].
     pub(super) fn may_answer(&self, local: &Local) -> bool {
         let lease = local.lease_valid() || mutated(Mutation::R26);
-        lease && local.config_usable() && local.failure.is_none()
+        let has_given_up = self.handover.is_proposed() && !mutated(Mutation::R18);
+        lease && local.config_usable() && local.failure.is_none() && !has_given_up
     }
 
     /// Sends the queued answers, if answers may be sent now.

@@ -39,6 +39,10 @@ impl Handover {
     pub(crate) fn is_none(&self) -> bool {
         matches!(self, Self::None)
     }
+
+    pub(super) fn is_proposed(&self) -> bool {
+        matches!(self, Self::Proposed)
+    }
 }
 
 impl Primary {
@@ -105,7 +109,7 @@ impl Primary {
 
     /// Resumes serving if a newer epoch of the same reign has voided the proposed move or demotion.
     pub(super) fn handover_after_config(&mut self, local: &mut Local) {
-        if matches!(self.handover, Handover::Proposed) && self.pending.is_none() {
+        if self.handover.is_proposed() && self.pending.is_none() {
             self.resume(local, "another change came first");
         }
     }
@@ -124,7 +128,7 @@ impl Primary {
             _ => None,
         };
         if to.is_some_and(|to| !local.stays(to)) {
-            if matches!(self.handover, Handover::Proposed) {
+            if self.handover.is_proposed() {
                 return false; // the proposed successor is gone, and this replica no longer serves
             }
             self.handover = Handover::None;

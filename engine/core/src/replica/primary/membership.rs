@@ -17,13 +17,12 @@ use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{Event, Output};
 use crate::replica::local::Local;
 use crate::replica::local::flusher::FlushTicket;
+use crate::replica::stall::CEILING_FACTOR;
 use crate::types::{ConfigView, Member, Nanos, NodeId, Proposal, ProposalId, ProposalKind, ProposalOutcome};
 use crate::wire::{PeerMsg, STOPPING};
 
-/// A member that leaves a write unanswered for this many peer timeouts is removed as slow. More than one, because a
-/// disk may stall for longer than a link may be silent. The factor is halved for each time that the member recently
-/// stalled clients, down to `SLOW_FACTOR_MIN`.
-const SLOW_FACTOR: u32 = 8;
+/// A member that leaves a request unanswered for `CEILING_FACTOR` peer timeouts is removed as slow, whatever is usual
+/// for its disk. That factor is halved for each time that the member recently stalled clients, down to this one.
 const SLOW_FACTOR_MIN: u32 = 2;
 /// How long a member that has announced its stop stays in the in-sync set before the primary removes it.
 const STOPPING_GRACE: Duration = Duration::from_millis(250);
@@ -169,6 +168,7 @@ impl Primary {
     fn removal_flushed(&mut self, local: &mut Local, member: Member, replica: bool) {
         self.removal = None;
         if replica || self.gone(local, member).is_some() {
+            self.expect_late_answer(local, member.node);
             self.propose(
                 local,
                 if replica { ProposalKind::Drop(member) } else { ProposalKind::Remove(member) },
@@ -204,7 +204,7 @@ impl Primary {
             {
                 Some("it restarted".into())
             }
-            Some(_) => self.unresponsive(local, member.node),
+            Some(_) => self.unresponsive(local, member.node).or_else(|| self.hangs(local, member.node)),
             // A closed connection is a stronger sign than silence, so the peer gets only half the timeout to reconnect.
             None if local.now.since(peer.down_since) >= limit / 2 => {
                 Some(format!("no connection for {} ms", (limit / 2).as_millis()))
@@ -253,7 +253,7 @@ impl Primary {
         let (since, what) = asked.into_iter().filter_map(|(at, what)| Some((at?, what))).min()?;
         let waited = local.now.since(since);
         let factor =
-            SLOW_FACTOR.checked_shr(peer.backoff.failures(local.now)).unwrap_or(0).max(SLOW_FACTOR_MIN);
+            CEILING_FACTOR.checked_shr(peer.backoff.failures(local.now)).unwrap_or(0).max(SLOW_FACTOR_MIN);
         (waited >= limit * factor).then(|| format!("{what} unanswered for {} ms", waited.as_millis()))
     }
 
@@ -325,11 +325,10 @@ impl Primary {
     fn proposal_refused(&mut self, local: &mut Local, kind: ProposalKind, reason: &str) {
         match kind {
             ProposalKind::Join(member) => self.join_refused(member.node),
-            ProposalKind::Move(_) | ProposalKind::Demote => self.resume(local, reason),
-            ProposalKind::Remove(_)
-            | ProposalKind::Drop(_)
-            | ProposalKind::HandOver(_)
-            | ProposalKind::Bump => {}
+            ProposalKind::Move(_) | ProposalKind::Demote | ProposalKind::HandOver(_) => {
+                self.resume(local, reason);
+            }
+            ProposalKind::Remove(_) | ProposalKind::Drop(_) | ProposalKind::Bump => {}
         }
     }
 
@@ -342,7 +341,9 @@ impl Primary {
     /// Voids a planned change whose outcome is unknown, by proposing an epoch bump under the same expected epoch. Only
     /// one of the two can commit [R18].
     fn proposal_unknown(&mut self, local: &mut Local, kind: ProposalKind) {
-        if matches!(kind, ProposalKind::Move(_) | ProposalKind::Demote) {
+        // A primary that has failed never serves again, so it repeats its proposal instead.
+        let may_resume = matches!(kind, ProposalKind::HandOver(_)) && local.failure.is_none();
+        if may_resume || matches!(kind, ProposalKind::Move(_) | ProposalKind::Demote) {
             if mutated(Mutation::R18) {
                 return self.give_planned_change_up(local);
             }

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `client`, `write`, `read`, `extents`, `flush` | a client's request from its arrival to its answer |
 //! | `takeover`, `handover`, `membership` | the beginning and the planned end of a reign; who is in sync |
+//! | `hang` | a disk that hangs while another replica's disk works |
 //! | `resync/` | bringing a replica in sync, and making the members equal after a promotion |
 //! | `verify` | comparing and repairing the copies of members, for an operator |
 //! | `answers` | routing of peers' answers and of disk results |
@@ -18,6 +19,7 @@ mod client;
 mod extents;
 mod flush;
 mod handover;
+mod hang;
 mod membership;
 mod node_set;
 mod read;
@@ -31,6 +33,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use smallvec::SmallVec;
 
 use self::handover::Handover;
+use self::hang::Probe;
 use self::membership::Removal;
 use self::node_set::NodeSet;
 use self::read::Repair;
@@ -229,6 +232,7 @@ pub(super) struct Primary {
     budget: Budget,
     /// The next deadline at which clients stop waiting for a replica that is not in sync.
     pub(super) stall_deadline: Option<Nanos>,
+    probe: Option<Probe>,
     removal: Option<Removal>,
     pending: Option<PendingProposal>,
     retry_after: Nanos,
@@ -267,6 +271,7 @@ impl Primary {
             verify_pace: None,
             budget: Budget::new(now),
             stall_deadline: None,
+            probe: None,
             removal: None,
             pending: None,
             retry_after: Nanos(0),
