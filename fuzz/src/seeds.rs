@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use blkrepl_cluster::codec::{self, HEADER_LEN};
-use blkrepl_cluster::{Applied, ClusterOp, Level, apply};
+use blkrepl_cluster::{Applied, ClusterOp, Level, NodeAddrs, apply};
 use blkrepl_core::meta::{CleanMark, DataIdentity, META_PAGE_LEN, Superblock, SuperblockCopy};
 use blkrepl_core::types::{
     BlockIndex, BlockRange, ClusterId, Epoch, Geometry, Incarnation, LineageId, LogIndex, Member, NodeId,
@@ -393,6 +393,9 @@ fn control_values() -> Vec<Seed> {
     let drop = propose(ProposalKind::Drop(control::member(2)));
     let (volume, from, to) = (control::VOLUME, "vol0".into(), "db".into());
     let rename = ClusterOp::RenameVolume { volume, from, to };
+    let addrs = NodeAddrs { control: "a:1".into(), second: "b".into(), ..NodeAddrs::default() };
+    let incarnation = control::member(1).incarnation;
+    let second = ClusterOp::Register { node: NodeId(1), incarnation, os_boot: 1, addrs };
     let mut raised = control::founded();
     apply(&mut raised, LogIndex(90), control::command(90, raise.clone()));
     let raised = codec::encode(&raised).expect("a small state");
@@ -409,6 +412,7 @@ fn control_values() -> Vec<Seed> {
         ("snapshot", body(2, &state)),
         ("named-raise-level", body(5, &whole(&raise))),
         ("named-drop", body(5, &whole(&drop))),
+        ("named-second-address", body(5, &whole(&second))),
         ("rename", body(1, &whole(&rename))),
         ("named-snapshot", body(6, &raised)),
         ("applied", body(3, &applied)),

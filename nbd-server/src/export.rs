@@ -156,6 +156,8 @@ pub trait Exports: Send + Sync + 'static {
 pub struct ReplicaAddress {
     /// The address as HOST:PORT. An address of more than 4096 bytes is left out of the reply.
     pub address: String,
+    /// The node's address on its other network, for a client that cannot reach `address`.
+    pub fallback: Option<String>,
     /// The node is the volume's primary, as far as the answering node knows.
     pub primary: bool,
 }

@@ -675,6 +675,9 @@ fn on_nodes(data: &[u8], exports: &dyn Exports, out: &mut Vec<u8>) {
         Ok(places) => {
             for place in places {
                 put_server(out, option, &place.address, &[u8::from(place.primary)]);
+                if let Some(fallback) = &place.fallback {
+                    put_server(out, option, fallback, &[proto::NODE_FALLBACK]);
+                }
             }
             put_reply(out, option, proto::NBD_REP_ACK, &[]);
         }

@@ -79,6 +79,8 @@ pub const NBD_OPT_SET_META_CONTEXT: u32 = 10;
 pub const NBD_OPT_EXTENDED_HEADERS: u32 = 11;
 /// Option of blkrepl: which nodes have a volume, and which of them is primary. Data: the volume's name.
 pub const NBD_OPT_BLKREPL_NODES: u32 = 0x424c_0001;
+/// The details of an entry in the answer to [`NBD_OPT_BLKREPL_NODES`] that is another address of the node before it.
+pub const NODE_FALLBACK: u8 = 2;
 /// Option of blkrepl: the connection belongs to a client session. Data: the session's id, 16 bytes, and its
 /// generation, 8 bytes.
 pub const NBD_OPT_BLKREPL_SESSION: u32 = 0x424c_0002;

@@ -100,6 +100,23 @@ pub fn unavailable() -> Option<String> {
     tried.err().map(|reason| format!("no bridge or veth in a network namespace: {reason:#}"))
 }
 
+/// One of the networks of [`Bridge::with_two_networks`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Network {
+    /// 10.83.0.0/24, which every [`Bridge`] has.
+    First = 0,
+    /// 10.84.0.0/24.
+    Second = 1,
+}
+
+impl Network {
+    /// A host's address on it.
+    #[must_use]
+    pub fn addr(self, host: u8) -> IpAddr {
+        IpAddr::V4(Ipv4Addr::new(10, 83 + self as u8, 0, host))
+    }
+}
+
 /// A switch with hosts on it. Host `n` has the address 10.83.0.n, we have 10.83.0.254.
 pub struct Bridge {
     hosts: Vec<Arc<NetNs>>,
@@ -130,6 +147,39 @@ impl Bridge {
         Ok(bridge)
     }
 
+    /// As [`Self::new`], with a second switch that each host is on, too.
+    ///
+    /// # Errors
+    /// Where a step fails.
+    pub fn with_two_networks(hosts: u8) -> Result<Self> {
+        let bridge = Self::new(hosts)?;
+        ip("link add b1 up type bridge forward_delay 0")?;
+        for (host, netns) in (1..).zip(&bridge.hosts) {
+            let inside = format!("/proc/{}/fd/{}", std::process::id(), raw(&netns.file));
+            ip(&format!("link add w{host} type veth peer name eth1 netns {inside}"))?;
+            ip(&format!("link set w{host} {OF_BRIDGE} b1 up"))?;
+            netns.ip(&["link", "set", "eth1", "up"])?;
+            netns.ip(&["addr", "add", &format!("{}/24", Network::Second.addr(host)), "dev", "eth1"])?;
+        }
+        Ok(bridge)
+    }
+
+    /// Lets a switch work, or drop all frames. The hosts keep their carrier, so nothing tells them.
+    ///
+    /// # Errors
+    /// Where `ip` fails.
+    pub fn set_switch(&self, network: Network, works: bool) -> Result<()> {
+        ip(&format!("link set b{} {}", network as u8, if works { "up" } else { "down" }))
+    }
+
+    /// Takes a host's address away, as a network manager does when a cable is pulled.
+    ///
+    /// # Errors
+    /// Where `ip` fails.
+    pub fn drop_address(&self, host: u8, network: Network) -> Result<()> {
+        self.host(host).ip(&["addr", "flush", "dev", &format!("eth{}", network as u8)])
+    }
+
     /// The namespace of a host, counted from 1.
     #[must_use]
     pub fn host(&self, host: u8) -> Arc<NetNs> {
@@ -139,7 +189,7 @@ impl Bridge {
     /// Its address.
     #[must_use]
     pub fn addr(host: u8) -> IpAddr {
-        IpAddr::V4(Ipv4Addr::new(10, 83, 0, host))
+        Network::First.addr(host)
     }
 
     /// Pulls a host's cable.

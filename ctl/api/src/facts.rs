@@ -190,6 +190,9 @@ pub struct LinkFacts {
     pub to: String,
     /// The address that this node connects to.
     pub address: String,
+    /// This is the fallback path to a node that has a second address.
+    #[serde(skip_serializing_if = "crate::is_false")]
+    pub fallback: bool,
     /// Duration of the fastest of a few TCP handshakes.
     pub round_trip_us: Option<u64>,
     /// The largest packet that this node sends to the other node.

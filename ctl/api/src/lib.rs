@@ -8,7 +8,7 @@
 //! request/, reply, refusal  what crosses the socket
 //! client                    sends a request and waits for the reply
 //! status                    the cluster, its nodes, volumes and replicas
-//! events, facts, notify, security, services, settings, verify, why
+//! events, facts, notify, paths, security, services, settings, verify, why
 //!                           the types of one topic each, and their texts
 //! render                    a status as text
 //! overview/                 a status judged at a glance, for `status --watch` and the web page
@@ -26,6 +26,7 @@ pub mod facts;
 pub mod fixture;
 pub mod notify;
 pub mod overview;
+pub mod paths;
 pub mod refusal;
 pub mod render;
 mod reply;

@@ -182,6 +182,7 @@ prop_compose! {
         });
         NodeView {
             id, name, kind, reachable, leader, boot, control, peer, nbd, clients, control_flush_ms, refused, duty,
+            second: None, routes: Vec::new(),
             votes, vote_only, tls, refusals,
         }
     }

@@ -10,6 +10,7 @@ use crate::{Done, NodeView, ReplicaView, SLOW_FLUSH_MS, SharingWord, StatusView,
 /// `blkrepl status`.
 pub fn status(view: &StatusView) -> String {
     let mut out = nodes(&view.nodes) + &crate::security::warnings(view);
+    out.push_str(&crate::paths::list(&view.nodes));
     if view.cluster.is_none() {
         out.push_str(
             "\nThe cluster is not formed yet: every founder of node.toml must run and reach the others.\n",

@@ -71,6 +71,12 @@ pub struct NodeView {
     pub peer: String,
     /// NBD address.
     pub nbd: String,
+    /// The host of its second address; absent if it has one address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second: Option<String>,
+    /// Its paths to the nodes that have a second address; absent if there are none, or it did not answer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<crate::paths::RouteView>,
     /// Counters of its clients' activity since its process started, by counter name; `null` on a witness, and if the
     /// node did not answer.
     #[serde(default)]

@@ -32,6 +32,9 @@ pub(super) const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the kernel may take to notice that a connection was shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// Answers in a row at a node's preferred address after which a device leaves the fallback address.
+const STEADY_ANSWERS: u32 = 10;
+
 /// Why a keeper exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeeperExit {
@@ -54,6 +57,8 @@ pub(crate) struct Keeper<'a, F> {
     held: Option<OwnedFd>,
     /// Consecutive answers of nodes that named another primary.
     contradicted: u32,
+    /// Consecutive answers at the primary's preferred address while the device uses the fallback address.
+    preferred_answers: u32,
     stall: StallDetector,
     /// How long requests wait for a primary before they fail; `None`: no timeout.
     give_up_after: Option<Duration>,
@@ -74,6 +79,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
             called: None,
             held: None,
             contradicted: 0,
+            preferred_answers: 0,
             stall: StallDetector::default(),
             give_up_after: None,
             refusing: false,
@@ -166,7 +172,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
             if dead {
                 tracing::info!("volume {} lost its connection", self.front.identity().volume);
             }
-            lost = dead || self.is_elsewhere() || self.is_stuck() || self.has_grown();
+            lost = dead || self.is_elsewhere() || self.is_stuck() || self.has_grown() || self.may_return();
         }
     }
 
@@ -259,7 +265,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         self.note_encryption(encrypted);
         self.recorder.connected(&target, called.as_ref());
         (self.at, self.called, self.held) = (Some(target), called, Some(connection));
-        (self.contradicted, self.refusing) = (0, false);
+        (self.contradicted, self.preferred_answers, self.refusing) = (0, 0, false);
         self.stall.begin_again();
         Ok(())
     }
@@ -328,6 +334,16 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         // Any answer shows that the node is reachable. A node that is no longer primary closes the connection itself.
         let answers = self.at.as_ref().and_then(|at| self.locator.answers(at));
         answers.is_some_and(|answers| self.stall.is_over(answers))
+    }
+
+    /// Whether the device uses its primary's fallback address, although the preferred one is steadily back.
+    fn may_return(&mut self) -> bool {
+        match self.at.as_ref().and_then(|at| self.locator.preferred_answers(at)) {
+            Some(true) => self.preferred_answers += 1,
+            Some(false) => self.preferred_answers = 0,
+            None => {}
+        }
+        self.preferred_answers >= STEADY_ANSWERS
     }
 
     /// Whether the volume is larger than the device. A connection keeps the size that it negotiated, so the device

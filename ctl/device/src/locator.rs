@@ -1,7 +1,8 @@
 //! Finds the primary of a volume: every known node is asked at once, and the one that serves it answers.
 //!
 //! Starts from the addresses that it is given and learns the others from whichever node answers, so one reachable node
-//! is enough. The locator keeps no connection, and decides nothing about the device.
+//! is enough. A node's fallback address is tried only while its preferred address cannot be reached. The locator keeps
+//! no connection, and decides nothing about the device.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
@@ -60,6 +61,8 @@ struct PrimarySearch {
     session: ClientSession,
     /// Nodes with an attempt under way. A silent node must not delay the retries at the other nodes.
     asked: BTreeSet<String>,
+    /// Addresses that could not be reached in the last round.
+    unreached: BTreeSet<String>,
     answer: mpsc::Sender<AttemptResult>,
     answers: mpsc::Receiver<AttemptResult>,
 }
@@ -70,7 +73,7 @@ impl PrimarySearch {
         // The generation is the time since boot: it increases even across restarts of the keeper, and no device
         // survives a reboot.
         let session = ClientSession { id, generation: boot_time().0 };
-        Self { session, asked: BTreeSet::new(), answer, answers }
+        Self { session, asked: BTreeSet::new(), unreached: BTreeSet::new(), answer, answers }
     }
 
     /// Begins an attempt at a node, unless one is under way.
@@ -109,6 +112,10 @@ pub(crate) struct Locator {
     /// The device's tenure (see `DeviceIdentity::tenure`), which each new connection names to the primary.
     tenure: Option<u64>,
     targets: Vec<ServerAddress>,
+    /// The fallback addresses of the targets that have one.
+    fallbacks: Vec<(ServerAddress, ServerAddress)>,
+    /// Pending result of the probe whether the preferred address answers again.
+    comeback: Option<mpsc::Receiver<bool>>,
     access: NbdAccess,
     search: Option<PrimarySearch>,
     /// Pending answer to the last query for the primary.
@@ -127,7 +134,20 @@ impl Locator {
     pub(crate) fn new(volume: &str, session: u128, seeds: Vec<ServerAddress>) -> Self {
         let (volume, access) = (volume.to_owned(), NbdAccess::default());
         let (search, opinion, sign, size) = (None, None, None, None);
-        Self { volume, session, tenure: None, targets: seeds, access, search, opinion, turn: 0, sign, size }
+        Self {
+            volume,
+            session,
+            tenure: None,
+            targets: seeds,
+            fallbacks: Vec::new(),
+            comeback: None,
+            access,
+            search,
+            opinion,
+            turn: 0,
+            sign,
+            size,
+        }
     }
 
     /// Connects to the nodes through `access`, instead of in plain text only.
@@ -156,7 +176,10 @@ impl Locator {
     /// Each node's error; a timeout for a node that has not answered yet.
     pub(crate) fn find(&mut self) -> Result<PrimaryConnection, Refusals> {
         let mut search = self.search.take().unwrap_or_else(|| PrimarySearch::new(self.session));
-        for target in &self.targets {
+        let detours =
+            self.fallbacks.iter().filter(|(first, _)| search.unreached.contains(&first.to_string()));
+        let detours: Vec<&ServerAddress> = detours.map(|(_, fallback)| fallback).collect();
+        for target in self.targets.iter().chain(detours) {
             search.ask(&self.access, target, &self.volume, self.tenure);
         }
         let until = Instant::now() + ROUND_TIMEOUT;
@@ -176,6 +199,8 @@ impl Locator {
         for silent in &search.asked {
             refusals.insert(silent.clone(), NbdError::TimedOut("an answer"));
         }
+        search.unreached =
+            refusals.iter().filter(|(_, error)| is_silence(error)).map(|(at, _)| at.clone()).collect();
         self.search = Some(search);
         // A node that answered with a refusal may know further nodes.
         for target in self.targets.clone() {
@@ -212,6 +237,20 @@ impl Locator {
         };
         self.sign =
             self.ask(target.clone(), |access, asked, volume| ask_places(access, asked, volume).is_some());
+        answers
+    }
+
+    /// If `at` is a fallback address: whether that node answered the previous probe at its preferred address; `None`
+    /// while that is not known. Never blocks: it starts the probe for the next call.
+    pub(crate) fn preferred_answers(&mut self, at: &ServerAddress) -> Option<bool> {
+        let (preferred, _) = self.fallbacks.iter().find(|(_, fallback)| fallback == at)?;
+        let answers = match self.comeback.as_ref().map(mpsc::Receiver::try_recv) {
+            Some(Err(mpsc::TryRecvError::Empty)) => return None,
+            Some(Ok(answers)) => Some(answers),
+            Some(Err(mpsc::TryRecvError::Disconnected)) | None => None,
+        };
+        self.comeback =
+            self.ask(preferred.clone(), |access, asked, volume| ask_places(access, asked, volume).is_some());
         answers
     }
 
@@ -258,6 +297,14 @@ impl Locator {
                 self.targets.push(target);
             }
         }
+        let both =
+            |place: &ReplicaAddress| target_of(&place.address).zip(target_of(place.fallback.as_deref()?));
+        for (first, fallback) in
+            known.iter().filter_map(both).filter(|(first, _)| self.targets.contains(first))
+        {
+            self.fallbacks.retain(|(other, _)| *other != first);
+            self.fallbacks.push((first, fallback));
+        }
     }
 }
 
@@ -277,11 +324,14 @@ fn ask_places(access: &NbdAccess, target: &ServerAddress, volume: &str) -> Optio
         Ok(known) => Some(known),
         Err(error) => {
             tracing::debug!("{target} does not say where volume {volume} is: {error}");
-            let silent =
-                matches!(error, NbdError::Connect { .. } | NbdError::Disconnected(_) | NbdError::TimedOut(_));
-            (!silent).then(Vec::new)
+            (!is_silence(&error)).then(Vec::new)
         }
     }
+}
+
+/// True if the error shows that no node has answered.
+fn is_silence(error: &NbdError) -> bool {
+    matches!(error, NbdError::Connect { .. } | NbdError::Disconnected(_) | NbdError::TimedOut(_))
 }
 
 /// Parses `HOST` or `HOST:PORT` as the TCP address of an NBD server; `None` if it is malformed.

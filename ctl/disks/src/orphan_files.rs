@@ -148,7 +148,7 @@ mod tests {
             id: newest.node,
             name: "n1".into(),
             kind: NodeKind::Data,
-            addrs: NodeAddrs { control: String::new(), peer: String::new(), nbd: String::new() },
+            addrs: NodeAddrs::default(),
             store: StoreId(1),
             incarnation: Some(newest.incarnation),
             os_boot: 0,

@@ -14,9 +14,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blkrepl_api::events::EventKind;
-use blkrepl_cluster::{ClusterState, LeaseSnapshot, NodeAddrs, NodeKind};
+use blkrepl_cluster::{ClusterState, LeaseSnapshot, NodeKind};
 use blkrepl_host::config::NodeConfig;
-use blkrepl_host::config::address::Address;
 use blkrepl_host::memory;
 use blkrepl_host::node_dir::{DirLock, PID_FILE};
 use blkrepl_nbd::{ListenAddr, Misbehaviour, Server, ServerOptions};
@@ -34,12 +33,14 @@ use crate::exports::attachments::{self, Attachments};
 use crate::exports::{NodeExports, client_host};
 use crate::listener::DESCRIPTORS_KEPT;
 use crate::listener::activation::{self, Passed};
+use crate::listener::bind::Binding;
 use crate::monitor::metrics::Metrics;
 use crate::monitor::{http, lease, page, slow_disk};
 use crate::notify::{self, Notifier};
 use crate::operations::Operations;
 use crate::operations::node::join;
 use crate::operations::volume::verify;
+use crate::paths::{Paths, probe};
 use crate::peers::session::{self, PeerGate};
 use crate::peers::tls::control::Secured;
 use crate::peers::tls::{self, Trust, enrol};
@@ -107,9 +108,11 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     let exports = Arc::new(NodeExports::new(Arc::clone(&trust), &config));
     let sockets = Sockets::bind(&config, Arc::clone(&exports), passed).await?;
     let os_boot = os_boot_id()?;
-    let listen = local_address("listen.control", &config.control, &config).await?;
+    let listen = Binding::of("listen.control", &config.control, &config).await?;
     let (applied, applicants) = tokio::sync::mpsc::channel(enrol::APPLICANTS_MAX);
-    let control = start_control(&config, listen, os_boot, Secured::new(Arc::clone(&trust), applied)).await?;
+    let paths = Paths::default();
+    let env = Secured::new(Arc::clone(&trust), paths.clone(), listen, applied);
+    let control = start_control(&config, listen.own, os_boot, env).await?;
     trust.follow(control.cluster_state(), sockets.nbd_is_outside())?;
     if let Some(path) = sockets.own_nbd.as_ref().filter(|_| trust.checks_local_users()) {
         // The node checks local users itself, so the socket is open to all users.
@@ -120,7 +123,7 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     let mut failed = control.failed();
     let clients = sockets.nbd.as_ref().map(|nbd| Arc::clone(nbd.misbehaviour()));
     let config = Arc::new(config);
-    let cluster = Cluster::new(Arc::clone(&config), control);
+    let cluster = Cluster::new(Arc::clone(&config), control, paths);
     let parts = Parts::assemble(cluster, trust, Arc::clone(&events), os_boot, clients);
     let Parts { cluster, trust, volumes, attachments, operations, .. } = &parts;
     exports.start(Arc::clone(cluster), Arc::clone(volumes), Arc::clone(attachments));
@@ -217,14 +220,16 @@ impl Parts {
 /// Starts the tasks that run until the control plane has stopped.
 fn start_tasks(
     parts: &Parts,
-    peers: Option<TcpListener>,
+    peers: Vec<TcpListener>,
     admin: tokio::net::UnixListener,
     http: Option<TcpListener>,
     applicants: tokio::sync::mpsc::Receiver<enrol::EnrollingNode>,
 ) -> JoinSet<()> {
     let Parts { cluster, trust, events, volumes, attachments, notifier, operations } = parts;
     let mut tasks = JoinSet::new();
-    if let Some(listener) = peers {
+    let control = cluster.control.clone();
+    tasks.spawn(probe::run(cluster.paths.clone(), cluster.config.id, control, Arc::clone(events)));
+    for listener in peers {
         tasks.spawn(session::accept(listener, Arc::clone(trust), Arc::clone(volumes) as Arc<dyn PeerGate>));
     }
     let refusals = Arc::clone(&trust.refusals);
@@ -278,7 +283,7 @@ async fn follow(cluster: Arc<Cluster>, volumes: Arc<Volumes>, attachments: Arc<A
 
 /// Every socket of the node but the control plane's.
 struct Sockets {
-    peers: Option<TcpListener>,
+    peers: Vec<TcpListener>,
     nbd: Option<Server>,
     /// NBD's unix socket, unless a service manager has made it.
     own_nbd: Option<PathBuf>,
@@ -301,7 +306,7 @@ impl Sockets {
         let admin = admin::server::listen(&config.admin)?;
         let mut http = None;
         if let Some(address) = &config.http {
-            let bound = TcpListener::bind(local_address("listen.http", address, config).await?).await;
+            let bound = Binding::of("listen.http", address, config).await?.bind_own().await;
             let file = config.file.display();
             http = Some(
                 bound.with_context(|| format!("cannot listen on {address}; change listen.http in {file}"))?,
@@ -309,10 +314,9 @@ impl Sockets {
         }
         if config.kind == NodeKind::Witness {
             anyhow::ensure!(passed.is_empty(), "a witness serves no clients; let no socket unit start it");
-            return Ok(Self { peers: None, nbd: None, own_nbd: None, http, admin });
+            return Ok(Self { peers: Vec::new(), nbd: None, own_nbd: None, http, admin });
         }
-        let address = local_address("listen.peer", &config.peer, config).await?;
-        let peers = TcpListener::bind(address).await.with_context(|| {
+        let peers = Binding::of("listen.peer", &config.peer, config).await?.bind().await.with_context(|| {
             format!(
                 "cannot listen for peers on {} (listen.peer in {}); if the port is in use, end who uses it \
                 (`ss -ltnp` shows it) or choose another on every node",
@@ -321,20 +325,34 @@ impl Sockets {
             )
         })?;
         let mut listen = vec![ListenAddr::Unix(config.nbd_unix.clone())];
-        if let Some(tcp) = &config.nbd_tcp {
-            listen.push(ListenAddr::Tcp(local_address("listen.nbd_tcp", tcp, config).await?));
-        }
+        let tcp = match &config.nbd_tcp {
+            Some(address) => Some(Binding::of("listen.nbd_tcp", address, config).await?),
+            None => None,
+        };
+        listen.extend(tcp.map(|tcp| ListenAddr::Tcp(tcp.own)));
         let options = ServerOptions {
             descriptor_max: descriptors_for_clients(),
             connections: config.nbd.connections,
             negotiation_timeout: config.nbd.handshake_timeout,
             ..ServerOptions::default()
         };
-        let (sockets, listen) = activation::for_nbd(passed, listen)?;
+        let (mut sockets, mut listen) = activation::for_nbd(passed, listen)?;
+        // A service manager that passes a TCP socket decides alone where NBD listens.
+        if let Some(tcp) =
+            tcp.filter(|tcp| config.second.is_some() && listen.contains(&ListenAddr::Tcp(tcp.own)))
+        {
+            listen.retain(|address| !matches!(address, ListenAddr::Tcp(_)));
+            let failed = || {
+                format!("cannot listen for NBD on {} (listen.nbd_tcp in {})", tcp.own, config.file.display())
+            };
+            for listener in tcp.bind().await.with_context(failed)? {
+                sockets.push(listener.into_std()?.into());
+            }
+        }
         let own_nbd =
             Some(config.nbd_unix.clone()).filter(|path| listen.contains(&ListenAddr::Unix(path.clone())));
         let nbd = Server::start_on(sockets, &listen, exports, options).await?;
-        Ok(Self { peers: Some(peers), nbd: Some(nbd), own_nbd, http, admin })
+        Ok(Self { peers, nbd: Some(nbd), own_nbd, http, admin })
     }
 }
 
@@ -352,28 +370,12 @@ fn descriptors_for_clients() -> i32 {
     most - DESCRIPTORS_KEPT.min(most / 2)
 }
 
-/// The address to listen on. A host name has to be a name of this machine, and is looked up once.
-async fn local_address(key: &str, address: &Address, config: &NodeConfig) -> anyhow::Result<SocketAddr> {
-    let found = blkrepl_raft::names::lookup(address.as_str()).await.with_context(|| {
-        let file = config.file.display();
-        format!(
-            "cannot listen on {address} ({key} in {file}); put the name into /etc/hosts, or use its address"
-        )
-    })?;
-    address.to_listen(&found).with_context(|| format!("{address} ({key}) stands for no address"))
-}
-
 fn control_options(config: &NodeConfig, listen: SocketAddr, os_boot: u128) -> ControlOptions {
     let mut options = ControlOptions::new(&config.dir, config.id, listen);
     options.founders = config
         .founders
         .iter()
-        .map(|f| Founder {
-            id: f.id,
-            name: f.name.clone(),
-            kind: f.kind,
-            addrs: NodeAddrs { control: f.control.to_string(), peer: f.peer.to_string(), nbd: f.nbd.clone() },
-        })
+        .map(|f| Founder { id: f.id, name: f.name.clone(), kind: f.kind, addrs: config.addrs_of(f) })
         .collect();
     options.os_boot = os_boot;
     options.lease = config.timing.lease;

@@ -12,6 +12,7 @@
 //! volumes     opens, runs and retires the replicas on this node
 //! peers       TLS between nodes, and the sessions between replicas
 //! cluster     the cluster state, the lease, commands to Raft, and typed calls to other nodes
+//! paths       which of its two addresses another node is reached at
 //! access      the rights of this machine's users, and what is hidden from those who are no operators
 //! listener    accepts connections; socket activation
 //! events      the ring of events
@@ -21,7 +22,7 @@
 //! fills two lines:
 //!
 //! daemon -> setup -> admin -> monitor -> services -> operations -> notify -> exports -> volumes -> peers
-//! cluster -> access -> listener -> events
+//! cluster -> paths -> access -> listener -> events
 
 #![forbid(unsafe_code)]
 
@@ -35,6 +36,7 @@ mod listener;
 mod monitor;
 mod notify;
 mod operations;
+mod paths;
 mod peers;
 mod services;
 pub mod setup;

@@ -261,7 +261,7 @@ impl Agent {
             let primary = volume.primary.and_then(|primary| state.nodes.get(&primary.node));
             let primary = primary.map(|primary| match primary.id == cluster.config.id {
                 true => cluster.config.nbd_unix.display().to_string(),
-                false => primary.addrs.nbd.clone(),
+                false => cluster.paths.nbd_address(primary.id, &primary.addrs),
             });
             Served { lineage: volume.lineage, primary }
         };

@@ -32,6 +32,9 @@ pub(crate) struct InitArgs {
     /// Address or name that other machines use instead of --listen, for example behind NAT. The ports stay the same.
     #[arg(long, value_name = "ADDRESS", requires = "listen")]
     advertise: Option<String>,
+    /// This machine's address on a second network. Other nodes use it while the path to --listen is down.
+    #[arg(long, value_name = "ADDRESS", requires = "listen")]
+    second: Option<String>,
     /// Name of the node [default: this machine's host name].
     #[arg(long, requires = "listen")]
     name: Option<String>,
@@ -51,6 +54,7 @@ impl InitArgs {
             let site = Site {
                 listen,
                 advertise: self.advertise.as_deref(),
+                second: self.second.as_deref(),
                 config: file,
                 dir: &self.dir,
                 insecure: self.insecure,

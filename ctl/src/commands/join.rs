@@ -38,6 +38,9 @@ pub(crate) struct JoinArgs {
     /// Address or name that other machines use instead of --listen, for example behind NAT. The ports stay the same.
     #[arg(long, value_name = "ADDRESS", requires = "listen")]
     advertise: Option<String>,
+    /// This machine's address on a second network. Other nodes use it while the path to --listen is down.
+    #[arg(long, value_name = "ADDRESS", requires = "listen")]
+    second: Option<String>,
     /// For a node that rejoins: compare each disk or file that has lost its metadata with its volume, and overwrite
     /// what differs.
     #[arg(long)]
@@ -58,7 +61,14 @@ impl JoinArgs {
         log::set_up("warn");
         let token = self.token.clone().map_or_else(|| setup::token_in(self.token_file.as_deref()), Ok)?;
         let (listen, advertise) = (self.listen.as_deref().unwrap_or_default(), self.advertise.as_deref());
-        let site = Site { listen, advertise, config: &self.config, dir: &self.dir, insecure: self.insecure };
+        let site = Site {
+            listen,
+            advertise,
+            second: self.second.as_deref(),
+            config: &self.config,
+            dir: &self.dir,
+            insecure: self.insecure,
+        };
         let wrong = |text| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, text).exit();
         let made = match token.rejoins {
             Some(starts) => setup::rejoin(&token, starts, &site, self.compare)?,

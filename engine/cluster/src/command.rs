@@ -339,6 +339,13 @@ impl ClusterOp {
     /// The lowest feature level at which this command is allowed. `Command::unfit` also checks the command's encoding.
     fn level(&self) -> Level {
         match self {
+            Self::Register { addrs, .. }
+            | Self::Admit { addrs, .. }
+            | Self::AddNode(NodeRecord { addrs, .. })
+                if !addrs.second.is_empty() =>
+            {
+                Level::HEALTH
+            }
             Self::Wrote { .. }
             | Self::InviteAgain { .. }
             | Self::Revoke { .. }
@@ -484,6 +491,14 @@ mod tests {
         assert!(!codec::is_compact(&drop));
         let rename = command(ClusterOp::RenameVolume { volume: VOL, from: "a".into(), to: "b".into() });
         assert!(rename.unfit(Level::TENURES).is_some() && rename.unfit(Level::REPLACING).is_none());
+    }
+
+    #[test]
+    fn a_second_address_is_registered_only_once_every_node_keeps_it() {
+        let addrs = NodeAddrs { second: "10.1.0.1".into(), ..NodeAddrs::default() };
+        let Member { node, incarnation } = member(1, 1);
+        let register = command(ClusterOp::Register { node, incarnation, os_boot: 1, addrs });
+        assert!(register.unfit(Level::REJOINING).is_some() && register.unfit(Level::HEALTH).is_none());
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! primary exactly if it is demoted, a shared volume has no attachment, and volumes have tenures exactly if the feature
 //! level has them.
 
+mod addrs;
 pub(crate) mod notices;
 pub(crate) mod requests;
 pub mod security;
@@ -96,6 +97,10 @@ pub struct NodeAddrs {
     pub peer: String,
     /// NBD, shown to clients; empty for a witness.
     pub nbd: String,
+    /// The host of the node's second address, an IPv6 address in brackets; empty if the node has one address. See
+    /// [`Self::other`].
+    #[serde(default, with = "codec::later", skip_serializing_if = "String::is_empty")]
+    pub second: String,
 }
 
 /// One node.

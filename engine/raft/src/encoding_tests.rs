@@ -68,7 +68,12 @@ fn settings() -> impl Strategy<Value = VolumeSettings> {
 }
 
 fn addrs() -> impl Strategy<Value = NodeAddrs> {
-    (".{0,9}", ".{0,9}", ".{0,9}").prop_map(|(control, peer, nbd)| NodeAddrs { control, peer, nbd })
+    (".{0,9}", ".{0,9}", ".{0,9}").prop_map(|(control, peer, nbd)| NodeAddrs {
+        control,
+        peer,
+        nbd,
+        second: String::new(),
+    })
 }
 
 fn record() -> impl Strategy<Value = NodeRecord> {
@@ -545,6 +550,15 @@ fn what_the_first_release_knows_keeps_the_bytes_that_it_gave_it() {
         };
         assert!(again == frames, "{name} have other bytes");
     }
+}
+
+#[test]
+fn a_second_address_needs_a_named_body_and_one_address_is_written_as_before() {
+    let one = NodeAddrs { control: "a:1".into(), ..NodeAddrs::default() };
+    let two = NodeAddrs { second: "b".into(), ..one.clone() };
+    assert_eq!(encode(&one), encode(&("a:1", "", "")));
+    let bytes = encode(&two).unwrap();
+    assert_eq!((bytes[0], decode(&bytes)), (NAMED, Ok(two)));
 }
 
 /// In a named body, a reader ignores unknown fields, and takes the default for missing fields.

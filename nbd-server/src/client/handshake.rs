@@ -129,9 +129,14 @@ impl ClientNegotiation {
     /// The connection or the negotiation failed, or the server is not a blkrepl node.
     pub fn places(self, volume: &str) -> Result<Vec<ReplicaAddress>, NbdError> {
         let listed = self.ask_list(proto::NBD_OPT_BLKREPL_NODES, volume.as_bytes(), PLACES_MAX)?;
-        let place =
-            |(address, details): (String, Vec<u8>)| ReplicaAddress { address, primary: details == [1] };
-        Ok(listed.into_iter().map(place).collect())
+        let mut places: Vec<ReplicaAddress> = Vec::new();
+        for (address, details) in listed {
+            match places.last_mut() {
+                Some(node) if details == [proto::NODE_FALLBACK] => node.fallback = Some(address),
+                _ => places.push(ReplicaAddress { address, fallback: None, primary: details == [1] }),
+            }
+        }
+        Ok(places)
     }
 
     /// Asks for the current size of an export, without creating an attachment.

@@ -489,8 +489,8 @@ fn the_client_asks_where_a_volume_is_and_joins_a_session() {
         fn places(&self, name: &str) -> Result<Vec<ReplicaAddress>, ExportRefusal> {
             assert_eq!(name, "vol0");
             Ok(vec![
-                ReplicaAddress { address: "n1:5".into(), primary: false },
-                ReplicaAddress { address: "n2:5".into(), primary: true },
+                ReplicaAddress { address: "n1:5".into(), fallback: None, primary: false },
+                ReplicaAddress { address: "n2:5".into(), fallback: None, primary: true },
             ])
         }
         fn admit(&self, _: &str, _: ClientOrigin) -> Admitting {

@@ -35,7 +35,8 @@ impl Exports for Fixed {
     }
 
     fn places(&self, name: &str) -> Result<Vec<ReplicaAddress>, ExportRefusal> {
-        let place = |address: &str, primary| ReplicaAddress { address: address.into(), primary };
+        let place =
+            |address: &str, primary| ReplicaAddress { address: address.into(), fallback: None, primary };
         let too_long = "h".repeat(STRING_BYTES_MAX + 1);
         match name {
             "away" => Ok(vec![place("n1:1", false), place(&too_long, false), place("n2:2", true)]),

@@ -50,6 +50,7 @@ fn optional_lines_show_the_defaults() {
     let (plain, whole) = (parse(EXAMPLE).unwrap(), parse(&whole()).unwrap());
     let with_the_examples = NodeConfig {
         http: whole.http.clone(),
+        second: whole.second.clone(),
         services: Some(ServicesConfig::default()),
         volumes: whole.volumes.clone(),
         has_list: true,

@@ -29,6 +29,7 @@ mod resize;
 mod restored;
 mod runner;
 mod scale;
+mod second_path;
 mod security;
 mod services;
 mod slow_create;

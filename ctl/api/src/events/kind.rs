@@ -55,6 +55,8 @@ event_kinds! {
     Stopping = "stopping", Good;
     LeaseLost = "lease_lost", Warn;
     LeaseBack = "lease_back", Good;
+    PathDown = "path_down", Warn;
+    PathUp = "path_up", Good;
     SlowStore = "slow_store", Warn;
     QuickStore = "quick_store", Good;
     // A replica.

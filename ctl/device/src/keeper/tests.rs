@@ -31,6 +31,7 @@ struct NodeState {
     lineage: u128,
     tenure: Option<u64>,
     primary: Option<String>,
+    fallback: Option<String>,
     served: u64,
     /// The newest connection generation seen. `successors` counts how often that generation has risen.
     generation: u64,
@@ -65,7 +66,14 @@ impl Exports for Node {
 
     fn places(&self, _: &str) -> Result<Vec<ReplicaAddress>, ExportRefusal> {
         Ok(self.with(|says| {
-            says.primary.iter().map(|a| ReplicaAddress { address: a.clone(), primary: true }).collect()
+            says.primary
+                .iter()
+                .map(|a| ReplicaAddress {
+                    address: a.clone(),
+                    fallback: says.fallback.clone(),
+                    primary: true,
+                })
+                .collect()
         }))
     }
 
@@ -138,6 +146,7 @@ impl Cluster {
             lineage: LINEAGE,
             tenure: None,
             primary: None,
+            fallback: None,
             served: 0,
             generation: 0,
             successors: 0,
@@ -441,6 +450,33 @@ fn a_primary_that_is_one_no_more_is_left_without_a_word_of_its_own() {
         eventually("it goes on at the second", || replaced(state) == 1);
         look_on(state, 3);
         assert_eq!((replaced(state), cluster.served()), (1, vec![1, 1]), "and stays there");
+    });
+}
+
+#[test]
+fn a_device_uses_the_fallback_address_only_while_the_preferred_one_is_dead() {
+    let mut cluster = Cluster::new(2);
+    // The second fake node plays the first one at its fallback address, which only the answers name.
+    let fallback = cluster.targets.remove(1).to_string();
+    for node in &cluster.nodes {
+        node.with(|says| (says.serves, says.fallback) = (true, Some(fallback.clone())));
+    }
+    let preferred = cluster.servers.remove(0);
+    with_keeper(&cluster, |state, _| {
+        state.lock().unwrap().die();
+        eventually("it connects again", || replaced(state) == 1 && cluster.served() == [2, 0]);
+
+        let listen = preferred.addrs().to_vec();
+        cluster.runtime.block_on(preferred.stop());
+        state.lock().unwrap().die();
+        eventually("it takes the fallback", || replaced(state) == 2 && cluster.served() == [2, 1]);
+        look_on(state, 20);
+        assert_eq!(replaced(state), 2, "and stays there");
+
+        let again = Server::start(&listen, Arc::new(cluster.nodes[0].clone()), ServerOptions::default());
+        let preferred = cluster.runtime.block_on(again).unwrap();
+        eventually("it returns", || replaced(state) == 3 && cluster.served() == [3, 1]);
+        cluster.runtime.block_on(preferred.stop());
     });
 }
 

@@ -81,6 +81,7 @@ pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
         kind,
         control: at.addr("listen.control", &raw.listen.control)?,
         peer: at.addr("listen.peer", &raw.listen.peer)?,
+        second: raw.listen.second.as_ref().map(|host| at.second(host, &me.control)).transpose()?,
         nbd_tcp: raw.listen.nbd_tcp.as_ref().map(|a| at.addr("listen.nbd_tcp", a)).transpose()?,
         nbd_unix: socket(&raw.listen.nbd_unix, "listen.nbd_unix", "nbd.sock")?,
         admin: socket(&raw.listen.admin, "listen.admin", "admin.sock")?,
@@ -142,6 +143,28 @@ impl Checker<'_> {
 
     fn addr(&self, key: &str, addr: &Spanned<String>) -> Result<Address, ConfigError> {
         addr.get_ref().parse().or_else(|InvalidValue(problem)| self.refuse(addr, key, problem))
+    }
+
+    /// Checks the second address against `first`, at which other nodes reach the control plane.
+    fn second(&self, given: &Spanned<String>, first: &Address) -> Result<String, ConfigError> {
+        let refuse = |problem| self.refuse(given, "listen.second", problem);
+        let second = match first.at(given.get_ref()) {
+            Ok(second) => second,
+            Err(InvalidValue(problem)) => return refuse(problem),
+        };
+        let host = second.host();
+        if second == *first {
+            return refuse(format!(
+                "{host} is the first address; give this machine's address on another network"
+            ));
+        }
+        if is_loopback(host) != is_loopback(first.host()) {
+            return refuse(format!(
+                "only one of {host} and {} can be reached by other machines",
+                first.host()
+            ));
+        }
+        Ok(if host.contains(':') { format!("[{host}]") } else { host.to_owned() })
     }
 
     /// Resolves a relative path against `base`. A leading `~` is refused: the home directory depends on the user who

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blkrepl_cluster::NodeKind;
+use blkrepl_cluster::{NodeAddrs, NodeKind};
 use blkrepl_core::types::NodeId;
 use blkrepl_nbd::ConnectionLimits;
 
@@ -91,6 +91,8 @@ pub struct NodeConfig {
     pub control: Address,
     /// The listen address for replication.
     pub peer: Address,
+    /// The host of the second address, an IPv6 address in brackets; `None`: the node has one address.
+    pub second: Option<String>,
     /// NBD over TCP; `None`: not served.
     pub nbd_tcp: Option<Address>,
     /// NBD over a unix socket.
@@ -120,6 +122,21 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Where other machines reach this node.
+    pub fn addrs(&self) -> NodeAddrs {
+        self.founders.iter().find(|f| f.id == self.id).map(|me| self.addrs_of(me)).unwrap_or_default()
+    }
+
+    /// Where a founder is reached. Only a node's own file names its second address.
+    pub fn addrs_of(&self, founder: &FounderConfig) -> NodeAddrs {
+        NodeAddrs {
+            control: founder.control.to_string(),
+            peer: founder.peer.to_string(),
+            nbd: founder.nbd.clone(),
+            second: self.second.clone().filter(|_| founder.id == self.id).unwrap_or_default(),
+        }
+    }
+
     /// Paths of a volume's data and metadata on this node.
     pub fn volume_paths(&self, volume: &str) -> (PathBuf, PathBuf) {
         let given = self.volumes.get(volume);

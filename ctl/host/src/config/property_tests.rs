@@ -108,6 +108,7 @@ fn config() -> impl Strategy<Value = NodeConfig> {
                 dir,
                 control,
                 peer,
+                second: None,
                 nbd_tcp,
                 nbd_unix,
                 admin,

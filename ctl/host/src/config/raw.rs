@@ -87,6 +87,10 @@ pub(super) struct RawListen {
     /// Only for a file without a `[[cluster]]` list.
     /// Values: host. Default: none.
     pub(super) advertise: Option<Spanned<String>>,
+    /// This machine's address on a [second network](docs/how-to/second-path.md). Other nodes use it, with the same
+    /// ports, while the path to `control`, `peer` or `nbd_tcp` is down.
+    /// Values: host. Default: none.
+    pub(super) second: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize, Default)]

@@ -46,6 +46,24 @@ fn error(text: &str) -> String {
 }
 
 #[test]
+fn a_second_address_is_another_host_of_the_same_reach() {
+    let with = |host: &str| GOOD.replacen("[listen]", &format!("[listen]\nsecond = \"{host}\""), 1);
+    let config = parse_text(&with("::1")).unwrap();
+    assert_eq!(config.addrs().other(config.peer.as_str()).as_deref(), Some("[::1]:7102"));
+    assert_eq!(config.addrs_of(&config.founders[1]).second, "");
+    for (host, said) in [
+        ("127.0.0.1", "is the first address"),
+        ("127.0.0.2:7101", "has a port"),
+        ("0.0.0.0", "every address"),
+        ("10.1.0.1", "only one of"),
+        ("", "no address"),
+    ] {
+        let error = error(&with(host));
+        assert!(error.contains("listen.second") && error.contains(said), "{host}: {error}");
+    }
+}
+
+#[test]
 fn a_good_file_gives_defaults_and_absolute_paths() {
     let config = parse_text(GOOD).unwrap();
     assert_eq!(config.dir, Path::new("/srv/n1"));

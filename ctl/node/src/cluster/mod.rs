@@ -19,6 +19,7 @@ use blkrepl_core::types::{Incarnation, LogIndex, Member, VolumeId};
 use blkrepl_host::config::NodeConfig;
 use blkrepl_raft::{Control, boot_time};
 
+use crate::paths::Paths;
 use calls::Responder;
 
 /// How long to wait for a newly started incarnation to be registered. An election may have to come first.
@@ -29,14 +30,22 @@ pub(crate) struct Cluster {
     /// This node's `node.toml`.
     pub config: Arc<NodeConfig>,
     pub control: Control,
+    /// Which of its two addresses another node is reached at.
+    pub paths: Paths,
     stopping: AtomicBool,
     /// Answers the calls to this node. Weak, because the responder holds the cluster.
     responder: OnceLock<Weak<dyn Responder>>,
 }
 
 impl Cluster {
-    pub(crate) fn new(config: Arc<NodeConfig>, control: Control) -> Arc<Self> {
-        Arc::new(Self { config, control, stopping: AtomicBool::new(false), responder: OnceLock::new() })
+    pub(crate) fn new(config: Arc<NodeConfig>, control: Control, paths: Paths) -> Arc<Self> {
+        Arc::new(Self {
+            config,
+            control,
+            paths,
+            stopping: AtomicBool::new(false),
+            responder: OnceLock::new(),
+        })
     }
 
     /// This node's id and incarnation.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use blkrepl_api::Traffic;
+use blkrepl_api::paths::RouteView;
 use blkrepl_api::security::NodeTlsView;
 use blkrepl_api::verify::{Summary, Version};
 use blkrepl_core::tally::Histogram;
@@ -76,6 +77,9 @@ pub(crate) struct OwnReplicas {
     /// Refused connections since the node's start, counted by reason.
     #[serde(default)]
     pub refusals: BTreeMap<String, u64>,
+    /// The node's paths to the nodes that have a second address.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<RouteView>,
 }
 
 impl OwnReplicas {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_cluster::security::Owner;
-use blkrepl_cluster::{ClusterState, Level, NodeRecord, VolumeRecord};
+use blkrepl_cluster::{ClusterState, Level, NodeAddrs, NodeRecord, VolumeRecord};
 use blkrepl_core::types::NodeId;
 use blkrepl_nbd::{Applicant, ClientOrigin};
 use blkrepl_raft::names::{self, known_ips};
@@ -32,8 +32,10 @@ pub(crate) async fn follow_names(cluster: Arc<Cluster>) {
     loop {
         for record in cluster.state().nodes.values() {
             for address in [&record.addrs.control, &record.addrs.peer, &record.addrs.nbd] {
-                // If the lookup fails, the previous result stays in use.
-                let _unknown = names::lookup(address).await;
+                for address in [address.clone()].into_iter().chain(record.addrs.other(address)) {
+                    // If the lookup fails, the previous result stays in use.
+                    let _unknown = names::lookup(&address).await;
+                }
             }
         }
         tokio::time::sleep(NAMES_INTERVAL).await;
@@ -69,15 +71,16 @@ fn client_host(state: &ClusterState, here: NodeId, peer: ClientOrigin) -> String
         let me = state.nodes.get(&here);
         return me.map_or_else(|| state.node_label(here), |node| machine(state, node));
     };
-    let with = |of: fn(&NodeRecord) -> Vec<&str>| -> BTreeSet<String> {
+    let with = |of: fn(&NodeAddrs) -> Vec<String>| -> BTreeSet<String> {
         let nodes = state.nodes.values();
         let found =
-            nodes.filter(|node| of(node).into_iter().any(|address| ips(state, address).contains(&addr)));
+            nodes.filter(|node| of(&node.addrs).iter().any(|address| ips(state, address).contains(&addr)));
         found.map(|node| machine(state, node)).collect()
     };
-    let mut machines = with(|node| vec![&node.addrs.control, &node.addrs.peer]);
+    let mut machines =
+        with(|at| [at.control.clone(), at.peer.clone()].into_iter().chain(at.other(&at.control)).collect());
     if machines.is_empty() {
-        machines = with(|node| vec![&node.addrs.nbd]);
+        machines = with(|at| vec![at.nbd.clone()]);
     }
     match (machines.pop_first(), machines.is_empty()) {
         (Some(only), true) => only,
@@ -101,14 +104,14 @@ fn ips(state: &ClusterState, address: &str) -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_cluster::{Attachment, NodeAddrs, NodeKind, StoreId};
+    use blkrepl_cluster::{Attachment, NodeKind, StoreId};
     use blkrepl_core::types::LogIndex;
 
     use super::*;
     use crate::cluster::fixture::record;
 
     fn node(id: u64, control: &str, nbd: &str) -> (NodeId, NodeRecord) {
-        let addrs = NodeAddrs { control: control.into(), peer: String::new(), nbd: nbd.into() };
+        let addrs = NodeAddrs { control: control.into(), nbd: nbd.into(), ..NodeAddrs::default() };
         let record = NodeRecord {
             id: NodeId(id),
             name: format!("n{id}"),
@@ -144,6 +147,14 @@ mod tests {
         }
         assert_eq!(client_host(&s, n2, ClientOrigin::Unix), "n2");
         assert_eq!(client_host(&s, n1, tcp("10.0.0.2", "10.0.0.1")), "n2");
+    }
+
+    #[test]
+    fn a_client_on_a_nodes_machine_is_the_same_one_on_the_second_network() {
+        let mut first = node(1, "10.0.0.1:7101", "");
+        first.1.addrs.second = "10.1.0.1".into();
+        let s = state([first, node(2, "10.0.0.2:7101", "")]);
+        assert_eq!(client_host(&s, NodeId(2), tcp("10.1.0.1", "10.1.0.2")), "n1");
     }
 
     #[test]

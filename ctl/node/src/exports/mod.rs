@@ -254,8 +254,14 @@ impl Exports for NodeExports {
         let nodes = volume.replicas.iter().filter_map(|replica| state.nodes.get(&replica.node));
         let placed = nodes.filter(|node| !node.addrs.nbd.is_empty());
         let is_primary = |id| volume.primary.is_some_and(|primary| primary.node == id);
+        // A client that is known by its address alone would be another client host on the second network.
+        let keeps_its_name = self.key().is_some() || !self.trust.config().admits_plain_clients();
         Ok(placed
-            .map(|n| ReplicaAddress { address: n.addrs.nbd.clone(), primary: is_primary(n.id) })
+            .map(|n| ReplicaAddress {
+                address: n.addrs.nbd.clone(),
+                fallback: n.addrs.other(&n.addrs.nbd).filter(|_| keeps_its_name),
+                primary: is_primary(n.id),
+            })
             .collect())
     }
 

@@ -1,6 +1,7 @@
 //! Accepts connections on the node's sockets, and limits the number of connections that are not yet authenticated.
 
 pub mod activation;
+pub(crate) mod bind;
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -49,6 +50,11 @@ impl Acceptor {
             sleep(RETRY_INTERVAL).await;
         }
     }
+}
+
+/// Waits for the first byte of a connection. True if it ends without one, as a probe of a path does.
+pub(crate) async fn is_probe(socket: &TcpStream) -> bool {
+    !matches!(socket.peek(&mut [0]).await, Ok(1..))
 }
 
 /// Accepts connections and runs the handshake `greet` for each, until the task is dropped. `greet` must have its own

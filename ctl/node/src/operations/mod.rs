@@ -89,6 +89,7 @@ impl Operations {
             flush_ms: u64::try_from(flush.as_millis()).ok().filter(|_| !flush.is_zero()),
             tls: Some(self.trust.view()),
             refusals: self.trust.refusals.counts(),
+            routes: self.cluster.paths.views(),
             verified: self.verifications.summaries(),
         }
     }

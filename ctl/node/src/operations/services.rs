@@ -85,7 +85,9 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
         spec.nodes.iter().try_for_each(|node| find_node(state, node).map(drop))?;
         for node in state.nodes.values() {
             // The NBD address is left out, because it may be a floating address that moves with a service.
-            let own = [known_ips(&node.addrs.control), known_ips(&node.addrs.peer)].concat();
+            let second = node.addrs.other(&node.addrs.control).unwrap_or_default();
+            let own =
+                [known_ips(&node.addrs.control), known_ips(&node.addrs.peer), known_ips(&second)].concat();
             if let Some(address) = spec.addresses.iter().find(|address| own.contains(&address.ip)) {
                 let text =
                     format!("{} is the address of {}; a service needs one of its own", address.ip, node.name);

@@ -1,25 +1,28 @@
 //! Keeps the peer sessions of one volume up: which peers this node dials, and when it redials.
 //!
 //! One task per peer with a higher node id. It dials until a session is up, then sleeps until the reactor says that the
-//! session is lost. A peer that refuses or does not answer is tried again with a growing pause; the reason is logged
-//! when it changes, not each time.
+//! session is lost, or until another path to the peer is in use. A peer that refuses or does not answer is tried again
+//! with a growing pause; the reason is logged when it changes, not each time.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use blkrepl_api::Refusal;
+use blkrepl_api::paths::Carries;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_core::wire::Established;
 use blkrepl_host::task;
 use blkrepl_reactor::VolumeHandle;
 use blkrepl_tls::{Channel, Protection};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 use super::tls::Trust;
 use crate::cluster::Cluster;
+use crate::paths::Chosen;
 use crate::peers::session::{self, REDIAL_INTERVAL_MAX, REDIAL_INTERVAL_MIN};
 
 /// The dialing tasks of one volume. Cheap to clone.
@@ -85,17 +88,30 @@ impl DialerState {
     async fn keep_up(self: Arc<Self>, peer: NodeId, lost: Arc<Notify>) {
         let mut pause = REDIAL_INTERVAL_MIN;
         let mut said = String::new();
+        // The last session still runs, on a path that is no longer in use. It stays until a new one replaces it.
+        let mut replaces = false;
         loop {
-            match self.dial(peer).await {
-                Ok((established, socket, plain)) => {
+            let chosen = self.choose(peer);
+            let dialled = tokio::select! {
+                dialled = self.dial(peer, &chosen.address, replaces) => dialled,
+                () = chosen.outdated() => continue,
+            };
+            match dialled {
+                Ok((established, socket, copy)) => {
+                    let is_plain = matches!(socket.protection, Protection::None);
                     self.handle.peer_connected(established.node, established.incarnation, socket);
                     (pause, said) = (REDIAL_INTERVAL_MIN, String::new());
-                    tokio::select! {
-                        () = lost.notified() => {}
-                        () = self.end_when_secured(plain) => {}
+                    let successor = copy.as_ref().filter(|_| replaces);
+                    replaces = tokio::select! {
+                        () = end_of_session(&lost, successor) => false,
+                        () = self.end_when_secured(copy.as_ref().filter(|_| is_plain)) => false,
+                        () = chosen.outdated() => true,
+                    };
+                    if !replaces {
+                        // Pause before redialing, so that a peer that closes every session does not keep both ends
+                        // busy.
+                        tokio::time::sleep(REDIAL_INTERVAL_MIN).await;
                     }
-                    // Pause before redialing, so that a peer that closes every session does not keep both ends busy.
-                    tokio::time::sleep(REDIAL_INTERVAL_MIN).await;
                 }
                 Err(reason) => {
                     if reason.text != said {
@@ -104,16 +120,23 @@ impl DialerState {
                         tracing::info!(volume, "no session to {}: {reason}", state.node_label(peer));
                         said = reason.text;
                     }
-                    tokio::time::sleep(pause).await;
+                    let _in_time = tokio::time::timeout(pause, chosen.outdated()).await;
                     pause = (pause * 2).min(REDIAL_INTERVAL_MAX);
                 }
             }
         }
     }
 
+    /// The path on which `peer` is dialed now.
+    fn choose(&self, peer: NodeId) -> Chosen {
+        let state = self.cluster.state();
+        let preferred = state.nodes.get(&peer).map_or("", |record| &record.addrs.peer);
+        self.cluster.paths.choose(peer, Carries::Replication, preferred)
+    }
+
     /// Shuts down a session without TLS once the cluster requires TLS. Never returns: the reactor reports the session's
     /// end.
-    async fn end_when_secured(&self, plain: Option<OwnedFd>) {
+    async fn end_when_secured(&self, plain: Option<&OwnedFd>) {
         let mut states = self.cluster.control.cluster_state();
         if let Some(socket) = plain
             && states.wait_for(|_| self.trust.is_required()).await.is_ok()
@@ -123,17 +146,36 @@ impl DialerState {
         std::future::pending().await
     }
 
-    /// Opens a session to `peer`. For a session without TLS, also returns a duplicate of the socket, with which the
-    /// session is shut down once the cluster requires TLS.
-    async fn dial(&self, peer: NodeId) -> Result<(Established, Channel, Option<OwnedFd>), Refusal> {
+    /// Opens a session to `peer`. Also returns a duplicate of the socket if the session `replaces` another one, or has
+    /// no TLS.
+    async fn dial(
+        &self,
+        peer: NodeId,
+        address: &str,
+        replaces: bool,
+    ) -> Result<(Established, Channel, Option<OwnedFd>), Refusal> {
         let state = self.cluster.state();
-        let record = state.nodes.get(&peer).ok_or("the node is not in the cluster")?;
+        state.nodes.get(&peer).ok_or("the node is not in the cluster")?;
         let local =
             session::local_end(self.cluster.me(), &state, self.volume).ok_or("the cluster is not formed")?;
         let (established, socket) =
-            session::dial(&self.trust, &record.addrs.peer, &local, peer).await.map_err(|e| e.to_string())?;
+            session::dial(&self.trust, address, &local, peer).await.map_err(|e| e.to_string())?;
         session::check_incarnation(&self.cluster.state(), established.node, established.incarnation)?;
-        let plain = matches!(socket.protection, Protection::None).then(|| socket.fd.try_clone());
-        Ok((established, socket, plain.transpose().map_err(|e| e.to_string())?))
+        let copy = (replaces || matches!(socket.protection, Protection::None)).then(|| socket.fd.try_clone());
+        Ok((established, socket, copy.transpose().map_err(|e| e.to_string())?))
+    }
+}
+
+/// Waits until the reactor reports the end of the session. If the session is the `successor` of another one, a
+/// report may be about that other session, which the peer closes. The reactor shuts a socket down before it reports.
+async fn end_of_session(lost: &Notify, successor: Option<&OwnedFd>) {
+    lost.notified().await;
+    let is_open = |socket: &OwnedFd| {
+        let (mut asked, at_once) =
+            ([PollFd::new(socket, PollFlags::RDHUP)], Timespec { tv_sec: 0, tv_nsec: 0 });
+        poll(&mut asked, Some(&at_once)) == Ok(0)
+    };
+    while successor.is_some_and(is_open) {
+        lost.notified().await;
     }
 }

@@ -112,6 +112,9 @@ async fn answer(
     trust: &Trust,
     gate: &dyn PeerGate,
 ) -> Result<(), SessionError> {
+    if listener::is_probe(&socket).await {
+        return Ok(());
+    }
     socket.set_nodelay(true)?;
     let purpose = trust.peer_purpose();
     let (mut link, proof) = trust.answer(socket, purpose).await?;

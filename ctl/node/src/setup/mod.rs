@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::{NodeAddrs, NodeKind, StoreId};
+use blkrepl_cluster::{NodeKind, StoreId};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::config::address::Address;
 use blkrepl_host::config::{self, NodeConfig};
@@ -43,6 +43,8 @@ pub struct Site<'a> {
     pub listen: &'a str,
     /// The address or name at which other machines reach the node, if it differs from `listen`.
     pub advertise: Option<&'a str>,
+    /// The machine's address or host name on a second network.
+    pub second: Option<&'a str>,
     /// The node's config file.
     pub config: &'a Path,
     /// The node's directory.
@@ -90,6 +92,8 @@ struct Listen {
     admin: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    second: Option<String>,
 }
 
 /// Renders the config file of a new node. `tls`: whether the cluster uses TLS.
@@ -101,6 +105,7 @@ fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> a
             None => Address::on(site.listen, port).map(|address| address.to_string()),
         });
     let advertise = site.advertise.map(|host| Address::on(host, PORTS[0])).transpose()?;
+    let second = site.second.map(|host| Address::on(host, PORTS[0])).transpose()?;
     // A node with its own directory keeps its sockets there too, because another node may have the default paths.
     let run = if site.dir == Path::new(DIR_DEFAULT) { PathBuf::from(RUN_DIR) } else { dir.clone() };
     let listen = Listen {
@@ -110,6 +115,7 @@ fn text(site: &Site<'_>, id: NodeId, name: &str, kind: NodeKind, tls: bool) -> a
         nbd_unix: run.join("nbd.sock"),
         admin: run.join("admin.sock"),
         advertise: advertise.map(|address| address.host().to_owned()),
+        second: second.map(|address| address.host().to_owned()),
     };
     let file = File { node: NodeSection { id: id.0, name, kind, dir: &dir }, listen };
     let tls = if tls && !site.insecure { "nbd = \"require\"" } else { "nbd = \"on\"\ninsecure = true" };
@@ -126,12 +132,22 @@ fn every_address(listen: &str) -> Option<IpAddr> {
 
 /// Fails unless this machine has the address. A node with a foreign address would never start.
 fn check_own(listen: &str) -> anyhow::Result<()> {
+    check_own_for("--listen", listen)
+}
+
+/// Fails unless this machine has the addresses of a new node.
+fn check_site(site: &Site<'_>) -> anyhow::Result<()> {
+    check_own(site.listen)?;
+    site.second.map_or(Ok(()), |second| check_own_for("--second", second))
+}
+
+fn check_own_for(flag: &str, listen: &str) -> anyhow::Result<()> {
     if every_address(listen).is_some() {
         return Ok(());
     }
     let address = Address::on(listen, PORTS[0])?;
     let (host, advice) =
-        (address.host(), "give --listen one of the addresses that `ip -brief address` shows");
+        (address.host(), format!("give {flag} one of the addresses that `ip -brief address` shows"));
     if host != host_name() && Path::new("/sys/class/net").join(host).exists() {
         bail!("{host} is an interface; {advice}");
     }
@@ -179,7 +195,8 @@ fn take_back(token: &Token, site: &Site<'_>) -> anyhow::Result<()> {
     let reached = old.founders.first().map(|me| me.control.host());
     let choices = [(false, None), (true, None), (false, reached), (true, reached)];
     let is_as_written = choices.into_iter().any(|(insecure, advertise)| {
-        let earlier = Site { listen: old.control.host(), advertise, insecure, ..*site };
+        let earlier =
+            Site { listen: old.control.host(), advertise, second: old.second.as_deref(), insecure, ..*site };
         let written = text(&earlier, old.id, &token.name, old.kind, token.authority.is_some());
         written.is_ok_and(|text| text.as_bytes() == found)
     });
@@ -236,7 +253,7 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
             site.config.display()
         );
     }
-    check_own(site.listen)?;
+    check_site(site)?;
     let text = text(site, NodeId(1), &name, NodeKind::Data, true)?;
     let config = config::parse(&std::path::absolute(site.config)?, &text)?;
     // Write the config last, so that an interrupted command can be repeated. An unused store comes from such an
@@ -261,7 +278,7 @@ pub fn alone(site: &Site<'_>, name: Option<&str>) -> anyhow::Result<SetUp> {
 pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
     let text = text(site, token.node, &token.name, token.kind, token.authority.is_some())?;
     let new = config::parse(&std::path::absolute(site.config)?, &text)?;
-    check_own(site.listen)?;
+    check_site(site)?;
     take_back(token, site)?;
     let is_new = !site.config.exists();
     let config = if is_new { new } else { config::load(site.config)? };
@@ -316,12 +333,7 @@ fn ask(
     store: StoreId,
     keys: &Files,
 ) -> anyhow::Result<Result<String, Refusal>> {
-    let me = config
-        .founders
-        .iter()
-        .find(|founder| founder.id == config.id)
-        .context("the config lacks this node")?;
-    let addrs = NodeAddrs { control: me.control.to_string(), peer: me.peer.to_string(), nbd: me.nbd.clone() };
+    let addrs = config.addrs();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let again = |why| anyhow::anyhow!("{why}; mend that and type the same command again");
     if let Some(authority) = token.authority {
@@ -351,6 +363,7 @@ mod tests {
         Site {
             listen: "10.0.0.7",
             advertise: None,
+            second: None,
             config: Path::new("/etc/blkrepl/node.toml"),
             dir,
             insecure: false,

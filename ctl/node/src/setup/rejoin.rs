@@ -45,6 +45,14 @@ pub fn rejoin(token: &Token, starts: u64, site: &Site<'_>, compare: bool) -> any
     if config.control.at(site.listen).is_ok_and(|given| given != config.control) {
         bail!("{file} has the address {host}; leave --listen out, or change the address there first");
     }
+    let has = |second| {
+        config.second.as_deref().is_some_and(|has| config.control.at(has) == config.control.at(second))
+    };
+    if let Some(second) = site.second.filter(|second| !has(second)) {
+        bail!(
+            "{file} stays as it is; leave --second out, or write `second = \"{second}\"` into its [listen] first"
+        );
+    }
     check_own(host).with_context(|| format!("{} cannot listen as {file} says", config.name))?;
     durable::create_dir_all(&config.dir)
         .with_context(|| format!("cannot create {}", config.dir.display()))?;

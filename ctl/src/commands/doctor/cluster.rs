@@ -240,7 +240,16 @@ fn link(survey: &Survey, from: &Facts, link: &LinkFacts, found: &mut Findings) {
     let LinkFacts { to, address, .. } = link;
     let other = survey.nodes.iter().find(|facts| facts.node == *to);
     let is_silent = matches!(survey.unexamined.get(to), Some(Unexamined::Silent(_)));
-    if let Some(why) = link.error.as_ref().filter(|_| !is_silent) {
+    let has_other_path = from.links.iter().any(|other| other.to == *to && other.error.is_none());
+    if let Some(why) = link.error.as_ref().filter(|_| has_other_path) {
+        let text = format!("cannot connect to {to} at {address}, so only its other address is left: {why}");
+        // A node with one address may well be on only one of the two networks.
+        if survey.status.nodes.iter().any(|node| node.name == from.node && node.second.is_some()) {
+            found.warning(Subject::Network, text, "check the cables, switches and firewalls of that network");
+        } else {
+            found.note(Subject::Network, text, "to use both networks, give this node a second address too");
+        }
+    } else if let Some(why) = link.error.as_ref().filter(|_| !is_silent) {
         let text = format!("cannot connect to {to} at {address}, which runs: {why}");
         found.problem(
             Subject::Network,
@@ -254,7 +263,9 @@ fn link(survey: &Survey, from: &Facts, link: &LinkFacts, found: &mut Findings) {
             "use one MTU on the whole path, also on switches and tunnels; `ping -M do -s SIZE` finds it";
         found.problem(Subject::Mtu, text, fix);
     }
-    let back = other.and_then(|other| other.links.iter().find(|back| back.to == from.node));
+    let back = other.and_then(|other| {
+        other.links.iter().find(|back| back.to == from.node && back.fallback == link.fallback)
+    });
     if let Some((ours, theirs)) =
         link.mtu.zip(back.and_then(|back| back.mtu)).filter(|(ours, theirs)| ours < theirs)
     {

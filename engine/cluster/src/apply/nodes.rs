@@ -25,7 +25,7 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refused> {
 }
 
 pub(super) fn check_addrs(addrs: &NodeAddrs) -> Result<(), Refused> {
-    if [&addrs.control, &addrs.peer, &addrs.nbd].iter().any(|a| a.len() > ADDR_LEN_MAX) {
+    if [&addrs.control, &addrs.peer, &addrs.nbd, &addrs.second].iter().any(|a| a.len() > ADDR_LEN_MAX) {
         return Err(Refused(format!(
             "an address is longer than {ADDR_LEN_MAX} bytes; check the node's config"
         )));

@@ -38,6 +38,7 @@ pub(super) async fn arrive(inner: Arc<Inner>, remembers: Remembers) {
         return inner.give_up(living).await;
     }
     inner.spawn_vital("renew", renew::renew(Arc::clone(&inner)));
+    inner.spawn_vital("register_second", renew::register_second(Arc::clone(&inner)));
     let theirs = inner.last_entry_of_others(&state).await;
     // The only voter takes part in every election, so it must know of every leader.
     let alone = inner.store().filter(|_| inner.voters().into_iter().eq([inner.me])).map(|store| store.vote());

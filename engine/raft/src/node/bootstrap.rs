@@ -148,7 +148,7 @@ impl Inner {
                 id: founder.id,
                 name: founder.name.clone(),
                 kind: founder.kind,
-                addrs: founder.addrs.clone(),
+                addrs: founder.addrs.at_level(state.level),
                 store: node.store,
                 incarnation: None,
                 os_boot: 0,

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_cluster::command::ClusterOp;
+use blkrepl_cluster::level::Level;
+use blkrepl_cluster::state::ClusterState;
 use blkrepl_core::types::{Incarnation, Member};
 
 use super::inner::Inner;
@@ -49,6 +51,24 @@ pub(super) async fn renew(inner: Arc<Inner>) {
         if pause == RETRY_INTERVAL {
             sleep(Duration::from_millis(1)).await;
         }
+    }
+}
+
+/// Registers this incarnation again if it has a second address that the cluster could not record the first time: the
+/// feature level rises only after the nodes have registered.
+pub(super) async fn register_second(inner: Arc<Inner>) {
+    let mine = inner.options.founders.iter().find(|f| f.id == inner.me);
+    let Some(second) = mine.map(|mine| &mine.addrs.second).filter(|second| !second.is_empty()) else {
+        return;
+    };
+    let member = Member { node: inner.me, incarnation: inner.incarnation };
+    let is_due = |state: &Arc<ClusterState>| {
+        let lacks_it = state.nodes.get(&inner.me).is_some_and(|known| known.addrs.second != *second);
+        state.level >= Level::HEALTH && state.is_newest(member) && lacks_it
+    };
+    let mut states = inner.state.clone();
+    while states.wait_for(&is_due).await.is_ok() && register(&inner).await {
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -109,7 +129,7 @@ async fn register(inner: &Arc<Inner>) -> bool {
         node: inner.me,
         incarnation: inner.incarnation,
         os_boot: inner.options.os_boot,
-        addrs: mine.addrs.clone(),
+        addrs: mine.addrs.at_level(inner.current().level),
     };
     match inner.submit(inner.next_request(), op).await {
         Ok(applied) => {

@@ -142,7 +142,12 @@ impl Model {
             id: NodeId(id),
             name: format!("n{id}"),
             kind: if id > data { NodeKind::Witness } else { NodeKind::Data },
-            addrs: NodeAddrs { control: addr("c", id), peer: addr("p", id), nbd: addr("n", id) },
+            addrs: NodeAddrs {
+                control: addr("c", id),
+                peer: addr("p", id),
+                nbd: addr("n", id),
+                second: String::new(),
+            },
             store: StoreId(u128::from(id)),
             incarnation: None,
             os_boot: 0,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
+use blkrepl_api::paths::PathState;
 use blkrepl_api::services::{ServiceState, ServiceView};
 use blkrepl_api::word;
 use blkrepl_cluster::ClusterState;
@@ -44,6 +45,7 @@ pub(super) fn fill(
         "Starts of this node's process, ever.",
     );
     control_plane(sheet, cluster, counts);
+    paths(sheet, own);
     clients(sheet, own);
     certificates(sheet, state, own);
     services(sheet, state, &cluster.config.name);
@@ -68,6 +70,23 @@ fn control_plane(sheet: &mut Sheet, cluster: &Cluster, counts: &Counts) {
     sheet.histogram("control_flush_duration_seconds", &[], counts.flushes, help);
     let help = "Median of the control store's last nine flush times, however long ago.";
     sheet.gauge("control_flush_recent_seconds", &[], cluster.control.flush_time().as_secs_f64(), help);
+}
+
+fn paths(sheet: &mut Sheet, own: &OwnReplicas) {
+    for route in &own.routes {
+        let carries = word(route.carries);
+        for (name, path) in ["preferred", "fallback"].into_iter().zip(route.paths()) {
+            let labels = [("peer", route.to.as_str()), ("carries", carries.as_str()), ("path", name)];
+            let help = "1 if this path to a node with two addresses works steadily.";
+            sheet.flag("path_up", &labels, path.state == PathState::Up, help);
+            sheet.flag(
+                "path_in_use",
+                &labels,
+                path.address == route.in_use(),
+                "1 if the traffic takes this path.",
+            );
+        }
+    }
 }
 
 fn clients(sheet: &mut Sheet, own: &OwnReplicas) {

@@ -40,23 +40,33 @@ pub(super) async fn look(ops: &Arc<Operations>) -> Vec<LinkFacts> {
         let (node, turns) = (Arc::clone(ops), Arc::clone(&turns));
         tried.spawn(timeout(EXAMINATION_TIMEOUT, async move {
             let _turn = turns.acquire().await;
-            (other.id, link(&node.cluster, other).await)
+            (other.id, paths(&node.cluster, other).await)
         }));
     }
     let mut links: Vec<_> = tried.join_all().await.into_iter().flatten().collect();
     links.sort_by_key(|(id, _)| *id);
-    links.into_iter().map(|(_, link)| link).collect()
+    links.into_iter().flat_map(|(_, paths)| paths).collect()
 }
 
-async fn link(cluster: &Cluster, other: NodeRecord) -> LinkFacts {
+/// Probes each path to a node, the preferred one first.
+async fn paths(cluster: &Cluster, other: NodeRecord) -> Vec<LinkFacts> {
     let replicates = cluster.config.kind == NodeKind::Data && other.kind == NodeKind::Data;
-    let address = if replicates { other.addrs.peer } else { other.addrs.control };
-    let mut link = LinkFacts { to: other.name, address, ..LinkFacts::default() };
-    match shake_hands(&mut link).await {
-        Ok(()) => link.loses_large_packets = loses_large_packets(cluster, other.id).await,
-        Err(error) => link.error = Some(error.to_string()),
+    let address = if replicates { &other.addrs.peer } else { &other.addrs.control };
+    let path = |address: Option<String>, fallback| {
+        let to = other.name.clone();
+        async move {
+            let mut link = LinkFacts { to, address: address?, fallback, ..LinkFacts::default() };
+            link.error = shake_hands(&mut link).await.err().map(|error| error.to_string());
+            Some(link)
+        }
+    };
+    let (preferred, fallback) =
+        tokio::join!(path(Some(address.clone()), false), path(other.addrs.other(address), true));
+    let mut links: Vec<LinkFacts> = preferred.into_iter().chain(fallback).collect();
+    if let Some(link) = links.iter_mut().find(|link| link.error.is_none()) {
+        link.loses_large_packets = loses_large_packets(cluster, other.id).await;
     }
-    link
+    links
 }
 
 async fn shake_hands(link: &mut LinkFacts) -> io::Result<()> {

@@ -92,11 +92,11 @@ fn invited(ops: &Operations, name: &str, secret: u128, valid_s: u64) -> Result<I
     // List this node first, because it is known to be up.
     contacts.sort_by_key(|contact| contact.id != ops.config.id);
     let key = |n: &NodeRecord| state.security.as_ref()?.nodes.get(&n.id).copied();
-    let contact = |n: &NodeRecord| Contact {
-        node: n.id,
-        store: n.store,
-        control: n.addrs.control.clone(),
-        key: key(n),
+    let contact = |n: &NodeRecord| {
+        let addresses = [n.addrs.control.clone()].into_iter().chain(n.addrs.other(&n.addrs.control));
+        addresses
+            .map(|control| Contact { node: n.id, store: n.store, control, key: key(n) })
+            .collect::<Vec<_>>()
     };
     let token = Token {
         cluster,
@@ -105,7 +105,7 @@ fn invited(ops: &Operations, name: &str, secret: u128, valid_s: u64) -> Result<I
         kind: invitation.kind,
         secret,
         authority: state.security.as_ref().map(|security| security.authority),
-        contacts: contacts.into_iter().take(CONTACTS_MAX).map(contact).collect(),
+        contacts: contacts.into_iter().take(CONTACTS_MAX).flat_map(contact).collect(),
         rejoins: state.nodes.get(&id).map(|known| known.incarnation.map_or(0, |run| run.boot)),
     };
     Ok(Invited { node: name.to_owned(), id: id.0, token: token.to_string(), expires_s: valid_s })
@@ -198,6 +198,7 @@ pub(crate) async fn admit(ops: &Arc<Operations>, new: Newcomer) -> Result<String
         }
     }
     let verb = if state.nodes.contains_key(&id) { "rejoins" } else { "joins" };
+    let addrs = addrs.at_level(state.level);
     ops.cluster.submit(ClusterOp::Admit { node: id, key, store, addrs, public_key }).await?;
     let state = ops.state();
     if !is_known {

@@ -65,6 +65,8 @@ impl Gathered<'_> {
             control: n.addrs.control.clone(),
             peer: n.addrs.peer.clone(),
             nbd: n.addrs.nbd.clone(),
+            second: Some(n.addrs.second.clone()).filter(|second| !second.is_empty()),
+            routes: self.answers.get(&n.id).map(|a| a.routes.clone()).unwrap_or_default(),
             clients: self.answers.get(&n.id).map(|a| a.clients.clone()).filter(|counts| !counts.is_empty()),
             control_flush_ms: self.answers.get(&n.id).and_then(|a| a.flush_ms),
             refused: self.answers.values().find_map(|a| a.refused.get(&n.id).cloned()),

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use blkrepl_api::paths::Carries;
 use blkrepl_core::types::{Nanos, NodeId};
 use blkrepl_host::task;
 use blkrepl_raft::{
@@ -17,7 +18,7 @@ use blkrepl_raft::{
 use blkrepl_reactor::boot_time;
 use blkrepl_tls::{Proof, Purpose, TlsError};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -25,6 +26,9 @@ use tokio::time::{Instant, timeout};
 use super::enrol::{self, EnrollingNode};
 use super::{PeerConnection, Standing, Trust, lock};
 use crate::listener;
+use crate::listener::bind::Binding;
+use crate::paths::stream::OnPath;
+use crate::paths::{Chosen, Paths};
 
 /// How long a connection may take to authenticate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +42,9 @@ type Spares = Mutex<BTreeMap<NodeId, (String, Instant, Box<dyn Stream>)>>;
 pub(crate) struct Secured {
     system: System,
     trust: Arc<Trust>,
+    paths: Paths,
+    /// Where the control plane listens.
+    binding: Binding,
     applicants: mpsc::Sender<EnrollingNode>,
     spares: Arc<Spares>,
 }
@@ -45,8 +52,13 @@ pub(crate) struct Secured {
 impl Secured {
     /// Creates the environment. Connections of enrolling nodes, which have no certificate yet, are sent to
     /// `applicants`.
-    pub(crate) fn new(trust: Arc<Trust>, applicants: mpsc::Sender<EnrollingNode>) -> Self {
-        Self { system: System::new(boot_time), trust, applicants, spares: Arc::default() }
+    pub(crate) fn new(
+        trust: Arc<Trust>,
+        paths: Paths,
+        binding: Binding,
+        applicants: mpsc::Sender<EnrollingNode>,
+    ) -> Self {
+        Self { system: System::new(boot_time), trust, paths, binding, applicants, spares: Arc::default() }
     }
 }
 
@@ -67,44 +79,26 @@ impl Environment for Secured {
     }
 
     fn connect(&self, node: NodeId, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> {
-        let plain = self.system.connect(node, addr.clone());
-        let (trust, spares) = (Arc::clone(&self.trust), Arc::clone(&self.spares));
+        let (trust, paths, spares) = (Arc::clone(&self.trust), self.paths.clone(), Arc::clone(&self.spares));
         Box::pin(async move {
             // Wait until the cluster state is loaded. The control plane connects as soon as it starts, and the list of
             // members in the TLS files may be far older than that state.
             trust.state.wait().await;
-            if !trust.is_required() {
-                return Ok(Box::new(UntilSecured(plain.await?, trust)) as Box<dyn Stream>);
-            }
-            let spare = lock(&spares).remove(&node);
-            if let Some((_, _, stream)) =
-                spare.filter(|(to, since, _)| *to == addr && since.elapsed() < SPARE_AGE_MAX)
-            {
-                return Ok(stream);
-            }
-            let socket = TcpStream::connect(&*names::lookup(&addr).await?).await?;
-            socket.set_nodelay(true)?;
-            // Do the handshake in its own task, and keep a late result as a spare. A heartbeat times out after 100 ms,
-            // so on a slow link or machine no heartbeat would ever outlast its handshake.
-            let (done, result) = oneshot::channel();
-            task::spawn(async move {
-                let dialled = timeout(HANDSHAKE_TIMEOUT, trust.dial(socket, node, Purpose::Plain)).await;
-                let dialled = dialled.map_err(io::Error::from).and_then(|link| Ok(boxed(link?)));
-                if let Err(Ok(stream)) = done.send(dialled) {
-                    lock(&spares).insert(node, (addr, Instant::now(), stream));
+            loop {
+                let chosen = paths.choose(node, Carries::Control, &addr);
+                tokio::select! {
+                    dialled = dial(&trust, &spares, node, &chosen) => return dialled,
+                    () = chosen.outdated() => {}
                 }
-            });
-            result.await.map_err(io::Error::other)?
+            }
         })
     }
 
-    fn listen(&self, addr: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn ControlListener>>> {
-        let (trust, applicants) = (Arc::clone(&self.trust), self.applicants.clone());
+    fn listen(&self, _: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn ControlListener>>> {
+        let (trust, applicants, binding) = (Arc::clone(&self.trust), self.applicants.clone(), self.binding);
         Box::pin(async move {
-            let listener = TcpListener::bind(addr).await?;
             let (found, proven) = mpsc::channel(1);
-            let mut task = JoinSet::new();
-            task.spawn(listener::accept(listener, move |socket, from| {
+            let admit = move |socket, from| {
                 let (trust, applicants, found) = (Arc::clone(&trust), applicants.clone(), found.clone());
                 async move {
                     match timeout(HANDSHAKE_TIMEOUT, greet(&trust, socket, from, &applicants)).await {
@@ -115,8 +109,10 @@ impl Environment for Secured {
                         Err(_) => tracing::debug!(%from, "a control connection did not prove itself in time"),
                     }
                 }
-            }));
-            Ok(Box::new(Proven { proven, _task: task }) as Box<dyn ControlListener>)
+            };
+            let listeners = binding.bind().await?.into_iter();
+            let tasks = listeners.map(|listener| listener::accept(listener, admit.clone())).collect();
+            Ok(Box::new(Proven { proven, _tasks: tasks }) as Box<dyn ControlListener>)
         })
     }
 
@@ -129,6 +125,46 @@ impl Environment for Secured {
     }
 }
 
+/// Connects to a node over the chosen path.
+async fn dial(
+    trust: &Arc<Trust>,
+    spares: &Arc<Spares>,
+    node: NodeId,
+    chosen: &Chosen,
+) -> io::Result<Box<dyn Stream>> {
+    let spare = lock(spares).remove(&node);
+    if let Some((_, _, stream)) =
+        spare.filter(|(to, since, _)| *to == chosen.address && since.elapsed() < SPARE_AGE_MAX)
+    {
+        return Ok(stream);
+    }
+    let socket = TcpStream::connect(&*names::lookup(&chosen.address).await?).await?;
+    socket.set_nodelay(true)?;
+    let (trust, spares, chosen) = (Arc::clone(trust), Arc::clone(spares), chosen.clone());
+    if !trust.is_required() {
+        return Ok(Box::new(UntilSecured(on_path(PeerConnection::Plain(socket), chosen), trust)));
+    }
+    // Do the handshake in its own task, and keep a late result as a spare. A heartbeat times out after 100 ms, so on a
+    // slow link or machine no heartbeat would ever outlast its handshake.
+    let (done, result) = oneshot::channel();
+    task::spawn(async move {
+        let address = chosen.address.clone();
+        let dialled = timeout(HANDSHAKE_TIMEOUT, trust.dial(socket, node, Purpose::Plain)).await;
+        let dialled = dialled.map_err(io::Error::from).and_then(|link| Ok(on_path(link?, chosen)));
+        if let Err(Ok(stream)) = done.send(dialled) {
+            lock(&spares).insert(node, (address, Instant::now(), stream));
+        }
+    });
+    result.await.map_err(io::Error::other)?
+}
+
+fn on_path(link: PeerConnection, chosen: Chosen) -> Box<dyn Stream> {
+    match link {
+        PeerConnection::Plain(socket) => Box::new(OnPath::new(socket, |socket| socket, chosen)),
+        PeerConnection::Tls(stream) => Box::new(OnPath::new(stream, |stream| stream.socket(), chosen)),
+    }
+}
+
 /// Authenticates an incoming connection. Returns `None` if it is refused, or is not for the control plane.
 async fn greet(
     trust: &Arc<Trust>,
@@ -136,6 +172,9 @@ async fn greet(
     from: SocketAddr,
     applicants: &mpsc::Sender<EnrollingNode>,
 ) -> Result<Option<IncomingConnection>, TlsError> {
+    if listener::is_probe(&socket).await {
+        return Ok(None);
+    }
     socket.set_nodelay(true)?;
     trust.state.wait().await;
     let (link, proof) = trust.answer(socket, Purpose::Plain).await?;
@@ -204,8 +243,8 @@ impl AsyncWrite for UntilSecured {
 /// Yields the connections that `greet` has admitted. Once the cluster requires TLS, all of them are authenticated.
 struct Proven {
     proven: mpsc::Receiver<IncomingConnection>,
-    /// The accept task, which is aborted when the listener is dropped.
-    _task: JoinSet<()>,
+    /// The accept tasks, which are aborted when the listener is dropped.
+    _tasks: JoinSet<()>,
 }
 
 impl ControlListener for Proven {
@@ -217,6 +256,7 @@ impl ControlListener for Proven {
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
 
     use super::super::files::Members;
     use super::super::tests::founder;
@@ -228,7 +268,8 @@ mod tests {
         trust.follow(tokio::sync::watch::channel(Arc::default()).1, false).unwrap();
         let members: Option<Members> = lock(&trust.told).take();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let env = Secured::new(Arc::clone(&trust), mpsc::channel(1).0);
+        let unused = listener.local_addr().unwrap().into();
+        let env = Secured::new(Arc::clone(&trust), Paths::default(), unused, mpsc::channel(1).0);
         let mut stream = env.connect(NodeId(2), listener.local_addr().unwrap().to_string()).await.unwrap();
         stream.write_all(b"before").await.unwrap();
         *lock(&trust.told) = members;

@@ -266,7 +266,7 @@ impl Trust {
     }
 
     /// Asks the nodes that `is_asked` selects for their list of members, in parallel. Each node is tried at its
-    /// registered address, and at its address in this node's config.
+    /// registered addresses, and at its address in this node's config.
     fn ask_members(
         &self,
         known: &Members,
@@ -274,7 +274,8 @@ impl Trust {
         is_asked: impl Fn(NodeId) -> bool,
     ) -> JoinSet<anyhow::Result<Welcome>> {
         let configured = self.config.founders.iter().map(|founder| (founder.id, founder.control.to_string()));
-        let places: BTreeSet<(NodeId, String)> = known.addrs.clone().into_iter().chain(configured).collect();
+        let places: BTreeSet<(NodeId, String)> =
+            known.addrs.clone().into_iter().chain(known.others.clone()).chain(configured).collect();
         let mut asked = JoinSet::new();
         for (id, addr) in places.into_iter().filter(|(id, _)| is_asked(*id) && !self.only_votes(*id)) {
             let (Some(&key), own) = (known.security.nodes.get(&id), own.clone()) else { continue };

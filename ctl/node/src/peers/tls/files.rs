@@ -53,6 +53,9 @@ pub(crate) struct Members {
     pub security: Security,
     /// The nodes' control addresses.
     pub addrs: BTreeMap<NodeId, String>,
+    /// The other control addresses of the nodes that have two.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub others: BTreeMap<NodeId, String>,
 }
 
 impl Members {
@@ -71,6 +74,11 @@ impl Members {
                 ..Security::new(*authority, *required, nodes.clone())
             },
             addrs: state.nodes.values().map(|node| (node.id, node.addrs.control.clone())).collect(),
+            others: state
+                .nodes
+                .values()
+                .filter_map(|n| Some((n.id, n.addrs.other(&n.addrs.control)?)))
+                .collect(),
         })
     }
 }
@@ -227,6 +235,12 @@ pub fn found(founders: &[(NodeId, Files)]) -> anyhow::Result<()> {
     let security =
         Security { checks_local_users: true, ..Security::new(authority.fingerprint(), true, nodes) };
     let authority = Authorities { present: Some(authority), next: None };
-    let members = Members { cluster: None, index: LogIndex(0), security, addrs: BTreeMap::new() };
+    let members = Members {
+        cluster: None,
+        index: LogIndex(0),
+        security,
+        addrs: BTreeMap::new(),
+        others: BTreeMap::new(),
+    };
     founders.iter().try_for_each(|(_, files)| files.save(&authority, &members))
 }

@@ -90,7 +90,7 @@ impl Trust {
         let own = config.founders.iter().filter(|founder| founder.id == config.id);
         let own = own.flat_map(|founder| [founder.control.host(), host_of(&founder.nbd)]);
         let listens = config.nbd_tcp.iter().filter(|nbd| !nbd.is_unspecified()).map(|nbd| nbd.host());
-        let given = config.tls.names.iter().map(String::as_str);
+        let given = config.tls.names.iter().map(String::as_str).chain(config.second.as_deref().map(host_of));
         let always = [config.name.as_str(), &machine, "localhost", "127.0.0.1", "::1"];
         let mut hosts: Vec<String> = own.chain(listens).chain(given).chain(always).map(Into::into).collect();
         hosts.sort();
