@@ -10,6 +10,7 @@
 //! status                    the cluster, its nodes, volumes and replicas
 //! events, facts, notify, paths, security, services, settings, verify, why
 //!                           the types of one topic each, and their texts
+//! intent                    what operators have asked for, beyond what the status shows
 //! render                    a status as text
 //! overview/                 a status judged at a glance, for `status --watch` and the web page
 //! severity                  the scale on which events and states are rated
@@ -24,6 +25,7 @@ pub mod events;
 pub mod facts;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
+pub mod intent;
 pub mod notify;
 pub mod overview;
 pub mod paths;

@@ -114,7 +114,11 @@ impl fmt::Display for SettingsView {
     }
 }
 
-fn parse_window(text: &str) -> Result<u32, Refusal> {
+/// Parses the size of a resync window.
+///
+/// # Errors
+/// A sentence that says what is allowed.
+pub fn parse_window(text: &str) -> Result<u32, Refusal> {
     parse_size_up_to(text, RESYNC_WINDOW_MAX, "the window of a resync")
 }
 
@@ -127,7 +131,10 @@ fn regions_text(max: u32) -> String {
 }
 
 /// Parses a limit on intent regions: a number, or `all`.
-fn parse_regions(text: &str) -> Result<u32, Refusal> {
+///
+/// # Errors
+/// A sentence that says what is allowed.
+pub fn parse_regions(text: &str) -> Result<u32, Refusal> {
     if text.eq_ignore_ascii_case(ALL) {
         return Ok(VolumeSettings::ALL_INTENT_REGIONS);
     }

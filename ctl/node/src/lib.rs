@@ -44,6 +44,8 @@ mod volumes;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use access::redact::clean_event;
+pub use admin::secrets::without as without_secrets;
 pub use daemon::run;
 pub use listener::activation;
 pub use monitor::http;

@@ -8,10 +8,12 @@
 //! a place for its examples in tests/tests/quick/examples.rs, a new docs/reference/commands.md, and for a
 //! command of the top level a group in `help::GROUPS`. CONTRIBUTING.md describes what a new request needs.
 
+pub(crate) mod apply;
 pub(crate) mod bench;
 pub(crate) mod check;
 pub(crate) mod client;
 pub(crate) mod cluster;
+pub(crate) mod cluster_file;
 pub(crate) mod complete;
 pub(crate) mod completions;
 pub(crate) mod config;
@@ -19,6 +21,7 @@ pub(crate) mod demo;
 pub(crate) mod dev;
 pub(crate) mod doctor;
 pub(crate) mod events;
+pub(crate) mod export;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod log;
@@ -32,6 +35,7 @@ pub(crate) mod serve;
 pub(crate) mod service;
 pub(crate) mod status;
 pub(crate) mod supervise;
+pub(crate) mod support_bundle;
 pub(crate) mod uninit;
 pub(crate) mod unmap;
 pub(crate) mod volume;

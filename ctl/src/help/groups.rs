@@ -17,7 +17,11 @@ pub const GROUPS: &[HelpGroup] = &[
     HelpGroup { heading: "Manage volumes", commands: &["volume", "move", "promote", "demote", "detach"] },
     HelpGroup { heading: "Use volumes", commands: &["map", "unmap", "mapped", "service"] },
     HelpGroup { heading: "Watch the cluster", commands: &["status", "events", "check", "notify"] },
-    HelpGroup { heading: "Find and fix problems", commands: &["why", "doctor", "log", "config", "cluster"] },
+    HelpGroup {
+        heading: "Find and fix problems",
+        commands: &["why", "doctor", "log", "config", "cluster", "support-bundle"],
+    },
+    HelpGroup { heading: "Keep the setup in a file", commands: &["export", "apply"] },
     HelpGroup { heading: "Control access", commands: &["client", "secure"] },
     HelpGroup { heading: "Try and measure", commands: &["demo", "dev", "bench"] },
     HelpGroup { heading: "Get help", commands: &["completions", "man"] },

@@ -56,12 +56,23 @@ impl Invocation {
     }
 
     fn repeat(&self, request: &Request, timeout: Duration, volume: Option<&str>) -> anyhow::Result<()> {
+        let done = self.finish(request, timeout, volume)?;
+        self.print(&done, || render::done(&done))
+    }
+
+    /// Repeats a request until all its steps are done, and returns the result without printing it.
+    pub(crate) fn finish(
+        &self,
+        request: &Request,
+        timeout: Duration,
+        volume: Option<&str>,
+    ) -> anyhow::Result<Done> {
         let (mut progress, mut pause) = (ProgressLine::default(), STEP_INTERVAL.0);
         let (mut first, mut reached) = (None, (None, None));
         loop {
             let done: Done = client::ask_as(&self.socket, request, timeout).map_err(Refusal::from)?;
             if !done.again {
-                return self.print(&done, || render::done(&done));
+                return Ok(done);
             }
             progress.tell(&done.text);
             // Back off only while there is no progress: a node with many volumes needs many steps.

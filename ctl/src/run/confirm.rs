@@ -38,6 +38,15 @@ impl ConfirmArgs {
         Ok(request(self.dry_run))
     }
 
+    /// Asks the user for confirmation if necessary, and fails unless the answer is yes.
+    pub(crate) fn consent(self, plan: &str) -> anyhow::Result<()> {
+        if self.prompts() { prompt(plan) } else { Ok(()) }
+    }
+
+    pub(crate) fn is_dry_run(self) -> bool {
+        self.dry_run
+    }
+
     fn prompts(self) -> bool {
         !self.yes && !self.dry_run && io::stdin().is_terminal() && io::stderr().is_terminal()
     }

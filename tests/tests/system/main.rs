@@ -3,6 +3,7 @@
 mod admin_access;
 mod adopt;
 mod allocation;
+mod apply;
 mod attachments;
 mod bad_disk;
 mod block_devices;
@@ -37,6 +38,7 @@ mod slow_handover;
 mod soak;
 mod status;
 mod stored;
+mod support_bundle;
 mod typed;
 mod upgrade;
 mod verifier;

@@ -55,6 +55,19 @@ pub struct NotifySet {
 #[serde(deny_unknown_fields)]
 pub struct NotifyShow {}
 
+/// What operators have asked for and the status does not show, with the secrets of the notifications.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Intent {}
+
+/// The last events of any node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EventsOf {
+    /// Name of the node.
+    pub node: String,
+}
+
 /// Turn notifications off.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

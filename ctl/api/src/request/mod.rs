@@ -18,6 +18,7 @@ pub use self::node::*;
 pub use self::volume::*;
 use crate::events::EventRecord;
 use crate::facts::Survey;
+use crate::intent::IntentView;
 use crate::notify::ChannelView;
 use crate::reply::{Done, Invited, LevelsView};
 use crate::security::{ClientFiles, ClientView, TokenView};
@@ -129,6 +130,8 @@ requests! {
     Service { name, action } -> Done, Change, FullNode;
     NotifySet { settings: _ } -> Done, Change, FullNode;
     NotifyShow {} -> Vec<ChannelView>, Inspect, AnyNode;
+    Intent {} -> IntentView, Inspect, AnyNode;
+    EventsOf { node } -> Vec<EventRecord>, Inspect, FullNode;
     NotifyOff {} -> Done, Change, FullNode;
     NotifyTest {} -> Done, Change, FullNode;
     Events { after: _, follow: _ } -> Vec<EventRecord>, Look(Nowhere), AnyNode;

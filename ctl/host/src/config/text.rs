@@ -72,9 +72,14 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, InvalidValue>
 /// The line, what is wrong there, and any look-alike character in the text.
 pub fn from_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, InvalidValue> {
     toml::from_str(text).map_err(|error| {
-        let told = [Some(error.to_string().trim_end().to_owned()), fix(text, &error), look_alike(text)];
-        InvalidValue(told.into_iter().flatten().collect::<Vec<_>>().join("\n"))
+        let told = std::iter::once(error.to_string().trim_end().to_owned()).chain(advice(text, &error));
+        InvalidValue(told.collect::<Vec<_>>().join("\n"))
     })
+}
+
+/// What may help with an error of the TOML parser in `text`.
+pub fn advice(text: &str, error: &toml::de::Error) -> impl Iterator<Item = String> + use<> {
+    fix(text, error).into_iter().chain(look_alike(text))
 }
 
 /// Suggests a correction for common mistakes, since the parser only says what it expected.

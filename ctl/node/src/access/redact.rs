@@ -33,6 +33,11 @@ pub(crate) fn clean_service(service: &mut ServiceView) {
     }
 }
 
+/// Returns the event without quoted program output.
+pub fn clean_event(event: EventRecord) -> EventRecord {
+    event_for(Rights::Look, event)
+}
+
 /// Returns the event as a caller with these rights may see it: only operators see quoted program output.
 pub(crate) fn event_for(rights: Rights, mut event: EventRecord) -> EventRecord {
     if rights != Rights::Change

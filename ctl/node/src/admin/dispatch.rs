@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_api::intent::IntentView;
 use blkrepl_api::notify::channels;
 use blkrepl_api::request::AnsweredBy;
 use blkrepl_api::security::ClientView;
@@ -19,7 +20,7 @@ use crate::operations::volume::retry::while_overtaken;
 use crate::operations::volume::{
     adopt, clients, create, handover, promote, release, rename, resize, settings, verify,
 };
-use crate::operations::{Operations, doctor, lease, log, notify, services, why};
+use crate::operations::{Operations, doctor, events, lease, log, notify, services, why};
 use crate::peers::tls::Trust;
 
 /// Executes the requests that arrive on the admin socket.
@@ -54,6 +55,8 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::Service(r) => reply(r, services::change(ops, &r.name, r.action.clone()).await),
         Request::NotifySet(r) => reply(r, notify::set(cluster, r.settings.clone()).await),
         Request::NotifyShow(r) => reply(r, Ok(channels(&cluster.state()))),
+        Request::Intent(r) => reply(r, Ok(IntentView::of(&cluster.state(), cluster.no_quorum().await))),
+        Request::EventsOf(r) => reply(r, events::of_node(cluster, &r.node).await),
         Request::NotifyOff(r) => reply(r, notify::off(cluster).await),
         Request::NotifyTest(r) => reply(r, notify::test(ops).await),
         Request::Events(r) => reply(r, Err("events are answered by the admin server".into())),

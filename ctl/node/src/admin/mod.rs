@@ -2,5 +2,5 @@
 
 mod audit;
 pub(crate) mod dispatch;
-mod secrets;
+pub(crate) mod secrets;
 pub(crate) mod server;

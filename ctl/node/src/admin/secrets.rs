@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::access::redact::clean_service;
 
 /// Removes `secrets` from a reply.
-pub(super) fn without(secrets: Secrets, reply: Reply) -> Reply {
+pub fn without(secrets: Secrets, reply: Reply) -> Reply {
     let Reply::Ok(value) = reply else { return reply };
     let clean = |value: Value| match secrets {
         Secrets::InStatus => {

@@ -6,6 +6,7 @@
 //! here only gives a better answer sooner: the control plane and the core check again and have the last word.
 
 pub(crate) mod doctor;
+pub(crate) mod events;
 pub(crate) mod lease;
 pub(crate) mod log;
 pub(crate) mod node;

@@ -1,9 +1,9 @@
 //! `blkrepl client add`.
 
-use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::Context;
 use blkrepl_api::client::{ANSWER_TIMEOUT, ask};
@@ -78,14 +78,13 @@ fn add(admin: &Path, args: &ClientAddArgs) -> anyhow::Result<Added> {
     check_name(name).map_err(Refusal::invalid)?;
     let dir = std::path::absolute(args.dir.as_deref().unwrap_or(Path::new(name)))?;
     let shown = dir.display();
-    if !args.replace && [CA_CERT, CLIENT_CERT, CLIENT_KEY].iter().any(|file| dir.join(file).exists()) {
+    if !args.replace && holds_certificates(&dir) {
         let text = format!("{shown} holds certificates already; choose another directory with --dir");
         return Err(RefusalKind::Exists.with(text).into());
     }
     // Check that the directory is writable before the cluster is changed.
     let is_new = !dir.exists();
-    let writable = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-    let writable = writable.and_then(|()| tempfile::tempfile_in(&dir));
+    let writable = make_dir(&dir).and_then(|()| tempfile::tempfile_in(&dir));
     writable.with_context(|| format!("cannot write to {shown}; choose another directory with --dir"))?;
     let access = if args.read_only { Access::ReadOnly } else { Access::ReadWrite };
     let request = ClientAdd {
@@ -94,18 +93,14 @@ fn add(admin: &Path, args: &ClientAddArgs) -> anyhow::Result<Added> {
         valid_s: args.valid.map(|time| time.as_secs()),
         replace: args.replace,
     };
-    let files: ClientFiles =
-        ask(admin, &request, ANSWER_TIMEOUT).map_err(Refusal::from).inspect_err(|_| {
-            if is_new {
-                let _not_empty = fs::remove_dir(&dir);
-            }
-        })?;
-    durable::replace(&dir.join(CA_CERT), files.ca_cert.as_bytes())
-        .and_then(|()| durable::replace(&dir.join(CLIENT_CERT), files.client_cert.as_bytes()))
-        .and_then(|()| durable::replace_private(&dir.join(CLIENT_KEY), files.client_key.as_bytes()))
-        .with_context(|| {
-            format!("cannot write to {shown}; fix that, and repeat the command with --replace")
-        })?;
+    let files = ask(admin, &request, ANSWER_TIMEOUT).map_err(Refusal::from).inspect_err(|_| {
+        if is_new {
+            let _not_empty = fs::remove_dir(&dir);
+        }
+    })?;
+    write(&dir, &files).with_context(|| {
+        format!("cannot write to {shown}; fix that, and repeat the command with --replace")
+    })?;
     let volume = args.volume.first().map_or("VOLUME", String::as_str);
     let text = format!(
         "wrote {shown}; move it to the machine of {name}, and to no other. There:\n  \
@@ -113,4 +108,21 @@ fn add(admin: &Path, args: &ClientAddArgs) -> anyhow::Result<Added> {
          nbdinfo 'nbds://NODE/{volume}?tls-certificates=DIR'"
     );
     Ok(Added { client: name.clone(), dir, text })
+}
+
+/// True if `dir` has a file that [`write`] would replace.
+pub(crate) fn holds_certificates(dir: &Path) -> bool {
+    [CA_CERT, CLIENT_CERT, CLIENT_KEY].iter().any(|file| dir.join(file).exists())
+}
+
+/// Makes a directory that only its owner may enter, unless it exists.
+pub(crate) fn make_dir(dir: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}
+
+/// Writes a client's files, its key last.
+pub(crate) fn write(dir: &Path, files: &ClientFiles) -> io::Result<()> {
+    durable::replace(&dir.join(CA_CERT), files.ca_cert.as_bytes())?;
+    durable::replace(&dir.join(CLIENT_CERT), files.client_cert.as_bytes())?;
+    durable::replace_private(&dir.join(CLIENT_KEY), files.client_key.as_bytes())
 }

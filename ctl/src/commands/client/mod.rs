@@ -1,6 +1,6 @@
 //! `blkrepl client`: the list of its commands.
 
-mod add;
+pub(crate) mod add;
 mod list;
 mod remove;
 

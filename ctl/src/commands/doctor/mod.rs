@@ -66,6 +66,15 @@ impl DoctorArgs {
     }
 }
 
+/// The report as text and as JSON, for a support bundle.
+pub(super) fn judged(
+    survey: Result<Survey, Refusal>,
+    config: Option<Result<config::NodeConfig, ConfigError>>,
+) -> anyhow::Result<(String, serde_json::Value)> {
+    let report = survey.map_or_else(|why| of_this_machine(&why, config), |survey| Ok(of_cluster(survey)))?;
+    Ok((report.text(), serde_json::to_value(report)?))
+}
+
 fn of_cluster(mut survey: Survey) -> Report {
     // The asked node's sandbox may hide the module directory, but this process, on the same machine, can read it.
     if let Some(here) = survey.nodes.iter_mut().find(|facts| facts.node == survey.status.asked) {

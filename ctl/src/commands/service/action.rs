@@ -50,11 +50,11 @@ pub(super) fn send(
     invocation.print(&json!(done), || done.text)
 }
 
-pub(super) fn all(invocation: &Invocation) -> Result<Vec<ServiceView>, Refusal> {
+pub(crate) fn all(invocation: &Invocation) -> Result<Vec<ServiceView>, Refusal> {
     invocation.ask(&request::Services {})
 }
 
-pub(super) fn find<'a>(all: &'a [ServiceView], name: &str) -> Result<&'a ServiceView, Refusal> {
+pub(crate) fn find<'a>(all: &'a [ServiceView], name: &str) -> Result<&'a ServiceView, Refusal> {
     all.iter()
         .find(|one| one.name == name)
         .ok_or_else(|| services::not_found(name, all.iter().map(|one| &one.name)))
@@ -73,7 +73,7 @@ fn failure_count(service: &ServiceView) -> u64 {
 
 /// Waits for the result of an action. Gives up once no service in the cluster has been starting, stopping or migrating
 /// for [`IDLE_TIMEOUT`]. Starts and stops have timeouts of their own.
-fn wait(
+pub(crate) fn wait(
     invocation: &Invocation,
     name: &str,
     action: &ServiceAction,

@@ -16,7 +16,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawService {
+pub(crate) struct RawService {
     volume: Option<String>,
     mount: Option<String>,
     options: Option<String>,
@@ -125,7 +125,11 @@ pub(super) fn load(path: &Path) -> anyhow::Result<ServiceSpec> {
 /// # Errors
 /// What is wrong, and where.
 pub fn parse(bytes: &[u8]) -> anyhow::Result<ServiceSpec> {
-    let raw: RawService = from_toml(&decode(bytes)?)?;
+    checked(from_toml(&decode(bytes)?.replace("\r\n", "\n"))?)
+}
+
+/// The description that the keys of a file, or of a table in a cluster file, give.
+pub(crate) fn checked(raw: RawService) -> anyhow::Result<ServiceSpec> {
     if raw.volume.is_none() && (raw.mount.is_some() || raw.options.is_some()) {
         bail!("`mount` and `options` need a `volume`; each of several `volumes` has its own");
     }

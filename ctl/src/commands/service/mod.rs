@@ -3,14 +3,14 @@
 //! The commands share `action`, which sends a request and waits for its result, and the description of a service: as
 //! flags (`spec`), read from TOML (`file`) and written as TOML (`print`).
 
-mod action;
+pub(crate) mod action;
 mod create;
 mod delete;
 pub(crate) mod file;
 mod list;
 mod move_to;
 mod pause;
-mod print;
+pub(crate) mod print;
 mod reset;
 mod restart;
 mod resume;

@@ -6,7 +6,7 @@ use blkrepl_cluster::service::{Probe, ServiceSpec, VolumeUse};
 use toml::{Table, Value};
 
 /// Renders a description as TOML. Keys with default values are left out.
-pub(super) fn to_toml(spec: &ServiceSpec) -> String {
+pub(crate) fn to_toml(spec: &ServiceSpec) -> String {
     let defaults = keys(&ServiceSpec::default());
     let given = keys(spec).into_iter().filter(|key| !defaults.contains(key));
     given.filter_map(|(key, value)| Some(format!("{key} = {}\n", value?))).collect()

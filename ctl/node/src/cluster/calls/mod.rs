@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use blkrepl_api::Refusal;
+use blkrepl_api::events::EventRecord;
 use blkrepl_api::facts::Facts;
 use blkrepl_api::request::Verify;
 use blkrepl_cluster::{NodeAddrs, StoreId};
@@ -135,6 +136,13 @@ calls! {
     DoctorTime { echo: String } -> (ClockReading, String) {
         call: [NodeCall::Doctor(DoctorCall::Time(echo))],
         answer: |(clocks, echo)| [NodeAnswer::Doctor(DoctorAnswer::Time(clocks, echo))],
+        refusal: Never,
+    }
+
+    /// Report your last events.
+    RecentEvents {} -> Vec<EventRecord> {
+        call: [NodeCall::Events],
+        answer: |events| [NodeAnswer::Events(events)],
         refusal: Never,
     }
 

@@ -99,6 +99,11 @@ fn calls_about_a_node_keep_their_lines() {
         r#"{"Admit":{"node":2,"secret":5,"store":6,"addrs":$ADDRS}}"#,
         r#"{"Admitted":"it votes"}"#,
     );
+    check(
+        RecentEvents {},
+        r#""Events""#,
+        r#"{"Events":[{"seq":1,"time_ms":2,"node":"n2","volume":null,"kind":"serving","text":"t","data":{}}]}"#,
+    );
     check(ShowKeys {}, r#""Keys""#, r#"{"Keys":{"own":$KEY,"authority":$KEY,"next":null}}"#);
     check(Enrol { from: NODE, index: LogIndex(9) }, r#"{"Enrol":{"from":2,"index":9}}"#, r#""Ok""#);
 }

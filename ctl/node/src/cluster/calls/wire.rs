@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use blkrepl_api::events::EventRecord;
 use blkrepl_api::facts::Facts;
 use blkrepl_api::request::Verify;
 use blkrepl_api::{Refusal, RefusalBody};
@@ -26,6 +27,7 @@ pub(crate) enum NodeCall {
     ReplicasOf(NodeId),
     Standing,
     Doctor(DoctorCall),
+    Events,
     Move { volume: VolumeId, to: NodeId },
     Demote { volume: VolumeId },
     Examine { new: Box<NewVolume>, overwrite: bool },
@@ -57,6 +59,7 @@ pub(crate) enum NodeAnswer {
     Replicas(OwnReplicas),
     Standing(Box<NodeStanding>),
     Doctor(DoctorAnswer),
+    Events(Vec<EventRecord>),
     Found(Inspection),
     Adopted(AdoptAnswer),
     Released(ReleaseAnswer),

@@ -1,0 +1,37 @@
+//! What operators have asked of the cluster and `status` does not show. `export` and `apply` need it.
+
+use blkrepl_cluster::ClusterState;
+use blkrepl_cluster::notify::Settings;
+use serde::{Deserialize, Serialize};
+
+/// The reply to `intent`. It holds secrets, so only operators get it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IntentView {
+    /// The notification settings, with their secrets; `null`: notifications are off.
+    pub notify: Option<Settings>,
+    /// The services that are not to run. They may still be stopping.
+    pub stopped: Vec<String>,
+    /// The exclusive volumes that are shared only until a live migration ends.
+    pub shared_for_migration: Vec<String>,
+    /// Why the node has no quorum, so that its view may be out of date; `null` if it has one.
+    pub no_quorum: Option<String>,
+}
+
+impl IntentView {
+    /// What a cluster state says.
+    pub fn of(state: &ClusterState, no_quorum: Option<String>) -> Self {
+        let services = || state.services.by_name.iter();
+        let shared = services().flat_map(|(_, service)| &service.shared);
+        let unformed = || "the cluster is not formed yet; see `blkrepl status`".to_owned();
+        Self {
+            notify: state.outbox.as_ref().map(|outbox| outbox.settings.clone()),
+            stopped: services()
+                .filter(|(_, service)| !service.enabled)
+                .map(|(name, _)| name.clone())
+                .collect(),
+            shared_for_migration: shared.filter_map(|id| Some(state.volumes.get(id)?.name.clone())).collect(),
+            no_quorum: state.cluster.is_none().then(unformed).or(no_quorum),
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Plans the steps for the tables `[client.NAME]`, and writes the files of new clients.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+
+use anyhow::Context;
+use blkrepl_api::client::{ANSWER_TIMEOUT, ask};
+use blkrepl_api::events::wall_ms;
+use blkrepl_api::request::{ClientAdd, ClientRemove, VolumeSet};
+use blkrepl_api::security::Access;
+use blkrepl_api::{Refusal, RefusalKind, SettingsChange};
+use blkrepl_tls::CLIENT_KEY;
+
+use super::plan::Draft;
+use super::step::Step;
+use crate::commands::client::add;
+use crate::commands::cluster_file::Client;
+
+/// This file lies in a client's directory until the key is written. The cluster keeps no copy of a client's key, so a
+/// client whose key never reached the disk needs a new one.
+const UNFINISHED: &str = "unfinished";
+
+pub(super) fn plan(draft: &mut Draft<'_>) {
+    let now = &draft.present.setup.clients;
+    // The clients that the cluster has before any rights are changed.
+    let mut before = now.clone();
+    for (name, new) in &draft.wanted.clients {
+        new.volumes.keys().for_each(|volume| draft.need_volume(&["client", name, "volumes"], volume));
+        let dir = draft.options.client_dir.join(name);
+        let is_unfinished = dir.join(UNFINISHED).exists() && !dir.join(CLIENT_KEY).exists();
+        match now.get(name) {
+            None => {
+                check_new(draft, name, new, &dir);
+                before.insert(name.clone(), new.clone());
+            }
+            Some(old) => {
+                if old.expires != new.expires {
+                    draft.plan.report.notes.push(format!(
+                        "client {name}: `expires` applies only to a new client; `blkrepl client add {name} --replace \
+                         --valid TIME` issues another certificate"
+                    ));
+                }
+                draft.target.clients.insert(name.clone(), Client { expires: old.expires, ..new.clone() });
+                if !is_unfinished {
+                    continue;
+                }
+            }
+        }
+        let replace = now.contains_key(name);
+        let request = ClientAdd {
+            client: name.clone(),
+            volumes: if replace { BTreeMap::new() } else { new.volumes.clone() },
+            valid_s: new.expires.filter(|_| !replace).map(|end| end.saturating_sub(wall_ms() / 1000)),
+            replace,
+        };
+        draft.plan.report.remark(
+            "client",
+            name,
+            format!("writes its certificate and key to {}", dir.display()),
+        );
+        draft.step(Step::AddClient(request, dir));
+    }
+    for name in now.keys() {
+        if !draft.target.clients.contains_key(name) {
+            before.remove(name);
+            draft.step(Step::Change(ClientRemove { client: name.clone() }.into()));
+        }
+    }
+    for volume in draft.target.volumes.keys() {
+        let allow = allowed(&draft.target.clients, volume);
+        if allow != allowed(&before, volume) {
+            let (volume, change) = (volume.clone(), SettingsChange::default());
+            let request = VolumeSet { volume, change, sharing: None, allow: Some(allow) };
+            draft.plan.steps.push(Step::Change(request.into()));
+        }
+    }
+}
+
+/// The clients that may use a volume.
+fn allowed(clients: &BTreeMap<String, Client>, volume: &str) -> BTreeMap<String, Access> {
+    clients.iter().filter_map(|(name, client)| Some((name.clone(), *client.volumes.get(volume)?))).collect()
+}
+
+fn check_new(draft: &mut Draft<'_>, name: &str, client: &Client, dir: &Path) {
+    let (status, path) = (&draft.present.status, ["client", name]);
+    if !status.tls.on {
+        draft.places.wrong(&path, "the cluster does not use TLS; run `blkrepl secure` first");
+    }
+    if name == "none" || name.parse::<IpAddr>().is_ok() || status.nodes.iter().any(|node| node.name == name) {
+        draft.places.wrong(&path, "a client cannot be named like a node, an address or `none`");
+    }
+    if client.expires.is_some_and(|end| end <= wall_ms() / 1000) {
+        draft.places.wrong(&["client", name, "expires"], "that date has passed; write a later one");
+    }
+    if add::holds_certificates(dir) {
+        let why =
+            format!("{} holds certificates already; name another directory with --client-dir", dir.display());
+        draft.places.wrong(&path, why);
+    }
+}
+
+/// Adds a client, and writes its files to `dir`.
+pub(super) fn add(admin: &Path, request: &ClientAdd, dir: &Path) -> anyhow::Result<String> {
+    let (mark, shown) = (dir.join(UNFINISHED), dir.display());
+    add::make_dir(dir)
+        .and_then(|()| fs::write(&mark, ""))
+        .with_context(|| format!("cannot write to {shown}; name another directory with --client-dir"))?;
+    let files = ask(admin, request, ANSWER_TIMEOUT).map_err(Refusal::from).inspect_err(|refusal| {
+        if !request.replace && refusal.kind != RefusalKind::Uncertain {
+            let _stays = fs::remove_file(&mark).and_then(|()| fs::remove_dir(dir));
+        }
+    })?;
+    add::write(dir, &files)
+        .and_then(|()| fs::remove_file(&mark))
+        .with_context(|| format!("cannot write to {shown}"))?;
+    Ok(format!("wrote {shown}; move it to the machine of {}, and to no other", request.client))
+}

@@ -1,0 +1,84 @@
+//! `blkrepl apply` (docs/how-to/apply.md).
+//!
+//! The command keeps no record of its progress. `plan` compares the file with what the cluster has now, so a run that
+//! was cut short continues when it is repeated. `volumes`, `clients`, `notify` and `services` plan one kind of table
+//! each, `model` tries changes without the cluster, `report` shows the difference, and `step` makes the changes.
+
+mod clients;
+mod model;
+mod notify;
+mod plan;
+mod report;
+mod services;
+mod step;
+#[cfg(test)]
+mod tests;
+mod volumes;
+
+use std::path::PathBuf;
+
+use blkrepl_host::args::path;
+use blkrepl_host::console;
+use clap::Args;
+
+use super::cluster_file::present::Present;
+use super::cluster_file::read;
+use crate::help::examples;
+use crate::run::{ConfirmArgs, Invocation};
+use plan::{Options, Plan};
+
+/// Make the cluster match a file that `export` has printed.
+///
+/// The command checks the whole file, shows the difference, and then makes the changes. On a terminal it asks before it
+/// deletes something or interrupts a service. If it was cut short, repeat it.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    ("Show what would change", "blkrepl apply cluster.toml --dry-run"),
+    ("Create and change what the file describes", "blkrepl apply cluster.toml"),
+    ("Also delete what the file does not name", "blkrepl apply cluster.toml --delete --yes"),
+]))]
+pub(crate) struct ApplyArgs {
+    /// The cluster file, or - for standard input.
+    #[arg(value_parser = path())]
+    file: PathBuf,
+    /// Delete the volumes, replicas, services, clients and notification settings that the file does not name.
+    #[arg(long)]
+    delete: bool,
+    /// Write the certificate and key of each new client to DIR/CLIENT.
+    #[arg(long, value_name = "DIR", value_parser = path(), default_value = ".")]
+    client_dir: PathBuf,
+    /// Do not wait until the services have started.
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+impl ApplyArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        let (wanted, places) = read::load(&self.file)?;
+        let client_dir = std::path::absolute(&self.client_dir)?;
+        let options = Options { deletes: self.delete, waits: !self.no_wait, client_dir };
+        let Plan { mut report, trials, steps } =
+            Plan::new(&wanted, places, &Present::certain(invocation)?, &options)?;
+        for trial in &trials {
+            step::try_out(invocation, trial)?;
+        }
+        // Not `Invocation::print`: a reader that has gone, as with `| head`, must not end the command half way.
+        let tell = |text: &str| if invocation.json { console::err(text) } else { console::out(text) };
+        tell(report.text().trim_end());
+        if !steps.is_empty() {
+            if self.confirm.is_dry_run() {
+                tell("\nNothing was changed, because of --dry-run.");
+            } else {
+                if report.needs_consent() {
+                    self.confirm.consent("\nThis deletes something, or interrupts a service.")?;
+                }
+                tell("");
+                step::take_all(invocation, &steps, &tell)?;
+                report.applied = true;
+            }
+        }
+        if invocation.json { invocation.print(&report, String::new) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,173 @@
+//! Tests of the plans, on a cluster with the data nodes n1, n2 and n4, and the witness n3.
+
+use blkrepl_api::services::ServiceAction;
+use blkrepl_api::{Refusal, Request, fixture};
+use blkrepl_cluster::Level;
+use serde_json::json;
+
+use super::plan::{Options, Plan};
+use super::step::Step;
+use crate::commands::cluster_file::present::Present;
+use crate::commands::cluster_file::tests::{EVERYTHING, setup};
+use crate::commands::cluster_file::{print, read};
+
+/// A cluster that has what `text` describes. Its services run on n1, unless they are stopped.
+fn cluster(text: &str) -> Present {
+    let (setup, mut status) = (setup(text), fixture::cluster(1));
+    (status.feature_level, status.tls.on) = (Level::NEWEST.into(), true);
+    let mut fourth = status.nodes[0].clone();
+    (fourth.name, fourth.control) = ("n4".into(), "10.0.0.4:7000".into());
+    status.nodes.push(fourth);
+    let views = setup.services.iter().map(|(name, service)| {
+        let (state, node) = if service.stopped { ("stopped", None) } else { ("running", Some("n1")) };
+        json!({"name": name, "state": state, "node": node, "paused": false, "failures": [], "history": []})
+    });
+    status.services = serde_json::from_value(views.collect()).unwrap();
+    Present { setup, status, no_quorum: None }
+}
+
+fn plan(present: &Present, text: &str, deletes: bool) -> Result<Plan, Refusal> {
+    let (wanted, places) = read::parse("f", text.as_bytes())?;
+    Plan::new(&wanted, places, present, &Options { deletes, waits: true, client_dir: "/nowhere".into() })
+}
+
+/// The steps in short, separated by commas.
+fn steps(present: &Present, text: &str, deletes: bool) -> String {
+    let short = |request: &Request| match request {
+        Request::Service(request) => match &request.action {
+            ServiceAction::Create { .. } => format!("create {}", request.name),
+            ServiceAction::Update(_) => format!("update {}", request.name),
+            other => format!("{other:?} {}", request.name).to_lowercase(),
+        },
+        other => {
+            let fields = serde_json::to_value(other).unwrap();
+            let words = ["op", "volume", "on", "client"].map(|name| fields[name].as_str());
+            words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+        }
+    };
+    let plan = plan(present, text, deletes).unwrap_or_else(|why| panic!("{why}"));
+    let steps = plan.steps.iter().map(|step| match step {
+        Step::Create(request) => short(&request.clone().into()),
+        Step::AddClient(request, _) => short(&request.clone().into()),
+        Step::OnVolume(_, request) | Step::Change(request) => short(request),
+        Step::Stop { services, .. } => format!("stop {}", services.join(" ")),
+        Step::Start { services, .. } => format!("start {}", services.join(" ")),
+    });
+    steps.collect::<Vec<_>>().join(", ")
+}
+
+fn refusal(present: &Present, text: &str, deletes: bool) -> String {
+    plan(present, text, deletes).err().unwrap_or_else(|| panic!("{text} is accepted")).text
+}
+
+#[test]
+fn an_empty_cluster_gets_everything_in_order_and_an_export_changes_nothing() {
+    assert_eq!(
+        steps(&cluster(""), EVERYTHING, false),
+        "volume_create db, volume_set db, volume_create vm.1, client_add backup, notify_set, create db, create vm, \
+         start db"
+    );
+    let present = cluster(EVERYTHING);
+    let mut exported = present.setup.clone();
+    exported.hide_secrets();
+    let text = print::text(&print::sections(&exported));
+    assert!(!text.contains("s3cret-") && !text.contains("org/s3cret"), "{text}");
+    assert_eq!(steps(&present, &text, true), "");
+    let report = plan(&cluster(""), &text, false).unwrap().report;
+    assert!(report.text().contains("[notify] is not applied"), "{}", report.text());
+}
+
+#[test]
+fn nothing_is_deleted_without_the_flag() {
+    let (present, text) =
+        (cluster(EVERYTHING), "[volume.db]\nsize = '1.5G'\nreplicas = 'n1'\ndurability = 'always'");
+    assert_eq!(steps(&present, text, false), "volume_set db");
+    assert_eq!(plan(&present, text, false).unwrap().report.kept.len(), 6);
+    assert_eq!(
+        steps(&present, text, true),
+        "client_remove backup, notify_off, volume_set db, replica_remove db n2, stop db, delete vm, delete db, \
+         volume_delete vm.1"
+    );
+    assert!(refusal(&present, "# nothing", true).contains("everything"));
+}
+
+#[test]
+fn a_secret_that_is_left_out_is_kept_and_none_is_shown() {
+    let present = cluster(EVERYTHING);
+    let without = |key: &str| EVERYTHING.replace(&format!("\n{key} ="), "\n#");
+    for key in ["smtp_password", "webhook", "webhook_token"] {
+        assert_eq!(steps(&present, &without(key), false), "", "{key}");
+    }
+    assert_eq!(steps(&present, &without("webhook_token"), true), "notify_set");
+    let moved = without("webhook_token").replace("example.org/s3cret", "example.com/s3cret");
+    let text = plan(&present, &moved, false).unwrap().report.text();
+    assert!(
+        text.contains("- webhook_token") && text.contains("+ webhook =") && !text.contains("s3cret"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_replica_goes_only_when_those_that_stay_are_in_sync() {
+    let volume = |replicas: &str| format!("[volume.v00]\nsize = '1G'\nreplicas = '{replicas}'");
+    let moved = "replica_add v00 n4, replica_remove v00 n2";
+    assert_eq!(steps(&cluster(&volume("n1,n2")), &volume("n4,n1"), true), moved);
+    // As after a run that was cut short: n4 has a replica, which is not in sync.
+    assert_eq!(steps(&cluster(&volume("n1,n2,n4")), &volume("n4,n1"), true), moved);
+}
+
+#[test]
+fn a_restart_is_foretold_and_an_interrupted_one_is_finished() {
+    let two = |db: &str| format!("[service.web]\nstart = 'web'\nafter = 'db'\n[service.db]\n{db}");
+    let present = cluster(&two("start = 'old'"));
+    let interrupted =
+        |db| Vec::from_iter(plan(&present, &two(db), false).unwrap().report.interrupted).join(" ");
+    assert_eq!(steps(&present, &two("start = 'new'"), false), "stop db, update db, start db");
+    assert_eq!(steps(&present, &two("start = 'old'\nrestarts = 9"), false), "update db");
+    assert_eq!(["start = 'new'", "start = 'old'\nnodes = 'n2'"].map(interrupted), ["db web"; 2]);
+    assert_eq!(interrupted("start = 'old'\nnodes = 'n1'"), "");
+    let cut = |db| steps(&cluster(&two(db)), &two("start = 'new'"), false);
+    assert_eq!(cut("start = 'old'\nstopped = true"), "update db, start db");
+    assert_eq!(cut("start = 'new'\nstopped = true"), "start db");
+
+    let mut paused = cluster(&two("start = 'old'"));
+    paused.status.services[0].paused = true;
+    assert!(refusal(&paused, &two("start = 'new'"), false).contains("service resume db"));
+}
+
+#[test]
+fn services_are_ordered_by_what_they_need_from_each_other() {
+    let pair = "[service.a]\nstart = 'a'\nwith = 'b'\nafter = 'b'\n[service.b]\nstart = 'b'\nwith = 'a'";
+    assert_eq!(steps(&cluster(""), pair, false), "create b, create a, update b, start b a");
+    let heir = "[service.a]\nstart = 'nginx'";
+    assert_eq!(
+        steps(&cluster("[service.b]\nstart = 'nginx'"), heir, true),
+        "stop b, delete b, create a, start a"
+    );
+    assert!(steps(&cluster(pair), "[service.c]\nstart = 'c'", true).ends_with("delete a, delete b, start c"));
+}
+
+#[test]
+fn what_the_cluster_would_refuse_is_refused_beforehand() {
+    let present = cluster("[volume.db]\nsize = '2G'\n[service.db]\nvolume = 'db'");
+    for (text, words) in [
+        ("[volume.db]\nsize = '1G'", "f, line 2, key volume.db.size: a volume cannot shrink"),
+        ("[volume.db]\nsize = '2G'\ndurability = 'always'", "line 3, key volume.db.durability"),
+        ("[volume.db]\nsize = '2G'\npeer_timeout = '1ms'", "line 3, key volume.db.peer_timeout"),
+        ("[volume.a]\nsize = '2G'\nreplicas = 'n9'", "line 3, key volume.a.replicas: no node is named 'n9'"),
+        ("[volume.a]\nsize = '2G'\nreplicas = 'n3'", "witness"),
+        ("[service.a]\nvolumes = ['x']", "line 2, key service.a.volumes: the file has no [volume.x]"),
+        ("[service.a]\nvolume = 'db'", "line 2, key service.a.volume: volume db belongs to service db"),
+        ("[service.a]\nstart = 'a'\nafter = 'a'", "line 3, key service.a.after"),
+        ("[service.a]\nstart = 'a'\nwith = 'x'", "line 3, key service.a.with"),
+        ("[service.a]\naddress = '10.0.0.4/8'", "the address of n4"),
+        ("[client.n1]", "like a node"),
+        ("[client.a]\nvolumes = 'x'", "line 2, key client.a.volumes"),
+        ("[client.a]\nexpires = '2001-01-01'", "has passed"),
+        ("[notify]\nmail = ['a@b']\ninterval = 0", "line 3, key notify.interval"),
+    ] {
+        let why = refusal(&present, text, false);
+        assert!(why.contains(words), "{text}: {why}");
+    }
+    assert!(refusal(&present, "[service.db]\nvolume = 'db'", true).contains("no [volume.db]"));
+}

@@ -1,0 +1,101 @@
+//! The cluster file: what operators have set up, as TOML (docs/how-to/apply.md). `export` prints it, `apply` reads it.
+//!
+//! `present` asks a node for the [`Setup`], `print` writes one, and `read` reads one. `places` says where in a file a
+//! mistake is.
+
+pub(crate) mod places;
+pub(crate) mod present;
+pub(crate) mod print;
+pub(crate) mod read;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::BTreeMap;
+
+use blkrepl_api::security::Access;
+use blkrepl_api::{Durability, SettingsChange, SettingsView, SharingWord};
+use blkrepl_cluster::notify::{Secret, Settings};
+use blkrepl_cluster::service::ServiceSpec;
+use blkrepl_core::types::VolumeSettings;
+
+/// Stands in a file for a secret that the cluster already has.
+pub(crate) const HIDDEN: &str = "(hidden)";
+
+/// Everything that a cluster file describes, by name.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Setup {
+    pub(crate) volumes: BTreeMap<String, Volume>,
+    pub(crate) services: BTreeMap<String, Service>,
+    pub(crate) clients: BTreeMap<String, Client>,
+    pub(crate) notify: Option<Settings>,
+}
+
+/// `[volume.NAME]`.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Volume {
+    pub(crate) size: u64,
+    /// Names of nodes. Empty if the file leaves the choice to the cluster.
+    pub(crate) replicas: Vec<String>,
+    pub(crate) durability: Durability,
+    pub(crate) sharing: SharingWord,
+    pub(crate) settings: SettingsView,
+}
+
+/// `[service.NAME]`.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Service {
+    pub(crate) spec: ServiceSpec,
+    pub(crate) stopped: bool,
+}
+
+/// `[client.NAME]`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Client {
+    pub(crate) volumes: BTreeMap<String, Access>,
+    /// When its certificate expires, in seconds since 1970.
+    pub(crate) expires: Option<u64>,
+}
+
+impl Default for Volume {
+    fn default() -> Self {
+        Self {
+            size: 0,
+            replicas: Vec::new(),
+            durability: Durability::default(),
+            sharing: SharingWord::default(),
+            settings: VolumeSettings::default().into(),
+        }
+    }
+}
+
+impl Volume {
+    /// The change that gives any volume the settings of this one.
+    pub(crate) fn settings_change(&self) -> SettingsChange {
+        let settings = self.settings;
+        SettingsChange {
+            peer_timeout_ms: Some(settings.peer_timeout_ms),
+            disk_timeout_ms: Some(settings.disk_timeout_ms),
+            intent_regions_max: Some(settings.intent_regions_max),
+            resync_window_bytes: Some(settings.resync_window_bytes),
+            resync_latency_ms: Some(settings.resync_latency_ms),
+        }
+    }
+}
+
+/// The secrets of the table `[notify]`, with their keys.
+pub(crate) fn secrets(settings: &mut Settings) -> [(&'static str, &mut Option<Secret>); 3] {
+    [
+        ("webhook", &mut settings.webhook),
+        ("webhook_token", &mut settings.webhook_token),
+        ("smtp_password", &mut settings.smtp_password),
+    ]
+}
+
+impl Setup {
+    /// Replaces each secret with [`HIDDEN`].
+    pub(crate) fn hide_secrets(&mut self) {
+        for secret in self.notify.iter_mut().flat_map(secrets).filter_map(|(_, secret)| secret.as_mut()) {
+            secret.0 = HIDDEN.into();
+        }
+    }
+}

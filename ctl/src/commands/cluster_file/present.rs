@@ -1,0 +1,68 @@
+//! Asks a node what the cluster has now.
+
+use std::time::UNIX_EPOCH;
+
+use blkrepl_api::intent::IntentView;
+use blkrepl_api::security::ClientView;
+use blkrepl_api::{Refusal, RefusalKind, SharingWord, StatusView, VolumeView, request};
+
+use super::{Client, Service, Setup, Volume};
+use crate::run::Invocation;
+
+/// The cluster as the asked node knows it.
+pub(crate) struct Present {
+    pub(crate) setup: Setup,
+    pub(crate) status: StatusView,
+    /// Why the node's knowledge may be out of date.
+    pub(crate) no_quorum: Option<String>,
+}
+
+impl Present {
+    /// Asks the node. Fails without a quorum, because another part of the cluster may have gone on meanwhile.
+    pub(crate) fn certain(invocation: &Invocation) -> Result<Self, Refusal> {
+        let present = Self::ask(invocation)?;
+        let Some(why) = &present.no_quorum else { return Ok(present) };
+        Err(RefusalKind::NoQuorum
+            .with(format!("what {} knows may be out of date: {why}", present.status.asked)))
+    }
+
+    /// Asks the node, with or without a quorum.
+    pub(crate) fn ask(invocation: &Invocation) -> Result<Self, Refusal> {
+        let intent = invocation.ask(&request::Intent {})?;
+        Self::of(intent, invocation.status()?, invocation.ask(&request::Clients {})?)
+    }
+
+    fn of(intent: IntentView, status: StatusView, clients: Vec<ClientView>) -> Result<Self, Refusal> {
+        let volumes = status.volumes.iter().map(|view| (view.name.clone(), volume(view, &intent))).collect();
+        let services = status.services.iter().map(|view| {
+            let spec = view.spec.clone().ok_or_else(|| RefusalKind::Denied.with("ask as an operator"))?;
+            Ok((view.name.clone(), Service { spec, stopped: intent.stopped.contains(&view.name) }))
+        });
+        let services = services.collect::<Result<_, Refusal>>()?;
+        let clients = clients.into_iter().map(|view| {
+            let expires = view.certificate_ends.as_deref().and_then(parse_date);
+            (view.name, Client { volumes: view.volumes, expires })
+        });
+        let setup = Setup { volumes, services, clients: clients.collect(), notify: intent.notify };
+        Ok(Self { setup, status, no_quorum: intent.no_quorum })
+    }
+}
+
+fn volume(view: &VolumeView, intent: &IntentView) -> Volume {
+    let mut replicas: Vec<String> = view.replicas.iter().map(|replica| replica.node.clone()).collect();
+    replicas.sort_unstable();
+    let migrates = intent.shared_for_migration.contains(&view.name);
+    Volume {
+        size: view.size,
+        replicas,
+        durability: view.durability,
+        sharing: if migrates { SharingWord::Exclusive } else { view.sharing },
+        settings: view.settings.unwrap_or_else(|| Volume::default().settings),
+    }
+}
+
+/// Reads a date in UTC, with or without a time of day, as seconds since 1970.
+pub(super) fn parse_date(text: &str) -> Option<u64> {
+    let parse = |rest| humantime::parse_rfc3339_weak(&format!("{}{rest}", text.trim())).ok();
+    Some(parse("").or_else(|| parse(" 00:00:00"))?.duration_since(UNIX_EPOCH).ok()?.as_secs())
+}

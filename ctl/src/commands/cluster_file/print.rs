@@ -1,0 +1,111 @@
+//! Writes a cluster file. Tables are sorted by name, and keys with default values are left out, so that the text
+//! changes only if the setup does.
+
+use std::time::Duration;
+
+use blkrepl_api::security::Access;
+use blkrepl_api::verify::date;
+use blkrepl_api::word;
+use blkrepl_cluster::notify::Settings;
+use toml::{Table, Value};
+
+use super::{Client, Service, Setup, Volume};
+use crate::commands::service::print::to_toml;
+
+/// One table of the file.
+pub(crate) struct Section {
+    /// `volume`, `service`, `client` or `notify`.
+    pub(crate) kind: &'static str,
+    /// `None` for a kind of which there is only one.
+    pub(crate) name: Option<String>,
+    /// Its lines, without the heading.
+    pub(crate) body: String,
+}
+
+impl Section {
+    /// The line in brackets that begins the table.
+    pub(crate) fn heading(&self) -> String {
+        match &self.name {
+            None => format!("[{}]", self.kind),
+            Some(name) if name.contains('.') => format!("[{}.\"{name}\"]", self.kind),
+            Some(name) => format!("[{}.{name}]", self.kind),
+        }
+    }
+
+    /// Its keys and values.
+    pub(crate) fn table(&self) -> Table {
+        self.body.parse().unwrap_or_default()
+    }
+}
+
+/// The tables that describe `setup`.
+pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
+    let named = |kind, name: &String, body| Section { kind, name: Some(name.clone()), body };
+    let volumes = setup.volumes.iter().map(|(name, one)| named("volume", name, volume(one)));
+    let services = setup.services.iter().map(|(name, one)| named("service", name, service(one)));
+    let clients = setup.clients.iter().map(|(name, one)| named("client", name, client(one)));
+    let notify = setup.notify.iter().map(|one| Section { kind: "notify", name: None, body: notify(one) });
+    volumes.chain(services).chain(clients).chain(notify).collect()
+}
+
+/// The whole file.
+pub(crate) fn text(sections: &[Section]) -> String {
+    let tables = sections.iter().map(|section| format!("\n{}\n{}", section.heading(), section.body));
+    tables.fold(
+        "# A blkrepl cluster. `blkrepl apply FILE` makes a cluster match this file.\n".into(),
+        |all, one| all + &one,
+    )
+}
+
+fn lines<K: std::fmt::Display>(keys: impl IntoIterator<Item = (K, Value)>) -> String {
+    keys.into_iter().map(|(key, value)| format!("{key} = {value}\n")).collect()
+}
+
+fn volume(volume: &Volume) -> String {
+    let defaults = volume_keys(&Volume::default());
+    lines(volume_keys(volume).into_iter().filter(|key| !defaults.contains(key)))
+}
+
+/// Every key of a volume's table.
+pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
+    // The pattern has no `..`, so that a new field causes a compile error here.
+    let Volume { size, replicas, durability, sharing, settings } = volume;
+    let time = |ms| Value::from(humantime::format_duration(Duration::from_millis(ms)).to_string());
+    vec![
+        ("size", exact_size(*size).into()),
+        ("replicas", replicas.clone().into()),
+        ("durability", word(durability).into()),
+        ("sharing", word(sharing).into()),
+        ("peer_timeout", time(settings.peer_timeout_ms)),
+        ("disk_timeout", time(settings.disk_timeout_ms)),
+        ("intent_regions", settings.intent_regions_max.into()),
+        ("resync_window", exact_size(settings.resync_window_bytes.into()).into()),
+        ("resync_latency", time(settings.resync_latency_ms)),
+    ]
+}
+
+/// A size in the largest unit that needs no rounding.
+pub(crate) fn exact_size(bytes: u64) -> String {
+    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    let (unit, shift) =
+        units.into_iter().find(|(_, shift)| bytes.trailing_zeros() >= *shift).unwrap_or(("B", 0));
+    format!("{}{unit}", bytes >> shift)
+}
+
+fn service(service: &Service) -> String {
+    format!("{}{}", if service.stopped { "stopped = true\n" } else { "" }, to_toml(&service.spec))
+}
+
+fn client(client: &Client) -> String {
+    let volumes = client.volumes.iter().map(|(volume, access)| match access {
+        Access::ReadOnly => format!("{volume}:ro"),
+        Access::ReadWrite => volume.clone(),
+    });
+    let expires = client.expires.map(|seconds| ("expires", date(seconds).into()));
+    lines([("volumes", Value::from(volumes.collect::<Vec<_>>()))].into_iter().chain(expires))
+}
+
+fn notify(settings: &Settings) -> String {
+    let keys = Table::try_from(settings).unwrap_or_default().into_iter();
+    lines(keys.filter(|(_, value)| value.as_array().is_none_or(|list| !list.is_empty())))
+}

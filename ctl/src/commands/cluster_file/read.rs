@@ -1,0 +1,223 @@
+//! Reads a cluster file, and checks what can be checked without the cluster. Unknown keys are refused.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use blkrepl_api::Refusal;
+use blkrepl_api::security::parse_grants;
+use blkrepl_api::settings::{parse_regions, parse_window};
+use blkrepl_api::size::parse_volume_size;
+use blkrepl_api::time::millis;
+use blkrepl_cluster::notify::Settings;
+use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, Geometry, REGION_SIZE_DEFAULT};
+use blkrepl_host::config::check_name;
+use blkrepl_host::config::text::decode;
+use serde::de::{DeserializeOwned, IntoDeserializer};
+use toml::de::{DeTable, DeValue};
+use toml::{Spanned, Table, Value};
+
+use super::places::Places;
+use super::present::parse_date;
+use super::print::volume_keys;
+use super::{Client, Service, Setup, Volume};
+use crate::commands::service;
+
+/// Longest file, in bytes. The largest cluster that the limits allow needs less.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// A table of the file with the positions of its parts.
+type Part<'a> = Spanned<DeValue<'a>>;
+
+/// Reads the file at `path`; `-` is standard input.
+pub(crate) fn load(path: &Path) -> Result<(Setup, Places), Refusal> {
+    let is_input = path == Path::new("-");
+    let file = if is_input { "standard input".into() } else { path.display().to_string() };
+    let mut bytes = Vec::new();
+    let read = if is_input {
+        io::stdin().take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)
+    } else {
+        File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
+    };
+    let why = match read {
+        Ok(len) if len as u64 <= FILE_BYTES_MAX => return parse(&file, &bytes),
+        Ok(_) => format!("it has over {} MiB", FILE_BYTES_MAX >> 20),
+        Err(error) => error.to_string(),
+    };
+    Err(Refusal::invalid(format!("cannot read {file}: {why}; name a file such as `blkrepl export` prints")))
+}
+
+/// Reads the content of the file with the name `file`.
+pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<(Setup, Places), Refusal> {
+    let text = decode(bytes).map_err(|why| Refusal::invalid(format!("{file}: {why}")))?;
+    // TOML would keep the carriage returns inside a command of several lines, and a shell takes them for letters.
+    let text = text.replace("\r\n", "\n");
+    let (mut setup, mut places) = (Setup::default(), Places::new(file, &text));
+    let tables = DeTable::parse(&text).inspect_err(|error| places.unreadable(&[], error));
+    let tables = tables.map(Spanned::into_inner).unwrap_or_default();
+    places.learn(&[], &tables);
+    for (kind, part) in tables {
+        let kind: &str = kind.get_ref();
+        match kind {
+            "volume" => setup.volumes = named(&mut places, kind, part, volume),
+            "service" => setup.services = named(&mut places, kind, part, service),
+            "client" => setup.clients = named(&mut places, kind, part, client),
+            "notify" => setup.notify = notify(&mut places, part),
+            _ => places.wrong(
+                &[kind],
+                "a cluster file has [volume.NAME], [service.NAME], [client.NAME] and [notify]",
+            ),
+        }
+    }
+    places.check().map(|()| (setup, places))
+}
+
+/// Reads all tables `[KIND.NAME]` of one kind.
+fn named<T>(
+    places: &mut Places,
+    kind: &str,
+    part: Part<'_>,
+    read: fn(&mut Places, &[&str], Part<'_>) -> Option<T>,
+) -> BTreeMap<String, T> {
+    let (mut all, form) =
+        (BTreeMap::new(), format!("each {kind} has a table of its own: write [{kind}.NAME]"));
+    let DeValue::Table(tables) = part.into_inner() else {
+        places.wrong(&[kind], form);
+        return all;
+    };
+    for (name, part) in tables {
+        let name: &str = name.get_ref();
+        let path = [kind, name];
+        match check_name(name) {
+            Err(why) => places.wrong(&path, why),
+            Ok(()) if !part.get_ref().is_table() => places.wrong(&path, &form),
+            Ok(()) => all.extend(read(places, &path, part).map(|one| (name.to_owned(), one))),
+        }
+    }
+    all
+}
+
+fn typed<T: DeserializeOwned>(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<T> {
+    T::deserialize(part.into_deserializer()).inspect_err(|error| places.unreadable(path, error)).ok()
+}
+
+/// Reads a table key by key, starting from the default.
+fn by_keys<T: Default>(
+    places: &mut Places,
+    path: &[&str],
+    part: Part<'_>,
+    set: fn(&mut T, &str, &Value) -> anyhow::Result<()>,
+) -> Option<T> {
+    let mut read = T::default();
+    for (key, value) in typed::<Table>(places, path, part)? {
+        if let Err(why) = set(&mut read, &key, &value) {
+            places.wrong(&[path, &[key.as_str()]].concat(), why);
+        }
+    }
+    Some(read)
+}
+
+fn unknown<K: AsRef<str>>(known: impl IntoIterator<Item = K>) -> anyhow::Error {
+    let known: Vec<String> = known.into_iter().map(|key| key.as_ref().to_owned()).collect();
+    anyhow!("there is no such key; the keys are {}", known.join(", "))
+}
+
+/// A value as one would type it after a flag.
+fn text(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.trim().to_owned(),
+        Value::Datetime(date) => date.to_string(),
+        other => other.to_string(),
+    }
+}
+
+/// The names in an array, or in one string with commas.
+fn names(value: &Value) -> anyhow::Result<Vec<String>> {
+    let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    let items: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
+    let items = items.context("write a list of names, such as [\"a\", \"b\"]")?;
+    let names = items.iter().flat_map(|item| item.split(',')).map(str::trim);
+    Ok(names.filter(|name| !name.is_empty()).map(str::to_owned).collect())
+}
+
+/// A time in milliseconds. A bare number is refused: `volume set` counts milliseconds, and a service seconds.
+fn time(value: &Value) -> anyhow::Result<u64> {
+    let has_unit = text(value).parse::<f64>().is_err();
+    let ms = millis(0..=u64::MAX)(&text(value)).ok().filter(|_| has_unit);
+    ms.context("write a time with its unit, such as \"500ms\" or \"2s\"")
+}
+
+fn one_of<T: DeserializeOwned>(value: &Value, words: &str) -> anyhow::Result<T> {
+    Value::from(text(value).to_lowercase()).try_into().map_err(|_| anyhow!("write {words}"))
+}
+
+fn volume(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Volume> {
+    if part.get_ref().get("size").is_none() {
+        places.wrong(path, "add `size`, such as size = \"10GiB\"");
+    }
+    by_keys(places, path, part, |volume: &mut Volume, key, value| {
+        match key {
+            "size" => {
+                ensure!(!text(value).starts_with('+'), "write the whole size, not what is added");
+                volume.size = parse_volume_size(&text(value))?;
+                Geometry::new(volume.size, BLOCK_SIZE_DEFAULT, REGION_SIZE_DEFAULT)?;
+            }
+            "replicas" => {
+                volume.replicas = names(value)?;
+                let distinct = BTreeSet::from_iter(&volume.replicas).len();
+                ensure!(distinct > 0, "name at least one node, or leave the key out");
+                ensure!(distinct == volume.replicas.len(), "a node is named twice");
+            }
+            "durability" => volume.durability = one_of(value, "\"flush\" or \"always\"")?,
+            "sharing" => volume.sharing = one_of(value, "\"exclusive\" or \"shared\"")?,
+            "peer_timeout" => volume.settings.peer_timeout_ms = time(value)?,
+            "disk_timeout" => volume.settings.disk_timeout_ms = time(value)?,
+            "intent_regions" => volume.settings.intent_regions_max = parse_regions(&text(value))?,
+            "resync_window" => volume.settings.resync_window_bytes = parse_window(&text(value))?,
+            "resync_latency" => volume.settings.resync_latency_ms = time(value)?,
+            _ => bail!(unknown(volume_keys(volume).into_iter().map(|(key, _)| key))),
+        }
+        Ok(())
+    })
+}
+
+fn service(places: &mut Places, path: &[&str], mut part: Part<'_>) -> Option<Service> {
+    let DeValue::Table(keys) = part.get_mut() else { return None };
+    let stopped = keys.remove("stopped").map_or(Some(false), |value| typed(places, path, value));
+    let spec = service::file::checked(typed(places, path, part)?);
+    Some(Service { spec: spec.inspect_err(|why| places.wrong_in(path, why)).ok()?, stopped: stopped? })
+}
+
+fn client(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Client> {
+    by_keys(places, path, part, |client: &mut Client, key, value| {
+        match key {
+            // The comma makes `none` the name of a volume, and an empty list valid.
+            "volumes" => client.volumes = parse_grants(&(names(value)?.join(",") + ","))?,
+            "expires" => {
+                let date = parse_date(&text(value));
+                client.expires = Some(date.context("write a date in UTC, such as \"2030-01-31\"")?);
+            }
+            _ => bail!(unknown(["volumes", "expires"])),
+        }
+        Ok(())
+    })
+}
+
+/// The settings are not validated here, because they may lack secrets that the cluster has.
+fn notify(places: &mut Places, part: Part<'_>) -> Option<Settings> {
+    let known = serde_json::to_value(Settings::default()).ok()?;
+    let known = known.as_object()?;
+    for key in part.get_ref().as_table().into_iter().flat_map(DeTable::keys) {
+        let key: &str = key.get_ref();
+        if !known.contains_key(key) {
+            places.wrong(&["notify", key], unknown(known.keys()));
+        }
+    }
+    if !part.get_ref().is_table() {
+        places.wrong(&["notify"], "write one table [notify]");
+        return None;
+    }
+    typed(places, &["notify"], part)
+}
