@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use blkrepl_cluster::codec::{self, HEADER_LEN};
+use blkrepl_cluster::health::{FindingKey, FindingKind, HealthOp, Subject};
 use blkrepl_cluster::{Applied, ClusterOp, Level, NodeAddrs, apply};
 use blkrepl_core::meta::{CleanMark, DataIdentity, META_PAGE_LEN, Superblock, SuperblockCopy};
 use blkrepl_core::types::{
@@ -396,6 +397,8 @@ fn control_values() -> Vec<Seed> {
     let addrs = NodeAddrs { control: "a:1".into(), second: "b".into(), ..NodeAddrs::default() };
     let incarnation = control::member(1).incarnation;
     let second = ClusterOp::Register { node: NodeId(1), incarnation, os_boot: 1, addrs };
+    let risk = FindingKey { kind: FindingKind::OneCopy, subject: Subject::Volume(volume) };
+    let accept = ClusterOp::Health(HealthOp::Accept { risk, accepted: true });
     let mut raised = control::founded();
     apply(&mut raised, LogIndex(90), control::command(90, raise.clone()));
     let raised = codec::encode(&raised).expect("a small state");
@@ -414,6 +417,7 @@ fn control_values() -> Vec<Seed> {
         ("named-drop", body(5, &whole(&drop))),
         ("named-second-address", body(5, &whole(&second))),
         ("rename", body(1, &whole(&rename))),
+        ("named-health", body(5, &whole(&accept))),
         ("named-snapshot", body(6, &raised)),
         ("applied", body(3, &applied)),
         ("refused-damaged", [&[0], &whole(&join)[1..]].concat()),

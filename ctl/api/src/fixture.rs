@@ -19,7 +19,7 @@ pub fn cluster(volumes: usize) -> StatusView {
     let replica = |node, role| json!({"node": node, "role": role, "state": "in_sync", "dirty_bytes": 0});
     let volume = |n| {
         json!({"name": format!("v{n:02}"), "id": format!("{n:032x}"), "size": 1 << 30, "block_size": 4096,
-            "durability": "flush", "epoch": 1, "reign": 1, "lineage": "", "primary": "n1", "demoted": false,
+            "durability": "flush", "epoch": 2, "reign": 1, "lineage": "", "primary": "n1", "demoted": false,
             "serving": true, "degraded": false, "in_sync": ["n1", "n2"],
             "replicas": [replica("n1", "primary"), replica("n2", "secondary")]})
     };

@@ -11,8 +11,9 @@
 //! events, facts, notify, paths, security, services, settings, verify, why
 //!                           the types of one topic each, and their texts
 //! intent                    what operators have asked for, beyond what the status shows
+//! health/                   judges a status: the findings that every view shows
 //! render                    a status as text
-//! overview/                 a status judged at a glance, for `status --watch` and the web page
+//! overview/                 a status at a glance, for `status --watch` and the web page
 //! severity                  the scale on which events and states are rated
 //! size, time, table         sizes, durations and tables as people write and read them
 //! fixture                   sample clusters for tests
@@ -25,6 +26,7 @@ pub mod events;
 pub mod facts;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
+pub mod health;
 pub mod intent;
 pub mod notify;
 pub mod overview;

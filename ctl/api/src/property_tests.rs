@@ -252,7 +252,8 @@ prop_compose! {
         (on, authority, digest) in any::<(bool, Option<String>, Option<String>)>(),
     ) -> StatusView {
         let tls = security::TlsView { on, next_authority: digest.clone(), authority, digest, checks_local_users: on };
-        StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing }
+        StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing,
+            health: None }
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{Done, NodeView, ReplicaView, SLOW_FLUSH_MS, SharingWord, StatusView,
 
 /// `blkrepl status`.
 pub fn status(view: &StatusView) -> String {
-    let mut out = nodes(&view.nodes) + &crate::security::warnings(view);
+    let mut out = view.health_line() + "\n\n" + &nodes(&view.nodes) + &crate::security::warnings(view);
     out.push_str(&crate::paths::list(&view.nodes));
     if view.cluster.is_none() {
         out.push_str(
@@ -88,6 +88,13 @@ pub fn node(view: &StatusView, node: &NodeView) -> String {
         view.services.iter().filter(|one| one.node.as_ref() == Some(&node.name)).cloned().collect();
     if !here.is_empty() {
         out += &format!("\n{}", crate::services::list(&here));
+    }
+    let losses = view.health.as_ref().and_then(|health| health.if_it_dies.as_ref());
+    if losses.is_some_and(|losses| losses.contains_key(&node.name)) {
+        out += &match crate::health::what_stops(view, &node.name) {
+            Some(what) => format!("\nWithout {}, this would stop: {what}\n", node.name),
+            None => format!("\nWithout {}, nothing would stop for good.\n", node.name),
+        };
     }
     out
 }

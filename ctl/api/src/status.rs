@@ -7,7 +7,7 @@ use blkrepl_core::types::{Durability, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::settings::{SettingsView, SharingWord};
-use crate::{security, services, verify};
+use crate::{health, security, services, verify};
 
 /// A flush of a node's control store counts as slow from this duration on, because a failover needs several flushes.
 pub const SLOW_FLUSH_MS: u64 = 100;
@@ -37,6 +37,9 @@ pub struct StatusView {
     /// While the cluster is not formed: founders that the asked node cannot find.
     #[serde(default)]
     pub missing: Vec<MissingView>,
+    /// The cluster's health; `null` from a node of an earlier release. Read it through [`Self::judged`].
+    #[serde(default)]
+    pub health: Option<health::HealthView>,
 }
 
 /// A founding node that has not been reached.

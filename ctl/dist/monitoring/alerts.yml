@@ -1,5 +1,8 @@
 # Alert rules of Prometheus for blkrepl. Scrape every node, witnesses too, under the job name `blkrepl`.
 # With several clusters, give the targets of each a label `cluster`.
+#
+# The series blkrepl_finding are the findings of `blkrepl health`. They need a quorum, so the alerts that must fire
+# without one read what each node measures.
 groups:
   - name: blkrepl
     rules:
@@ -33,7 +36,10 @@ groups:
           description: "It can serve no volume and run no service. Next, on that node: blkrepl status"
 
       - alert: BlkreplServiceDown
-        expr: max by (job, cluster, service) (blkrepl_service_state{state=~"waiting|failed"}) == 1
+        expr: |
+          max by (job, cluster, service) (
+            label_replace(blkrepl_finding{kind=~"service_down|service_given_up"} == 1, "service", "$1", "subject", "(.*)")
+          )
         for: 1m
         labels:
           severity: critical
@@ -50,18 +56,30 @@ groups:
           summary: "The node at {{ $labels.instance }} does not answer."
           description: "One more failure may stop the cluster. Next, on another node: blkrepl status"
 
-      # Only the primary's word counts: a node that is cut off does not know what has changed.
       - alert: BlkreplVolumeDegraded
         expr: |
           max by (job, cluster, volume) (
-            (blkrepl_volume_replicas - blkrepl_volume_replicas_in_sync) and blkrepl_volume_serving == 1
-          ) > 0
+            label_replace(blkrepl_finding{kind=~"degraded|first_sync"} == 1, "volume", "$1", "subject", "(.*)")
+          )
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "Volume {{ $labels.volume }} is degraded."
-          description: "Replicas that are not in sync: {{ $value }}. Next: blkrepl why {{ $labels.volume }}"
+          description: "A replica is not in sync. Next: blkrepl why {{ $labels.volume }}"
+
+      # Every finding that has no alert of its own. The series has the label `severity`.
+      - alert: BlkreplFinding
+        expr: |
+          max by (job, cluster, kind, subject, severity) (blkrepl_finding{
+            severity=~"warning|critical",
+            kind!~"not_formed|no_quorum|not_served|service_down|service_given_up",
+            kind!~"node_down|degraded|first_sync|replica_failed|copies_differ|slow_store"
+          } == 1)
+        for: 2m
+        annotations:
+          summary: "Finding {{ $labels.kind }} about {{ or $labels.subject \"the cluster\" }}."
+          description: "Something is not served, or one more failure may stop it. Next: blkrepl health"
 
       - alert: BlkreplReplicaUnhealthy
         expr: blkrepl_replica_healthy == 0
@@ -82,7 +100,10 @@ groups:
           description: "Look at the disk. Next: blkrepl volume verify {{ $labels.volume }}"
 
       - alert: BlkreplCopiesDiffer
-        expr: blkrepl_verify_flawed_bytes > 0
+        expr: |
+          max by (job, cluster, volume) (
+            label_replace(blkrepl_finding{kind="copies_differ"} == 1, "volume", "$1", "subject", "(.*)")
+          )
         labels:
           severity: warning
         annotations:
@@ -98,12 +119,15 @@ groups:
           description: "Its primary was lost, or all of its nodes have restarted. Next, on that node: blkrepl events"
 
       - alert: BlkreplControlStoreSlow
-        expr: blkrepl_control_flush_recent_seconds >= 0.1
+        expr: |
+          max by (job, cluster, node) (
+            label_replace(blkrepl_finding{kind="slow_store"} == 1, "node", "$1", "subject", "(.*)")
+          )
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "A flush of the control store of {{ $labels.node }} takes {{ $value | humanizeDuration }}."
+          summary: "A flush of the control store of {{ $labels.node }} takes 100 ms or more."
           description: "Elections and failovers take longer. Next, on that node: blkrepl doctor"
 
       # Nodes renew their own certificates.

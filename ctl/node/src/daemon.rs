@@ -37,9 +37,9 @@ use crate::listener::bind::Binding;
 use crate::monitor::metrics::Metrics;
 use crate::monitor::{http, lease, page, slow_disk};
 use crate::notify::{self, Notifier};
-use crate::operations::Operations;
 use crate::operations::node::join;
 use crate::operations::volume::verify;
+use crate::operations::{Operations, health};
 use crate::paths::{Paths, probe};
 use crate::peers::session::{self, PeerGate};
 use crate::peers::tls::control::Secured;
@@ -150,6 +150,9 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
         () = trust.told_of_removal() => Some(blkrepl_raft::removed(config.id)),
     };
     events.record(None, NewEvent::new(EventKind::Stopping, format!("{} stops", config.name)));
+    if failure.is_none() {
+        health::tell_what_stops(operations).await;
+    }
     leaving.send_replace(true);
     if failure.is_none() {
         services::hand_over(cluster).await;
@@ -256,6 +259,7 @@ fn start_tasks(
     tasks.spawn(lease::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(slow_disk::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(notify::run(Arc::clone(notifier), Arc::clone(volumes)));
+    tasks.spawn(health::record(Arc::clone(operations)));
     tasks.spawn(verify::drive::follow(Arc::clone(operations)));
     tasks.spawn(client_host::follow_names(Arc::clone(cluster)));
     if let Some(listener) = http {

@@ -22,6 +22,7 @@ pub(crate) mod dev;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod export;
+pub(crate) mod health;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod log;

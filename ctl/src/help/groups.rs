@@ -16,7 +16,7 @@ pub const GROUPS: &[HelpGroup] = &[
     HelpGroup { heading: "Set up and run a cluster", commands: &["init", "join", "serve", "node", "uninit"] },
     HelpGroup { heading: "Manage volumes", commands: &["volume", "move", "promote", "demote", "detach"] },
     HelpGroup { heading: "Use volumes", commands: &["map", "unmap", "mapped", "service"] },
-    HelpGroup { heading: "Watch the cluster", commands: &["status", "events", "check", "notify"] },
+    HelpGroup { heading: "Watch the cluster", commands: &["status", "health", "events", "check", "notify"] },
     HelpGroup {
         heading: "Find and fix problems",
         commands: &["why", "doctor", "log", "config", "cluster", "support-bundle"],

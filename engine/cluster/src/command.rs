@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::level::Level;
+use crate::state::findings::HealthOp;
 use crate::state::notices::NoticeOp;
 pub use crate::state::requests::{Applied, RequestId};
 use crate::state::security::SecurityOp;
@@ -333,6 +334,8 @@ pub enum ClusterOp {
         /// The node id that the invitation reserves.
         node: NodeId,
     },
+    /// A change of the findings on record, or of the accepted risks.
+    Health(#[serde(with = "codec::later::variant")] HealthOp),
 }
 
 impl ClusterOp {
@@ -361,6 +364,7 @@ impl ClusterOp {
             Self::Propose(Proposal { kind: ProposalKind::Drop(_), .. }) => Level::REPLACING,
             Self::Service(_) | Self::Notice(_) => Level::SERVICES,
             Self::Security(_) => Level::SECURITY,
+            Self::Health(_) => Level::HEALTH,
             Self::InitCluster { .. }
             | Self::Register { .. }
             | Self::AddNode(_)
@@ -433,6 +437,7 @@ impl ClusterOp {
             | Self::RenameVolume { .. }
             | Self::Service(_)
             | Self::Notice(_)
+            | Self::Health(_)
             | Self::Security(_)
             | Self::Wrote { .. }
             | Self::InviteAgain { .. }

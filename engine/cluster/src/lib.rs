@@ -3,6 +3,7 @@
 //! - [`state`], [`command`], [`apply`](mod@apply): the replicated state machine;
 //! - [`lease`], [`failover`]: leases, and which node is promoted; [`forecast`] simulates them;
 //! - [`service`]: which node runs which service; [`notify`]: notifications for operators;
+//! - [`health`]: what the death of a node would stop, and the record of findings;
 //! - [`security`]: the keys of the nodes and clients that are admitted;
 //! - [`codec`]: the envelope of everything on disk and on the wire; [`level`]: the features that all nodes understand.
 //!
@@ -19,6 +20,7 @@ pub mod failover;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod forecast;
+pub mod health;
 pub mod lease;
 pub mod level;
 #[cfg(test)]

@@ -7,6 +7,7 @@
 //! level has them.
 
 mod addrs;
+pub(crate) mod findings;
 pub(crate) mod notices;
 pub(crate) mod requests;
 pub mod security;
@@ -26,6 +27,7 @@ use crate::codec;
 use crate::level::Level;
 use crate::refused::Refused;
 pub use crate::store_id::StoreId;
+use findings::Findings;
 use notices::Outbox;
 use requests::{Applied, RequestId};
 use security::Security;
@@ -431,6 +433,9 @@ pub struct ClusterState {
     /// Keys of nodes and clients; `None` in a cluster without TLS.
     #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
     pub security: Option<Security>,
+    /// The findings on record, and the accepted risks.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Findings::is_empty")]
+    pub findings: Findings,
     /// Index of the last entry applied, of any kind.
     pub applied: LogIndex,
     /// Results of recent requests for each requesting node, oldest first: at most [`REQUESTS_REMEMBERED_MAX`] for the
@@ -457,6 +462,7 @@ impl Default for ClusterState {
             services: Services::default(),
             outbox: None,
             security: None,
+            findings: Findings::default(),
             applied: LogIndex(0),
             recent: BTreeMap::new(),
         }

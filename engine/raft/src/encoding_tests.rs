@@ -9,6 +9,7 @@ use std::time::Duration;
 use blkrepl_cluster::codec::*;
 use blkrepl_cluster::command::{Applied, ClusterOp, Command, Leadership, Prepared, RequestId};
 use blkrepl_cluster::fixture::{Cluster, VOL};
+use blkrepl_cluster::health::{FindingKey, FindingKind, HealthOp, OpenFinding, Subject};
 use blkrepl_cluster::lease::LeaseGrant;
 use blkrepl_cluster::level::{Level, Speaks};
 use blkrepl_cluster::state::{
@@ -124,6 +125,27 @@ fn node_op() -> BoxedStrategy<ClusterOp> {
             .prop_map(|level| ClusterOp::RaiseLevel(Level::try_from(level).unwrap())),
     ]
     .boxed()
+}
+
+/// The commands about health, which only a named body can hold.
+fn health_op() -> impl Strategy<Value = ClusterOp> {
+    (prop::sample::select(FindingKind::ALL), volume(), any::<(u64, bool)>(), ".{0,9}").prop_map(
+        |(kind, volume, (node, accepted), text)| {
+            let key = FindingKey { kind, subject: Subject::Replica(volume, NodeId(node)) };
+            let begun = vec![OpenFinding::new(key.clone(), text.clone(), &text, &text)];
+            ClusterOp::Health(match accepted {
+                true => HealthOp::Accept { risk: key, accepted },
+                false => HealthOp::Record { begun, ended: vec![key] },
+            })
+        },
+    )
+}
+
+proptest! {
+    #[test]
+    fn commands_about_health_come_back(op in health_op()) {
+        prop_assert_eq!(decode::<ClusterOp>(&encode(&op).unwrap()), Ok(op));
+    }
 }
 
 /// The commands about volumes.

@@ -91,6 +91,7 @@ const OF_NODES: &[Step] = &[
 
 const OF_THE_REST: &[Step] = &[
     Run("n1", &["status", "--admin", "events", "check", "why", "doctor", "config check"]),
+    Run("n1", &["health"]),
     Interrupt("n1", "status --watch", "vol0"),
     Interrupt("n1", "events --follow", "vol0"),
     Run("n1", &["notify set --command", "notify show", "notify off"]),

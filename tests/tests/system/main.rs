@@ -17,6 +17,7 @@ mod faults;
 mod filesystem;
 mod hanging_disk;
 mod harness;
+mod health;
 mod logs;
 mod monitoring;
 mod nbd_random;

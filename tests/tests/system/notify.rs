@@ -296,7 +296,9 @@ fn one_of_the_nodes_that_are_left_tells_of_a_lost_quorum() {
         cluster.kill_at_once(&["n1", "n3", "n5"].map(String::from))?;
         wait_mailbox(cluster, "n2 has lost the quorum and serves nothing; it cannot reach n1, n3,")?;
         cluster.restart("n1")?;
-        let events = wait_mailbox(cluster, "UTC  n2 has a quorum again")?;
+        let mut events = wait_mailbox(cluster, "UTC  n2 has a quorum again")?;
+        // The nodes that stay away are findings.
+        events.retain(|event| !event.contains("does not answer") && !event.contains("quorum at risk"));
         ensure!(events.len() == 2, "{events:#?}");
         Ok(())
     };
@@ -332,7 +334,10 @@ fn ten_failures_in_a_row_are_restarted_then_moved_then_given_up() {
         wait_sent(cluster, "n1")?;
 
         let read = |file| fs::read_to_string(cluster.dir().join(file));
-        let (starts, events) = (read("starts")?, mailed(&read("mailbox")?));
+        let (starts, all) = (read("starts")?, mailed(&read("mailbox")?));
+        // On a busy machine, the ten starts take so long that they become a finding.
+        let events: Vec<_> =
+            all.iter().filter(|event| !event.contains("`blkrepl service show job`")).collect();
         let starts: Vec<&str> = starts.lines().collect();
         ensure!(starts.len() == 10 && events.len() == 15, "{starts:?} {events:#?}");
         for (at, events) in (0..).step_by(2).zip(events.chunks(3)) {
@@ -345,7 +350,7 @@ fn ten_failures_in_a_row_are_restarted_then_moved_then_given_up() {
             ];
             ensure!(events.iter().zip(&expected).all(|(event, words)| event.contains(words)), "{events:#?}");
         }
-        ensure!(posted(&read("json")?, "text") == events && mailed(&read("text")?) == events);
+        ensure!(posted(&read("json")?, "text") == all && mailed(&read("text")?) == all);
         Ok(())
     };
     let config = "\n[services]\nwatchdog = \"off: a hung node may run a service twice\"\n";

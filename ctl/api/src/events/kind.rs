@@ -53,6 +53,7 @@ event_kinds! {
     // The node.
     Started = "started", Good;
     Stopping = "stopping", Good;
+    StopInterrupts = "stop_interrupts", Warn;
     LeaseLost = "lease_lost", Warn;
     LeaseBack = "lease_back", Good;
     PathDown = "path_down", Warn;

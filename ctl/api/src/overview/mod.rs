@@ -1,6 +1,6 @@
 //! A status summary for `status --watch` and the web page: a severity and a state word for each item, worst first.
 //!
-//! Pure. Both views get their judgement from here, so they always agree. The web page shows an [`Overview`] to any
+//! Pure. The findings are those of [`health`](crate::health). The web page shows an [`Overview`] to any
 //! visitor, so the type has no field for client hosts, keys or service descriptions.
 
 pub mod journal;
@@ -10,16 +10,15 @@ pub mod words;
 
 use std::cmp::Reverse;
 
-use blkrepl_cluster::forecast::is_quorum;
 use serde::Serialize;
 
+use crate::health::{About, HealthView, Nature};
 use crate::services::{ServiceState, ServiceView};
 pub use crate::severity::Severity;
 use crate::{Duty, NodeKind, NodeView, SLOW_FLUSH_MS, StatusView, word};
 pub use load::Load;
 use load::Loads;
 pub use volume::{ReplicaSummary, VolumeSummary};
-use words::subject;
 
 /// The status summary of the whole cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -30,6 +29,8 @@ pub struct Overview {
     pub level: Severity,
     /// The findings as text, the most severe first. Never empty: a healthy cluster has a finding that says so.
     pub findings: Vec<String>,
+    /// The most severe finding in full, with what to do; `None` if nothing needs attention.
+    pub advice: Option<String>,
     /// Nodes by id.
     pub machines: Vec<NodeSummary>,
     /// The volumes, highest severity first.
@@ -81,22 +82,25 @@ pub struct ServiceSummary {
 impl Overview {
     /// Builds the overview from a status and the loads of its volumes.
     pub fn of(status: &StatusView, loads: &Loads) -> Self {
-        let volume = |view: &crate::VolumeView| VolumeSummary::of(view, status, loads.get(&view.id).copied());
+        let health = status.judged();
+        let volume =
+            |view: &crate::VolumeView| VolumeSummary::of(view, status, &health, loads.get(&view.id).copied());
         let mut volumes: Vec<_> = status.volumes.iter().map(volume).collect();
         volumes.sort_by_key(|volume| {
             // Do not sort by the bytes that a copy lacks: the lines would change places with each reading.
             let worst = volume.copies.iter().map(|copy| (copy.level, copy.lacks > Some(0))).max();
             Reverse((volume.level, worst))
         });
-        let mut services: Vec<_> = status.services.iter().map(ServiceSummary::of).collect();
+        let mut services: Vec<_> =
+            status.services.iter().map(|view| ServiceSummary::of(view, &health)).collect();
         services.sort_by_key(|service| Reverse(service.level));
         let machines: Vec<_> = status.nodes.iter().map(|node| NodeSummary::of(node, &volumes)).collect();
-        let mut found = findings(status, &machines, &volumes, &services);
-        found.sort_by_key(|(level, _)| Reverse(*level));
+        let worst = health.open().next().filter(|finding| finding.severity >= Severity::Warn);
         Self {
             asked: status.asked.clone(),
-            level: found.first().map_or(Severity::Good, |(level, _)| *level),
-            findings: found.into_iter().map(|(_, text)| text).collect(),
+            level: health.level,
+            findings: status.health_phrases(),
+            advice: worst.map(|finding| format!("{}; {}", finding.text, finding.advice)),
             load: Load::sum(loads.values().copied()),
             machines,
             volumes,
@@ -137,83 +141,24 @@ impl NodeSummary {
 }
 
 impl ServiceSummary {
-    fn of(view: &ServiceView) -> Self {
-        let level = match view.state {
-            ServiceState::Failed => Severity::Bad,
-            ServiceState::Waiting => Severity::Warn,
-            ServiceState::Running | ServiceState::Stopped if !view.paused => Severity::Good,
-            _ => Severity::Busy,
-        };
+    fn of(view: &ServiceView, health: &HealthView) -> Self {
+        let findings = || health.open().filter(|finding| finding.is_about(About::Service, &view.name));
+        let is_steady = matches!(view.state, ServiceState::Running | ServiceState::Stopped);
+        let usual = if is_steady { Severity::Good } else { Severity::Busy };
+        let level = findings().map(|finding| finding.severity).fold(usual, Severity::max);
+        // The state and the reason tell of the other findings.
+        let risks = findings()
+            .filter(|finding| finding.known_kind().is_some_and(|kind| kind.nature() == Nature::Risk));
+        let risks = risks.map(|finding| finding.text.clone());
         let failures = view.failures.iter().map(|f| format!("failures on {}: {}", f.node, f.count));
         Self {
             name: view.name.clone(),
             level,
             state: view.word() + if view.paused { ", paused" } else { "" },
             node: view.node.clone(),
-            detail: view.reason.iter().cloned().chain(failures).collect::<Vec<_>>().join("; "),
+            detail: view.reason.iter().cloned().chain(risks).chain(failures).collect::<Vec<_>>().join("; "),
         }
     }
-}
-
-fn findings(
-    status: &StatusView,
-    machines: &[NodeSummary],
-    volumes: &[VolumeSummary],
-    services: &[ServiceSummary],
-) -> Vec<(Severity, String)> {
-    if status.cluster.is_none() {
-        let missing = status.missing.iter().map(|founder| format!("{} is missing", founder.node));
-        let all = ["the cluster is not formed yet".to_owned()].into_iter().chain(missing);
-        return all.map(|text| (Severity::Warn, text)).collect();
-    }
-    let of_volumes = |state: &str, verbs| {
-        let names = volumes.iter().filter(|v| v.state == state).map(|v| v.name.as_str());
-        subject(&names.collect::<Vec<_>>(), "volumes", verbs)
-    };
-    let of_machines = |state: &str, verbs| {
-        let names = machines.iter().filter(|m| m.state == state).map(|m| m.name.as_str());
-        subject(&names.collect::<Vec<_>>(), "nodes", verbs)
-    };
-    let of_services = |level: Severity, verbs| {
-        let names = services.iter().filter(|s| s.level == level).map(|s| format!("service {}", s.name));
-        let names: Vec<_> = names.collect();
-        subject(&names.iter().map(String::as_str).collect::<Vec<_>>(), "services", verbs)
-    };
-    let all = [
-        (Severity::Bad, no_quorum(status)),
-        (Severity::Bad, of_volumes("not served", ["is not served", "are not served"])),
-        (Severity::Bad, of_services(Severity::Bad, ["has failed", "have failed"])),
-        (Severity::Warn, of_machines("down", ["does not answer", "do not answer"])),
-        (Severity::Warn, of_machines("refused", ["has an unfit release", "have an unfit release"])),
-        (Severity::Warn, status.leader.is_none().then(|| "no leader is known".into())),
-        (
-            Severity::Warn,
-            of_volumes("degraded", ["is served, but lacks a copy", "are served, but lack a copy"]),
-        ),
-        (Severity::Warn, of_volumes("differs", ["has copies that differ", "have copies that differ"])),
-        (Severity::Warn, of_volumes("demoted", ["is demoted", "are demoted"])),
-        (Severity::Warn, of_services(Severity::Warn, ["waits", "wait"])),
-        (Severity::Warn, of_machines("slow", ["has a slow control store", "have slow control stores"])),
-        (Severity::Busy, of_volumes("resync", ["is in resync", "are in resync"])),
-        (Severity::Busy, of_machines("drained", ["is drained", "are drained"])),
-        (Severity::Busy, of_machines("leaving", ["is leaving", "are leaving"])),
-        (Severity::Good, volumes.is_empty().then(|| "there are no volumes yet".into())),
-        (
-            Severity::Good,
-            of_volumes("served", ["is served and in sync", "are served and in sync"])
-                .filter(|_| volumes.iter().all(|volume| volume.level == Severity::Good)),
-        ),
-    ];
-    all.into_iter().filter_map(|(level, text)| Some((level, text?))).collect()
-}
-
-/// The finding "no quorum", if it applies. A served volume proves a quorum, whichever nodes the asked node reaches. A
-/// node of the first release reports no voters, and then there is no finding.
-pub fn no_quorum(status: &StatusView) -> Option<String> {
-    let voters = status.nodes.iter().filter(|node| node.votes).count();
-    let reached = status.nodes.iter().filter(|node| node.votes && node.reachable).count();
-    (voters > 0 && !is_quorum(reached, voters) && !status.volumes.iter().any(|volume| volume.serving))
-        .then(|| format!("no quorum: {} reaches {reached} of {voters} voters", status.asked))
 }
 
 #[cfg(test)]
@@ -231,12 +176,13 @@ mod tests {
         let mut status = cluster(3);
         assert_eq!(judged(&status), (Severity::Good, "3 volumes are served and in sync".into()));
         fail_over(&mut status);
-        let degraded = "n1 does not answer; 3 volumes are served, but lack a copy";
+        let degraded = "node unreachable: n1; degraded: v00, v01, v02; quorum at risk: everything stops if n2 or n3 \
+                        fails too";
         assert_eq!(judged(&status), (Severity::Warn, degraded.into()));
         status.nodes[2].reachable = false;
-        assert!(!judged(&status).1.contains("quorum"), "volumes are served");
+        assert!(!judged(&status).1.contains("no quorum"), "volumes are served");
         status.volumes.iter_mut().for_each(|volume| volume.serving = false);
-        let lost = "no quorum: n2 reaches 1 of 3 voters; 3 volumes are not served; n1 and n3 do not answer";
+        let lost = "no quorum: n2 reaches 1 of 3 voters; not served: v00, v01, v02; node unreachable: n1, n3";
         assert_eq!(judged(&status), (Severity::Bad, lost.into()));
         assert_eq!(judged(&cluster(0)), (Severity::Good, "there are no volumes yet".into()));
     }
@@ -257,7 +203,7 @@ mod tests {
     fn copies_that_a_verification_found_different_are_a_warning() {
         let mut status = cluster(2);
         status.volumes[1].verify = Some(flawed());
-        assert_eq!(judged(&status), (Severity::Warn, "v01 has copies that differ".into()));
+        assert_eq!(judged(&status), (Severity::Warn, "copies differ: v01".into()));
     }
 
     #[test]

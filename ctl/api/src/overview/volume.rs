@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use super::words::span;
 use super::{Load, Severity};
+use crate::health::{About, Finding, FindingKind, HealthView};
 use crate::size::bytes;
 use crate::{ReplicaState, ReplicaView, StatusView, VolumeView};
 
@@ -18,7 +19,7 @@ pub struct VolumeSummary {
     pub size: u64,
     /// The severity of `state`.
     pub level: Severity,
-    /// `served`, `resync`, `differs`, `degraded`, `demoted` or `not served`.
+    /// `served`, or a word for its worst finding, such as `resync`, `degraded` or `not served`.
     pub state: &'static str,
     /// Name of the primary's node, even if the primary is not serving at the moment.
     pub primary: Option<String>,
@@ -50,17 +51,26 @@ pub struct ReplicaSummary {
 }
 
 impl VolumeSummary {
-    pub(super) fn of(view: &VolumeView, status: &StatusView, load: Option<Load>) -> Self {
+    pub(super) fn of(
+        view: &VolumeView,
+        status: &StatusView,
+        health: &HealthView,
+        load: Option<Load>,
+    ) -> Self {
         let answers = |name: &str| status.nodes.iter().any(|node| node.name == name && node.reachable);
         let copies: Vec<_> =
             view.replicas.iter().map(|r| ReplicaSummary::of(r, view, answers(&r.node))).collect();
-        let (level, state) = match (view.serving, view.demoted) {
-            (false, false) => (Severity::Bad, "not served"),
-            (false, true) => (Severity::Warn, "demoted"),
-            _ if copies.iter().any(|copy| copy.level >= Severity::Warn) => (Severity::Warn, "degraded"),
-            _ if view.copies_differ() => (Severity::Warn, "differs"),
-            _ if copies.iter().any(|copy| copy.state == "resync") => (Severity::Busy, "resync"),
-            _ => (Severity::Good, "served"),
+        let worst = health.open().find(|finding| finding.is_about(About::Volume, &view.name));
+        let level = worst.map_or(Severity::Good, |finding| finding.severity);
+        let is_resync = copies.iter().any(|copy| copy.state == "resync")
+            && copies.iter().all(|copy| copy.level < Severity::Warn);
+        let state = match worst.and_then(Finding::known_kind) {
+            _ if view.demoted => "demoted",
+            None => "served",
+            Some(FindingKind::Degraded | FindingKind::FirstSync) if is_resync => "resync",
+            Some(FindingKind::ReplicaFailed) => "degraded",
+            Some(FindingKind::CopiesDiffer) => "differs",
+            Some(kind) => kind.label(),
         };
         let VolumeView { id, name, size, primary, note, .. } = view;
         let (id, name, primary, note) = (id.clone(), name.clone(), primary.clone(), note.clone());

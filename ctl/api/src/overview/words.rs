@@ -36,16 +36,6 @@ pub fn time_of_day(ms: u64) -> String {
     format!("{:02}:{:02}:{:02}", ms / 3_600_000 % 24, ms / 60_000 % 60, ms / 1000 % 60)
 }
 
-/// Subject and verb of a finding: `db is`, `db and wal are`, `7 volumes are`. `verbs` has the singular and the plural.
-pub fn subject(names: &[&str], kind: &str, verbs: [&str; 2]) -> Option<String> {
-    match names {
-        [] => None,
-        [one] => Some(format!("{one} {}", verbs[0])),
-        [one, other] => Some(format!("{one} and {other} {}", verbs[1])),
-        _ => Some(format!("{} {kind} {}", names.len(), verbs[1])),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@
 //! also derives `Args`, and the comments on its fields are the command's help.
 
 mod cluster;
+mod health;
 mod node;
 mod volume;
 
@@ -14,6 +15,7 @@ use self::AnsweredBy::{AnyNode, FullNode};
 use self::Policy::{Change, Inspect, Look};
 use self::Secrets::{InServices, InStatus, Nowhere};
 pub use self::cluster::*;
+pub use self::health::*;
 pub use self::node::*;
 pub use self::volume::*;
 use crate::events::EventRecord;
@@ -127,6 +129,8 @@ requests! {
     Services {} -> Vec<ServiceView>, Look(InServices), AnyNode;
     Why { volume, node } -> WhyView, Look(Nowhere), AnyNode;
     Doctor {} -> Survey, Inspect, FullNode;
+    HealthAccept { risk, subject } -> Done, Change, FullNode;
+    HealthUnaccept { risk, subject } -> Done, Change, FullNode;
     Service { name, action } -> Done, Change, FullNode;
     NotifySet { settings: _ } -> Done, Change, FullNode;
     NotifyShow {} -> Vec<ChannelView>, Inspect, AnyNode;
@@ -163,7 +167,7 @@ requests! {
     TokenRevoke { node } -> Done, Change, FullNode;
     NodeRemove { node, lost, dry_run, discard_differing } -> Done, Change, FullNode;
     NodeReplace { node, by, as_file, lost, discard_differing } -> Done, Change, FullNode;
-    NodeDrain { node } -> Done, Change, FullNode;
+    NodeDrain { node, force } -> Done, Change, FullNode;
     NodeUndrain { node } -> Done, Change, FullNode;
     ReplicaAdd { volume, on, overwrite, as_file, copy_differing } -> Done, Change, FullNode;
     ReplicaRemove { volume, on, dry_run, discard_differing } -> Done, Change, FullNode;

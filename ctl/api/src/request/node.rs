@@ -103,6 +103,10 @@ pub struct NodeReplace {
 pub struct NodeDrain {
     /// Name of the node.
     pub node: String,
+    /// Drain the node even if stopping it afterwards would stop volumes or services.
+    #[arg(long)]
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub force: bool,
 }
 
 /// End a drain, so that the node may serve again.

@@ -150,7 +150,7 @@ mod tests {
     fn steps_leave_a_line_at_the_beginning_and_one_at_the_end() {
         let events = Arc::new(EventLog::new("n1"));
         let audit = Audit::new(Arc::clone(&events));
-        let request = Request::NodeDrain(request::NodeDrain { node: "n2".into() });
+        let request = Request::NodeDrain(request::NodeDrain { node: "n2".into(), force: false });
         let caller = |uid, pid| Caller { uid, pid, groups: Vec::new() };
         let step = |uid, pid, reply: &Reply| audit.begin(&caller(uid, pid), None, &request).end(reply);
         let again = Reply::Ok(json!({"again": true}));

@@ -20,7 +20,7 @@ use crate::operations::volume::retry::while_overtaken;
 use crate::operations::volume::{
     adopt, clients, create, handover, promote, release, rename, resize, settings, verify,
 };
-use crate::operations::{Operations, doctor, events, lease, log, notify, services, why};
+use crate::operations::{Operations, doctor, events, health, lease, log, notify, services, why};
 use crate::peers::tls::Trust;
 
 /// Executes the requests that arrive on the admin socket.
@@ -52,6 +52,12 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::Services(r) => reply(r, services::list(cluster).await),
         Request::Why(r) => reply(r, why::why(ops, &r.volume, r.node.as_deref()).await),
         Request::Doctor(r) => reply(r, Ok(doctor::survey(ops).await)),
+        Request::HealthAccept(r) => {
+            reply(r, health::accept(cluster, &r.risk, r.subject.as_deref(), true).await)
+        }
+        Request::HealthUnaccept(r) => {
+            reply(r, health::accept(cluster, &r.risk, r.subject.as_deref(), false).await)
+        }
         Request::Service(r) => reply(r, services::change(ops, &r.name, r.action.clone()).await),
         Request::NotifySet(r) => reply(r, notify::set(cluster, r.settings.clone()).await),
         Request::NotifyShow(r) => reply(r, Ok(channels(&cluster.state()))),
@@ -94,7 +100,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::TokenRevoke(r) => reply(r, join::revoke(cluster, &r.node).await),
         Request::NodeRemove(r) => reply(r, remove::remove(ops, r).await),
         Request::NodeReplace(r) => reply(r, remove::replace(ops, r).await),
-        Request::NodeDrain(r) => reply(r, drain::drain(ops, &r.node).await),
+        Request::NodeDrain(r) => reply(r, drain::drain(ops, &r.node, r.force).await),
         Request::NodeUndrain(r) => reply(r, drain::undrain(ops, &r.node).await),
         Request::ReplicaAdd(r) => {
             reply(r, while_overtaken(cluster, &r.volume, || replicas::add(ops, r)).await)

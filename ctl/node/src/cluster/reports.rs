@@ -80,6 +80,9 @@ pub(crate) struct OwnReplicas {
     /// The node's paths to the nodes that have a second address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteView>,
+    /// Whether the node has a lease; `None` from a node of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_lease: Option<bool>,
 }
 
 impl OwnReplicas {

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
+use blkrepl_cluster::health::{FindingKind, HealthOp, OpenFinding};
 use blkrepl_cluster::notify::{Notice, NoticeKind};
+use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_core::types::Health;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
-use super::{Notifier, POLL_INTERVAL};
+use super::{Notifier, POLL_INTERVAL, commit};
 use crate::events::wall_seconds;
 use crate::volumes::Volumes;
 
@@ -68,6 +70,9 @@ pub(super) async fn watch(notifier: Arc<Notifier>, volumes: Arc<Volumes>, posts:
                         notifier.cluster.config.name
                     ),
                 };
+                if begins_finding(&notifier, &volume, trouble, &text).await {
+                    continue;
+                }
                 let _off = posts
                     .send(Notice::new(NoticeKind::DiskFailing, &volume, &text, Some(wall_seconds())))
                     .await;
@@ -75,4 +80,19 @@ pub(super) async fn watch(notifier: Arc<Notifier>, volumes: Arc<Volumes>, posts:
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// If the trouble is a finding, records that it has begun, which sends the notice. The leader alone would miss a short
+/// failure. Returns false if the trouble needs a notice of its own.
+async fn begins_finding(notifier: &Notifier, volume: &str, trouble: Trouble, text: &str) -> bool {
+    let (cluster, state) = (&notifier.cluster, notifier.cluster.state());
+    let kind = match trouble {
+        Trouble::Failed if state.level >= Level::HEALTH => FindingKind::ReplicaFailed,
+        Trouble::Differs if state.level >= Level::HEALTH => FindingKind::CopiesDiffer,
+        _ => return false,
+    };
+    let Some(key) = state.finding_key(kind, volume, Some(&cluster.config.name)) else { return false };
+    let begun = vec![OpenFinding::new(key, volume.into(), text, "")];
+    commit(notifier, ClusterOp::Health(HealthOp::Record { begun, ended: Vec::new() })).await;
+    true
 }

@@ -62,15 +62,14 @@ pub(crate) async fn run(notifier: Arc<Notifier>, volumes: Arc<Volumes>) {
 /// Puts this node's notices into the outbox, in order.
 async fn post(notifier: Arc<Notifier>, mut notices: mpsc::Receiver<Notice>) {
     while let Some(notice) = notices.recv().await {
-        commit(&notifier, NoticeOp::Post { by: notifier.cluster.me(), serial: boot_time().0, notice }).await;
+        let post = NoticeOp::Post { by: notifier.cluster.me(), serial: boot_time().0, notice };
+        commit(&notifier, ClusterOp::Notice(post)).await;
     }
 }
 
 /// Submits a command until it is applied or refused.
-async fn commit(notifier: &Notifier, op: NoticeOp) {
-    while let Err(SubmitError::Unknown(_)) =
-        notifier.cluster.control.submit(ClusterOp::Notice(op.clone())).await
-    {
+async fn commit(notifier: &Notifier, op: ClusterOp) {
+    while let Err(SubmitError::Unknown(_)) = notifier.cluster.control.submit(op.clone()).await {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -77,6 +77,7 @@ async fn take_turn(notifier: Arc<Notifier>, channel: NotifyChannel, claim: Notic
     {
         let message = Notification::waiting(&notifier.cluster.config.name, outbox, queue);
         let result = deliver(Arc::clone(&notifier), channel, message).await.map(|()| outbox.last);
-        commit(&notifier, NoticeOp::Release { channel, turn, result: result.map_err(|why| why.text) }).await;
+        let release = NoticeOp::Release { channel, turn, result: result.map_err(|why| why.text) };
+        commit(&notifier, ClusterOp::Notice(release)).await;
     }
 }

@@ -7,6 +7,7 @@
 
 pub(crate) mod doctor;
 pub(crate) mod events;
+pub(crate) mod health;
 pub(crate) mod lease;
 pub(crate) mod log;
 pub(crate) mod node;
@@ -46,6 +47,7 @@ pub(crate) struct Operations {
     verifications: Verifications,
     attachments: Arc<Attachments>,
     notifier: Arc<Notifier>,
+    foresight: status::foresight::Foresight,
     /// Counters of the NBD clients' connections and errors; `None` on a witness.
     clients: Option<Arc<Misbehaviour>>,
 }
@@ -69,6 +71,7 @@ impl Operations {
             verifications: Verifications::load(&cluster.config.dir),
             attachments: Arc::clone(attachments),
             notifier: Arc::clone(notifier),
+            foresight: status::foresight::Foresight::default(),
             clients,
         })
     }
@@ -91,6 +94,7 @@ impl Operations {
             tls: Some(self.trust.view()),
             refusals: self.trust.refusals.counts(),
             routes: self.cluster.paths.views(),
+            has_lease: Some(self.cluster.has_lease()),
             verified: self.verifications.summaries(),
         }
     }

@@ -5,14 +5,18 @@
 //!
 //! `status` is quick, and treats a slow node as silent. Callers that raise alarms use [`patient_status`].
 
+pub(crate) mod foresight;
 pub(crate) mod merge;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_api::health::{Risk, judge};
+use blkrepl_api::services::ServiceState;
 use blkrepl_api::{MissingView, Refusal, StatusView};
 use blkrepl_cluster::ClusterState;
+use blkrepl_cluster::health::FindingKey;
 use blkrepl_core::types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -22,6 +26,7 @@ use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::reports::OwnReplicas;
 use crate::cluster::rpc::{STATUS_CALL_TIMEOUT, answered};
+use foresight::Sight;
 use merge::Gathered;
 
 /// Timeout for a status call that another node relays to a third node.
@@ -31,14 +36,19 @@ const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 /// Pause in [`patient_status`] between a node's answer and the next call to that node.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Merges the cluster state with every node's own report.
+/// Merges the cluster state with every node's own report, and judges the result.
 pub(crate) async fn status(ops: &Arc<Operations>) -> StatusView {
+    status_within(ops, STATUS_CALL_TIMEOUT).await.0
+}
+
+/// Like [`status`], but gives each node `limit` to answer. Also returns the cluster state that the status shows.
+pub(super) async fn status_within(ops: &Arc<Operations>, limit: Duration) -> (StatusView, Arc<ClusterState>) {
     let asked = others(&ops.cluster).into_iter().map(|id| (id, id, calls::Replicas {})).collect();
-    let answers = answered(ops.cluster.call_all(asked, STATUS_CALL_TIMEOUT).await);
+    let answers = answered(ops.cluster.call_all(asked, limit).await);
     complete(ops, answers, RELAYED_CALL_TIMEOUT).await
 }
 
-/// Like [`status`], but waits up to `wait` until every node has answered and every volume is served. If a primary does
+/// Like [`status`], but waits up to `wait` until every node has answered and everything is served. If a primary does
 /// not answer, the relayed call to it adds up to a quarter of `wait` or [`RELAYED_CALL_TIMEOUT`], whichever is longer.
 ///
 /// The nodes are polled meanwhile, because a report from before a failover does not fit the cluster state after it.
@@ -64,32 +74,30 @@ pub(crate) async fn patient_status(ops: &Arc<Operations>, wait: Duration) -> Sta
         asked.spawn(question(of, POLL_INTERVAL));
     }
     drop(asked);
-    complete(ops, answers, RELAYED_CALL_TIMEOUT.max(wait / 4)).await
+    complete(ops, answers, RELAYED_CALL_TIMEOUT.max(wait / 4)).await.0
 }
 
 fn others(cluster: &Cluster) -> Vec<NodeId> {
     cluster.state().nodes.keys().copied().filter(|id| *id != cluster.config.id).collect()
 }
 
-/// True if, according to the other nodes' answers, every volume is served or demoted.
+/// True if, according to the other nodes' answers, every volume is served or demoted, and no service is on its way.
 fn is_all_served(ops: &Operations, answers: BTreeMap<NodeId, OwnReplicas>) -> bool {
-    merged(ops, answers).volumes.iter().all(|v| v.serving || v.demoted)
+    let (view, _) = merged(ops, answers);
+    let on_its_way = [ServiceState::Waiting, ServiceState::Starting, ServiceState::Stopping];
+    view.volumes.iter().all(|v| v.serving || v.demoted)
+        && !view.services.iter().any(|s| on_its_way.contains(&s.state))
 }
 
-fn merged(ops: &Operations, mut answers: BTreeMap<NodeId, OwnReplicas>) -> StatusView {
+fn merged(ops: &Operations, mut answers: BTreeMap<NodeId, OwnReplicas>) -> (StatusView, Sight) {
     answers.insert(ops.config.id, ops.own_replicas());
     // Read the state last: changes that the answers show may have been applied here meanwhile.
     let state = ops.state();
     let (my_name, leader) = (&ops.config.name, ops.cluster.control.leader());
-    Gathered {
-        state: &state,
-        me: ops.cluster.me(),
-        my_name,
-        leader,
-        voters: ops.cluster.control.voters(),
-        answers,
-    }
-    .view()
+    let voters = ops.cluster.control.voters();
+    let said: Vec<_> = answers.iter().map(|(node, own)| (*node, None, own.has_lease, own)).collect();
+    let sight = Sight::new(Arc::clone(&state), voters.clone(), &said);
+    (Gathered { state: &state, me: ops.cluster.me(), my_name, leader, voters, answers }.view(), sight)
 }
 
 /// Builds a status from the other nodes' answers. The nodes that answered relay the question to any silent primary.
@@ -97,7 +105,7 @@ async fn complete(
     ops: &Arc<Operations>,
     mut answers: BTreeMap<NodeId, OwnReplicas>,
     relay_limit: Duration,
-) -> StatusView {
+) -> (StatusView, Arc<ClusterState>) {
     let mut relays = Vec::new();
     for of in silent_primaries(&ops.state(), &answers, ops.config.id) {
         relays.extend(answers.keys().map(|via| (of, *via, calls::ReplicasOf { of })));
@@ -105,7 +113,7 @@ async fn complete(
     let relayed = answered(ops.cluster.call_all(relays, relay_limit).await);
     let silent: BTreeSet<u64> = relayed.keys().map(|id| id.0).collect();
     answers.extend(relayed);
-    let mut view = merged(ops, answers);
+    let (mut view, sight) = merged(ops, answers);
     // Take the TLS state from this node: founders use TLS before the cluster state says so.
     view.tls.on = ops.trust.is_required();
     view.tls.checks_local_users = ops.trust.checks_local_users();
@@ -127,7 +135,17 @@ async fn complete(
     if view.cluster.is_none() {
         view.missing = missing_founders(&ops.cluster).await;
     }
-    view
+    let losses = ops.foresight.losses(&sight).await;
+    view.health = Some(judge(&view, losses, accepted_risks(&sight.state)));
+    (view, sight.state)
+}
+
+fn accepted_risks(state: &ClusterState) -> Vec<Risk> {
+    let risk = |key: &FindingKey| Risk {
+        kind: key.kind.word().into(),
+        subject: state.name_of(&key.subject).filter(|name| !name.is_empty()).map(Into::into),
+    };
+    state.findings.accepted.iter().map(risk).collect()
 }
 
 /// The founders that this node cannot reach, while the cluster is not formed yet.

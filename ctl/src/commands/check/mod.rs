@@ -27,7 +27,8 @@ const RESERVE: Duration = Duration::from_secs(2);
 
 /// Check the cluster for Nagios and compatible monitors.
 ///
-/// The command prints one line. The exit code is 0 for ok, 1 for a warning, 2 for critical and 3 for unknown.
+/// The command prints one line. The exit code is 0 for ok, 1 for a warning, 2 for critical and 3 for unknown. Ok
+/// means that everything is served, and stays served whichever single node dies now.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Check nodes, volumes and services", "blkrepl check"),

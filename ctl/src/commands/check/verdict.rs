@@ -1,12 +1,10 @@
-//! Turns a status into a verdict for a monitor. Pure: a status in, a state and a line out.
+//! Words the findings of a status for a monitor. Pure: a status in, a state and a line out.
 
-use blkrepl_api::overview::no_quorum;
-use blkrepl_api::services::ServiceState;
+use std::collections::BTreeSet;
+
+use blkrepl_api::health::{About, Finding, FindingKind, HealthView, Severity};
 use blkrepl_api::size::bytes;
-use blkrepl_api::{NodeView, ReplicaState, SLOW_FLUSH_MS, StatusView, VolumeView, word};
-
-/// Maximum number of names that one finding lists. Further names are only counted.
-const NAMES_MAX: usize = 3;
+use blkrepl_api::{ReplicaState, StatusView, VolumeView, word};
 
 /// The states of a plugin, numbered as its exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +16,14 @@ pub(super) enum PluginState {
 }
 
 impl PluginState {
+    fn of(level: Severity) -> Self {
+        match level {
+            Severity::Good | Severity::Busy => Self::Ok,
+            Severity::Warn => Self::Warning,
+            Severity::Bad => Self::Critical,
+        }
+    }
+
     pub(super) fn word(self) -> &'static str {
         match self {
             Self::Ok => "OK",
@@ -43,54 +49,37 @@ impl Verdict {
     }
 
     pub(super) fn of_cluster(view: &StatusView) -> Self {
-        let volumes = |is: fn(&VolumeView) -> bool| names(view.volumes.iter().filter(|v| is(v)), |v| &v.name);
-        let nodes = |is: fn(&NodeView) -> bool| names(view.nodes.iter().filter(|n| is(n)), |n| &n.name);
-        let (unserved, demoted) = (volumes(|v| !v.serving && !v.demoted), volumes(|v| v.demoted));
-        let degraded = volumes(|v| v.serving && is_degraded(v));
-        let failed = volumes(|v| v.replicas.iter().any(|r| r.state == ReplicaState::Failed));
-        let differing = volumes(VolumeView::copies_differ);
-        let verify = format!("volume verify {} --status", differing.first().unwrap_or(&""));
-        let (down, slow) = (nodes(|n| !n.reachable), nodes(|n| n.control_flush_ms >= Some(SLOW_FLUSH_MS)));
-        let idle =
-            view.services.iter().filter(|s| matches!(s.state, ServiceState::Waiting | ServiceState::Failed));
-        let idle = names(idle, |s| &s.name);
-        let why = |volumes: &[&str]| format!("why {}", volumes.first().unwrap_or(&""));
-        let show = format!("service show {}", idle.first().unwrap_or(&""));
-        // The findings are ordered by severity: the first that applies decides the state and the suggested command.
-        let findings = [
-            (PluginState::Critical, lack_of_quorum(view), "status".into()),
-            (PluginState::Critical, finding("not served", &unserved), why(&unserved)),
-            (PluginState::Critical, finding("service down", &idle), show),
-            (PluginState::Warning, finding("node unreachable", &down), "status".into()),
-            (PluginState::Warning, finding("replica failed", &failed), why(&failed)),
-            (PluginState::Warning, finding("degraded", &degraded), why(&degraded)),
-            (PluginState::Warning, finding("copies differ", &differing), verify),
-            (PluginState::Warning, finding("slow control store", &slow), "doctor".into()),
-        ];
-        let found: Vec<_> =
-            findings.into_iter().filter_map(|(s, text, next)| Some((s, text?, next))).collect();
-        let (count, served) = (view.volumes.len(), volumes(|v| v.serving).len());
-        let (state, text) = if let Some((state, _, next)) = found.first() {
-            let all: Vec<&str> = found.iter().map(|(_, text, _)| text.as_str()).collect();
-            (*state, format!("{}; see `blkrepl {next}`", all.join("; ")))
-        } else {
-            let more = finding("; demoted", &demoted).unwrap_or_default();
-            (
-                PluginState::Ok,
-                format!("volumes served and in sync: {served}; nodes up: {}{more}", view.nodes.len()),
-            )
+        let health = view.judged();
+        let (state, count) = (PluginState::of(health.level), view.volumes.len());
+        let mut phrases = Vec::new();
+        if state == PluginState::Ok {
+            let served = view.volumes.iter().filter(|volume| volume.serving).count();
+            phrases.extend(health.survives_any_node().then(|| "any one node may fail".into()));
+            phrases.push(format!("volumes served and in sync: {served}; nodes up: {}", view.nodes.len()));
+        }
+        phrases.extend(health.phrases());
+        phrases.extend((state != PluginState::Ok).then(|| "see `blkrepl health`".into()));
+        let subjects = |kinds: &[FindingKind]| {
+            let found = health.open().filter(|finding| kinds.iter().any(|kind| finding.is(*kind)));
+            found.map(|finding| &finding.subject).collect::<BTreeSet<_>>().len()
         };
+        let (degraded, nodes_down, services_down) = (
+            subjects(&[FindingKind::Degraded, FindingKind::FirstSync]),
+            subjects(&[FindingKind::NodeDown, FindingKind::NodeRefused]),
+            subjects(&[FindingKind::ServiceDown, FindingKind::ServiceGivenUp]),
+        );
         let figures = vec![
             format!("volumes={count};;;0"),
-            format!("unserved={};;0;0;{count}", unserved.len()),
-            format!("degraded={};0;;0;{count}", degraded.len()),
-            format!("nodes_down={};0;;0;{}", down.len(), view.nodes.len()),
-            format!("services_down={};;0;0;{}", idle.len(), view.services.len()),
+            format!("unserved={};;0;0;{count}", subjects(&[FindingKind::NotServed])),
+            format!("degraded={degraded};0;;0;{count}"),
+            format!("nodes_down={nodes_down};0;;0;{}", view.nodes.len()),
+            format!("services_down={services_down};;0;0;{}", view.services.len()),
             format!("lag={}B;;;0", view.volumes.iter().map(lag).fold(0, u64::saturating_add)),
         ];
-        Self { state, text, figures }
+        Self { state, text: phrases.join("; "), figures }
     }
 
+    /// Counts the findings of one volume, and those of the whole cluster, on which every volume depends.
     pub(super) fn of_volume(view: &StatusView, name: &str) -> Self {
         let Some(v) = view.volumes.iter().find(|v| v.name == name) else {
             return Self::unknown(&format!("no volume is named '{name}'; see `blkrepl volume list`"));
@@ -98,29 +87,27 @@ impl Verdict {
         let (in_sync, count) = (v.in_sync.len(), v.replicas.len());
         let primary = v.primary.as_deref().unwrap_or("-");
         let served = format!("{name} is served by {primary}; replicas in sync: {in_sync} of {count}");
-        let (mut state, mut text) = if v.demoted {
-            (PluginState::Warning, format!("{name} was demoted by an operator"))
-        } else if !v.serving {
-            (
-                PluginState::Critical,
-                format!("{name} is not served: {}", v.note.as_deref().unwrap_or("no primary")),
-            )
-        } else if is_degraded(v) {
-            let behind = v.replicas.iter().filter(|r| r.state != ReplicaState::InSync).map(|r| {
-                let lacks =
-                    r.dirty_bytes.filter(|lacks| *lacks > 0).map(|lacks| format!(", lacks {}", bytes(lacks)));
-                format!("; {} is {}{}", r.node, word(r.state), lacks.unwrap_or_default())
-            });
-            (PluginState::Warning, served + &behind.collect::<String>())
-        } else {
-            (PluginState::Ok, served)
+        let mut health = view.judged().into_owned();
+        health.findings.retain(|finding| finding.subject.is_none() || finding.is_about(About::Volume, name));
+        // Whoever asks about one volume wants it served, so its demotion is a warning.
+        let least = if v.demoted { Severity::Warn } else { Severity::Good };
+        let state = PluginState::of(health.open().map(|finding| finding.severity).fold(least, Severity::max));
+        let is_idle =
+            |finding: &Finding| finding.is(FindingKind::NotServed) || finding.is(FindingKind::Demoted);
+        let mut phrases = match health.open().find(|finding| is_idle(finding)) {
+            Some(finding) => vec![finding.text.clone()],
+            None => {
+                let behind = v.replicas.iter().filter(|r| r.state != ReplicaState::InSync).map(|r| {
+                    let lacks = r.dirty_bytes.filter(|lacks| *lacks > 0);
+                    let lacks = lacks.map(|lacks| format!(", lacks {}", bytes(lacks)));
+                    format!("{} is {}{}", r.node, word(r.state), lacks.unwrap_or_default())
+                });
+                [served].into_iter().chain(behind).collect()
+            }
         };
-        if state != PluginState::Ok {
-            text += &format!("; see `blkrepl why {name}`");
-        } else if v.copies_differ() {
-            state = PluginState::Warning;
-            text += &format!("; copies differ; see `blkrepl volume verify {name} --status`");
-        }
+        phrases.extend(health.groups().filter(|group| !group.iter().any(is_idle)).map(HealthView::phrase));
+        phrases.extend((state != PluginState::Ok).then(|| "see `blkrepl health`".into()));
+        let text = phrases.join("; ");
         let figures = vec![format!("in_sync={in_sync};{count}:;;0;{count}"), format!("lag={}B;;;0", lag(v))];
         Self { state, text, figures }
     }
@@ -134,38 +121,15 @@ impl Verdict {
     }
 }
 
-/// Whether a volume is degraded. The replicas' states count too, because a dead member stays in the in-sync set until
-/// its removal is committed.
-fn is_degraded(volume: &VolumeView) -> bool {
-    volume.degraded || volume.replicas.iter().any(|replica| replica.state != ReplicaState::InSync)
-}
-
 /// Bytes that the replicas of a volume are known to lack.
 fn lag(volume: &VolumeView) -> u64 {
     volume.replicas.iter().filter_map(|replica| replica.dirty_bytes).fold(0, u64::saturating_add)
 }
 
-fn lack_of_quorum(view: &StatusView) -> Option<String> {
-    if view.cluster.is_none() {
-        return Some("the cluster is not formed".into());
-    }
-    no_quorum(view)
-}
-
-fn names<'a, T: 'a>(all: impl Iterator<Item = &'a T>, name: fn(&T) -> &String) -> Vec<&'a str> {
-    all.map(|one| name(one).as_str()).collect()
-}
-
-/// Formats a problem with the names that it affects; `None` if there are no names.
-fn finding(what: &str, names: &[&str]) -> Option<String> {
-    let (told, more) = names.split_at(names.len().min(NAMES_MAX));
-    let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
-    (!told.is_empty()).then(|| format!("{what}: {}{more}", told.join(", ")))
-}
-
 #[cfg(test)]
 mod tests {
     use blkrepl_api::fixture::sample;
+    use blkrepl_api::health::{level_word, samples};
     use serde_json::json;
 
     use super::*;
@@ -189,7 +153,7 @@ mod tests {
         view.volumes[7].serving = false;
         assert_eq!(
             Verdict::of_cluster(&view).line(),
-            "BLKREPL CRITICAL - not served: v7; degraded: v0, v1, v2 and 46 more; see `blkrepl why v7` | \
+            "BLKREPL CRITICAL - not served: v7; degraded: v0, v1, v2 and 46 more; see `blkrepl health` | \
              volumes=50;;;0 unserved=1;;0;0;50 degraded=49;0;;0;50 nodes_down=0;0;;0;3 services_down=0;;0;0;0 \
              lag=157286400B;;;0"
         );
@@ -212,6 +176,25 @@ mod tests {
             Verdict::of_cluster(&view).state
         });
         assert_eq!(states, [PluginState::Warning, PluginState::Critical]);
+    }
+
+    #[test]
+    fn each_kind_of_finding_is_named_and_gives_the_state_of_its_severity() {
+        assert!(
+            Verdict::of_cluster(&samples::with(None))
+                .line()
+                .starts_with("BLKREPL OK - any one node may fail")
+        );
+        for (kind, status, phrase) in samples::all() {
+            let verdict = Verdict::of_cluster(&status);
+            assert_eq!(verdict.state.word(), level_word(kind.severity()), "{kind:?}");
+            assert!(verdict.text.contains(&phrase), "{verdict:?}");
+            let concerns_volume = matches!(kind.about(), About::Cluster | About::Volume | About::Replica);
+            assert!(
+                !concerns_volume || Verdict::of_volume(&status, "v00").state != PluginState::Ok,
+                "{kind:?}"
+            );
+        }
     }
 
     #[test]

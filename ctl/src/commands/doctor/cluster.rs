@@ -1,8 +1,9 @@
-//! Judges the cluster as a whole: reachable nodes, voters, releases, configs, clocks and links. Pure.
+//! Judges the cluster as a whole: its health, reachable nodes, releases, configs, clocks and links. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::facts::{Clock, Facts, LinkFacts, Survey, Unexamined};
+use blkrepl_api::health::{self, About, FindingKind, HealthView};
 use blkrepl_cluster::forecast::is_quorum;
 
 use super::finding::{Findings, Severity, Subject, millis};
@@ -20,8 +21,8 @@ const REPLICATION_US: u64 = 5000;
 pub(super) fn judge(survey: &Survey) -> Findings {
     let mut found = Findings::default();
     presence(survey, &mut found);
-    votes(survey, &mut found);
-    volumes(survey, &mut found);
+    health(survey, &mut found);
+    shared_machines(survey, &mut found);
     tls(survey, &mut found);
     differences(survey, &mut found);
     clocks(survey, &mut found);
@@ -57,36 +58,47 @@ fn presence(survey: &Survey, found: &mut Findings) {
     }
 }
 
-fn votes(survey: &Survey, found: &mut Findings) {
-    let nodes = &survey.status.nodes;
-    let voters: Vec<&String> = nodes.iter().filter(|node| node.votes).map(|node| &node.name).collect();
-    let is_silent = |name: &String| matches!(survey.unexamined.get(name), Some(Unexamined::Silent(_)));
-    let (present, all) = (voters.iter().filter(|name| !is_silent(name)).count(), voters.len());
-    if all == 0 {
-        return;
+/// Adds the findings of the cluster's health.
+fn health(survey: &Survey, found: &mut Findings) {
+    // `presence` and `machine` say more about these nodes.
+    let is_told = |finding: &health::Finding| {
+        let name = finding.subject.as_deref().unwrap_or_default();
+        match finding.known_kind() {
+            Some(FindingKind::NodeDown | FindingKind::NodeRefused) => survey.unexamined.contains_key(name),
+            Some(FindingKind::SlowStore) => survey.nodes.iter().any(|facts| facts.node == name),
+            _ => false,
+        }
+    };
+    let mut health = survey.status.judged().into_owned();
+    health.findings.retain(|finding| !is_told(finding));
+    for group in health.groups() {
+        let Some(first) = group.first() else { continue };
+        let severity = match first.severity {
+            health::Severity::Bad => Severity::Problem,
+            health::Severity::Warn if !first.accepted => Severity::Warning,
+            _ => Severity::Note,
+        };
+        let check = match first.known_kind().map(|kind| (kind, kind.about())) {
+            Some((FindingKind::NoWitness | FindingKind::QuorumAtRisk, _)) => Subject::Witness,
+            Some((_, About::Volume | About::Replica)) => Subject::Volumes,
+            Some((_, About::Service)) => Subject::Services,
+            _ => Subject::Nodes,
+        };
+        match group {
+            [one] if !one.accepted => found.add(severity, check, &one.text, &one.advice),
+            _ => found.add(severity, check, HealthView::phrase(group), "see `blkrepl health`"),
+        }
     }
-    if !is_quorum(present, all) {
-        let text = format!("no quorum: {present} of {all} voters answer, so no volume is served");
-        found.problem(
-            Subject::Nodes,
-            text,
-            "start the others; if they are lost for good, see docs/how-to/operations.md",
-        );
-    }
-    if nodes.len() == 1 {
-        let text = "the cluster has one node, so nothing is replicated";
-        found.warning(Subject::Witness, text, "add a data node and a witness: `blkrepl node add`");
-    } else if !is_quorum(all - 1, all) {
-        let names = voters.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(" or ");
-        let text = format!("there is no witness: without {names} nothing is served, and nothing fails over");
-        let kind = if survey.status.tls.on { "--vote-only" } else { "--witness" };
-        found.warning(Subject::Witness, text, &format!("on a third machine: `blkrepl node add NAME {kind}`"));
-    } else {
-        let voting = survey.nodes.iter().filter(|facts| voters.contains(&&facts.node));
-        let machines = by_value(voting.map(|facts| (facts, &facts.kernel.boot_id)));
-        for (_, names) in
-            machines.iter().filter(|(id, names)| !id.is_empty() && !is_quorum(all - names.len(), all))
-        {
+}
+
+/// Looks for voters that share a machine. The cluster's health knows only nodes.
+fn shared_machines(survey: &Survey, found: &mut Findings) {
+    let voters: Vec<&String> =
+        survey.status.nodes.iter().filter(|node| node.votes).map(|node| &node.name).collect();
+    let all = voters.len();
+    let voting = survey.nodes.iter().filter(|facts| voters.contains(&&facts.node));
+    for (id, names) in by_value(voting.map(|facts| (facts, &facts.kernel.boot_id))) {
+        if !id.is_empty() && is_quorum(all - 1, all) && !is_quorum(all - names.len(), all) {
             let text = format!("{} run on one machine, and the quorum ends with it", names.join(", "));
             found.warning(
                 Subject::Witness,
@@ -94,24 +106,6 @@ fn votes(survey: &Survey, found: &mut Findings) {
                 "give each voter a machine of its own: `blkrepl node replace`",
             );
         }
-    }
-}
-
-fn volumes(survey: &Survey, found: &mut Findings) {
-    let all = || survey.status.volumes.iter();
-    let idle: Vec<&str> = all().filter(|v| !v.serving && !v.demoted).map(|v| v.name.as_str()).collect();
-    let degraded: Vec<&str> = all().filter(|v| v.serving && v.degraded).map(|v| v.name.as_str()).collect();
-    for (severity, what, names) in
-        [(Severity::Problem, "not served", idle), (Severity::Warning, "degraded", degraded)]
-    {
-        if let Some(first) = names.first() {
-            let fix = format!("`blkrepl why {first}` tells why");
-            found.add(severity, Subject::Volumes, format!("{what}: {}", names.join(", ")), &fix);
-        }
-    }
-    for name in all().filter(|volume| volume.copies_differ()).map(|volume| &volume.name) {
-        let fix = format!("`blkrepl volume verify {name} --status` tells where, and what to do");
-        found.warning(Subject::Volumes, format!("the copies of {name} differ"), &fix);
     }
 }
 

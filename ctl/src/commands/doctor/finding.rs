@@ -24,6 +24,7 @@ pub(super) enum Subject {
     Versions,
     Witness,
     Volumes,
+    Services,
     Tls,
     Kernel,
     IoUring,

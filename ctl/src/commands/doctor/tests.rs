@@ -2,6 +2,7 @@
 
 use blkrepl_api::facts::{self, DeviceContent, Facts, Module, Survey, Unexamined};
 use blkrepl_api::fixture;
+use blkrepl_api::health::{self, samples};
 use serde_json::json;
 
 use super::cluster::judge;
@@ -30,7 +31,7 @@ fn sound() -> Survey {
             "links": NAMES.into_iter().filter(|to| *to != name).map(link).collect::<Vec<_>>(),
         })
     };
-    let status = json!({"cluster": "c", "asked": "n1", "tls": {"on": true, "checks_local_users": true},
+    let status = json!({"cluster": "c", "asked": "n1", "leader": "n1", "tls": {"on": true, "checks_local_users": true},
                "nodes": NAMES.map(view), "volumes": []});
     let survey = json!({"status": status, "lease_ms": 1500, "nodes": NAMES.map(facts), "unexamined": {}});
     serde_json::from_value(survey).unwrap()
@@ -161,6 +162,24 @@ fn each_fault_between_nodes_is_found_once() {
     let two_down = |s: &mut Survey| {
         ["a", "b"].into_iter().for_each(|why| lose(s, Unexamined::Silent(why.into())));
         s.nodes[0].links[0].error = Some("refused".into());
+        s.status.nodes[1..].iter_mut().for_each(|n| n.reachable = false);
     };
     assert_eq!(found(two_down), [(Problem, Nodes); 3], "each of them, and the quorum");
+}
+
+#[test]
+fn each_finding_of_the_clusters_health_is_one_of_doctor() {
+    for (kind, status, _) in samples::all() {
+        let told = status.judged().findings.iter().find(|finding| finding.is(kind)).unwrap().text.clone();
+        let found = judge(&Survey { status, nodes: Vec::new(), ..sound() }).into_sorted();
+        let severity = match kind.severity() {
+            health::Severity::Bad => Problem,
+            health::Severity::Warn => Warning,
+            _ => Note,
+        };
+        assert!(
+            found.iter().any(|one| (one.severity, &one.text) == (severity, &told)),
+            "{kind:?}: {found:?}"
+        );
+    }
 }

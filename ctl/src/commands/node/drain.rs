@@ -9,6 +9,8 @@ use crate::run::Invocation;
 /// Move the primary roles of a node to other nodes, before maintenance.
 ///
 /// Until `node undrain`, a failover chooses this node only if no other node can take over. `move` still works.
+///
+/// The command says what would stop with the node, and succeeds only if that is nothing.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Prepare n2 for a reboot", "blkrepl node drain n2"),

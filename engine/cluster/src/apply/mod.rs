@@ -7,6 +7,7 @@
 //! epoch, are in [`clients`]. [`level`] initialises the state of a new feature level.
 
 mod clients;
+mod findings;
 mod joining;
 mod level;
 mod nodes;
@@ -49,6 +50,7 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     if let Some(before) = before {
         before.compare(state);
     }
+    notify::findings::forget_gone(state);
     debug_assert_eq!(state.check(), Ok(()), "a command broke an invariant of the cluster state");
     remember(state, command.request, applied.clone());
     applied
@@ -142,6 +144,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::RaiseLevel(level) => level::raise(state, index, level),
         ClusterOp::Service(op) => services::apply(state, index, op),
         ClusterOp::Notice(op) => notices::apply(state, index, op).map(|()| None),
+        ClusterOp::Health(op) => findings::apply(state, op).map(|()| None),
         ClusterOp::Security(op) => security::apply(state, op).map(|()| None),
         ClusterOp::CreateVolume { .. }
         | ClusterOp::DeleteVolume { .. }

@@ -4,6 +4,7 @@ use blkrepl_core::types::LogIndex;
 
 use crate::command::NOT_YET;
 use crate::level::Level;
+use crate::notify::findings::repeat_open;
 use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::notices::{NoticeOp, Outbox};
@@ -15,7 +16,12 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: NoticeOp) -> 
     match (op, &mut state.outbox) {
         (NoticeOp::Set(settings), outbox) => {
             settings.validate()?;
-            outbox.get_or_insert_with(|| Outbox::new(index)).configure(*settings, index);
+            let outbox = outbox.get_or_insert_with(|| Outbox::new(index));
+            let are_all_new = settings.channels().all(|channel| !outbox.queues.contains_key(&channel));
+            outbox.configure(*settings, index);
+            if are_all_new {
+                repeat_open(state);
+            }
         }
         (NoticeOp::Off, outbox) => *outbox = None,
         (_, None) => return Err("notifications are off".into()),

@@ -79,6 +79,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::SetDuty { .. }
         | ClusterOp::Service(_)
         | ClusterOp::Notice(_)
+        | ClusterOp::Health(_)
         | ClusterOp::RaiseLevel(_) => unreachable!("not a command about a volume's config"),
     }
 }

@@ -1,13 +1,29 @@
 //! The notices that a command causes, found by comparing the state before and after it.
+//!
+//! A finding that follows from the command alone begins here, at once, however briefly it lasts. The leader then finds
+//! it on record, so it is not sent twice.
 
 use std::collections::BTreeMap;
 
 use blkrepl_core::types::{LogIndex, NodeId, ProposalKind, VolumeId};
 
+use super::findings::{self, Ending};
 use super::{Notice, NoticeKind};
 use crate::command::ClusterOp;
+use crate::level::Level;
 use crate::service::{Failures, Service};
+use crate::state::findings::{FindingKey, FindingKind, Subject};
 use crate::state::{ClusterState, VolumeRecord};
+
+/// What a command has changed about a volume or service.
+enum Change {
+    /// An event, with a text that follows the name of the volume or service.
+    Event(NoticeKind, String),
+    /// A finding begins, with such a text, and with advice.
+    Begins(FindingKind, Subject, String, String),
+    /// A replica has come into sync. True if that is worth a notice even if it ends no finding.
+    InSync(Subject, bool),
+}
 
 /// The part of the state that a command may change, captured before the command is applied.
 pub(crate) enum Before {
@@ -40,9 +56,11 @@ pub fn change_of_volume(op: &ClusterOp) -> Option<(VolumeId, Option<&'static str
 }
 
 impl Before {
-    /// Captures the state before `op` is applied. `None` if notifications are off, or if `op` never causes a notice.
+    /// Captures the state before `op` is applied. `None` if `op` can cause neither a notice nor a finding.
     pub(crate) fn of(state: &ClusterState, op: &ClusterOp) -> Option<Self> {
-        state.outbox.as_ref()?;
+        if state.outbox.is_none() && state.level < Level::HEALTH {
+            return None;
+        }
         let (volume, cause) = match op {
             ClusterOp::Service(_) | ClusterOp::RemoveNode { .. } => {
                 let before = |service: &Service| ServiceBefore {
@@ -60,25 +78,49 @@ impl Before {
 
     /// Compares the captured state with `state`, and queues a notice in the outbox for each change.
     pub(crate) fn compare(self, state: &mut ClusterState) {
-        let mut notices = Vec::new();
-        let mut add = |noun: &str, name: &str, changes: Vec<(NoticeKind, String)>| {
-            for (kind, text) in changes {
-                notices.push(Notice::new(kind, name, &format!("{noun} {name} {text}"), None));
-            }
-        };
         match self {
-            Self::Volume(before, cause) => add("volume", &before.name, of_volume(state, &before, cause)),
-            Self::Services(all) => {
-                all.iter().for_each(|(name, before)| add("service", name, of_service(state, name, before)));
+            Self::Volume(before, cause) => {
+                let changes = of_volume(state, &before, cause);
+                tell(state, "volume", &before.name, changes);
             }
-        }
-        if let Some(outbox) = &mut state.outbox {
-            notices.into_iter().for_each(|notice| outbox.push(notice));
+            Self::Services(all) => {
+                for (name, before) in &all {
+                    let changes = of_service(state, name, before);
+                    tell(state, "service", name, changes);
+                }
+            }
         }
     }
 }
 
-fn of_volume(state: &ClusterState, before: &VolumeRecord, cause: Option<&str>) -> Vec<(NoticeKind, String)> {
+fn tell(state: &mut ClusterState, noun: &str, name: &str, changes: Vec<Change>) {
+    for change in changes {
+        let event = match change {
+            Change::Event(kind, text) => Some((kind, format!("{noun} {name} {text}"))),
+            Change::Begins(kind, subject, text, advice) => {
+                findings::begin(
+                    state,
+                    FindingKey { kind, subject },
+                    &format!("{noun} {name} {text}"),
+                    &advice,
+                );
+                None
+            }
+            Change::InSync(subject, is_news) => {
+                let key = FindingKey { kind: FindingKind::Degraded, subject };
+                let is_due = !findings::end(state, &key, Ending::Resolved) && is_news;
+                findings::in_sync(state, &key.subject)
+                    .filter(|_| is_due)
+                    .map(|text| (NoticeKind::InSync, text))
+            }
+        };
+        if let (Some((kind, text)), Some(outbox)) = (event, &mut state.outbox) {
+            outbox.push(Notice::new(kind, name, &text, None));
+        }
+    }
+}
+
+fn of_volume(state: &ClusterState, before: &VolumeRecord, cause: Option<&str>) -> Vec<Change> {
     let mut changes = Vec::new();
     let Some(now) = state.volumes.get(&before.id) else { return changes };
     if let (Some(cause), Some(from), Some(to)) = (cause, before.primary_last, now.primary)
@@ -90,27 +132,26 @@ fn of_volume(state: &ClusterState, before: &VolumeRecord, cause: Option<&str>) -
         } else {
             format!("failed over from {from} to {to}")
         };
-        changes.push((NoticeKind::Failover, format!("{what}: {cause}")));
+        changes.push(Change::Event(NoticeKind::Failover, format!("{what}: {cause}")));
     }
     let count = format!("replicas in sync: {} of {}", now.in_sync.len(), now.replicas.len());
     // If every epoch so far has added a member, this is the initial sync of a new volume, which gets no notice.
     let is_new = now.epoch.0 == now.in_sync.len() as u64;
     for node in now.replicas.iter().map(|replica| replica.node) {
-        let label = state.node_label(node);
+        let replica = Subject::Replica(now.id, node);
         match (before.member(node), now.member(node)) {
             (Some(_), None) => {
-                changes.push((NoticeKind::Degraded, format!("is degraded: {label} is out; {count}")))
+                let text = format!("is degraded: {} is out; {count}", state.node_label(node));
+                changes.push(Change::Begins(FindingKind::Degraded, replica, text, String::new()));
             }
-            (None, Some(_)) if !is_new && cause.is_none() => {
-                changes.push((NoticeKind::InSync, format!("is in sync on {label}; {count}")));
-            }
+            (None, Some(_)) => changes.push(Change::InSync(replica, !is_new && cause.is_none())),
             _ => {}
         }
     }
     changes
 }
 
-fn of_service(state: &ClusterState, name: &str, before: &ServiceBefore) -> Vec<(NoticeKind, String)> {
+fn of_service(state: &ClusterState, name: &str, before: &ServiceBefore) -> Vec<Change> {
     let mut changes = Vec::new();
     let Some(now) = state.services.by_name.get(name) else { return changes };
     let past = now.history.front();
@@ -121,27 +162,35 @@ fn of_service(state: &ClusterState, name: &str, before: &ServiceBefore) -> Vec<(
         {
             let next = if failures.barred { "is barred from that node" } else { "is restarted" };
             let (count, why) = (failures.count, run.ending.as_deref().unwrap_or_default());
-            changes.push((
+            changes.push(Change::Event(
                 NoticeKind::ServiceFailed,
                 format!("failed on {node} and {next} (failure {count}): {why}"),
             ));
         }
         if let Some(past) = past.filter(|past| before.run != Some(run.id) && past.node != node) {
-            changes.push((
+            changes.push(Change::Event(
                 NoticeKind::ServiceMoved,
                 format!("moved from {} to {node}: {}", past.node, past.reason),
             ));
         }
     } else if let Some(past) = past.filter(|past| before.run.is_some() && past.ended.is_none()) {
         // Notify as soon as the node is lost, because there may be no node to move the service to.
-        changes.push((NoticeKind::ServiceFailed, format!("is down: {} was lost", past.node)));
+        changes.push(Change::Event(NoticeKind::ServiceFailed, format!("is down: {} was lost", past.node)));
+    }
+    let mut begins =
+        |kind, text, advice| changes.push(Change::Begins(kind, Subject::Service(name.into()), text, advice));
+    let has_ended = before.run.is_some() && before.run != now.run.as_ref().map(|run| run.id);
+    if let Some(past) = past.filter(|past| has_ended && past.forced && state.level >= Level::HEALTH) {
+        let text = format!("was ended by force on {}", past.node);
+        begins(FindingKind::ServiceForced, text, format!("see `blkrepl service show {name}`"));
     }
     if !before.given_up && state.has_given_up(now) {
-        let text = format!(
-            "is given up: no node is left for it, and it is tried again only slowly; mend the cause, then `blkrepl \
-             service reset {name}`"
+        let text = "is given up: no node is left for it, and it is tried again only slowly".into();
+        begins(
+            FindingKind::ServiceGivenUp,
+            text,
+            format!("mend the cause, then `blkrepl service reset {name}`"),
         );
-        changes.push((NoticeKind::ServiceGivenUp, text));
     }
     changes
 }

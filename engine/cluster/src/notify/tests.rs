@@ -30,7 +30,7 @@ fn texts(c: &Cluster) -> Vec<&str> {
 }
 
 fn post(serial: u64, kind: NoticeKind, name: &str, text: &str) -> ClusterOp {
-    let notice = Notice { kind, name: name.into(), text: text.into(), time: None };
+    let notice = Notice { kind, name: name.into(), text: text.into(), time: None, finding: None };
     ClusterOp::Notice(NoticeOp::Post { by: member(1, 1), serial, notice })
 }
 

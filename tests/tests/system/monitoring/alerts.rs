@@ -160,6 +160,7 @@ fn nodes_die(cluster: &mut Cluster, watch: &mut Watch) -> Result<()> {
     cluster.kill("n1")?;
     watch.fires("Failover", "events")?;
     watch.fires("NodeDown", "status")?;
+    watch.fires("Finding", "health")?;
     watch.fires("VolumeDegraded", "why vol0")?;
     wait_for("writes without n1", LIMIT, || use_volume(cluster))?;
     watch.prometheus.wait(r#"blkrepl_peer_lag_bytes{node="n2", peer="n1"} >= 8 * 4096"#)?;

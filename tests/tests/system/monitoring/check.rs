@@ -44,13 +44,7 @@ fn the_check_has_a_line_and_a_code_for_each_state_and_status_ends_with_0() {
         says(cluster, "n2", &["-t", "1"], 3, "did not answer within 1 s")?;
         cluster.kill("n2")?;
         says(cluster, "n2", &[], 3, "cannot reach a node")?;
-        says(
-            cluster,
-            "n1",
-            &[],
-            1,
-            "node unreachable: n2; degraded: archive, vol0, wal; see `blkrepl status`",
-        )?;
+        says(cluster, "n1", &[], 1, "node unreachable: n2; degraded: archive, vol0, wal; quorum at risk")?;
         says(cluster, "n1", &["vol0"], 1, "1 of 2; n2 is disconnected")?;
 
         cluster.kill("n3")?;

@@ -26,7 +26,7 @@ const EXPIRY: f64 = (14 * 86400 + BREAK - 1) as f64;
 type Series = (&'static str, f64, f64);
 
 /// An alert, for how many seconds it is silent after the break, after how many it ends by itself, and its series.
-const ALERTS: [(&str, u32, Option<u32>, &[Series]); 12] = [
+const ALERTS: [(&str, u32, Option<u32>, &[Series]); 13] = [
     (
         "VolumeNotServed",
         30,
@@ -35,23 +35,25 @@ const ALERTS: [(&str, u32, Option<u32>, &[Series]); 12] = [
     ),
     ("RequestsHeld", 30, None, &[("blkrepl_held_request_age_seconds", 5.0, 5.1)]),
     ("NoLease", 60, None, &[("blkrepl_lease_valid", 1.0, 0.0)]),
-    ("ServiceDown", 60, None, &[(r#"blkrepl_service_state{state="failed"}"#, 0.0, 1.0)]),
-    ("NodeDown", 120, None, &[(r#"up{job="blkrepl"}"#, 1.0, 0.0)]),
     (
-        "VolumeDegraded",
-        600,
+        "ServiceDown",
+        60,
         None,
-        &[
-            ("blkrepl_volume_replicas_in_sync", 2.0, 1.0),
-            ("blkrepl_volume_replicas", 2.0, 2.0),
-            ("blkrepl_volume_serving", 1.0, 1.0),
-        ],
+        &[(r#"blkrepl_finding{kind="service_given_up",severity="critical"}"#, 0.0, 1.0)],
     ),
+    ("NodeDown", 120, None, &[(r#"up{job="blkrepl"}"#, 1.0, 0.0)]),
+    ("VolumeDegraded", 600, None, &[(r#"blkrepl_finding{kind="degraded",severity="warning"}"#, 0.0, 1.0)]),
+    ("Finding", 120, None, &[(r#"blkrepl_finding{kind="one_copy",severity="warning"}"#, 0.0, 1.0)]),
     ("ReplicaUnhealthy", 60, None, &[("blkrepl_replica_healthy", 1.0, 0.0)]),
     ("DiskErrors", 0, Some(3600), &[("blkrepl_disk_errors_total", 3.0, 4.0)]),
-    ("CopiesDiffer", 0, None, &[("blkrepl_verify_flawed_bytes", 0.0, 4096.0)]),
+    ("CopiesDiffer", 0, None, &[(r#"blkrepl_finding{kind="copies_differ",severity="warning"}"#, 0.0, 1.0)]),
     ("Failover", 0, Some(900), &[("blkrepl_failovers_total", 3.0, 4.0)]),
-    ("ControlStoreSlow", 600, None, &[("blkrepl_control_flush_recent_seconds", 0.099, 0.1)]),
+    (
+        "ControlStoreSlow",
+        600,
+        None,
+        &[(r#"blkrepl_finding{kind="slow_store",severity="warning"}"#, 0.0, 1.0)],
+    ),
     // Time passes, and the date stays.
     (
         "ClientCertificateEnds",

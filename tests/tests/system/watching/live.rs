@@ -49,7 +49,7 @@ fn acts(cluster: &Cluster, tmux: &Tmux) -> Result<()> {
     tmux.wait(&["blkrepl move wal --to n2: done", "n2 is primary of wal now"])?;
     ensure!(primary("db")?.as_deref() == Some("n1"), "the wrong volume moved");
     tmux.keys(&["q", "Tab", "Down", "d", "y"])?;
-    tmux.wait(&["blkrepl node drain n2: done", "n2 serves nothing", "n2 is drained"])?;
+    tmux.wait(&["blkrepl node drain n2: done", "n2 serves nothing", "drained: n2"])?;
     ensure!(primary("wal")?.as_deref() == Some("n1"), "the drain moved nothing");
     tmux.keys(&["q", "u", "y"])?;
     tmux.wait(&["blkrepl node undrain n2: done", "OK db and wal are served"])?;
@@ -58,7 +58,7 @@ fn acts(cluster: &Cluster, tmux: &Tmux) -> Result<()> {
 
 fn outlives_nodes(cluster: &mut Cluster, tmux: &Tmux) -> Result<()> {
     cluster.kill("n1")?;
-    tmux.wait(&["WARNING n1 does not answer", "X n1 down", "*n2 n1 away", "n2 is primary in place of n1"])?;
+    tmux.wait(&["WARNING node unreachable: n1", "X n1 down", "*n2 n1 away", "n2 is primary in place of n1"])?;
     for (width, height, words) in [("3", "2", "bl"), ("44", "12", "WARNING"), ("120", "60", "n1 away")] {
         tmux.ask(&["resize-window", "-x", width, "-y", height])?;
         tmux.wait(&[words])?;
@@ -116,7 +116,11 @@ fn without_a_terminal_each_reading_is_a_line() {
                 Ok(())
             })
         };
-        last_lines("good  db is served and in sync | 0 requests/s", "/volumes/0/name", "db")?;
+        last_lines(
+            "good  db is served and in sync; any one node may fail | 0 requests/s",
+            "/volumes/0/name",
+            "db",
+        )?;
         cluster.kill("n3")?;
         last_lines("lost  cannot reach a node", "/error/kind", "unreachable")?;
         refused(&cluster.cli("n3", &["status", "--watch"])?, &["cannot reach a node", "--admin"])?;

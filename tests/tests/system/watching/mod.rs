@@ -4,5 +4,5 @@ mod browser;
 mod live;
 mod page;
 mod pictures;
-mod site;
+pub(crate) mod site;
 mod tmux;

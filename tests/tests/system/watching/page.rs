@@ -94,6 +94,11 @@ fn tells_no_secret(cluster: &Cluster, browser: &mut Browser, address: &str) -> R
     cluster.cli("n2", &["notify", "off"])?.ok()?;
     cluster.cli("n2", &["service", "create", "db", "--file", &service.to_string_lossy()])?;
     browser.wait_text("#services", &["db", "waiting", "none of its nodes runs services"])?;
+    browser.wait_text("#summary", &["Not everything is served", "service down: db"])?;
+    let top = |card: &str| format!("one('#{card}-card').getBoundingClientRect().top");
+    let (volumes, services, rest) = (top("volumes"), top("services"), top("cluster"));
+    browser
+        .wait_true(&format!("{volumes} < {services} && {services} < {rest} && {volumes} + scrollY < 300"))?;
     browser.wait_text("#events", &["service db is created"])?;
     let told = http(address, "GET /page/now")?.1;
     let known = cluster.cli("n2", &["events"])?.stdout + &cluster.cli("n2", &["--json", "status"])?.stdout;
@@ -160,7 +165,10 @@ fn stays_readable_with_sixty_volumes(browser: &mut Browser, shots: &Path) -> Res
 
 fn a_bad_night(cluster: &mut Cluster, browser: &mut Browser, shots: &Path, address: &str) -> Result<()> {
     cluster.kill("n1")?;
-    browser.wait_text("#summary", &["n1 does not answer", "12 volumes are served, but lack a copy"])?;
+    browser.wait_text(
+        "#summary",
+        &["node unreachable: n1", "v01 and 9 more", "start it, or repair the network"],
+    )?;
     browser.wait_text(".machine[data-name=n1]", &["down"])?;
     browser.wait_text("tr[data-name=v03]", &["degraded", "n1 away lacks ", "n2 primary"])?;
     browser.wait_text("#volumes tr", &["v03"])?;
@@ -174,7 +182,10 @@ fn a_bad_night(cluster: &mut Cluster, browser: &mut Browser, shots: &Path, addre
     stays_readable_with_sixty_volumes(browser, shots)?;
 
     cluster.kill("n3")?;
-    browser.wait_text("#summary", &["no quorum: n2 reaches 1 of 3 voters", "12 volumes are not served"])?;
+    browser.wait_text(
+        "#summary",
+        &["no quorum: n2 reaches 1 of 3 voters", "not served: a-volume", "v01 and 9 more"],
+    )?;
     browser.wait_text("#volumes tr", &["not served", "without a majority"])?;
     browser.wait_text("#volumes tr + tr", &["not served", "for the same reason"])?;
     ensure!(http(address, "GET /")?.0.starts_with("HTTP/1.1 200"), "the page needs a quorum");

@@ -3,6 +3,7 @@
 //! Nothing is collected between two scrapes. A scrape asks no other node and waits for no disk, so it is answered
 //! without a lease or quorum, too.
 
+mod of_health;
 mod of_node;
 mod of_volumes;
 mod sheet;
@@ -58,6 +59,7 @@ impl Metrics {
         let (mut sheet, state) = (Sheet::default(), cluster.state());
         let (own, counts) = (operations.own_replicas(), cluster.control.counts());
         of_node::fill(&mut sheet, cluster, &state, &own, &counts);
+        of_health::fill(&mut sheet, &state, cluster.has_service_lease());
         kept.events.fill(&mut sheet, events);
         of_volumes::fill(&mut sheet, cluster, volumes, &state, own, &counts, &mut kept.stages);
         let text = Arc::<str>::from(sheet.text(&cluster.config.name)?);

@@ -1,26 +1,51 @@
 //! `node drain` and `node undrain`. Each request takes one step, and the caller repeats it until all is done.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::{Done, Refusal};
+use blkrepl_api::health::what_stops;
+use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, Duty, NodeKind, VolumeRecord};
 use blkrepl_core::types::NodeId;
 
 use crate::cluster::lookup::find_node;
 use crate::events::NewEvent;
-use crate::operations::status::status;
+use crate::operations::status::{status, status_within};
 use crate::operations::volume::replicas;
 use crate::operations::{Operations, services};
 
+/// How long a node may take to answer before a drain counts it as dead.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What would stop with a node, and whether that is because the quorum would be lost; `None` if nothing would stop.
+async fn stops_with(ops: &Arc<Operations>, name: &str) -> Option<(String, bool)> {
+    let (view, _) = status_within(ops, ANSWER_TIMEOUT).await;
+    let loses_quorum = view.health.as_ref()?.if_it_dies.as_ref()?.get(name)?.quorum;
+    Some((what_stops(&view, name)?, loses_quorum))
+}
+
 /// Takes one step of a drain: marks the node as drained, and then moves its services and primaries to other nodes.
-pub(crate) async fn drain(ops: &Arc<Operations>, name: &str) -> Result<Done, Refusal> {
+///
+/// Without `force`, the drain succeeds only if the node can then be stopped without harm.
+pub(crate) async fn drain(ops: &Arc<Operations>, name: &str, force: bool) -> Result<Done, Refusal> {
     let state = ops.state();
     let id = find_node(&state, name)?;
     if state.does_full_part(id) {
+        let warning = match stops_with(ops, name).await {
+            // No move can save the quorum, so do not interrupt services in vain.
+            Some((what, true)) if !force => {
+                return Err(RefusalKind::NoQuorum.with(format!(
+                    "stopping {name} would stop {what}. Nothing was changed. First start or add a voter (see \
+                     `blkrepl health`), or drain {name} all the same with --force"
+                )));
+            }
+            Some((what, _)) => format!("; stopping it now would stop {what}"),
+            None => String::new(),
+        };
         ops.cluster.submit(ClusterOp::SetDuty { node: id, duty: Some(Duty::Drained) }).await?;
         ops.events.record(None, NewEvent::new(EventKind::NodeDrained, format!("{name} is drained")));
-        return Ok(Done::of_cluster(format!("{name} moves its volumes to other nodes")).going());
+        return Ok(Done::of_cluster(format!("{name} moves its volumes to other nodes{warning}")).going());
     }
     if let Some(step) = services::move_off(ops, id).await? {
         return Ok(step);
@@ -63,7 +88,11 @@ pub(crate) async fn drain(ops: &Arc<Operations>, name: &str) -> Result<Done, Ref
         .into());
     }
     let forced = services::forced_on(&state, name);
-    Ok(Done::of_cluster(format!("{name} serves nothing; `blkrepl node undrain {name}` ends that{forced}")))
+    let text = format!("{name} serves nothing; `blkrepl node undrain {name}` ends that{forced}");
+    let Some((what, loses_quorum)) = stops_with(ops, name).await else { return Ok(Done::of_cluster(text)) };
+    let text = format!("{text}. But do not stop {name}: that would stop {what}. See `blkrepl health`");
+    let kind = if loses_quorum { RefusalKind::NoQuorum } else { RefusalKind::InUse };
+    if force { Ok(Done::of_cluster(text)) } else { Err(kind.with(text)) }
 }
 
 /// Makes a drained node fully available again. The volumes that it served stay where they are.

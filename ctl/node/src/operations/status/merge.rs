@@ -51,6 +51,7 @@ impl Gathered<'_> {
             volumes,
             services: ServiceView::all(self.state),
             missing: Vec::new(),
+            health: None,
         }
     }
 

@@ -1,6 +1,7 @@
 //! Words the answer of `why`, from the engine's forecast ([`Scene`]) and from what `promote` would allow.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use blkrepl_api::Refusal;
 use blkrepl_api::size::bytes;
@@ -8,11 +9,10 @@ use blkrepl_api::why::{CandidateView, OutcomeView, PromoteWord, ServiceOutcome, 
 use blkrepl_cluster::failover::eligible_restarted;
 use blkrepl_cluster::forecast::{Forecast, Scene};
 use blkrepl_cluster::service::Service;
-use blkrepl_cluster::{ClusterState, NodeKind, NodeReport, VolumeRecord, VolumeReport};
-use blkrepl_core::types::{
-    Health, Member, NodeId, PeerStatus, ReplicaReport, ReplicaState, ReplicaStatus, VolumeId,
-};
+use blkrepl_cluster::{ClusterState, NodeKind, VolumeRecord, VolumeReport};
+use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, VolumeId};
 
+use super::super::status::foresight::{Sight, report_of};
 use super::super::volume::ways::{Way, continues};
 use crate::cluster::calls::payload::NodeStanding;
 use crate::cluster::reports::OwnReplica;
@@ -26,14 +26,6 @@ pub(super) struct Case {
     pub(super) lost_quorum: Option<String>,
 }
 
-/// The report that a replica's node sends with its lease renewals; `None` while the replica is being opened.
-fn report_of(replica: &OwnReplica) -> Option<(VolumeId, VolumeReport)> {
-    let status = replica.status.as_ref();
-    let health = replica.failure.clone().map(Health::Unhealthy).or_else(|| Some(status?.health.clone()))?;
-    let report = status.map_or_else(ReplicaReport::of_nothing, |status| status.report);
-    Some((replica.volume, VolumeReport { health, report }))
-}
-
 impl Case {
     pub(super) fn new(
         state: &ClusterState,
@@ -41,23 +33,10 @@ impl Case {
         asked: NodeId,
         answers: BTreeMap<NodeId, NodeStanding>,
     ) -> Self {
-        // A node without a lease counts as cut off only if another node has one. If no node has a lease, there is no
-        // leader, and the next leader may reach all of them.
-        let is_led = answers.values().any(|standing| standing.has_lease == Some(true));
-        let report = |(&node, standing): (&NodeId, &NodeStanding)| {
-            let member = Member { node, incarnation: standing.run.or(state.newest(node))? };
-            let volumes = standing.own.replicas.iter().filter_map(report_of).collect();
-            let is_cut_off = is_led && standing.has_lease == Some(false);
-            (!is_cut_off).then_some((node, NodeReport { member, volumes }))
-        };
-        let (present, reports) =
-            (answers.keys().copied().collect(), answers.iter().filter_map(report).collect());
-        Self {
-            scene: Scene { state: state.clone(), voters, present, reports },
-            asked,
-            answers,
-            lost_quorum: None,
-        }
+        let said: Vec<_> =
+            answers.iter().map(|(node, said)| (*node, said.run, said.has_lease, &said.own)).collect();
+        let scene = Sight::new(Arc::new(state.clone()), voters, &said).scene();
+        Self { scene, asked, answers, lost_quorum: None }
     }
 
     pub(super) fn has_quorum(&self) -> bool {

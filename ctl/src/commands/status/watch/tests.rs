@@ -55,9 +55,9 @@ fn words_and_signs_say_everything_without_colours() {
     resync(&mut status.volumes[2]);
     let mut app = App::new(reading(&status));
     let texts = [
-        "BUSY  v02 is in resync",
+        "WARNING  degraded: v02",
         "450 requests/s   read 12 KiB/s 0.08 ms   write 0 B/s 2.0 ms",
-        ">~ v02     resync",
+        ">! v02     resync",
         "*n1  n2 resync [##........] 25%, 3 s left, lacks 3 MiB",
     ];
     assert_shows(&mut app, (140, 24), &texts);
@@ -65,11 +65,18 @@ fn words_and_signs_say_everything_without_colours() {
     fail_over(&mut status);
     app.take(reading(&status));
     let texts =
-        ["WARNING  n1 does not answer", " X n1    down", "n1 away, lacks 5 MiB", "v02 and 2 more: n2 is"];
+        ["WARNING  node unreachable: n1", " X n1    down", "n1 away, lacks 5 MiB", "v02 and 2 more: n2 is"];
     assert_shows(&mut app, (80, 24), &texts);
     let is_coloured = |buffer: Buffer| buffer.content.iter().any(|cell| cell.fg != Color::Reset);
     assert!(is_coloured(painted(&mut app, (80, 24), Theme { colours: true, unicode: true })));
     assert!(!is_coloured(painted(&mut app, (80, 24), PLAIN)));
+}
+
+#[test]
+fn each_kind_of_finding_is_in_the_head() {
+    for (_, status, phrase) in blkrepl_api::health::samples::all() {
+        assert_shows(&mut App::new(reading(&status)), (200, 24), &[&phrase]);
+    }
 }
 
 #[test]

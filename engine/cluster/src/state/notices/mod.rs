@@ -9,6 +9,7 @@ use blkrepl_core::types::{LogIndex, Member, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::NAME_LEN_MAX;
+use super::findings::FindingKind;
 pub use outbox::{Outbox, Queue};
 pub use settings::{INTERVAL_DEFAULT, NotifyChannel, Secret, Settings, url_parts};
 
@@ -21,13 +22,17 @@ const TEXT_BYTES_MAX: usize = 600;
 #[allow(missing_docs, reason = "docs/how-to/notify.md has the table")]
 pub enum NoticeKind {
     Test,
+    Resolved,
+    Note,
     InSync,
     QuorumBack,
     ServiceFailed,
     ServiceMoved,
+    Warning,
     Degraded,
     Failover,
     DiskFailing,
+    Critical,
     ServiceGivenUp,
     QuorumLost,
 }
@@ -44,13 +49,16 @@ pub struct Notice {
     /// When the event happened, in seconds since 1970. The cluster state has no clock, so if this is `None`, the first
     /// node that claims a channel fills in when it saw the notice.
     pub time: Option<u64>,
+    /// The kind of the finding that has begun or ended, if the event is that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub finding: Option<FindingKind>,
 }
 
 impl Notice {
     /// Creates a notice. Truncates `name` and `text`, and replaces their control characters.
     #[must_use]
     pub fn new(kind: NoticeKind, name: &str, text: &str, time: Option<u64>) -> Self {
-        Self { kind, name: line(name, NAME_LEN_MAX), text: line(text, TEXT_BYTES_MAX), time }
+        Self { kind, name: line(name, NAME_LEN_MAX), text: line(text, TEXT_BYTES_MAX), time, finding: None }
     }
 }
 

@@ -130,7 +130,7 @@ impl Outbox {
         let mut later = BTreeSet::new();
         let needs = self.notices.iter().rev().map(|(number, notice)| {
             let is_unsent = self.queues.values().all(|queue| queue.sent < *number);
-            (is_unsent, later.insert((notice.kind, &notice.name)), notice.kind, *number)
+            (is_unsent, later.insert((notice.kind, notice.finding, &notice.name)), notice.kind, *number)
         });
         needs.min().map(|(.., number)| number)
     }

@@ -56,7 +56,8 @@ function paintSummary() {
     : [now.level, HEADLINES[now.level], now.findings];
   byId("summary").className = level;
   show(byId("summary"), sign(level),
-    html("div", {}, html("strong", {}, headline), html("ul", {}, findings.map((text) => html("li", {}, text)))));
+    html("div", {}, html("strong", {}, headline), html("ul", {}, findings.map((text) => html("li", {}, text))),
+      !isLost && now.advice !== null && html("small", {}, now.advice)));
   document.body.classList.toggle("lost", isLost);
   document.title = `${headline} \u00b7 blkrepl${now ? ` on ${now.asked}` : ""}`;
 }

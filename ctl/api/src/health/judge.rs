@@ -1,0 +1,223 @@
+//! The rules that turn a status and a forecast into findings.
+//!
+//! There is no finding above [`Severity::Busy`] only if everything is served, and stays served whichever node dies.
+
+use std::cmp::Reverse;
+
+use blkrepl_cluster::forecast::is_quorum;
+
+use super::words::listed;
+use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
+use crate::services::{ServiceState, ServiceView};
+use crate::{Duty, NodeView, ReplicaState, ReplicaView, SLOW_FLUSH_MS, StatusView, VolumeView};
+
+/// Judges a cluster. `if_it_dies` is the forecast for the death of each node; `None` if there is none.
+pub fn judge(status: &StatusView, if_it_dies: Option<Losses>, accepted: Vec<Risk>) -> HealthView {
+    let none = Losses::new();
+    let mut judge = Judge { status, losses: if_it_dies.as_ref().unwrap_or(&none), found: Vec::new() };
+    judge.cluster();
+    let mut findings = judge.found;
+    findings.iter_mut().for_each(|finding| finding.accepted = accepted.contains(&finding.risk()));
+    findings
+        .sort_by_cached_key(|finding| (finding.accepted, Reverse(finding.severity), finding.known_kind()));
+    let worst = findings.first().filter(|finding| !finding.accepted);
+    let level = worst.map_or(Severity::Good, |finding| finding.severity);
+    HealthView { level, findings, accepted, if_it_dies }
+}
+
+struct Judge<'a> {
+    status: &'a StatusView,
+    losses: &'a Losses,
+    found: Vec<Finding>,
+}
+
+impl Judge<'_> {
+    /// Adds a finding. `subject` is empty for the whole cluster.
+    fn add(&mut self, kind: K, subject: &str, text: String, advice: impl Into<String>) -> &mut Finding {
+        let at = self.found.len();
+        self.found.push(Finding {
+            kind: kind.word().into(),
+            subject: (!subject.is_empty()).then(|| subject.into()),
+            node: None,
+            severity: kind.severity(),
+            accepted: false,
+            text,
+            advice: advice.into(),
+        });
+        &mut self.found[at]
+    }
+
+    fn cluster(&mut self) {
+        let status = self.status;
+        if status.cluster.is_none() {
+            let missing: Vec<_> = status.missing.iter().map(|missing| missing.node.as_str()).collect();
+            let missing =
+                if missing.is_empty() { String::new() } else { format!(", missing: {}", listed(&missing)) };
+            let text = format!("the cluster is not formed yet{missing}");
+            self.add(K::NotFormed, "", text, "`blkrepl status` tells what this node waits for");
+            return;
+        }
+        self.quorum();
+        status.nodes.iter().for_each(|node| self.node(node));
+        status.volumes.iter().for_each(|volume| self.volume(volume));
+        status.services.iter().for_each(|service| self.service(service));
+    }
+
+    fn quorum(&mut self) {
+        let status = self.status;
+        let voters = || status.nodes.iter().filter(|node| node.votes);
+        let here: Vec<_> = voters().filter(|node| node.reachable).map(|node| node.name.as_str()).collect();
+        let (all, reached) = (voters().count(), here.len());
+        // A served volume proves a quorum, whichever nodes the asked node reaches. The first release names no voters.
+        if all > 0 && !is_quorum(reached, all) && !status.volumes.iter().any(|volume| volume.serving) {
+            let text = format!("no quorum: {} reaches {reached} of {all} voters", status.asked);
+            let advice = "start the others; if they are lost for good, see docs/how-to/operations.md";
+            self.add(K::NoQuorum, "", text, advice);
+            return;
+        }
+        if status.leader.is_none() {
+            let advice = "wait some seconds for the election; if that does not help, run `blkrepl doctor`";
+            self.add(K::NoLeader, "", "no leader is known".into(), advice);
+        }
+        if status.nodes.len() == 1 {
+            let text = "the cluster has one node, so nothing is replicated".into();
+            self.add(K::NoWitness, "", text, "add a data node and a witness: `blkrepl node add`");
+        } else if all > 0 && !is_quorum(all - 1, all) {
+            let names = voters().map(|node| node.name.as_str()).collect::<Vec<_>>().join(" or ");
+            let text = format!("there is no witness: without {names} nothing is served");
+            let flag = if status.tls.on { "--vote-only" } else { "--witness" };
+            self.add(K::NoWitness, "", text, format!("for a third machine: `blkrepl node add NAME {flag}`"));
+        } else if all > 0 && !is_quorum(reached.saturating_sub(1), all) {
+            let text = format!("quorum at risk: everything stops if {} fails too", here.join(" or "));
+            self.add(K::QuorumAtRisk, "", text, "stop no node until the missing voters are back");
+        }
+    }
+
+    fn node(&mut self, node: &NodeView) {
+        let name = &node.name;
+        if let Some(why) = &node.refused {
+            self.add(K::NodeRefused, name, why.clone(), "see docs/how-to/upgrading.md");
+        } else if !node.reachable {
+            let advice = "start it, or repair the network; `blkrepl doctor` on its machine tells more";
+            self.add(K::NodeDown, name, format!("node {name} does not answer"), advice);
+        }
+        if let Some(ms) = node.control_flush_ms.filter(|ms| *ms >= SLOW_FLUSH_MS) {
+            let text =
+                format!("a flush of the control store of {name} takes {ms} ms, which slows a failover");
+            self.add(K::SlowStore, name, text, "give its `dir` a faster disk");
+        }
+        if let Some(duty) = node.duty {
+            let state = if duty == Duty::Leaving { "leaving" } else { "drained" };
+            let advice = format!("`blkrepl node undrain {name}` ends that");
+            self.add(K::Drained, name, format!("node {name} is {state}"), advice);
+        }
+    }
+
+    fn volume(&mut self, volume: &VolumeView) {
+        let name = &volume.name;
+        let why = format!("see `blkrepl why {name}`");
+        for replica in volume.replicas.iter().filter(|replica| replica.state == ReplicaState::Failed) {
+            let (node, failure) = (&replica.node, replica.failure.as_deref().unwrap_or("it has failed"));
+            let text = format!("the disk of volume {name} on {node} is failing: {failure}");
+            self.add(K::ReplicaFailed, name, text, &why).node = Some(node.clone());
+        }
+        if volume.copies_differ() {
+            let advice = format!("`blkrepl volume verify {name} --status` tells where, and what to do");
+            self.add(K::CopiesDiffer, name, format!("the copies of volume {name} differ"), advice);
+        }
+        if let [only] = &volume.replicas[..] {
+            let text = format!("volume {name} has one copy, so it stops if {} fails", only.node);
+            self.add(
+                K::OneCopy,
+                name,
+                text,
+                format!("`blkrepl volume add-replica {name} --on NODE` adds one"),
+            );
+        }
+        if volume.demoted {
+            let advice = format!("`blkrepl promote {name}` on a node in sync serves it again");
+            self.add(K::Demoted, name, format!("volume {name} was demoted by an operator"), advice);
+        } else if !volume.serving {
+            let note = volume.note.as_deref().unwrap_or("it has no primary");
+            self.add(K::NotServed, name, format!("volume {name} is not served: {note}"), why);
+        } else if volume.replicas.len() > 1 {
+            self.copies(volume, &why);
+        }
+    }
+
+    /// Judges a volume that is served and has several replicas.
+    fn copies(&mut self, volume: &VolumeView, why: &str) {
+        let (name, all) = (&volume.name, volume.replicas.len());
+        // The replica's state counts too: a dead member stays in the in-sync set until its removal is committed.
+        let is_out = |r: &&ReplicaView| r.state != ReplicaState::InSync || !volume.in_sync.contains(&r.node);
+        let out: Vec<_> =
+            volume.replicas.iter().filter(is_out).map(|replica| replica.node.as_str()).collect();
+        if out.is_empty() {
+            if let Some((node, _)) = self.losses.iter().find(|(_, loss)| loss.volumes.contains(name)) {
+                let text = format!("volume {name} stops if {node} fails: no other replica can take over");
+                self.add(K::NoTakeover, name, text, why);
+            }
+        } else if volume.epoch == volume.in_sync.len() as u64 && volume.degraded {
+            // Every epoch so far has added a member, so the volume is new.
+            let text = format!("volume {name} is new, and not yet copied to {}", listed(&out));
+            self.add(K::FirstSync, name, text, format!("`blkrepl volume show {name}` tells how far it is"));
+        } else {
+            for node in &out {
+                let count = format!("replicas in sync: {} of {all}", all - out.len());
+                let text = format!("volume {name} is degraded: {node} is out; {count}");
+                self.add(K::Degraded, name, text, why).node = Some((*node).into());
+            }
+        }
+    }
+
+    fn service(&mut self, service: &ServiceView) {
+        let (name, node) = (&service.name, service.node.as_deref().unwrap_or_default());
+        let (show, reason) = (format!("see `blkrepl service show {name}`"), service.reason.as_deref());
+        let is_up = matches!(service.state, ServiceState::Running | ServiceState::Migrating);
+        let uses = |volume: &&VolumeView| {
+            service.spec.iter().flat_map(|spec| &spec.volumes).any(|used| used.name == volume.name)
+        };
+        let demoted = self.status.volumes.iter().filter(|volume| volume.demoted).find(uses);
+        let trouble = match (service.state, demoted) {
+            (ServiceState::Stopped, _) => None,
+            (ServiceState::Stopping, _) if reason == Some("stopped by an operator") => None,
+            (ServiceState::Failed, _) => {
+                Some((K::ServiceGivenUp, "is given up: no node is left for it".into()))
+            }
+            (ServiceState::Waiting, _) => {
+                Some((K::ServiceDown, format!("runs nowhere: {}", reason.unwrap_or("no node can take it"))))
+            }
+            (_, Some(volume)) => {
+                Some((K::ServiceDown, format!("waits for the demoted volume {}", volume.name)))
+            }
+            (ServiceState::Starting, _) => {
+                Some((K::ServiceNotReady, format!("has not passed its check on {node} yet")))
+            }
+            // The reason is left out, because it may quote a program.
+            (ServiceState::Stopping, _) => {
+                Some((K::ServiceNotReady, format!("is stopping on {node}, to start anew")))
+            }
+            _ => None,
+        };
+        if let Some((kind, text)) = trouble {
+            self.add(kind, name, format!("service {name} {text}"), &show);
+        }
+        if let Some(run) = service.history.first().filter(|run| run.forced && !is_up) {
+            self.add(
+                K::ServiceForced,
+                name,
+                format!("service {name} was ended by force on {}", run.node),
+                &show,
+            );
+        }
+        let losses = self.losses;
+        let loss = losses.iter().find_map(|(node, loss)| Some((node, loss.services.get(name)?)));
+        if let Some((node, why)) = loss {
+            self.add(K::NoStandby, name, format!("service {name} stops if {node} fails: {why}"), &show);
+        }
+        if service.paused {
+            let advice = format!("`blkrepl service resume {name}` ends that");
+            self.add(K::ServicePaused, name, format!("service {name} is paused"), advice);
+        }
+    }
+}

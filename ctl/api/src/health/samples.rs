@@ -1,0 +1,67 @@
+//! A judged status with each kind of finding, for the tests of the views.
+
+#![allow(clippy::unwrap_used, reason = "only tests use it")]
+
+use serde_json::json;
+
+use super::{FindingKind as K, Loss, Losses, judge};
+use crate::fixture::{cluster, flawed, resync};
+use crate::services::ServiceState;
+use crate::{Duty, ReplicaState, StatusView};
+
+/// A cluster with the volume v00 and the service db, both on n1. It has a finding of this kind, or none at all.
+pub fn with(kind: Option<K>) -> StatusView {
+    let mut status = cluster(1);
+    let service = json!({"name": "db", "state": "running", "node": "n1", "paused": false, "failures": [],
+        "history": [{"node": "n2", "reason": "s3cret"}]});
+    status.services.push(serde_json::from_value(service).unwrap());
+    let mut losses: Losses = ["n1", "n2", "n3"].map(|node| (node.into(), Loss::default())).into();
+    if let Some(kind) = kind {
+        cause(kind, &mut status, losses.get_mut("n1").unwrap());
+    }
+    status.health = Some(judge(&status, Some(losses), Vec::new()));
+    status
+}
+
+/// Causes a finding. `loss` is what stops with n1.
+fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
+    let (nodes, volume, service) = (&mut status.nodes, &mut status.volumes[0], &mut status.services[0]);
+    match kind {
+        K::NotFormed => status.cluster = None,
+        K::NoQuorum => (nodes[0].reachable, nodes[2].reachable, volume.serving) = (false, false, false),
+        K::NotServed => volume.serving = false,
+        K::ServiceGivenUp => service.state = ServiceState::Failed,
+        K::ServiceDown => service.state = ServiceState::Waiting,
+        K::NoLeader => status.leader = None,
+        K::NodeDown | K::QuorumAtRisk => nodes[2].reachable = false,
+        K::NodeRefused => nodes[2].refused = Some("the release on n3 is too old".into()),
+        K::ReplicaFailed => volume.replicas[1].state = ReplicaState::Failed,
+        K::Degraded => resync(volume),
+        K::CopiesDiffer => volume.verify = Some(flawed()),
+        K::ServiceNotReady => {
+            (service.state, service.reason) = (ServiceState::Stopping, Some("s3cret".into()))
+        }
+        K::ServiceForced => (service.state, service.history[0].forced) = (ServiceState::Stopped, true),
+        K::NoWitness => nodes[1..].iter_mut().for_each(|node| node.votes = false),
+        K::OneCopy => volume.replicas.truncate(1),
+        K::FirstSync => {
+            resync(volume);
+            volume.epoch = 1;
+        }
+        K::NoTakeover => loss.volumes.push("v00".into()),
+        K::NoStandby => drop(loss.services.insert("db".into(), "n2 is barred".into())),
+        K::SlowStore => nodes[2].control_flush_ms = Some(100),
+        K::Demoted => (volume.serving, volume.demoted) = (false, true),
+        K::Drained => nodes[1].duty = Some(Duty::Drained),
+        K::ServicePaused => service.paused = true,
+    }
+}
+
+/// For each kind: a status with such a finding, and the phrase by which a summary names that finding.
+pub fn all() -> impl Iterator<Item = (K, StatusView, String)> {
+    K::ALL.iter().map(|&kind| {
+        let status = with(Some(kind));
+        let phrase = status.judged().groups().find(|group| group[0].is(kind)).map(super::HealthView::phrase);
+        (kind, status, phrase.unwrap_or_else(|| panic!("the sample of {kind:?} has no such finding")))
+    })
+}

@@ -1,0 +1,70 @@
+//! Each kind of finding in the views of this crate, and what accepting a risk changes.
+
+use super::*;
+use crate::overview::Overview;
+use crate::overview::load::Loads;
+use crate::render;
+
+#[test]
+fn a_sound_cluster_has_no_finding_and_says_what_that_means() {
+    let status = samples::with(None);
+    assert_eq!(report(&status), "OK: v00 is served and in sync; any one node may fail\n");
+    assert!(render::status(&status).starts_with("OK: v00 is served and in sync; any one node may fail\n"));
+}
+
+#[test]
+fn each_kind_is_in_the_first_line_of_status_in_health_in_the_overview_and_in_the_manual() {
+    let manual = include_str!("../../../../docs/how-to/health.md");
+    for (kind, status, phrase) in samples::all() {
+        let (health, overview) = (status.judged(), Overview::of(&status, &Loads::new()));
+        let finding = health.findings.iter().find(|finding| finding.is(kind)).unwrap();
+        assert_eq!((health.level, overview.level), (kind.severity(), kind.severity()), "{kind:?}");
+        assert_eq!(finding.subject.is_none(), kind.about() == About::Cluster, "{kind:?}");
+        assert_eq!(finding.node.is_some(), kind.about() == About::Replica, "{kind:?}");
+        assert!(overview.findings.contains(&phrase), "{kind:?}: {overview:?}");
+        let (text, told) = (render::status(&status), report(&status));
+        let first = text.lines().next().unwrap();
+        assert!(first.starts_with(level_word(kind.severity())) && first.contains(&phrase), "{first}");
+        assert!(told.contains(&finding.text) && told.contains(&finding.advice), "{told}");
+        assert!(!told.contains("s3cret"), "a finding quotes a program: {told}");
+        assert_eq!(told.contains("health accept"), kind.nature() == Nature::Risk, "{told}");
+        assert!(manual.contains(&format!("\n| `{}` |", kind.word())), "health.md has no row for {kind:?}");
+    }
+}
+
+#[test]
+fn an_accepted_risk_is_shown_but_does_not_count_and_covers_no_other_subject() {
+    let mut status = crate::fixture::cluster(2);
+    status.volumes.iter_mut().for_each(|volume| volume.replicas.truncate(1));
+    let loss = Loss { volumes: vec!["v00".into(), "v01".into()], ..Loss::default() };
+    let mut line = |names: &[&str]| {
+        let risk = |name: &&str| Risk { kind: "one_copy".into(), subject: Some((*name).into()) };
+        let losses = Some([("n1".into(), loss.clone())].into());
+        status.health = Some(judge(&status, losses, names.iter().map(risk).collect()));
+        status.health_line()
+    };
+    assert_eq!(line(&["v00"]), "WARNING: one copy: v01; one copy (accepted): v00; see `blkrepl health`");
+    assert_eq!(
+        line(&["v00", "v01"]),
+        "OK: v00 and v01 are served and in sync; one copy (accepted): v00, v01"
+    );
+    assert!(report(&status).ends_with("Without n1, this would stop: volumes v00, v01\n"));
+}
+
+#[test]
+fn the_status_of_an_earlier_release_is_judged_without_a_promise() {
+    let mut status = samples::with(None);
+    status.health = None;
+    assert_eq!(status.health_line(), "OK: v00 is served and in sync");
+    assert!(report(&status).contains("n2 makes no forecast"));
+    status.volumes[0].serving = false;
+    assert_eq!(status.health_line(), "CRITICAL: not served: v00; see `blkrepl health`");
+}
+
+#[test]
+fn a_kind_of_a_later_release_is_shown_by_its_word() {
+    let mut status = samples::with(Some(FindingKind::OneCopy));
+    status.health.as_mut().unwrap().findings[0].kind = "too_hot".into();
+    let read: StatusView = serde_json::from_str(&serde_json::to_string(&status).unwrap()).unwrap();
+    assert!(read.health_line().starts_with("WARNING: too_hot: v00"));
+}

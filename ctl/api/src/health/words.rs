@@ -1,0 +1,152 @@
+//! The cluster's health as text for people.
+
+use std::fmt;
+
+use super::{Finding, FindingKind, HealthView, Loss, Nature, Risk, Severity};
+use crate::StatusView;
+
+/// The most names that a list shows. Further names are only counted.
+const NAMES_MAX: usize = 3;
+
+/// `a, b, c and 2 more`.
+pub fn listed(names: &[impl AsRef<str>]) -> String {
+    let (told, more) = names.split_at(names.len().min(NAMES_MAX));
+    let told = told.iter().map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
+    if more.is_empty() { told } else { format!("{told} and {} more", more.len()) }
+}
+
+/// Subject and verb of a phrase: `db is`, `db and wal are`, `7 volumes are`. `verbs` has the singular and the plural.
+fn subject(names: &[&str], kind: &str, verbs: [&str; 2]) -> Option<String> {
+    match names {
+        [] => None,
+        [one] => Some(format!("{one} {}", verbs[0])),
+        [one, other] => Some(format!("{one} and {other} {}", verbs[1])),
+        _ => Some(format!("{} {kind} {}", names.len(), verbs[1])),
+    }
+}
+
+/// The word for the health of a cluster whose worst finding has this severity.
+pub fn level_word(level: Severity) -> &'static str {
+    match level {
+        Severity::Good | Severity::Busy => "OK",
+        Severity::Warn => "WARNING",
+        Severity::Bad => "CRITICAL",
+    }
+}
+
+impl fmt::Display for Risk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.kind)?;
+        self.subject.iter().try_for_each(|subject| write!(f, " {subject}"))
+    }
+}
+
+impl HealthView {
+    /// The findings, in groups of one kind that are all accepted or all not.
+    pub fn groups(&self) -> impl Iterator<Item = &[Finding]> {
+        self.findings.chunk_by(|a, b| (&a.kind, a.accepted) == (&b.kind, b.accepted))
+    }
+
+    /// A short phrase for each of the [groups](Self::groups).
+    pub fn phrases(&self) -> Vec<String> {
+        self.groups().map(Self::phrase).collect()
+    }
+
+    /// A short phrase for one group, such as "degraded: db, wal".
+    pub fn phrase(group: &[Finding]) -> String {
+        let Some(first) = group.first() else { return String::new() };
+        let label = first.known_kind().map_or(first.kind.as_str(), |kind| kind.label());
+        let mut names: Vec<_> = group.iter().filter_map(|finding| finding.subject.as_deref()).collect();
+        names.dedup();
+        match (first.accepted, names.is_empty()) {
+            (false, true) => first.text.clone(),
+            (false, false) => format!("{label}: {}", listed(&names)),
+            (true, true) => format!("{label} (accepted)"),
+            (true, false) => format!("{label} (accepted): {}", listed(&names)),
+        }
+    }
+}
+
+impl StatusView {
+    /// The health in short phrases, the most severe first. Never empty: a healthy cluster has phrases that say so.
+    pub fn health_phrases(&self) -> Vec<String> {
+        let health = self.judged();
+        let mut phrases = Vec::new();
+        if health.level < Severity::Warn {
+            let served: Vec<_> = self.volumes.iter().filter(|v| v.serving).map(|v| v.name.as_str()).collect();
+            phrases.extend(self.volumes.is_empty().then(|| "there are no volumes yet".into()));
+            phrases.extend(subject(&served, "volumes", ["is served and in sync", "are served and in sync"]));
+            phrases.extend(health.survives_any_node().then(|| "any one node may fail".into()));
+        }
+        phrases.extend(health.phrases());
+        phrases
+    }
+
+    /// The first line of `status`, without its end.
+    pub fn health_line(&self) -> String {
+        let level = self.judged().level;
+        let next = if level >= Severity::Warn { "; see `blkrepl health`" } else { "" };
+        format!("{}: {}{next}", level_word(level), self.health_phrases().join("; "))
+    }
+}
+
+/// What stops with a node, as the subject of a sentence: "volume db and service pg". `None` if nothing stops.
+pub fn what_stops(status: &StatusView, node: &str) -> Option<String> {
+    let Loss { quorum, volumes, services } = status.health.as_ref()?.if_it_dies.as_ref()?.get(node)?;
+    let (volumes, services): (Vec<_>, Vec<_>) = if *quorum {
+        let running = status.services.iter().filter(|service| service.node.is_some());
+        let served = status.volumes.iter().filter(|volume| volume.serving);
+        (served.map(|volume| &volume.name).collect(), running.map(|service| &service.name).collect())
+    } else {
+        (volumes.iter().collect(), services.keys().collect())
+    };
+    let named = |(noun, names): (&str, Vec<&String>)| {
+        let plural = if names.len() > 1 { "s" } else { "" };
+        (!names.is_empty()).then(|| format!("{noun}{plural} {}", listed(&names)))
+    };
+    let all: Vec<_> = [("volume", volumes), ("service", services)].into_iter().filter_map(named).collect();
+    let why = if *quorum { ", because the quorum is lost" } else { "" };
+    (!all.is_empty()).then(|| all.join(" and ") + why)
+}
+
+/// `blkrepl health`.
+pub fn report(status: &StatusView) -> String {
+    let health = status.judged();
+    let mut out = format!("{}: {}\n", level_word(health.level), status.health_phrases().join("; "));
+    if !health.findings.is_empty() {
+        out.push('\n');
+    }
+    for finding in &health.findings {
+        let (risk, is_risk) =
+            (finding.risk(), finding.known_kind().map(FindingKind::nature) == Some(Nature::Risk));
+        let (word, advice) = match finding.severity {
+            _ if finding.accepted => {
+                ("accepted", format!("`blkrepl health unaccept {risk}` takes that back"))
+            }
+            Severity::Good | Severity::Busy => ("note", finding.advice.clone()),
+            level if is_risk => {
+                (level_word(level), format!("{}; or `blkrepl health accept {risk}`", finding.advice))
+            }
+            level => (level_word(level), finding.advice.clone()),
+        };
+        out += &format!("{word:8}  {}\n          -> {advice}\n", finding.text);
+    }
+    let is_absent = |risk: &&Risk| health.findings.iter().all(|finding| finding.risk() != **risk);
+    let absent: Vec<_> = health.accepted.iter().filter(is_absent).map(Risk::to_string).collect();
+    if !absent.is_empty() {
+        out += &format!("\nAccepted, but not present now: {}\n", absent.join(", "));
+    }
+    let line = |node: &crate::NodeView| {
+        Some(format!("Without {}, this would stop: {}\n", node.name, what_stops(status, &node.name)?))
+    };
+    let lines: String = status.nodes.iter().filter_map(line).collect();
+    if health.if_it_dies.is_none() {
+        out += &format!(
+            "\n{} makes no forecast, so risks may be missing; ask a node of this release.\n",
+            status.asked
+        );
+    } else if !lines.is_empty() {
+        out += &format!("\n{lines}");
+    }
+    out
+}

@@ -1,0 +1,115 @@
+//! Health on the node: the leader records the findings, operators accept risks, and a node that stops says what stops
+//! with it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use blkrepl_api::events::EventKind;
+use blkrepl_api::health::{Finding, what_stops};
+use blkrepl_api::{Done, Refusal, RefusalKind, services};
+use blkrepl_cluster::health::{About, FindingKind, HealthOp, Nature, OpenFinding, Settling};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level};
+use blkrepl_raft::boot_time;
+use tokio::time::{sleep, timeout};
+
+use super::Operations;
+use super::status::{status, status_within};
+use crate::cluster::Cluster;
+use crate::cluster::lookup::{check_level, find_node, find_volume};
+use crate::events::NewEvent;
+
+/// Time between two judgements of the leader.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a node may take to answer the leader. Longer than for `status`, so that a busy node raises no alarm.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long the forecast may delay the stop of a node.
+const STOP_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// While this node leads, records the findings that begin and end. Runs until the task is dropped.
+pub(crate) async fn record(ops: Arc<Operations>) {
+    let cluster = &ops.cluster;
+    let leads =
+        || cluster.control.leader() == Some(ops.config.id) && cluster.has_lease() && !cluster.is_stopping();
+    let mut settling = Settling::default();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if !leads() || ops.state().level < Level::HEALTH {
+            settling = Settling::default();
+            continue;
+        }
+        let (view, state) = status_within(&ops, ANSWER_TIMEOUT).await;
+        // A leader that was cut off meanwhile has taken the other nodes for dead.
+        let Some(health) = view.health.filter(|health| health.if_it_dies.is_some() && leads()) else {
+            continue;
+        };
+        let present: Vec<_> = health.open().filter_map(|finding| for_the_record(&state, finding)).collect();
+        if let Some(op) = settling.decide(&state, &present, boot_time())
+            && let Err(error) = cluster.control.submit(ClusterOp::Health(op)).await
+        {
+            tracing::debug!(%error, "findings are not recorded; will try again");
+        }
+    }
+}
+
+fn for_the_record(state: &ClusterState, finding: &Finding) -> Option<OpenFinding> {
+    let name = finding.subject.clone().unwrap_or_default();
+    let key = state.finding_key(finding.known_kind()?, &name, finding.node.as_deref())?;
+    Some(OpenFinding::new(key, name, &finding.text, &finding.advice))
+}
+
+/// Accepts a risk, or takes the acceptance back.
+pub(crate) async fn accept(
+    cluster: &Cluster,
+    word: &str,
+    subject: Option<&str>,
+    accepted: bool,
+) -> Result<Done, Refusal> {
+    let state = cluster.state();
+    let is_risk = |kind: &FindingKind| kind.nature() == Nature::Risk;
+    let Some(kind) = FindingKind::from_word(&word.replace('-', "_")).filter(is_risk) else {
+        let risks: Vec<_> = FindingKind::ALL.iter().copied().filter(is_risk).map(FindingKind::word).collect();
+        let text = format!("'{word}' is no risk that can be accepted; these are: {}", risks.join(", "));
+        return Err(RefusalKind::Invalid.with(text));
+    };
+    let word = kind.word();
+    match (kind.about(), subject) {
+        (About::Cluster, None) => {}
+        (About::Cluster, Some(_)) => {
+            return Err(
+                RefusalKind::Invalid.with(format!("{word} is about the whole cluster; leave the name out"))
+            );
+        }
+        (about, None) => {
+            let noun = format!("{about:?}").to_lowercase();
+            return Err(
+                RefusalKind::Invalid.with(format!("{word} is about one {noun}; add the name of the {noun}"))
+            );
+        }
+        (About::Node, Some(name)) => drop(find_node(&state, name)?),
+        (About::Volume | About::Replica, Some(name)) => drop(find_volume(&state, name)?),
+        (About::Service, Some(_)) => {}
+    }
+    let name = subject.unwrap_or_default();
+    let risk = state.finding_key(kind, name, None);
+    let risk = risk.ok_or_else(|| services::not_found(name, state.services.by_name.keys()))?;
+    check_level(&state, Level::HEALTH, "accept risks")?;
+    cluster.submit(ClusterOp::Health(HealthOp::Accept { risk, accepted })).await?;
+    let risk = format!("{word} {name}");
+    let risk = risk.trim_end();
+    Ok(Done::of_cluster(match accepted {
+        true => format!("the risk {risk} is accepted; `blkrepl health unaccept {risk}` takes that back"),
+        false => format!("the risk {risk} is not accepted"),
+    }))
+}
+
+/// Before this node stops, records an event about the volumes and services that will stop with it, if there are any.
+pub(crate) async fn tell_what_stops(ops: &Arc<Operations>) {
+    let name = &ops.config.name;
+    if ops.cluster.has_lease()
+        && let Ok(view) = timeout(STOP_TIMEOUT, status(ops)).await
+        && let Some(what) = what_stops(&view, name)
+    {
+        let text = format!("without {name}, this stops: {what}. Start {name} again to end that");
+        ops.events.record(None, NewEvent::new(EventKind::StopInterrupts, text));
+    }
+}

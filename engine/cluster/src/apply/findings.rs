@@ -1,0 +1,37 @@
+//! The commands about health: the record of findings, and the accepted risks.
+
+use crate::command::NOT_YET;
+use crate::level::Level;
+use crate::notify::findings::{Ending, begin, end};
+use crate::refused::Refused;
+use crate::state::ClusterState;
+use crate::state::findings::{FindingKey, HealthOp, Nature};
+
+pub(super) fn apply(state: &mut ClusterState, op: HealthOp) -> Result<(), Refused> {
+    if state.level < Level::HEALTH {
+        return Err(NOT_YET.into());
+    }
+    let fits = |key: &FindingKey| key.subject.about() == key.kind.about();
+    match op {
+        HealthOp::Record { begun, ended } => {
+            for key in &ended {
+                end(state, key, Ending::Resolved);
+            }
+            for finding in begun.into_iter().filter(|finding| fits(&finding.key)) {
+                begin(state, finding.key, &finding.text, &finding.advice);
+            }
+        }
+        HealthOp::Accept { risk, accepted: false } => drop(state.findings.accepted.remove(&risk)),
+        HealthOp::Accept { risk, accepted: true } => {
+            if risk.kind.nature() != Nature::Risk {
+                return Err(Refused(format!("{} is no risk that can be accepted", risk.kind.word())));
+            }
+            if !fits(&risk) || state.name_of(&risk.subject).is_none() {
+                return Err("the node, volume or service does not exist; see `blkrepl health`".into());
+            }
+            end(state, &risk, Ending::Accepted);
+            state.findings.accepted.insert(risk);
+        }
+    }
+    Ok(())
+}

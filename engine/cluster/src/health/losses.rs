@@ -1,0 +1,114 @@
+//! What stops if one node dies now, for each node that runs.
+
+use std::collections::BTreeMap;
+
+use blkrepl_core::types::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::forecast::{Forecast, Scene, is_quorum};
+use crate::service::Service;
+use crate::state::findings::Findings;
+use crate::state::{NodeKind, NodeRecord};
+
+/// The most nodes of which a text says why they cannot take a service.
+const NODES_NAMED_MAX: usize = 3;
+
+/// The loss of each node that runs, by the node's name.
+pub type Losses = BTreeMap<String, Loss>;
+
+/// What stops for good if one node dies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Loss {
+    /// The quorum is lost, so everything stops. The other fields say what would stop even with a quorum.
+    pub quorum: bool,
+    /// The volumes that no replica can take over.
+    pub volumes: Vec<String>,
+    /// The services that no node can take over, each with the reason.
+    pub services: BTreeMap<String, String>,
+}
+
+impl Scene {
+    /// Forecasts the death of each node that runs. What is down anyway is no loss. Empty without a quorum.
+    #[must_use]
+    pub fn losses(mut self) -> Losses {
+        if !self.has_quorum() {
+            return Losses::new();
+        }
+        // The state is copied for each node, so drop what no decision reads.
+        self.state.recent.clear();
+        (self.state.outbox, self.state.findings) = (None, Findings::default());
+        let before = self.forecast();
+        let nodes = self.state.nodes.values().filter(|node| self.present.contains(&node.id));
+        nodes.map(|node| (node.name.clone(), self.loss(&before, node.id))).collect()
+    }
+
+    fn loss(&self, before: &Forecast, node: NodeId) -> Loss {
+        let votes = self.votes() - usize::from(self.voters.contains(&node));
+        let mut loss = Loss { quorum: !is_quorum(votes, self.voters.len()), ..Loss::default() };
+        let is_used = self.state.volumes.values().any(|volume| volume.member(node).is_some())
+            || [&self.state, &before.state].iter().any(|state| state.services.runs_on(node).next().is_some());
+        if !is_used {
+            return loss;
+        }
+        let mut scene = self.without(node);
+        // Assume a quorum, so that a missing witness does not hide a missing standby.
+        scene.voters.clone_from(&scene.present);
+        let after = scene.forecast();
+        let volumes = self.state.volumes.values();
+        let stopped = volumes.filter(|v| before.server(v.id).is_some() && after.server(v.id).is_none());
+        loss.volumes = stopped.map(|volume| volume.name.clone()).collect();
+        loss.volumes.sort();
+        for (name, service) in &self.state.services.by_name {
+            if self.runs(before, name, service) && !scene.runs(&after, name, service) {
+                loss.services.insert(name.clone(), scene.obstacle(&after, name, service, node));
+            }
+        }
+        loss
+    }
+
+    /// True if the service runs at the end of a forecast, and its volumes are served. A retry on a node that is barred
+    /// now does not count, because the forecast assumes that every start succeeds.
+    fn runs(&self, end: &Forecast, name: &str, service: &Service) -> bool {
+        let run = end.state.services.by_name.get(name).and_then(|after| after.run.as_ref());
+        run.is_some_and(|run| self.present.contains(&run.node) && !service.is_barred(run.node))
+            && end.has_quorum
+            && end.state.volumes_of(service).all(|volume| end.server(volume.id).is_some())
+    }
+
+    /// Why a service does not run after the death of the node `dead`.
+    fn obstacle(&self, end: &Forecast, name: &str, service: &Service, dead: NodeId) -> String {
+        if let Some(volume) = end.state.volumes_of(service).find(|volume| end.server(volume.id).is_none()) {
+            return format!("its volume {} would not be served", volume.name);
+        }
+        if service.paused {
+            return "it is paused".into();
+        }
+        let (hosts, listed) = (&self.state.services.hosts, &service.spec.nodes);
+        let is_candidate = |node: &&NodeRecord| match listed.is_empty() {
+            true => node.kind == NodeKind::Data || hosts.contains(&node.id),
+            false => listed.contains(&node.name),
+        };
+        let unfit = |node: &NodeRecord| {
+            let why = if !self.present.contains(&node.id) {
+                "does not answer"
+            } else if !self.reports.contains_key(&node.id) {
+                "gets no lease"
+            } else if !hosts.contains(&node.id) {
+                "has no [services] in node.toml, or no free watchdog"
+            } else if service.is_barred(node.id) {
+                "is barred, because the service failed there"
+            } else {
+                return None;
+            };
+            Some(format!("{} {why}", node.name))
+        };
+        let others = self.state.nodes.values().filter(|node| node.id != dead).filter(is_candidate);
+        match others.map(unfit).collect::<Option<Vec<_>>>() {
+            Some(all) if all.is_empty() && listed.is_empty() => "there is no other data node".into(),
+            Some(all) if all.is_empty() => "its `nodes` name no other node".into(),
+            Some(all) => all[..all.len().min(NODES_NAMED_MAX)].join("; "),
+            None => end.state.starts_on(name).map_or_else(|why| why.0, |_| "no live node may run it".into()),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Decides when the leader records that a finding has begun or ended: once that has been so for some seconds.
+//!
+//! Only the timers are the leader's own. A new leader compares the same record with what it sees, so a change of leader
+//! neither repeats a notification nor loses one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use blkrepl_core::types::Nanos;
+
+use crate::state::ClusterState;
+use crate::state::findings::{FindingKey, FindingKind, HealthOp, Nature, OPEN_MAX, OpenFinding, Subject};
+
+/// How long a finding has to be present, or absent, before that is recorded. A failover takes less time.
+pub(super) const SETTLING_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a service may take to start or move before that is recorded.
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most findings that one command begins, and the most that it ends, so that the command is not too large.
+const BATCH_MAX: usize = 32;
+
+/// The leader's timers for findings that differ from the record.
+#[derive(Clone, Debug, Default)]
+pub struct Settling {
+    /// For each difference, and whether it is a beginning: when the leader first saw it.
+    since: BTreeMap<(FindingKey, bool), Nanos>,
+}
+
+impl Settling {
+    /// The command that is due, if any. `present` are the findings of this moment, the most severe first.
+    pub fn decide(&mut self, state: &ClusterState, present: &[OpenFinding], now: Nanos) -> Option<HealthOp> {
+        let (record, before) = (&state.findings, std::mem::take(&mut self.since));
+        let mut has_settled = |key: &FindingKey, begins: bool| {
+            let change = (key.clone(), begins);
+            let since = before.get(&change).copied().unwrap_or(now);
+            let is_start = begins && key.kind == FindingKind::ServiceNotReady;
+            self.since.insert(change, since);
+            now.since(since) >= if is_start { START_TIMEOUT } else { SETTLING_TIMEOUT }
+        };
+        let mut ended = Vec::new();
+        for OpenFinding { key, .. } in &record.open {
+            let lasts = present.iter().any(|now| now.key == *key || hides(&now.key, key));
+            if !lasts && has_settled(key, false) && ended.len() < BATCH_MAX {
+                ended.push(key.clone());
+            }
+        }
+        let (mut begun, mut room) = (Vec::new(), OPEN_MAX.saturating_sub(record.open.len()));
+        for finding in present {
+            let key = &finding.key;
+            let is_due = match record.get(key) {
+                // The volume was renamed, so the texts are replaced.
+                Some(open) => open.name != finding.name,
+                None if key.kind.nature() == Nature::Leaderless || record.accepted.contains(key) => false,
+                None => has_settled(key, true) && room > 0,
+            };
+            if is_due && begun.len() < BATCH_MAX {
+                room = room.saturating_sub(1);
+                begun.push(finding.clone());
+            }
+        }
+        (!begun.is_empty() || !ended.is_empty()).then_some(HealthOp::Record { begun, ended })
+    }
+}
+
+/// True if, while the finding `present` lasts, the absence of the finding `open` is no good news. For example, a failed
+/// replica is not reported while its node is down.
+fn hides(present: &FindingKey, open: &FindingKey) -> bool {
+    use FindingKind as K;
+    use Subject::{Node, Replica, Service, Volume};
+    match (present.kind, &present.subject, &open.subject) {
+        (K::NodeDown, Node(down), Node(node) | Replica(_, node)) => down == node,
+        (K::NotServed, Volume(idle), Volume(volume) | Replica(volume, _))
+        | (K::Demoted, Volume(idle), Replica(volume, _)) => idle == volume,
+        (K::Degraded, Replica(degraded, _), Volume(volume)) => {
+            degraded == volume && matches!(open.kind, K::FirstSync | K::NoTakeover)
+        }
+        (K::ServiceGivenUp | K::ServiceDown | K::ServiceNotReady, Service(idle), Service(name)) => {
+            idle == name
+        }
+        _ => false,
+    }
+}

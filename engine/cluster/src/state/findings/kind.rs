@@ -1,0 +1,130 @@
+//! The kinds of findings, and the scale on which they are rated.
+//!
+//! To add a kind, add a row to the table, and a rule in `ctl/api/src/health/judge.rs`. The compiler then asks for a
+//! sample in `ctl/api/src/health/samples.rs`, and a test for a row in docs/how-to/health.md. Views, metrics, alerts and
+//! notifications need no change.
+
+use serde::{Deserialize, Serialize};
+
+/// How much attention something needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// No attention is needed.
+    Good,
+    /// A change is in progress, or an operator has asked for this state.
+    Busy,
+    /// The node, volume or service works, but with a smaller safety margin.
+    Warn,
+    /// The node, volume or service does not work.
+    Bad,
+}
+
+/// What the findings of a kind are about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the names say it")]
+pub enum About {
+    Cluster,
+    Node,
+    Volume,
+    Replica,
+    Service,
+}
+
+/// How the cluster treats the findings of a kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Nature {
+    /// The finding is recorded in the cluster state. It cannot be accepted.
+    Fact,
+    /// The finding is recorded, unless an operator has accepted it.
+    Risk,
+    /// Nothing can be recorded while the finding lasts, because there is no leader.
+    Leaderless,
+}
+
+macro_rules! finding_kinds {
+    ($($name:ident = $word:literal, $severity:ident, $about:ident, $nature:ident, $label:literal;)*) => {
+        /// The kind of a finding.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        #[allow(missing_docs, reason = "docs/how-to/health.md has the table")]
+        pub enum FindingKind {
+            $(#[serde(rename = $word)] $name,)*
+        }
+
+        impl FindingKind {
+            /// All kinds.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            fn row(self) -> (&'static str, Severity, About, Nature, &'static str) {
+                match self {
+                    $(Self::$name => ($word, Severity::$severity, About::$about, Nature::$nature, $label),)*
+                }
+            }
+        }
+    };
+}
+
+// Findings of equal severity are shown in the order of this table. The cluster state stores a kind by its word.
+finding_kinds! {
+    NotFormed = "not_formed", Bad, Cluster, Leaderless, "not formed";
+    NoQuorum = "no_quorum", Bad, Cluster, Leaderless, "no quorum";
+    NotServed = "not_served", Bad, Volume, Fact, "not served";
+    ServiceGivenUp = "service_given_up", Bad, Service, Fact, "service given up";
+    ServiceDown = "service_down", Bad, Service, Fact, "service down";
+    NoLeader = "no_leader", Warn, Cluster, Leaderless, "no leader";
+    NodeDown = "node_down", Warn, Node, Fact, "node unreachable";
+    NodeRefused = "node_refused", Warn, Node, Fact, "release refused";
+    ReplicaFailed = "replica_failed", Warn, Replica, Fact, "replica failed";
+    Degraded = "degraded", Warn, Replica, Fact, "degraded";
+    CopiesDiffer = "copies_differ", Warn, Volume, Fact, "copies differ";
+    ServiceNotReady = "service_not_ready", Warn, Service, Fact, "service not ready";
+    ServiceForced = "service_forced", Warn, Service, Risk, "ended by force";
+    QuorumAtRisk = "quorum_at_risk", Warn, Cluster, Fact, "quorum at risk";
+    NoWitness = "no_witness", Warn, Cluster, Risk, "no witness";
+    OneCopy = "one_copy", Warn, Volume, Risk, "one copy";
+    FirstSync = "first_sync", Warn, Volume, Fact, "first sync";
+    NoTakeover = "no_takeover", Warn, Volume, Fact, "no takeover";
+    NoStandby = "no_standby", Warn, Service, Risk, "no standby";
+    SlowStore = "slow_store", Warn, Node, Risk, "slow control store";
+    Demoted = "demoted", Busy, Volume, Fact, "demoted";
+    Drained = "drained", Busy, Node, Fact, "drained";
+    ServicePaused = "service_paused", Busy, Service, Fact, "paused";
+}
+
+impl FindingKind {
+    /// The kind's word in JSON, in metrics and on the command line.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        self.row().0
+    }
+
+    /// The kind with this word, if this release knows it.
+    #[must_use]
+    pub fn from_word(word: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.word() == word)
+    }
+
+    /// The severity of the kind's findings.
+    #[must_use]
+    pub fn severity(self) -> Severity {
+        self.row().1
+    }
+
+    /// What the kind's findings are about.
+    #[must_use]
+    pub fn about(self) -> About {
+        self.row().2
+    }
+
+    /// Whether the kind's findings are recorded, and can be accepted.
+    #[must_use]
+    pub fn nature(self) -> Nature {
+        self.row().3
+    }
+
+    /// A few words that stand before a list of names, as in "degraded: db, wal".
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        self.row().4
+    }
+}

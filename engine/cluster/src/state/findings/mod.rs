@@ -1,0 +1,134 @@
+//! What the cluster state holds about health: the findings that have begun, and the risks that operators accept.
+
+mod kind;
+
+use std::collections::BTreeSet;
+
+use blkrepl_core::types::{NodeId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+use super::ClusterState;
+use super::services::record::short_line;
+pub use kind::{About, FindingKind, Nature, Severity};
+
+/// Maximum number of findings on record. Further findings are recorded when others have ended.
+pub const OPEN_MAX: usize = 256;
+
+/// The findings on record, and the accepted risks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// The findings that have begun and have not ended, oldest first. None of them is accepted.
+    pub open: Vec<OpenFinding>,
+    /// The accepted risks, whether or not they exist at present.
+    pub accepted: BTreeSet<FindingKey>,
+}
+
+/// What a finding is about. Volumes are named by id, so that a rename neither ends nor begins a finding.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the names say it")]
+pub enum Subject {
+    Cluster,
+    Node(NodeId),
+    Volume(VolumeId),
+    Replica(VolumeId, NodeId),
+    Service(String),
+}
+
+/// The identity of a finding.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FindingKey {
+    /// Its kind.
+    pub kind: FindingKind,
+    /// What it is about.
+    pub subject: Subject,
+}
+
+/// A finding on record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenFinding {
+    /// Its identity.
+    pub key: FindingKey,
+    /// The name of its node, volume or service, as the texts have it; empty for the cluster.
+    pub name: String,
+    /// What is wrong.
+    pub text: String,
+    /// What to do.
+    pub advice: String,
+}
+
+/// A change of the findings on record, or of the accepted risks. Repeating it changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant explains its fields")]
+pub enum HealthOp {
+    /// Record that findings have begun and ended. A finding that is open already only gets the new texts.
+    Record { begun: Vec<OpenFinding>, ended: Vec<FindingKey> },
+    /// Accept a risk, or take the acceptance back.
+    Accept { risk: FindingKey, accepted: bool },
+}
+
+impl OpenFinding {
+    /// Creates a finding. Truncates the texts, and replaces their control characters.
+    #[must_use]
+    pub fn new(key: FindingKey, name: String, text: &str, advice: &str) -> Self {
+        Self { key, name, text: short_line(text), advice: short_line(advice) }
+    }
+}
+
+impl Findings {
+    /// True if there is neither an open finding nor an accepted risk.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.open.is_empty() && self.accepted.is_empty()
+    }
+
+    /// The open finding with this identity.
+    #[must_use]
+    pub fn get(&self, key: &FindingKey) -> Option<&OpenFinding> {
+        self.open.iter().find(|open| open.key == *key)
+    }
+}
+
+impl Subject {
+    /// The kind of this subject.
+    #[must_use]
+    pub fn about(&self) -> About {
+        match self {
+            Self::Cluster => About::Cluster,
+            Self::Node(_) => About::Node,
+            Self::Volume(_) => About::Volume,
+            Self::Replica(..) => About::Replica,
+            Self::Service(_) => About::Service,
+        }
+    }
+}
+
+impl ClusterState {
+    /// The name of a subject: of its volume for a replica, and empty for the cluster. `None` if it does not exist.
+    #[must_use]
+    pub fn name_of(&self, subject: &Subject) -> Option<&str> {
+        match subject {
+            Subject::Cluster => Some(""),
+            Subject::Node(node) => Some(&self.nodes.get(node)?.name),
+            Subject::Volume(volume) => Some(&self.volumes.get(volume)?.name),
+            Subject::Replica(volume, node) => {
+                Some(&self.volumes.get(volume).filter(|volume| volume.replica(*node).is_some())?.name)
+            }
+            Subject::Service(name) => Some(self.services.by_name.get_key_value(name)?.0),
+        }
+    }
+
+    /// The identity of a finding about the subject with this name. `node` names the node of a replica. `None` if there
+    /// is no such subject.
+    #[must_use]
+    pub fn finding_key(&self, kind: FindingKind, name: &str, node: Option<&str>) -> Option<FindingKey> {
+        let subject = match kind.about() {
+            About::Cluster => Subject::Cluster,
+            About::Node => Subject::Node(self.node_by_name(name)?.id),
+            About::Volume => Subject::Volume(self.volume_by_name(name)?.id),
+            About::Replica => Subject::Replica(self.volume_by_name(name)?.id, self.node_by_name(node?)?.id),
+            About::Service => Subject::Service(name.into()),
+        };
+        self.name_of(&subject).is_some().then_some(FindingKey { kind, subject })
+    }
+}
