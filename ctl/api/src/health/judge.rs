@@ -8,6 +8,7 @@ use blkrepl_cluster::forecast::is_quorum;
 
 use super::words::listed;
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
+use crate::paths::{PathState, PathView};
 use crate::services::{ServiceState, ServiceView};
 use crate::{Duty, NodeView, ReplicaState, ReplicaView, SLOW_FLUSH_MS, StatusView, VolumeView};
 
@@ -100,6 +101,12 @@ impl Judge<'_> {
         } else if !node.reachable {
             let advice = "start it, or repair the network; `blkrepl doctor` on its machine tells more";
             self.add(K::NodeDown, name, format!("node {name} does not answer"), advice);
+        }
+        let routes = self.status.nodes.iter().flat_map(|from| &from.routes).filter(|route| route.to == *name);
+        let is_down = |path: &&PathView| matches!(path.state, PathState::Down | PathState::Returning);
+        if let Some(path) = routes.flat_map(|route| route.paths()).find(is_down) {
+            let text = format!("node {name} is reached on one path only: that to {} is down", path.address);
+            self.add(K::PathDown, name, text, "repair that network; `blkrepl status` shows all paths");
         }
         if let Some(ms) = node.control_flush_ms.filter(|ms| *ms >= SLOW_FLUSH_MS) {
             let text =

@@ -35,6 +35,12 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::NoLeader => status.leader = None,
         K::NodeDown | K::QuorumAtRisk => nodes[2].reachable = false,
         K::NodeRefused => nodes[2].refused = Some("the release on n3 is too old".into()),
+        K::PathDown => {
+            let path = |state| json!({"address": "10.0.0.3:7100", "state": state});
+            let route = json!({"to": "n3", "carries": "control", "preferred": path("down"), "fallback": path("up"),
+                "uses_fallback": true});
+            nodes[0].routes.push(serde_json::from_value(route).unwrap());
+        }
         K::ReplicaFailed => volume.replicas[1].state = ReplicaState::Failed,
         K::Degraded => resync(volume),
         K::CopiesDiffer => volume.verify = Some(flawed()),

@@ -74,6 +74,7 @@ finding_kinds! {
     NoLeader = "no_leader", Warn, Cluster, Leaderless, "no leader";
     NodeDown = "node_down", Warn, Node, Fact, "node unreachable";
     NodeRefused = "node_refused", Warn, Node, Fact, "release refused";
+    PathDown = "path_down", Warn, Node, Fact, "network path down";
     ReplicaFailed = "replica_failed", Warn, Replica, Fact, "replica failed";
     Degraded = "degraded", Warn, Replica, Fact, "degraded";
     CopiesDiffer = "copies_differ", Warn, Volume, Fact, "copies differ";
