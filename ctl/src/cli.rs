@@ -57,6 +57,8 @@ enum Command {
     Client(commands::client::ClientCommand),
     #[command(subcommand)]
     Service(commands::service::ServiceCommand),
+    #[command(subcommand)]
+    Maintenance(commands::maintenance::MaintenanceCommand),
     Supervise(commands::supervise::SuperviseArgs),
     #[command(subcommand)]
     Notify(commands::notify::NotifyCommand),
@@ -98,6 +100,7 @@ impl Command {
             Self::Secure(command) => command.run(invocation),
             Self::Client(command) => command.run(invocation),
             Self::Service(command) => command.run(invocation),
+            Self::Maintenance(command) => command.run(invocation),
             Self::Supervise(command) => command.run(),
             Self::Notify(command) => command.run(invocation),
             Self::Export(command) => command.run(invocation),

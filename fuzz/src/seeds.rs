@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blkrepl_cluster::codec::{self, HEADER_LEN};
 use blkrepl_cluster::health::{FindingKey, FindingKind, HealthOp, Subject};
+use blkrepl_cluster::service::ServiceOp;
 use blkrepl_cluster::{Applied, ClusterOp, Level, NodeAddrs, apply};
 use blkrepl_core::meta::{CleanMark, DataIdentity, META_PAGE_LEN, Superblock, SuperblockCopy};
 use blkrepl_core::types::{
@@ -416,6 +417,10 @@ fn control_values() -> Vec<Seed> {
         ("named-raise-level", body(5, &whole(&raise))),
         ("named-drop", body(5, &whole(&drop))),
         ("named-second-address", body(5, &whole(&second))),
+        (
+            "named-maintenance",
+            body(5, &whole(&ClusterOp::Service(ServiceOp::Maintenance { since: Some(7) }))),
+        ),
         ("rename", body(1, &whole(&rename))),
         ("named-health", body(5, &whole(&accept))),
         ("named-snapshot", body(6, &raised)),
@@ -449,9 +454,11 @@ fn service_files() -> Vec<Seed> {
         check = { tcp = 'localhost:5432', every = '1m 5s', timeout = 2.5 }\n";
     const DOMAIN: &str =
         "volumes = ['a', { name = 'b' }]\ndomain = 'vm'\nmigrate = 'qemu+ssh://{node}/system'\n";
+    const AGENTS: &str = "every_node = true\nstart = \"ocf:heartbeat:Dummy one state='/run/a b' fake=\"\n";
     vec![
         ("database.toml", DATABASE.into()),
         ("domain.toml", DOMAIN.into()),
+        ("agents.toml", AGENTS.into()),
         ("refused-step.toml", "start = '/bin/true'\n".into()),
     ]
 }

@@ -11,6 +11,7 @@ use crate::{Done, NodeView, ReplicaView, SLOW_FLUSH_MS, SharingWord, StatusView,
 pub fn status(view: &StatusView) -> String {
     let mut out = view.health_line() + "\n\n" + &nodes(&view.nodes) + &crate::security::warnings(view);
     out.push_str(&crate::paths::list(&view.nodes));
+    out.extend(view.maintenance.map(|since| format!("\n{}\n", crate::services::maintenance_line(since))));
     if view.cluster.is_none() {
         out.push_str(
             "\nThe cluster is not formed yet: every founder of node.toml must run and reach the others.\n",
@@ -85,7 +86,7 @@ pub fn node(view: &StatusView, node: &NodeView) -> String {
         out += &format!("\n{}", table(&["VOLUME", "ROLE", "STATE", "LACKS", "RESYNC"], &rows));
     }
     let here: Vec<_> =
-        view.services.iter().filter(|one| one.node.as_ref() == Some(&node.name)).cloned().collect();
+        view.services.iter().filter(|one| one.nodes().contains(&node.name.as_str())).cloned().collect();
     if !here.is_empty() {
         out += &format!("\n{}", crate::services::list(&here));
     }

@@ -1,7 +1,12 @@
 //! The requests and replies of the admin socket about services. Documented in docs/how-to/services.md.
 
+mod every_node;
+
+use std::net::IpAddr;
+
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::service::{PastRun, Phase, Service, ServiceSpec};
+use blkrepl_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::events::format_wall;
@@ -38,6 +43,8 @@ pub enum ServiceAction {
     Resume,
     /// Clear the service's failure counts.
     Reset,
+    /// Clear the service's failure count on the named node.
+    ResetOn(String),
 }
 
 /// The state of a service.
@@ -67,12 +74,27 @@ pub struct ServiceView {
     pub name: String,
     /// Its state.
     pub state: ServiceState,
-    /// Name of the node that runs the service.
+    /// Name of the node that runs the service; `null` for a service that runs on every node.
     pub node: Option<String>,
+    /// The IP address or host name of `node`, at which the other nodes reach it.
+    #[serde(default)]
+    pub node_address: Option<String>,
+    /// The IP addresses that move with the service.
+    #[serde(default)]
+    pub addresses: Vec<IpAddr>,
+    /// The nodes that may run the service with its group, whether or not they are alive.
+    #[serde(default)]
+    pub possible_nodes: Vec<String>,
+    /// Only for a service that runs on every node: its state on each node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instances: Option<Vec<InstanceView>>,
     /// When the current run finished starting, in seconds since 1970.
     pub since: Option<u64>,
     /// It is in maintenance.
     pub paused: bool,
+    /// The whole cluster is in maintenance mode.
+    #[serde(default)]
+    pub maintenance: bool,
     /// Why it waits, stops or has failed.
     pub reason: Option<String>,
     /// Its failures since the last reset.
@@ -82,6 +104,19 @@ pub struct ServiceView {
     /// Its description. Commands may hold passwords, so only the admin socket returns it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<ServiceSpec>,
+}
+
+/// The status, on one node, of a service that runs on every node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstanceView {
+    /// The node.
+    pub node: String,
+    /// The node's IP address or host name.
+    pub node_address: Option<String>,
+    /// The state of the service on that node.
+    pub state: ServiceState,
+    /// When the run on that node finished starting, in seconds since 1970.
+    pub since: Option<u64>,
 }
 
 /// The failures of a service on one node.
@@ -98,11 +133,26 @@ pub struct FailuresView {
 impl ServiceView {
     /// The views of all services in the cluster state, sorted by name.
     pub fn all(state: &ClusterState) -> Vec<Self> {
-        state.services.by_name.iter().map(|(name, service)| Self::of(state, name, service)).collect()
+        let mut all: Vec<_> =
+            state.services.described().map(|(name, one)| Self::of(state, name, one)).collect();
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        all
     }
 
     /// The view of one service.
     pub fn of(cluster: &ClusterState, name: &str, service: &Service) -> Self {
+        let view = Self::of_one(cluster, name, service);
+        if !cluster.services.every_node.contains_key(name) {
+            return view;
+        }
+        let instances = cluster.services.instances(name);
+        let views =
+            instances.filter_map(|(name, one)| Some((one.only_on?, Self::of_one(cluster, name, one))));
+        every_node::sum_up(cluster, service, view, &views.collect::<Vec<_>>())
+    }
+
+    /// The view of a service that runs on one node, or of an instance.
+    fn of_one(cluster: &ClusterState, name: &str, service: &Service) -> Self {
         let run = service.run.as_ref();
         let waits = || {
             // List all nodes on which the service could start: the cluster state does not say which are alive.
@@ -133,8 +183,17 @@ impl ServiceView {
             name: name.into(),
             state,
             node: run.map(|run| cluster.node_label(run.node)),
+            node_address: run.and_then(|run| address_of(cluster, run.node)),
+            addresses: service.spec.addresses.iter().map(|address| address.ip).collect(),
+            possible_nodes: cluster
+                .hosts_of_group(name)
+                .into_iter()
+                .map(|id| cluster.node_label(id))
+                .collect(),
+            instances: None,
             since: run.and_then(|run| run.started),
             paused: service.paused,
+            maintenance: cluster.services.maintenance.is_some(),
             reason,
             failures: failures.collect(),
             history: service.history.iter().cloned().collect(),
@@ -147,12 +206,43 @@ impl ServiceView {
         format!("{:?}", self.state).to_lowercase()
     }
 
+    /// The nodes on which the service starts, runs or stops.
+    pub fn nodes(&self) -> Vec<&str> {
+        use ServiceState as S;
+        let busy = self
+            .instances
+            .iter()
+            .flatten()
+            .filter(|one| matches!(one.state, S::Starting | S::Running | S::Stopping));
+        self.node.iter().chain(busy.map(|one| &one.node)).map(String::as_str).collect()
+    }
+
+    /// [`Self::nodes`] as text; `None` if there are none.
+    pub fn place(&self) -> Option<String> {
+        Some(self.nodes().join(", ")).filter(|nodes| !nodes.is_empty())
+    }
+
     /// The service's state, node and reason as one sentence, for a command that waits for the service.
     pub fn sentence(&self) -> String {
-        let node = self.node.as_ref().map_or_else(String::new, |node| format!(" on {node}"));
+        let node = self.place().map_or_else(String::new, |node| format!(" on {node}"));
         let reason = self.reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));
         format!("service {} is {}{node}{reason}", self.name, self.word())
     }
+}
+
+/// The host part of a node's control address.
+fn address_of(cluster: &ClusterState, node: NodeId) -> Option<String> {
+    let (host, _port) = cluster.nodes.get(&node)?.addrs.control.rsplit_once(':')?;
+    Some(host.trim_matches(['[', ']']).into())
+}
+
+/// The line that reminds of maintenance mode, which began at `since`.
+pub fn maintenance_line(since: u64) -> String {
+    format!(
+        "maintenance mode is on since {} UTC: no service is checked, restarted or moved; `blkrepl maintenance off` \
+         ends that",
+        time(Some(since))
+    )
 }
 
 /// The refusal for an unknown service name, which lists the `known` names.
@@ -179,8 +269,15 @@ pub fn list(services: &[ServiceView]) -> String {
         };
         vec![
             s.name.clone(),
-            s.word() + if s.paused { ", paused" } else { "" },
-            s.node.clone().unwrap_or_else(|| "-".into()),
+            s.word()
+                + if s.paused {
+                    ", paused"
+                } else if s.maintenance {
+                    ", maintenance"
+                } else {
+                    ""
+                },
+            s.place().unwrap_or_else(|| "-".into()),
             time(s.since),
             if s.failures.is_empty() {
                 "-".into()
@@ -198,8 +295,23 @@ pub fn list(services: &[ServiceView]) -> String {
 /// `blkrepl service show`.
 pub fn show(service: &ServiceView) -> String {
     let mut out = list(std::slice::from_ref(service));
+    if let Some(instances) = service.instances.as_ref().filter(|all| !all.is_empty()) {
+        let row = |one: &InstanceView| {
+            vec![
+                one.node.clone(),
+                one.node_address.clone().unwrap_or_default(),
+                crate::word(one.state),
+                time(one.since),
+            ]
+        };
+        let rows: Vec<_> = instances.iter().map(row).collect();
+        out = out + "\n" + &table(&["NODE", "ADDRESS", "STATE", "SINCE (UTC)"], &rows);
+    }
     if let Some(spec) = &service.spec {
+        let owner =
+            service.node.iter().zip(&service.node_address).map(|(node, at)| format!("{node} at {at}"));
         let lists = [
+            ("runs on", if spec.every_node { vec!["every node".into()] } else { owner.collect() }),
             ("has", spec.resources().collect()),
             ("start", spec.start.iter().map(ToString::to_string).collect()),
             ("nodes", spec.nodes.clone()),

@@ -34,6 +34,9 @@ pub struct StatusView {
     /// Services, by name.
     #[serde(default)]
     pub services: Vec<services::ServiceView>,
+    /// When maintenance mode was turned on, in seconds since 1970; `null` while it is off.
+    #[serde(default)]
+    pub maintenance: Option<u64>,
     /// While the cluster is not formed: founders that the asked node cannot find.
     #[serde(default)]
     pub missing: Vec<MissingView>,

@@ -68,7 +68,7 @@ pub(crate) async fn follow(
 }
 
 /// Waits, as long as the lease lasts, until the nodes that are leaving have stopped their services. Paused services
-/// stay.
+/// stay, and so do all services in maintenance mode.
 ///
 /// The services of other nodes count, too: when all machines shut down together, they need this node's vote and
 /// replicas.
@@ -76,8 +76,10 @@ pub(crate) async fn hand_over(cluster: &Cluster) {
     let begun = Instant::now();
     let must_stay = |services: &Services| {
         let may_stop = |run: &Run| begun.elapsed() < OTHERS_TIMEOUT || !services.hosts.contains(&run.node);
+        let stays =
+            |service: &Service, run: &Run| services.leaves_alone(service) && run.phase != Phase::Stopping;
         services.hosts.contains(&cluster.config.id)
-            || services.runs().any(|(_, s, run)| !s.paused && may_stop(run))
+            || services.runs().any(|(_, service, run)| !stays(service, run) && may_stop(run))
     };
     while cluster.has_service_lease() && must_stay(&cluster.state().services) {
         tokio::time::sleep(TICK).await;
@@ -272,8 +274,8 @@ impl Agent {
             // If this node's config or privileges do not allow services, order a stop, whatever the cluster state says.
             phase: if self.is_able { run.phase } else { Phase::Stopping },
             pause_ms: run.pause_ms,
-            held: !is_free(tasks.fetch.as_ref()),
-            paused: service.paused,
+            held: !is_free(tasks.fetch.as_ref()) || run.pause_ms > 0 && state.services.maintenance.is_some(),
+            paused: state.services.leaves_alone(service),
             incoming,
             migrate_to: target.map(|to| (to.id, state.node_label(to.node))),
             volumes: state.volumes_of(service).map(served).collect(),

@@ -26,6 +26,7 @@ pub(crate) mod health;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod log;
+pub(crate) mod maintenance;
 pub(crate) mod man;
 pub(crate) mod map;
 pub(crate) mod mapped;

@@ -15,7 +15,7 @@ pub struct HelpGroup {
 pub const GROUPS: &[HelpGroup] = &[
     HelpGroup { heading: "Set up and run a cluster", commands: &["init", "join", "serve", "node", "uninit"] },
     HelpGroup { heading: "Manage volumes", commands: &["volume", "move", "promote", "demote", "detach"] },
-    HelpGroup { heading: "Use volumes", commands: &["map", "unmap", "mapped", "service"] },
+    HelpGroup { heading: "Use volumes", commands: &["map", "unmap", "mapped", "service", "maintenance"] },
     HelpGroup { heading: "Watch the cluster", commands: &["status", "health", "events", "check", "notify"] },
     HelpGroup {
         heading: "Find and fix problems",

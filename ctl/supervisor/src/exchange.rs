@@ -60,7 +60,8 @@ pub struct Order {
     pub phase: Phase,
     /// The delay before the run starts, in milliseconds.
     pub pause_ms: u64,
-    /// The start has to wait, because the node is still moving the primaries of the run's volumes to itself.
+    /// The start has to wait, because the node is still moving the primaries of the run's volumes to itself, or
+    /// because it would be a restart in maintenance mode.
     pub held: bool,
     /// The service is paused for maintenance, so no checks run.
     pub paused: bool,

@@ -12,13 +12,15 @@ use rustix::net::{Shutdown, shutdown};
 
 use crate::cgroup::Cgroup;
 use crate::job::{Job, KEEPERS, TOOLS};
-use crate::{TICK, address, domain, unit, volumes};
+use crate::{TICK, address, domain, ocf, unit, volumes};
 
 /// How long the fence waits for killed tools and keepers to exit. A killed process may be inside a system call that
 /// still adds an address or a device.
 const TOOLS_EXIT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long the fence waits for killed programs to exit before it unmounts their file systems.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause before resource agents that have failed to stop are called again.
+const AGENT_INTERVAL: Duration = Duration::from_millis(500);
 /// The highest priority, as a nice value.
 const PRIORITY: i32 = -20;
 
@@ -36,6 +38,7 @@ pub(super) fn end(job: &Job) {
             }
             std::thread::sleep(TICK);
         }
+        stop_agents(job);
         job.set_fenced();
         tracing::warn!(
             service = job.name(),
@@ -65,6 +68,27 @@ fn silence(job: &Job) -> Result<()> {
     let units: Vec<_> = spec.units().collect();
     results.extend([unit::kill(&units), address::remove(spec), volumes::cut(spec)]);
     results.into_iter().collect()
+}
+
+/// Calls `stop` of each resource agent that the run has started, until all have succeeded. If that takes too long, the
+/// watchdog resets the machine: only the agent can end what it started outside the run's control group.
+fn stop_agents(job: &Job) {
+    let mut left: Vec<_> = ocf::agents(job).rev().filter(ocf::Agent::is_started).collect();
+    let mut told = false;
+    while !left.is_empty() {
+        wait_empty(&job.cgroup, TOOLS_EXIT_TIMEOUT);
+        left.retain(|agent| {
+            let Err(error) = agent.stop_aborted() else { return false };
+            if !told {
+                tracing::error!(service = job.name(), "the service cannot be ended yet: {error:#}");
+            }
+            true
+        });
+        if !left.is_empty() {
+            told = true;
+            std::thread::sleep(AGENT_INTERVAL);
+        }
+    }
 }
 
 fn wait_empty(cgroup: &Cgroup, timeout: Duration) {

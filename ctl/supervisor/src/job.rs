@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use blkrepl_cluster::service::{Phase, Progress, ServiceSpec};
+use blkrepl_cluster::service::{Phase, Progress, ServiceSpec, base_name};
 use blkrepl_host::child;
 
 use crate::cgroup::Cgroup;
@@ -209,16 +209,36 @@ impl Job {
 
     /// Starts a program in a control group below that of the run.
     pub(super) fn spawn(&self, group: &str, words: &[impl AsRef<OsStr>]) -> Result<Program> {
+        self.spawn_with(group, words, &[])
+    }
+
+    /// The environment variables that tell a program of its service.
+    pub(super) fn environment(&self) -> Vec<(&'static str, String)> {
+        let volume = self.spec().volumes.first().map(|volume| match self.spec().map {
+            true => ("BLKREPL_DEVICE", paths::device_link(&volume.name)),
+            false => ("BLKREPL_URI", paths::relay_uri(&volume.name)),
+        });
+        let always = [
+            ("PATH", child::path()),
+            ("BLKREPL_SERVICE", base_name(self.name()).into()),
+            ("BLKREPL_NODE", self.site.node.clone()),
+        ];
+        always.into_iter().chain(volume).collect()
+    }
+
+    /// Like `spawn`, with further environment variables.
+    pub(super) fn spawn_with(
+        &self,
+        group: &str,
+        words: &[impl AsRef<OsStr>],
+        variables: &[(String, String)],
+    ) -> Result<Program> {
         let (output, writer) = std::io::pipe()?;
         let mut command = Command::new("/bin/sh");
         // The shell waits for a line on its input, which is sent once the shell is in the control group.
         command.args(["-c", r#"read -r _ && exec "$@" </dev/null"#, "sh"]).args(words);
-        command.env("PATH", child::path()).env_remove("NOTIFY_SOCKET").current_dir("/").process_group(0);
-        command.env("BLKREPL_SERVICE", self.name()).env("BLKREPL_NODE", &self.site.node);
-        command.envs(self.spec().volumes.first().map(|volume| match self.spec().map {
-            true => ("BLKREPL_DEVICE", paths::device_link(&volume.name)),
-            false => ("BLKREPL_URI", paths::relay_uri(&volume.name)),
-        }));
+        command.envs(self.environment()).envs(variables.iter().cloned());
+        command.env_remove("NOTIFY_SOCKET").current_dir("/").process_group(0);
         command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
         let mut child = command.spawn().context("cannot start /bin/sh")?;
         let (pid, mut input) = (child.id(), child.stdin.take().context("the shell has no input")?);
@@ -276,7 +296,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    fn status(&mut self) -> Option<ExitStatus> {
+    pub(super) fn status(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().ok()?
     }
 
@@ -291,17 +311,22 @@ impl Program {
     /// If the program has exited, fails with its last lines of output.
     pub(super) fn runs(&mut self) -> Result<()> {
         let Some(status) = self.status() else { return Ok(()) };
-        // Wait briefly for the program's last lines of output, which may still be in the pipe.
-        std::thread::sleep(TICK);
         bail!(
-            lock(&self.said)
+            self.last_lines()
                 .iter()
                 .fold(format!("ended with {status}"), |text, line| format!("{text}; {line}"))
         )
     }
 
+    /// The last lines of output of a program that has exited.
+    pub(super) fn last_lines(&self) -> Vec<String> {
+        // Wait briefly, because the lines may still be in the pipe.
+        std::thread::sleep(TICK);
+        lock(&self.said).iter().cloned().collect()
+    }
+
     /// Kills the program and its process group, if the program is still running.
-    fn kill(&mut self) {
+    pub(super) fn kill(&mut self) {
         if let (None, Some(child)) = (self.status(), &self.child) {
             use rustix::process::{Pid, Signal, kill_process_group};
             let _gone = kill_process_group(Pid::from_child(child), Signal::KILL);

@@ -8,10 +8,10 @@
 //! job        one run: what its threads share, and the only way to start a program for it
 //! runner     a thread that starts, watches and stops a run in order
 //! fence      a thread that ends a run by force
-//! volumes, relay, address, domain, steps, unit   the parts of a service
-//! paths                                          where its programs find its volumes
-//! neighbours                                     probes for an address, and announces it
-//! cgroup, watchdog, kernel                       what the kernel does for all this
+//! volumes, relay, address, domain, steps, unit, ocf   the parts of a service
+//! paths                                               where its programs find its volumes
+//! neighbours                                          probes for an address, and announces it
+//! cgroup, watchdog, kernel                            what the kernel does for all this
 //! ```
 //!
 //! The loop here only compares times and feeds the watchdog. It waits for no program, no disk and no log.
@@ -27,6 +27,7 @@ mod job;
 #[allow(unsafe_code, reason = "calls of the kernel that rustix has no safe form of")]
 mod kernel;
 mod neighbours;
+mod ocf;
 mod paths;
 mod relay;
 mod runner;

@@ -12,7 +12,7 @@ use blkrepl_device::shutdown;
 use crate::job::{Job, Timeout};
 use crate::steps::Steps;
 use crate::volumes::{self, VolumeAccess};
-use crate::{TICK, address, domain, unit};
+use crate::{TICK, address, domain, ocf, unit};
 
 /// Minimum timeout for unmounting, in milliseconds. It overrides a shorter `stop_timeout`, which is meant for the
 /// service's programs.
@@ -27,6 +27,7 @@ pub(super) fn run(job: &Arc<Job>) {
     let free = volumes::check_free(job.spec())
         .and_then(|()| address::check_free(job.spec()))
         .and_then(|()| unit::check_free(job))
+        .and_then(|()| ocf::agents(job).try_for_each(|agent| agent.check_installed()))
         .and_then(|()| domain::check_free(job.spec()))
         .and_then(|()| job.unless_aborted(|| job.cgroup.create()));
     if let Err(error) = free {
@@ -104,6 +105,7 @@ impl Runner<'_> {
                 volumes::reserve(job, false)?;
                 idle(job, || !is_paused());
                 volumes::reserve(job, true)?;
+                misses = 0;
                 continue;
             }
             if let Some((run, node)) = job.order(|order| order.migrate_to.clone())
@@ -159,7 +161,8 @@ fn parts_are_up(job: &Job) -> Result<()> {
     volumes::check(spec)?;
     address::check(spec)?;
     domain::check(spec)?;
-    spec.units().try_for_each(unit::check)
+    spec.units().try_for_each(unit::check)?;
+    ocf::agents(job).try_for_each(|agent| agent.monitor())
 }
 
 /// Runs the health check that the service's description configures.

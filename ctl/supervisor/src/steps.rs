@@ -1,10 +1,11 @@
-//! The steps of a service's `start`: units and commands. Each command has a control group of its own.
+//! The steps of a service's `start`: units, commands and resource agents. Each command has a control group of its own.
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_cluster::service::Step;
 
 use crate::cgroup::Cgroup;
 use crate::job::{Job, Program, Timeout};
+use crate::ocf::Agent;
 use crate::unit;
 
 /// The start steps of a run that have been launched.
@@ -37,6 +38,9 @@ impl Steps {
             });
             self.0[number].watched = match step {
                 Step::Unit(unit) => unit::start(job, timeout, unit).map(|()| Watched::Nothing)?,
+                Step::Ocf(agent) => {
+                    Agent::new(job, agent, number).start(timeout).map(|()| Watched::Nothing)?
+                }
                 Step::Daemon(command) => Watched::Daemon(job.spawn(&group, &["sh", "-c", command])?),
                 Step::Exec(command) => {
                     let mut program = job.spawn(&group, &["sh", "-c", command])?;
@@ -71,9 +75,10 @@ impl Steps {
                 tracing::warn!(service = job.name(), "{error:#}");
             }
         }
-        for StartedStep { step, cgroup, .. } in self.0.iter().rev() {
+        for (number, StartedStep { step, cgroup, .. }) in self.0.iter().enumerate().rev() {
             let stopped = match step {
                 Step::Unit(unit) => unit::stop(job, timeout, unit),
+                Step::Ocf(agent) => Agent::new(job, agent, number).stop(timeout),
                 Step::Exec(_) | Step::Daemon(_) => {
                     cgroup.terminate();
                     job.wait_empty(timeout, cgroup)
@@ -82,8 +87,10 @@ impl Steps {
             let Err(error) = stopped else { continue };
             job.unless_aborted(|| cgroup.kill())?;
             tracing::warn!(service = job.name(), "{} is killed: {error:#}", label(step));
-            if let Step::Unit(unit) = step {
-                unit::kill(&[unit])?;
+            match step {
+                Step::Unit(unit) => unit::kill(&[unit])?,
+                Step::Ocf(agent) => Agent::new(job, agent, number).stop_again()?,
+                Step::Exec(_) | Step::Daemon(_) => {}
             }
             killed.get_or_insert_with(|| format!("{} did not stop in order, and was killed", label(step)));
         }

@@ -349,6 +349,7 @@ impl ClusterOp {
             {
                 Level::HEALTH
             }
+            Self::Service(op) if op.needs_health_level() => Level::HEALTH,
             Self::Wrote { .. }
             | Self::InviteAgain { .. }
             | Self::Revoke { .. }
@@ -496,6 +497,8 @@ mod tests {
         assert!(!codec::is_compact(&drop));
         let rename = command(ClusterOp::RenameVolume { volume: VOL, from: "a".into(), to: "b".into() });
         assert!(rename.unfit(Level::TENURES).is_some() && rename.unfit(Level::REPLACING).is_none());
+        let maintenance = command(ClusterOp::Service(ServiceOp::Maintenance { since: None }));
+        assert!(maintenance.unfit(Level::REJOINING).is_some() && maintenance.unfit(Level::HEALTH).is_none());
     }
 
     #[test]

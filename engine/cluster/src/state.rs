@@ -629,7 +629,7 @@ impl ClusterState {
         if let Some(id) = invited_again.filter(|_| self.level < Level::REJOINING) {
             return Err(Refused(format!("{id} is invited, and a node")));
         }
-        for (name, service) in &self.services.by_name {
+        for (name, service) in self.services.by_name.iter().chain(&self.services.every_node) {
             service.spec.validate().map_err(|what| format!("service {name}: {what}"))?;
             if service.runs().any(|run| !self.nodes.contains_key(&run.node)) {
                 return Err(Refused(format!("service {name} runs on a node that does not exist")));

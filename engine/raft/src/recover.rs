@@ -163,7 +163,9 @@ fn rewrite(
     // an operator can know that it does not [R28].
     state.services.hosts.retain(|node| *node == me);
     state.services.slow_fences.retain(|node, _| *node == me);
-    for service in state.services.by_name.values_mut() {
+    state.services.maintenance = None;
+    state.services.by_name.retain(|_, service| service.only_on.is_none());
+    for service in state.services.by_name.values_mut().chain(state.services.every_node.values_mut()) {
         let Service { spec, history, shared, .. } = std::mem::take(service);
         state.volumes.values_mut().filter(|v| shared.contains(&v.id)).for_each(|v| v.shared = false);
         *service = Service { spec, history, ..Service::default() };
@@ -290,6 +292,10 @@ mod tests {
         let mut machine = AppliedState { state: Cluster::pair().state, ..AppliedState::default() };
         machine.state.written.insert(VOL, [(me, written), (lost, written)].into());
         machine.state.services.slow_fences = [(me, 3), (lost, 4)].into();
+        let services = &mut machine.state.services;
+        let whole = Service { enabled: true, ..Service::default() };
+        services.by_name.insert("log@n2".into(), Service { only_on: Some(lost), ..whole.clone() });
+        (services.every_node, services.maintenance) = ([("log".into(), whole)].into(), Some(1));
         let (cluster, store) = (ClusterId(5), StoreId(6));
         let mut report = RecoverReport {
             old_cluster: None,
@@ -302,6 +308,9 @@ mod tests {
         rewrite(&mut machine, cluster, store, me, vec![LineageId(9)], &mut report);
         assert_eq!((machine.state.written(VOL, me), machine.state.written(VOL, lost)), (Some(written), None));
         assert_eq!(machine.state.services.slow_fences, [(me, 3)].into());
+        let services = &machine.state.services;
+        assert!(services.by_name.is_empty() && services.maintenance.is_none());
+        assert!(!services.every_node["log"].enabled);
     }
 
     #[test]

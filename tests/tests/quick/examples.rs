@@ -98,6 +98,7 @@ const OF_THE_REST: &[Step] = &[
     Run("n1", &["service create web", "service list", "service show", "service update", "service set"]),
     Run("n1", &["service pause", "service resume", "service reset", "service stop", "service delete"]),
     Run("n1", &["export", "apply", "support-bundle"]),
+    Run("n1", &["maintenance on", "maintenance off"]),
     Run("n1", &["completions", "man"]),
     Interrupt("n1", "dev", "serves vol0"),
     Run("n1", &["log"]),

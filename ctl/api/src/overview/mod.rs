@@ -155,7 +155,7 @@ impl ServiceSummary {
             name: view.name.clone(),
             level,
             state: view.word() + if view.paused { ", paused" } else { "" },
-            node: view.node.clone(),
+            node: view.place(),
             detail: view.reason.iter().cloned().chain(risks).chain(failures).collect::<Vec<_>>().join("; "),
         }
     }

@@ -42,6 +42,14 @@ pub struct Service {
     pub action: ServiceAction,
 }
 
+/// Turn maintenance mode on or off for the whole cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Maintenance {
+    /// Whether the mode is to be on.
+    pub on: bool,
+}
+
 /// Configure where notifications of failures are sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

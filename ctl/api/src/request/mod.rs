@@ -132,6 +132,7 @@ requests! {
     HealthAccept { risk, subject } -> Done, Change, FullNode;
     HealthUnaccept { risk, subject } -> Done, Change, FullNode;
     Service { name, action } -> Done, Change, FullNode;
+    Maintenance { on } -> Done, Change, FullNode;
     NotifySet { settings: _ } -> Done, Change, FullNode;
     NotifyShow {} -> Vec<ChannelView>, Inspect, AnyNode;
     Intent {} -> IntentView, Inspect, AnyNode;

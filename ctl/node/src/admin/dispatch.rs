@@ -20,7 +20,7 @@ use crate::operations::volume::retry::while_overtaken;
 use crate::operations::volume::{
     adopt, clients, create, handover, promote, release, rename, resize, settings, verify,
 };
-use crate::operations::{Operations, doctor, events, health, lease, log, notify, services, why};
+use crate::operations::{Operations, doctor, events, health, lease, log, maintenance, notify, services, why};
 use crate::peers::tls::Trust;
 
 /// Executes the requests that arrive on the admin socket.
@@ -59,6 +59,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
             reply(r, health::accept(cluster, &r.risk, r.subject.as_deref(), false).await)
         }
         Request::Service(r) => reply(r, services::change(ops, &r.name, r.action.clone()).await),
+        Request::Maintenance(r) => reply(r, maintenance::set(ops, r.on).await),
         Request::NotifySet(r) => reply(r, notify::set(cluster, r.settings.clone()).await),
         Request::NotifyShow(r) => reply(r, Ok(channels(&cluster.state()))),
         Request::Intent(r) => reply(r, Ok(IntentView::of(&cluster.state(), cluster.no_quorum().await))),

@@ -37,7 +37,7 @@ fn kind_of_refused(op: &ClusterOp, state: &ClusterState) -> RefusalKind {
         ClusterOp::Invite { name, .. } if state.node_by_name(name).is_some() => RefusalKind::Exists,
         ClusterOp::RenameVolume { to, .. } if state.volume_by_name(to).is_some() => RefusalKind::Exists,
         ClusterOp::RenameVolume { volume, .. } if is_attached(volume) => RefusalKind::InUse,
-        ClusterOp::Service(ServiceOp::Create { name, .. }) if state.services.by_name.contains_key(name) => {
+        ClusterOp::Service(ServiceOp::Create { name, .. }) if state.services.named(name).is_some() => {
             RefusalKind::Exists
         }
         ClusterOp::Service(ServiceOp::Delete { .. }) => RefusalKind::InUse,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use blkrepl_api::services::ServiceView;
 use blkrepl_cluster::ClusterState;
+use blkrepl_cluster::service::Service;
 use blkrepl_core::types::NodeId;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -162,10 +163,11 @@ pub fn services(path: &str, known: Option<(&ClusterState, NodeId)>) -> HttpRespo
         ["services", name, "here"] => (name, true),
         _ => return error(NOT_FOUND, ROUTES),
     };
-    let Some(service) = state.services.by_name.get(name) else {
+    let Some((_, service)) = state.services.named(name) else {
         return error(NOT_FOUND, "no service has that name; see /services");
     };
-    let is_here = service.is_up() && service.run.as_ref().is_some_and(|run| run.node == me);
+    let runs_here = |one: &Service| one.is_up() && one.run.as_ref().is_some_and(|run| run.node == me);
+    let is_here = state.services.as_seen_on(name, me).is_some_and(runs_here);
     let status = if only_here && !is_here { UNAVAILABLE } else { OK };
     of_json(status, &public(ServiceView::of(state, name, service)))
 }

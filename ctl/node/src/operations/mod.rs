@@ -10,6 +10,7 @@ pub(crate) mod events;
 pub(crate) mod health;
 pub(crate) mod lease;
 pub(crate) mod log;
+pub(crate) mod maintenance;
 pub(crate) mod node;
 pub(crate) mod notify;
 mod outcome;

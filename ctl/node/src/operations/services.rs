@@ -5,8 +5,8 @@ use std::sync::Arc;
 use blkrepl_api::events::EventKind;
 use blkrepl_api::services::{ServiceAction, ServiceView, not_found};
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::service::{Service, ServiceOp};
-use blkrepl_cluster::{ClusterOp, ClusterState, Level};
+use blkrepl_cluster::service::{Service, ServiceOp, base_name};
+use blkrepl_cluster::{ClusterOp, ClusterState, Duty, Level};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::config::check_name;
 use blkrepl_raft::names::known_ips;
@@ -37,8 +37,14 @@ pub(crate) async fn change(
     action: ServiceAction,
 ) -> Result<Done, Refusal> {
     let state = ops.state();
+    let (service, action) = match (service.split_once('@'), action) {
+        // Messages name the instances of a service that runs on every node as NAME@NODE.
+        (Some((service, node)), ServiceAction::Reset) => (service, ServiceAction::ResetOn(node.into())),
+        (_, action) => (service, action),
+    };
     check(&state, service, &action)?;
     let name = service.to_owned();
+    let on = if let ServiceAction::ResetOn(node) = &action { format!(" for {node}") } else { String::new() };
     let (op, what) = match action {
         ServiceAction::Create { spec, stopped } => {
             (ServiceOp::Create { name, spec, enabled: !stopped }, "is created")
@@ -58,6 +64,10 @@ pub(crate) async fn change(
         ServiceAction::Pause => (ServiceOp::Pause { name, paused: true }, "is paused"),
         ServiceAction::Resume => (ServiceOp::Pause { name, paused: false }, "is supervised again"),
         ServiceAction::Reset => (ServiceOp::Reset { name }, "has no failures on record"),
+        ServiceAction::ResetOn(node) => {
+            check_level(&state, Level::HEALTH, "reset a service on one node")?;
+            (ServiceOp::ResetOn { name, node: find_node(&state, &node)? }, "has no failures on record")
+        }
         ServiceAction::Move(to) => {
             let to = find_node(&state, &to)?;
             // Probe the target first, so that the service is not stopped for a node that cannot take it.
@@ -66,7 +76,7 @@ pub(crate) async fn change(
         }
     };
     ops.cluster.submit(ClusterOp::Service(op)).await?;
-    let text = format!("service {service} {what}");
+    let text = format!("service {service} {what}{on}");
     ops.events.record(None, NewEvent::new(EventKind::ServiceChanged, text.clone()));
     Ok(Done::of_cluster(text))
 }
@@ -74,13 +84,22 @@ pub(crate) async fn change(
 /// Checks a request early, so that its refusal has a specific [`RefusalKind`].
 fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(), Refusal> {
     check_level(state, Level::SERVICES, "run services")?;
-    let services = &state.services.by_name;
-    if !matches!(action, ServiceAction::Create { .. }) && !services.contains_key(name) {
-        return Err(not_found(name, services.keys()));
+    let (services, whole) = (&state.services, base_name(name));
+    if whole != name && services.every_node.contains_key(whole) {
+        let text = format!(
+            "{name} is a part of service {whole}; name that service. Its `nodes` can leave a node out"
+        );
+        return Err(RefusalKind::Invalid.with(text));
+    }
+    if !matches!(action, ServiceAction::Create { .. }) && services.named(name).is_none() {
+        return Err(not_found(name, services.described().map(|(name, _)| name)));
     }
     if let ServiceAction::Create { spec, .. } | ServiceAction::Update(spec) = action {
         check_name(name).map_err(Refusal::invalid)?;
         spec.validate().map_err(Refusal::invalid)?;
+        if spec.needs_health_level() {
+            check_level(state, Level::HEALTH, "run OCF agents, or a service on every node")?;
+        }
         spec.volumes.iter().try_for_each(|used| find_volume(state, &used.name).map(drop))?;
         spec.nodes.iter().try_for_each(|node| find_node(state, node).map(drop))?;
         for node in state.nodes.values() {
@@ -100,7 +119,7 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
 
 /// Adds the node `new` to the `nodes` of each service that lists the node `old`.
 pub(crate) async fn pass_on(cluster: &Cluster, old: &str, new: &str) -> Result<(), Refusal> {
-    for (name, service) in &cluster.state().services.by_name {
+    for (name, service) in cluster.state().services.described() {
         let names = |wanted: &str| service.spec.nodes.iter().any(|name| name == wanted);
         if names(old) && !names(new) {
             let mut spec = Box::new(service.spec.clone());
@@ -130,11 +149,20 @@ pub(crate) fn remark(state: &ClusterState, mut done: Done) -> Done {
     done
 }
 
+/// Fails if maintenance mode keeps a service from leaving the node `from`.
+pub(crate) fn check_may_leave(state: &ClusterState, from: NodeId) -> Result<(), Refusal> {
+    let has_to_move = state.services.runs_on(from).any(|(_, service, _)| service.only_on.is_none());
+    let refusal = state.services.maintenance_refusal().filter(|_| has_to_move);
+    refusal.map_or(Ok(()), |why| Err(RefusalKind::InUse.with(why)))
+}
+
 /// What [`move_off`] would do, a line for each service. Fails if no other node may run one of them.
 pub(crate) fn plan_move_off(state: &ClusterState, from: NodeId) -> Result<Vec<String>, Refusal> {
     let may_go =
         |name: &str| state.hosts_of_group(name).iter().any(|to| *to != from && state.does_full_part(*to));
-    let names = state.services.runs_on(from).map(|(name, ..)| name.as_str());
+    check_may_leave(state, from)?;
+    let movable = state.services.runs_on(from).filter(|(_, service, _)| service.only_on.is_none());
+    let names = movable.map(|(name, ..)| name.as_str());
     let (going, stuck): (Vec<_>, Vec<_>) = names.partition(|name| may_go(name));
     if !stuck.is_empty() {
         return Err(no_taker(&stuck, &state.node_label(from)));
@@ -143,12 +171,25 @@ pub(crate) fn plan_move_off(state: &ClusterState, from: NodeId) -> Result<Vec<St
 }
 
 /// Takes one step of moving the services off the node `from`. Returns `None` when that node runs no service, and no
-/// service that has left it is still starting.
+/// service that has left it is still starting. A service that runs on every node stays, unless the node leaves the
+/// cluster.
 pub(crate) async fn move_off(ops: &Arc<Operations>, from: NodeId) -> Result<Option<Done>, Refusal> {
     let state = ops.state();
     let label = state.node_label(from);
     let mut stuck = Vec::new();
+    check_may_leave(&state, from)?;
     for (name, service, run) in state.services.runs_on(from) {
+        if service.only_on.is_some() {
+            if state.duties.get(&from) != Some(&Duty::Leaving) {
+                continue;
+            }
+            if state.services.leaves_alone(service) {
+                return Err(RefusalKind::InUse.with(format!(
+                    "service {name} has to stop, but is paused or in maintenance mode; end that, and repeat the command"
+                )));
+            }
+            return Ok(Some(waiting_for(&ops.cluster, &state, name, service).await));
+        }
         if !service.paused && (run.ending.is_some() || service.incoming.is_some()) {
             return Ok(Some(waiting_for(&ops.cluster, &state, name, service).await));
         }
@@ -183,8 +224,10 @@ pub(crate) async fn move_off(ops: &Arc<Operations>, from: NodeId) -> Result<Opti
         // elsewhere.
         let on_its_way = state.services.by_name.iter().find(|(name, service)| {
             !service.is_up()
+                && service.only_on.is_none()
                 && service.history.iter().any(|past| past.node == label)
-                && (service.run.is_some() && !service.paused || state.starts_on(name).is_ok())
+                && (service.run.is_some() && !state.services.leaves_alone(service)
+                    || state.starts_on(name).is_ok())
         });
         let Some((name, service)) = on_its_way else { return Ok(None) };
         return Ok(Some(waiting_for(&ops.cluster, &state, name, service).await));

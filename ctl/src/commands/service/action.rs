@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::services::{self, ServiceAction, ServiceState, ServiceView};
 use blkrepl_api::{Refusal, RefusalKind, request};
-use blkrepl_cluster::service::ServiceSpec;
+use blkrepl_cluster::service::{ServiceSpec, base_name};
 use blkrepl_host::progress::ProgressLine;
 use clap::Args;
 use serde_json::json;
@@ -17,6 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before a waiting command begins to print progress.
 const PROGRESS_DELAY: Duration = Duration::from_secs(3);
+/// How long a service that runs on some of its nodes is awaited on the others, which may be down.
+const INSTANCES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Names a service whose change takes a while.
 #[derive(Debug, Args)]
@@ -54,9 +56,10 @@ pub(crate) fn all(invocation: &Invocation) -> Result<Vec<ServiceView>, Refusal> 
     invocation.ask(&request::Services {})
 }
 
+/// The service of that name. `NAME@NODE` stands for the service NAME if that runs on every node.
 pub(crate) fn find<'a>(all: &'a [ServiceView], name: &str) -> Result<&'a ServiceView, Refusal> {
     all.iter()
-        .find(|one| one.name == name)
+        .find(|one| one.name == name || one.instances.is_some() && one.name == base_name(name))
         .ok_or_else(|| services::not_found(name, all.iter().map(|one| &one.name)))
 }
 
@@ -80,12 +83,15 @@ pub(crate) fn wait(
     before: Option<&ServiceView>,
 ) -> Result<String, Refusal> {
     use ServiceState as S;
-    let (failures, ran) = before.map_or((0, false), |before| (failure_count(before), before.node.is_some()));
+    let (failures, ran) =
+        before.map_or((0, false), |before| (failure_count(before), before.place().is_some()));
     let (begun, mut worked, mut progress) = (Instant::now(), Instant::now(), ProgressLine::default());
     loop {
         let all = all(invocation)?;
         let service = find(&all, name)?;
-        let node = service.node.as_deref().unwrap_or_default();
+        let node = service.place().unwrap_or_default();
+        let has_failed = failure_count(service) > failures;
+        let lacks_node = service.instances.iter().flatten().any(|one| one.state != S::Running);
         let last = service.history.first().map_or("", |run| &run.reason);
         let reason = service.reason.as_deref().unwrap_or(last);
         let was_forced = ran && service.history.first().is_some_and(|run| run.forced);
@@ -104,9 +110,15 @@ pub(crate) fn wait(
                 )
                 .into());
             }
-            (S::Running, ServiceAction::Move(to)) if to != node => {
+            (S::Running, ServiceAction::Move(to)) if *to != node => {
                 return Err(format!("service {name} runs on {node}, not on {to}: {last}").into());
             }
+            (S::Waiting, _) if service.maintenance => return Ok(service.sentence()),
+            (S::Running, _) if lacks_node && has_failed => {
+                return Err(format!("service {name} runs on {node}, but has failed elsewhere: {last}").into());
+            }
+            (S::Running, _) if lacks_node && worked.elapsed() < INSTANCES_TIMEOUT => {}
+            (S::Running, _) if lacks_node => return Ok(format!("service {name} runs on {node}; {reason}")),
             (S::Running, ServiceAction::Move(_) | ServiceAction::Restart)
                 if was_forced
                     && (*action == ServiceAction::Restart
@@ -118,7 +130,7 @@ pub(crate) fn wait(
             (S::Failed, _) => {
                 return Err(format!("service {name} is down: {reason}. Last failure: {last}").into());
             }
-            (state, _) if failure_count(service) > failures && *action != ServiceAction::Stop => {
+            (state, _) if has_failed && *action != ServiceAction::Stop => {
                 let why = if state == S::Stopping { reason } else { last };
                 return Err(format!(
                     "service {name} has failed: {why}. `blkrepl service show {name}` says what happens next"

@@ -38,6 +38,7 @@ pub(crate) struct RawService {
     nodes: Option<OneOrMany<String>>,
     after: Option<OneOrMany<String>>,
     with: Option<OneOrMany<String>>,
+    every_node: Option<bool>,
 }
 
 #[derive(Default, Deserialize)]
@@ -166,6 +167,7 @@ pub(crate) fn checked(raw: RawService) -> anyhow::Result<ServiceSpec> {
         nodes: list(raw.nodes),
         after: list(raw.after),
         with: list(raw.with),
+        every_node: raw.every_node.unwrap_or(default.every_node),
     };
     spec.validate()?;
     Ok(spec)
@@ -180,7 +182,7 @@ mod tests {
         let blocks = include_str!("../../../../docs/how-to/services.md").split("```toml\n");
         let examples: Vec<_> =
             blocks.filter(|b| b.starts_with("volume")).filter_map(|b| b.split("```").next()).collect();
-        assert_eq!(examples.len(), 2);
+        assert_eq!(examples.len(), 3);
         for text in &examples {
             let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
             let wide: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -214,6 +216,8 @@ mod tests {
             ("mount = '/srv'", "need a `volume`"),
             ("start = ['/usr/bin/watcher']", "with daemon: if it stays"),
             ("start = ['web.target']", "name its units"),
+            ("start = 'ocf:nfsserver'", "ocf:PROVIDER:AGENT"),
+            ("volume = 'a'\nevery_node = true", "on one node at a time"),
             ("address = '10.0.0.1/33'", "such as 10.0.0.100/24"),
             ("volumes = [{ name = 'a', mout = '/a' }]", "name, mount and options"),
             ("volume = 'a'\ncheck = { tcp = '5432' }", "HOST:PORT"),

@@ -31,6 +31,7 @@ fn keys(spec: &ServiceSpec) -> Vec<(&'static str, Option<Value>)> {
         nodes,
         after,
         with,
+        every_node,
     } = spec;
     let mut keys = match &volumes[..] {
         [one] => volume("volume", one).to_vec(),
@@ -62,6 +63,7 @@ fn keys(spec: &ServiceSpec) -> Vec<(&'static str, Option<Value>)> {
         ("nodes", list(nodes)),
         ("after", list(after)),
         ("with", list(with)),
+        ("every_node", Some((*every_node).into())),
     ]);
     keys
 }
@@ -100,6 +102,7 @@ mod tests {
              start_timeout = '24h'\nstop_timeout = '1m 1ms'\nrestarts = 0\nnodes = 'a'\nafter = 'b'\nwith = 'c'",
             "volumes = ['a', { name = 'b', mount = '/b' }]\ncheck.exec = 'true'",
             "volume = 'vm'\nmap = false\nsocket_owner = 'qemu'\ndomain = 'vm'\nmigrate = 'qemu+ssh://{node}/system'",
+            "every_node = true\nstart = ['ocf:heartbeat:Dummy', '''ocf:a:b c d=\"it's so\" e=''']",
             "start = 'nginx'\ncheck.unit = 'nginx.service'",
             "start = 'nginx'\ncheck.http = 'http://localhost/'",
         ] {

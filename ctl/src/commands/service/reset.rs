@@ -7,18 +7,23 @@ use super::action;
 use crate::help::examples;
 use crate::run::Invocation;
 
-/// Forget the failures of a service, so that all its nodes may run it again.
+/// Forget the failures of a service, so that its nodes may run it again.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Let web try again after you have fixed the cause", "blkrepl service reset web"),
+    ("Forget only its failures on n2", "blkrepl service reset web --node n2"),
 ]))]
 pub(crate) struct ServiceResetArgs {
     /// Name of the service.
     name: String,
+    /// Forget only the failures on this node.
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
 }
 
 impl ServiceResetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        action::send(invocation, &self.name, &ServiceAction::Reset, false)
+        let reset = self.node.clone().map_or(ServiceAction::Reset, ServiceAction::ResetOn);
+        action::send(invocation, &self.name, &reset, false)
     }
 }

@@ -32,8 +32,8 @@ pub(super) struct SpecFlags {
     /// An IP address that moves with the service, such as 10.0.0.100/24; may be repeated.
     #[arg(long)]
     address: Vec<ServiceAddress>,
-    /// What to start: a systemd unit, exec:COMMAND for a command that exits, or daemon:COMMAND for a command that keeps
-    /// running. May be repeated.
+    /// What to start: a systemd unit, exec:COMMAND for a command that exits, daemon:COMMAND for a command that keeps
+    /// running, or 'ocf:PROVIDER:AGENT NAME=VALUE ...' for an OCF resource agent. May be repeated.
     #[arg(long, value_name = "STEP")]
     start: Vec<Step>,
     /// The libvirt domain (virtual machine) that the service runs.
@@ -60,6 +60,9 @@ pub(super) struct SpecFlags {
     /// Services that must run on the same node as this service.
     #[arg(long, value_name = "SERVICE,...", value_delimiter = ',')]
     with: Vec<String>,
+    /// Run the service on all its nodes at once. It then has no volume, address or domain.
+    #[arg(long)]
+    every_node: bool,
 }
 
 impl SpecArgs {
@@ -102,6 +105,7 @@ impl SpecFlags {
                     given.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
             }
         }
+        spec.every_node |= self.every_node;
         spec.domain = self.domain.clone().or(spec.domain);
         spec.check.probe = self.check.clone().map(Probe::Exec).or(spec.check.probe);
         spec.restarts = self.restarts.unwrap_or(spec.restarts);

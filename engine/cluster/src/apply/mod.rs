@@ -8,6 +8,7 @@
 
 mod clients;
 mod findings;
+mod instances;
 mod joining;
 mod level;
 mod nodes;
@@ -134,7 +135,12 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Admit { node, key, store, addrs, public_key } => {
             joining::admit(state, node, key, store, addrs, public_key)
         }
-        ClusterOp::SetDuty { node, duty } => joining::set_duty(state, node, duty),
+        ClusterOp::SetDuty { node, duty } => joining::set_duty(state, node, duty).inspect(|_| {
+            // A node that leaves the cluster stops its instances of the services that run on every node.
+            if !state.services.every_node.is_empty() {
+                services::settle(state);
+            }
+        }),
         ClusterOp::Attach { volume, client, by, tenure, writes } => {
             clients::attach(state, index, volume, client, by, tenure, writes)
         }

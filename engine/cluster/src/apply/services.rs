@@ -7,17 +7,17 @@ use blkrepl_core::types::{LogIndex, Member, NodeId, VolumeId};
 
 use super::nodes::check_name;
 use super::volumes::check_newest;
-use super::{Effect, clients};
+use super::{Effect, clients, instances};
 use crate::command::NOT_YET;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::service::{
-    PastRun, Phase, Progress, Run, SERVICES_MAX, Service, ServiceOp, ServiceSpec, short_line,
+    PastRun, Phase, Progress, Run, SERVICES_MAX, Service, ServiceOp, ServiceSpec, base_name, short_line,
 };
-use crate::state::ClusterState;
+use crate::state::{ClusterState, Duty};
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) -> Effect {
-    if state.level < Level::SERVICES {
+    if state.level < Level::SERVICES || state.level < Level::HEALTH && op.needs_health_level() {
         return Err(NOT_YET.into());
     }
     match op {
@@ -25,26 +25,30 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
         ServiceOp::Update { name, spec } => update(state, &name, *spec)?,
         ServiceOp::Delete { name } => delete(state, &name)?,
         ServiceOp::Enable { name, enabled } => {
-            let service = find(state, &name)?;
-            check_not_paused(&name, service)?;
-            (service.enabled, service.stranded) = (enabled, false);
+            state.services.maintenance_refusal().map_or(Ok(()), Err)?;
+            let parts = find_parts(state, &name)?;
+            parts.iter().try_for_each(|part| check_not_paused(&name, part))?;
+            parts.into_iter().for_each(|part| (part.enabled, part.stranded) = (enabled, false));
         }
         ServiceOp::Pause { name, paused } => {
             // From `Level::REJOINING` on, a service may be paused while it starts, so that the start timeout does not
             // end a long start, such as a crash recovery.
             let may_start = state.level >= Level::REJOINING;
-            let service = find(state, &name)?;
+            let parts = find_parts(state, &name)?;
             let is_steady = |run: &Run| run.ending.is_none() && (may_start || run.started.is_some());
-            if paused && (service.incoming.is_some() || !service.run.iter().all(is_steady)) {
+            if paused && parts.iter().any(|part| part.incoming.is_some() || !part.run.iter().all(is_steady)) {
                 return Err(Refused(format!(
                     "service {name} is starting, stopping or moving; pause it after that"
                 )));
             }
-            service.paused = paused;
+            parts.into_iter().for_each(|part| part.paused = paused);
         }
-        ServiceOp::Reset { name } => {
-            let service = find(state, &name)?;
-            (service.failures, service.recent, service.pause_ms, service.stranded) = Default::default();
+        ServiceOp::Reset { name } => find_parts(state, &name)?.into_iter().for_each(|part| part.reset(None)),
+        ServiceOp::ResetOn { name, node } => {
+            find_parts(state, &name)?.into_iter().for_each(|part| part.reset(Some(node)));
+        }
+        ServiceOp::Maintenance { since } => {
+            state.services.maintenance = since.map(|now| state.services.maintenance.unwrap_or(now));
         }
         ServiceOp::Forgive { name, nodes, aged } => forgive(find(state, &name)?, &nodes, aged),
         ServiceOp::Move { name, to } => move_group(state, index, &name, to, "by an operator")?,
@@ -81,8 +85,20 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
 }
 
 fn find<'s>(state: &'s mut ClusterState, name: &str) -> Result<&'s mut Service, Refused> {
-    check_name("service", name)?;
+    if !state.services.by_name.contains_key(name) {
+        check_name("service", name)?;
+    }
     state.services.by_name.get_mut(name).ok_or_else(|| Refused(format!("service {name} does not exist")))
+}
+
+/// What an operator's command changes: the service, and its instances if it runs on every node.
+fn find_parts<'s>(state: &'s mut ClusterState, name: &str) -> Result<Vec<&'s mut Service>, Refused> {
+    check_name("service", name)?;
+    let parts = state.services.parts_mut(name);
+    if parts.is_empty() {
+        return Err(Refused(format!("service {name} does not exist")));
+    }
+    Ok(parts)
 }
 
 fn find_run<'s>(state: &'s mut ClusterState, name: &str, id: LogIndex) -> Result<&'s mut Run, Refused> {
@@ -112,33 +128,53 @@ fn check_not_paused(name: &str, service: &Service) -> Result<(), Refused> {
 
 fn create(state: &mut ClusterState, name: String, spec: ServiceSpec, enabled: bool) -> Result<(), Refused> {
     check_name("service", &name)?;
-    if state.services.by_name.contains_key(&name) {
+    if state.services.named(&name).is_some() {
         return Err(Refused(format!("a service named {name} exists; `blkrepl service update` changes it")));
     }
-    if state.services.by_name.len() >= SERVICES_MAX {
+    if state.services.count() >= SERVICES_MAX {
         return Err(Refused(format!("the cluster has its maximum of {SERVICES_MAX} services")));
     }
     check_spec(state, &name, &spec)?;
-    state.services.by_name.insert(name, Service { spec, enabled, ..Service::default() });
+    replace(state, name, Service { spec, enabled, ..Service::default() });
     Ok(())
+}
+
+/// Stores a service that has no run, in place of any service of that name.
+fn replace(state: &mut ClusterState, name: String, service: Service) {
+    remove(state, &name);
+    let services = &mut state.services;
+    let all = if service.spec.every_node { &mut services.every_node } else { &mut services.by_name };
+    all.insert(name, service);
+}
+
+fn remove(state: &mut ClusterState, name: &str) {
+    state.services.every_node.remove(name);
+    state.services.by_name.retain(|other, _| base_name(other) != name);
 }
 
 fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(), Refused> {
     let times_change = state.level >= Level::REJOINING;
-    let service = find(state, name)?;
+    let parts = find_parts(state, name)?;
+    let (service, runs) = (&parts[0], parts.iter().any(|part| part.run.is_some()));
+    let (enabled, paused) = (service.enabled, service.paused);
     // A run must be stopped with the description that started it, so only a few fields may change meanwhile.
     let mut same = ServiceSpec { nodes: spec.nodes.clone(), restarts: spec.restarts, ..service.spec.clone() };
     if times_change {
         (same.start_timeout_ms, same.stop_timeout_ms) = (spec.start_timeout_ms, spec.stop_timeout_ms);
     }
-    if service.run.is_some() && same != spec {
+    if runs && same != spec {
         return Err(Refused(format!(
             "only `nodes`, `restarts` and the time-outs change while {name} runs; `blkrepl service stop {name}` first"
         )));
     }
     check_spec(state, name, &spec)?;
-    let service = find(state, name)?;
-    (service.spec, service.stranded) = (spec, false);
+    if same.every_node == spec.every_node {
+        find_parts(state, name)?
+            .into_iter()
+            .for_each(|part| (part.spec, part.stranded) = (spec.clone(), false));
+    } else {
+        replace(state, name.into(), Service { spec, enabled, paused, ..Service::default() });
+    }
     Ok(())
 }
 
@@ -151,13 +187,15 @@ fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<()
     if let Some(node) = spec.nodes.iter().find(|node| state.node_by_name(node).is_none()) {
         return Err(Refused(format!("no node is named {node:?}; see `blkrepl node list`")));
     }
-    let is_unknown = |other: &&String| *other == name || !services.by_name.contains_key(*other);
+    let is_unknown =
+        |other: &&String| *other == name || services.described().all(|(known, _)| known != *other);
     if let Some(other) = spec.after.iter().chain(&spec.with).find(is_unknown) {
         return Err(Refused(format!("no other service is named {other:?}; create that one first")));
     }
     if let Some(other) = services.downstream(name).keys().find(|other| spec.after.contains(other)) {
         return Err(Refused(format!("service {other} starts after {name}, so {name} cannot start after it")));
     }
+    instances::check(state, name, spec)?;
     let mut group = BTreeMap::new();
     for other in &spec.with {
         if !group.contains_key(other) {
@@ -175,7 +213,7 @@ fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<()
         return Err("the services of its group run on several nodes; move them to one first".into());
     }
     let wanted: Vec<_> = spec.resources().collect();
-    for (other, service) in services.by_name.iter().filter(|(other, _)| *other != name) {
+    for (other, service) in services.described().filter(|(other, _)| *other != name) {
         if let Some(resource) = service.spec.resources().find(|resource| wanted.contains(resource)) {
             return Err(Refused(format!(
                 "{resource} belongs to service {other}; use it through `after` and `with`"
@@ -186,16 +224,16 @@ fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<()
 }
 
 fn delete(state: &mut ClusterState, name: &str) -> Result<(), Refused> {
-    if find(state, name)?.run.is_some() {
+    if find_parts(state, name)?.iter().any(|part| part.run.is_some()) {
         return Err(Refused(format!("service {name} runs; `blkrepl service stop {name}` first")));
     }
     let names_it = |spec: &ServiceSpec| spec.after.iter().chain(&spec.with).any(|other| other == name);
-    if let Some((other, _)) = state.services.by_name.iter().find(|(_, other)| names_it(&other.spec)) {
+    if let Some((other, _)) = state.services.described().find(|(_, other)| names_it(&other.spec)) {
         return Err(Refused(format!(
             "service {other} names {name} in `after` or `with`; delete or update it first"
         )));
     }
-    state.services.by_name.remove(name);
+    remove(state, name);
     Ok(())
 }
 
@@ -206,6 +244,10 @@ fn move_group(
     to: NodeId,
     why: &str,
 ) -> Result<(), Refused> {
+    state.services.maintenance_refusal().map_or(Ok(()), Err)?;
+    if state.services.every_node.contains_key(base_name(name)) {
+        return Err(Refused(format!("service {name} runs on every node; its `nodes` can leave a node out")));
+    }
     if let Service { run: Some(run), incoming: Some(incoming), .. } = find(state, name)? {
         if run.node != to {
             return Err(Refused(format!(
@@ -228,6 +270,8 @@ fn move_group(
                 Refused(format!(
                     "service {other} failed too often on {label}; `blkrepl service reset {other}` first"
                 ))
+            } else if let Some(first) = state.lacks_on(member, to) {
+                Refused(format!("service {other} starts after {first}, which may not run on {label}"))
             } else {
                 Refused(format!("{label} is not among the `nodes` of service {other}"))
             });
@@ -269,7 +313,8 @@ fn begin_migration(state: &mut ClusterState, index: LogIndex, name: &str, to: No
 
 fn assign(state: &mut ClusterState, index: LogIndex, name: &str, node: NodeId) -> Result<(), Refused> {
     let former = find(state, name)?.former;
-    if !state.starts_on(name)?.contains(&node) {
+    let is_early = state.services.missing_before(&state.services.by_name[name], Some(node)).is_some();
+    if !state.starts_on(name)?.contains(&node) || is_early {
         return Err(Refused(format!("service {name} cannot start on {node} any more")));
     }
     if let Some(former) = former.filter(|former| *former != node) {
@@ -304,6 +349,7 @@ fn report(
     // incarnation starts every run that the cluster state assigns to the node.
     check_newest(state, by)?;
     let is_incoming = find(state, name)?.incoming.as_ref().is_some_and(|run| run.id == id);
+    let is_watched = state.services.maintenance.is_none();
     let run = find_run(state, name, id)?;
     if run.node != by.node {
         return Err(Refused(format!("run {id} of {name} is not on {}", by.node)));
@@ -315,7 +361,7 @@ fn report(
             run.started.get_or_insert(time);
         }
         Progress::Failed(why) => {
-            let counts = run.ending.is_none() && !is_incoming;
+            let counts = run.ending.is_none() && !is_incoming && is_watched;
             run.end(why);
             if counts {
                 find(state, name)?.count_failure(by.node, time);
@@ -380,8 +426,12 @@ fn finish(state: &mut ClusterState, name: &str, id: LogIndex, ended: Option<u64>
 }
 
 /// Marks every run that has to end. Such a run enters `Stopping` once the services that name its service in `after`
-/// have stopped.
-fn settle(state: &mut ClusterState) {
+/// have stopped. In maintenance mode, all that waits until the mode is turned off.
+pub(super) fn settle(state: &mut ClusterState) {
+    instances::adjust(state);
+    if state.services.maintenance.is_some() {
+        return;
+    }
     loop {
         let open = state.services.runs().filter(|(_, service, run)| !service.paused && run.ending.is_none());
         let due: Vec<_> =
@@ -418,9 +468,14 @@ fn must_end(state: &ClusterState, service: &Service, run: &Run) -> Option<String
         Some("stopped by an operator".into())
     } else if !state.services.hosts.contains(&run.node) {
         Some("its node was stopped".into())
-    } else if !state.may_run(service, run.node) {
+    } else if service.only_on.is_some() && state.duties.get(&run.node) == Some(&Duty::Leaving) {
+        Some("its node was told to leave the cluster".into())
+    } else if !state.is_meant_for(service, run.node) || service.is_barred(run.node) {
         Some("its node was taken out of its `nodes`".into())
     } else {
-        state.services.missing_before(service).map(|before| format!("service {before} went down"))
+        state
+            .services
+            .missing_before(service, Some(run.node))
+            .map(|before| format!("service {before} went down"))
     }
 }

@@ -41,7 +41,7 @@ impl Forgiving {
             self.seen.insert(name.clone(), (sum, since));
             let aged = now.since(since).as_secs() >= FAILURE_WINDOW;
             let has_node = || state.services.hosts.iter().any(|n| state.may_run(service, *n) && is_alive(*n));
-            let waits = service.enabled && !service.paused && service.run.is_none();
+            let waits = service.enabled && !state.services.leaves_alone(service) && service.run.is_none();
             let retries = waits && now.since(since) >= pause(service) && (service.stranded || !has_node());
             let due = service.failures.iter().filter(|(_, failures)| aged || retries && failures.barred);
             let nodes: Vec<_> = due.map(|(node, failures)| (*node, failures.count)).collect();

@@ -14,6 +14,9 @@
 //! 4. Or the leader lets the run lapse, when every lease of its node is over, plus [`GRACE`] and [`FENCE_TIME`].
 //!    From that decision until the run has left the state, the node gets no lease.
 //!
+//! A service that runs on every node is one such service for each node (`state/services/every_node.rs`). Maintenance
+//! mode only withholds starts and stops; it changes none of the four points.
+//!
 //! A new incarnation of a node ends no run: the programs of a service outlive the node's process.
 
 mod forgiving;
@@ -25,9 +28,11 @@ mod tests;
 use blkrepl_core::types::Nanos;
 
 use crate::lease::LeaseSnapshot;
+pub use crate::state::services::every_node::base_name;
+pub use crate::state::services::ocf::OcfAgent;
 pub use crate::state::services::op::{Progress, ServiceOp};
 pub(super) use crate::state::services::record::short_line;
-pub use crate::state::services::record::{Failures, PastRun, Phase, Run, Service, Services};
+pub use crate::state::services::record::{Failures, HISTORY_MAX, PastRun, Phase, Run, Service, Services};
 pub use crate::state::services::spec::{HealthCheck, Probe, ServiceAddress, ServiceSpec, Step, VolumeUse};
 pub use crate::state::services::{FENCE_TIME, GRACE, SERVICES_MAX};
 pub use placer::Placer;

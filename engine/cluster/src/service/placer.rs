@@ -112,7 +112,7 @@ impl PlacementRound<'_> {
         let services = &self.state.services;
         let (mut groups, mut ops) = (Vec::<ServiceGroup<'_>>::new(), Vec::new());
         for (name, service) in
-            services.by_name.iter().filter(|(_, s)| s.enabled && !s.paused && s.run.is_none())
+            services.by_name.iter().filter(|(_, s)| s.enabled && !services.leaves_alone(s) && s.run.is_none())
         {
             let found = groups.iter().position(|group| group.contains_key(name));
             let at = found.unwrap_or_else(|| {
@@ -140,6 +140,10 @@ impl PlacementRound<'_> {
             return None;
         }
         let node = self.best(service, &state.starts_with(name, group).ok()?, &state.hosts_of(name, group))?;
+        // Wait for the instances that the service needs on this node, so that their restart does not move the service.
+        if state.services.missing_before(service, Some(node)).is_some() {
+            return None;
+        }
         self.assigned.push(node);
         Some(ServiceOp::Assign { name: name.into(), node })
     }
@@ -156,6 +160,7 @@ impl PlacementRound<'_> {
                 service.target == Some(node),
                 state.does_full_part(node),
                 service.home == Some(node),
+                state.services.missing_before(service, Some(node)).is_none(),
                 state.volumes_of(service).filter(|v| v.primary.is_some_and(|p| p.node == node)).count(),
                 state.volumes_of(service).filter(|v| v.member(node).is_some()).count(),
                 Reverse((load, node)),

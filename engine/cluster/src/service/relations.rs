@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use blkrepl_core::types::NodeId;
 
 use crate::refused::Refused;
+use crate::state::services::every_node::base_name;
 use crate::state::services::record::{Service, Services};
-use crate::state::{ClusterState, VolumeRecord};
+use crate::state::{ClusterState, Duty, VolumeRecord};
 
 /// Services by name.
 pub(super) type ServiceGroup<'s> = BTreeMap<&'s String, &'s Service>;
@@ -20,11 +21,10 @@ impl Services {
     ) -> ServiceGroup<'s> {
         let mut next: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
         edges.for_each(|(from, to)| next.entry(from).or_default().push(to));
-        let mut found: ServiceGroup<'_> = self.by_name.get_key_value(name).into_iter().collect();
+        let mut found: ServiceGroup<'_> = self.named(name).into_iter().collect();
         let mut open: Vec<_> = found.keys().copied().collect();
         while let Some(from) = open.pop() {
-            let reached =
-                next.remove(from).into_iter().flatten().filter_map(|to| self.by_name.get_key_value(to));
+            let reached = next.remove(from).into_iter().flatten().filter_map(|to| self.named(to));
             open.extend(
                 reached.filter(|(to, service)| found.insert(to, service).is_none()).map(|(to, _)| to),
             );
@@ -43,20 +43,31 @@ impl Services {
     /// The service `name` and all services that start after it, directly or not.
     pub(crate) fn downstream(&self, name: &str) -> ServiceGroup<'_> {
         let edges =
-            self.by_name.iter().flat_map(|(then, s)| s.spec.after.iter().map(move |first| (first, then)));
+            self.described().flat_map(|(then, s)| s.spec.after.iter().map(move |first| (first, then)));
         self.reach(name, edges)
     }
 
-    /// The first service that starts after `name` and has yet to stop, if any. Paused services do not count.
+    /// The first service that starts after `name` and has yet to stop, if any. Paused services do not count. An
+    /// instance waits only for the services on its own node.
     #[must_use]
     pub(crate) fn running_after(&self, name: &str) -> Option<&String> {
-        let holds_up = |s: &Service| s.run.is_some() && !s.paused && s.spec.after.iter().any(|n| n == name);
+        let (only_on, name) = (self.by_name.get(name).and_then(|first| first.only_on), base_name(name));
+        let holds_up = |s: &Service| {
+            s.run.as_ref().is_some_and(|run| only_on.is_none_or(|node| node == run.node))
+                && !s.paused
+                && s.spec.after.iter().any(|n| n == name)
+        };
         self.by_name.iter().find(|(_, service)| holds_up(service)).map(|(name, _)| name)
     }
 
-    /// The first service in the `after` list of `service` that is not up, if any.
-    pub(crate) fn missing_before<'s>(&self, service: &'s Service) -> Option<&'s String> {
-        service.spec.after.iter().find(|name| !self.by_name.get(*name).is_some_and(Service::is_up))
+    /// The first service in the `after` list of `service` that is not up, if any. A service that runs on every node has
+    /// to be up on the node `on` or, without one, on any node.
+    pub(crate) fn missing_before<'s>(&self, service: &'s Service, on: Option<NodeId>) -> Option<&'s String> {
+        let counts = |first: &Service| first.is_up() && (on.is_none() || first.only_on == on);
+        service.spec.after.iter().find(|name| match self.by_name.get(*name) {
+            Some(first) => !first.is_up(),
+            None => !self.instances(name).any(|(_, first)| counts(first)),
+        })
     }
 }
 
@@ -69,10 +80,25 @@ impl ClusterState {
     /// True if `node` may run `service`, whether or not the node is alive.
     #[must_use]
     pub(crate) fn may_run(&self, service: &Service, node: NodeId) -> bool {
+        self.is_meant_for(service, node) && !service.is_barred(node) && self.lacks_on(service, node).is_none()
+    }
+
+    /// True if `node` is one of the service's nodes and runs services, whatever has failed there.
+    #[must_use]
+    pub fn is_meant_for(&self, service: &Service, node: NodeId) -> bool {
         let listed = &service.spec.nodes;
         self.services.hosts.contains(&node)
-            && !service.is_barred(node)
+            && service.only_on.is_none_or(|own| own == node)
+            && !(service.spec.every_node && self.duties.get(&node) == Some(&Duty::Leaving))
             && self.nodes.get(&node).is_some_and(|node| listed.is_empty() || listed.contains(&node.name))
+    }
+
+    /// The first service in the `after` list of `service` that runs on every node, but may not run on `node`.
+    pub(crate) fn lacks_on<'s>(&self, service: &'s Service, node: NodeId) -> Option<&'s String> {
+        let is_able = |first: &Service| self.is_meant_for(first, node) && !first.is_barred(node);
+        let mut firsts =
+            service.spec.after.iter().filter(|name| self.services.every_node.contains_key(*name));
+        firsts.find(|name| !self.services.as_seen_on(name, node).is_some_and(is_able))
     }
 
     /// The nodes that may run both the service and every enabled service of its group.
@@ -95,7 +121,7 @@ impl ClusterState {
         let Some(service) = self.services.by_name.get(name).filter(waits) else { return false };
         let mut runs = group.values().filter_map(|member| member.run.as_ref());
         runs.any(|run| run.ending.is_none() && !self.may_run(service, run.node))
-            && group.values().all(|member| !member.paused)
+            && group.values().all(|member| !self.services.leaves_alone(member))
     }
 
     /// True if a service stays down because it failed on every node that may run it with its group.
@@ -123,24 +149,33 @@ impl ClusterState {
             return Err("it is not to be started".into());
         }
         if service.paused {
+            let name = base_name(name);
             return Err(Refused(format!("it is paused; `blkrepl service resume {name}` ends that")));
         }
+        services.maintenance_refusal().map_or(Ok(()), Err)?;
         let mut nodes: Vec<_> =
             services.hosts.iter().copied().filter(|node| self.may_run(service, *node)).collect();
         if nodes.is_empty() && self.has_given_up(service) {
+            let on = service.only_on.map_or_else(|| "every node".into(), |node| self.node_label(node));
             return Err(Refused(format!(
-                "it failed too often on every node, and is tried again slowly; mend the cause, then `blkrepl service \
+                "it failed too often on {on}, and is tried again slowly; mend the cause, then `blkrepl service \
                  reset {name}` tries at once"
             )));
         }
-
         if nodes.is_empty() {
+            let mut own = services.hosts.iter().filter(|node| self.is_meant_for(service, **node));
+            if let Some((first, node)) = own.find_map(|node| Some((self.lacks_on(service, *node)?, *node))) {
+                return Err(Refused(format!(
+                    "service {first} has to run on {} first",
+                    self.node_label(node)
+                )));
+            }
             return Err(
                 "none of its nodes runs services; each needs [services] in node.toml, and a free watchdog"
                     .into(),
             );
         }
-        if let Some(before) = services.missing_before(service) {
+        if let Some(before) = services.missing_before(service, service.only_on) {
             return Err(Refused(format!("service {before} has to run first")));
         }
         if let Some(after) = services.running_after(name) {

@@ -1,5 +1,8 @@
 //! Tests of services on the state machine, with a real placer and simulated nodes that start and stop services at once.
 
+mod every_node;
+mod maintenance;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use crate::fixture::{Cluster, VOL, member};
 use crate::lease::{LeaseTable, with_drift};
 use crate::level::Level;
 use crate::refused::Refused;
-use crate::state::services::record::{HISTORY_MAX, REASON_BYTES_MAX};
+use crate::state::services::record::REASON_BYTES_MAX;
 use crate::state::services::spec::{RESTARTS_MAX, SPEC_BYTES_MAX};
 use crate::state::{NAME_LEN_MAX, NODES_MAX};
 use crate::{LeaseGrant, codec};
@@ -48,9 +51,13 @@ fn move_to(name: &str, to: u64) -> ServiceOp {
 
 impl Rig {
     fn with(services: &[(&str, &str)]) -> Self {
+        Self::at(Level::SERVICES, services)
+    }
+
+    fn at(level: Level, services: &[(&str, &str)]) -> Self {
         let (table, placer, now, log) = Default::default();
         let mut rig = Self { c: Cluster::pair(), table, placer, now, alive: [1, 2].into(), log };
-        rig.c.must(ClusterOp::RaiseLevel(Level::SERVICES));
+        rig.c.must(ClusterOp::RaiseLevel(level));
         rig.table.became_leader(LEADERSHIP, rig.now, LogIndex(0));
         [1, 2].into_iter().for_each(|node| rig.must(ServiceOp::Offer { by: member(node, 1), offers: true }));
         services.iter().for_each(|(name, json)| rig.must(create(name, json)));
@@ -226,6 +233,39 @@ fn a_service_for_which_no_node_is_left_is_tried_again_slowly_and_failures_age_ou
     assert_eq!(rig.service("db").failures[&NodeId(1)], Failures { count: 2, barred: false });
     (0..360).for_each(|_| assert_eq!(rig.settle(), ""));
     assert!(rig.service("db").failures.is_empty() && rig.service("db").recent.is_empty());
+}
+
+#[test]
+fn a_reset_for_one_node_leaves_the_other_barred() {
+    let mut rig = Rig::at(Level::HEALTH, &[("db", r#"{"restarts": 0}"#)]);
+    assert_eq!([rig.fail("db"), rig.fail("db")], ["-db@1 +db@2", "-db@2"]);
+    assert_eq!(rig.after(ServiceOp::ResetOn { name: "db".into(), node: NodeId(1) }), "+db@1");
+    let db = rig.service("db");
+    assert_eq!(Vec::from_iter(&db.failures), [(&NodeId(2), &Failures { count: 1, barred: true })]);
+    assert!(db.recent.iter().map(|(node, _)| node.0).eq([2]));
+}
+
+#[test]
+fn what_earlier_releases_cannot_read_waits_for_the_level() {
+    let mut rig = Rig::at(Level::REJOINING, &[("db", "{}")]);
+    let ops = [
+        create("a", r#"{"every_node": true}"#),
+        create("b", r#"{"start": ["ocf:heartbeat:Dummy state=/run/b"]}"#),
+        ServiceOp::ResetOn { name: "db".into(), node: NodeId(1) },
+        ServiceOp::Maintenance { since: Some(1) },
+    ];
+    ops.iter().for_each(|op| rig.refuses(op.clone(), "every node"));
+    // An earlier release has stored this step as a unit, and it stays one.
+    rig.must(create("unit", r#"{"start": ["ocf:heartbeat:Dummy.service"]}"#));
+    let stored = serde_json::to_string(&rig.c.state.services).unwrap();
+    assert!(["every_node", "only_on", "maintenance"].iter().all(|key| !stored.contains(key)), "{stored}");
+    rig.c.must(ClusterOp::RaiseLevel(Level::HEALTH));
+    for op in ops {
+        let whole = ClusterOp::Service(op.clone());
+        assert_eq!(codec::decode(&codec::encode(&whole).unwrap()), Ok(whole));
+        rig.must(op);
+    }
+    assert_eq!(codec::decode(&codec::encode(&rig.c.state).unwrap()), Ok(rig.c.state));
 }
 
 #[test]

@@ -42,7 +42,7 @@ impl Agent {
                 service: name.clone(),
                 phase: run.phase,
                 pause_ms: run.pause_ms,
-                paused: service.paused,
+                paused: state.services.leaves_alone(service),
                 incoming: incoming == Some(run),
                 migrate_to: target.map(|to| (to.id, to.node)),
             };

@@ -130,8 +130,10 @@ impl Services {
                 self.supervisors.get(&run.node).is_some_and(|supervisor| supervisor.runs(run.id, now));
             lives && service.is_up() && run.phase == Phase::Running
         };
-        let is_well =
-            self.env.healed.is_some() && services.runs().count() == NAMES.len() && services.runs().all(runs);
+        let is_well = self.env.healed.is_some()
+            && services.maintenance.is_none()
+            && services.runs().count() == NAMES.len()
+            && services.runs().all(runs);
         self.checks.well_since = is_well.then(|| self.checks.well_since.unwrap_or(now));
         if is_well && let Some(text) = self.checks.stray.take() {
             self.env.out.push(Output::Broken(Invariant::ProgramsHaveRun, text));

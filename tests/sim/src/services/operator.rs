@@ -1,6 +1,6 @@
 //! The operator of three services: `db`, `web` after and with it, and `vm`, which migrates live if it has the volume.
 //!
-//! Once faults have ended the operator only undoes a stop or a pause, and resets what no node is left for.
+//! Once faults have ended the operator only undoes a stop, a pause or maintenance mode, and resets what no node is left for.
 
 use blkrepl_cluster::service::{ServiceOp, ServiceSpec, Step, VolumeUse};
 use blkrepl_core::types::NodeId;
@@ -55,6 +55,7 @@ impl Services {
         let services = &self.committed.services;
         let (service, hosts) = (&services.by_name[&name], Vec::from_iter(services.hosts.iter().copied()));
         match rng.below(10) {
+            0..8 if services.maintenance.is_some() => ServiceOp::Maintenance { since: None },
             0..8 if service.paused => ServiceOp::Pause { name, paused: false },
             0..8 if !service.enabled => ServiceOp::Enable { name, enabled: true },
             0 => ServiceOp::Enable { name, enabled: false },
@@ -64,11 +65,18 @@ impl Services {
                 self.checks.note_move(&name, to);
                 ServiceOp::Move { name, to }
             }
-            _ => ServiceOp::Reset { name },
+            _ => match (self.committed.applied.0 % 3, service.failures.keys().next()) {
+                (0, _) => ServiceOp::Maintenance { since: Some(self.env.now / S) },
+                (1, Some(&node)) => ServiceOp::ResetOn { name, node },
+                _ => ServiceOp::Reset { name },
+            },
         }
     }
 
     fn restore(&self, awake: &[NodeId]) -> Option<ServiceOp> {
+        if self.committed.services.maintenance.is_some() {
+            return Some(ServiceOp::Maintenance { since: None });
+        }
         self.committed.services.by_name.iter().find_map(|(name, service)| {
             let has_node = self.committed.hosts_of_group(name).iter().any(|node| awake.contains(node));
             let name = name.clone();

@@ -1,6 +1,8 @@
 //! Services on three hosts in network namespaces: what operators do to them, and how they fail [R28].
 
+mod agents;
 mod database;
+mod whole_cluster;
 
 use std::fs;
 use std::time::Duration;

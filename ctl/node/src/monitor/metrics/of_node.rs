@@ -133,12 +133,7 @@ fn services(sheet: &mut Sheet, state: &ClusterState, me: &str) {
             let help = "1 for the state that a service is in.";
             sheet.flag("service_state", &[service, ("state", &word(state))], view.state == state, help);
         }
-        sheet.flag(
-            "service_here",
-            &[service],
-            view.node.as_deref() == Some(me),
-            "1 if this node has a service.",
-        );
+        sheet.flag("service_here", &[service], view.nodes().contains(&me), "1 if this node has a service.");
         let failures = view.failures.iter().map(|failures| f64::from(failures.count)).fold(0.0, |a, b| a + b);
         sheet.gauge(
             "service_failures",

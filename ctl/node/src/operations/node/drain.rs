@@ -31,6 +31,7 @@ async fn stops_with(ops: &Arc<Operations>, name: &str) -> Option<(String, bool)>
 pub(crate) async fn drain(ops: &Arc<Operations>, name: &str, force: bool) -> Result<Done, Refusal> {
     let state = ops.state();
     let id = find_node(&state, name)?;
+    services::check_may_leave(&state, id)?;
     if state.does_full_part(id) {
         let warning = match stops_with(ops, name).await {
             // No move can save the quorum, so do not interrupt services in vain.

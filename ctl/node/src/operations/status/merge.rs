@@ -50,6 +50,7 @@ impl Gathered<'_> {
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),
             volumes,
             services: ServiceView::all(self.state),
+            maintenance: self.state.services.maintenance,
             missing: Vec::new(),
             health: None,
         }

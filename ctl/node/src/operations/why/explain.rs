@@ -266,7 +266,7 @@ impl Case {
             if is_last && server.is_some() { format!("{text}; no further voter may fail") } else { text };
         let is_concerned = |service: &Service| {
             service.enabled && service.spec.volumes.iter().any(|used| used.name == volume.name)
-                || service.runs().any(|run| run.node == node)
+                || service.only_on.is_none() && service.runs().any(|run| run.node == node)
         };
         let services = scene.state.services.by_name.iter().filter(|(_, service)| is_concerned(service));
         OutcomeView {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use blkrepl_api::overview::Overview;
 use blkrepl_api::overview::journal::{Journal, JournalLine};
+use blkrepl_api::services::ServiceView;
 use blkrepl_api::{StatusView, VolumeView};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
@@ -209,6 +210,9 @@ impl App {
                 return Some(self.run(JobKind::Question, vec!["why".into(), name]));
             }
             (KeyCode::Char('m'), Some(Item::Volume(name))) => self.offer_move(self.volume(&name)?),
+            (KeyCode::Char('m'), Some(Item::Service(name))) => {
+                self.offer_service_move(self.status.services.iter().find(|service| service.name == name)?)
+            }
             (KeyCode::Char('d'), Some(Item::Machine(name))) => confirm(
                 format!("Drain {name}? Its volumes and services move to other nodes."),
                 ["node", "drain", &name],
@@ -217,7 +221,8 @@ impl App {
                 format!("Undrain {name}? It may serve again; nothing moves back by itself."),
                 ["node", "undrain", &name],
             ),
-            (KeyCode::Char('w' | 'm'), _) => hint("Select a volume first. Tab goes to the next list."),
+            (KeyCode::Char('m'), _) => hint("Select a volume or a service first. Tab goes to the next list."),
+            (KeyCode::Char('w'), _) => hint("Select a volume first. Tab goes to the next list."),
             (KeyCode::Char('d' | 'u'), _) => hint("Select a machine first. Tab goes to the next list."),
             _ => return None,
         };
@@ -252,6 +257,33 @@ impl App {
             return Dialog::Hint(format!(
                 "{name} cannot move: no other copy is in sync. The key w tells why."
             ));
+        }
+        Dialog::Confirm { choices, chosen: 0 }
+    }
+
+    fn offer_service_move(&self, service: &ServiceView) -> Dialog {
+        let name = &service.name;
+        let cannot = |why: &str| Dialog::Hint(format!("Service {name} cannot move: {why}."));
+        let from = match &service.node {
+            _ if service.instances.is_some() => return cannot("it runs on every node"),
+            _ if service.maintenance => return cannot("maintenance mode is on"),
+            _ if service.paused => return cannot("it is paused"),
+            None => return cannot("it does not run"),
+            Some(from) => from,
+        };
+        let how = match service.spec.as_ref().is_some_and(|spec| spec.migrate.is_some()) {
+            true => "It migrates live.",
+            false => "It stops and starts again, with the services that depend on it.",
+        };
+        let answers = |node: &String| self.status.nodes.iter().any(|n| n.name == *node && n.reachable);
+        let change = |to: &String| Change {
+            question: format!("Move service {name} from {from} to {to}? {how}"),
+            words: ["service", "move", name, "--to", to].map(String::from).into(),
+        };
+        let choices: Vec<_> =
+            service.possible_nodes.iter().filter(|to| *to != from && answers(to)).map(change).collect();
+        if choices.is_empty() {
+            return cannot("no other node that answers may run it. Enter shows its nodes and failures");
         }
         Dialog::Confirm { choices, chosen: 0 }
     }

@@ -13,7 +13,7 @@ Up Down j k    select a line; PgUp, PgDn, Home and End go further
 Tab            go to the next list
 Enter          details of the selected line
 w              why the volume is served or not
-m              move the volume to another node
+m              move the volume or the service to another node
 d  u           drain or undrain the machine
 o              output of the last of these changes
 e              all events
@@ -85,7 +85,7 @@ fn machine(app: &App, name: &str) -> Option<String> {
     let copies = app.overview.volumes.iter().flat_map(|v| v.copies.iter().map(move |copy| (&v.name, copy)));
     let copies: Vec<_> = copies.filter(|(_, copy)| copy.node == name).collect();
     let volumes = |primary| copies.iter().filter(|c| c.1.primary == primary).map(|c| c.0.clone()).collect();
-    let services = app.status.services.iter().filter(|service| service.node.as_deref() == Some(name));
+    let services = app.status.services.iter().filter(|service| service.nodes().contains(&name));
     let lists: [(&str, Vec<String>); 4] = [
         ("primary of", volumes(true)),
         ("secondary of", volumes(false)),

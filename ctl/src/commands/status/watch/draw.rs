@@ -176,7 +176,8 @@ fn foot(app: &App, width: usize) -> Vec<Line<'static>> {
     let own: &[_] = match app.selected {
         Some(Item::Volume(_)) => &[("w", "why"), ("m", "move")],
         Some(Item::Machine(_)) => &[("d", "drain"), ("u", "undrain")],
-        _ => &[],
+        Some(Item::Service(_)) => &[("m", "move")],
+        None => &[],
     };
     let keys = [
         &[("?", "help"), ("q", "quit"), ("Enter", "details")],

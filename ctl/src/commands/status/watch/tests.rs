@@ -114,6 +114,29 @@ fn only_a_yes_changes_something_and_just_what_was_asked() {
 }
 
 #[test]
+fn a_service_moves_only_to_a_node_that_may_run_it_and_answers() {
+    let mut status = cluster(1);
+    let service = serde_json::json!({"name": "db", "state": "running", "node": "n1", "paused": false,
+        "possible_nodes": ["n1", "n2"], "failures": [], "history": []});
+    status.services.push(serde_json::from_value(service).unwrap());
+    let mut app = App::new(reading(&status));
+    press(&mut app, &[End, Char('m')]);
+    assert_shows(&mut app, (120, 24), &["Move service db from n1 to n2?"]);
+    assert_eq!(press(&mut app, &[Down, Char('y')]), run(JobKind::Change, "service move db --to n2"));
+    let mut refuses = |status: &StatusView, why: &str| {
+        app.take(reading(status));
+        assert_eq!(press(&mut app, &[Esc, Char('m'), Char('y')]), []);
+        assert_shows(&mut app, (120, 24), &[why]);
+    };
+    status.nodes[1].reachable = false;
+    refuses(&status, "no other node that answers may run it");
+    status.services[0].maintenance = true;
+    refuses(&status, "cannot move: maintenance mode is on");
+    status.services[0].instances = Some(Vec::new());
+    refuses(&status, "cannot move: it runs on every node");
+}
+
+#[test]
 fn a_key_that_cannot_work_says_why() {
     let mut status = cluster(1);
     fail_over(&mut status);

@@ -1,7 +1,10 @@
 //! What the cluster state holds about services.
 //!
-//! `spec`: what an operator describes; `record`: runs and failures; `op`: the commands that change them.
+//! `spec`: what an operator describes, with `ocf` for the steps that are resource agents; `record`: runs and failures;
+//! `every_node`: the services that run on every node; `op`: the commands that change them.
 
+pub(crate) mod every_node;
+pub(crate) mod ocf;
 pub(crate) mod op;
 pub(crate) mod record;
 pub(crate) mod spec;
@@ -13,5 +16,5 @@ use std::time::Duration;
 pub const GRACE: Duration = Duration::from_secs(2);
 /// The time that a node has, after its service lease has expired, to stop its services or be reset by its watchdog.
 pub const FENCE_TIME: Duration = Duration::from_secs(3);
-/// Maximum number of services in a cluster.
+/// Maximum number of services in a cluster. A service that runs on every node counts once, and once more for each node.
 pub const SERVICES_MAX: usize = 128;

@@ -45,6 +45,21 @@ pub enum ServiceOp {
     /// The leader lets these nodes try the service again. Each node comes with the failure count that the leader saw.
     /// `aged`: the failures are old, and are forgotten.
     Forgive { name: String, nodes: Vec<(NodeId, u32)>, aged: bool },
+    /// Forget the service's failures on one node.
+    ResetOn { name: String, node: NodeId },
+    /// Begin maintenance mode for the whole cluster at `since`, in seconds since 1970, or end it with `None`.
+    Maintenance { since: Option<u64> },
+}
+
+impl ServiceOp {
+    /// True if only a cluster at [`Level::HEALTH`](crate::level::Level::HEALTH) can read and apply the command.
+    #[must_use]
+    pub fn needs_health_level(&self) -> bool {
+        match self {
+            Self::Create { spec, .. } | Self::Update { spec, .. } => spec.needs_health_level(),
+            other => matches!(other, Self::ResetOn { .. } | Self::Maintenance { .. }),
+        }
+    }
 }
 
 /// What a node reports of a run.

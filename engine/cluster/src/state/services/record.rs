@@ -10,7 +10,7 @@ use super::FENCE_TIME;
 use super::spec::{RESTARTS_MAX, ServiceSpec};
 
 /// How many past runs are remembered per service.
-pub(crate) const HISTORY_MAX: usize = 10;
+pub const HISTORY_MAX: usize = 10;
 /// Longest stored reason for the end of a run, in bytes.
 pub(crate) const REASON_BYTES_MAX: usize = 300;
 /// A failure counts against the service's `restarts` limit for this many seconds.
@@ -21,13 +21,19 @@ const RESTART_PAUSE_MAX_MS: u64 = 30_000;
 /// All services of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Services {
-    /// The services.
+    /// The services that run on one node, including the instances of those in `every_node`.
     pub by_name: BTreeMap<String, Service>,
     /// The nodes that offer to run services.
     pub hosts: BTreeSet<NodeId>,
     /// For nodes with a slow watchdog: the seconds by which it may fire later than [`FENCE_TIME`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slow_fences: BTreeMap<NodeId, u8>,
+    /// The services that run on every node. They have no runs or failures themselves; their instances do.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub every_node: BTreeMap<String, Service>,
+    /// When maintenance mode was turned on for the whole cluster; `None` while it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance: Option<u64>,
 }
 
 /// One service.
@@ -63,6 +69,9 @@ pub struct Service {
     pub pause_ms: u64,
     /// Past runs, newest first.
     pub history: VecDeque<PastRun>,
+    /// For an instance of a service that runs on every node: the instance's node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_on: Option<NodeId>,
 }
 
 /// One node's right to run a service, from one start to the next stop.
@@ -133,6 +142,20 @@ impl Services {
         self.runs().filter(move |(_, _, run)| run.node == node)
     }
 
+    /// True if the cluster does not check, start or stop `service`: it is paused, or maintenance mode is on.
+    #[must_use]
+    pub fn leaves_alone(&self, service: &Service) -> bool {
+        service.paused || self.maintenance.is_some()
+    }
+
+    /// The refusal for starting, stopping or moving a service, if maintenance mode is on.
+    #[must_use]
+    pub fn maintenance_refusal(&self) -> Option<&'static str> {
+        self.maintenance.map(|_| {
+            "maintenance mode is on, so no service starts, stops or moves; `blkrepl maintenance off` ends that"
+        })
+    }
+
     /// The time that a node has, after its service lease has expired, to stop its services or be reset by its watchdog.
     #[must_use]
     pub fn fence_time(&self, node: NodeId) -> Duration {
@@ -151,7 +174,8 @@ impl Services {
     pub(crate) fn forget(&mut self, node: NodeId, name: &str) {
         self.hosts.remove(&node);
         self.slow_fences.remove(&node);
-        for service in self.by_name.values_mut() {
+        self.by_name.retain(|_, service| service.only_on != Some(node));
+        for service in self.by_name.values_mut().chain(self.every_node.values_mut()) {
             service.failures.remove(&node);
             // Keep the node's name if it is the only entry of `nodes`, because an empty list would allow every node.
             if service.spec.nodes.iter().any(|other| other != name) {
@@ -198,6 +222,17 @@ impl Service {
         let failures = self.failures.entry(node).or_default();
         failures.count = failures.count.saturating_add(1);
         failures.barred |= before >= self.spec.restarts as usize;
+    }
+
+    /// Forgets the failures on `node`, or on all nodes.
+    pub(crate) fn reset(&mut self, node: Option<NodeId>) {
+        let stays = |on: NodeId| node.is_some_and(|node| node != on);
+        self.failures.retain(|on, _| stays(*on));
+        self.recent.retain(|(on, _)| stays(*on));
+        if !self.home.is_some_and(stays) {
+            self.pause_ms = 0;
+        }
+        self.stranded = false;
     }
 
     pub(crate) fn remember(&mut self, run: PastRun) {

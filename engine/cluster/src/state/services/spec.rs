@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::ocf::OcfAgent;
 use crate::codec;
 use crate::refused::Refused;
 use crate::state::TIMEOUT_MAX;
@@ -57,6 +58,9 @@ pub struct ServiceSpec {
     pub after: Vec<String>,
     /// Services that run on the same node.
     pub with: Vec<String>,
+    /// The service runs on all its nodes at once.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub every_node: bool,
 }
 
 impl Default for ServiceSpec {
@@ -78,6 +82,7 @@ impl Default for ServiceSpec {
             nodes: Vec::new(),
             after: Vec::new(),
             with: Vec::new(),
+            every_node: false,
         }
     }
 }
@@ -127,7 +132,7 @@ pub enum Probe {
     Unit(String),
 }
 
-/// One entry of a service's `start` list: a systemd unit or a shell command.
+/// One entry of a service's `start` list: a systemd unit, a shell command or a resource agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Step {
@@ -137,6 +142,8 @@ pub enum Step {
     Exec(String),
     /// A shell command that keeps running.
     Daemon(String),
+    /// An OCF resource agent.
+    Ocf(OcfAgent),
 }
 
 impl FromStr for Step {
@@ -147,6 +154,10 @@ impl FromStr for Step {
             Some(("exec" | "daemon", "")) => Err(Refused(format!("{text:?} has no command after the colon"))),
             Some(("exec", command)) => Ok(Self::Exec(command.into())),
             Some(("daemon", command)) => Ok(Self::Daemon(command.into())),
+            // A unit's name may begin with `ocf:`, too. It is then written with its type, such as `.service`.
+            Some(("ocf", _)) if !unit_name(text.trim()).is_ok_and(|unit| unit == text.trim()) => {
+                text.parse().map(Self::Ocf)
+            }
             _ => unit_name(text.trim()).map(Self::Unit).map_err(|why| {
                 Refused(format!("{why}; a command begins with exec: if it ends, with daemon: if it stays"))
             }),
@@ -175,6 +186,7 @@ impl fmt::Display for Step {
             Self::Unit(unit) => f.write_str(unit),
             Self::Exec(command) => write!(f, "exec:{command}"),
             Self::Daemon(command) => write!(f, "daemon:{command}"),
+            Self::Ocf(agent) => agent.fmt(f),
         }
     }
 }
@@ -244,7 +256,17 @@ impl ServiceSpec {
         }
         let mounts = self.volumes.iter().any(|volume| volume.mount.is_some());
         let stays = mounts || !self.addresses.is_empty() || !self.start.is_empty();
+        let is_single = !self.volumes.is_empty() || !self.addresses.is_empty() || self.domain.is_some();
         let conflicts = [
+            (
+                self.every_node && is_single,
+                "a `volume`, `address` or `domain` is on one node at a time; leave it out, or `every_node`",
+            ),
+            (
+                self.every_node && !self.with.is_empty(),
+                "a service on every node does not move with others; leave out `with`, or `every_node`",
+            ),
+            (self.every_node && self.start.is_empty(), "`every_node` needs a `start`"),
             (
                 !stays && self.volumes.is_empty() && self.domain.is_none(),
                 "name a `volume`, `address`, `domain` or `start`",
@@ -297,6 +319,12 @@ impl ServiceSpec {
         twice.map_or(Ok(()), |resource| Err(Refused(format!("{resource} is named twice"))))
     }
 
+    /// True if the description has a part that nodes below [`Level::HEALTH`](crate::level::Level::HEALTH) do not know.
+    #[must_use]
+    pub fn needs_health_level(&self) -> bool {
+        self.every_node || self.start.iter().any(|step| matches!(step, Step::Ocf(_)))
+    }
+
     /// The resources that the service needs exclusively, each as text such as "volume db".
     pub fn resources(&self) -> impl Iterator<Item = String> {
         let volumes = self.volumes.iter().map(|volume| format!("volume {}", volume.name));
@@ -312,7 +340,7 @@ impl ServiceSpec {
     pub fn units(&self) -> impl DoubleEndedIterator<Item = &str> {
         self.start.iter().filter_map(|step| match step {
             Step::Unit(unit) => Some(unit.as_str()),
-            Step::Exec(_) | Step::Daemon(_) => None,
+            Step::Exec(_) | Step::Daemon(_) | Step::Ocf(_) => None,
         })
     }
 }
