@@ -1,21 +1,26 @@
 //! `blkrepl volume create`.
 
 use anyhow::bail;
-use blkrepl_api::client::{ANSWER_TIMEOUT, time_to_create};
+use blkrepl_api::client::{self, ANSWER_TIMEOUT, time_to_create};
 use blkrepl_api::size::parse_volume_size;
 use blkrepl_api::{Durability, NodePath, Refusal, SharingWord, request};
 use blkrepl_host::args::durability;
 use blkrepl_host::config;
 use clap::{Args, ValueHint};
 
+use super::content::{ContentArgs, Wanted};
 use crate::help::examples;
 use crate::run::Invocation;
 
-/// Create a volume filled with zeroes, or from the content of an existing disk.
+/// Create a volume filled with zeroes, with a file system, or from the content of an existing disk.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Create a volume with a replica on each data node", "blkrepl volume create data --size 10GiB"),
     ("Create a volume with n2 as its primary", "blkrepl volume create logs --size 2GiB --replicas n2,n1"),
+    (
+        "Create a volume with a file system that holds a copy of a directory",
+        "blkrepl volume create www --size 20GiB --fs xfs --from-dir /srv/www",
+    ),
     (
         "Replicate a disk of n1 that holds data to a disk of n2",
         "blkrepl volume create db --adopt n1:/dev/vg0/db --disk n2:/dev/vg0/db",
@@ -50,6 +55,8 @@ pub(crate) struct VolumeCreateArgs {
     /// there refuses. May be repeated.
     #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = parse_listed)]
     overwrite: Vec<String>,
+    #[command(flatten)]
+    content: ContentArgs,
 }
 
 impl VolumeCreateArgs {
@@ -61,7 +68,9 @@ impl VolumeCreateArgs {
         let Some(adopt) = self.adopt.clone() else {
             let request = request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite };
             // The extra time counts twice: the node first creates the metadata, and then opens it.
-            return invocation.change_within(&request, ANSWER_TIMEOUT + time_to_create(size) * 2);
+            let timeout = ANSWER_TIMEOUT + time_to_create(size) * 2;
+            let create = || Ok(client::ask(&invocation.socket, &request, timeout)?);
+            return self.content.run(invocation, &Wanted { name: &self.volume, size, sharing }, create);
         };
         let disks = self.disk.clone();
         let adoption =

@@ -1,6 +1,7 @@
 //! `blkrepl volume`: the list of its commands.
 
 mod add_replica;
+mod content;
 mod create;
 mod delete;
 mod demote;
