@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use blkrepl_host::args::path;
 use blkrepl_host::config::{self, CONFIG_DEFAULT};
 use blkrepl_node::init;
-use blkrepl_node::setup::{self, DIR_DEFAULT, Site};
+use blkrepl_node::setup::{self, DIR_DEFAULT, Extras, Site};
 use clap::Args;
 use serde_json::json;
 
@@ -45,6 +45,13 @@ pub(crate) struct InitArgs {
     /// each other.
     #[arg(long, requires = "listen")]
     insecure: bool,
+    /// Let the node run services. The command prepares a watchdog: the machine's own, or else the kernel's softdog. The
+    /// other nodes of the cluster can then run programs as root on this machine.
+    #[arg(long, requires = "listen")]
+    services: bool,
+    /// Start the node now and at each boot, with systemd, and wait until it is up.
+    #[arg(long, requires = "listen")]
+    start: bool,
 }
 
 impl InitArgs {
@@ -59,7 +66,8 @@ impl InitArgs {
                 dir: &self.dir,
                 insecure: self.insecure,
             };
-            let made = setup::alone(&site, self.name.as_deref())?;
+            let extras = Extras { services: self.services, start: self.start };
+            let made = extras.around(file, || setup::alone(&site, self.name.as_deref()))?;
             return invocation.print(&made, || made.text.clone());
         }
         let config = config::load(file)?;

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use blkrepl_cluster::NodeKind;
 use blkrepl_host::args::path;
 use blkrepl_host::config::CONFIG_DEFAULT;
 use blkrepl_host::log;
-use blkrepl_node::setup::{self, DIR_DEFAULT, Site};
+use blkrepl_node::setup::{self, DIR_DEFAULT, Extras, Site};
 use blkrepl_raft::join::Token;
 use clap::Args;
 
@@ -54,6 +55,13 @@ pub(crate) struct JoinArgs {
     /// Also serve NBD clients on other machines without TLS, and so without authentication.
     #[arg(long)]
     insecure: bool,
+    /// Let the node run services. The command prepares a watchdog: the machine's own, or else the kernel's softdog. The
+    /// other nodes of the cluster can then run programs as root on this machine.
+    #[arg(long)]
+    services: bool,
+    /// Start the node now and at each boot, with systemd, and wait until it is up.
+    #[arg(long)]
+    start: bool,
 }
 
 impl JoinArgs {
@@ -70,11 +78,17 @@ impl JoinArgs {
             insecure: self.insecure,
         };
         let wrong = |text| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, text).exit();
+        let extras = Extras { services: self.services, start: self.start };
         let made = match token.rejoins {
-            Some(starts) => setup::rejoin(&token, starts, &site, self.compare)?,
+            _ if self.services && token.kind == NodeKind::Witness => {
+                wrong("--services is for a data node, and this token is for a witness\n")
+            }
+            Some(starts) => {
+                extras.around(&self.config, || setup::rejoin(&token, starts, &site, self.compare))?
+            }
             None if self.listen.is_none() => wrong("a new node needs its address: --listen <ADDRESS>\n"),
             None if self.compare => wrong("--compare is for a token of `blkrepl node rejoin`\n"),
-            None => setup::join(&token, &site)?,
+            None => extras.around(&self.config, || setup::join(&token, &site))?,
         };
         invocation.print(&made, || made.text.clone())
     }

@@ -12,7 +12,8 @@ use crate::run::Invocation;
 
 /// Undo `init` or `join` on a stopped node that holds no data.
 ///
-/// The command deletes the node's keys and its copy of the cluster state. Remove the node from its cluster first.
+/// The command deletes the node's keys and its copy of the cluster state, and undoes --services and --start. Remove
+/// the node from its cluster first.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Remove the state and the keys of this machine's node", "blkrepl uninit"),

@@ -1,5 +1,7 @@
 //! The watchdog: resets the machine if a service is not ended in time, whatever hangs [R28].
 
+pub mod choice;
+
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};

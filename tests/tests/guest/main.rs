@@ -4,6 +4,7 @@ mod boot;
 mod disks;
 mod drbd;
 mod first;
+mod first_day;
 mod hidden;
 mod machines;
 mod map;

@@ -1,8 +1,11 @@
 //! Setting up a machine in one command: its config file, its store, and, if it joins a cluster, its admission.
 
+mod extras;
 pub mod init;
 mod rejoin;
 pub mod uninit;
+mod unit;
+mod watchdog;
 
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
@@ -25,6 +28,7 @@ use crate::cluster::calls;
 use crate::cluster::rpc::{self, CallError};
 use crate::peers::tls::enrol;
 use crate::peers::tls::files::{self, Files};
+pub use extras::Extras;
 pub use rejoin::rejoin;
 
 /// A node's directory, unless another is asked for.
@@ -191,14 +195,14 @@ pub fn token_in(file: Option<&Path>) -> anyhow::Result<Token> {
 /// since the cluster may know it.
 fn take_back(token: &Token, site: &Site<'_>) -> anyhow::Result<()> {
     let Ok(old) = config::load(site.config) else { return Ok(()) };
-    let found = std::fs::read(site.config)?;
+    let found = String::from_utf8(std::fs::read(site.config)?).unwrap_or_default();
     let reached = old.founders.first().map(|me| me.control.host());
     let choices = [(false, None), (true, None), (false, reached), (true, reached)];
     let is_as_written = choices.into_iter().any(|(insecure, advertise)| {
         let earlier =
             Site { listen: old.control.host(), advertise, second: old.second.as_deref(), insecure, ..*site };
         let written = text(&earlier, old.id, &token.name, old.kind, token.authority.is_some());
-        written.is_ok_and(|text| text.as_bytes() == found)
+        written.is_ok_and(|text| text == watchdog::without_section(&found))
     });
     if !is_as_written
         || !join::is_unused(&old.dir, old.id)

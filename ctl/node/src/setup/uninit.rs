@@ -9,6 +9,7 @@ use blkrepl_host::node_dir::{DirLock, PID_FILE};
 use blkrepl_raft::{ControlError, join};
 use blkrepl_storage::durable;
 
+use super::extras;
 use crate::peers::tls::files::Files;
 
 /// Removes the node's store and keys, and moves its config aside. Returns a text that says what was done. `force`: even
@@ -40,12 +41,13 @@ pub fn uninit(config: &NodeConfig, force: bool) -> anyhow::Result<String> {
         Err(error) => bail!("{error}. To remove the store all the same, add --force"),
     }
     let never_ran = join::is_unused(&config.dir, config.id) && config.id.0 != 1;
+    let remark = extras::undo(config)?;
     keys.remove()?;
     join::remove_store(&config.dir)?;
     let (file, old) = (config.file.display(), durable::with_suffix(&config.file, ".old"));
     durable::rename(&config.file, &old).with_context(|| format!("cannot rename {file}"))?;
     let mut text =
-        format!("this machine has no node any more; the config of {name} is {} now", old.display());
+        format!("this machine has no node any more; the config of {name} is {} now{remark}", old.display());
     if never_ran {
         text += &format!("\nif a cluster lists {name}, type `blkrepl node remove {name} --lost` there");
     }

@@ -15,6 +15,7 @@ use blkrepl_tests::report::{human, measured, skipped};
 use blkrepl_tests::scenario::fail;
 use blkrepl_tests::vm::{Kind, unavailable};
 
+pub(crate) use site::SOFTDOG;
 use site::{LEASE, MACHINES, Site};
 
 const NAME: &str = "vm_first";

@@ -22,7 +22,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(180);
 pub(crate) const LEASE: Duration = Duration::from_secs(6);
 /// Linux as a program has a watchdog of its own in the place of softdog, and lets none stop. Until a test loads softdog
 /// otherwise, it only logs where it would reset the machine.
-const SOFTDOG: [&str; 3] =
+pub(crate) const SOFTDOG: [&str; 3] =
     ["initcall_blacklist=harddog_miscdev_init", "softdog.nowayout=0", "softdog.soft_noboot=1"];
 
 pub(crate) struct Site {

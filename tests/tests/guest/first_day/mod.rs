@@ -1,0 +1,36 @@
+//! What the first day's options do to a machine with systemd: `init --services --start`, `systemctl reload`,
+//! `volume create --fs --from-dir` with its refusals and interruptions, and `uninit`. Skipped where machines cannot be
+//! booted.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use blkrepl_tests::mapped::dist;
+use blkrepl_tests::report::skipped;
+use blkrepl_tests::scenario::fail;
+use blkrepl_tests::vm::{Kind, Vm, VmOptions, unavailable};
+
+use crate::first::SOFTDOG;
+
+const NAME: &str = "vm_first_day";
+const LIMIT: Duration = Duration::from_secs(900);
+
+fn run() -> Result<()> {
+    let words = SOFTDOG.map(String::from).into();
+    let mut vm = Vm::new(VmOptions { words, ..VmOptions::new(Kind::Uml).systemd() })?;
+    dist::put(&vm)?;
+    vm.boot()?;
+    vm.wait_started(LIMIT)?;
+    let journal = || vm.ok("journalctl -b --no-pager -t blkrepl | tail -n 40").unwrap_or_default();
+    vm.run_script("", include_str!("day.sh"), LIMIT).map(drop).map_err(|error| error.context(journal()))
+}
+
+#[test]
+fn one_machine_is_set_up_filled_reloaded_and_cleared() {
+    if let Some(reason) = unavailable(Kind::Uml) {
+        return skipped(NAME, &reason);
+    }
+    if let Err(reason) = run() {
+        fail(NAME, None, &format!("{reason:#}"));
+    }
+}
