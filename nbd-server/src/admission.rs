@@ -48,6 +48,10 @@ impl ConnectionLimiter {
         Self { exports, connections, refusals, watch }
     }
 
+    pub(crate) fn connections(&self) -> &Arc<Connections> {
+        &self.connections
+    }
+
     pub(crate) fn watch(&self) -> &Arc<Misbehaviour> {
         &self.watch
     }

@@ -86,19 +86,24 @@ impl fmt::Display for Full {
 /// The open connections of a server.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    limits: ConnectionLimits,
     open: Mutex<Open>,
 }
 
 #[derive(Debug, Default)]
 struct Open {
+    limits: ConnectionLimits,
     all: usize,
     by_host: BTreeMap<ClientHost, usize>,
 }
 
 impl Connections {
     pub(crate) fn new(limits: ConnectionLimits) -> Arc<Self> {
-        Arc::new(Self { limits, open: Mutex::default() })
+        Arc::new(Self { open: Mutex::new(Open { limits, ..Open::default() }) })
+    }
+
+    /// Changes the limits for new connections.
+    pub(crate) fn set_limits(&self, limits: ConnectionLimits) {
+        self.lock().limits = limits;
     }
 
     /// Counts a newly accepted connection, and returns the permit that holds its slot.
@@ -107,12 +112,12 @@ impl Connections {
     /// The limit that the connection would exceed.
     pub(crate) fn enter(self: &Arc<Self>, host: ClientHost) -> Result<ConnectionPermit, Full> {
         let mut open = self.lock();
-        if open.all >= self.limits.all {
-            return Err(Full::All(self.limits.all));
+        if open.all >= open.limits.all {
+            return Err(Full::All(open.limits.all));
         }
         let of_host = open.by_host.get(&host).copied().unwrap_or(0);
-        if of_host >= self.limits.per_client {
-            return Err(Full::Client(self.limits.per_client));
+        if of_host >= open.limits.per_client {
+            return Err(Full::Client(open.limits.per_client));
         }
         open.all += 1;
         open.by_host.insert(host, of_host + 1);

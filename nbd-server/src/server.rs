@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::admission::ConnectionLimiter;
 use crate::export::{Admission, Attached, ClientOrigin, Exports, LocalSocket};
-use crate::limits::{ClientHost, ConnectionLimits};
+use crate::limits::{ClientHost, ConnectionLimits, Connections};
 use crate::listen::{AcceptedSocket, ListenAddr, ListenError, Listener};
 use crate::misbehaviour::{CounterKind, Guest, Misbehaviour};
 use crate::negotiate::{CloseReason, Negotiation, NegotiationStatus, OPTION_BYTES_MAX, Terms, Want};
@@ -68,6 +68,8 @@ pub struct Server {
     loops: JoinSet<()>,
     addrs: Vec<ListenAddr>,
     watch: Arc<Misbehaviour>,
+    connections: Arc<Connections>,
+    negotiation_timeout: watch::Sender<Duration>,
 }
 
 impl Server {
@@ -112,11 +114,20 @@ impl Server {
         let mut loops = JoinSet::new();
         let limiter = ConnectionLimiter::new(exports, options.connections);
         let watch = Arc::clone(limiter.watch());
+        let (negotiation_timeout, timeout) = watch::channel(options.negotiation_timeout);
         for listener in listeners {
-            let acceptor = ListenerTask { listener, limiter: limiter.clone(), options };
+            let acceptor =
+                ListenerTask { listener, limiter: limiter.clone(), options, timeout: timeout.clone() };
             loops.spawn(acceptor.run(stopped.clone()));
         }
-        Ok(Self { stop, loops, addrs, watch })
+        let connections = Arc::clone(limiter.connections());
+        Ok(Self { stop, loops, addrs, watch, connections, negotiation_timeout })
+    }
+
+    /// Changes two of the [`ServerOptions`] for new connections. Open connections stay, also beyond a lower limit.
+    pub fn set_limits(&self, connections: ConnectionLimits, negotiation_timeout: Duration) {
+        self.connections.set_limits(connections);
+        self.negotiation_timeout.send_replace(negotiation_timeout);
     }
 
     /// The addresses that the server listens on: first those of the inherited sockets, then those that it has bound.
@@ -144,6 +155,8 @@ struct ListenerTask {
     listener: Listener,
     limiter: ConnectionLimiter,
     options: ServerOptions,
+    /// The negotiation timeout that applies now.
+    timeout: watch::Receiver<Duration>,
 }
 
 impl ListenerTask {
@@ -182,7 +195,7 @@ impl ListenerTask {
                 }
                 Ok((stream, from, host, peer)) => {
                     let Some(received) = self.limiter.receive(host, &peer) else { continue };
-                    let timeout = self.options.negotiation_timeout;
+                    let timeout = *self.timeout.borrow();
                     let timeout = if received.refusal { timeout.min(CROWDED_TIMEOUT) } else { timeout };
                     let serving = async move {
                         serve((stream, from), &peer, received.exports.as_ref(), timeout, received.guest)

@@ -50,7 +50,7 @@ pub use blkrepl_cluster::{Duty, NodeKind};
 pub use blkrepl_core::types::{Durability, ReplicaState, Role};
 
 pub use refusal::{Refusal, RefusalBody, RefusalKind};
-pub use reply::{Done, Invited, LevelsView, Reply};
+pub use reply::{Done, Invited, LevelsView, Reloaded, Reply};
 pub use request::{NodePath, Policy, REQUEST_BYTES_MAX, Request, Secrets, TypedRequest};
 pub use settings::{SettingsChange, SettingsView, SharingWord};
 pub use status::{

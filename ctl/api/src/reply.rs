@@ -1,5 +1,7 @@
 //! The envelope of every reply, and the results of the requests that change something.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -71,10 +73,25 @@ pub struct Invited {
 pub struct LevelsView {
     /// The levels in effect now.
     pub levels: String,
-    /// The levels that the process started with.
+    /// The levels of `node.toml`, or else those that the process started with.
     pub usual: String,
     /// Seconds until `usual` applies again; `null` if it applies now.
     pub seconds_left: Option<u64>,
+}
+
+/// The result of `config reload`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reloaded {
+    /// The node's name.
+    pub node: String,
+    /// The node's config file.
+    pub file: PathBuf,
+    /// The keys that have their new value now.
+    pub applied: Vec<String>,
+    /// The keys that get their new value when the node restarts.
+    pub need_restart: Vec<String>,
+    /// The result in words.
+    pub text: String,
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! then the control plane. Threads: one for tokio, one for the control plane's store, one per volume, and those of
 //! tokio's pool while files are opened or made.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -16,6 +17,8 @@ use anyhow::Context;
 use blkrepl_api::events::EventKind;
 use blkrepl_cluster::{ClusterState, LeaseSnapshot, NodeKind};
 use blkrepl_host::config::NodeConfig;
+use blkrepl_host::config::live::LiveConfig;
+use blkrepl_host::log::levels;
 use blkrepl_host::memory;
 use blkrepl_host::node_dir::{DirLock, PID_FILE};
 use blkrepl_nbd::{ListenAddr, Misbehaviour, Server, ServerOptions};
@@ -39,7 +42,7 @@ use crate::monitor::{http, lease, page, slow_disk};
 use crate::notify::{self, Notifier};
 use crate::operations::node::join;
 use crate::operations::volume::verify;
-use crate::operations::{Operations, health};
+use crate::operations::{Operations, health, reload};
 use crate::paths::{Paths, probe};
 use crate::peers::session::{self, PeerGate};
 use crate::peers::tls::control::Secured;
@@ -50,11 +53,13 @@ use crate::{admin, services};
 /// How long volumes get for a clean stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a node until SIGTERM or SIGINT. `passed`: the NBD listening sockets from socket activation, if any.
+/// Runs a node until SIGTERM or SIGINT; SIGHUP reloads its config. `passed`: the NBD listening sockets from socket
+/// activation, if any.
 ///
 /// # Errors
 /// The node cannot start (directory, ports, store), or did not stop cleanly.
-pub fn run(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
+pub fn run(config: LiveConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
+    levels::configure(config.log_levels.as_deref());
     let lock = DirLock::take(&config.dir, PID_FILE, "daemon")?;
     end_with_any_panic();
     // Lock the memory and set the I/O flusher flag, so that this process does not wait for I/O to a volume that is
@@ -65,7 +70,7 @@ pub fn run(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
         .max_blocking_threads(16)
         .build()
         .context("cannot start the runtime")?;
-    let result = runtime.block_on(daemon(config, passed));
+    let result = runtime.block_on(daemon(Arc::new(config), passed));
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(lock);
     result
@@ -99,9 +104,10 @@ fn tell_doubts(config: &NodeConfig) {
     }
 }
 
-async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
+async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let hangup = signal(SignalKind::hangup())?;
     tell_doubts(&config);
     let events = Arc::new(EventLog::new(&config.name));
     let trust = Trust::open(&config)?;
@@ -122,7 +128,6 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     let incarnation = control.incarnation();
     let mut failed = control.failed();
     let clients = sockets.nbd.as_ref().map(|nbd| Arc::clone(nbd.misbehaviour()));
-    let config = Arc::new(config);
     let cluster = Cluster::new(Arc::clone(&config), control, paths);
     let parts = Parts::assemble(cluster, trust, Arc::clone(&events), os_boot, clients);
     let Parts { cluster, trust, volumes, attachments, operations, .. } = &parts;
@@ -135,6 +140,7 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
         ),
     );
     let mut tasks = start_tasks(&parts, sockets.peers, sockets.admin, sockets.http, applicants);
+    tasks.spawn(reload::at_each(hangup, Arc::clone(operations)));
     let leaving = tokio::sync::watch::Sender::new(false);
     tasks.spawn(services::follow(
         Arc::clone(cluster),
@@ -145,6 +151,7 @@ async fn daemon(config: NodeConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     let failure = tokio::select! {
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
+        never = follow_limits(&config, sockets.nbd.as_ref()) => match never {},
         // The pattern ignores a closed channel: only an explicit reason counts as a failure of the control plane.
         Ok(reason) = failed.wait_for(Option::is_some) => reason.clone(),
         () = trust.told_of_removal() => Some(blkrepl_raft::removed(config.id)),
@@ -236,8 +243,9 @@ fn start_tasks(
         tasks.spawn(session::accept(listener, Arc::clone(trust), Arc::clone(volumes) as Arc<dyn PeerGate>));
     }
     let refusals = Arc::clone(&trust.refusals);
+    let config = Arc::clone(&cluster.config);
     let gate =
-        AccessGate::new(cluster.config.admin_access.clone(), move |text| refusals.note("admin_denied", text));
+        AccessGate::new(move || config.admin_access.clone(), move |text| refusals.note("admin_denied", text));
     tasks.spawn(admin::server::serve(
         admin,
         Arc::new(Dispatcher {
@@ -283,6 +291,18 @@ async fn follow(cluster: Arc<Cluster>, volumes: Arc<Volumes>, attachments: Arc<A
         attachments.follow(state);
     };
     cluster.at_each_change(changed).await;
+}
+
+/// Gives the NBD server its limits after each reload.
+async fn follow_limits(config: &LiveConfig, server: Option<&Server>) -> Infallible {
+    let mut configs = config.watch();
+    loop {
+        let limits = configs.borrow_and_update().nbd;
+        if let Some(server) = server {
+            server.set_limits(limits.connections, limits.handshake_timeout);
+        }
+        configs.changed().await.expect("the config outlives its reference");
+    }
 }
 
 /// Every socket of the node but the control plane's.

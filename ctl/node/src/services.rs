@@ -13,6 +13,7 @@ use blkrepl_cluster::lease::with_drift;
 use blkrepl_cluster::service::{Phase, Progress, Run, Service, ServiceOp, Services, lease_end};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::{LogIndex, Nanos};
+use blkrepl_host::config::services::ServicesConfig;
 use blkrepl_host::node_dir::holder;
 use blkrepl_host::{sandbox, task};
 use blkrepl_raft::{SubmitError, boot_time};
@@ -49,8 +50,10 @@ pub(crate) async fn follow(
 ) {
     let mut agent = Agent::new(Arc::clone(&cluster), events, operations);
     let (mut states, mut trouble) = (cluster.control.cluster_state(), None);
+    let mut configs = cluster.config.watch();
     loop {
         states.mark_unchanged();
+        agent.configure(configs.borrow_and_update().services.as_ref());
         let turn = agent.turn(*leaving.borrow_and_update()).map_err(|error| format!("{error:#}"));
         let now = turn.as_ref().err().cloned();
         if let Some(why) = now.as_ref().filter(|_| now != trouble) {
@@ -62,6 +65,7 @@ pub(crate) async fn follow(
             () = tokio::time::sleep(WATCHDOG_INTERVAL), if agent.site.watchdog.is_some() => {}
             Ok(()) = states.changed() => {}
             Ok(()) = leaving.changed() => {}
+            Ok(()) = configs.changed() => {}
             else => return,
         }
     }
@@ -92,6 +96,8 @@ struct Agent {
     operations: Arc<Operations>,
     exchange: Exchange,
     site: NodeSite,
+    /// The section `[services]` that `site` and `is_able` follow from.
+    configured: Option<ServicesConfig>,
     /// The node's config allows services, and the node has the privileges to run them.
     is_able: bool,
     /// Why the watchdog could not be armed, as of the last check while the node had no run.
@@ -130,18 +136,16 @@ impl Agent {
             // Read the path once, at the start: after a package upgrade, `/proc/self/exe` names the deleted file.
             program: std::env::current_exe().unwrap_or_else(|_| "blkrepl".into()),
             config: config.file.clone(),
-            watchdog: config.services.as_ref().and_then(|services| services.watchdog.clone()),
+            watchdog: None,
         };
-        let tell =
-            |error: &anyhow::Error| tracing::error!("this node runs no services; they need root: {error:#}");
-        let is_able = config.services.is_some() && exchange.create().inspect_err(tell).is_ok();
         Self {
             cluster,
             events,
             operations,
             exchange,
             site,
-            is_able,
+            configured: None,
+            is_able: false,
             no_watchdog: None,
             written: None,
             cut_off: None,
@@ -150,6 +154,21 @@ impl Agent {
             tasks: BTreeMap::new(),
             supervisor: None,
         }
+    }
+
+    /// Follows the section `[services]`, at the start and after a reload.
+    fn configure(&mut self, section: Option<&ServicesConfig>) {
+        if self.configured.as_ref() == section {
+            return;
+        }
+        self.configured = section.cloned();
+        // If the section is gone, keep its watchdog for a run that was assigned in the same moment.
+        if let Some(section) = section {
+            self.site.watchdog.clone_from(&section.watchdog);
+        }
+        let tell =
+            |error: &anyhow::Error| tracing::error!("this node runs no services; they need root: {error:#}");
+        self.is_able = section.is_some() && self.exchange.create().inspect_err(tell).is_ok();
     }
 
     /// Runs one round of the agent's work. Returns false if there is nothing to do until the cluster state changes.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use blkrepl_host::args::path;
+use blkrepl_host::config::live::LiveConfig;
 use blkrepl_host::{config, log};
 use blkrepl_node::activation::Passed;
 use clap::Args;
@@ -12,7 +13,8 @@ use crate::help::examples;
 /// Run a node until it gets SIGTERM or SIGINT.
 ///
 /// The systemd unit blkrepl.service runs this command. Set the node up first, with `blkrepl init` or `blkrepl join`.
-/// When it is told to stop, the node hands over its services, marks its replicas clean and exits.
+/// When it is told to stop, the node hands over its services, marks its replicas clean and exits. SIGHUP makes it read
+/// its config file again, as `blkrepl config reload` does.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Run this machine's node in the foreground", "blkrepl serve --config /etc/blkrepl/node.toml"),
@@ -26,6 +28,7 @@ pub(crate) struct ServeArgs {
 impl ServeArgs {
     pub(crate) fn run(&self, passed: anyhow::Result<Vec<Passed>>) -> anyhow::Result<()> {
         log::set_up("info");
-        blkrepl_node::run(config::load(&self.config)?, passed?)
+        let (config, text) = config::load_with_text(&self.config)?;
+        blkrepl_node::run(LiveConfig::new(config, &text), passed?)
     }
 }

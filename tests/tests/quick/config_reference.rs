@@ -9,9 +9,10 @@ use crate::generated;
 
 const PAGE: &str = "docs/reference/config.md";
 /// Each section of `node.toml`, with the module of `config` and the struct that define it.
-const SECTIONS: [(&str, &str, &str); 9] = [
+const SECTIONS: [(&str, &str, &str); 10] = [
     ("node", "raw", "RawNode"),
     ("listen", "raw", "RawListen"),
+    ("log", "raw", "RawLog"),
     ("timing", "raw", "RawTiming"),
     ("nbd", "raw", "RawNbd"),
     ("cluster", "raw", "RawFounder"),

@@ -53,6 +53,7 @@ fn optional_lines_show_the_defaults() {
         second: whole.second.clone(),
         services: Some(ServicesConfig::default()),
         volumes: whole.volumes.clone(),
+        log_levels: whole.log_levels.clone(),
         has_list: true,
         ..plain
     };

@@ -25,6 +25,10 @@ const ONLY_PARSED: &[(&[&str], &str)] = &[
     (&["map", "unmap", "mapped"], "they need root and the kernel's NBD devices"),
     (&["volume create db", "volume release", "volume on"], "they need disks"),
     (
+        &["volume create www"],
+        "it needs root and the kernel's NBD devices; tests/tests/guest/first_day has its like",
+    ),
+    (
         &["service create db", "service start", "service restart", "service move"],
         "a node that runs services needs root, control groups and systemd",
     ),
@@ -101,7 +105,7 @@ const OF_THE_REST: &[Step] = &[
     Run("n1", &["maintenance on", "maintenance off"]),
     Run("n1", &["completions", "man"]),
     Interrupt("n1", "dev", "serves vol0"),
-    Run("n1", &["log"]),
+    Run("n1", &["log", "config reload"]),
 ];
 
 fn in_sync(fleet: &mut Fleet) -> Result<()> {

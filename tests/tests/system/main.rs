@@ -27,6 +27,7 @@ mod notify;
 mod pacemaker;
 mod package;
 mod readme;
+mod reload;
 mod resize;
 mod restored;
 mod runner;

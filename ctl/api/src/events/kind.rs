@@ -54,6 +54,9 @@ event_kinds! {
     Started = "started", Good;
     Stopping = "stopping", Good;
     StopInterrupts = "stop_interrupts", Warn;
+    Reloaded = "reloaded", Good;
+    RestartNeeded = "restart_needed", Warn;
+    ReloadFailed = "reload_failed", Warn;
     LeaseLost = "lease_lost", Warn;
     LeaseBack = "lease_back", Good;
     PathDown = "path_down", Warn;

@@ -111,6 +111,16 @@ pub struct Log {
     pub for_s: Option<u64>,
 }
 
+/// Have the asked node read its config file again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigReload {}
+
+/// The path of the asked node's config file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigFile {}
+
 /// Change the cluster over to TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

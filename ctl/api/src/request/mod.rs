@@ -22,7 +22,7 @@ use crate::events::EventRecord;
 use crate::facts::Survey;
 use crate::intent::IntentView;
 use crate::notify::ChannelView;
-use crate::reply::{Done, Invited, LevelsView};
+use crate::reply::{Done, Invited, LevelsView, Reloaded};
 use crate::security::{ClientFiles, ClientView, TokenView};
 use crate::services::ServiceView;
 use crate::status::StatusView;
@@ -141,6 +141,8 @@ requests! {
     NotifyTest {} -> Done, Change, FullNode;
     Events { after: _, follow: _ } -> Vec<EventRecord>, Look(Nowhere), AnyNode;
     Log { levels, for_s } -> LevelsView, Change, AnyNode;
+    ConfigReload {} -> Reloaded, Change, AnyNode;
+    ConfigFile {} -> std::path::PathBuf, Inspect, AnyNode;
     VolumeCreate { volume, size, replicas, durability, sharing, overwrite } -> Done, Change, FullNode;
     VolumeAdopt { volume, size, adopt, disks, replicas, durability, sharing, overwrite } -> Done, Change, FullNode;
     VolumeRelease { volume, to_drbd } -> Done, Change, FullNode;

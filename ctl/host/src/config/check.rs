@@ -19,6 +19,7 @@ use super::raw::{RawConfig, RawFounder, RawListen, RawNbd, RawNode, RawTiming, U
 use super::text::from_toml;
 use super::tls::{NbdTls, TlsConfig};
 use crate::errors::InvalidValue;
+use crate::log::levels;
 
 /// Longest path of a unix socket that Linux takes, in bytes.
 pub const UNIX_PATH_MAX: usize = 107;
@@ -88,6 +89,7 @@ pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
         admin_access: raw.admin,
         http: raw.listen.http.as_ref().map(|a| at.addr("listen.http", a)).transpose()?,
         services: raw.services,
+        log_levels: raw.log.levels.as_ref().map(|given| at.levels(given)).transpose()?,
         tls: at.tls(raw.tls, &raw.listen)?,
         timing: at.timing(&raw.timing)?,
         nbd: at.nbd(&raw.nbd)?,
@@ -139,6 +141,11 @@ impl Checker<'_> {
 
     fn name(&self, key: &str, name: &Spanned<String>) -> Result<(), ConfigError> {
         check_name(name.get_ref()).or_else(|problem| self.refuse(name, key, problem.0))
+    }
+
+    fn levels(&self, given: &Spanned<String>) -> Result<String, ConfigError> {
+        levels::check(given.get_ref()).or_else(|problem| self.refuse(given, "log.levels", problem.0))?;
+        Ok(given.get_ref().clone())
     }
 
     fn addr(&self, key: &str, addr: &Spanned<String>) -> Result<Address, ConfigError> {

@@ -10,6 +10,7 @@ pub mod address;
 pub mod admin;
 mod check;
 mod error;
+pub mod live;
 mod node;
 mod raw;
 pub mod services;
@@ -36,12 +37,20 @@ pub const CONFIG_DEFAULT: &str = "/etc/blkrepl/node.toml";
 /// # Errors
 /// [`ConfigError`] for the first problem found.
 pub fn load(path: &Path) -> Result<NodeConfig, ConfigError> {
+    load_with_text(path).map(|(config, _)| config)
+}
+
+/// As [`load`], and also returns the file's text.
+///
+/// # Errors
+/// [`ConfigError`] for the first problem found.
+pub fn load_with_text(path: &Path) -> Result<(NodeConfig, String), ConfigError> {
     let unread = |source| ConfigError::Read { path: path.to_path_buf(), source };
     let bytes = text::read(path).map_err(unread)?;
     let absolute = std::path::absolute(path).map_err(unread)?;
     let text = decode(&bytes)
         .map_err(|InvalidValue(problem)| ConfigError::Text { path: absolute.clone(), problem })?;
-    parse(&absolute, &text)
+    Ok((parse(&absolute, &text)?, text))
 }
 
 #[cfg(test)]

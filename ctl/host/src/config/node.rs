@@ -105,6 +105,8 @@ pub struct NodeConfig {
     pub http: Option<Address>,
     /// The section `[services]`; `None`: this node runs no services.
     pub services: Option<ServicesConfig>,
+    /// The usual levels of the node's log; `None`: those of `BLKREPL_LOG`.
+    pub log_levels: Option<String>,
     /// The timing of leases and of Raft.
     pub timing: Timing,
     /// Limits on NBD clients.

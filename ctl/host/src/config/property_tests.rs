@@ -115,6 +115,7 @@ fn config() -> impl Strategy<Value = NodeConfig> {
                 admin_access: AdminConfig::default(),
                 http: None,
                 services: None,
+                log_levels: None,
                 timing,
                 nbd,
                 founders,

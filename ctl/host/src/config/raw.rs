@@ -21,6 +21,8 @@ pub(super) struct RawConfig {
     #[serde(default)]
     pub(super) admin: AdminConfig,
     pub(super) services: Option<ServicesConfig>,
+    #[serde(default)]
+    pub(super) log: RawLog,
     pub(super) tls: Option<TlsConfig>,
     #[serde(default)]
     pub(super) timing: RawTiming,
@@ -91,6 +93,14 @@ pub(super) struct RawListen {
     /// ports, while the path to `control`, `peer` or `nbd_tcp` is down.
     /// Values: host. Default: none.
     pub(super) second: Option<Spanned<String>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawLog {
+    /// The usual [levels](docs/reference/logs.md#levels) of the node's log. They replace those of `BLKREPL_LOG`.
+    /// Values: levels, such as `info,blkrepl_raft=debug`. Default: `BLKREPL_LOG`, or else `info`.
+    pub(super) levels: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize, Default)]

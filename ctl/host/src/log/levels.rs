@@ -93,7 +93,10 @@ fn level(word: &str) -> Result<String, InvalidValue> {
 pub struct Switch {
     handle: reload::Handle<Filter, Registry>,
     default: &'static str,
-    usual: Levels,
+    /// The levels of `BLKREPL_LOG`.
+    inherited: Levels,
+    /// The levels of `node.toml`, or else `inherited`.
+    usual: Mutex<Levels>,
     /// Temporary levels, and the time at which they expire.
     changed: Mutex<Option<(Levels, Instant)>>,
 }
@@ -103,7 +106,8 @@ static SWITCH: OnceLock<Switch> = OnceLock::new();
 /// Creates the filter layer of the process's log, and registers it so that [`switch`] can change its levels.
 pub(super) fn filter(default: &'static str, usual: Levels) -> reload::Layer<Filter, Registry> {
     let (filter, handle) = reload::Layer::new(usual.filter());
-    SWITCH.get_or_init(|| Switch { handle, default, usual, changed: Mutex::default() });
+    let (inherited, usual) = (usual.clone(), Mutex::new(usual));
+    SWITCH.get_or_init(|| Switch { handle, default, inherited, usual, changed: Mutex::default() });
     filter
 }
 
@@ -112,7 +116,30 @@ pub fn switch() -> Option<&'static Switch> {
     SWITCH.get()
 }
 
+/// Checks levels such as `info,blkrepl_raft=debug`.
+pub(crate) fn check(text: &str) -> Result<(), InvalidValue> {
+    Levels::parse("info", text).map(drop)
+}
+
+/// Makes the levels of `node.toml` the usual levels of this process, or with `None` those of `BLKREPL_LOG`. Temporary
+/// levels stay until they expire.
+pub fn configure(text: Option<&str>) {
+    let Some(switch) = switch() else { return };
+    let given = text.and_then(|text| Levels::parse(switch.default, text).ok());
+    let levels = given.unwrap_or_else(|| switch.inherited.clone());
+    let changed = switch.changed.lock().unwrap_or_else(PoisonError::into_inner);
+    if changed.is_none() {
+        // The reload fails only if the log's subscriber has been dropped.
+        let _gone = switch.handle.reload(levels.filter());
+    }
+    *switch.usual.lock().unwrap_or_else(PoisonError::into_inner) = levels;
+}
+
 impl Switch {
+    fn usual(&self) -> Levels {
+        self.usual.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Applies the levels in `text` (such as `info,blkrepl_raft=debug`). They end with the first call of [`Self::view`]
     /// at or after `until`.
     ///
@@ -122,7 +149,7 @@ impl Switch {
         let levels = Levels::parse(self.default, text)?;
         let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
         self.handle.reload(levels.filter()).map_err(|error| InvalidValue(error.to_string()))?;
-        *changed = (levels != self.usual).then_some((levels, until));
+        *changed = (levels != self.usual()).then_some((levels, until));
         Ok(())
     }
 
@@ -130,15 +157,16 @@ impl Switch {
     pub fn view(&self) -> LevelsView {
         let now = Instant::now();
         let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
+        let usual = self.usual();
         if changed.take_if(|(_, until)| *until <= now).is_some() {
             // The reload fails only if the log's subscriber has been dropped.
-            let _gone = self.handle.reload(self.usual.filter());
-            tracing::info!(levels = self.usual.0, "the log has its usual levels again");
+            let _gone = self.handle.reload(usual.filter());
+            tracing::info!(levels = usual.0, "the log has its usual levels again");
         }
         let left = |until: Instant| (until - now + Duration::from_millis(999)).as_secs();
         LevelsView {
-            levels: changed.as_ref().map_or(&self.usual, |(levels, _)| levels).0.clone(),
-            usual: self.usual.0.clone(),
+            levels: changed.as_ref().map_or(&usual, |(levels, _)| levels).0.clone(),
+            usual: usual.0,
             seconds_left: changed.as_ref().map(|(_, until)| left(*until)),
         }
     }

@@ -69,12 +69,20 @@ pub(crate) enum Rights {
     Change,
 }
 
+/// What the name service said about a group.
+struct GroupLookup {
+    name: String,
+    gid: Option<u32>,
+    asked: Instant,
+}
+
 /// Decides each caller's rights, and rate-limits non-operators.
 pub(crate) struct AccessGate {
-    config: AdminConfig,
+    /// Returns the section `[admin]`, which a reload may change.
+    config: Box<dyn Fn() -> AdminConfig + Send + Sync>,
     own_uid: u32,
-    /// The cached id of the admin group, and the time of the last lookup.
-    group: Mutex<(Option<u32>, Option<Instant>)>,
+    /// The last lookup of the admin group.
+    group: Mutex<Option<GroupLookup>>,
     /// Held during a name service lookup, so that a hung name service blocks only one thread.
     asking: Arc<tokio::sync::Mutex<()>>,
     /// The earliest time at which the next request of a non-operator is served.
@@ -84,9 +92,12 @@ pub(crate) struct AccessGate {
 
 impl AccessGate {
     /// Creates a gate that reports every refusal to `tell`.
-    pub(crate) fn new(config: AdminConfig, tell: impl Fn(String) + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(
+        config: impl Fn() -> AdminConfig + Send + Sync + 'static,
+        tell: impl Fn(String) + Send + Sync + 'static,
+    ) -> Self {
         Self {
-            config,
+            config: Box::new(config),
             own_uid: rustix::process::geteuid().as_raw(),
             group: Mutex::default(),
             asking: Arc::default(),
@@ -99,10 +110,20 @@ impl AccessGate {
         caller.uid == 0 || caller.uid == self.own_uid
     }
 
+    /// The cached id of the group `name`, and the time of its lookup.
+    fn known_group(&self, name: &str) -> (Option<u32>, Option<Instant>) {
+        let known = lock(&self.group);
+        known
+            .as_ref()
+            .filter(|group| group.name == name)
+            .map_or((None, None), |group| (group.gid, Some(group.asked)))
+    }
+
     /// A caller's rights according to the cached group id, without a new lookup.
     pub(crate) fn known_rights(&self, caller: &Caller) -> Rights {
-        let is_member = lock(&self.group).0.is_some_and(|gid| caller.groups.contains(&gid));
-        match (self.is_owner(caller) || is_member, self.config.others_may_look) {
+        let config = (self.config)();
+        let is_member = self.known_group(&config.group).0.is_some_and(|gid| caller.groups.contains(&gid));
+        match (self.is_owner(caller) || is_member, config.others_may_look) {
             (true, _) => Rights::Change,
             (false, true) => Rights::Look,
             (false, false) => Rights::Nothing,
@@ -112,13 +133,14 @@ impl AccessGate {
     /// A caller's rights. Refreshes the cached group id, because the group may be created or removed while the node
     /// runs.
     pub(crate) async fn rights(&self, caller: &Caller) -> Rights {
-        let is_stale = lock(&self.group).1.is_none_or(|asked| asked.elapsed() >= NAMES_TIMEOUT);
-        if is_stale && !self.is_owner(caller) && !self.config.group.is_empty() {
-            let name = self.config.group.clone();
+        let name = (self.config)().group;
+        let is_stale = self.known_group(&name).1.is_none_or(|asked| asked.elapsed() >= NAMES_TIMEOUT);
+        if is_stale && !self.is_owner(caller) && !name.is_empty() {
+            let wanted = name.clone();
             let found =
-                self.ask_names(move || uzers::get_group_by_name(&name).map(|group| group.gid())).await;
-            let mut group = lock(&self.group);
-            *group = (found.unwrap_or(group.0), Some(Instant::now()));
+                self.ask_names(move || uzers::get_group_by_name(&wanted).map(|group| group.gid())).await;
+            let gid = found.unwrap_or_else(|| self.known_group(&name).0);
+            *lock(&self.group) = Some(GroupLookup { name, gid, asked: Instant::now() });
         }
         self.known_rights(caller)
     }
@@ -180,12 +202,13 @@ impl AccessGate {
     /// Reports a denied request, and returns the refusal for the caller.
     pub(crate) fn refuse(&self, caller: &Caller, what: &str) -> Refusal {
         (self.tell)(format!("{caller} on the admin socket: {what}"));
-        let operator = match self.config.group.as_str() {
+        let config = (self.config)();
+        let operator = match config.group.as_str() {
             "" => "ask as root".into(),
             group => format!("ask as root, or join group {group} and log in again"),
         };
         let uid = caller.uid;
-        RefusalKind::Denied.with(match self.config.others_may_look {
+        RefusalKind::Denied.with(match config.others_may_look {
             true => format!("uid {uid} may only look at this node; {operator}"),
             false => format!(
                 "uid {uid} may not use this node; {operator}. `others_may_look = true` under [admin] in node.toml \

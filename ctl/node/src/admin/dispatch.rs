@@ -20,7 +20,9 @@ use crate::operations::volume::retry::while_overtaken;
 use crate::operations::volume::{
     adopt, clients, create, handover, promote, release, rename, resize, settings, verify,
 };
-use crate::operations::{Operations, doctor, events, health, lease, log, maintenance, notify, services, why};
+use crate::operations::{
+    Operations, doctor, events, health, lease, log, maintenance, notify, reload, services, why,
+};
 use crate::peers::tls::Trust;
 
 /// Executes the requests that arrive on the admin socket.
@@ -68,6 +70,8 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::NotifyTest(r) => reply(r, notify::test(ops).await),
         Request::Events(r) => reply(r, Err("events are answered by the admin server".into())),
         Request::Log(r) => reply(r, log::levels(r.levels.as_deref(), r.for_s)),
+        Request::ConfigReload(r) => reply(r, reload::reload(ops).await),
+        Request::ConfigFile(r) => reply(r, Ok(cluster.config.file.clone())),
         Request::VolumeCreate(r) => {
             reply(r, clients::and_share(ops, &r.volume, create::create(ops, r).await, r.sharing).await)
         }

@@ -346,7 +346,7 @@ mod tests {
             runtime.block_on(async move {
                 let listener = listen(&socket).unwrap();
                 ready.send(()).unwrap();
-                serve(listener, Arc::new(Fake), log, AccessGate::new(AdminConfig::default(), drop)).await;
+                serve(listener, Arc::new(Fake), log, AccessGate::new(AdminConfig::default, drop)).await;
             });
         });
         wait.recv().unwrap();
@@ -444,7 +444,7 @@ mod tests {
             let served = tokio::spawn(async move {
                 let events = Arc::new(EventLog::new("n1"));
                 let (audit, gate) =
-                    (Audit::new(Arc::clone(&events)), AccessGate::new(AdminConfig::default(), drop));
+                    (Audit::new(Arc::clone(&events)), AccessGate::new(AdminConfig::default, drop));
                 let caller = Caller::of(&theirs)?;
                 let server = AdminServer { api: Arc::new(Fake), events, gate, audit };
                 server.connection(theirs, &caller, &AtomicBool::new(false)).await

@@ -16,7 +16,7 @@ use std::time::Duration;
 use blkrepl_cluster::service::lease_end;
 use blkrepl_cluster::{ClusterState, LeaseSnapshot, VolumeRecord};
 use blkrepl_core::types::{Incarnation, LogIndex, Member, VolumeId};
-use blkrepl_host::config::NodeConfig;
+use blkrepl_host::config::live::LiveConfig;
 use blkrepl_raft::{Control, boot_time};
 
 use crate::paths::Paths;
@@ -28,7 +28,7 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// This node's handle on the cluster state, its lease, Raft and the other nodes.
 pub(crate) struct Cluster {
     /// This node's `node.toml`.
-    pub config: Arc<NodeConfig>,
+    pub config: Arc<LiveConfig>,
     pub control: Control,
     /// Which of its two addresses another node is reached at.
     pub paths: Paths,
@@ -38,7 +38,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(config: Arc<NodeConfig>, control: Control, paths: Paths) -> Arc<Self> {
+    pub(crate) fn new(config: Arc<LiveConfig>, control: Control, paths: Paths) -> Arc<Self> {
         Arc::new(Self {
             config,
             control,

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use blkrepl_api::Refusal;
-use blkrepl_host::config::NodeConfig;
+use blkrepl_host::config::live::LiveConfig;
 use blkrepl_host::task;
 use blkrepl_nbd::LocalSocket;
 use tokio::net::TcpStream;
@@ -24,20 +24,18 @@ const READINGS_MAX: usize = 3;
 /// Decides which users of this machine may use NBD without a certificate.
 pub(crate) struct LocalUsers {
     operators: AccessGate,
-    group: String,
-    /// The users in `nbd.local_users`, as names or numeric ids.
-    named: Vec<String>,
+    config: Arc<LiveConfig>,
     /// Held while the socket lists are read, so that many connections occupy only one thread.
     reading: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl LocalUsers {
     /// The permitted users according to a node's config.
-    pub(crate) fn new(config: &NodeConfig) -> Self {
+    pub(crate) fn new(config: &Arc<LiveConfig>) -> Self {
+        let live = Arc::clone(config);
         Self {
-            operators: AccessGate::new(config.admin_access.clone(), drop),
-            group: config.admin_access.group.clone(),
-            named: config.local_users.clone(),
+            operators: AccessGate::new(move || live.admin_access.clone(), drop),
+            config: Arc::clone(config),
             reading: Arc::default(),
         }
     }
@@ -53,15 +51,15 @@ impl LocalUsers {
         };
         let caller = caller.ok_or("the kernel does not say which user has connected; use a certificate")?;
         let uid = caller.uid.to_string();
-        if self.named.contains(&uid) || self.operators.rights(&caller).await == Rights::Change {
+        if self.config.local_users.contains(&uid) || self.operators.rights(&caller).await == Rights::Change {
             return Ok(());
         }
         let user = self.operators.user_name(&caller).await.unwrap_or(uid);
-        if self.named.contains(&user) {
+        if self.config.local_users.contains(&user) {
             return Ok(());
         }
-        let group =
-            if self.group.is_empty() { String::new() } else { format!(" or to group {}", self.group) };
+        let group = &self.config.admin_access.group;
+        let group = if group.is_empty() { String::new() } else { format!(" or to group {group}") };
         Err(Refusal::failed(format!(
             "user {user} needs a certificate (`blkrepl client add`); or add the user to `local_users` under [nbd] in \
              node.toml{group}"

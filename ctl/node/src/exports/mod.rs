@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use blkrepl_cluster::security::Owner;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::Fingerprint;
-use blkrepl_host::config::NodeConfig;
+use blkrepl_host::config::live::LiveConfig;
 use blkrepl_host::config::tls::NbdTls;
 use blkrepl_host::task;
 use blkrepl_nbd::{
@@ -54,7 +54,7 @@ struct Started {
 
 impl NodeExports {
     /// The exports as a client without TLS sees them.
-    pub(crate) fn new(trust: Arc<Trust>, config: &NodeConfig) -> Self {
+    pub(crate) fn new(trust: Arc<Trust>, config: &Arc<LiveConfig>) -> Self {
         Self {
             started: Arc::default(),
             trust,

@@ -44,9 +44,7 @@ pub(crate) async fn run(notifier: Arc<Notifier>, volumes: Arc<Volumes>) {
     let mut states = notifier.cluster.control.cluster_state();
     while states.wait_for(|state| state.outbox.is_some()).await.is_ok() {
         let mut tasks = JoinSet::new();
-        for channel in
-            NotifyChannel::ALL.into_iter().filter(|channel| send::may_use(&notifier.cluster.config, *channel))
-        {
+        for channel in NotifyChannel::ALL {
             tasks.spawn(sender::run(Arc::clone(&notifier), channel));
         }
         let (posts, posted) = mpsc::channel(POSTS_MAX);

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::message::Notification;
 use super::pace::{Rate, takeover_delay};
+use super::send::may_use;
 use super::{Notifier, commit, deliver};
 use crate::events::wall_seconds;
 
@@ -26,7 +27,8 @@ pub(super) async fn run(notifier: Arc<Notifier>, channel: NotifyChannel) {
     // began. The wait restarts when `queue.turn` changes.
     let mut waits = None;
     let mut sending = JoinSet::new();
-    loop {
+    let mut configs = notifier.cluster.config.watch();
+    while configs.wait_for(|config| may_use(config, channel)).await.is_ok() {
         let state = states.borrow_and_update().clone();
         if let Some(outbox) = &state.outbox
             && let Some(queue) = outbox.queues.get(&channel)

@@ -17,7 +17,7 @@ pub(crate) fn levels(wanted: Option<&str>, for_s: Option<u64>) -> Result<LevelsV
     if let Some(text) = wanted {
         let time = for_s.map_or(TIME_DEFAULT, Duration::from_secs);
         if time.is_zero() || time > TIME_MAX {
-            let text = "other levels hold for 1s to 30d; for good, set BLKREPL_LOG and restart the node";
+            let text = "other levels hold for 1s to 30d; for good, set log.levels in node.toml and reload it";
             return Err(RefusalKind::Invalid.with(text));
         }
         let until = Instant::now() + time;

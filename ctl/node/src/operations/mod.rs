@@ -14,6 +14,7 @@ pub(crate) mod maintenance;
 pub(crate) mod node;
 pub(crate) mod notify;
 mod outcome;
+pub(crate) mod reload;
 pub(crate) mod security;
 pub(crate) mod services;
 pub(crate) mod status;
@@ -24,7 +25,7 @@ use std::sync::Arc;
 
 use blkrepl_api::Refusal;
 use blkrepl_cluster::ClusterState;
-use blkrepl_host::config::NodeConfig;
+use blkrepl_host::config::live::LiveConfig;
 use blkrepl_host::task;
 use blkrepl_nbd::Misbehaviour;
 
@@ -40,7 +41,7 @@ use crate::volumes::verify::Verifications;
 /// The parts of the node that the operations use. The fields are private, so the modules above `operations` can use
 /// this struct only to run an operation. A function that needs only the cluster takes a [`Cluster`] instead.
 pub(crate) struct Operations {
-    config: Arc<NodeConfig>,
+    config: Arc<LiveConfig>,
     cluster: Arc<Cluster>,
     trust: Arc<Trust>,
     events: Arc<EventLog>,

@@ -12,6 +12,7 @@
 pub(crate) mod creations;
 mod peer_gate;
 mod recreate;
+mod relocate;
 mod retire;
 mod room;
 pub(crate) mod verify;

@@ -146,8 +146,12 @@ pub(super) fn config(config: &Config, found: &mut Findings) {
         found.problem(Subject::Config, format!("the node would not start again: {why}"), &fix);
     }
     if config.changed {
-        let text = format!("{file} has changed since the node started");
-        found.note(Subject::Config, text, "restart the node to apply it");
+        let text = format!("{file} has changes that the node has not applied");
+        found.note(
+            Subject::Config,
+            text,
+            "`blkrepl config reload` applies them, and names what needs a restart",
+        );
     }
     for doubt in &config.doubts {
         found.warning(Subject::Config, doubt, "write the address at which clients reach that node");

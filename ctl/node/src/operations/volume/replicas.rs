@@ -253,7 +253,7 @@ async fn examine(
             {
                 return Err(format!(
                     "volume {name} is on a disk on {}, but would be a file in the directory of {on_name}. Name a disk \
-                     as `data` under [volume.{}] in node.toml of {on_name}, and restart that node; or add --as-file",
+                     as `data` under [volume.{}] in node.toml of {on_name}, and reload that node; or add --as-file",
                     state.node_label(*other),
                     record.file_stem()
                 )

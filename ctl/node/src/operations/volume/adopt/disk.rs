@@ -139,7 +139,7 @@ fn check_agrees(cluster: &Cluster, home: &str, data: &Path) -> Result<(), Refusa
     let configured = cluster.config.volumes.get(home).and_then(|paths| paths.data.as_deref());
     match configured.filter(|configured| !inspect::is_same(configured, data)) {
         Some(configured) => Err(Refusal::failed(format!(
-            "{} puts {home} on {}, not on {}; correct it, or leave `data` out, and restart the node",
+            "{} puts {home} on {}, not on {}; correct it, or leave `data` out, and reload the node",
             cluster.config.file.display(),
             configured.display(),
             data.display()
