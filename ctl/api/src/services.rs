@@ -117,6 +117,10 @@ pub struct InstanceView {
     pub state: ServiceState,
     /// When the run on that node finished starting, in seconds since 1970.
     pub since: Option<u64>,
+    /// Why the service waits, stops or has failed on that node.
+    pub reason: Option<String>,
+    /// The last run on that node that has ended was ended by force.
+    pub forced: bool,
 }
 
 /// The failures of a service on one node.
@@ -215,6 +219,16 @@ impl ServiceView {
             .flatten()
             .filter(|one| matches!(one.state, S::Starting | S::Running | S::Stopping));
         self.node.iter().chain(busy.map(|one| &one.node)).map(String::as_str).collect()
+    }
+
+    /// One instance of this service as a service of its own, named `NAME@NODE`. Its history tells only whether the last
+    /// run was ended by force.
+    pub(crate) fn part(&self, instance: &InstanceView) -> Self {
+        let InstanceView { node, state, reason, forced, .. } = instance.clone();
+        let last = PastRun { node: node.clone(), started: None, ended: None, reason: String::new(), forced };
+        let name = format!("{}@{node}", self.name);
+        let (node, history) = (Some(node), vec![last]);
+        Self { name, state, node, reason, history, paused: false, instances: None, ..self.clone() }
     }
 
     /// [`Self::nodes`] as text; `None` if there are none.

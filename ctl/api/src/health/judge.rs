@@ -9,7 +9,7 @@ use blkrepl_cluster::forecast::is_quorum;
 use super::words::listed;
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
 use crate::paths::{PathState, PathView};
-use crate::services::{ServiceState, ServiceView};
+use crate::services::{InstanceView, ServiceState, ServiceView};
 use crate::{Duty, NodeView, ReplicaState, ReplicaView, SLOW_FLUSH_MS, StatusView, VolumeView};
 
 /// Judges a cluster. `if_it_dies` is the forecast for the death of each node; `None` if there is none.
@@ -61,7 +61,16 @@ impl Judge<'_> {
         self.quorum();
         status.nodes.iter().for_each(|node| self.node(node));
         status.volumes.iter().for_each(|volume| self.volume(volume));
-        status.services.iter().for_each(|service| self.service(service));
+        for service in &status.services {
+            match &service.instances {
+                Some(instances) => self.every_node(service, instances),
+                None => self.service(service),
+            }
+        }
+        if status.maintenance.is_some() {
+            let text = "maintenance mode is on, so no service is restarted or moved".into();
+            self.add(K::Maintenance, "", text, "`blkrepl maintenance off` ends that");
+        }
     }
 
     fn quorum(&mut self) {
@@ -177,6 +186,30 @@ impl Judge<'_> {
         }
     }
 
+    /// Judges a service that runs on every node by its instances. A node that is down has a finding of its own, so its
+    /// instance is left out.
+    fn every_node(&mut self, service: &ServiceView, instances: &[InstanceView]) {
+        let status = self.status;
+        let answers = |one: &&InstanceView| status.nodes.iter().any(|n| n.name == one.node && n.reachable);
+        let live: Vec<_> = instances.iter().filter(answers).collect();
+        live.iter().for_each(|one| self.service(&service.part(one)));
+        let lacking =
+            service.possible_nodes.iter().find(|node| instances.iter().all(|one| one.node != **node));
+        let trouble = match lacking {
+            _ if service.state == ServiceState::Stopped => None,
+            Some(node) => Some(format!("does not run on {node}: the cluster has its maximum of services")),
+            None => {
+                live.is_empty().then(|| "runs nowhere: none of its nodes answers and runs services".into())
+            }
+        };
+        if let Some(text) = trouble {
+            let name = &service.name;
+            let show = format!("see `blkrepl service show {name}`");
+            self.add(K::ServiceDown, name, format!("service {name} {text}"), show);
+        }
+        self.outlook(service);
+    }
+
     fn service(&mut self, service: &ServiceView) {
         let (name, node) = (&service.name, service.node.as_deref().unwrap_or_default());
         let (show, reason) = (format!("see `blkrepl service show {name}`"), service.reason.as_deref());
@@ -217,10 +250,17 @@ impl Judge<'_> {
                 &show,
             );
         }
-        let losses = self.losses;
+        self.outlook(service);
+    }
+
+    /// Judges what would become of a service after a failure.
+    fn outlook(&mut self, service: &ServiceView) {
+        let (name, losses) = (&service.name, self.losses);
         let loss = losses.iter().find_map(|(node, loss)| Some((node, loss.services.get(name)?)));
-        if let Some((node, why)) = loss {
-            self.add(K::NoStandby, name, format!("service {name} stops if {node} fails: {why}"), &show);
+        // In maintenance mode no service has a standby, and one finding says so for all.
+        if let Some((node, why)) = loss.filter(|_| self.status.maintenance.is_none()) {
+            let show = format!("see `blkrepl service show {name}`");
+            self.add(K::NoStandby, name, format!("service {name} stops if {node} fails: {why}"), show);
         }
         if service.paused {
             let advice = format!("`blkrepl service resume {name}` ends that");

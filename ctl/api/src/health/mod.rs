@@ -14,6 +14,7 @@ mod words;
 use std::borrow::Cow;
 
 pub use blkrepl_cluster::health::{About, FindingKind, Loss, Losses, Nature, Severity};
+use blkrepl_cluster::service::base_name;
 use serde::{Deserialize, Serialize};
 
 use crate::StatusView;
@@ -75,7 +76,9 @@ impl Finding {
     /// True if the finding is about the node, volume or service with this name. That of a replica is about its volume.
     pub fn is_about(&self, about: About, name: &str) -> bool {
         let is_meant = |own: About| own == about || (own, about) == (About::Replica, About::Volume);
-        self.subject.as_deref() == Some(name) && self.known_kind().is_some_and(|kind| is_meant(kind.about()))
+        // A finding about the instance `NAME@NODE` is about the service NAME, too.
+        self.subject.as_deref().is_some_and(|subject| subject == name || base_name(subject) == name)
+            && self.known_kind().is_some_and(|kind| is_meant(kind.about()))
     }
 
     /// The name under which the finding is accepted.

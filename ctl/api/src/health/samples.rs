@@ -32,6 +32,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::NotServed => volume.serving = false,
         K::ServiceGivenUp => service.state = ServiceState::Failed,
         K::ServiceDown => service.state = ServiceState::Waiting,
+        K::Maintenance => status.maintenance = Some(1),
         K::NoLeader => status.leader = None,
         K::NodeDown | K::QuorumAtRisk => nodes[2].reachable = false,
         K::NodeRefused => nodes[2].refused = Some("the release on n3 is too old".into()),

@@ -68,3 +68,34 @@ fn a_kind_of_a_later_release_is_shown_by_its_word() {
     let read: StatusView = serde_json::from_str(&serde_json::to_string(&status).unwrap()).unwrap();
     assert!(read.health_line().starts_with("WARNING: too_hot: v00"));
 }
+
+#[test]
+fn a_service_on_every_node_is_judged_by_its_instances_on_the_nodes_that_answer() {
+    let judged = |states: &[&str], down: Option<usize>| {
+        let mut status = crate::fixture::cluster(0);
+        let instance = |(node, state)| serde_json::json!({"node": node, "state": state, "forced": false});
+        let instances: Vec<_> = ["n1", "n2"].into_iter().zip(states).map(instance).collect();
+        let service = serde_json::json!({"name": "log", "state": states[0], "paused": false, "failures": [],
+            "history": [], "possible_nodes": ["n1", "n2"], "instances": instances});
+        status.services.push(serde_json::from_value(service).unwrap());
+        down.into_iter().for_each(|at| status.nodes[at].reachable = false);
+        let health = judge(&status, None, Vec::new());
+        let found = health.findings.iter().filter(|finding| finding.is_about(About::Service, "log"));
+        found.map(|finding| finding.risk().to_string()).collect::<Vec<_>>().join(", ")
+    };
+    assert_eq!(judged(&["running", "running"], None), "");
+    assert_eq!(judged(&["running", "waiting"], Some(1)), "");
+    assert_eq!(judged(&["running", "failed"], None), "service_given_up log@n2");
+    assert_eq!(judged(&["starting", "running"], None), "service_not_ready log@n1");
+    assert_eq!(judged(&["running"], None), "service_down log", "n2 has no instance");
+    assert_eq!(judged(&["stopped"], Some(0)), "");
+}
+
+#[test]
+fn maintenance_mode_is_one_warning_in_place_of_one_for_each_service() {
+    let mut status = samples::with(Some(FindingKind::NoStandby));
+    status.maintenance = Some(1);
+    let health = judge(&status, status.health.clone().unwrap().if_it_dies, Vec::new());
+    assert_eq!(health.phrases(), ["maintenance mode is on, so no service is restarted or moved"]);
+    assert_eq!(health.level, Severity::Warn);
+}

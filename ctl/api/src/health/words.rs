@@ -94,7 +94,7 @@ impl StatusView {
 pub fn what_stops(status: &StatusView, node: &str) -> Option<String> {
     let Loss { quorum, volumes, services } = status.health.as_ref()?.if_it_dies.as_ref()?.get(node)?;
     let (volumes, services): (Vec<_>, Vec<_>) = if *quorum {
-        let running = status.services.iter().filter(|service| service.node.is_some());
+        let running = status.services.iter().filter(|service| service.place().is_some());
         let served = status.volumes.iter().filter(|volume| volume.serving);
         (served.map(|volume| &volume.name).collect(), running.map(|service| &service.name).collect())
     } else {

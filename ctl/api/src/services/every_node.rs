@@ -35,6 +35,8 @@ pub(super) fn sum_up(
         node_address: address_of(cluster, *node),
         state: one.state,
         since: one.since,
+        reason: one.reason.clone(),
+        forced: one.history.first().is_some_and(|run| run.forced),
     };
     ServiceView {
         state,
@@ -42,7 +44,6 @@ pub(super) fn sum_up(
         history,
         since: views().filter_map(|one| one.since).min(),
         failures: views().flat_map(|one| one.failures.clone()).collect(),
-        possible_nodes: views().flat_map(|one| one.possible_nodes.clone()).collect(),
         instances: Some(instances.iter().map(instance).collect()),
         ..view
     }

@@ -24,6 +24,8 @@ const QUOTING_EVENTS: [EventKind; 4] = [
 pub(crate) fn clean_service(service: &mut ServiceView) {
     service.spec = None;
     let stopping = service.reason.as_mut().filter(|_| service.state == ServiceState::Stopping);
+    let instances = service.instances.iter_mut().flatten().filter(|one| one.state == ServiceState::Stopping);
+    let stopping = stopping.into_iter().chain(instances.filter_map(|one| one.reason.as_mut()));
     // The reason for a forced end also comes from the supervisor, so it may quote a program.
     let past = service.history.iter_mut().map(|run| (&mut run.reason, run.forced));
     for (reason, forced) in past.chain(stopping.map(|reason| (reason, false))) {

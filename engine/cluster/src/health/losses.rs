@@ -59,7 +59,15 @@ impl Scene {
         let stopped = volumes.filter(|v| before.server(v.id).is_some() && after.server(v.id).is_none());
         loss.volumes = stopped.map(|volume| volume.name.clone()).collect();
         loss.volumes.sort();
-        for (name, service) in &self.state.services.by_name {
+        let services = &self.state.services;
+        // A service that runs on every node loses its instance on the dead node. That counts only for the last instance.
+        for name in services.every_node.keys() {
+            let running = services.instances(name).filter(|(name, one)| self.runs(before, name, one));
+            if running.map(|(_, one)| one.only_on).eq([Some(node)]) {
+                loss.services.insert(name.clone(), "it runs on no other node".into());
+            }
+        }
+        for (name, service) in services.by_name.iter().filter(|(_, service)| service.only_on != Some(node)) {
             if self.runs(before, name, service) && !scene.runs(&after, name, service) {
                 loss.services.insert(name.clone(), scene.obstacle(&after, name, service, node));
             }
@@ -83,6 +91,14 @@ impl Scene {
         }
         if service.paused {
             return "it is paused".into();
+        }
+        if self.state.services.maintenance.is_some() {
+            return "maintenance mode is on".into();
+        }
+        if let Some(first) =
+            end.state.services.missing_before(service, service.only_on).filter(|_| service.only_on.is_some())
+        {
+            return format!("it starts after service {first}, which would not run");
         }
         let (hosts, listed) = (&self.state.services.hosts, &service.spec.nodes);
         let is_candidate = |node: &&NodeRecord| match listed.is_empty() {

@@ -38,7 +38,7 @@ impl Settling {
         };
         let mut ended = Vec::new();
         for OpenFinding { key, .. } in &record.open {
-            let lasts = present.iter().any(|now| now.key == *key || hides(&now.key, key));
+            let lasts = present.iter().any(|now| now.key == *key || hides(state, &now.key, key));
             if !lasts && has_settled(key, false) && ended.len() < BATCH_MAX {
                 ended.push(key.clone());
             }
@@ -63,11 +63,16 @@ impl Settling {
 
 /// True if, while the finding `present` lasts, the absence of the finding `open` is no good news. For example, a failed
 /// replica is not reported while its node is down.
-fn hides(present: &FindingKey, open: &FindingKey) -> bool {
+fn hides(state: &ClusterState, present: &FindingKey, open: &FindingKey) -> bool {
     use FindingKind as K;
     use Subject::{Node, Replica, Service, Volume};
     match (present.kind, &present.subject, &open.subject) {
         (K::NodeDown, Node(down), Node(node) | Replica(_, node)) => down == node,
+        // The instance of a service that runs on every node is not judged while its node is down.
+        (K::NodeDown, Node(down), Service(name)) => {
+            state.services.by_name.get(name).is_some_and(|service| service.only_on == Some(*down))
+        }
+        (K::Maintenance, ..) => open.kind == K::NoStandby,
         (K::NotServed, Volume(idle), Volume(volume) | Replica(volume, _))
         | (K::Demoted, Volume(idle), Replica(volume, _)) => idle == volume,
         (K::Degraded, Replica(degraded, _), Volume(volume)) => {

@@ -224,3 +224,38 @@ fn the_record_and_its_commands_stay_small() {
     assert_eq!((c.state.findings.open.len(), decide(&c.state, 20)), (OPEN_MAX, None));
     assert!(codec::named_len(&c.state.findings).unwrap() < 400_000);
 }
+
+#[test]
+fn an_instance_is_no_loss_with_its_node_unless_it_is_the_last_and_maintenance_mode_stops_takeovers() {
+    let mut c = with_service(&[1, 2]);
+    for (name, json) in [("log", r#"{"after": ["db"]}"#), ("lone", r#"{"nodes": ["n2"]}"#)] {
+        let start = vec![Step::Exec("true".into())];
+        let spec = Box::new(ServiceSpec { every_node: true, start, ..serde_json::from_str(json).unwrap() });
+        c.must(ClusterOp::Service(ServiceOp::Create { name: name.into(), spec, enabled: true }));
+    }
+    let lost = |c: &Cluster, node: &str| {
+        Vec::from_iter(losses(c, &[1, 2, 3])[node].services.keys().cloned()).join(" ")
+    };
+    assert_eq!([lost(&c, "n1"), lost(&c, "n2")], ["", "lone"]);
+    c.must(ClusterOp::Service(ServiceOp::Maintenance { since: Some(1) }));
+    assert_eq!(losses(&c, &[1, 2, 3])["n1"].services["db"], "maintenance mode is on");
+    c.must(ClusterOp::Service(ServiceOp::Maintenance { since: None }));
+    c.must(ClusterOp::Service(ServiceOp::Update {
+        name: "db".into(),
+        spec: Box::new(ServiceSpec {
+            nodes: vec!["n1".into()],
+            ..c.state.services.by_name["db"].spec.clone()
+        }),
+    }));
+    assert_eq!(lost(&c, "n1"), "db log@n2");
+}
+
+#[test]
+fn maintenance_mode_does_not_end_the_finding_of_a_missing_standby() {
+    let mut c = with_service(&[1]);
+    let standby = finding(&c, FindingKind::NoStandby);
+    lead(&mut c, std::slice::from_ref(&standby), SETTLING_TIMEOUT);
+    let mode = finding(&c, FindingKind::Maintenance);
+    lead(&mut c, std::slice::from_ref(&mode), SETTLING_TIMEOUT);
+    assert_eq!(c.state.findings.open, [standby, mode]);
+}

@@ -47,6 +47,9 @@ fn a_service_runs_on_every_node_and_maintenance_leaves_all_alone() {
         instances(hosts, "n2 running")?;
         hosts.cluster.wait_gone("n1")?;
         hosts.must("stop watcher")?;
+        let exported = hosts.cluster.cli("n3", &["export"])?.ok()?.stdout;
+        let table = exported.split("[service.").find(|table| table.starts_with("watcher]"));
+        ensure!(table.is_some_and(|table| table.contains("stopped = true")), "{exported}");
         hosts.must("delete watcher")
     });
 }
@@ -64,12 +67,18 @@ fn on_every_node(hosts: &Hosts<'_>) -> Result<()> {
     })?;
     let restarted = hosts.service("restart watcher")?.ok()?.stdout;
     ensure!(restarted.contains("runs on n1, n2"), "{restarted}");
+    let health = hosts.cluster.cli("n3", &["health"])?.stdout;
+    ensure!(!health.contains("watcher"), "{health}");
+    let exported = hosts.cluster.cli("n3", &["export"])?.ok()?.stdout;
+    ensure!(exported.contains("every_node = true") && !exported.contains("watcher@"), "{exported}");
     refused(&hosts.service("move watcher --to n1")?, &["runs on every node"])?;
     refused(&hosts.service("stop watcher@n1")?, &["is a part of service watcher"])?;
 
     fs::write(dir.join("n2.sick"), "")?;
     let shown = instances(hosts, "n1 running, n2 failed")?;
     ensure!(shown["state"] == "running" && shown["reason"].to_string().contains("not on n2"), "{shown}");
+    let health = hosts.cluster.cli("n3", &["check"])?.stdout;
+    ensure!(health.contains("service given up: watcher@n2"), "{health}");
     looked_up(hosts, 1, "/services/watcher/here", "\n200")?;
     looked_up(hosts, 2, "/services/watcher/here", "\n503")?;
     fs::remove_file(dir.join("n2.sick"))?;
@@ -90,7 +99,7 @@ fn in_maintenance(hosts: &Hosts<'_>) -> Result<()> {
 
     (0..2).try_for_each(|_| cli(&["maintenance", "on"])?.ok().map(drop))?;
     let status = cli(&["status"])?.ok()?.stdout;
-    ensure!(status.contains("maintenance mode is on"), "{status}");
+    ensure!(status.starts_with("WARNING") && status.contains("maintenance mode is on since"), "{status}");
     let orders = format!("grep -r 'paused\":true' {}/services", hosts.run_dir("n1").display());
     wait_for("the orders of n1", SERVICE_LIMIT, || hosts.sh("n1", &orders))?;
     fs::write(dir.join("n1.sick"), "")?;

@@ -73,6 +73,7 @@ finding_kinds! {
     ServiceDown = "service_down", Bad, Service, Fact, "service down";
     NoLeader = "no_leader", Warn, Cluster, Leaderless, "no leader";
     NodeDown = "node_down", Warn, Node, Fact, "node unreachable";
+    Maintenance = "maintenance", Warn, Cluster, Fact, "maintenance mode";
     NodeRefused = "node_refused", Warn, Node, Fact, "release refused";
     PathDown = "path_down", Warn, Node, Fact, "network path down";
     ReplicaFailed = "replica_failed", Warn, Replica, Fact, "replica failed";

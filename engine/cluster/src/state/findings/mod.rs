@@ -114,7 +114,7 @@ impl ClusterState {
             Subject::Replica(volume, node) => {
                 Some(&self.volumes.get(volume).filter(|volume| volume.replica(*node).is_some())?.name)
             }
-            Subject::Service(name) => Some(self.services.by_name.get_key_value(name)?.0),
+            Subject::Service(name) => Some(self.services.named(name)?.0),
         }
     }
 
