@@ -21,7 +21,7 @@ pub struct IntentView {
 impl IntentView {
     /// What a cluster state says.
     pub fn of(state: &ClusterState, no_quorum: Option<String>) -> Self {
-        let services = || state.services.by_name.iter();
+        let services = || state.services.described();
         let shared = services().flat_map(|(_, service)| &service.shared);
         let unformed = || "the cluster is not formed yet; see `blkrepl status`".to_owned();
         Self {

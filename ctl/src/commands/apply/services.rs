@@ -71,7 +71,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) -> Result<(), Refusal> {
         let is_rewritten = new.is_none_or(|new| !changes_while_running(&old.spec, &new.spec, times_change));
         let is_to_run = new.is_some_and(|new| !new.stopped);
         // A service that is already told to stop may still be stopping, and is then waited for.
-        let stop = (!old.stopped && !is_to_run) || (is_rewritten && (!old.stopped || view.node.is_some()));
+        let stop = (!old.stopped && !is_to_run) || (is_rewritten && (!old.stopped || view.place().is_some()));
         let start = is_to_run && (stop || old.stopped);
         if view.paused && (stop || start) {
             return Err(RefusalKind::InUse.with(format!(
@@ -90,6 +90,14 @@ pub(super) fn plan(draft: &mut Draft<'_>) -> Result<(), Refusal> {
     starts.extend(
         target.iter().filter(|(name, new)| !new.stopped && !now.contains_key(*name)).map(|s| s.0.clone()),
     );
+    if let Some(name) =
+        stops.iter().chain(&starts).next().filter(|_| draft.present.status.maintenance.is_some())
+    {
+        return Err(RefusalKind::InUse.with(format!(
+            "maintenance mode is on, and service {name} would have to stop or start; `blkrepl maintenance off` ends \
+             the mode. Nothing was changed"
+        )));
+    }
     if !stops.is_empty() {
         let back =
             stops.iter().filter(|name| starts.contains(*name) && !now[*name].stopped).cloned().collect();
@@ -112,15 +120,17 @@ fn changes_while_running(old: &ServiceSpec, new: &ServiceSpec, times_change: boo
 
 /// Reports what happens to a running service, and to those that start after it.
 fn foretell(draft: &mut Draft<'_>, view: &ServiceView, new: Option<&Service>, stops: bool) {
-    let Some(node) = &view.node else { return };
+    let Some(node) = &view.place() else { return };
     let what = match new {
         Some(new) if stops && !new.stopped => Interruption::Restart,
         _ if stops => Interruption::Stop,
+        Some(new) if new.spec.every_node => return,
         Some(new) if !new.spec.nodes.is_empty() && !new.spec.nodes.contains(node) => Interruption::Move,
         _ => return,
     };
     let now = &draft.present.setup.services;
-    let runs = |name: &str| draft.present.status.services.iter().any(|s| s.name == name && s.node.is_some());
+    let runs =
+        |name: &str| draft.present.status.services.iter().any(|s| s.name == name && s.place().is_some());
     let mut hit = vec![view.name.clone()];
     for other in start_order(now) {
         if runs(&other) && now[&other].spec.after.iter().any(|first| hit.contains(first)) {

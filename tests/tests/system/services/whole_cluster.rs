@@ -106,6 +106,11 @@ fn in_maintenance(hosts: &Hosts<'_>) -> Result<()> {
     for words in [&["service", "stop", "job"][..], &["service", "restart", "job"], &["node", "drain", "n1"]] {
         refused(&cli(words)?, &["blkrepl maintenance off"])?;
     }
+    let (setup, exported) = (dir.join("setup.toml"), cli(&["export"])?.ok()?.stdout);
+    fs::write(&setup, exported.replace("every_node = true", "every_node = true\nstopped = true"))?;
+    refused(&cli(&["apply", &setup.to_string_lossy()])?, &["maintenance mode is on", "Nothing was changed"])?;
+    fs::write(&setup, exported)?;
+    cli(&["apply", &setup.to_string_lossy()])?.ok()?;
     let created = hosts.create("late", "start = 'exec:true'")?.ok()?.stdout;
     ensure!(created.contains("is waiting: maintenance mode is on"), "{created}");
     std::thread::sleep(Duration::from_secs(1));
