@@ -5,14 +5,18 @@
 use crate::events::{EventRecord, format_wall};
 use crate::size::bytes;
 use crate::table::table;
-use crate::{Done, NodeView, ReplicaView, SLOW_FLUSH_MS, SharingWord, StatusView, VolumeView, word};
+use crate::{
+    Done, MissingView, NodeView, ReplicaView, SLOW_FLUSH_MS, SharingWord, StatusView, VolumeView, word,
+};
 
 /// `blkrepl status`.
 pub fn status(view: &StatusView) -> String {
     let mut out = view.health_line() + "\n\n" + &nodes(&view.nodes) + &crate::security::warnings(view);
     out.push_str(&crate::paths::list(&view.nodes));
     out.extend(view.maintenance.map(|since| format!("\n{}\n", crate::services::maintenance_line(since))));
-    if view.cluster.is_none() {
+    if let Some(me) = view.unreached() {
+        out.push_str(&format!("\n{}; {}.\n", me.unreached(), MissingView::UNREACHED_FIX));
+    } else if view.cluster.is_none() {
         out.push_str(
             "\nThe cluster is not formed yet: every founder of node.toml must run and reach the others.\n",
         );
@@ -204,7 +208,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::sample;
-    use crate::{GrowthView, MissingView, ResyncWaitView};
+    use crate::{GrowthView, ResyncWaitView};
 
     #[test]
     fn a_founder_that_is_missing_is_named_with_its_address() {

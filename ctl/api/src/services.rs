@@ -164,7 +164,15 @@ impl ServiceView {
                 let nodes: Vec<String> = nodes.into_iter().map(|node| cluster.node_label(node)).collect();
                 let volumes =
                     if service.spec.volumes.is_empty() { "" } else { ", and a live primary for each volume" };
-                format!("it starts as soon as it has a live node ({}){volumes}", nodes.join(" or "))
+                let starts =
+                    format!("it starts as soon as it has a live node ({}){volumes}", nodes.join(" or "));
+                match cluster.barred_nodes(service).join(" and ") {
+                    barred if barred.is_empty() => starts,
+                    barred => format!(
+                        "it failed too often on {barred}; mend the cause, then `blkrepl service reset {name}` tries \
+                         there again. Otherwise {starts}"
+                    ),
+                }
             };
             Some(cluster.starts_on(name).map_or_else(|why| why.0, needs))
         };
@@ -344,4 +352,30 @@ pub fn show(service: &ServiceView) -> String {
         out = out + "\n" + &table(&["RAN ON", "FROM", "TO", "WHY IT ENDED"], &rows);
     }
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_cluster::fixture::Cluster;
+    use blkrepl_cluster::service::Failures;
+    use blkrepl_core::types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_service_that_waits_names_the_nodes_that_it_is_barred_from() {
+        let mut state = Cluster::pair().state;
+        let failures = [(NodeId(1), Failures { count: 4, barred: true })].into();
+        state.services.by_name.insert("db".into(), Service { enabled: true, failures, ..Service::default() });
+        // A node that has died still counts as a host; a node that was stopped does not.
+        for (hosts, rest) in [(&[1, 2][..], "a live node (n2)"), (&[1], "no other node may run it")] {
+            state.services.hosts = hosts.iter().copied().map(NodeId).collect();
+            let reason = ServiceView::all(&state).remove(0).reason.unwrap();
+            assert!(reason.starts_with("it failed too often on n1") && reason.contains(rest), "{reason}");
+            assert!(
+                reason.contains("blkrepl service reset db") && !reason.contains("every node"),
+                "{reason}"
+            );
+        }
+    }
 }

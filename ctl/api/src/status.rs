@@ -37,7 +37,8 @@ pub struct StatusView {
     /// When maintenance mode was turned on, in seconds since 1970; `null` while it is off.
     #[serde(default)]
     pub maintenance: Option<u64>,
-    /// While the cluster is not formed: founders that the asked node cannot find.
+    /// While the cluster is not formed: founders that the asked node cannot find. If the asked node has joined a cluster
+    /// that has not reached it yet: that node itself.
     #[serde(default)]
     pub missing: Vec<MissingView>,
     /// The cluster's health; `null` from a node of an earlier release. Read it through [`Self::judged`].
@@ -45,7 +46,14 @@ pub struct StatusView {
     pub health: Option<health::HealthView>,
 }
 
-/// A founding node that has not been reached.
+impl StatusView {
+    /// The asked node, if it has joined a cluster that has not reached it yet.
+    pub fn unreached(&self) -> Option<&MissingView> {
+        self.missing.iter().find(|missing| missing.node == self.asked)
+    }
+}
+
+/// A node that has not been reached: a founder, or a node that has joined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingView {
     /// Its name.
@@ -54,6 +62,17 @@ pub struct MissingView {
     pub control: String,
     /// The result of the attempt to reach that address.
     pub why: String,
+}
+
+impl MissingView {
+    /// What to do about a node that has joined, and that its cluster does not reach.
+    pub const UNREACHED_FIX: &str = "open its ports in the firewall (docs/how-to/firewall.md), and check that the \
+                                     other nodes run and can use that address";
+
+    /// What is wrong, if this is the node of [`StatusView::unreached`].
+    pub fn unreached(&self) -> String {
+        format!("{} has joined, but the cluster has not reached it at {} yet", self.node, self.control)
+    }
 }
 
 /// The status of one node.

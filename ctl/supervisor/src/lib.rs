@@ -9,6 +9,7 @@
 //! runner     a thread that starts, watches and stops a run in order
 //! fence      a thread that ends a run by force
 //! volumes, relay, address, domain, steps, unit, ocf   the parts of a service
+//! step_name                                           what a step is called in the reason for a failure
 //! paths                                               where its programs find its volumes
 //! neighbours                                          probes for an address, and announces it
 //! cgroup, watchdog, kernel                            what the kernel does for all this
@@ -31,6 +32,7 @@ mod ocf;
 mod paths;
 mod relay;
 mod runner;
+mod step_name;
 mod steps;
 mod unit;
 mod volumes;

@@ -6,7 +6,7 @@ use blkrepl_cluster::service::Step;
 use crate::cgroup::Cgroup;
 use crate::job::{Job, Program, Timeout};
 use crate::ocf::Agent;
-use crate::unit;
+use crate::{step_name, unit};
 
 /// The start steps of a run that have been launched.
 #[derive(Default)]
@@ -14,6 +14,8 @@ pub(super) struct Steps(Vec<StartedStep>);
 
 struct StartedStep {
     step: Step,
+    /// The name of the step in a reason.
+    name: String,
     cgroup: Cgroup,
     watched: Watched,
 }
@@ -30,9 +32,10 @@ impl Steps {
     pub(super) fn start(&mut self, job: &Job, timeout: Timeout) -> Result<()> {
         for (number, step) in job.spec().start.iter().enumerate() {
             let group = format!("step{}", number + 1);
-            let cgroup = job.cgroup.child(&group);
+            let (cgroup, name) = (job.cgroup.child(&group), step_name::of(number + 1, step));
             self.0.push(StartedStep {
                 step: step.clone(),
+                name: name.clone(),
                 cgroup: cgroup.clone(),
                 watched: Watched::Nothing,
             });
@@ -44,7 +47,7 @@ impl Steps {
                 Step::Daemon(command) => Watched::Daemon(job.spawn(&group, &["sh", "-c", command])?),
                 Step::Exec(command) => {
                     let mut program = job.spawn(&group, &["sh", "-c", command])?;
-                    job.wait(timeout, || program.succeeded()).with_context(|| label(step))?;
+                    job.wait(timeout, || program.succeeded()).context(name)?;
                     if cgroup.is_populated() { Watched::Group } else { Watched::Nothing }
                 }
             };
@@ -55,11 +58,11 @@ impl Steps {
     /// Checks that the steps still run. Fails if a daemon has exited, or if a command left background processes and all
     /// of them have exited.
     pub(super) fn run(&mut self) -> Result<()> {
-        for StartedStep { step, cgroup, watched } in &mut self.0 {
+        for StartedStep { name, cgroup, watched, .. } in &mut self.0 {
             match watched {
                 Watched::Nothing => {}
-                Watched::Daemon(program) => program.runs().with_context(|| label(step))?,
-                Watched::Group => ensure!(cgroup.is_populated(), "{}: its processes have ended", label(step)),
+                Watched::Daemon(program) => program.runs().with_context(|| name.clone())?,
+                Watched::Group => ensure!(cgroup.is_populated(), "{name}: its processes have ended"),
             }
         }
         Ok(())
@@ -75,7 +78,7 @@ impl Steps {
                 tracing::warn!(service = job.name(), "{error:#}");
             }
         }
-        for (number, StartedStep { step, cgroup, .. }) in self.0.iter().enumerate().rev() {
+        for (number, StartedStep { step, name, cgroup, .. }) in self.0.iter().enumerate().rev() {
             let stopped = match step {
                 Step::Unit(unit) => unit::stop(job, timeout, unit),
                 Step::Ocf(agent) => Agent::new(job, agent, number).stop(timeout),
@@ -86,19 +89,14 @@ impl Steps {
             };
             let Err(error) = stopped else { continue };
             job.unless_aborted(|| cgroup.kill())?;
-            tracing::warn!(service = job.name(), "{} is killed: {error:#}", label(step));
+            tracing::warn!(service = job.name(), "{name} is killed: {error:#}");
             match step {
                 Step::Unit(unit) => unit::kill(&[unit])?,
                 Step::Ocf(agent) => Agent::new(job, agent, number).stop_again()?,
                 Step::Exec(_) | Step::Daemon(_) => {}
             }
-            killed.get_or_insert_with(|| format!("{} did not stop in order, and was killed", label(step)));
+            killed.get_or_insert_with(|| format!("{name} did not stop in order, and was killed"));
         }
         Ok(killed)
     }
-}
-
-/// The name of a step in a failure reason. Other users may read the reason, so the arguments are left out.
-fn label(step: &Step) -> String {
-    step.to_string().split([' ', '=', '\n']).next().unwrap_or_default().into()
 }

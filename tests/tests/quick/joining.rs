@@ -104,3 +104,32 @@ fn a_node_behind_forwarded_ports_is_reached_at_the_address_that_it_advertises() 
         fleet.compare("db1", "db2")
     });
 }
+
+#[test]
+fn a_node_that_the_cluster_does_not_reach_says_so() {
+    with_fleet("unreached_join", |fleet| {
+        fleet.set_up("db1", &["init", "--name", "db1"])?.ok()?;
+        fleet.serve("db1")?;
+        // Nothing forwards this address, so the node reaches the cluster and is not reached, as behind a firewall.
+        let outer = fleet.address("router9");
+        fleet.set_up("db2", &["join", &token(fleet, "db2")?, "--advertise", &outer])?.ok()?;
+        fleet.serve("db2")?;
+        wait_for("db2 to answer", FAILOVER_LIMIT, || fleet.status("db2"))?;
+        let reason = format!("db2 has joined, but the cluster has not reached it at {outer}:7100");
+        for (line, succeeds) in
+            [("status", true), ("doctor", false), ("check", false), ("promote vol0", false)]
+        {
+            let done = fleet.ask("db2", &line.split(' ').collect::<Vec<_>>())?;
+            let text = done.text().split_whitespace().collect::<Vec<_>>().join(" ");
+            ensure!(text.contains(&reason) && !text.contains("founder"), "{line}: {text}");
+            ensure!((done.code() == 0) == succeeds, "{line}: {text}");
+        }
+        let (from, to) =
+            (format!("{outer}:7100").parse()?, format!("{}:7100", fleet.address("db2")).parse()?);
+        let _router = Proxy::start("router", Traffic::Control, from, to, 1)?;
+        fleet.wait_part("db2")?;
+        let status = fleet.ask("db2", &["status"])?.stdout;
+        ensure!(!status.contains("has joined"), "{status}");
+        Ok(())
+    });
+}

@@ -161,17 +161,24 @@ fn a_promotion_without_a_quorum_names_who_is_missing() {
         away.iter().try_for_each(|node| cluster.restart(node))?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
 
-        // Cluster managers repeat what they asked for: that of the primary stays true.
+        // Cluster managers repeat what they asked for. That succeeds only while the primary can know that it is one.
         let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        cluster.cli(&primary, &["promote", "vol0"])?.ok()?;
         let away = [secondary, cluster.witness()?];
         cluster.kill_at_once(&away)?;
-        cluster.cli(&primary, &["promote", "vol0"])?.ok()?;
-        wait_for("a force that is refused", FAILOVER_LIMIT, || {
-            let done = cluster.cli(&primary, &["promote", "vol0", "--force"])?;
-            ensure!(done.code() == 1 && done.stderr.contains("without a majority"), "{}", done.text());
-            Ok(())
-        })?;
-        cluster.cli(&primary, &["promote", "vol0"])?.ok()?;
+        for line in [
+            "promote vol0 --force".to_owned(),
+            "promote vol0".to_owned(),
+            format!("move vol0 --to {primary}"),
+            format!("volume resize vol0 --size {SIZE}"),
+            format!("node undrain {primary}"),
+        ] {
+            wait_for(&format!("a refusal of `{line}`"), FAILOVER_LIMIT, || {
+                let done = cluster.cli(&primary, &line.split(' ').collect::<Vec<_>>())?;
+                ensure!(done.code() == 1 && done.stderr.contains("without a majority"), "{}", done.text());
+                Ok(())
+            })?;
+        }
         away.iter().try_for_each(|node| cluster.restart(node))?;
         cluster.wait_in_sync(SYNC_LIMIT).map(drop)
     });

@@ -50,6 +50,10 @@ impl Judge<'_> {
 
     fn cluster(&mut self) {
         let status = self.status;
+        if let Some(me) = status.unreached() {
+            self.add(K::NotFormed, "", me.unreached(), crate::MissingView::UNREACHED_FIX);
+            return;
+        }
         if status.cluster.is_none() {
             let missing: Vec<_> = status.missing.iter().map(|missing| missing.node.as_str()).collect();
             let missing =

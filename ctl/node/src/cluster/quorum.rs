@@ -1,9 +1,14 @@
 //! Finds out whether a majority of the voters is reachable, sooner than a commit would.
 
-use blkrepl_api::{Refusal, RefusalKind};
+use std::time::Duration;
+
+use blkrepl_api::{MissingView, Refusal, RefusalKind};
 use blkrepl_cluster::forecast::is_quorum;
 
 use super::Cluster;
+
+/// How long a request waits for the cluster to reach a node that has just joined.
+const REACHED_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Cluster {
     /// Names the missing voters, if no majority of the voters is reachable.
@@ -34,6 +39,34 @@ impl Cluster {
     /// Fails with [`RefusalKind::NoQuorum`] unless a majority of the voters is reachable.
     pub(crate) async fn check_quorum(&self) -> Result<(), Refusal> {
         self.no_quorum().await.map_or(Ok(()), |why| Err(RefusalKind::NoQuorum.with(why)))
+    }
+
+    /// For a command that finds nothing to do, and so commits nothing: fails if this node is cut off, because the
+    /// cluster state may then have changed without its knowledge. Takes no time while the node has a lease.
+    pub(crate) async fn check_current(&self) -> Result<(), Refusal> {
+        if self.has_lease() { Ok(()) } else { self.check_quorum().await }
+    }
+
+    /// This node, if it has joined a cluster that has not sent it the cluster state yet. The leader opens the
+    /// connection for that, so a node can join from behind a firewall and then never hear of the cluster.
+    pub(crate) fn unreached(&self) -> Option<MissingView> {
+        if !self.control.joins() || self.state().cluster.is_some() {
+            return None;
+        }
+        let me = self.config.founders.iter().find(|node| node.id == self.config.id)?;
+        let why = "no other node has connected to it since it joined".into();
+        Some(MissingView { node: me.name.clone(), control: me.control.to_string(), why })
+    }
+
+    /// Fails if this node is still [unreached](Self::unreached) after a short wait.
+    pub(crate) async fn check_reached(&self) -> Result<(), Refusal> {
+        if self.control.joins() {
+            let mut states = self.control.cluster_state();
+            let reached = states.wait_for(|state| state.cluster.is_some());
+            let _in_time = tokio::time::timeout(REACHED_TIMEOUT, reached).await.is_ok();
+        }
+        let refusal = |me: MissingView| format!("{}; {}", me.unreached(), MissingView::UNREACHED_FIX);
+        self.unreached().map_or(Ok(()), |me| Err(RefusalKind::NoQuorum.with(refusal(me))))
     }
 }
 

@@ -148,8 +148,12 @@ fn accepted_risks(state: &ClusterState) -> Vec<Risk> {
     state.findings.accepted.iter().map(risk).collect()
 }
 
-/// The founders that this node cannot reach, while the cluster is not formed yet.
+/// The founders that this node cannot reach, while the cluster is not formed yet. A node that has joined needs no
+/// founders; there, the node itself is missing.
 async fn missing_founders(cluster: &Cluster) -> Vec<MissingView> {
+    if let Some(me) = cluster.unreached() {
+        return vec![me];
+    }
     let name = |id: NodeId| {
         let founder = cluster.config.founders.iter().find(|f| f.id == id);
         founder.map_or_else(|| id.to_string(), |f| f.name.clone())

@@ -40,7 +40,8 @@ pub(super) fn judge(survey: &Survey) -> Findings {
 fn presence(survey: &Survey, found: &mut Findings) {
     let start = "start the node there, or repair the network; `blkrepl doctor` on its machine tells more";
     let upgrade = "install the release of the other nodes there, and restart it (docs/how-to/upgrading.md)";
-    for missing in &survey.status.missing {
+    // The finding of `health` says all about a node that has joined and is not reached.
+    for missing in survey.status.missing.iter().filter(|_| survey.status.unreached().is_none()) {
         let text = format!("the cluster cannot form: not found at {} ({})", missing.control, missing.why);
         found.of(&missing.node, |found| found.problem(Subject::Nodes, text, start));
     }

@@ -133,6 +133,17 @@ impl ClusterState {
             && (service.stranded || !self.services.hosts.iter().any(|node| self.may_run(service, *node)))
     }
 
+    /// The names of the nodes on which a service has failed too often.
+    #[must_use]
+    pub fn barred_nodes(&self, service: &Service) -> Vec<String> {
+        service
+            .failures
+            .keys()
+            .filter(|node| service.is_barred(**node))
+            .map(|node| self.node_label(*node))
+            .collect()
+    }
+
     /// The nodes on which a service can start now, if they are alive.
     ///
     /// # Errors
@@ -156,10 +167,10 @@ impl ClusterState {
         let mut nodes: Vec<_> =
             services.hosts.iter().copied().filter(|node| self.may_run(service, *node)).collect();
         if nodes.is_empty() && self.has_given_up(service) {
-            let on = service.only_on.map_or_else(|| "every node".into(), |node| self.node_label(node));
             return Err(Refused(format!(
-                "it failed too often on {on}, and is tried again slowly; mend the cause, then `blkrepl service \
-                 reset {name}` tries at once"
+                "it failed too often on {}, no other node may run it, and it is tried again slowly; mend the cause, \
+                 then `blkrepl service reset {name}` tries at once",
+                self.barred_nodes(service).join(" and ")
             )));
         }
         if nodes.is_empty() {

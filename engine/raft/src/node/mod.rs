@@ -242,6 +242,12 @@ impl Control {
         inner.current().retired.contains(&inner.me) || inner.peers.removed().borrow().is_some()
     }
 
+    /// True if this node was set up to join a cluster, and not to found one.
+    #[must_use]
+    pub fn joins(&self) -> bool {
+        self.inner().joins
+    }
+
     /// The nodes that vote, as far as this node knows.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {

@@ -225,7 +225,7 @@ fn addresses_are_announced_and_what_cannot_start_says_why() {
             ("own", "address = '10.83.0.61/24'", "has 10.83.0.61/24 already"),
             ("foreign", "address = '10.83.0.63/24'", "another machine, 02:00:00:00:00:03, has"),
             ("typo", "start = 'exec:/no/such/program'", "not found"),
-            ("slow", "start = 'exec:sleep 600'\nstart_timeout = 1", "not done within 1s"),
+            ("slow", "start = 'exec:sleep 600'\nstart_timeout = 1", "step 1 (sleep): not done within 1s"),
             ("deaf", "start = 'exec:true'\nstart_timeout = 3\ncheck.tcp = '127.0.0.1:9'", "refused"),
         ] {
             refused(&hosts.create(name, &format!("nodes = 'n1'\nrestarts = 0\n{toml}"))?, &[words])?;

@@ -105,6 +105,7 @@ pub(crate) async fn undrain(ops: &Arc<Operations>, name: &str) -> Result<Done, R
         ops.events
             .record(None, NewEvent::new(EventKind::NodeUndrained, format!("{name} may serve volumes again")));
     }
+    ops.cluster.check_current().await?;
     if state.nodes.get(&id).is_some_and(|node| node.kind == NodeKind::Witness) {
         return Ok(Done::of_cluster(format!("{name} is not drained; as a witness, it serves no volumes")));
     }

@@ -26,6 +26,7 @@ pub(crate) async fn demote(ops: &Arc<Operations>, name: &str) -> Result<Done, Re
     let record = find_volume(&state, name)?;
     let id = record.id;
     let Some(primary) = record.primary else {
+        ops.cluster.check_current().await?;
         return Ok(done(&ops.cluster, id, format!("volume {name} is demoted already")));
     };
     let after = carry_out(&ops.cluster, record, primary, calls::Demote { volume: id }, None).await?;
@@ -57,6 +58,7 @@ pub(crate) async fn do_move(
     let state = ops.state();
     let (id, name, to_name) = (record.id, record.name.clone(), state.node_label(to));
     if primary.node == to {
+        ops.cluster.check_current().await?;
         return Ok(done(&ops.cluster, id, format!("{to_name} is primary of {name} already")));
     }
     if record.replica(to).is_none() {

@@ -37,9 +37,9 @@ pub(crate) async fn promote(ops: &Arc<Operations>, request: &Promote) -> Result<
             .with(format!("{my_name} holds no replica of {name}; ask a node that does (--admin)")));
     }
     let already = || Ok(done(&ops.cluster, record.id, format!("{my_name} is primary of {name} already")));
-    // Succeed at once, so that the command can be repeated. With `--force` the operator suspects a problem, so the
-    // quorum is checked first.
-    if way == Way::Already && !force {
+    // Succeed at once, so that the command can be repeated. Without a lease this node serves nothing, and another node
+    // may have taken over. With `--force` the operator suspects a problem. In both cases the quorum is checked first.
+    if way == Way::Already && !force && ops.cluster.has_lease() {
         return already();
     }
     // A forced promotion needs a quorum too, because Raft has to commit it.

@@ -59,6 +59,7 @@ pub(crate) async fn resize(ops: &Arc<Operations>, name: &str, size: u64) -> Resu
         )));
     }
     if size == old {
+        ops.cluster.check_current().await?;
         return Ok(resized(&ops.cluster, id, size, format!("volume {name} has {size} bytes already")));
     }
     ops.cluster.check_quorum().await?;

@@ -115,13 +115,13 @@ impl Case {
                     self.name(next)
                 )
             }
-            (Err(why), ..) => format!("its primary {who} {why}; `blkrepl events` there tells more"),
+            (Err(why), ..) => format!("its primary {who} {why}; `blkrepl events --local` there tells more"),
             _ if self.answers.get(&primary.node).is_some_and(|said| said.has_lease == Some(false)) => {
                 format!("its primary {who} waits for a lease; if no leader comes soon, see `blkrepl doctor`")
             }
             _ => format!(
                 "its primary {who} hands its role over, or waits for the other members to follow it; if that \
-                 lasts, see `blkrepl events` there"
+                 lasts, see `blkrepl events --local` there"
             ),
         }
     }
@@ -288,7 +288,11 @@ impl Case {
             None if !end.has_quorum => "does not run: it needs a quorum".into(),
             None => {
                 let why = idle.or_else(|| end.state.starts_on(name).err().map(|why| why.0));
-                format!("does not run: {}", why.as_deref().unwrap_or("no live node may run it"))
+                let otherwise = || match end.state.barred_nodes(after).join(" and ") {
+                    barred if barred.is_empty() => "no live node may run it".to_owned(),
+                    barred => format!("it failed too often on {barred}, and no other live node may run it"),
+                };
+                format!("does not run: {}", why.unwrap_or_else(otherwise))
             }
             Some(run) => {
                 let stays = before.runs().any(|old| old.id == run.id);
