@@ -28,7 +28,7 @@ pub(crate) fn member(node: u64) -> Member {
 /// A command of node 1.
 pub(crate) fn command(number: u64, op: ClusterOp) -> Command {
     let Member { node, incarnation } = member(1);
-    Command { request: RequestId { node, incarnation, volume: None, number }, only_under: None, op }
+    Command::new(RequestId { node, incarnation, volume: None, number }, op)
 }
 
 /// The commands that form a cluster of two data nodes and a witness, with one volume.

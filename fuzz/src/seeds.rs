@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blkrepl_cluster::codec::{self, HEADER_LEN};
 use blkrepl_cluster::health::{FindingKey, FindingKind, HealthOp, Subject};
+use blkrepl_cluster::history;
 use blkrepl_cluster::service::ServiceOp;
 use blkrepl_cluster::{Applied, ClusterOp, Level, NodeAddrs, apply};
 use blkrepl_core::meta::{CleanMark, DataIdentity, META_PAGE_LEN, Superblock, SuperblockCopy};
@@ -402,6 +403,11 @@ fn control_values() -> Vec<Seed> {
     let accept = ClusterOp::Health(HealthOp::Accept { risk, accepted: true });
     let mut raised = control::founded();
     apply(&mut raised, LogIndex(90), control::command(90, raise.clone()));
+    let (kind, node, text) = (history::EntryKind::Command, "n1".into(), "root: demote: done".into());
+    let entries = vec![(1, history::Entry { time_ms: 1, kind, node, name: Some("root".into()), text })];
+    let report = ClusterOp::History(history::Report { by: control::member(1), entries });
+    let timed =
+        codec::encode(&control::command(40, raise.clone()).timed(Level::FIRST, 1)).expect("a short command");
     let raised = codec::encode(&raised).expect("a small state");
     let applied = Applied::Refused("epoch 4 was expected, it is 5; ask again".into());
     let applied = codec::encode(&applied).expect("a short text");
@@ -415,6 +421,8 @@ fn control_values() -> Vec<Seed> {
         ("longest-timeout", body(1, &whole(&timeout))),
         ("snapshot", body(2, &state)),
         ("named-raise-level", body(5, &whole(&raise))),
+        ("named-history", body(5, &whole(&report))),
+        ("named-timed", body(5, &timed)),
         ("named-drop", body(5, &whole(&drop))),
         ("named-second-address", body(5, &whole(&second))),
         (

@@ -13,11 +13,11 @@ mod kind;
 /// One event, as `events --json` prints it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EventRecord {
-    /// Sequence number. It starts at 1 again whenever the node restarts.
+    /// Sequence number. A node's own events start at 1 again whenever the node restarts; the history counts on.
     pub seq: u64,
     /// Wall clock, milliseconds since 1970 (UTC).
     pub time_ms: u64,
-    /// Name of the node that recorded the event.
+    /// Name of the node that recorded the event; in the history, of the node that is concerned.
     pub node: String,
     /// The volume, if the event concerns a volume.
     pub volume: Option<String>,

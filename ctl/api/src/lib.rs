@@ -12,6 +12,7 @@
 //!                           the types of one topic each, and their texts
 //! intent                    what operators have asked for, beyond what the status shows
 //! health/                   judges a status: the findings that every view shows
+//! history                   the cluster's history as events
 //! render                    a status as text
 //! overview/                 a status at a glance, for `status --watch` and the web page
 //! severity                  the scale on which events and states are rated
@@ -27,6 +28,7 @@ pub mod facts;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod health;
+pub mod history;
 pub mod intent;
 pub mod notify;
 pub mod overview;

@@ -29,6 +29,7 @@ fn request() -> impl Strategy<Value = Request> {
     prop_oneof![
         Just(Request::Status(request::Status {})),
         any::<u64>().prop_map(|wait_ms| Request::PatientStatus(request::PatientStatus { wait_ms })),
+        any::<u64>().prop_map(|after| Request::History(request::History { after })),
         any::<(u64, bool)>().prop_map(|(after, follow)| Request::Events(request::Events { after, follow })),
         create.prop_map(|((volume, size, replicas, durability, sharing), overwrite)| Request::VolumeCreate(
             request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite }

@@ -40,6 +40,7 @@ use crate::listener::bind::Binding;
 use crate::monitor::metrics::Metrics;
 use crate::monitor::{http, lease, page, slow_disk};
 use crate::notify::{self, Notifier};
+use crate::operations::history::Historian;
 use crate::operations::node::join;
 use crate::operations::volume::verify;
 use crate::operations::{Operations, health, reload};
@@ -170,6 +171,7 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
     }
     if failure.is_none() {
         volumes.note_last_writes().await;
+        parts.historian.catch_up().await;
     }
     let is_out = cluster.control.was_removed() || trust.was_removed();
     cluster.control.shutdown().await;
@@ -202,6 +204,7 @@ struct Parts {
     attachments: Arc<Attachments>,
     notifier: Arc<Notifier>,
     operations: Arc<Operations>,
+    historian: Arc<Historian>,
 }
 
 impl Parts {
@@ -223,7 +226,8 @@ impl Parts {
             let (cluster, trust) = called.clone();
             Box::pin(async move { cluster.answer(from, trust.only_votes(from), &call).await })
         }));
-        Self { cluster, trust, events, volumes, attachments, notifier, operations }
+        let historian = Historian::new(&cluster, &events);
+        Self { cluster, trust, events, volumes, attachments, notifier, operations, historian }
     }
 }
 
@@ -235,7 +239,7 @@ fn start_tasks(
     http: Option<TcpListener>,
     applicants: tokio::sync::mpsc::Receiver<enrol::EnrollingNode>,
 ) -> JoinSet<()> {
-    let Parts { cluster, trust, events, volumes, attachments, notifier, operations } = parts;
+    let Parts { cluster, trust, events, volumes, attachments, notifier, operations, historian } = parts;
     let mut tasks = JoinSet::new();
     let control = cluster.control.clone();
     tasks.spawn(probe::run(cluster.paths.clone(), cluster.config.id, control, Arc::clone(events)));
@@ -252,6 +256,7 @@ fn start_tasks(
             cluster: Arc::clone(cluster),
             trust: Arc::clone(trust),
             operations: Arc::clone(operations),
+            historian: Arc::clone(historian),
         }),
         Arc::clone(events),
         gate,
@@ -268,11 +273,16 @@ fn start_tasks(
     tasks.spawn(slow_disk::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(notify::run(Arc::clone(notifier), Arc::clone(volumes)));
     tasks.spawn(health::record(Arc::clone(operations)));
+    tasks.spawn(Arc::clone(historian).report());
     tasks.spawn(verify::drive::follow(Arc::clone(operations)));
     tasks.spawn(client_host::follow_names(Arc::clone(cluster)));
     if let Some(listener) = http {
         let page = Arc::new(page::Page::default());
-        tasks.spawn(Arc::clone(&page).follow(Arc::clone(operations), Arc::clone(events)));
+        tasks.spawn(Arc::clone(&page).follow(
+            Arc::clone(cluster),
+            Arc::clone(operations),
+            Arc::clone(events),
+        ));
         let metrics = Metrics::new(
             Arc::clone(cluster),
             Arc::clone(volumes),

@@ -1,4 +1,4 @@
-//! This node's event log: a bounded ring buffer for `blkrepl events` and the demo.
+//! This node's event log: a bounded ring buffer for `blkrepl events --local` and the demo.
 //!
 //! Holds the last [`EVENTS_MAX`] events of this run in memory; never writes to disk, never blocks the
 //! thread that records one for longer than a short lock. Sequence numbers start at 1 with each run of

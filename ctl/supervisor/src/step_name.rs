@@ -13,7 +13,7 @@ const SCRIPT_WORDS: [&str; 11] =
 pub(super) fn of(number: usize, step: &Step) -> String {
     let command = match step {
         Step::Unit(unit) => return unit.clone(),
-        Step::Ocf(_) => return step.to_string().split_whitespace().next().unwrap_or_default().into(),
+        Step::Ocf(agent) => return agent.name(),
         Step::Exec(command) | Step::Daemon(command) => command,
     };
     let is_plain = |word: &&str| word.chars().all(|c| c.is_ascii_alphanumeric() || "/._+-".contains(c));

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::level::Level;
 use crate::state::findings::HealthOp;
+use crate::state::history::Report;
 use crate::state::notices::NoticeOp;
 pub use crate::state::requests::{Applied, RequestId};
 use crate::state::security::SecurityOp;
@@ -47,6 +48,10 @@ pub struct Command {
     pub only_under: Option<Leadership>,
     /// The change.
     pub op: ClusterOp,
+    /// When the leader wrote the command to its log, in milliseconds since 1970. Only the history uses this time, and a
+    /// command without one leaves no entry there.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
+    pub time_ms: Option<u64>,
 }
 
 /// The refusal for a feature that the cluster's feature level does not include yet.
@@ -54,6 +59,19 @@ pub(super) const NOT_YET: &str =
     "the cluster does not use this feature yet; install this release on every node, and try again";
 
 impl Command {
+    /// A command as any node submits it.
+    #[must_use]
+    pub fn new(request: RequestId, op: ClusterOp) -> Self {
+        Self { request, only_under: None, op, time_ms: None }
+    }
+
+    /// The command with its time, if a cluster at `level` has a history once the command is applied.
+    #[must_use]
+    pub fn timed(self, level: Level, time_ms: u64) -> Self {
+        let level = if let ClusterOp::RaiseLevel(next) = self.op { next } else { level };
+        Self { time_ms: (level >= Level::HEALTH).then_some(time_ms), ..self }
+    }
+
     /// Why this command must not enter the log of a cluster at `level`: it is too large, or needs a higher level.
     /// `None` if the command is acceptable. A node that cannot decode one entry would not receive the later entries
     /// either.
@@ -336,6 +354,8 @@ pub enum ClusterOp {
     },
     /// A change of the findings on record, or of the accepted risks.
     Health(#[serde(with = "codec::later::variant")] HealthOp),
+    /// A node adds entries to the history.
+    History(#[serde(with = "codec::later::variant")] Report),
 }
 
 impl ClusterOp {
@@ -366,6 +386,7 @@ impl ClusterOp {
             Self::Service(_) | Self::Notice(_) => Level::SERVICES,
             Self::Security(_) => Level::SECURITY,
             Self::Health(_) => Level::HEALTH,
+            Self::History(_) => Level::HEALTH,
             Self::InitCluster { .. }
             | Self::Register { .. }
             | Self::AddNode(_)
@@ -439,6 +460,7 @@ impl ClusterOp {
             | Self::Service(_)
             | Self::Notice(_)
             | Self::Health(_)
+            | Self::History(_)
             | Self::Security(_)
             | Self::Wrote { .. }
             | Self::InviteAgain { .. }
@@ -463,7 +485,7 @@ mod tests {
     fn command(op: ClusterOp) -> Command {
         let request =
             RequestId { node: NodeId(1), incarnation: Incarnation::default(), volume: None, number: 1 };
-        Command { request, only_under: None, op }
+        Command::new(request, op)
     }
 
     fn attach(client: &str, tenure: Option<u64>) -> Command {
@@ -507,6 +529,15 @@ mod tests {
         let Member { node, incarnation } = member(1, 1);
         let register = command(ClusterOp::Register { node, incarnation, os_boot: 1, addrs });
         assert!(register.unfit(Level::REJOINING).is_some() && register.unfit(Level::HEALTH).is_none());
+    }
+
+    #[test]
+    fn a_command_gets_a_time_only_where_every_node_knows_that_field() {
+        let time = |command: Command, level| command.timed(level, 5).time_ms;
+        assert_eq!(time(attach("host", None), Level::REJOINING), None);
+        assert_eq!(time(attach("host", None), Level::HEALTH), Some(5));
+        assert_eq!(time(command(ClusterOp::RaiseLevel(Level::REJOINING)), Level::FIRST), None);
+        assert_eq!(time(command(ClusterOp::RaiseLevel(Level::HEALTH)), Level::FIRST), Some(5));
     }
 
     #[test]

@@ -36,13 +36,15 @@ pub fn record(id: u64, kind: NodeKind) -> NodeRecord {
 pub struct Cluster {
     pub state: ClusterState,
     pub number: u64,
+    /// The time of the last command; `None` if commands have no time, and so leave no history.
+    pub time_ms: Option<u64>,
 }
 
 impl Cluster {
     /// A cluster with these data nodes and the witness 3, all registered with boot counter 1. The volume has a replica
     /// on each data node; its primary and only member is the first data node.
     pub fn new(data: &[u64]) -> Self {
-        let mut c = Self { state: ClusterState::default(), number: 0 };
+        let mut c = Self { state: ClusterState::default(), number: 0, time_ms: None };
         let mut nodes: Vec<_> = data.iter().map(|id| record(*id, NodeKind::Data)).collect();
         nodes.push(record(3, NodeKind::Witness));
         let cluster = ClusterId(99);
@@ -83,7 +85,8 @@ impl Cluster {
 
     pub fn apply_as(&mut self, request: RequestId, op: ClusterOp) -> Applied {
         let index = LogIndex(self.state.applied.0 + 1);
-        apply(&mut self.state, index, Command { request, only_under: None, op })
+        self.time_ms = self.time_ms.map(|time| time + 1);
+        apply(&mut self.state, index, Command { time_ms: self.time_ms, ..Command::new(request, op) })
     }
 
     pub fn must(&mut self, op: ClusterOp) {

@@ -192,7 +192,7 @@ impl<'a> Play<'a> {
         let index = LogIndex(self.state.applied.0.saturating_add(1));
         let request =
             RequestId { node: NO_NODE, incarnation: Incarnation::default(), volume: None, number: index.0 };
-        apply(&mut self.state, index, Command { request, only_under: None, op }).is_done()
+        apply(&mut self.state, index, Command::new(request, op)).is_done()
     }
 
     fn commit_all(&mut self, ops: impl IntoIterator<Item = ClusterOp>) -> bool {

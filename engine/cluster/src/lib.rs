@@ -4,6 +4,7 @@
 //! - [`lease`], [`failover`]: leases, and which node is promoted; [`forecast`] simulates them;
 //! - [`service`]: which node runs which service; [`notify`]: notifications for operators;
 //! - [`health`]: what the death of a node would stop, and the record of findings;
+//! - [`history`]: what has happened in the cluster;
 //! - [`security`]: the keys of the nodes and clients that are admitted;
 //! - [`codec`]: the envelope of everything on disk and on the wire; [`level`]: the features that all nodes understand.
 //!
@@ -21,6 +22,7 @@ pub mod failover;
 pub mod fixture;
 pub mod forecast;
 pub mod health;
+pub mod history;
 pub mod lease;
 pub mod level;
 #[cfg(test)]

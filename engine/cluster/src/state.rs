@@ -8,6 +8,7 @@
 
 mod addrs;
 pub(crate) mod findings;
+pub(crate) mod history;
 pub(crate) mod notices;
 pub(crate) mod requests;
 pub mod security;
@@ -28,6 +29,7 @@ use crate::level::Level;
 use crate::refused::Refused;
 pub use crate::store_id::StoreId;
 use findings::Findings;
+use history::History;
 use notices::Outbox;
 use requests::{Applied, RequestId};
 use security::Security;
@@ -436,6 +438,9 @@ pub struct ClusterState {
     /// The findings on record, and the accepted risks.
     #[serde(default, with = "codec::later", skip_serializing_if = "Findings::is_empty")]
     pub findings: Findings,
+    /// What has happened lately; unused below [`Level::HEALTH`].
+    #[serde(default, with = "codec::later", skip_serializing_if = "History::is_unused")]
+    pub history: History,
     /// Index of the last entry applied, of any kind.
     pub applied: LogIndex,
     /// Results of recent requests for each requesting node, oldest first: at most [`REQUESTS_REMEMBERED_MAX`] for the
@@ -463,6 +468,7 @@ impl Default for ClusterState {
             outbox: None,
             security: None,
             findings: Findings::default(),
+            history: History::default(),
             applied: LogIndex(0),
             recent: BTreeMap::new(),
         }
@@ -639,6 +645,7 @@ impl ClusterState {
             outbox.settings.validate().map_err(|what| format!("notifications: {what}"))?;
         }
         self.security.as_ref().map_or(Ok(()), |security| security.check(self))?;
+        self.history.check()?;
         let mut homes = BTreeSet::new();
         if let Some(twin) = self.volumes.values().find(|volume| !homes.insert(volume.file_stem())) {
             return Err(Refused(format!("two volumes have their files under the name {}", twin.file_stem())));

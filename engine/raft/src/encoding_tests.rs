@@ -10,6 +10,7 @@ use blkrepl_cluster::codec::*;
 use blkrepl_cluster::command::{Applied, ClusterOp, Command, Leadership, Prepared, RequestId};
 use blkrepl_cluster::fixture::{Cluster, VOL};
 use blkrepl_cluster::health::{FindingKey, FindingKind, HealthOp, OpenFinding, Subject};
+use blkrepl_cluster::history;
 use blkrepl_cluster::lease::LeaseGrant;
 use blkrepl_cluster::level::{Level, Speaks};
 use blkrepl_cluster::state::{
@@ -119,6 +120,11 @@ fn node_op() -> BoxedStrategy<ClusterOp> {
             addrs
         }),
         record().prop_map(ClusterOp::AddNode),
+        (member(), any::<u64>(), option::of(".{0,9}"), ".{0,9}").prop_map(|(by, time_ms, name, text)| {
+            let entry =
+                history::Entry { time_ms, kind: history::EntryKind::Command, node: "n1".into(), name, text };
+            ClusterOp::History(history::Report { by, entries: vec![(time_ms, entry)] })
+        }),
         any::<u64>().prop_map(|node| ClusterOp::RemoveNode { node: NodeId(node) }),
         time().prop_map(|lease| ClusterOp::SetLease { lease }),
         (0..=u32::from(Level::NEWEST))
@@ -241,8 +247,8 @@ fn command() -> impl Strategy<Value = Command> {
         number,
     });
     let under = any::<(u64, u64)>().prop_map(|(term, node)| Leadership { term, node: NodeId(node) });
-    (request, option::of(under), prop_oneof![node_op(), volume_op()])
-        .prop_map(|(request, only_under, op)| Command { request, only_under, op })
+    (request, option::of(under), prop_oneof![node_op(), volume_op()], any::<Option<u64>>())
+        .prop_map(|(request, only_under, op, time_ms)| Command { request, only_under, op, time_ms })
 }
 
 fn applied() -> impl Strategy<Value = Applied> {

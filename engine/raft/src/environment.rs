@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::time::UNIX_EPOCH;
 use std::{fmt, io, thread};
 
 use blkrepl_cluster::state::ClusterState;
@@ -139,6 +140,10 @@ pub trait StoreDir {
 pub trait Environment: Send + Sync {
     /// The clock for leases: CLOCK_BOOTTIME. Never goes back within an incarnation.
     fn now(&self) -> Nanos;
+    /// The wall clock in milliseconds since 1970, for the history. Nothing is decided by it.
+    fn wall_ms(&self) -> u64 {
+        u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+    }
     /// A random number for ids and nonces. Decision logic never draws one.
     ///
     /// # Errors

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use blkrepl_cluster::history::{Entry, EntryKind};
 use blkrepl_cluster::level::Level;
 use blkrepl_cluster::service::Service;
 use blkrepl_cluster::state::{ClusterState, StoreId, VolumeRecord};
@@ -111,6 +112,7 @@ pub fn recover_force_in(
         lineages.push(LineageId(random()?));
     }
     rewrite(&mut machine, cluster, store, me, lineages, &mut report);
+    tell_history(&mut machine.state, me, &report, env.wall_ms());
     machine.state.check().map_err(|why| ControlError::Damaged { path: path.clone(), what: why.0 })?;
     store::restart_as(
         env.store_dir(dir).as_ref(),
@@ -132,6 +134,19 @@ pub(super) fn committed(db: &store::Db) -> Result<AppliedState, DbError> {
     let committed = db.committed()?.map_or(0, |id| id.index);
     apply_offline(&mut machine, db.entries(applied + 1..committed.max(applied) + 1)?);
     Ok(machine)
+}
+
+/// The new cluster keeps the history of the old one, and adds the recovery to it.
+fn tell_history(state: &mut ClusterState, me: NodeId, report: &RecoverReport, time_ms: u64) {
+    if state.level < Level::HEALTH {
+        return;
+    }
+    let node = state.node_label(me);
+    let lost: Vec<&str> = report.nodes_lost.iter().map(|(_, name)| name.as_str()).collect();
+    let lost = if lost.is_empty() { String::new() } else { format!(", without {}", lost.join(", ")) };
+    let text = format!("an operator has recovered the cluster on {node}{lost}");
+    state.history.keep_nodes(|other| other == me);
+    state.history.push(Entry { time_ms, kind: EntryKind::Recovered, node, name: None, text });
 }
 
 fn rewrite(

@@ -364,7 +364,7 @@ mod tests {
         let incarnation = member(3, 1).incarnation;
         let submit = |op| {
             let request = RequestId { node: NodeId(3), incarnation, volume: None, number: 1 };
-            RequestBody::Submit(Command { request, only_under: None, op })
+            RequestBody::Submit(Command::new(request, op))
         };
         let register =
             |node| submit(ClusterOp::Register { node, incarnation, os_boot: 0, addrs: NodeAddrs::default() });

@@ -99,7 +99,7 @@ fn hidden(vm: &Vm) -> Result<()> {
     ok(vm, "set -e; mount $DISK /mnt; date >/mnt/file; umount /mnt")?;
     ok(vm, "systemctl start blkrepl")?;
     wait_node(vm)?;
-    let events = ok(vm, "blkrepl --admin /var/lib/blkrepl/admin.sock events")?;
+    let events = ok(vm, "blkrepl --admin /var/lib/blkrepl/admin.sock events --local")?;
     ensure!(events.contains("was written to while the node was down"), "{events}");
     ok(vm, "systemctl stop blkrepl")?;
     ok(vm, LOGICAL_VOLUME)?;

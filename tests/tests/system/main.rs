@@ -18,6 +18,7 @@ mod filesystem;
 mod hanging_disk;
 mod harness;
 mod health;
+mod history;
 mod logs;
 mod monitoring;
 mod nbd_random;

@@ -120,6 +120,16 @@ event_kinds! {
     // Notifications.
     Notified = "notified", Good;
     NotifyFailed = "notify_failed", Warn;
+    // Only in the cluster's history.
+    Failover = "failover", Warn;
+    Degraded = "degraded", Warn;
+    InSync = "in_sync", Good;
+    LevelRaised = "level_raised", Good;
+    Recovered = "recovered", Warn;
+    Critical = "critical", Bad;
+    Warning = "warning", Warn;
+    Note = "note", Busy;
+    Resolved = "resolved", Good;
     // No node records these: the live views derive them from two readings of the status.
     Silent = "silent", Bad;
     Answers = "answers", Good;

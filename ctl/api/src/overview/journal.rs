@@ -1,9 +1,10 @@
 //! A short summary of recent events.
 //!
-//! A node's events cover only its own replicas, so a witness has almost none. The journal adds the changes between one
-//! status and the next. Similar events of many volumes are merged into one line.
+//! The journal merges the cluster's history, the asked node's own events, and the changes between one status and the
+//! next. What the history tells is not told a second time. Similar events of many volumes are merged into one line.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use serde::Serialize;
 use serde_json::Map;
@@ -32,10 +33,18 @@ pub struct JournalLine {
     pub text: String,
 }
 
-/// Collects a node's recent events and the changes between its status readings.
+/// Where an event of the journal comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    History,
+    Node,
+}
+
+/// Collects the cluster's history, a node's recent events and the changes between its status readings.
 #[derive(Debug, Default)]
 pub struct Journal {
-    events: VecDeque<EventRecord>,
+    /// Sorted by time.
+    events: VecDeque<(Source, EventRecord)>,
     /// Whether each node was reachable in the previous status.
     answered: BTreeMap<String, bool>,
     /// The primary of each volume in the previous status, by volume id.
@@ -43,16 +52,40 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Appends an event to the journal.
+    /// Adds an event of the asked node, unless the history tells of it.
     pub fn add(&mut self, event: EventRecord) {
         // This event accompanies every other change, and adds no information.
         if event.kind == EventKind::ConfigFollowed {
             return;
         }
-        if self.events.len() == KEPT_MAX {
+        let mut near = self.events.range(self.around(event.time_ms));
+        if !near.any(|(source, entry)| *source == Source::History && tells(entry, &event)) {
+            self.insert(Source::Node, event);
+        }
+    }
+
+    /// Adds an entry of the cluster's history, in place of the node's events that tell the same.
+    pub fn add_history(&mut self, entry: EventRecord) {
+        for at in self.around(entry.time_ms).rev() {
+            if matches!(&self.events[at], (Source::Node, event) if tells(&entry, event)) {
+                self.events.remove(at);
+            }
+        }
+        self.insert(Source::History, entry);
+    }
+
+    /// The positions of the events that lie within [`TOGETHER_MS`] of a time.
+    fn around(&self, time_ms: u64) -> Range<usize> {
+        let before = |time_ms| self.events.partition_point(|(_, event)| event.time_ms < time_ms);
+        before(time_ms.saturating_sub(TOGETHER_MS))..before(time_ms.saturating_add(TOGETHER_MS))
+    }
+
+    fn insert(&mut self, source: Source, event: EventRecord) {
+        let at = self.events.partition_point(|(_, other)| other.time_ms <= event.time_ms);
+        self.events.insert(at, (source, event));
+        if self.events.len() > KEPT_MAX {
             self.events.pop_front();
         }
-        self.events.push_back(event);
     }
 
     /// Adds an event for each change of a node's reachability or of a volume's primary since the previous status.
@@ -89,7 +122,8 @@ impl Journal {
     /// The last `count` lines, newest first; with `volume`, only the lines of that volume.
     pub fn last(&self, count: usize, volume: Option<&str>) -> Vec<JournalLine> {
         let mut lines: Vec<Vec<&EventRecord>> = Vec::new();
-        for event in self.events.iter().rev().filter(|e| volume.is_none() || e.volume.as_deref() == volume) {
+        let events = self.events.iter().rev().map(|(_, event)| event);
+        for event in events.filter(|e| volume.is_none() || e.volume.as_deref() == volume) {
             let takes = |line: &&mut Vec<&EventRecord>| {
                 are_alike(line[0], event) && line.iter().all(|other| other.volume != event.volume)
             };
@@ -111,11 +145,25 @@ impl Journal {
     }
 }
 
+/// True if an entry of the history tells what an event of about the same time does.
+fn tells(entry: &EventRecord, event: &EventRecord) -> bool {
+    use EventKind as K;
+    entry.volume == event.volume
+        && match &event.kind {
+            K::NewPrimary => {
+                matches!(entry.kind, K::Failover | K::Moved | K::Promoted)
+                    && event.data.get("peer").and_then(|peer| peer.as_str()) == Some(entry.node.as_str())
+            }
+            K::Command | K::ServiceChanged => entry.kind == event.kind && event.text.starts_with(&entry.text),
+            kind => entry.kind == *kind && entry.data.get("service") == event.data.get("service"),
+        }
+}
+
 fn are_alike(one: &EventRecord, other: &EventRecord) -> bool {
     one.time_ms.abs_diff(other.time_ms) <= TOGETHER_MS
-        && one.kind == other.kind
+        && (&one.kind, &one.node) == (&other.kind, &other.node)
         && one.volume.is_some() == other.volume.is_some()
-        && ["peer", "up"].iter().all(|key| one.data.get(*key) == other.data.get(*key))
+        && ["peer", "up", "finding"].iter().all(|key| one.data.get(*key) == other.data.get(*key))
 }
 
 fn level(event: &EventRecord) -> Severity {
@@ -140,6 +188,32 @@ mod tests {
         assert_eq!(lines, [(49, "n2 is primary in place of n1".into()), (0, "n1 does not answer".into())]);
         let own = journal.last(9, Some("v07"));
         assert_eq!((own.len(), own[0].others, own[0].volume.as_deref()), (1, 0, Some("v07")));
+    }
+
+    #[test]
+    fn what_the_history_tells_is_told_once_and_in_the_order_of_time() {
+        for history_first in [true, false] {
+            let (mut journal, mut status) = (Journal::default(), cluster(1));
+            let volume = status.volumes[0].name.clone();
+            let entry = |time_ms, kind| EventRecord { time_ms, ..event(kind, Some(&volume), kind) };
+            let history = |journal: &mut Journal| {
+                [entry(5, "created"), entry(59_000, "failover")]
+                    .into_iter()
+                    .for_each(|e| journal.add_history(e));
+            };
+            if history_first {
+                history(&mut journal);
+            }
+            journal.add(entry(30_000, "session"));
+            journal.compare(&status, 50_000);
+            fail_over(&mut status);
+            journal.compare(&status, 60_000);
+            if !history_first {
+                history(&mut journal);
+            }
+            let texts: Vec<_> = journal.last(9, None).into_iter().map(|line| line.text).collect();
+            assert_eq!(texts, ["n1 does not answer", "failover", "session", "created"]);
+        }
     }
 
     #[test]

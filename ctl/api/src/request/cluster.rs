@@ -98,6 +98,15 @@ pub struct Events {
     pub follow: bool,
 }
 
+/// The entries of the cluster's history with a sequence number above `after`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct History {
+    /// Sequence number to start after.
+    #[serde(default)]
+    pub after: u64,
+}
+
 /// Change what the asked node logs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
 #[serde(deny_unknown_fields)]

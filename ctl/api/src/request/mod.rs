@@ -13,13 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use self::AnsweredBy::{AnyNode, FullNode};
 use self::Policy::{Change, Inspect, Look};
-use self::Secrets::{InServices, InStatus, Nowhere};
+use self::Secrets::{InHistory, InServices, InStatus, Nowhere};
 pub use self::cluster::*;
 pub use self::health::*;
 pub use self::node::*;
 pub use self::volume::*;
 use crate::events::EventRecord;
 use crate::facts::Survey;
+use crate::history::HistoryView;
 use crate::intent::IntentView;
 use crate::notify::ChannelView;
 use crate::reply::{Done, Invited, LevelsView, Reloaded};
@@ -59,6 +60,8 @@ pub enum Secrets {
     InStatus,
     /// The reply is a list of [`ServiceView`].
     InServices,
+    /// The reply is a [`HistoryView`], whose entries may quote the output of those commands.
+    InHistory,
 }
 
 /// Which nodes carry out a request.
@@ -140,6 +143,7 @@ requests! {
     NotifyOff {} -> Done, Change, FullNode;
     NotifyTest {} -> Done, Change, FullNode;
     Events { after: _, follow: _ } -> Vec<EventRecord>, Look(Nowhere), AnyNode;
+    History { after: _ } -> HistoryView, Look(InHistory), AnyNode;
     Log { levels, for_s } -> LevelsView, Change, AnyNode;
     ConfigReload {} -> Reloaded, Change, AnyNode;
     ConfigFile {} -> std::path::PathBuf, Inspect, AnyNode;

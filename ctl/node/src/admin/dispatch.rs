@@ -7,11 +7,12 @@ use blkrepl_api::intent::IntentView;
 use blkrepl_api::notify::channels;
 use blkrepl_api::request::AnsweredBy;
 use blkrepl_api::security::ClientView;
-use blkrepl_api::{Refusal, RefusalKind, Reply, Request, TypedRequest};
+use blkrepl_api::{Policy, Refusal, RefusalKind, Reply, Request, TypedRequest};
 use blkrepl_raft::only_votes;
 
 use super::server::{AdminApi, ReplyFuture, to_reply};
 use crate::cluster::Cluster;
+use crate::operations::history::Historian;
 use crate::operations::node::{drain, join, remove};
 use crate::operations::security::{self, certificates, rotate};
 use crate::operations::status::{patient_status, status};
@@ -31,6 +32,7 @@ pub(crate) struct Dispatcher {
     pub cluster: Arc<Cluster>,
     pub trust: Arc<Trust>,
     pub operations: Arc<Operations>,
+    pub historian: Arc<Historian>,
 }
 
 impl AdminApi for Dispatcher {
@@ -41,9 +43,16 @@ impl AdminApi for Dispatcher {
 }
 
 async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
-    let Dispatcher { cluster, trust, operations: ops } = dispatcher;
+    let Dispatcher { cluster, trust, operations: ops, historian } = dispatcher;
     if request.answered_by() == AnsweredBy::FullNode && trust.only_votes(cluster.config.id) {
         return RefusalKind::Denied.with(only_votes(&cluster.state(), cluster.config.id)).into();
+    }
+    // Without the cluster state, an operation would say that volumes and nodes do not exist.
+    if (request.answered_by() == AnsweredBy::FullNode && request.policy() != Policy::Inspect
+        || matches!(request, Request::Why(_)))
+        && let Err(refusal) = cluster.check_reached().await
+    {
+        return refusal.into();
     }
     let with_services = |done| services::remark(&cluster.state(), done);
     match &request {
@@ -69,6 +78,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::NotifyOff(r) => reply(r, notify::off(cluster).await),
         Request::NotifyTest(r) => reply(r, notify::test(ops).await),
         Request::Events(r) => reply(r, Err("events are answered by the admin server".into())),
+        Request::History(r) => reply(r, historian.read(r.after).await),
         Request::Log(r) => reply(r, log::levels(r.levels.as_deref(), r.for_s)),
         Request::ConfigReload(r) => reply(r, reload::reload(ops).await),
         Request::ConfigFile(r) => reply(r, Ok(cluster.config.file.clone())),

@@ -1,10 +1,12 @@
 //! Redacts the replies to callers who are not operators.
 
+use blkrepl_api::history::HistoryView;
 use blkrepl_api::services::ServiceView;
 use blkrepl_api::{RefusalKind, Reply, Secrets, StatusView};
 use serde_json::Value;
 
-use crate::access::redact::clean_service;
+use crate::access::Rights;
+use crate::access::redact::{clean_service, event_for};
 
 /// Removes `secrets` from a reply.
 pub fn without(secrets: Secrets, reply: Reply) -> Reply {
@@ -20,7 +22,32 @@ pub fn without(secrets: Secrets, reply: Reply) -> Reply {
             services.iter_mut().for_each(clean_service);
             serde_json::to_value(services)
         }
+        Secrets::InHistory => {
+            let history: HistoryView = serde_json::from_value(value)?;
+            let events = history.events.into_iter().map(|event| event_for(Rights::Look, event)).collect();
+            serde_json::to_value(HistoryView { events, ..history })
+        }
         Secrets::Nowhere => Ok(value),
     };
     clean(value).map_or_else(|_| RefusalKind::Denied.with("only operators see this answer").into(), Reply::Ok)
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_api::fixture::event;
+    use blkrepl_api::{Policy, Request, request};
+
+    use super::*;
+
+    #[test]
+    fn the_history_is_shown_without_what_programs_said() {
+        let Policy::Look(secrets) = Request::from(request::History { after: 0 }).policy() else {
+            panic!("others may not read the history")
+        };
+        let events =
+            ["service_failed", "service_stopped"].map(|kind| event(kind, None, "service db: s3cret"));
+        let history = serde_json::to_value(HistoryView { current: true, events: events.into() }).unwrap();
+        let shown = serde_json::to_string(&without(secrets, Reply::Ok(history))).unwrap();
+        assert!(shown.contains("service db") && !shown.contains("s3cret"), "{shown}");
+    }
 }

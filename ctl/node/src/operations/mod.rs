@@ -8,6 +8,7 @@
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod health;
+pub(crate) mod history;
 pub(crate) mod lease;
 pub(crate) mod log;
 pub(crate) mod maintenance;

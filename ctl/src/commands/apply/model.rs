@@ -68,7 +68,7 @@ impl Model {
     fn commit(&mut self, op: ClusterOp) -> Result<(), Refused> {
         let number = self.0.applied.0 + 1;
         let request = RequestId { node: HOLDER.node, incarnation: HOLDER.incarnation, volume: None, number };
-        match apply(&mut self.0, LogIndex(number), Command { request, only_under: None, op }) {
+        match apply(&mut self.0, LogIndex(number), Command::new(request, op)) {
             Applied::Refused(why) => Err(why.into()),
             _ => Ok(()),
         }

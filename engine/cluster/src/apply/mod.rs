@@ -8,6 +8,7 @@
 
 mod clients;
 mod findings;
+mod history;
 mod instances;
 mod joining;
 mod level;
@@ -44,6 +45,7 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
         return applied.clone();
     }
     let before = notify::Before::of(state, &command.op);
+    let for_history = crate::history::Before::of(state, &command);
     let applied = match apply_op(state, index, request.node, command.op) {
         Ok(epoch) => Applied::Done { index, epoch },
         Err(reason) => Applied::Refused(reason.0),
@@ -52,6 +54,9 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
         before.compare(state);
     }
     notify::findings::forget_gone(state);
+    if let Some(before) = for_history {
+        before.compare(state);
+    }
     debug_assert_eq!(state.check(), Ok(()), "a command broke an invariant of the cluster state");
     remember(state, command.request, applied.clone());
     applied
@@ -151,6 +156,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Service(op) => services::apply(state, index, op),
         ClusterOp::Notice(op) => notices::apply(state, index, op).map(|()| None),
         ClusterOp::Health(op) => findings::apply(state, op).map(|()| None),
+        ClusterOp::History(report) => history::add(state, report),
         ClusterOp::Security(op) => security::apply(state, op).map(|()| None),
         ClusterOp::CreateVolume { .. }
         | ClusterOp::DeleteVolume { .. }

@@ -291,7 +291,7 @@ fn r1_what_was_judged_under_another_leadership_has_no_effect_and_may_be_tried_ag
     let [mine, other] = [3, 4].map(|term| Leadership { term, node: NodeId(3) });
     let request = RequestId { node: NodeId(3), incarnation: Incarnation::default(), volume: None, number: 1 };
     let op = c.promote(member(2, 1), false);
-    let command = Command { request, only_under: Some(mine), op };
+    let command = Command { request, only_under: Some(mine), op, time_ms: None };
     let index = LogIndex(100);
     assert_eq!(apply_under(&mut c.state, index, other, command.clone()), None);
     assert_eq!((c.vol().primary, c.state.applied), (Some(member(1, 1)), index));
@@ -308,7 +308,8 @@ fn every_change_of_primary_begins_a_reign_whatever_the_raft_term() {
         let request =
             RequestId { node: NodeId(3), incarnation: Incarnation::default(), volume: None, number };
         let (before, index) = (c.vol().reign, LogIndex(c.state.applied.0 + 1));
-        let command = Command { request, only_under: Some(leadership), op: c.promote(to, false) };
+        let command =
+            Command { request, only_under: Some(leadership), op: c.promote(to, false), time_ms: None };
         assert!(apply_under(&mut c.state, index, leadership, command).unwrap().is_done());
         assert!(c.vol().reign > before);
         assert_eq!(c.vol().reign.0, c.vol().epoch.0);
@@ -495,7 +496,7 @@ fn nothing_happens_before_the_cluster_is_initialised() {
     let mut state = ClusterState::default();
     let request = RequestId { node: NodeId(1), incarnation: Incarnation::default(), volume: None, number: 1 };
     let op = Cluster::registration(member(1, 1));
-    let applied = apply(&mut state, LogIndex(1), Command { request, only_under: None, op });
+    let applied = apply(&mut state, LogIndex(1), Command::new(request, op));
     assert!(matches!(applied, Applied::Refused(_)));
 }
 

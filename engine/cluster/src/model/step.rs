@@ -608,7 +608,7 @@ fn command(s: &State, entry: &Entry, index: LogIndex) -> Option<Command> {
     // Each entry gets a request id of its own. Other tests check that a retry has no second effect.
     let request =
         RequestId { node: by.node, incarnation: by.incarnation, volume: None, number: 1_000_000 + index.0 };
-    Some(Command { request, only_under: entry.judged.then_some(entry.by), op })
+    Some(Command { request, only_under: entry.judged.then_some(entry.by), op, time_ms: None })
 }
 
 /// What a data node reports of its replica.

@@ -179,7 +179,7 @@ mod tests {
             addrs.control = control.into();
             let op = ClusterOp::Register { node: known.id, incarnation, os_boot, addrs };
             let request = RequestId { node: known.id, incarnation, volume: None, number: 1 };
-            replaced_elsewhere(&state, &Command { request, only_under: None, op }).is_some()
+            replaced_elsewhere(&state, &Command::new(request, op)).is_some()
         };
         assert!(!waits(known.os_boot, &known.addrs.control));
         assert!(waits(known.os_boot + 1, &known.addrs.control) && waits(known.os_boot, "elsewhere:1"));

@@ -155,7 +155,7 @@ impl Inner {
             })
         });
         let op = ClusterOp::InitCluster { cluster, lease: self.options.lease, nodes: nodes.collect() };
-        let command = Command { request: self.next_request(), only_under: None, op };
+        let command = Command::new(self.next_request(), op);
         let limit = FIRST_COMMAND_TIMEOUT + self.flush_time() * FLUSHES_OF_A_COMMAND;
         match timeout(limit, self.submit_here(command)).await {
             Ok(reply) => tracing::info!(%cluster, ?reply, "founded the cluster"),

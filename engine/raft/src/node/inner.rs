@@ -339,7 +339,7 @@ impl Inner {
     /// Sends a command to the leader, and retries under the same request id until the outcome is known or the deadline
     /// has passed.
     pub(super) async fn submit(&self, request: RequestId, op: ClusterOp) -> Result<Applied, SubmitError> {
-        let command = Command { request, only_under: None, op };
+        let command = Command::new(request, op);
         if let Some(why) = command.unfit(self.current().level) {
             return Err(SubmitError::Refused(why));
         }

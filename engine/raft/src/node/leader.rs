@@ -441,6 +441,7 @@ impl Inner {
         // openraft may never answer, when a deposed leader gets a snapshot in place of its own entries. Hence the
         // timeout.
         let limit = WRITE_TIMEOUT + self.flush_time() * FLUSHES_OF_A_COMMAND;
+        let command = command.timed(self.current().level, self.env.wall_ms());
         let Ok(written) = timeout(limit, self.raft.client_write(command)).await else {
             return (None, ReplyBody::Failed("a quorum did not store the change in time".into()));
         };
@@ -501,8 +502,12 @@ impl Inner {
         lead.placing.extend_from_slice(&ops);
         drop(guard);
         for op in ops {
-            let command =
-                Command { request: self.next_request(), only_under, op: ClusterOp::Service(op.clone()) };
+            let command = Command {
+                request: self.next_request(),
+                only_under,
+                op: ClusterOp::Service(op.clone()),
+                time_ms: None,
+            };
             let this = Arc::clone(self);
             self.spawn(async move {
                 // Write the command only if a quorum still follows this leader. Otherwise the log would fill with
@@ -547,7 +552,7 @@ impl Inner {
             let excluded = lead.table.exclude_if_over(&state, volume, primary, epoch, now);
             let Some(id) = excluded else { continue };
             lead.under_way.insert(volume, epoch);
-            let command = Command { request: self.next_request(), only_under: None, op };
+            let command = Command::new(self.next_request(), op);
             out.push((leadership, command, ExclusionGuard { inner, id: Some(id) }));
         }
         out

@@ -27,7 +27,7 @@ impl Inner {
         };
         let Some(level) = next_level(&self.current(), speaks) else { return };
         let op = ClusterOp::RaiseLevel(level);
-        let command = Command { request: self.next_request(), only_under: None, op };
+        let command = Command::new(self.next_request(), op);
         match timeout(RAISE_TIMEOUT, self.submit_here(command)).await {
             Ok(ReplyBody::Applied(applied)) => tracing::info!(%level, %applied, "raised the feature level"),
             other => tracing::debug!(%level, ?other, "could not raise the feature level; will try again"),

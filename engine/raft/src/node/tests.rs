@@ -686,7 +686,7 @@ async fn a_command_that_nobody_can_commit_is_answered_all_the_same() {
     }
     let inner = g.node(leader).inner();
     let op = ClusterOp::SetLease { lease: Duration::from_secs(2) };
-    let command = Command { request: inner.next_request(), only_under: None, op };
+    let command = Command::new(inner.next_request(), op);
     let reply = tokio::time::timeout(Duration::from_secs(15), inner.submit_here(command)).await;
     assert!(matches!(reply, Ok(ReplyBody::Failed(_))), "{reply:?}");
 }
@@ -713,7 +713,7 @@ async fn r1_an_exclusion_ends_with_a_change_whose_fate_was_unknown_for_long() {
     let excluded = || lock(&inner.lead).table.excluded(NodeId(leader)).contains(&VOL);
     let leadership = lock(&inner.lead).table.leadership().unwrap();
     let (held, _) = inner.exclude_primary(leadership, VOL, g.volume(leader).epoch).ok().unwrap();
-    let command = Command { request: inner.next_request(), only_under: None, op };
+    let command = Command::new(inner.next_request(), op);
     let reply = inner.propose_held(leadership, command, held).await;
     assert!(matches!(reply, ReplyBody::Failed(_)), "{reply:?}");
     assert!(excluded());

@@ -23,7 +23,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::StoreIdentity;
+use super::{StoreIdentity, history};
 use crate::error::ControlError;
 use crate::type_config::{Entry, LogId, SnapshotMeta, StoredMembership, Vote};
 
@@ -327,13 +327,20 @@ impl Db {
     }
 
     pub(crate) fn machine(&self) -> Result<AppliedState, DbError> {
-        let machine: AppliedState = self.get(MACHINE)?.unwrap_or_default();
+        let mut machine: AppliedState = self.get(MACHINE)?.unwrap_or_default();
+        history::restore_entries(&self.db.begin_read()?, &mut machine.state.history)?;
         machine.state.check().map_err(|why| DbError::Value(why.0))?;
         Ok(machine)
     }
 
-    pub(crate) fn set_machine(&self, machine: &AppliedState) -> Result<(), DbError> {
-        self.put(WriteDurability::Once, MACHINE, machine)
+    pub(crate) fn set_machine(&self, machine: AppliedState) -> Result<(), DbError> {
+        self.write(WriteDurability::Once, |txn| Self::put_machine(txn, machine))
+    }
+
+    fn put_machine(txn: &redb::WriteTransaction, mut machine: AppliedState) -> Result<(), DbError> {
+        history::move_entries(txn, &mut machine.state.history)?;
+        txn.open_table(META)?.insert(MACHINE, codec::encode(&machine)?.as_slice())?;
+        Ok(())
     }
 
     pub(crate) fn snapshot(&self) -> Result<Option<(SnapshotMeta, Vec<u8>)>, DbError> {
@@ -350,11 +357,10 @@ impl Db {
         machine: &AppliedState,
         snapshot: &(SnapshotMeta, Vec<u8>),
     ) -> Result<(), DbError> {
-        let (machine, snapshot) = (codec::encode(machine)?, codec::encode(snapshot)?);
+        let snapshot = codec::encode(snapshot)?;
         self.write(WriteDurability::Twice, |txn| {
-            let mut meta = txn.open_table(META)?;
-            meta.insert(MACHINE, machine.as_slice())?;
-            meta.insert(SNAPSHOT, snapshot.as_slice())?;
+            Self::put_machine(txn, machine.clone())?;
+            txn.open_table(META)?.insert(SNAPSHOT, snapshot.as_slice())?;
             Ok(())
         })
     }
@@ -373,13 +379,13 @@ impl Db {
         let values = [
             (IDENTITY, codec::encode(&StoreIdentity { store, ..before })?),
             (IDENTITY_BEFORE, codec::encode(&before.store)?),
-            (MACHINE, codec::encode(machine)?),
             (CLUSTER, codec::encode(&cluster)?),
             (VOTE, codec::encode(vote)?),
             (COMMITTED, codec::encode(&machine.last_applied)?),
         ];
         self.write(WriteDurability::Twice, |txn| {
             txn.open_table(LOG)?.retain(|_, _| false)?;
+            Self::put_machine(txn, machine.clone())?;
             let mut meta = txn.open_table(META)?;
             meta.remove(SNAPSHOT)?;
             meta.remove(OUTDATED)?;

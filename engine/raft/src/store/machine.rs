@@ -103,7 +103,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         let copy = next.clone();
         self.store
-            .run(move |db| db.set_machine(&copy))
+            .run(move |db| db.set_machine(copy))
             .await
             .map_err(storage_error(StorageIOError::write_state_machine))?;
         self.machine = next;

@@ -8,6 +8,7 @@ mod backend;
 mod boot;
 mod db;
 mod failovers;
+mod history;
 mod log;
 mod machine;
 mod pace;

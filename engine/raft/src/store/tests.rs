@@ -255,7 +255,7 @@ fn script(db: &Db, steps: u64) -> Promised {
             }
             _ => {
                 machine.state.applied = LogIndex(i);
-                db.set_machine(&machine).map(|()| p.applied = LogIndex(i))
+                db.set_machine(machine.clone()).map(|()| p.applied = LogIndex(i))
             }
         };
         if done.is_err() {

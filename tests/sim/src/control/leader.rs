@@ -341,7 +341,12 @@ impl Model {
 
     fn place(&mut self, leader: NodeId, leadership: Leadership, op: ServiceOp) {
         let Some(request) = self.next_request(leader) else { return };
-        let command = Command { request, only_under: Some(leadership), op: ClusterOp::Service(op.clone()) };
+        let command = Command {
+            request,
+            only_under: Some(leadership),
+            op: ClusterOp::Service(op.clone()),
+            time_ms: None,
+        };
         self.append(leader, command, Waits { call: None, held: None, placed: Some(op) });
     }
 
@@ -370,7 +375,7 @@ impl Model {
             let excluded = lead.table.exclude_if_over(&state, volume, primary, epoch, now);
             let Some(id) = excluded else { continue };
             lead.under_way.insert(volume, epoch);
-            let command = Command { request, only_under: Some(leadership), op };
+            let command = Command { request, only_under: Some(leadership), op, time_ms: None };
             let waits = Waits { call: None, held: Some(Held { run: request.incarnation, id }), placed: None };
             if self.nodes[&node].believes.is_none() {
                 self.written(node, waits, None);

@@ -157,12 +157,12 @@ impl Model {
         let request =
             RequestId { node: NodeId(1), incarnation: Incarnation::default(), volume: None, number: 0 };
         let op = ClusterOp::InitCluster { cluster: ClusterId(7), lease, nodes: nodes.clone() };
-        let founded = apply(&mut state, LogIndex(1), Command { request, only_under: None, op });
+        let founded = apply(&mut state, LogIndex(1), Command::new(request, op));
         assert!(founded.is_done(), "the founding is sound: {founded}");
         let mut states = vec![Arc::new(ClusterState::default()), Arc::new(state.clone())];
         let request = RequestId { number: 1, ..request };
         let op = ClusterOp::RaiseLevel(Level::NEWEST);
-        let raised = apply(&mut state, LogIndex(FOUNDED as u64), Command { request, only_under: None, op });
+        let raised = apply(&mut state, LogIndex(FOUNDED as u64), Command::new(request, op));
         assert!(raised.is_done(), "all speak the newest level: {raised}");
         states.push(Arc::new(state));
         let nodes = nodes.iter().map(|n| (n.id, Node::new(n.id))).collect();

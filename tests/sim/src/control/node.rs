@@ -169,7 +169,7 @@ impl Model {
             limit += lease;
             whole += lease;
         }
-        let command = Command { request, only_under: None, op };
+        let command = Command::new(request, op);
         let deadline = self.now + whole;
         let call =
             Call { node, command, kind, deadline, limit, attempt: 0, uncertain: false, waiting_for: None };

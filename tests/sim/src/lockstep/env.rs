@@ -38,6 +38,10 @@ impl Environment for SimEnv {
         self.process.local()
     }
 
+    fn wall_ms(&self) -> u64 {
+        self.now().0 / 1_000_000
+    }
+
     fn random(&self) -> io::Result<u128> {
         let high = self.process.draw(Rng::next);
         let given = lock(&self.nonce).take();

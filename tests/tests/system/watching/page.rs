@@ -101,7 +101,8 @@ fn tells_no_secret(cluster: &Cluster, browser: &mut Browser, address: &str) -> R
         .wait_true(&format!("{volumes} < {services} && {services} < {rest} && {volumes} + scrollY < 300"))?;
     browser.wait_text("#events", &["service db is created"])?;
     let told = http(address, "GET /page/now")?.1;
-    let known = cluster.cli("n2", &["events"])?.stdout + &cluster.cli("n2", &["--json", "status"])?.stdout;
+    let known =
+        cluster.cli("n2", &["events", "--local"])?.stdout + &cluster.cli("n2", &["--json", "status"])?.stdout;
     for private in [SECRET, "(uid ", "webhook from n2", "\"attached\""] {
         ensure!(known.contains(private), "not even an operator sees {private}");
         ensure!(!told.contains(private), "anybody sees {private}: {told}");

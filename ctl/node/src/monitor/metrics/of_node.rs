@@ -167,7 +167,7 @@ impl EventCounts {
                 "events",
                 &[("kind", kind)],
                 *count as f64,
-                "What `blkrepl events` shows on this node.",
+                "What `blkrepl events --local` shows on this node.",
             );
         }
     }

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use blkrepl_api::events::{EventKind, EventRecord, wall_ms};
+use blkrepl_api::history::events_after;
 use blkrepl_api::overview::Overview;
 use blkrepl_api::overview::journal::{Journal, JournalLine};
 use blkrepl_api::overview::load::Meter;
@@ -22,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::response::{HttpResponse, JSON, NOT_FOUND, OK, UNAVAILABLE};
 use crate::access::Rights;
 use crate::access::redact::{clean_service, event_for};
+use crate::cluster::Cluster;
 use crate::events::EventLog;
 use crate::operations::Operations;
 use crate::operations::status::status;
@@ -56,9 +58,14 @@ struct Now {
 
 impl Page {
     /// Polls the cluster status for the page's viewers and for the load history, until the task is dropped.
-    pub(crate) async fn follow(self: Arc<Self>, operations: Arc<Operations>, log: Arc<EventLog>) {
+    pub(crate) async fn follow(
+        self: Arc<Self>,
+        cluster: Arc<Cluster>,
+        operations: Arc<Operations>,
+        log: Arc<EventLog>,
+    ) {
         let (mut meter, mut journal, mut seen) = (Meter::default(), Journal::default(), 0);
-        let mut due = Instant::now();
+        let (mut due, mut last_entry) = (Instant::now(), 0);
         loop {
             let mut status = status(&operations).await;
             status.services.iter_mut().for_each(clean_service);
@@ -67,6 +74,9 @@ impl Page {
                 self.history().sample(&status, at.into_std());
                 due = (due + history::STEP).max(at + history::STEP / 2);
             }
+            let entries = events_after(&cluster.state().history, last_entry);
+            last_entry = entries.last().map_or(last_entry, |entry| entry.seq);
+            entries.into_iter().filter_map(public).for_each(|entry| journal.add_history(entry));
             while let events @ [.., last] = log.after(seen).as_slice() {
                 seen = last.seq;
                 events.iter().cloned().filter_map(public).for_each(|event| journal.add(event));

@@ -56,6 +56,7 @@ async fn set_settings(ops: &Arc<Operations>, name: &str, change: SettingsChange)
     let record = find_volume(&state, name)?;
     let (id, settings) = (record.id, change.of(record.settings));
     let Some(op) = command(&state, name, change)? else {
+        ops.cluster.check_current().await?;
         return Ok(done(&ops.cluster, id, format!("volume {name} has these settings already")));
     };
     ops.cluster.submit(op).await?;
@@ -79,7 +80,7 @@ fn command(state: &ClusterState, name: &str, change: SettingsChange) -> Result<O
 fn judge(state: &ClusterState, me: Member, op: ClusterOp) -> Result<(), Refusal> {
     let request = RequestId { node: me.node, incarnation: me.incarnation, volume: None, number: u64::MAX };
     let next = LogIndex(state.applied.0 + 1);
-    match apply(&mut state.clone(), next, Command { request, only_under: None, op }) {
+    match apply(&mut state.clone(), next, Command::new(request, op)) {
         Applied::Refused(why) => Err(RefusalKind::Invalid.with(why)),
         _ => Ok(()),
     }

@@ -114,7 +114,8 @@ impl App {
         app
     }
 
-    pub(super) fn take(&mut self, Reading { status, loads, events, time_ms }: Reading) {
+    pub(super) fn take(&mut self, Reading { status, loads, events, history, time_ms }: Reading) {
+        history.into_iter().for_each(|entry| self.journal.add_history(entry));
         events.into_iter().for_each(|event| self.journal.add(event));
         self.journal.compare(&status, time_ms);
         self.events = self.journal.last(EVENTS_MAX, None);

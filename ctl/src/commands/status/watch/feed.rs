@@ -1,4 +1,4 @@
-//! Asks the node for its status and its new events, also across restarts of the node.
+//! Asks the node for its status, the history and its new events, also across restarts of the node.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -14,6 +14,8 @@ pub(super) struct Reading {
     pub(super) loads: Loads,
     /// The events since the previous reading.
     pub(super) events: Vec<EventRecord>,
+    /// The entries of the cluster's history since the previous reading.
+    pub(super) history: Vec<EventRecord>,
     pub(super) time_ms: u64,
 }
 
@@ -21,18 +23,27 @@ pub(super) struct Feed {
     socket: PathBuf,
     meter: Meter,
     last_event: Option<EventRecord>,
+    /// Number of the last entry of the history that was read.
+    last_entry: u64,
 }
 
 impl Feed {
     pub(super) fn new(socket: &Path) -> Self {
-        Self { socket: socket.into(), meter: Meter::default(), last_event: None }
+        Self { socket: socket.into(), meter: Meter::default(), last_event: None, last_entry: 0 }
     }
 
     pub(super) fn read(&mut self) -> Result<Reading, ClientError> {
         let status = client::status(&self.socket)?;
         let (at, time_ms) = (Instant::now(), wall_ms());
+        let history =
+            match client::ask(&self.socket, &request::History { after: self.last_entry }, STATUS_TIMEOUT) {
+                // A cluster with a node of an earlier release has no history.
+                Err(ClientError::Refused(_)) => Vec::new(),
+                answer => answer?.events,
+            };
         let events = self.new_events()?;
-        Ok(Reading { loads: self.meter.read(&status, at), status, events, time_ms })
+        self.last_entry = history.last().map_or(self.last_entry, |entry| entry.seq);
+        Ok(Reading { loads: self.meter.read(&status, at), status, events, history, time_ms })
     }
 
     /// Fetches the events since the previous call. Sequence numbers restart when the node restarts, so the last known

@@ -21,7 +21,7 @@ fn reading(status: &StatusView) -> Reading {
     let load =
         Load { requests: [100.0, 50.0, 0.0], bytes: [4096.0, 0.0], spent_us: [8000.0, 100_000.0, 0.0] };
     let loads = status.volumes.iter().map(|volume| (volume.id.clone(), load)).collect();
-    Reading { status: status.clone(), loads, events: Vec::new(), time_ms: 0 }
+    Reading { status: status.clone(), loads, events: Vec::new(), history: Vec::new(), time_ms: 0 }
 }
 
 fn painted(app: &mut App, (width, height): (u16, u16), theme: Theme) -> Buffer {

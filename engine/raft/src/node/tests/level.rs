@@ -16,7 +16,7 @@ async fn register_as_first_release(g: &Group, state: &ClusterState) -> ReplyBody
     let request = RequestId { node: me.id, incarnation, volume: None, number: 1 };
     let op = ClusterOp::Register { node: me.id, incarnation, os_boot: 1, addrs: me.addrs.clone() };
     let leader = &state.nodes[&NodeId(g.leader())];
-    let body = RequestBody::Submit(Command { request, only_under: None, op });
+    let body = RequestBody::Submit(Command::new(request, op));
     let mut stream = TcpStream::connect(&leader.addrs.control).await.unwrap();
     write_frame(&mut stream, &RpcRequest { from, to: Some((leader.id, leader.store)), body }).await.unwrap();
     read_frame::<RpcReply>(&mut stream).await.unwrap().unwrap().unwrap().body
