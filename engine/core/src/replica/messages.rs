@@ -163,7 +163,8 @@ impl Replica {
         let hung: Vec<_> = hung.filter_map(|peer| peer.session).collect();
         for session in hung {
             self.session_down(session.id);
-            let reason = format!("nothing heard for {} ms", (limit * HUNG_FACTOR).as_millis());
+            let reason =
+                self.local.blame(format!("nothing heard for {} ms", (limit * HUNG_FACTOR).as_millis()));
             self.local.out.push_back(Output::CloseSession(session.id, reason));
         }
         let due = |(_, peer): &(&NodeId, &Peer)| peer.session.is_some() && now.since(peer.last_sent) >= every;

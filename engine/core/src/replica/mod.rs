@@ -181,6 +181,8 @@ impl Replica {
         assert!(now >= self.local.now, "time went back from {} to {}", self.local.now.0, now.0);
         if self.is_idle() {
             self.excuse_silence(now);
+        } else {
+            self.local.note_standstill(now);
         }
         self.local.now = now;
     }

@@ -87,6 +87,8 @@ pub(super) struct Local {
     pub(super) next_tick: Nanos,
     /// When a client, a peer or a config last gave this replica work.
     pub(super) last_active: Nanos,
+    /// When this replica last went on after it had stood still, and how long that had lasted.
+    pub(super) standstill: Option<(Nanos, Duration)>,
     /// Every data write that began before this time has been followed by a metadata write; see `tick_store`.
     pub(super) recorded: Nanos,
     /// An input since the last `maintain` did more than advance a client request, so `maintain` must run all its steps.
@@ -150,6 +152,7 @@ impl Local {
             next_request: 1,
             next_tick: boot.now,
             last_active: boot.now,
+            standstill: None,
             recorded: boot.now,
             news: true,
             out: VecDeque::new(),

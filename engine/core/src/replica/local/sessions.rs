@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::Local;
 use crate::mutation::{Mutation, mutated};
-use crate::replica::io::Event;
+use crate::replica::io::{Event, TICK};
 use crate::replica::peer::backoff::Backoff;
 use crate::replica::peer::keepalive::padding;
-use crate::types::{Member, NodeId, Reign, ResyncWait};
+use crate::types::{Member, Nanos, NodeId, Reign, ResyncWait};
 use crate::wire::{PeerMsg, Run, RunsKind, SessionId};
 
 /// The reason reported for not resyncing over a session that drops large packets.
@@ -110,8 +110,36 @@ impl Local {
         self.session_member(member.node) == Some(member) && works && self.stopping_for(member).is_none()
     }
 
+    /// Notes that this replica has stood still, if an input at `now` comes long after a tick was due.
+    pub(crate) fn note_standstill(&mut self, now: Nanos) {
+        let gap = now.since(self.now);
+        if gap >= TICK * 3 && gap >= self.settings().peer_timeout / 2 {
+            self.standstill = Some((now, gap));
+        }
+    }
+
+    /// How long this replica has stood still, if that ended within the last peer timeout.
+    fn recent_standstill(&self) -> Option<Duration> {
+        let (ended, gap) = self.standstill?;
+        (self.now.since(ended) < self.settings().peer_timeout).then_some(gap)
+    }
+
+    /// The reason to give for a peer that has not answered in time. It is not the peer's fault if this replica has
+    /// just stood still.
+    pub(crate) fn blame(&self, reason: String) -> String {
+        self.recent_standstill().map_or(reason, |gap| {
+            format!(
+                "this node stood still for {} ms (paused, or overloaded), and lost touch with it",
+                gap.as_millis()
+            )
+        })
+    }
+
     /// Delays the next resync of a replica that stalled clients until it was removed, or that hung during its resync.
     pub(crate) fn has_failed_clients(&mut self, member: Member, is_primary: bool) {
+        if self.recent_standstill().is_some() {
+            return;
+        }
         let (now, first) = (self.now, self.settings().peer_timeout);
         let Some(peer) = self.peers.get_mut(&member.node) else { return };
         peer.backoff.failed(now, member.incarnation, first);
@@ -136,8 +164,10 @@ impl Local {
         let pause = peer.backoff.left(self.now, member.incarnation);
         let reason = if pause.is_some() {
             "it held up clients"
-        } else if !peer.echo.carries_writes() {
+        } else if !peer.echo.carries_writes() && (peer.narrow || peer.sends_but_misses_full_size()) {
             "no large packet has reached it yet: if that lasts, compare the MTU of both machines and of all between"
+        } else if !peer.echo.carries_writes() {
+            "it has not answered yet"
         } else if self.stopping_for(member).is_some() {
             "its node is stopping"
         } else {

@@ -11,7 +11,8 @@ use super::stall::Stall;
 use crate::types::{ConfiguredReplica, Epoch, Incarnation, Nanos, Reign, ReplicaSlot};
 use crate::wire::{PeerMsg, PeerReport, Run, SessionId};
 
-/// If a full-size frame stays unanswered for this long, the session is taken to drop large packets.
+/// If a full-size frame stays unanswered for this long while the peer is heard, the session is taken to drop large
+/// packets.
 const FULL_SIZE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An established session with a peer.
@@ -117,10 +118,16 @@ impl Peer {
         }
     }
 
+    /// True if the peer was still heard well after it was sent a full-size frame that it has not confirmed. A peer that
+    /// has lost its power leaves that frame unconfirmed too, but sends nothing.
+    pub(super) fn sends_but_misses_full_size(&self) -> bool {
+        self.echo.unproven(self.last_heard) >= FULL_SIZE_TIMEOUT / 2
+    }
+
     pub(super) fn reset(&mut self, now: Nanos) {
         if self.echo.carries_writes() {
             self.narrow = false;
-        } else if self.echo.unproven(now) >= FULL_SIZE_TIMEOUT {
+        } else if self.echo.unproven(now) >= FULL_SIZE_TIMEOUT && self.sends_but_misses_full_size() {
             self.narrow = true;
         }
         self.echo = Echo::default();

@@ -198,11 +198,11 @@ impl Primary {
         if local.stop.is_no() && local.stopping_for(member).is_some_and(|time| time >= STOPPING_GRACE) {
             return Some(STOPPING.into());
         }
-        match peer.session {
+        let late = match peer.session {
             Some(session)
                 if session.incarnation != member.incarnation && !mutated(Mutation::RestartedInSync) =>
             {
-                Some("it restarted".into())
+                return Some("it restarted".into());
             }
             Some(_) => self.unresponsive(local, member.node).or_else(|| self.hangs(local, member.node)),
             // A closed connection is a stronger sign than silence, so the peer gets only half the timeout to reconnect.
@@ -210,7 +210,8 @@ impl Primary {
                 Some(format!("no connection for {} ms", (limit / 2).as_millis()))
             }
             None => None,
-        }
+        };
+        late.map(|reason| local.blame(reason))
     }
 
     /// Why a connected replica counts as unresponsive, if it does: it is silent, does not answer pings, or leaves a

@@ -20,6 +20,7 @@ mod scenarios_faults;
 mod scenarios_force;
 mod scenarios_grow;
 mod scenarios_hang;
+mod scenarios_reasons;
 mod scenarios_refusals;
 mod scenarios_replace;
 mod scenarios_rest;

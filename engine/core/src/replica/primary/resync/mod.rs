@@ -664,7 +664,7 @@ impl Primary {
         let nodes: Vec<NodeId> =
             self.targets.iter().filter(|(_, t)| undecided(t)).map(|(node, _)| *node).collect();
         for node in nodes {
-            if let Some(reason) = self.unresponsive(local, node) {
+            if let Some(reason) = self.unresponsive(local, node).map(|reason| local.blame(reason)) {
                 self.stop_resync(local, node, &reason);
             }
         }
