@@ -45,6 +45,8 @@ enum Command {
     Status(commands::status::StatusArgs),
     #[command(subcommand)]
     Volume(commands::volume::VolumeCommand),
+    #[command(subcommand)]
+    Pool(commands::pool::PoolCommand),
     #[command(flatten)]
     Role(commands::volume::RoleCommand),
     Map(commands::map::MapCommand),
@@ -92,6 +94,7 @@ impl Command {
             Self::Bench(command) => command.run(invocation),
             Self::Status(command) => command.run(invocation),
             Self::Volume(command) => command.run(invocation),
+            Self::Pool(command) => command.run(invocation),
             Self::Role(command) => command.run(invocation),
             Self::Map(command) => command.run(),
             Self::Unmap(command) => command.run(invocation),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use blkrepl_cluster::codec::{self, HEADER_LEN};
 use blkrepl_cluster::health::{FindingKey, FindingKind, HealthOp, Subject};
 use blkrepl_cluster::history;
+use blkrepl_cluster::pools::{Backing, PoolOp};
 use blkrepl_cluster::service::ServiceOp;
 use blkrepl_cluster::{Applied, ClusterOp, Level, NodeAddrs, apply};
 use blkrepl_core::meta::{CleanMark, DataIdentity, META_PAGE_LEN, Superblock, SuperblockCopy};
@@ -401,6 +402,9 @@ fn control_values() -> Vec<Seed> {
     let second = ClusterOp::Register { node: NodeId(1), incarnation, os_boot: 1, addrs };
     let risk = FindingKey { kind: FindingKind::OneCopy, subject: Subject::Volume(volume) };
     let accept = ClusterOp::Health(HealthOp::Accept { risk, accepted: true });
+    let backing = Backing::Lvm { group: "vg0".into(), thin: Some("thin".into()) };
+    let pool =
+        ClusterOp::Pool(PoolOp::Add { name: "fast".into(), nodes: vec![control::member(1).node], backing });
     let mut raised = control::founded();
     apply(&mut raised, LogIndex(90), control::command(90, raise.clone()));
     let (kind, node, text) = (history::EntryKind::Command, "n1".into(), "root: demote: done".into());
@@ -423,6 +427,7 @@ fn control_values() -> Vec<Seed> {
         ("named-raise-level", body(5, &whole(&raise))),
         ("named-history", body(5, &whole(&report))),
         ("named-timed", body(5, &timed)),
+        ("named-pool", body(5, &whole(&pool))),
         ("named-drop", body(5, &whole(&drop))),
         ("named-second-address", body(5, &whole(&second))),
         (

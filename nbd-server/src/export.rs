@@ -227,6 +227,8 @@ pub struct ExportInfo {
     pub rotational: bool,
     /// Zeroing is fast, because the zeroes need not be written out.
     pub fast_zero: bool,
+    /// Clients are told that they may trim.
+    pub trims: bool,
     /// The lineage of the content, if known. If it differs from the lineage that a client saw before, acknowledged
     /// writes may have been lost.
     pub lineage: Option<u128>,
@@ -248,6 +250,7 @@ impl ExportInfo {
             read_only: false,
             rotational: false,
             fast_zero: false,
+            trims: true,
             lineage: None,
             grant: Grant::default(),
         }
@@ -272,15 +275,15 @@ impl ExportInfo {
         let base = proto::NBD_FLAG_HAS_FLAGS
             | proto::NBD_FLAG_SEND_FLUSH
             | proto::NBD_FLAG_SEND_FUA
-            | proto::NBD_FLAG_SEND_TRIM
             | proto::NBD_FLAG_SEND_WRITE_ZEROES
             | proto::NBD_FLAG_SEND_CACHE
             | proto::NBD_FLAG_CAN_MULTI_CONN;
         let fast_zero = if self.fast_zero { proto::NBD_FLAG_SEND_FAST_ZERO } else { 0 };
+        let trim = if self.trims { proto::NBD_FLAG_SEND_TRIM } else { 0 };
         let rotational = if self.rotational { proto::NBD_FLAG_ROTATIONAL } else { 0 };
         let read_only = if self.is_read_only() { proto::NBD_FLAG_READ_ONLY } else { 0 };
         let whole = if replies == Replies::Simple { 0 } else { proto::NBD_FLAG_SEND_DF };
-        base | read_only | rotational | fast_zero | whole
+        base | read_only | rotational | fast_zero | trim | whole
     }
 }
 

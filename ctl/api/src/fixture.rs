@@ -77,6 +77,7 @@ pub fn sample() -> VolumeView {
         settings: Some(VolumeSettings::default().into()),
         allow: std::collections::BTreeMap::new(),
         sharing: SharingWord::Exclusive,
+        restore_after_s: None,
         attached: Some("n1".into()),
         epoch: 5,
         reign: 4,
@@ -108,6 +109,7 @@ pub fn sample() -> VolumeView {
                 intent_hits: None,
                 intent_misses: None,
                 traffic: None,
+                place: None,
                 failure: None,
             },
             ReplicaView {
@@ -124,6 +126,7 @@ pub fn sample() -> VolumeView {
                 intent_hits: None,
                 intent_misses: None,
                 traffic: None,
+                place: None,
                 failure: None,
             },
         ],

@@ -8,7 +8,7 @@
 //! request/, reply, refusal  what crosses the socket
 //! client                    sends a request and waits for the reply
 //! status                    the cluster, its nodes, volumes and replicas
-//! events, facts, notify, paths, security, services, settings, verify, why
+//! events, facts, notify, paths, security, services, settings, storage, verify, why
 //!                           the types of one topic each, and their texts
 //! intent                    what operators have asked for, beyond what the status shows
 //! health/                   judges a status: the findings that every view shows
@@ -43,6 +43,7 @@ pub mod settings;
 mod severity;
 pub mod size;
 mod status;
+pub mod storage;
 pub mod table;
 pub mod time;
 pub mod verify;

@@ -32,7 +32,17 @@ fn request() -> impl Strategy<Value = Request> {
         any::<u64>().prop_map(|after| Request::History(request::History { after })),
         any::<(u64, bool)>().prop_map(|(after, follow)| Request::Events(request::Events { after, follow })),
         create.prop_map(|((volume, size, replicas, durability, sharing), overwrite)| Request::VolumeCreate(
-            request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite }
+            request::VolumeCreate {
+                volume,
+                size,
+                replicas,
+                durability,
+                sharing,
+                pool: overwrite.first().cloned(),
+                disks: Vec::new(),
+                copies: size.try_into().ok(),
+                overwrite
+            }
         )),
         adoption().prop_map(Request::VolumeAdopt),
         any::<(String, bool)>()
@@ -42,6 +52,7 @@ fn request() -> impl Strategy<Value = Request> {
                 volume,
                 change,
                 sharing,
+                restore_after_s: None,
                 allow
             })
         ),
@@ -79,7 +90,7 @@ prop_compose! {
         (replicas, overwrite) in (vec(any::<String>(), 0..3), vec(any::<String>(), 0..3)),
         (durability, sharing) in (durability(), sharing()),
     ) -> request::VolumeAdopt {
-        request::VolumeAdopt { volume, adopt, disks, size, replicas, durability, sharing, overwrite }
+        request::VolumeAdopt { volume, adopt, disks, size, replicas, durability, sharing, overwrite, pool: None }
     }
 }
 
@@ -182,6 +193,7 @@ prop_compose! {
             security::NodeTlsView { key, certificate_ends, insecure, kernel_sessions }
         });
         NodeView {
+            storage: Vec::new(),
             id, name, kind, reachable, leader, boot, control, peer, nbd, clients, control_flush_ms, refused, duty,
             second: None, routes: Vec::new(),
             votes, vote_only, tls, refusals,
@@ -214,7 +226,7 @@ prop_compose! {
         let resync_waits = waits.map(|(reason, seconds_left)| ResyncWaitView { reason, seconds_left });
         ReplicaView {
             node, role, state, dirty_bytes, resync, resync_waits, growth, epoch, writes_acked,
-            intent_regions, intent_hits, intent_misses, traffic: None, failure,
+            intent_regions, intent_hits, intent_misses, traffic: None, place: None, failure,
         }
     }
 }
@@ -233,7 +245,7 @@ prop_compose! {
     ) -> VolumeView {
         VolumeView {
             name, id, size, block_size, durability, settings, sharing, attached, epoch, reign, lineage, primary,
-            demoted, serving, degraded, in_sync, note, replicas, allow, verify: None,
+            demoted, serving, degraded, in_sync, note, replicas, allow, verify: None, restore_after_s: None,
         }
     }
 }

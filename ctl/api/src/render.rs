@@ -3,7 +3,9 @@
 //! Text for people, free to change. Pure: values in, text out.
 
 use crate::events::{EventRecord, format_wall};
+use crate::overview::words::span;
 use crate::size::bytes;
+use crate::storage;
 use crate::table::table;
 use crate::{
     Done, MissingView, NodeView, ReplicaView, SLOW_FLUSH_MS, SharingWord, StatusView, VolumeView, word,
@@ -35,7 +37,19 @@ pub fn status(view: &StatusView) -> String {
         out.push('\n');
         out.push_str(&crate::services::list(&view.services));
     }
-    out
+    out + &capacity(&view.nodes)
+}
+
+/// The table of these nodes' storage, after an empty line. Empty if they have not reported any.
+fn capacity(nodes: &[NodeView]) -> String {
+    let all = storage::of_nodes(nodes);
+    if all.is_empty() { String::new() } else { format!("\n{}", storage::list(&all)) }
+}
+
+/// A table of replicas. The last two columns are left out if no node has said where its replica lies.
+fn replica_table(first: &str, rows: &[Vec<String>]) -> String {
+    let head = [first, "ROLE", "STATE", "LACKS", "RESYNC", "TAKES", "PLACE"];
+    table(&head[..rows.iter().map(Vec::len).max().unwrap_or(0)], rows)
 }
 
 /// `blkrepl node list`.
@@ -87,7 +101,7 @@ pub fn node(view: &StatusView, node: &NodeView) -> String {
     };
     let rows: Vec<Vec<String>> = view.volumes.iter().filter_map(row).collect();
     if !rows.is_empty() {
-        out += &format!("\n{}", table(&["VOLUME", "ROLE", "STATE", "LACKS", "RESYNC"], &rows));
+        out += &format!("\n{}", replica_table("VOLUME", &rows));
     }
     let here: Vec<_> =
         view.services.iter().filter(|one| one.nodes().contains(&node.name.as_str())).cloned().collect();
@@ -101,7 +115,7 @@ pub fn node(view: &StatusView, node: &NodeView) -> String {
             None => format!("\nWithout {}, nothing would stop for good.\n", node.name),
         };
     }
-    out
+    out + &capacity(std::slice::from_ref(node))
 }
 
 /// `blkrepl volume list`.
@@ -135,7 +149,7 @@ pub fn volume(v: &VolumeView) -> String {
         if v.degraded { "  degraded" } else { "" },
     );
     let rows: Vec<Vec<String>> = v.replicas.iter().map(replica_row).collect();
-    out.push_str(&table(&["  NODE", "ROLE", "STATE", "LACKS", "RESYNC"], &rows));
+    out.push_str(&replica_table("  NODE", &rows));
     for replica in &v.replicas {
         if let Some(failure) = &replica.failure {
             out.push_str(&format!("  {}: {failure}\n", replica.node));
@@ -154,6 +168,12 @@ pub fn volume(v: &VolumeView) -> String {
     }
     if !v.allow.is_empty() {
         out.push_str(&format!("  clients: {}\n", crate::security::grants(&v.allow)));
+    }
+    if let Some(seconds) = v.restore_after_s {
+        out.push_str(&format!(
+            "  a copy is restored elsewhere once its node is away for {}\n",
+            span(seconds)
+        ));
     }
     if let Some(set) = &v.settings {
         out.push_str(&format!("  settings: {set}\n"));
@@ -183,13 +203,17 @@ fn replica_row(r: &ReplicaView) -> Vec<String> {
             format!("{} of {} at {}/s{eta}", bytes(p.done_bytes), bytes(p.total_bytes), bytes(p.bytes_per_s))
         },
     );
-    vec![
+    let mut row = vec![
         format!("  {}", r.node),
         word(r.role),
         word(r.state).replace('_', "-"),
         r.dirty_bytes.map_or_else(|| "?".to_string(), bytes),
         resync,
-    ]
+    ];
+    if let Some(place) = &r.place {
+        row.extend([place.taken_bytes.map_or_else(|| "?".to_string(), bytes), place.path.clone()]);
+    }
+    row
 }
 
 /// One line of `blkrepl events`.

@@ -7,6 +7,7 @@ use blkrepl_core::types::{Durability, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::settings::{SettingsView, SharingWord};
+use crate::storage::{PlaceView, StorageView};
 use crate::{health, security, services, verify};
 
 /// A flush of a node's control store counts as slow from this duration on, because a failover needs several flushes.
@@ -90,6 +91,9 @@ pub struct NodeView {
     pub leader: bool,
     /// The boot counter of the node's newest registered incarnation; 0 if the node has never registered.
     pub boot: u64,
+    /// Its pools, and its other file systems that hold replicas.
+    #[serde(default)]
+    pub storage: Vec<StorageView>,
     /// Control address.
     pub control: String,
     /// Peer address.
@@ -148,6 +152,9 @@ pub struct VolumeView {
     /// `exclusive` or `shared`.
     #[serde(default)]
     pub sharing: SharingWord,
+    /// Seconds after which a copy on an absent node is restored elsewhere; `null`: never.
+    #[serde(default)]
+    pub restore_after_s: Option<u64>,
     /// The client host that it is attached to; `null`: none, or the volume is shared.
     #[serde(default)]
     pub attached: Option<String>,
@@ -214,6 +221,9 @@ pub struct ReplicaView {
     /// Client requests that it answered as primary, since its process started.
     #[serde(default)]
     pub traffic: Option<Traffic>,
+    /// Where it lies, and what it takes there; `null` if its node did not say.
+    #[serde(default)]
+    pub place: Option<PlaceView>,
     /// Why it failed.
     pub failure: Option<String>,
 }

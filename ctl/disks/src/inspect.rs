@@ -46,6 +46,9 @@ pub struct Inspection {
     /// node.toml names no place, so the replica would be a file in the node's directory.
     #[serde(default)]
     pub is_unnamed: bool,
+    /// The path that node.toml names, if the command has chosen another site. The inspection is of this path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub configured: Option<PathBuf>,
 }
 
 /// Names and files of other volumes, as `blkrepl-storage` asks for them.
@@ -55,11 +58,24 @@ pub fn places(neighbours: &[Neighbour]) -> Vec<(String, VolumePaths)> {
 
 /// Inspects a place. `others`: how many other replicas the volume has. This call blocks.
 pub fn examine(place: &Place, geometry: &Geometry, others: usize, neighbours: &[Neighbour]) -> Inspection {
+    examine_with(place, geometry, others, neighbours, |findings| {
+        look_at_data(&place.paths().data, geometry, findings)
+    })
+}
+
+/// Like [`examine`], with the caller's inspection of the data.
+pub(crate) fn examine_with(
+    place: &Place,
+    geometry: &Geometry,
+    others: usize,
+    neighbours: &[Neighbour],
+    look_at_data: impl FnOnce(&mut Inspection) -> Result<(), FilesError>,
+) -> Inspection {
     let mut findings = Inspection::default();
     let looked = blkrepl_reactor::probe()
         .map_err(|error| FilesError::Unfit(error.to_string()))
         .and_then(|()| check_free(place, neighbours))
-        .and_then(|()| look_at_data(&place.paths().data, geometry, &mut findings))
+        .and_then(|()| look_at_data(&mut findings))
         .and_then(|()| look_for_room(place, geometry, others, &mut findings));
     findings.refusal = looked.err().map(|error| error.to_string());
     let meta = &place.paths().meta;
@@ -138,9 +154,11 @@ pub fn placed(config: &NodeConfig) -> Vec<(String, VolumePaths)> {
         let (data, meta) = config.volume_paths(volume);
         VolumePaths { data, meta }
     };
-    let mut volumes: Vec<_> = config.volumes.keys().map(|name| (name.clone(), paths(name))).collect();
-    let given = given::all(&config.dir).into_iter().filter(|(name, ..)| !config.volumes.contains_key(name));
-    volumes.extend(given.map(|(name, _, data)| {
+    let mut given = given::all(&config.dir);
+    given.retain(|(name, ..)| config.volumes.get(name).is_none_or(|section| section.data.is_none()));
+    let configured = config.volumes.keys().filter(|name| given.iter().all(|(other, ..)| other != *name));
+    let mut volumes: Vec<_> = configured.map(|name| (name.clone(), paths(name))).collect();
+    volumes.extend(given.into_iter().map(|(name, _, data)| {
         let paths = VolumePaths { data, ..paths(&name) };
         (name, paths)
     }));
@@ -169,7 +187,11 @@ pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, FilesErro
     })
 }
 
-fn look_at_data(path: &Path, geometry: &Geometry, findings: &mut Inspection) -> Result<(), FilesError> {
+pub(crate) fn look_at_data(
+    path: &Path,
+    geometry: &Geometry,
+    findings: &mut Inspection,
+) -> Result<(), FilesError> {
     let shown = path.display();
     let found = match fs::metadata(path) {
         Ok(found) => found,
@@ -321,6 +343,8 @@ mod tests {
             lineage: LineageId(9),
             adopted: false,
             home: None,
+            sites: Default::default(),
+            known: None,
         };
         let me = Member { node: NodeId(1), incarnation: Incarnation { boot: 1, nonce: 1 } };
         create_first(&Place::of(&config, "vol0", new.id), &new, ClusterId(5), me, 0).unwrap();

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! files          opens, creates and removes the files of this node's replicas
+//! pool           makes, extends, removes and measures what replicas need in pools
 //! orphan_files   files that a failed creation of a volume left behind
 //! inspect        whether a file or disk can take a new replica
 //! size           the size of the content of a disk that is to be adopted
@@ -24,5 +25,6 @@ pub mod inspect;
 pub mod orphan_files;
 mod paths;
 mod place;
+pub mod pool;
 pub mod signature;
 pub mod size;

@@ -129,6 +129,8 @@ mod tests {
             lineage: LineageId(9),
             adopted: false,
             home: None,
+            sites: Default::default(),
+            known: None,
         }
     }
 

@@ -3,7 +3,8 @@
 //! ```text
 //! config/                node.toml
 //! log/                   the log: formats, levels, suppression of repeats
-//! child, sandbox         running other programs, inside and outside the unit's sandbox
+//! child, sandbox, unconfined
+//!                        running other programs, inside and outside the unit's sandbox
 //! mounts, loops, users   what is mounted, and what uses a device
 //! node_dir               the lock of a directory, and the process that holds it
 //! args, errors, progress values of flags, error texts and progress lines of commands
@@ -32,4 +33,5 @@ pub mod sandbox;
 pub mod signals;
 pub mod system_text;
 pub mod task;
+pub mod unconfined;
 pub mod users;

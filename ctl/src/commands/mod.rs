@@ -32,6 +32,7 @@ pub(crate) mod map;
 pub(crate) mod mapped;
 pub(crate) mod node;
 pub(crate) mod notify;
+pub(crate) mod pool;
 pub(crate) mod secure;
 pub(crate) mod serve;
 pub(crate) mod service;

@@ -14,7 +14,10 @@ pub struct HelpGroup {
 /// Every command of the top level that is not hidden; a unit test of `cli` checks that.
 pub const GROUPS: &[HelpGroup] = &[
     HelpGroup { heading: "Set up and run a cluster", commands: &["init", "join", "serve", "node", "uninit"] },
-    HelpGroup { heading: "Manage volumes", commands: &["volume", "move", "promote", "demote", "detach"] },
+    HelpGroup {
+        heading: "Manage volumes",
+        commands: &["volume", "pool", "move", "promote", "demote", "detach"],
+    },
     HelpGroup { heading: "Use volumes", commands: &["map", "unmap", "mapped", "service", "maintenance"] },
     HelpGroup { heading: "Watch the cluster", commands: &["status", "health", "events", "check", "notify"] },
     HelpGroup {

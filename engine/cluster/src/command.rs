@@ -16,6 +16,7 @@ use crate::level::Level;
 use crate::state::findings::HealthOp;
 use crate::state::history::Report;
 use crate::state::notices::NoticeOp;
+use crate::state::pools::PoolOp;
 pub use crate::state::requests::{Applied, RequestId};
 use crate::state::security::SecurityOp;
 use crate::state::services::op::ServiceOp;
@@ -356,6 +357,8 @@ pub enum ClusterOp {
     Health(#[serde(with = "codec::later::variant")] HealthOp),
     /// A node adds entries to the history.
     History(#[serde(with = "codec::later::variant")] Report),
+    /// A change of pools, or of the sites of replicas.
+    Pool(#[serde(with = "codec::later::variant")] PoolOp),
 }
 
 impl ClusterOp {
@@ -387,6 +390,7 @@ impl ClusterOp {
             Self::Security(_) => Level::SECURITY,
             Self::Health(_) => Level::HEALTH,
             Self::History(_) => Level::HEALTH,
+            Self::Pool(_) => Level::HEALTH,
             Self::InitCluster { .. }
             | Self::Register { .. }
             | Self::AddNode(_)
@@ -458,6 +462,7 @@ impl ClusterOp {
             | Self::SetDuty { .. }
             | Self::RenameVolume { .. }
             | Self::Service(_)
+            | Self::Pool(_)
             | Self::Notice(_)
             | Self::Health(_)
             | Self::History(_)

@@ -10,6 +10,7 @@ mod addrs;
 pub(crate) mod findings;
 pub(crate) mod history;
 pub(crate) mod notices;
+pub mod pools;
 pub(crate) mod requests;
 pub mod security;
 pub(crate) mod services;
@@ -31,6 +32,7 @@ pub use crate::store_id::StoreId;
 use findings::Findings;
 use history::History;
 use notices::Outbox;
+use pools::Pools;
 use requests::{Applied, RequestId};
 use security::Security;
 use services::record::Services;
@@ -426,6 +428,9 @@ pub struct ClusterState {
     /// For each replica, a lower bound on how often its metadata was written [R29].
     #[serde(default, with = "codec::later", skip_serializing_if = "BTreeMap::is_empty")]
     pub written: BTreeMap<VolumeId, BTreeMap<NodeId, Written>>,
+    /// Pools, and the sites of replicas.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Pools::is_unused")]
+    pub pools: Pools,
     /// Services.
     #[serde(default, with = "codec::later")]
     pub services: Services,
@@ -464,6 +469,7 @@ impl Default for ClusterState {
             duties: BTreeMap::new(),
             volumes: BTreeMap::new(),
             written: BTreeMap::new(),
+            pools: Pools::default(),
             services: Services::default(),
             outbox: None,
             security: None,
@@ -646,6 +652,7 @@ impl ClusterState {
         }
         self.security.as_ref().map_or(Ok(()), |security| security.check(self))?;
         self.history.check()?;
+        self.pools.check()?;
         let mut homes = BTreeSet::new();
         if let Some(twin) = self.volumes.values().find(|volume| !homes.insert(volume.file_stem())) {
             return Err(Refused(format!("two volumes have their files under the name {}", twin.file_stem())));

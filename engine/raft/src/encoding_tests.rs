@@ -126,6 +126,12 @@ fn node_op() -> BoxedStrategy<ClusterOp> {
             ClusterOp::History(history::Report { by, entries: vec![(time_ms, entry)] })
         }),
         any::<u64>().prop_map(|node| ClusterOp::RemoveNode { node: NodeId(node) }),
+        (volume(), ".{0,9}", option::of(".{0,9}")).prop_map(|(volume, name, thin)| {
+            use blkrepl_cluster::pools::{Backing, PoolOp, Site};
+            let pool = Site::Pool { name: name.clone(), backing: Backing::Lvm { group: name.clone(), thin } };
+            let sites = [(NodeId(1), pool), (NodeId(2), Site::Disk(name.clone()))].into();
+            ClusterOp::Pool(PoolOp::Reserve { volume, home: name, sites })
+        }),
         time().prop_map(|lease| ClusterOp::SetLease { lease }),
         (0..=u32::from(Level::NEWEST))
             .prop_map(|level| ClusterOp::RaiseLevel(Level::try_from(level).unwrap())),

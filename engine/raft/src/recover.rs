@@ -212,6 +212,7 @@ fn rewrite(
     for client in state.security.iter_mut().flat_map(|security| security.clients.values_mut()) {
         client.volumes.retain(|volume, _| state.volumes.contains_key(volume));
     }
+    state.pools.keep_only(me, |volume| state.volumes.contains_key(volume));
     let nodes = BTreeMap::from([(me.0, RaftNode { store, addr })]);
     let membership = Membership::new(vec![[me.0].into()], nodes);
     machine.membership = StoredMembership::new(Some(next), membership);

@@ -20,7 +20,9 @@ mod metadata;
 mod open;
 mod seal;
 
-pub use metadata::{NewReplica, StagedMetadata, adopt, create, fit_data, holds_nothing, mark_for_comparison};
+pub use metadata::{
+    NewReplica, StagedMetadata, adopt, create, create_on_zeroes, fit_data, holds_nothing, mark_for_comparison,
+};
 pub use open::error::OpenError;
 pub use open::identity::{is_below_root, volume_on};
 pub use open::{

@@ -8,6 +8,6 @@ mod create;
 mod distrust;
 mod superblock;
 
-pub use create::{adopt, create, fit_data, holds_nothing};
+pub use create::{adopt, create, create_on_zeroes, fit_data, holds_nothing};
 pub use distrust::{StagedMetadata, mark_for_comparison};
 pub use superblock::NewReplica;

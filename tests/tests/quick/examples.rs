@@ -23,7 +23,7 @@ use Step::{Attached, Interrupt, Prepare, Run, Serve};
 /// The examples that are not run, and why.
 const ONLY_PARSED: &[(&[&str], &str)] = &[
     (&["map", "unmap", "mapped"], "they need root and the kernel's NBD devices"),
-    (&["volume create db", "volume release", "volume on"], "they need disks"),
+    (&["volume create db", "volume release", "volume on", "pool add"], "they need disks"),
     (
         &["volume create www"],
         "it needs root and the kernel's NBD devices; tests/tests/guest/first_day has its like",
@@ -69,6 +69,11 @@ const FOUNDING: &[Step] = &[
 
 const OF_VOLUMES: &[Step] = &[
     Run("n1", &["volume create logs", "volume list", "volume show", "volume set", "volume resize"]),
+    Prepare(|fleet| {
+        let dir = fleet.home("work").to_string_lossy().into_owned();
+        fleet.ask("n1", &["pool", "add", "bulk", "--node", "n1", "--dir", &dir])?.ok().map(drop)
+    }),
+    Run("n1", &["pool list", "pool remove", "volume create mail"]),
     Run("n1", &["volume verify", "volume rename", "volume delete"]),
     Run("n1", &["volume move", "move", "volume demote", "demote", "volume promote", "promote", "bench"]),
     Attached("n1", "volume detach", "vol0"),

@@ -27,6 +27,7 @@ mod no_io_uring;
 mod notify;
 mod pacemaker;
 mod package;
+mod pools;
 mod readme;
 mod reload;
 mod resize;

@@ -98,6 +98,9 @@ event_kinds! {
     Demoted = "demoted", Good;
     ReplicaAdded = "replica_added", Good;
     ReplicaRemoved = "replica_removed", Good;
+    RestoreWaits = "restore_waits", Warn;
+    PoolChanged = "pool_changed", Good;
+    PoolFailed = "pool_failed", Warn;
     NodeJoined = "node_joined", Good;
     NodeRemoved = "node_removed", Good;
     NodeDrained = "node_drained", Good;

@@ -15,6 +15,7 @@ use serde::Serialize;
 use crate::health::{About, HealthView, Nature};
 use crate::services::{ServiceState, ServiceView};
 pub use crate::severity::Severity;
+use crate::storage::StorageView;
 use crate::{Duty, NodeKind, NodeView, SLOW_FLUSH_MS, StatusView, word};
 pub use load::Load;
 use load::Loads;
@@ -62,6 +63,8 @@ pub struct NodeSummary {
     pub primaries: usize,
     /// The number of replicas on the node.
     pub copies: usize,
+    /// Its pools and file systems.
+    pub storage: Vec<StorageView>,
 }
 
 /// A service's row in the overview.
@@ -136,6 +139,7 @@ impl NodeSummary {
             detail: detail.into_iter().flatten().collect::<Vec<_>>().join(", "),
             primaries: copies().filter(|copy| copy.primary).count(),
             copies: copies().count(),
+            storage: node.storage.clone(),
         }
     }
 }

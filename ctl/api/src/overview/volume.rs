@@ -6,6 +6,7 @@ use super::words::span;
 use super::{Load, Severity};
 use crate::health::{About, Finding, FindingKind, HealthView};
 use crate::size::bytes;
+use crate::storage::PlaceView;
 use crate::{ReplicaState, ReplicaView, StatusView, VolumeView};
 
 /// A volume's row in the overview.
@@ -48,6 +49,8 @@ pub struct ReplicaSummary {
     pub percent: Option<u8>,
     /// The bytes that it lacks and the time left, or why it failed.
     pub detail: String,
+    /// Where it lies, and what it takes there.
+    pub place: Option<PlaceView>,
 }
 
 impl VolumeSummary {
@@ -115,6 +118,7 @@ impl ReplicaSummary {
             lacks,
             percent: done.map(percent),
             detail: detail.join(", "),
+            place: view.place.clone(),
         }
     }
 }

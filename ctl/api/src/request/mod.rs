@@ -6,6 +6,7 @@
 mod cluster;
 mod health;
 mod node;
+mod pool;
 mod volume;
 
 use serde::de::DeserializeOwned;
@@ -17,6 +18,7 @@ use self::Secrets::{InHistory, InServices, InStatus, Nowhere};
 pub use self::cluster::*;
 pub use self::health::*;
 pub use self::node::*;
+pub use self::pool::*;
 pub use self::volume::*;
 use crate::events::EventRecord;
 use crate::facts::Survey;
@@ -147,10 +149,14 @@ requests! {
     Log { levels, for_s } -> LevelsView, Change, AnyNode;
     ConfigReload {} -> Reloaded, Change, AnyNode;
     ConfigFile {} -> std::path::PathBuf, Inspect, AnyNode;
-    VolumeCreate { volume, size, replicas, durability, sharing, overwrite } -> Done, Change, FullNode;
-    VolumeAdopt { volume, size, adopt, disks, replicas, durability, sharing, overwrite } -> Done, Change, FullNode;
+    PoolAdd { pool, nodes, dir, lvm } -> Done, Change, FullNode;
+    PoolRemove { pool, nodes } -> Done, Change, FullNode;
+    VolumeCreate { volume, size, replicas, durability, sharing, overwrite, pool, disks, copies }
+        -> Done, Change, FullNode;
+    VolumeAdopt { volume, size, adopt, disks, replicas, durability, sharing, overwrite, pool }
+        -> Done, Change, FullNode;
     VolumeRelease { volume, to_drbd } -> Done, Change, FullNode;
-    VolumeSet { volume, sharing, change, allow } -> Done, Change, FullNode;
+    VolumeSet { volume, sharing, change, allow, restore_after_s } -> Done, Change, FullNode;
     Secure {} -> Done, Change, FullNode;
     CheckLocalUsers {} -> Done, Change, FullNode;
     Rotate { force } -> Done, Change, FullNode;
@@ -173,10 +179,10 @@ requests! {
     Tokens {} -> Vec<TokenView>, Inspect, AnyNode;
     TokenRevoke { node } -> Done, Change, FullNode;
     NodeRemove { node, lost, dry_run, discard_differing } -> Done, Change, FullNode;
-    NodeReplace { node, by, as_file, lost, discard_differing } -> Done, Change, FullNode;
+    NodeReplace { node, by, as_file, lost, discard_differing, pool, disks } -> Done, Change, FullNode;
     NodeDrain { node, force } -> Done, Change, FullNode;
     NodeUndrain { node } -> Done, Change, FullNode;
-    ReplicaAdd { volume, on, overwrite, as_file, copy_differing } -> Done, Change, FullNode;
+    ReplicaAdd { volume, on, overwrite, as_file, copy_differing, pool, disk } -> Done, Change, FullNode;
     ReplicaRemove { volume, on, dry_run, discard_differing } -> Done, Change, FullNode;
     VolumeDelete { volume, lost, dry_run } -> Done, Change, FullNode;
 }

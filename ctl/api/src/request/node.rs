@@ -3,6 +3,7 @@
 use clap::{Args, ValueHint};
 use serde::{Deserialize, Serialize};
 
+use super::NodePath;
 use crate::is_false;
 use crate::time::parse_whole_seconds;
 
@@ -95,6 +96,15 @@ pub struct NodeReplace {
     #[arg(long)]
     #[serde(default, skip_serializing_if = "is_false")]
     pub as_file: bool,
+    /// The pool for the new replicas [default: the new node's only pool, or the one that holds the other replicas].
+    #[arg(long, conflicts_with = "as_file")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// The file or disk for a new replica. If the old node has several volumes, write VOLUME=NODE:PATH. May be
+    /// repeated.
+    #[arg(long = "disk", value_name = "NODE:PATH")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<NodePath>,
 }
 
 /// Move what is served on a node away, so that it can be serviced.

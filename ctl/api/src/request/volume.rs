@@ -44,6 +44,15 @@ pub struct VolumeCreate {
     /// Names of nodes whose disks or files are overwritten, whatever they hold.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overwrite: Vec<String>,
+    /// Name of the pool for the replicas; `null`: each node's only pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// Files or disks for the replicas of some nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<NodePath>,
+    /// In place of `replicas`: how many nodes are chosen, by their free room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<u8>,
 }
 
 /// Adopt an existing file or disk: make it a volume in place, with its content.
@@ -54,7 +63,7 @@ pub struct VolumeAdopt {
     pub volume: String,
     /// The file or disk.
     pub adopt: NodePath,
-    /// Paths of the replicas on other nodes. A node that is not named uses the path from its node.toml.
+    /// Paths of the replicas on other nodes. A node that is not named uses its node.toml, or else its pool.
     #[serde(default)]
     pub disks: Vec<NodePath>,
     /// Required size in bytes; 0: the size of the file or disk.
@@ -72,6 +81,9 @@ pub struct VolumeAdopt {
     /// Names of other nodes whose disks or files are overwritten, whatever they hold.
     #[serde(default)]
     pub overwrite: Vec<String>,
+    /// Name of the pool for the replicas without a path; `null`: each node's only pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
 }
 
 /// Delete a volume whose disks go back to DRBD.
@@ -105,6 +117,25 @@ pub struct VolumeSet {
     #[arg(long, value_name = "CLIENTS", value_parser = parse_grants)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow: Option<BTreeMap<String, Access>>,
+    /// Once a node with a replica has been away for this long, such as 30m, restore that copy on the data node with
+    /// the most room [initially: never].
+    #[arg(long = "restore-after", value_name = "TIME|never", value_parser = parse_restore_after)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_after_s: Option<u64>,
+}
+
+/// Parses a time with a unit as seconds, and `never` as 0.
+///
+/// # Errors
+/// The text is neither, or the time is out of range.
+pub fn parse_restore_after(text: &str) -> Result<u64, Refusal> {
+    match text {
+        "never" => Ok(0),
+        _ if text.trim().parse::<u64>().is_ok() => {
+            Err(RefusalKind::Invalid.with("give a time such as 30m, or never"))
+        }
+        _ => crate::time::seconds(blkrepl_cluster::pools::RESTORE_AFTER_S)(text),
+    }
 }
 
 /// Grow a volume.
@@ -254,6 +285,14 @@ pub struct ReplicaAdd {
     #[arg(long)]
     #[serde(default, skip_serializing_if = "is_false")]
     pub copy_differing: bool,
+    /// The pool for the replica [default: the node's only pool, or the one that holds the other replicas].
+    #[arg(long, conflicts_with = "as_file")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// The file or disk for the replica.
+    #[arg(long, value_name = "NODE:PATH", conflicts_with_all = ["as_file", "pool"])]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<NodePath>,
 }
 
 /// Take a replica out of a volume.

@@ -1,6 +1,11 @@
 //! A volume whose files are created before the cluster state knows the volume.
 
-use blkrepl_core::types::{ClusterId, Epoch, Geometry, LineageId, Member, NodeId, ReplicaSlot, VolumeId};
+use std::collections::BTreeMap;
+
+use blkrepl_cluster::pools::Site;
+use blkrepl_core::types::{
+    ClusterId, Epoch, Geometry, LineageId, LogIndex, Member, NodeId, ReplicaSlot, VolumeId,
+};
 use blkrepl_host::config::NodeConfig;
 use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT, NewReplica};
 use serde::{Deserialize, Serialize};
@@ -29,6 +34,12 @@ pub struct NewVolume {
     /// The name of the volume's files, if it differs from the volume's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<String>,
+    /// The sites that the command has chosen, by node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sites: BTreeMap<NodeId, Site>,
+    /// The log index that a node's state has to reach first, so that it knows the reservations and leftovers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known: Option<LogIndex>,
 }
 
 impl NewVolume {
@@ -44,7 +55,7 @@ impl NewVolume {
 }
 
 /// Makes the files of a volume that is about to be created, with `me` as its first member, and closes them
-/// again.
+/// again. A logical volume in a pool must have been zeroed.
 ///
 /// # Errors
 /// [`FilesError`].
@@ -68,8 +79,10 @@ pub fn create_first(
     let replica = NewReplica { cluster, volume, geometry, lineage, slot, me, os_boot };
     let superblock = replica.superblock_of_first_member();
     make_directories(place)?;
-    if place.is_given {
+    if new.adopted {
         blkrepl_storage::adopt(&place.paths, superblock, &others, LOCK_WAIT_DEFAULT)?;
+    } else if new.sites.get(&me.node).is_some_and(Site::is_lvm) {
+        blkrepl_storage::create_on_zeroes(&place.paths, superblock, &others, LOCK_WAIT_DEFAULT)?;
     } else {
         blkrepl_storage::create(&place.paths, superblock, &others, true, LOCK_WAIT_DEFAULT)?;
     }

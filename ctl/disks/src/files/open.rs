@@ -247,13 +247,29 @@ fn is_claimed(wanted: &ReplicaContext<'_>) -> bool {
 /// # Errors
 /// [`FilesError`].
 pub fn create(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, FilesError> {
+    make(place, wanted, false)
+}
+
+/// Like [`create`], on a block device that is known to read as zeroes.
+///
+/// # Errors
+/// [`FilesError`].
+pub fn create_on_zeroes(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, FilesError> {
+    make(place, wanted, true)
+}
+
+fn make(place: &Place, wanted: &ReplicaContext<'_>, is_zeroed: bool) -> Result<OpenReplica, FilesError> {
     let superblock = new_superblock(wanted)?;
     inspect::check_free(place, &wanted.neighbours)?;
     make_directories(place)?;
     place.forget()?;
     place.agree()?;
     // A new replica holds no write that another replica could lack.
-    let volume = blkrepl_storage::create(&place.paths, superblock, &others(wanted), true, LOCK_WAIT_DEFAULT)?;
+    let volume = if is_zeroed {
+        blkrepl_storage::create_on_zeroes(&place.paths, superblock, &others(wanted), LOCK_WAIT_DEFAULT)?
+    } else {
+        blkrepl_storage::create(&place.paths, superblock, &others(wanted), true, LOCK_WAIT_DEFAULT)?
+    };
     let mut notes = vec![format!("new files for the replica: {}", place.paths.data.display())];
     let lost = wanted.view.replica(wanted.me.node).is_some_and(|r| r.last_member.is_some());
     if lost {

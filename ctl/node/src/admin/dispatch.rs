@@ -22,7 +22,7 @@ use crate::operations::volume::{
     adopt, clients, create, handover, promote, release, rename, resize, settings, verify,
 };
 use crate::operations::{
-    Operations, doctor, events, health, lease, log, maintenance, notify, reload, services, why,
+    Operations, doctor, events, health, lease, log, maintenance, notify, pools, reload, services, why,
 };
 use crate::peers::tls::Trust;
 
@@ -82,6 +82,8 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::Log(r) => reply(r, log::levels(r.levels.as_deref(), r.for_s)),
         Request::ConfigReload(r) => reply(r, reload::reload(ops).await),
         Request::ConfigFile(r) => reply(r, Ok(cluster.config.file.clone())),
+        Request::PoolAdd(r) => reply(r, pools::add(ops, r).await),
+        Request::PoolRemove(r) => reply(r, pools::remove(ops, r).await),
         Request::VolumeCreate(r) => {
             reply(r, clients::and_share(ops, &r.volume, create::create(ops, r).await, r.sharing).await)
         }

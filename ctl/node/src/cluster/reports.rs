@@ -8,6 +8,7 @@ use blkrepl_api::security::NodeTlsView;
 use blkrepl_api::verify::{Summary, Version};
 use blkrepl_core::tally::Histogram;
 use blkrepl_core::types::{NodeId, ReplicaStatus, VolumeId};
+use blkrepl_disks::pool::capacity::Capacity;
 use blkrepl_reactor::Meters;
 use serde::{Deserialize, Serialize};
 
@@ -60,6 +61,9 @@ pub(crate) struct OwnReplicas {
     /// The node's summaries of the verifications of its volumes.
     #[serde(default)]
     pub verified: Vec<(VolumeId, Version, Summary)>,
+    /// The node's storage, and where its replicas lie; `None` from a node of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub capacity: Option<Capacity>,
     /// From the Raft leader: why volumes without a live primary stay without one.
     pub blocked: Vec<(VolumeId, String)>,
     /// Nodes that are refused because of their release, with the reason, as far as this node knows.

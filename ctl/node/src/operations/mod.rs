@@ -15,6 +15,7 @@ pub(crate) mod maintenance;
 pub(crate) mod node;
 pub(crate) mod notify;
 mod outcome;
+pub(crate) mod pools;
 pub(crate) mod reload;
 pub(crate) mod security;
 pub(crate) mod services;
@@ -48,6 +49,7 @@ pub(crate) struct Operations {
     events: Arc<EventLog>,
     volumes: Arc<Volumes>,
     verifications: Verifications,
+    reservations: volume::reservation::Reservations,
     attachments: Arc<Attachments>,
     notifier: Arc<Notifier>,
     foresight: status::foresight::Foresight,
@@ -72,6 +74,7 @@ impl Operations {
             events: Arc::clone(events),
             volumes: Arc::clone(volumes),
             verifications: Verifications::load(&cluster.config.dir),
+            reservations: volume::reservation::Reservations::default(),
             attachments: Arc::clone(attachments),
             notifier: Arc::clone(notifier),
             foresight: status::foresight::Foresight::default(),
@@ -90,6 +93,7 @@ impl Operations {
         let flush = control.flush_time();
         OwnReplicas {
             replicas,
+            capacity: Some(self.volumes.capacity()),
             blocked: control.leader_view().map(|v| v.blocked.into_iter().collect()).unwrap_or_default(),
             refused: control.refused(),
             clients: self.clients.as_ref().map(|clients| clients.counts()).unwrap_or_default(),

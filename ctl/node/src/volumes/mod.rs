@@ -10,11 +10,13 @@
 //! everything else goes on.
 
 pub(crate) mod creations;
+mod gauge;
 mod peer_gate;
 mod recreate;
 mod relocate;
 mod retire;
 mod room;
+mod sites;
 pub(crate) mod verify;
 mod written;
 
@@ -31,6 +33,7 @@ use blkrepl_core::types::{
 };
 use blkrepl_disks::files::{self, DiskProperties, FilesError};
 use blkrepl_disks::inspect::{self, Neighbour};
+use blkrepl_disks::pool::Provided;
 use blkrepl_host::task;
 use blkrepl_reactor::VolumeHandle;
 use tokio::sync::mpsc;
@@ -70,6 +73,8 @@ pub(crate) struct Volumes {
     pub creations: Creations,
     /// The node has rejoined with `--compare`, and has not yet tried to open all its replicas.
     compares: AtomicBool,
+    site_work: sites::SiteWork,
+    gauge: gauge::Gauge,
 }
 
 /// One volume with a replica here.
@@ -174,6 +179,8 @@ impl Volumes {
             slots: Mutex::default(),
             given_up: Mutex::default(),
             creations: Creations::default(),
+            site_work: sites::SiteWork::default(),
+            gauge: gauge::Gauge::default(),
         })
     }
 
@@ -350,6 +357,7 @@ impl Volumes {
     /// marked as failed.
     async fn open(self: Arc<Self>, id: VolumeId, how: Opening) {
         let result = self.try_open(id, how).await;
+        self.gauge.wake();
         let mut volumes = self.lock();
         let Some(slot) = volumes.get_mut(&id) else { return };
         match result {
@@ -389,9 +397,10 @@ impl Volumes {
         let view = state.config_view(id).ok_or_else(|| anyhow::anyhow!("the volume is gone"))?;
         let record = state.volumes.get(&id).ok_or_else(|| anyhow::anyhow!("the volume is gone"))?;
         let name = record.name.clone();
-        let place = self.place(record);
         let (me, os_boot) = (self.cluster.me(), self.os_boot);
         let given_up = lock(&self.given_up).remove(&id);
+        let provided = self.provide(id, record.file_stem(), given_up).await?;
+        let place = self.place(record);
         let (noted, compares) = (state.written(id, me.node), self.compares.load(Ordering::Relaxed));
         let neighbours = self.neighbours(record.file_stem());
         let opened = task::spawn_blocking(move || {
@@ -404,6 +413,12 @@ impl Volumes {
                 noted,
             };
             match how {
+                Opening::AsFound | Opening::Anew if provided == Provided::Zeroes && !given_up => {
+                    files::create_on_zeroes(&place, &wanted)
+                }
+                Opening::AsFound if provided == Provided::Unwritten && !given_up => {
+                    files::create(&place, &wanted)
+                }
                 Opening::AsFound if compares && place.lacks_metadata() => {
                     files::open_doubted(&place, &wanted)
                 }

@@ -90,10 +90,11 @@ impl Volumes {
     /// Fails unless the existing files are the replica's own, and suit `old_copy`.
     async fn check_files(&self, record: &VolumeRecord, old_copy: OldCopy) -> Result<(), Refusal> {
         let (id, place, neighbours) = (record.id, self.place(record), self.neighbours(record.file_stem()));
+        let is_made = self.sited(&self.cluster.state(), id).is_some_and(|replica| replica.site.is_lvm());
         let looking = task::spawn_blocking(move || {
             files::check_own(&place, id, &neighbours)?;
             match old_copy {
-                OldCopy::Discarded if place.paths().data.exists() => Ok(()),
+                OldCopy::Discarded if is_made || place.paths().data.exists() => Ok(()),
                 // If the disk for the new replica is missing, keep the old replica.
                 OldCopy::Discarded => Ok(inspect::is_no_device(&place.paths().data)?),
                 OldCopy::Compared => Ok(files::check_present(&place)?),

@@ -1,7 +1,8 @@
 //! Removes the files of replicas that were removed from their volume, or whose volume was deleted.
 //!
 //! Files are removed only if the replica has run here as part of the volume since this incarnation was registered, so
-//! that the node's state is known to be current. Files that a node finds on its disks after an absence stay.
+//! that the node's state is known to be current. Files that a node finds on its disks after an absence stay,
+//! unless the cluster state names them as leftovers (`sites`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +31,9 @@ impl Volumes {
     ) {
         let place = files::Place::of(&self.cluster.config, &home, id);
         let neighbours = self.neighbours(&home);
-        let removing = task::spawn_blocking(move || {
-            if !replica.wait_stopped(STOP_TIMEOUT) {
-                return Err("it does not stop".to_string());
-            }
+        let has_stopped =
+            task::spawn_blocking(move || replica.wait_stopped(STOP_TIMEOUT)).await.unwrap_or(false);
+        let retire = move || {
             if files::goes_to_drbd(&place, id) {
                 return Ok("`blkrepl volume release` gives its disk to DRBD");
             }
@@ -43,13 +43,23 @@ impl Volumes {
             }
             let removed = files::check_own(&place, id, &neighbours).and_then(|()| files::retire(&place, id));
             removed.map_err(|e| e.to_string())
-        });
-        let text = match removing.await.unwrap_or_else(|e| Err(e.to_string())) {
+        };
+        let removed = async {
+            if !has_stopped {
+                return Err("it does not stop".to_string());
+            }
+            // A replica with a site goes as a leftover, unless node.toml has put it elsewhere.
+            let cleared = self.clear(id).await.map_err(|why| format!("{why}; the node tries again"))?;
+            let retired = task::spawn_blocking(retire).await.unwrap_or_else(|e| Err(e.to_string()));
+            cleared.map_or_else(|| retired.map(String::from), Ok)
+        };
+        let text = match removed.await {
             Ok(end) => format!("the replica here is no longer of its volume; {end}"),
             Err(why) => format!("the replica here is no longer of its volume, and its files stay: {why}"),
         };
         self.events.record(Some(&name), NewEvent::new(EventKind::ReplicaGone, text));
         self.lock().remove(&id);
+        self.gauge.wake();
         // Retry any replica that failed because these files were in its way.
         self.open_again(&home, Opening::AsFound).await;
         let lease = self.cluster.control.leases().borrow().clone();

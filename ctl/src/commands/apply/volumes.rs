@@ -41,6 +41,9 @@ pub(super) fn create(draft: &mut Draft<'_>) {
             durability,
             sharing,
             overwrite,
+            pool: None,
+            disks: Vec::new(),
+            copies: None,
         }));
         set(draft, name, &Volume { sharing, ..Volume::default() }, volume);
     }
@@ -90,7 +93,13 @@ pub(super) fn delete(draft: &mut Draft<'_>) {
 fn set(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume) {
     let sharing = (new.sharing != old.sharing).then_some(new.sharing);
     if sharing.is_some() || new.settings != old.settings {
-        let request = VolumeSet { volume: name.into(), change: new.settings_change(), sharing, allow: None };
+        let request = VolumeSet {
+            volume: name.into(),
+            change: new.settings_change(),
+            sharing,
+            allow: None,
+            restore_after_s: None,
+        };
         draft.step(Step::Change(request.into()));
     }
 }
@@ -119,7 +128,15 @@ fn move_replicas(draft: &mut Draft<'_>, name: &str, old: &[String], new: &[Strin
             draft.places.wrong(&["volume", name, "replicas"], why);
         }
         let (volume, on) = (name.to_owned(), (*on).clone());
-        let request = ReplicaAdd { volume, on, overwrite: false, as_file: false, copy_differing: false };
+        let request = ReplicaAdd {
+            volume,
+            on,
+            overwrite: false,
+            as_file: false,
+            copy_differing: false,
+            pool: None,
+            disk: None,
+        };
         draft.step(Step::OnVolume(name.into(), request.into()));
     }
     for on in &removed {

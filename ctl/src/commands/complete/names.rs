@@ -17,6 +17,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(super) enum Names {
     Volumes,
     Nodes,
+    Pools,
     Services,
     /// Clients that have a certificate.
     Clients,
@@ -47,6 +48,16 @@ impl Names {
             Self::Attached => (Request::Status(request::Status {}), "/volumes", "attached"),
             Self::Services => (Request::Status(request::Status {}), "/services", "name"),
             Self::Clients => (Request::Clients(request::Clients {}), "", "name"),
+            Self::Pools => {
+                let nodes =
+                    client::ask(socket, &request::Status {}, LOOKUP_TIMEOUT).map(|status| status.nodes);
+                return nodes
+                    .into_iter()
+                    .flatten()
+                    .flat_map(|node| node.storage)
+                    .filter_map(|s| s.pool)
+                    .collect();
+            }
             Self::Mapped => {
                 let all = blkrepl_device::mapped().unwrap_or_default().into_iter();
                 return all.flat_map(|one| [one.volume, one.device.display().to_string()]).collect();

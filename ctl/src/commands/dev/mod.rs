@@ -210,6 +210,9 @@ impl DevCluster {
             durability,
             sharing: SharingWord::Exclusive,
             overwrite: Vec::new(),
+            pool: None,
+            disks: Vec::new(),
+            copies: None,
         };
         let admin = &self.supervisor.nodes[0].config.admin;
         let done = client::ask(admin, &request, client::ANSWER_TIMEOUT)?;

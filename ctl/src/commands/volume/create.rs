@@ -1,7 +1,7 @@
 //! `blkrepl volume create`.
 
 use anyhow::bail;
-use blkrepl_api::client::{self, ANSWER_TIMEOUT, time_to_create};
+use blkrepl_api::client::{ANSWER_TIMEOUT, time_to_create};
 use blkrepl_api::size::parse_volume_size;
 use blkrepl_api::{Durability, NodePath, Refusal, SharingWord, request};
 use blkrepl_host::args::durability;
@@ -17,6 +17,7 @@ use crate::run::Invocation;
 #[command(after_help = examples(&[
     ("Create a volume with a replica on each data node", "blkrepl volume create data --size 10GiB"),
     ("Create a volume with n2 as its primary", "blkrepl volume create logs --size 2GiB --replicas n2,n1"),
+    ("Keep two copies, on the nodes with the most room", "blkrepl volume create mail --size 1GiB --copies 2"),
     (
         "Create a volume with a file system that holds a copy of a directory",
         "blkrepl volume create www --size 20GiB --fs xfs --from-dir /srv/www",
@@ -37,10 +38,16 @@ pub(crate) struct VolumeCreateArgs {
     /// Turn an existing file or disk of this node into the volume, in place. Its content and size stay.
     #[arg(long, value_name = "NODE:PATH")]
     adopt: Option<NodePath>,
-    /// With --adopt: the file or disk for the replica of another node, if the node.toml of that node names none. May be
-    /// repeated.
-    #[arg(long, value_name = "NODE:PATH", requires = "adopt")]
+    /// The file or disk for the replica of a node, in place of a pool. May be repeated.
+    #[arg(long, value_name = "NODE:PATH")]
     disk: Vec<NodePath>,
+    /// The pool for the replicas [default: each node's only pool; without a pool, a file in the node's directory].
+    #[arg(long)]
+    pool: Option<String>,
+    /// Keep this many replicas, on the data nodes with the most room.
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["adopt", "replicas"])]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=8))]
+    copies: Option<u8>,
     /// The nodes that hold a replica, separated by commas, at most 8. The first node becomes primary [default: all data
     /// nodes].
     #[arg(long, value_delimiter = ',', value_parser = parse_listed)]
@@ -66,15 +73,38 @@ impl VolumeCreateArgs {
             (self.volume.clone(), self.replicas.clone(), self.overwrite.clone());
         let (size, durability, sharing) = (self.size.unwrap_or_default(), self.durability, self.sharing);
         let Some(adopt) = self.adopt.clone() else {
-            let request = request::VolumeCreate { volume, size, replicas, durability, sharing, overwrite };
+            let (pool, disks, copies) = (self.pool.clone(), self.disk.clone(), self.copies);
+            let request = request::VolumeCreate {
+                volume,
+                size,
+                replicas,
+                durability,
+                sharing,
+                overwrite,
+                pool,
+                disks,
+                copies,
+            };
             // The extra time counts twice: the node first creates the metadata, and then opens it.
             let timeout = ANSWER_TIMEOUT + time_to_create(size) * 2;
-            let create = || Ok(client::ask(&invocation.socket, &request, timeout)?);
+            let create = || {
+                let created = invocation.finish(&request.into(), timeout, None);
+                created.map_err(|error| error.downcast::<Refusal>().unwrap_or_else(Refusal::failed))
+            };
             return self.content.run(invocation, &Wanted { name: &self.volume, size, sharing }, create);
         };
-        let disks = self.disk.clone();
-        let adoption =
-            request::VolumeAdopt { volume, adopt, disks, size, replicas, durability, sharing, overwrite };
+        let (disks, pool) = (self.disk.clone(), self.pool.clone());
+        let adoption = request::VolumeAdopt {
+            volume,
+            adopt,
+            disks,
+            size,
+            replicas,
+            durability,
+            sharing,
+            overwrite,
+            pool,
+        };
         invocation.change_reading_disks(&self.volume, &adoption)
     }
 }

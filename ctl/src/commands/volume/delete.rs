@@ -8,7 +8,8 @@ use crate::run::{ConfirmArgs, Invocation};
 
 /// Delete a volume that no client has open for writing.
 ///
-/// The files of its replicas are deleted too. Disks and adopted files keep their content.
+/// The files of its replicas are deleted too, and so are logical volumes in pools. Other disks, and files that
+/// `--adopt` or `--disk` has named, keep their content.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("See what would be deleted", "blkrepl volume delete archive --dry-run"),

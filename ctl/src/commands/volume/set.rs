@@ -16,6 +16,7 @@ use crate::run::Invocation;
         "blkrepl volume set vol0 --resync-latency 20ms --resync-window 16MiB",
     ),
     ("Wait longer for a replica on a slow link", "blkrepl volume set vol0 --peer-timeout 2s"),
+    ("Restore a copy elsewhere if its node stays away", "blkrepl volume set vol0 --restore-after 30m"),
 ]))]
 pub(crate) struct VolumeSetArgs {
     #[command(flatten)]
@@ -27,6 +28,7 @@ impl VolumeSetArgs {
         if self.request.change == SettingsChange::default()
             && self.request.sharing.is_none()
             && self.request.allow.is_none()
+            && self.request.restore_after_s.is_none()
         {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
             return Err(RefusalKind::Invalid.with(text).into());

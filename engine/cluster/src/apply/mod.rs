@@ -14,6 +14,7 @@ mod joining;
 mod level;
 mod nodes;
 mod notices;
+mod pools;
 #[cfg(test)]
 mod refusal_tests;
 mod security;
@@ -50,6 +51,7 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
         Ok(epoch) => Applied::Done { index, epoch },
         Err(reason) => Applied::Refused(reason.0),
     };
+    pools::follow(state);
     if let Some(before) = before {
         before.compare(state);
     }
@@ -140,6 +142,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Admit { node, key, store, addrs, public_key } => {
             joining::admit(state, node, key, store, addrs, public_key)
         }
+        ClusterOp::Pool(op) => pools::apply(state, index, origin, op),
         ClusterOp::SetDuty { node, duty } => joining::set_duty(state, node, duty).inspect(|_| {
             // A node that leaves the cluster stops its instances of the services that run on every node.
             if !state.services.every_node.is_empty() {
@@ -158,6 +161,9 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Health(op) => findings::apply(state, op).map(|()| None),
         ClusterOp::History(report) => history::add(state, report),
         ClusterOp::Security(op) => security::apply(state, op).map(|()| None),
+        ClusterOp::CreateVolume { id, .. } if state.pools.abandoned.contains(&id) => {
+            Err(pools::GIVEN_UP.into())
+        }
         ClusterOp::CreateVolume { .. }
         | ClusterOp::DeleteVolume { .. }
         | ClusterOp::AddReplica { .. }

@@ -75,6 +75,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Revoke { .. }
         | ClusterOp::Wrote { .. }
         | ClusterOp::Admit { .. }
+        | ClusterOp::Pool(_)
         | ClusterOp::Security(_)
         | ClusterOp::SetDuty { .. }
         | ClusterOp::Service(_)
@@ -235,7 +236,7 @@ fn rename(state: &mut ClusterState, volume: VolumeId, from: &str, to: String) ->
     Ok(Some(record.epoch))
 }
 
-fn check_data_node(state: &ClusterState, node: NodeId) -> Result<(), Refused> {
+pub(super) fn check_data_node(state: &ClusterState, node: NodeId) -> Result<(), Refused> {
     match state.nodes.get(&node) {
         None => Err(Refused(format!("{node} is not in this cluster"))),
         Some(record) if record.kind == NodeKind::Witness => {
@@ -282,6 +283,10 @@ fn add_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Resu
     check_data_node(state, node)?;
     if v.replica(node).is_some() {
         return Err(Refused(format!("{node} holds a replica of volume {} already", v.name)));
+    }
+    if state.pools.leftover(v.id, node).is_some() {
+        let node = state.node_label(node);
+        return Err(Refused(format!("{node} is still removing its last replica of {}; try again", v.name)));
     }
     let Some((slot, since)) = v.free_slot(state.level) else {
         return Err(if state.level < Level::REPLACING {

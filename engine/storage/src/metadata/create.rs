@@ -56,11 +56,27 @@ pub fn adopt(
     make(paths, superblock, others, InitialContent::Unknown, lock_wait)
 }
 
+/// Like [`create`], for a block device that the caller knows to hold only zeroes, durably. So does every other new
+/// replica that is not marked as unknown, and nothing has to be copied between them.
+///
+/// # Errors
+/// [`OpenError`]; nothing was changed then.
+pub fn create_on_zeroes(
+    paths: &VolumePaths,
+    superblock: Superblock,
+    others: &[(ReplicaSlot, Epoch)],
+    lock_wait: Duration,
+) -> Result<OpenVolume, OpenError> {
+    make(paths, superblock, others, InitialContent::ZeroedDevice, lock_wait)
+}
+
 /// What the data object of a new replica holds.
 #[derive(Clone, Copy)]
 enum InitialContent {
     /// Only zeroes. `others_too`: the other replicas are known to hold only zeroes as well.
     Zeroes { others_too: bool },
+    /// Only zeroes, although it is a device.
+    ZeroedDevice,
     /// Existing content, of which nothing is known.
     Unknown,
 }
@@ -115,18 +131,21 @@ fn make_locked(
     let geometry = superblock.geometry;
     let file = match content {
         InitialContent::Zeroes { .. } => make_data(&paths.data, geometry.size(), lock_wait)?,
-        InitialContent::Unknown => take_data(&paths.data, lock_wait)?,
+        InitialContent::ZeroedDevice | InitialContent::Unknown => take_data(&paths.data, lock_wait)?,
     };
     let identity = identity_of(&file).map_err(failed("examining", &paths.data))?;
     let data = DataObject { file, path: paths.data.clone(), identity, is_known: false };
     check_size(&data, geometry.size(), geometry.size())?;
-    // The content of a device is unknown.
-    let content = if is_block_device(&data.file, &paths.data)? { InitialContent::Unknown } else { content };
+    let content = match content {
+        InitialContent::Zeroes { .. } if is_block_device(&data.file, &paths.data)? => InitialContent::Unknown,
+        content => content,
+    };
     if matches!(content, InitialContent::Unknown) {
         superblock.base = BaseContent::Unknown;
     }
     superblock.identity = identity;
-    let all_zero = matches!(content, InitialContent::Zeroes { others_too: true });
+    let all_zero =
+        matches!(content, InitialContent::Zeroes { others_too: true } | InitialContent::ZeroedDevice);
     let mut image = Image::fresh(superblock, others, all_zero);
     write_image(&meta, &mut image).map_err(failed("writing", making))?;
     durable::rename(making, &paths.meta).map_err(failed("renaming", making))?;

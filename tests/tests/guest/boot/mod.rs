@@ -3,6 +3,8 @@
 //! programs still write, for each way of mounting; a boot without a primary; the units' sandbox. Skipped where machines
 //! cannot be booted.
 
+mod pools;
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};

@@ -16,6 +16,8 @@ use blkrepl_api::Refusal;
 use blkrepl_api::events::EventRecord;
 use blkrepl_api::facts::Facts;
 use blkrepl_api::request::Verify;
+use blkrepl_api::storage::{Room, StorageView};
+use blkrepl_cluster::pools::Backing;
 use blkrepl_cluster::{NodeAddrs, StoreId};
 use blkrepl_core::types::{LogIndex, Member, NodeId, VolumeId};
 use blkrepl_disks::drbd::{Parting, Side};
@@ -327,6 +329,28 @@ calls! {
     HowStored { volume: VolumeId } -> Stored {
         call: [NodeCall::Stored(volume)],
         answer: |stored| [NodeAnswer::Stored(stored)],
+        refusal: Plain,
+    }
+
+    /// Check that you have this storage for a pool, and report its room.
+    AcceptPool { backing: Backing } -> Room {
+        call: [NodeCall::AcceptPool(backing)],
+        answer: |room| [NodeAnswer::Room(room)],
+        refusal: Plain,
+    }
+
+    /// Measure your pools and file systems now, once your state has reached the log index `known`.
+    Measure { known: LogIndex } -> Vec<StorageView> {
+        call: [NodeCall::Measure(known)],
+        answer: |storage| [NodeAnswer::Storage(storage)],
+        refusal: Plain,
+    }
+
+    /// Make and zero the logical volume for the first replica of a new volume. The answer is the bytes that are zeroed
+    /// so far, or `None` once it is ready.
+    ZeroFirst { new: Box<NewVolume> } -> Option<u64> {
+        call: [NodeCall::ZeroFirst(new)],
+        answer: |zeroed| [NodeAnswer::Zeroed(zeroed)],
         refusal: Plain,
     }
 

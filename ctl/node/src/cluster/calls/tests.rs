@@ -78,6 +78,19 @@ fn check<C: Call>(call: C, sent: &str, answered: &str) -> C::Answer {
 }
 
 #[test]
+fn calls_about_pools_keep_their_lines() {
+    let room = r#"{"size_bytes":9,"free_bytes":8,"promised_bytes":7,"metadata_percent":null}"#;
+    let backing = Backing::Lvm { group: "vg0".into(), thin: Some("thin".into()) };
+    let sent = r#"{"AcceptPool":{"lvm":{"group":"vg0","thin":"thin"}}}"#;
+    check(AcceptPool { backing }, sent, &format!(r#"{{"Room":{room}}}"#));
+    let storage =
+        format!(r#"{{"Storage":[{{"pool":"p","kind":"dir","path":"/srv","room":{room},"error":null}}]}}"#);
+    check(Measure { known: LogIndex(5) }, r#"{"Measure":5}"#, &storage);
+    let new = expand("$NEW").replace("7}", r#"7,"sites":{"2":{"disk":"/dev/sdb"}},"known":5}"#);
+    check(ZeroFirst { new: value(&new) }, &format!(r#"{{"ZeroFirst":{new}}}"#), r#"{"Zeroed":4096}"#);
+}
+
+#[test]
 fn calls_about_a_node_keep_their_lines() {
     check(Replicas {}, r#""Replicas""#, r#"{"Replicas":$OWN}"#);
     check(ReplicasOf { of: NODE }, r#"{"ReplicasOf":2}"#, r#"{"Replicas":$OWN}"#);

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use blkrepl_api::events::EventRecord;
 use blkrepl_api::facts::Facts;
 use blkrepl_api::request::Verify;
+use blkrepl_api::storage::{Room, StorageView};
 use blkrepl_api::{Refusal, RefusalBody};
+use blkrepl_cluster::pools::Backing;
 use blkrepl_cluster::{NodeAddrs, StoreId};
 use blkrepl_core::types::{LogIndex, Member, NodeId, VolumeId};
 use blkrepl_disks::drbd::{Parting, Side};
@@ -42,6 +44,9 @@ pub(crate) enum NodeCall {
     Grow { volume: VolumeId, size: u64, task: ResizeStep },
     Verify(VolumeId, VerifyCall),
     Stored(VolumeId),
+    AcceptPool(Backing),
+    Measure(LogIndex),
+    ZeroFirst(Box<NewVolume>),
     Keys,
     Enrol { from: NodeId, index: LogIndex },
 }
@@ -69,6 +74,9 @@ pub(crate) enum NodeAnswer {
     Growing(Box<Growing>),
     Verify(Result<VerifyAnswer, Refusal>),
     Stored(Stored),
+    Room(Room),
+    Storage(Vec<StorageView>),
+    Zeroed(Option<u64>),
     Keys(Keys),
     Refused(RefusalBody),
 }

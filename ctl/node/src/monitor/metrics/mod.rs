@@ -5,6 +5,7 @@
 
 mod of_health;
 mod of_node;
+mod of_storage;
 mod of_volumes;
 mod sheet;
 
@@ -61,6 +62,7 @@ impl Metrics {
         of_node::fill(&mut sheet, cluster, &state, &own, &counts);
         of_health::fill(&mut sheet, &state, cluster.has_service_lease());
         kept.events.fill(&mut sheet, events);
+        of_storage::fill(&mut sheet, &state, &volumes.capacity());
         of_volumes::fill(&mut sheet, cluster, volumes, &state, own, &counts, &mut kept.stages);
         let text = Arc::<str>::from(sheet.text(&cluster.config.name)?);
         kept.last = Some((Instant::now(), Arc::clone(&text)));

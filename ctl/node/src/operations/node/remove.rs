@@ -144,7 +144,7 @@ fn single_copies(state: &ClusterState) -> Option<String> {
 
 /// Takes one step of replacing a node: its replicas are copied to the node `by`, and then the node is removed.
 pub(crate) async fn replace(ops: &Arc<Operations>, request: &NodeReplace) -> Result<Done, Refusal> {
-    let NodeReplace { node: ref old, ref by, lost, discard_differing, as_file } = *request;
+    let NodeReplace { node: ref old, ref by, lost, discard_differing, .. } = *request;
     let terms = RemovalOptions { lost, discard_differing, dry_run: false };
     let state = ops.state();
     let new = state.node_by_name(by).ok_or_else(|| {
@@ -163,7 +163,7 @@ pub(crate) async fn replace(ops: &Arc<Operations>, request: &NodeReplace) -> Res
         return Err(RefusalKind::Unreachable.with(text));
     }
     removal::check_equal(ops, &volumes_on(&state, id), old, terms).await?;
-    if let Some(step) = replicas::pass_on(ops, &state, id, new.id, lost, as_file).await? {
+    if let Some(step) = replicas::pass_on(ops, &state, id, new.id, request).await? {
         return Ok(step.going());
     }
     services::pass_on(&ops.cluster, old, by).await?;

@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::security::{self, TlsView};
 use blkrepl_api::services::ServiceView;
+use blkrepl_api::storage::{PlaceView, StorageView};
 use blkrepl_api::{
     GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView, VolumeView,
 };
 use blkrepl_cluster::{ClusterState, NodeRecord, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, Role};
+use blkrepl_disks::pool::SitedReplica;
 
 use crate::cluster::reports::OwnReplicas;
 
@@ -64,6 +66,7 @@ impl Gathered<'_> {
             reachable: n.id == self.me.node || self.answers.contains_key(&n.id),
             leader: self.leader == Some(n.id),
             boot: n.incarnation.map_or(0, |i| i.boot),
+            storage: self.storage(n.id),
             control: n.addrs.control.clone(),
             peer: n.addrs.peer.clone(),
             nbd: n.addrs.nbd.clone(),
@@ -78,6 +81,29 @@ impl Gathered<'_> {
             tls: self.answers.get(&n.id).and_then(|a| a.tls.clone()),
             refusals: self.answers.get(&n.id).map(|a| a.refusals.clone()).unwrap_or_default(),
         }
+    }
+
+    /// The pools that the cluster state names, with the node's figures, and then its other file systems.
+    fn storage(&self, node: NodeId) -> Vec<StorageView> {
+        let capacity = self.answers.get(&node).and_then(|a| a.capacity.as_ref());
+        let reported = || capacity.into_iter().flat_map(|capacity| &capacity.storage);
+        let pools = self.state.pools.of(node).map(|(name, backing)| {
+            let pool = StorageView::unmeasured(Some(name), backing);
+            reported().find(|one| one.pool == pool.pool && one.path == pool.path).cloned().unwrap_or(pool)
+        });
+        pools.chain(reported().filter(|one| one.pool.is_none()).cloned()).collect()
+    }
+
+    /// Where a replica lies, as its node has measured it. Of an absent node, the cluster state may know the site.
+    fn place(&self, v: &VolumeRecord, node: NodeId) -> Option<PlaceView> {
+        let capacity = self.answers.get(&node).and_then(|a| a.capacity.as_ref());
+        let measured = capacity.and_then(|capacity| capacity.places.iter().find(|(id, _)| *id == v.id));
+        measured.map(|(_, place)| place.clone()).or_else(|| {
+            let site = self.state.pools.site(v.id, node)?.clone();
+            let pool = site.pool().map(Into::into);
+            let path = SitedReplica { volume: v.id, node, home: v.file_stem().into(), site }.path();
+            Some(PlaceView { path: path.to_string_lossy().into(), pool, taken_bytes: None })
+        })
     }
 
     /// The merged status of one volume.
@@ -98,6 +124,7 @@ impl Gathered<'_> {
             durability: v.settings.durability,
             settings: Some(v.settings.into()),
             sharing: if v.shared { SharingWord::Shared } else { SharingWord::Exclusive },
+            restore_after_s: self.state.pools.restores.get(&v.id).map(|restore| restore.after_s),
             attached: v.holder().map(str::to_owned),
             allow: security::allowed(self.state, v.id),
             epoch: v.epoch.0,
@@ -175,6 +202,7 @@ impl Gathered<'_> {
             intent_regions: own_status.map(|s| s.intent_regions),
             intent_hits: own_status.map(|s| s.intent_hits),
             intent_misses: own_status.map(|s| s.intent_misses),
+            place: self.place(v, node),
             traffic: own.and_then(|o| o.traffic),
             failure,
         }

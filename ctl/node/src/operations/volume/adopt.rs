@@ -24,7 +24,8 @@ use blkrepl_disks::drbd::{Relation, Side};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
 
-use super::create;
+use super::sites::Wish;
+use super::{create, reservation};
 use crate::cluster::calls::payload::Location;
 use crate::cluster::calls::{self, Call};
 use crate::cluster::lookup::find_node;
@@ -75,11 +76,17 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeAdopt) -> Resul
         let text = format!("--size {} does not agree with {source}, which has {size} bytes", wanted.size);
         return Err(RefusalKind::Invalid.with(text));
     }
-    let new = NewVolume { adopted: true, ..create::new_volume(&state, name, size, nodes)? };
+    let mut new = NewVolume { adopted: true, ..create::new_volume(&state, name, size, nodes.clone())? };
+    let wish = Wish { disk: None, pool: wanted.pool.as_deref() };
+    for node in nodes.into_iter().filter(|node| !places.contains_key(node)) {
+        new.sites.extend(wish.site(&state, node, None)?.map(|site| (node, site)));
+    }
+    new.known = reservation::supersede(ops, new.file_stem()).await?;
     let is_named = !wanted.replicas.is_empty();
     let mut plan = AdoptionPlan { ops, state, new, first, places, overwrite, is_named };
-    let found = plan.look().await?;
+    let found = plan.look(wish).await?;
     plan.judge(&found).await?;
+    let _hold = reservation::reserve(ops, &mut plan.new).await?;
     let id = plan.new.id;
     let is_served = match plan.carry_out(&found, wanted.durability).await {
         Ok(is_served) => is_served,
@@ -142,10 +149,26 @@ impl AdoptionPlan<'_> {
     /// Has each node inspect the file or disk for its replica. A node that does not answer is left out, because it does
     /// the inspection itself when it is back. But the node must answer if the adopted disk was DRBD's, or if `--adopt`,
     /// `--disk` or `--overwrite` names the node.
-    async fn look(&self) -> Result<BTreeMap<NodeId, Inspection>, Refusal> {
+    async fn look(&mut self, wish: Wish<'_>) -> Result<BTreeMap<NodeId, Inspection>, Refusal> {
         let mut found = BTreeMap::new();
         let mut away = Vec::new();
-        for &id in &self.new.replicas {
+        for id in self.new.replicas.clone() {
+            if self.new.sites.contains_key(&id) {
+                let call = calls::Examine { new: Box::new(self.new.clone()), overwrite: false };
+                let findings = match self.ops.cluster.call(id, call, create::examine_timeout(&self.new)).await
+                {
+                    Ok(findings) => findings,
+                    Err(error) => {
+                        away.push((id, error.into()));
+                        continue;
+                    }
+                };
+                create::settle_site(&mut self.new, &self.state, id, wish, &findings)?;
+                if findings.configured.is_none() {
+                    found.insert(id, findings);
+                    continue;
+                }
+            }
             match self
                 .ops
                 .cluster

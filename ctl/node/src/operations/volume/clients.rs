@@ -97,7 +97,7 @@ pub(crate) async fn and_share(
     sharing: SharingWord,
 ) -> Result<Done, Refusal> {
     let created = created?;
-    if sharing == SharingWord::Exclusive {
+    if sharing == SharingWord::Exclusive || created.again {
         return Ok(created);
     }
     let shared = share(ops, volume, sharing).await;

@@ -6,6 +6,9 @@
 //! refused unless the operator named that node. Nothing has been written anywhere at that point. Each node checks again
 //! when it creates its replica after the commit, because the disk may have been put to another use, or the node did not
 //! answer before.
+//!
+//! Replicas in pools and on named disks are [reserved](reservation) after the inspection. A logical volume in a pool
+//! starts as zeroes, whatever it held.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +17,9 @@ use std::time::Duration;
 use blkrepl_api::client::time_to_create;
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::VolumeCreate;
+use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Durability, Refusal, RefusalKind};
+use blkrepl_cluster::pools::Site;
 use blkrepl_cluster::{ClusterOp, ClusterState, NodeKind};
 use blkrepl_core::types::{
     BLOCK_SIZE_DEFAULT, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, REPLICAS_MAX, VolumeId,
@@ -23,10 +28,13 @@ use blkrepl_core::types::{
 use blkrepl_disks::files::{self, NewVolume};
 use blkrepl_disks::inspect::{self, Inspection};
 use blkrepl_disks::orphan_files;
+use blkrepl_disks::pool::{Provided, SitedReplica};
 use blkrepl_host::config::check_name;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
 
+use super::reservation::{self, Plan};
+use super::sites::{self, Wish};
 use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::find_node;
@@ -34,6 +42,7 @@ use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{done, wait_served, with_service_note};
+use crate::operations::pools::{self, POOL_CALL_TIMEOUT};
 use crate::volumes::Opening;
 
 /// How long a new volume may take until it is served.
@@ -72,29 +81,88 @@ struct DiskSurvey<'a> {
 }
 
 pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Done, Refusal> {
-    let state = free_name(&ops.cluster, &wanted.volume).await?;
-    let (first, nodes) = replicas(&state, &wanted.replicas)?;
-    let overwrite = overwritten(&state, &wanted.overwrite, first, &nodes)?;
-    let new = new_volume(&state, &wanted.volume, wanted.size, nodes)?;
-    let examine = |id| calls::Examine { new: Box::new(new.clone()), overwrite: overwrite.contains(&id) };
-    let asked = new.replicas.iter().map(|&id| (id, id, examine(id))).collect();
-    let results = ops.cluster.call_all(asked, CALL_TIMEOUT).await;
-    let asked = results.into_iter().map(|(id, result)| (id, Examination::from(result))).collect();
-    let is_named = !wanted.replicas.is_empty();
-    let survey = DiskSurvey { state: &state, first, is_named, overwrite: &overwrite, asked };
-    survey.judge()?;
-    let id = new.id;
-    let home = new.home.as_ref().map_or_else(String::new, |home| {
-        format!(". Another volume had this name, so the files and the section in node.toml are named {home}")
-    });
-    let is_served = make(ops, new, first, wanted.durability).await.map_err(|refusal| match refusal.kind {
+    let plan = match ops.reservations.resume(wanted, &ops.state()) {
+        Some(plan) => plan,
+        None => plan(ops, wanted).await?,
+    };
+    if let Some(zeroed) = reservation::zero_first(ops, &plan).await? {
+        let (name, first) = (&wanted.volume, ops.state().node_label(plan.first));
+        let text = format!("volume {name} is zeroed on {first}: {} of {}", bytes(zeroed), bytes(wanted.size));
+        ops.reservations.pause(plan);
+        return Ok(Done::of_cluster(text).going());
+    }
+    let made = make(ops, plan.new.clone(), plan.first, wanted.durability).await;
+    let is_served = made.map_err(|refusal| match refusal.kind {
         RefusalKind::Uncertain => refusal.reworded(|why| {
             format!("{why}. The volume may still appear in `blkrepl volume list`; if it does not, repeat the command")
         }),
         _ => refusal,
     })?;
-    let text = format!("volume {} is created{}{home}", wanted.volume, survey.remarks());
-    Ok(done(&ops.cluster, id, with_service_note(text, is_served)))
+    let text = format!("volume {} is created{}", wanted.volume, plan.remarks);
+    Ok(done(&ops.cluster, plan.new.id, with_service_note(text, is_served)))
+}
+
+/// Chooses the nodes and sites of a new volume, has the nodes inspect them, and reserves the sites.
+async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Plan, Refusal> {
+    let state = free_name(&ops.cluster, &wanted.volume).await?;
+    let named = match wanted.copies {
+        Some(copies) => sites::for_copies(ops, &state, wanted, copies.into()).await?,
+        None => wanted.replicas.clone(),
+    };
+    let (first, nodes) = replicas(&state, &named)?;
+    let overwrite = overwritten(&state, &wanted.overwrite, first, &nodes)?;
+    let sites = sites::of_new(&state, wanted, &nodes)?;
+    let mut new = NewVolume { sites, ..new_volume(&state, &wanted.volume, wanted.size, nodes)? };
+    new.known = reservation::supersede(ops, new.file_stem()).await?;
+    let examine = |id| calls::Examine { new: Box::new(new.clone()), overwrite: overwrite.contains(&id) };
+    let asked = new.replicas.iter().map(|&id| (id, id, examine(id))).collect();
+    let mut results = ops.cluster.call_all(asked, examine_timeout(&new)).await;
+    results.sort_by_key(|(id, _)| *id);
+    for (id, result) in &results {
+        let wish = sites::wish_for(wanted, &state, *id);
+        match result {
+            Ok(findings) => settle_site(&mut new, &state, *id, wish, findings)?,
+            Err(CallError::Unanswered(why)) if wish.disk.is_some() => return Err(why.clone()),
+            Err(_) => {}
+        }
+    }
+    let asked = results.into_iter().map(|(id, result)| (id, Examination::from(result))).collect();
+    let is_named = !wanted.replicas.is_empty();
+    let survey = DiskSurvey { state: &state, first, is_named, overwrite: &overwrite, asked };
+    survey.judge()?;
+    let home = new.home.as_ref().map_or_else(String::new, |home| {
+        format!(". Another volume had this name, so the files and the section in node.toml are named {home}")
+    });
+    let chosen = wanted.copies.map_or_else(String::new, |_| format!(" on {}", named.join(" and ")));
+    let remarks = format!("{chosen}{}{home}", survey.remarks());
+    let _hold = reservation::reserve(ops, &mut new).await?;
+    Ok(Plan { wanted: wanted.clone(), new, first, remarks, _hold })
+}
+
+/// How long a node may take to inspect the place for its replica.
+pub(crate) fn examine_timeout(new: &NewVolume) -> Duration {
+    if new.sites.values().any(Site::is_lvm) { POOL_CALL_TIMEOUT } else { CALL_TIMEOUT }
+}
+
+/// Drops the site on a node whose node.toml names a place for the replica. Fails if the operator has named that site.
+pub(crate) fn settle_site(
+    new: &mut NewVolume,
+    state: &ClusterState,
+    node: NodeId,
+    wish: Wish<'_>,
+    findings: &Inspection,
+) -> Result<(), Refusal> {
+    let Some(configured) = &findings.configured else { return Ok(()) };
+    if wish.is_named() {
+        return Err(RefusalKind::Invalid.with(format!(
+            "{}: node.toml puts {} on {}. Leave --pool and --disk out, or remove `data` from that section",
+            state.node_label(node),
+            new.file_stem(),
+            configured.display()
+        )));
+    }
+    new.sites.remove(&node);
+    Ok(())
 }
 
 /// Returns the cluster state, or fails if the cluster cannot create a volume of this name.
@@ -124,7 +192,8 @@ pub(crate) fn new_volume(
     let (id, lineage) =
         (VolumeId(random_id().map_err(Refusal::failed)?), LineageId(random_id().map_err(Refusal::failed)?));
     let home = state.new_home(name);
-    Ok(NewVolume { id, name: name.to_string(), geometry, replicas, lineage, adopted: false, home })
+    let (name, sites) = (name.to_string(), BTreeMap::new());
+    Ok(NewVolume { id, name, geometry, replicas, lineage, adopted: false, home, sites, known: None })
 }
 
 /// Creates the first member's files, commits the volume, and returns whether it is served in time. After
@@ -137,8 +206,8 @@ pub(crate) async fn make(
 ) -> Result<bool, Refusal> {
     let state = ops.state();
     let extra = time_to_create(new.geometry.size());
-    let prepared =
-        ops.cluster.call(first, calls::Prepare { new: Box::new(new.clone()) }, CALL_TIMEOUT + extra).await;
+    let limit = examine_timeout(&new) + extra;
+    let prepared = ops.cluster.call(first, calls::Prepare { new: Box::new(new.clone()) }, limit).await;
     let first = prepared.map_err(|error| match error {
         CallError::Unanswered(refusal) => {
             discard_later(ops, first, &new);
@@ -352,7 +421,17 @@ impl DiskSurvey<'_> {
 /// Inspects the file or disk that a new replica would use on this node.
 async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Inspection {
     let refused = |why: &str| Inspection { refusal: Some(why.to_string()), ..Inspection::default() };
+    if let Err(why) = pools::catch_up(&ops.cluster, new.known).await {
+        return refused(&why.text);
+    }
+    ops.volumes.clear_home(new.file_stem()).await;
     let (me, state) = (ops.cluster.me(), ops.state());
+    let sited = SitedReplica::of_new(&new, me.node);
+    if let Some(why) = sited.as_ref().and_then(|sited| sited.site.check().err()) {
+        return refused(&why.to_string());
+    }
+    let configured = sited.as_ref().and_then(|sited| sited.overruled_by(&ops.config)).map(Into::into);
+    let sited = sited.filter(|_| configured.is_none());
     let Some(cluster) = state.cluster else { return refused("the cluster is not formed yet") };
     if let Some(home) = new.home.as_ref().filter(|home| !overwrite && ops.config.volumes.contains_key(*home))
     {
@@ -364,13 +443,18 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
         ));
     }
     let (place, neighbours) = (new.place(&ops.config), ops.volumes.neighbours(new.file_stem()));
-    let (id, is_unnamed) =
-        (new.id, ops.config.volumes.get(new.file_stem()).is_none_or(|paths| paths.data.is_none()));
+    let (id, section) = (new.id, ops.config.volumes.get(new.file_stem()));
+    let is_unnamed = sited.is_none() && section.is_none_or(|paths| paths.data.is_none());
+    let at_site = sited.map(|sited| (sited.place(&ops.config).called(&ops.config, &new.name), sited));
     let looking = task::spawn_blocking(move || {
         let removed = orphan_files::remove(&place, cluster, me.node, &state);
         tracing::debug!(volume = %new.name, ?removed, "files of an earlier creation");
-        let mut findings =
-            inspect::examine(&place, &new.geometry, new.replicas.len().saturating_sub(1), &neighbours);
+        let mut findings = match at_site {
+            Some((place, sited)) => sited.examine(&place, &new, &neighbours),
+            None => {
+                inspect::examine(&place, &new.geometry, new.replicas.len().saturating_sub(1), &neighbours)
+            }
+        };
         if findings.refusal.is_none() && !overwrite {
             findings.refusal = orphan_files::next_step(&place, cluster, me, &state);
         }
@@ -380,7 +464,7 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
     if overwrite && findings.refusal.is_none() {
         ops.volumes.give_up_content(id);
     }
-    Inspection { is_unnamed: is_unnamed && findings.device.is_none(), ..findings }
+    Inspection { is_unnamed: is_unnamed && findings.device.is_none(), configured, ..findings }
 }
 
 /// Makes the files of the first member.
@@ -388,10 +472,10 @@ async fn prepare(ops: &Arc<Operations>, new: NewVolume) -> Result<Member, Refusa
     let me = ops.cluster.me();
     let state = ops.state();
     let cluster = state.cluster.ok_or("the cluster is not formed yet")?;
-    let (place, neighbours) = (new.place(&ops.config), ops.volumes.neighbours(new.file_stem()));
-    let os_boot = ops.volumes.os_boot;
-    let here = Arc::clone(ops);
-    let made = task::spawn_blocking(move || {
+    let (neighbours, os_boot) = (ops.volumes.neighbours(new.file_stem()), ops.volumes.os_boot);
+    let (here, asked) = (Arc::clone(ops), new.clone());
+    let make = move || {
+        let place = new.place(&here.config);
         inspect::check_free(&place, &neighbours)?;
         if orphan_files::remove(&place, cluster, me.node, &state)? {
             tracing::info!(volume = %new.name, "removed the files of a creation that an earlier run did not end");
@@ -403,8 +487,23 @@ async fn prepare(ops: &Arc<Operations>, new: NewVolume) -> Result<Member, Refusa
             tracing::info!(volume = %new.name, ?removed, "the files came too late");
             files::FilesError::Unfit(why.text)
         })
-    });
-    made.await.map_err(|e| format!("making the files panicked: {e}"))??;
+    };
+    match asked.sites.get(&me.node) {
+        None => task::spawn_blocking(make).await.map_err(|e| format!("making the files panicked: {e}"))??,
+        Some(site) => {
+            pools::catch_up(&ops.cluster, asked.known).await?;
+            if site.is_lvm() && ops.volumes.zero_first(&asked)?.is_some() {
+                return Err("it has restarted since it zeroed the logical volume; repeat the command".into());
+            }
+            let step = move |_, provided| match provided {
+                Provided::Unwritten => {
+                    Err(files::FilesError::Unfit("its logical volume was removed meanwhile".into()))
+                }
+                _ => make(),
+            };
+            ops.volumes.with_first(&asked, step).await?;
+        }
+    }
     Ok(me)
 }
 

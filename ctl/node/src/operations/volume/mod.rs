@@ -1,5 +1,5 @@
-//! Operations on a volume, one file for each command. `removal`, `retry`, `stored` and `ways` are steps that several
-//! commands share.
+//! Operations on a volume, one file for each command. `removal`, `reservation`, `retry`, `sites`, `stored` and `ways`
+//! are steps that several commands share.
 
 pub(crate) mod adopt;
 pub(crate) mod clients;
@@ -10,9 +10,12 @@ pub(crate) mod release;
 pub(crate) mod removal;
 pub(crate) mod rename;
 pub(crate) mod replicas;
+pub(crate) mod reservation;
 pub(crate) mod resize;
+pub(crate) mod restore;
 pub(crate) mod retry;
 pub(crate) mod settings;
+pub(crate) mod sites;
 mod stored;
 pub(crate) mod verify;
 pub(crate) mod ways;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
+use blkrepl_api::request::{NodeReplace, ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
 use blkrepl_api::{Done, Refusal, RefusalKind, ReplicaState, ReplicaView, StatusView, size};
+use blkrepl_cluster::pools::{PoolOp, Site};
 use blkrepl_cluster::{ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId};
 use blkrepl_disks::files::NewVolume;
@@ -15,7 +16,8 @@ use blkrepl_disks::inspect::Inspection;
 use super::handover::{begin_at_primary, do_move};
 use super::removal::{self, RemovalOptions};
 use super::retry::is_overtaken;
-use super::stored;
+use super::sites::{self, Wish};
+use super::{create, stored};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::cluster::{Cluster, calls};
@@ -32,17 +34,22 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The operator's options for the file or disk of a new replica.
 #[derive(Clone, Copy)]
-pub(crate) struct Placing {
+pub(crate) struct Placing<'a> {
     /// Existing content of the file or disk is discarded.
     pub(crate) overwrite: bool,
     /// The replica may be a file in the node's directory, although other replicas are on disks.
     pub(crate) as_file: bool,
+    /// The pool or disk that the operator has named.
+    pub(crate) wish: Wish<'a>,
+    /// The absent node whose copy the replica restores.
+    pub(crate) instead_of: Option<NodeId>,
 }
 
 /// Adds a replica. Repeated calls report its progress until it is in sync.
 pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<Done, Refusal> {
-    let ReplicaAdd { ref volume, ref on, overwrite, as_file, copy_differing } = *request;
-    let placing = Placing { overwrite, as_file };
+    let ReplicaAdd { ref volume, ref on, overwrite, as_file, copy_differing, ref pool, ref disk } = *request;
+    let wish = Wish { disk: disk.as_ref(), pool: pool.as_deref() };
+    let placing = Placing { overwrite, as_file, wish, instead_of: None };
     let state = ops.state();
     let on = find_node(&state, on)?;
     let record = find_volume(&state, volume)?;
@@ -63,27 +70,34 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<D
 }
 
 /// Like [`add`], for a caller that has already resolved the names.
-async fn add_on(
+pub(crate) async fn add_on(
     ops: &Arc<Operations>,
     state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
-    placing: Placing,
+    placing: Placing<'_>,
 ) -> Result<Done, Refusal> {
     let (id, name, on_name) = (record.id, &record.name, state.node_label(on));
     if record.member(on).is_some_and(|member| state.is_newest(member)) {
         return Ok(done(&ops.cluster, id, format!("volume {name} has a replica in sync on {on_name}")));
     }
     if record.replica(on).is_none() {
-        let warning = examine(&ops.cluster, state, record, on, placing).await?;
-        ops.cluster
-            .submit(ClusterOp::AddReplica { volume: id, expected_epoch: record.epoch, node: on })
-            .await?;
+        let (site, warning) = examine(&ops.cluster, state, record, on, placing).await?;
+        let (expected_epoch, instead_of) = (record.epoch, placing.instead_of);
+        let op = match (site, instead_of) {
+            (None, None) => ClusterOp::AddReplica { volume: id, expected_epoch, node: on },
+            (site, _) => {
+                ClusterOp::Pool(PoolOp::AddReplica { volume: id, expected_epoch, node: on, site, instead_of })
+            }
+        };
+        ops.cluster.submit(op).await?;
         if !ops.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.replica(on).is_some()).await {
             return Err(not_shown(name, "the new replica"));
         }
         let warning = warning.map_or_else(String::new, |warning| format!(". {warning}"));
-        let text = format!("volume {name} gets a replica on {on_name}{warning}");
+        let why = instead_of
+            .map_or_else(String::new, |away| format!(", because {} is away", state.node_label(away)));
+        let text = format!("volume {name} gets a replica on {on_name}{why}{warning}");
         ops.events.record(Some(name), NewEvent::new(EventKind::ReplicaAdded, text.clone()));
         return Ok(done(&ops.cluster, id, text).going());
     }
@@ -109,9 +123,10 @@ pub(crate) async fn pass_on(
     state: &ClusterState,
     old: NodeId,
     new: NodeId,
-    lost: bool,
-    as_file: bool,
+    request: &NodeReplace,
 ) -> Result<Option<Done>, Refusal> {
+    let NodeReplace { lost, as_file, .. } = *request;
+    sites::check_replacement(state, request, old, new)?;
     let serves = |view: &StatusView, record: &VolumeRecord| {
         view.volumes.iter().any(|v| v.name == record.name && v.serving)
     };
@@ -123,7 +138,9 @@ pub(crate) async fn pass_on(
         let step = if record.member(new).is_some_and(|member| state.is_newest(member)) {
             remove_from(ops, state, record, old).await
         } else {
-            add_on(ops, state, record, new, Placing { overwrite: false, as_file }).await
+            let wish = sites::wish_of_replacement(request, &record.name);
+            add_on(ops, state, record, new, Placing { overwrite: false, as_file, wish, instead_of: None })
+                .await
         };
         match step {
             Err(refusal) if is_overtaken(&refusal) => return Ok(Some(changing(&ops.cluster, record))),
@@ -216,19 +233,20 @@ pub(crate) fn how_far(view: &StatusView, replica: &ReplicaView) -> String {
 }
 
 /// Inspects the file or disk for a new replica on the node `on`. Fails if that file or disk is unfit, or holds content
-/// that the operator has not agreed to overwrite. Returns a warning for the operator, if any.
+/// that the operator has not agreed to overwrite. Returns the site, and a warning for the operator.
 async fn examine(
     cluster: &Cluster,
     state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
-    placing: Placing,
-) -> Result<Option<String>, Refusal> {
+    placing: Placing<'_>,
+) -> Result<(Option<Site>, Option<String>), Refusal> {
     let (name, on_name) = (&record.name, state.node_label(on));
-    let Placing { overwrite, as_file } = placing;
+    let Placing { overwrite, as_file, wish, .. } = placing;
+    let site = if as_file && !wish.is_named() { None } else { wish.site(state, on, Some(record.id))? };
     let mut replicas: Vec<NodeId> = record.replicas.iter().map(|r| r.node).chain([on]).collect();
     replicas.sort_unstable();
-    let new = NewVolume {
+    let mut new = NewVolume {
         id: record.id,
         name: name.clone(),
         geometry: record.geometry,
@@ -236,30 +254,40 @@ async fn examine(
         lineage: record.lineage,
         adopted: false,
         home: record.home.clone(),
+        sites: site.map(|site| (on, site)).into_iter().collect(),
+        known: state.pools.leftover(record.id, on).map(|_| state.applied),
     };
-    match cluster.call(on, calls::Examine { new: Box::new(new), overwrite }, CALL_TIMEOUT).await? {
-        Inspection { refusal: Some(refusal), .. } => {
-            Err(format!("{on_name}: {refusal}").into())
-        }
+    let call = calls::Examine { new: Box::new(new.clone()), overwrite };
+    let findings = cluster.call(on, call, create::examine_timeout(&new)).await?;
+    create::settle_site(&mut new, state, on, wish, &findings)?;
+    match findings {
+        Inspection { refusal: Some(refusal), .. } => Err(format!("{on_name}: {refusal}").into()),
         Inspection { content: Some(content), .. } if !overwrite => {
+            let site = match new.sites.get(&on) {
+                Some(Site::Disk(path)) => format!(" --disk {on_name}:{path}"),
+                _ => wish.pool.map_or_else(String::new, |pool| format!(" --pool {pool}")),
+            };
             Err(RefusalKind::InUse.with(format!(
                 "{on_name}: {content}, and would be overwritten with volume {name}. Nothing was changed there. To \
-                 give up what is there: `blkrepl volume add-replica {name} --on {on_name} --overwrite`"
+                 give up what is there: `blkrepl volume add-replica {name} --on {on_name}{site} --overwrite`"
             )))
         }
         Inspection { warning, is_unnamed, .. } => {
-            if is_unnamed && !as_file
-                && let Some((other, _)) = stored::of_members(cluster, record).await.iter().find(|(_, s)| s.on_device)
+            if is_unnamed
+                && !as_file
+                && let Some((other, _)) =
+                    stored::of_members(cluster, record).await.iter().find(|(_, s)| s.on_device)
             {
                 return Err(format!(
-                    "volume {name} is on a disk on {}, but would be a file in the directory of {on_name}. Name a disk \
-                     as `data` under [volume.{}] in node.toml of {on_name}, and reload that node; or add --as-file",
+                    "volume {name} is on a disk on {}, but would be a file in the directory of {on_name}. Give that \
+                     node a pool (`blkrepl pool add`), or name a disk with --disk {on_name}:PATH, or as `data` under \
+                     [volume.{}] in its node.toml; or add --as-file",
                     state.node_label(*other),
                     record.file_stem()
                 )
                 .into());
             }
-            Ok(warning.map(|warning| format!("{on_name}: {warning}")))
+            Ok((new.sites.remove(&on), warning.map(|warning| format!("{on_name}: {warning}"))))
         }
     }
 }
@@ -503,12 +531,17 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         return Ok(dry_run(&ops.cluster, record, format!("{text} would be deleted on {}", on.join(", "))));
     }
     let answers = status(ops).await;
-    let away = record.replicas.iter().map(|r| state.node_label(r.node));
-    let away: Vec<String> =
-        away.filter(|name| answers.nodes.iter().any(|n| n.name == *name && !n.reachable)).collect();
+    let away = nodes.iter().filter(|id| answers.nodes.iter().any(|n| n.id == id.0 && !n.reachable));
+    let (later, away): (Vec<NodeId>, Vec<NodeId>) =
+        away.partition(|id| state.pools.site(record.id, **id).is_some());
+    let [later, away] =
+        [later, away].map(|ids| ids.into_iter().map(|id| state.node_label(id)).collect::<Vec<_>>());
     ops.cluster.submit(ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch }).await?;
     let mut text =
         format!("volume {name} is deleted{}", removal::wait_gone(&ops.cluster, record.id, &nodes).await);
+    if !later.is_empty() {
+        text += &format!("; its replica on {} is removed when that node is back", later.join(", "));
+    }
     if !away.is_empty() {
         text +=
             &format!("; its files stay on {}, which did not answer: remove them by hand", away.join(", "));

@@ -16,12 +16,14 @@ use std::time::{Duration, Instant};
 use blkrepl_api::events::EventKind;
 use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::pools::Site;
 use blkrepl_cluster::{ClusterOp, Level, Prepared, VolumeRecord};
 use blkrepl_core::meta::{Area, GrowthWrites as MetaGrowth, SUPERBLOCKS_END};
 use blkrepl_core::types::{Epoch, Geometry, Growth, NodeId, ReplicaSlot, VolumeId};
 use blkrepl_disks::drbd;
 use blkrepl_disks::files::{self, Place};
 use blkrepl_disks::inspect::{self, Neighbour};
+use blkrepl_disks::pool::SitedReplica;
 use blkrepl_host::task;
 
 use crate::cluster::Cluster;
@@ -32,6 +34,7 @@ use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
+use crate::operations::pools::{self, POOL_CALL_TIMEOUT};
 
 /// How long one request waits for replicas to get ready. The caller then repeats the request.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -116,6 +119,12 @@ async fn grow_all(
         return Err(not_shown(name, "the new size"));
     }
     wait_new_size(&ops.cluster, id, size).await;
+    let state = ops.state();
+    let sited: Vec<NodeId> =
+        state.nodes.keys().copied().filter(|node| state.pools.site(id, *node).is_some()).collect();
+    // So that `status` shows the room that is left. The command does not wait for that.
+    let measuring = Arc::clone(ops);
+    task::spawn(async move { pools::measure(&measuring, &sited, state.applied).await });
     // Read the size again: a concurrent resize may have made the volume larger still.
     let size = ops.state().volumes.get(&id).ok_or_else(gone)?.geometry.size();
     let text = format!(
@@ -155,7 +164,9 @@ impl<'a> Answers<'a> {
         let asked =
             record.replicas.iter().map(|r| (r.node, r.node, calls::Grow { volume, size, task })).collect();
         let mut answers = BTreeMap::new();
-        for (id, result) in cluster.call_all(asked, CALL_TIMEOUT).await {
+        let limit =
+            if state.pools.sites(volume).any(Site::is_lvm) { POOL_CALL_TIMEOUT } else { CALL_TIMEOUT };
+        for (id, result) in cluster.call_all(asked, limit).await {
             answers.insert(id, result.map(|growing| *growing).map_err(Refusal::from));
         }
         Self { record, names, answers }
@@ -253,7 +264,9 @@ async fn grow(
     let others = record.replicas.iter().filter(|replica| replica.node != me);
     let others: Vec<_> = others.map(|replica| (replica.slot, Epoch(0))).collect();
     let (place, neighbours) = (ops.volumes.place(record), ops.volumes.neighbours(record.file_stem()));
-    let looking = task::spawn_blocking(move || look(&place, &to, &others, &neighbours, task));
+    let pooled = ops.volumes.sited(&state, volume).filter(|replica| replica.site.is_lvm());
+    let looking =
+        task::spawn_blocking(move || look(&place, pooled.as_ref(), &to, &others, &neighbours, task));
     let looked = looking.await.map_err(|error| format!("looking at its disk panicked: {error}"))?;
     let handle = ops.volumes.handle(volume).filter(|handle| !handle.is_stopped());
     let mut growing = Growing { member: ops.cluster.me(), obstacle: None, warning: None, growth: None };
@@ -285,12 +298,14 @@ async fn grow(
     Ok(growing)
 }
 
-/// Checks the disk on which a replica is to grow, and returns a warning for the operator, if any.
+/// Checks the disk on which a replica is to grow, and returns a warning for the operator, if any. A logical volume in a
+/// pool is extended, except at the step `Look`.
 ///
 /// # Errors
 /// What keeps the replica from growing.
 fn look(
     place: &Place,
+    pooled: Option<&SitedReplica>,
     to: &Geometry,
     others: &[(ReplicaSlot, Epoch)],
     neighbours: &[Neighbour],
@@ -315,6 +330,12 @@ fn look(
     }
     let data = blkrepl_storage::data_path_now(&paths.data, &superblock, &inspect::places(neighbours))
         .map_err(|error| state(&error))?;
+    if let Some(pooled) =
+        pooled.filter(|pooled| inspect::is_same(&pooled.path(), &data) && !pooled.has(to.size()))
+    {
+        let extended = pooled.extend(to.size(), task == ResizeStep::Look);
+        return extended.map(|()| None).map_err(|why| Obstacle::Room(why.to_string()));
+    }
     if files::is_block_device(&data) {
         check_device(&data, to.size()).map_err(|why| Obstacle::Room(why.text))?;
         let size = superblock.geometry.size();

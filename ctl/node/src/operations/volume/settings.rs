@@ -6,11 +6,11 @@ use std::sync::Arc;
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::VolumeSet;
 use blkrepl_api::{Done, Refusal, RefusalKind, SettingsChange, SettingsView, SharingWord};
-use blkrepl_cluster::{Applied, ClusterOp, ClusterState, Command, RequestId, apply};
+use blkrepl_cluster::{Applied, ClusterOp, ClusterState, Command, Level, RequestId, apply};
 use blkrepl_core::types::{LogIndex, Member};
 
-use super::clients;
-use crate::cluster::lookup::find_volume;
+use super::{clients, restore};
+use crate::cluster::lookup::{check_level, find_volume};
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
@@ -19,7 +19,21 @@ use crate::operations::security::certificates;
 /// Changes a volume's settings and, if given, its sharing and its allowed clients. Fails if another change of the
 /// volume came first.
 pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeSet) -> Result<Done, Refusal> {
-    let VolumeSet { volume: ref name, change, sharing, ref allow } = *request;
+    let Some(seconds) = request.restore_after_s else { return set_others(ops, request).await };
+    let (state, name) = (ops.state(), &request.volume);
+    check_level(&state, Level::HEALTH, "restore copies")?;
+    judge(&state, ops.cluster.me(), ClusterOp::Pool(restore::op(find_volume(&state, name)?.id, seconds)))?;
+    if request.change == SettingsChange::default() && request.sharing.is_none() && request.allow.is_none() {
+        return restore::set(ops, name, seconds).await;
+    }
+    let set = set_others(ops, request).await?;
+    let but = |why| format!("{}. --restore-after was not changed: {why}", set.text);
+    let restores = restore::set(ops, name, seconds).await.map_err(|refusal| refusal.reworded(but))?;
+    Ok(Done { text: format!("{}; {}", set.text, restores.text), ..restores })
+}
+
+async fn set_others(ops: &Arc<Operations>, request: &VolumeSet) -> Result<Done, Refusal> {
+    let VolumeSet { volume: ref name, change, sharing, ref allow, restore_after_s: _ } = *request;
     let Some(clients) = allow.clone() else { return set_and_share(ops, name, change, sharing).await };
     certificates::check_clients(ops, clients.keys()).await?;
     if change == SettingsChange::default() && sharing.is_none() {
@@ -77,7 +91,7 @@ fn command(state: &ClusterState, name: &str, change: SettingsChange) -> Result<O
 }
 
 /// Applies a command to a copy of the current state, and fails if the cluster would refuse it.
-fn judge(state: &ClusterState, me: Member, op: ClusterOp) -> Result<(), Refusal> {
+pub(crate) fn judge(state: &ClusterState, me: Member, op: ClusterOp) -> Result<(), Refusal> {
     let request = RequestId { node: me.node, incarnation: me.incarnation, volume: None, number: u64::MAX };
     let next = LogIndex(state.applied.0 + 1);
     match apply(&mut state.clone(), next, Command::new(request, op)) {

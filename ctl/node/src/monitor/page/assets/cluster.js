@@ -45,7 +45,16 @@ function box(machine, volumes, services, asked) {
     tiles.length > 0 && html("div", { class: tiles.length > 16 ? "tiles many" : "tiles" }, tiles),
     !machine.witness && html("p", {}, `primary of ${machine.primaries} of ${plural(machine.copies, "volume")}`),
     runs.length > 0 && html("p", {}, `runs ${runs.join(", ")}`),
+    machine.storage.map(storage),
     machine.detail && html("p", { class: "detail" }, machine.detail));
+}
+
+// A pool or file system, with the room that is left.
+function storage({ pool, path, room, error }) {
+  const promised = room?.promised_bytes ? `, ${bytes(room.promised_bytes)} promised` : "";
+  const left = room ? `${bytes(room.free_bytes)} free of ${bytes(room.size_bytes)}${promised}` : "room unknown";
+  const isShort = error || room?.promised_bytes > room?.free_bytes;
+  return html("p", { class: isShort ? "storage short" : "storage", title: error ?? path }, `${pool ?? "disk"}: ${left}`);
 }
 
 // One link for each pair of machines between which a volume is replicated.

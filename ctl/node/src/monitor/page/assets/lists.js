@@ -44,15 +44,18 @@ function row(volume, isChosen, above) {
     figure("flush", latency(load?.flush_us)));
 }
 
-function copy({ node, primary, level, state, percent, detail }) {
+function copy({ node, primary, level, state, percent, detail, place }) {
   const words = [primary && "primary", (!primary || level !== "good") && state].filter(Boolean).join(", ");
   return html("span", { class: `copy ${level}`, "data-node": node },
     html("i", { class: `tile ${level}${primary ? " primary" : ""}` }),
     html("b", {}, node),
     html("span", {}, percent === null ? words : `${words} ${percent}%`),
     percent !== null && html("progress", { max: 100, value: percent }),
+    place && html("small", { class: "place", title: place.path }, lies(place)),
     detail && html("small", {}, detail));
 }
+
+const lies = ({ path, pool, taken_bytes }) => `${bytes(taken_bytes)} in ${pool ?? path.split("/").pop()}`;
 
 export function showServices(services) {
   byId("services-card").hidden = !services.length;

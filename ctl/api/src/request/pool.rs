@@ -1,0 +1,36 @@
+//! Requests about pools.
+
+use clap::{Args, ValueHint};
+use serde::{Deserialize, Serialize};
+
+/// Give nodes a pool, in which they make the storage for new replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct PoolAdd {
+    /// Name of the pool. Pools of different nodes may have the same name.
+    #[arg(value_hint = ValueHint::Other)]
+    pub pool: String,
+    /// The data nodes that get the pool, separated by commas.
+    #[arg(long = "node", value_name = "NODES", value_delimiter = ',', required = true)]
+    pub nodes: Vec<String>,
+    /// Keep replicas as sparse files in this directory, which has to exist.
+    #[arg(long, value_name = "DIR", required_unless_present = "lvm")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dir: Option<String>,
+    /// Keep replicas as logical volumes in this volume group of LVM, or in this thin pool.
+    #[arg(long, value_name = "VG[/THIN]", conflicts_with = "dir")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lvm: Option<String>,
+}
+
+/// Forget a pool that holds no replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct PoolRemove {
+    /// Name of the pool.
+    pub pool: String,
+    /// The nodes that lose the pool, separated by commas [default: all that have it].
+    #[arg(long = "node", value_name = "NODES", value_delimiter = ',')]
+    #[serde(default)]
+    pub nodes: Vec<String>,
+}

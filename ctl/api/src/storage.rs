@@ -1,0 +1,122 @@
+//! Capacity: the pools and file systems of a node, and where each replica lies.
+
+use blkrepl_cluster::pools::Backing;
+use serde::{Deserialize, Serialize};
+
+use crate::size::bytes;
+use crate::table::table;
+use crate::{NodeView, word};
+
+/// The kind of a node's storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StorageKind {
+    /// A directory with sparse files.
+    Dir,
+    /// A volume group of LVM.
+    Lvm,
+    /// A thin pool of LVM.
+    LvmThin,
+}
+
+/// A pool of a node, or another of its file systems that holds replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageView {
+    /// The pool's name; `null` for a file system that is no pool.
+    pub pool: Option<String>,
+    /// `dir`, `lvm` or `lvm_thin`.
+    pub kind: StorageKind,
+    /// The directory, the volume group, or `GROUP/THIN`.
+    pub path: String,
+    /// Its size and what is left of it; `null` if that is not known.
+    pub room: Option<Room>,
+    /// Why the node cannot use or measure it.
+    pub error: Option<String>,
+}
+
+/// The size of a pool or file system, and what is left of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Room {
+    /// Bytes in all.
+    pub size_bytes: u64,
+    /// Bytes that are free now.
+    pub free_bytes: u64,
+    /// Bytes that the replicas there will take in addition, once all their blocks are written. In a thin pool, this
+    /// includes logical volumes that are no replicas.
+    pub promised_bytes: u64,
+    /// How full the metadata of a thin pool is.
+    pub metadata_percent: Option<u8>,
+}
+
+/// Where a replica lies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlaceView {
+    /// Its file or disk.
+    pub path: String,
+    /// Its pool; `null` if it is in none.
+    pub pool: Option<String>,
+    /// Bytes that it takes there now; `null` if that is not known.
+    pub taken_bytes: Option<u64>,
+}
+
+/// One node's pool, as `pool list --json` prints it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStorage {
+    /// The node's name.
+    pub node: String,
+    /// The pool.
+    #[serde(flatten)]
+    pub storage: StorageView,
+}
+
+impl Room {
+    /// What stays free when all blocks of all replicas are written. Negative if they would not fit.
+    pub fn unpromised(self) -> i128 {
+        i128::from(self.free_bytes) - i128::from(self.promised_bytes)
+    }
+}
+
+impl StorageView {
+    /// Storage that has not been measured.
+    pub fn unmeasured(pool: Option<&str>, backing: &Backing) -> Self {
+        let kind = match backing {
+            Backing::Dir(_) => StorageKind::Dir,
+            Backing::Lvm { thin: None, .. } => StorageKind::Lvm,
+            Backing::Lvm { thin: Some(_), .. } => StorageKind::LvmThin,
+        };
+        Self { pool: pool.map(Into::into), kind, path: backing.to_string(), room: None, error: None }
+    }
+
+    /// `pool fast`, or the directory if this is no pool.
+    pub fn label(&self) -> String {
+        self.pool.as_ref().map_or_else(|| self.path.clone(), |pool| format!("pool {pool}"))
+    }
+}
+
+/// The storage of these nodes, node by node.
+pub fn of_nodes(nodes: &[NodeView]) -> Vec<NodeStorage> {
+    let each = nodes.iter().flat_map(|node| node.storage.iter().map(move |storage| (node, storage)));
+    each.map(|(node, storage)| NodeStorage { node: node.name.clone(), storage: storage.clone() }).collect()
+}
+
+/// `blkrepl pool list`, and the part of `blkrepl status` about capacity.
+pub fn list(all: &[NodeStorage]) -> String {
+    let row = |NodeStorage { node, storage }: &NodeStorage| {
+        let figure = |of: fn(Room) -> u64| storage.room.map_or_else(|| "?".into(), |room| bytes(of(room)));
+        vec![
+            storage.pool.clone().unwrap_or_else(|| "-".into()),
+            node.clone(),
+            word(storage.kind).replace('_', "-"),
+            figure(|room| room.size_bytes),
+            figure(|room| room.free_bytes),
+            figure(|room| room.promised_bytes),
+            storage.path.clone(),
+        ]
+    };
+    let rows: Vec<_> = all.iter().map(row).collect();
+    let mut out = table(&["POOL", "NODE", "KIND", "SIZE", "FREE", "PROMISED", "PATH"], &rows);
+    for NodeStorage { node, storage } in all {
+        out.extend(storage.error.as_ref().map(|error| format!("  {node}: {error}\n")));
+    }
+    out
+}

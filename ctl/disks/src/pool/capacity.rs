@@ -1,0 +1,108 @@
+//! Measures the pools and file systems of this node, and what each replica takes.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use blkrepl_api::storage::{PlaceView, Room, StorageView};
+use blkrepl_cluster::pools::Backing;
+use blkrepl_core::types::VolumeId;
+use serde::{Deserialize, Serialize};
+
+use super::{dir, lvm};
+use crate::error::FilesError;
+use crate::paths::is_block_device;
+
+/// A node's storage, and the places of its replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capacity {
+    /// The pools, then the other file systems: that of the node's directory, and those that hold a replica.
+    pub storage: Vec<StorageView>,
+    /// Where the replicas lie.
+    pub places: Vec<(VolumeId, PlaceView)>,
+}
+
+/// A replica that is to be measured.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Occupant {
+    /// Its volume.
+    pub volume: VolumeId,
+    /// The volume's size.
+    pub size: u64,
+    /// Its file or disk, which may not exist yet.
+    pub path: PathBuf,
+    /// Its pool.
+    pub pool: Option<String>,
+}
+
+/// Measures the pools, the node's directory `home`, and the replicas.
+pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) -> Capacity {
+    let device_of = |dir: &Path| fs::metadata(dir).ok().map(|found| found.dev());
+    let (mut taken, mut promised, mut dirs) = (BTreeMap::new(), BTreeMap::new(), vec![home]);
+    for Occupant { volume, size, path, .. } in replicas {
+        if is_block_device(path) {
+            taken.insert(*volume, *size);
+        } else if let Some(dir) = path.parent().filter(|_| !blkrepl_storage::names_device(path)) {
+            let has = fs::metadata(path).ok().map(|found| found.blocks().saturating_mul(512));
+            taken.extend(has.map(|has| (*volume, has)));
+            let sum: &mut u64 = promised.entry(device_of(dir)).or_default();
+            *sum = sum.saturating_add(size.saturating_sub(has.unwrap_or(0)));
+            dirs.push(dir);
+        }
+    }
+    // Each file system is shown once, unless it has several pools.
+    let mut shown = vec![None];
+    let of_dir = |dir: &str| {
+        let promised_bytes = promised.get(&device_of(Path::new(dir))).copied().unwrap_or(0);
+        dir::room(dir).map(|room| Room { promised_bytes, ..room })
+    };
+    let mut storage = Vec::new();
+    for (name, backing) in pools {
+        let room = match backing {
+            Backing::Dir(dir) => {
+                dir::check(dir).and_then(|()| of_dir(dir)).inspect(|_| shown.push(device_of(Path::new(dir))))
+            }
+            Backing::Lvm { group, thin } => {
+                let inside = replicas.iter().filter(|replica| replica.pool.as_ref() == Some(name));
+                of_group(group, thin.as_deref(), inside, &mut taken)
+            }
+        };
+        storage.push(view(Some(name), backing, room));
+    }
+    for dir in dirs {
+        let (device, dir) = (device_of(dir), dir.to_string_lossy());
+        if !shown.contains(&device) {
+            shown.push(device);
+            storage.push(view(None, &Backing::Dir(dir.to_string()), of_dir(&dir)));
+        }
+    }
+    let place = |Occupant { volume, path, pool, .. }: &Occupant| {
+        let (path, taken_bytes) = (path.to_string_lossy().into(), taken.get(volume).copied());
+        (*volume, PlaceView { path, pool: pool.clone(), taken_bytes })
+    };
+    Capacity { storage, places: replicas.iter().map(place).collect() }
+}
+
+fn of_group<'a>(
+    group: &str,
+    thin: Option<&str>,
+    inside: impl Iterator<Item = &'a Occupant>,
+    taken: &mut BTreeMap<VolumeId, u64>,
+) -> Result<Room, FilesError> {
+    let all = lvm::volumes(group)?;
+    let mut room = lvm::room(group, thin, &all)?;
+    for replica in inside {
+        taken.remove(&replica.volume);
+        match all.iter().find(|volume| replica.path.ends_with(&volume.lv_name)) {
+            Some(volume) => taken.extend(volume.taken().map(|bytes| (replica.volume, bytes))),
+            None => room.promised_bytes = room.promised_bytes.saturating_add(replica.size),
+        }
+    }
+    Ok(room)
+}
+
+fn view(pool: Option<&str>, backing: &Backing, room: Result<Room, FilesError>) -> StorageView {
+    let error = room.as_ref().err().map(ToString::to_string);
+    StorageView { room: room.ok(), error, ..StorageView::unmeasured(pool, backing) }
+}

@@ -1,0 +1,46 @@
+//! A pool that is a directory. A mark in it shows that its file system is mounted. Without the mark, replicas would
+//! silently end up on the file system below the mount point.
+
+use std::path::Path;
+
+use blkrepl_api::storage::Room;
+use blkrepl_storage::durable;
+
+use crate::error::FilesError;
+
+const MARK: &str = ".blkrepl-pool";
+
+/// Marks an existing directory as a pool.
+pub(super) fn mark(dir: &str) -> Result<(), FilesError> {
+    if !Path::new(dir).is_dir() {
+        return Err(FilesError::Pool(format!(
+            "there is no directory {dir}; make it, or mount its file system"
+        )));
+    }
+    if blkrepl_storage::names_device(&Path::new(dir).join(MARK)) {
+        return Err(FilesError::Pool(format!("{dir} is for devices; name a volume group with --lvm")));
+    }
+    let text = b"blkrepl keeps replicas in this directory, as long as this file is here.\n";
+    check(dir).or_else(|_| {
+        let written = durable::replace(&Path::new(dir).join(MARK), text);
+        written.map_err(|error| FilesError::Pool(format!("cannot write to {dir}: {error}")))
+    })
+}
+
+/// Fails unless the directory has the mark.
+pub(super) fn check(dir: &str) -> Result<(), FilesError> {
+    if Path::new(dir).join(MARK).exists() {
+        return Ok(());
+    }
+    Err(FilesError::Pool(format!(
+        "{dir} lacks the file {MARK}; mount its file system. If that was replaced, repeat `blkrepl pool add`"
+    )))
+}
+
+/// The size and the free bytes of the directory's file system.
+pub(super) fn room(dir: &str) -> Result<Room, FilesError> {
+    let found = rustix::fs::statvfs(dir);
+    let found = found.map_err(|error| FilesError::Pool(format!("{dir} cannot be examined: {error}")))?;
+    let [size_bytes, free_bytes] = [found.f_blocks, found.f_bavail].map(|n| n.saturating_mul(found.f_frsize));
+    Ok(Room { size_bytes, free_bytes, ..Room::default() })
+}

@@ -1,0 +1,71 @@
+//! Runs a system tool that needs all of root's rights, such as LVM. A node in its sandbox has systemd start the tool.
+
+use std::ffi::OsStr;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use crate::child::{self, ChildOutput, OnGivingUp, in_memory, read_output};
+use crate::random::random_id;
+use crate::sandbox::{self, quoted};
+
+/// The in-memory directory for the output and exit status of a tool that runs outside the sandbox.
+const RUN_DIR: &str = "/run/blkrepl";
+/// With `oneshot`, `systemd-run` returns only when the tool has exited. The other property keeps systemd from logging
+/// each start and end.
+const PROPERTIES: [&str; 2] = ["Type=oneshot", "LogLevelMax=warning"];
+/// The exit code of a shell that does not find a program.
+const NOT_FOUND: i32 = 127;
+
+/// Runs a tool, and blocks until it exits. A tool that takes longer than `timeout` is not killed, because it may be in
+/// the middle of a change: LVM would leave devices suspended.
+///
+/// # Errors
+/// The tool is not found ([`io::ErrorKind::NotFound`]), or does not exit in time ([`io::ErrorKind::TimedOut`]).
+pub fn ask(tool: &str, args: &[impl AsRef<OsStr>], timeout: Duration) -> io::Result<ChildOutput> {
+    let mut command = Command::new(tool);
+    command.env("PATH", child::path()).env("LC_ALL", "C").args(args);
+    if !sandbox::needs_systemd() {
+        return wait(tool, &mut command, timeout);
+    }
+    let name = format!("blkrepl-{tool}-{:016x}", random_id()? as u64);
+    let dir = Path::new(RUN_DIR).join(&name);
+    DirBuilder::new().mode(0o700).create(&dir)?;
+    let output = outside(tool, &command, &format!("{name}.service"), &dir, timeout);
+    let _in_memory_anyway = fs::remove_dir_all(&dir);
+    output
+}
+
+fn wait(tool: &str, command: &mut Command, timeout: Duration) -> io::Result<ChildOutput> {
+    let (out, err) = (in_memory("")?, in_memory("")?);
+    command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(err.try_clone()?);
+    let status = child::run(command, OnGivingUp::Leave, |age| child::check_timeout(tool, age, timeout))?;
+    output(status, out, err)
+}
+
+fn outside(
+    tool: &str,
+    command: &Command,
+    unit: &str,
+    dir: &Path,
+    timeout: Duration,
+) -> io::Result<ChildOutput> {
+    let [out, err, ended] = ["out", "err", "status"].map(|name| dir.join(name));
+    let after = [b">", &quoted(&out)[..], b" 2>", &quoted(&err), b"\necho $? >", &quoted(&ended)];
+    let script = sandbox::script("", command, &after.concat());
+    let systemd = wait(tool, &mut sandbox::outside(unit, &PROPERTIES, dir, &script)?, timeout)?;
+    match fs::read_to_string(ended).ok().and_then(|code| code.trim().parse::<u8>().ok()).map(i32::from) {
+        None => Err(io::Error::other(format!("systemd has not run {tool}: {}", systemd.err.trim()))),
+        Some(NOT_FOUND) => Err(io::ErrorKind::NotFound.into()),
+        Some(code) => output(ExitStatus::from_raw(code << 8), File::open(out)?, File::open(err)?),
+    }
+}
+
+fn output(status: ExitStatus, out: File, err: File) -> io::Result<ChildOutput> {
+    let err = if status.success() { String::new() } else { read_output(err)? };
+    Ok(ChildOutput { status, out: read_output(out)?, err })
+}

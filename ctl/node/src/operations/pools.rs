@@ -1,0 +1,162 @@
+//! `pool add` and `pool remove`, and the calls about a node's storage.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use blkrepl_api::events::EventKind;
+use blkrepl_api::request::{PoolAdd, PoolRemove};
+use blkrepl_api::size::bytes;
+use blkrepl_api::storage::{Room, StorageView};
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::pools::{Backing, PoolOp};
+use blkrepl_cluster::{Applied, ClusterOp, ClusterState, Level};
+use blkrepl_core::types::{LogIndex, NodeId};
+use blkrepl_disks::pool;
+use blkrepl_host::config::check_name;
+
+use super::Operations;
+use super::volume::settings::judge;
+use crate::cluster::Cluster;
+use crate::cluster::calls::{self, Handler};
+use crate::cluster::lookup::{check_level, find_node};
+use crate::cluster::rpc::CALL_TIMEOUT;
+use crate::events::NewEvent;
+
+/// How long a node may take for a call that runs commands of LVM.
+pub(crate) const POOL_CALL_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long to wait for this node's state to reach a log index that it has heard of.
+const STATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Commits a change of pools, waits until this node's state shows it, and returns its log index.
+pub(crate) async fn submit(cluster: &Cluster, op: PoolOp) -> Result<LogIndex, Refusal> {
+    match cluster.submit(ClusterOp::Pool(op)).await? {
+        Applied::Done { index, .. } => {
+            cluster.applied(index, STATE_TIMEOUT).await;
+            Ok(index)
+        }
+        Applied::Refused(why) => Err(why.into()),
+    }
+}
+
+/// Waits until this node's state is as new as that of the node that calls it.
+pub(crate) async fn catch_up(cluster: &Cluster, known: Option<LogIndex>) -> Result<(), Refusal> {
+    match known {
+        Some(index) if !cluster.applied(index, STATE_TIMEOUT).await => {
+            Err("it does not have the latest cluster state yet; try again".into())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn find_nodes(state: &ClusterState, names: &[String]) -> Result<Vec<NodeId>, Refusal> {
+    let mut nodes = names.iter().map(|name| find_node(state, name.trim())).collect::<Result<Vec<_>, _>>()?;
+    nodes.sort_unstable();
+    nodes.dedup();
+    Ok(nodes)
+}
+
+fn backing(request: &PoolAdd) -> Result<Backing, Refusal> {
+    let backing = match (&request.dir, &request.lvm) {
+        (Some(dir), None) if dir.len() > 1 => Backing::Dir(dir.trim_end_matches('/').into()),
+        (Some(dir), None) => Backing::Dir(dir.clone()),
+        (None, Some(lvm)) => {
+            let lvm = lvm.strip_prefix("/dev/").unwrap_or(lvm);
+            let (group, thin) = lvm.split_once('/').map_or((lvm, None), |(group, thin)| (group, Some(thin)));
+            Backing::Lvm { group: group.into(), thin: thin.map(Into::into) }
+        }
+        _ => return Err(RefusalKind::Invalid.with("a pool is either a directory (--dir) or on LVM (--lvm)")),
+    };
+    backing.check().map_err(Refusal::invalid)?;
+    Ok(backing)
+}
+
+/// Gives nodes a pool, after each of them has found its storage.
+pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done, Refusal> {
+    let (state, name) = (ops.state(), &request.pool);
+    check_name(name).map_err(Refusal::invalid)?;
+    let backing = backing(request)?;
+    check_level(&state, Level::HEALTH, "use pools")?;
+    let nodes = find_nodes(&state, &request.nodes)?;
+    if nodes.is_empty() {
+        return Err(RefusalKind::Invalid.with("name the nodes that get the pool with --node"));
+    }
+    let op = PoolOp::Add { name: name.clone(), nodes: nodes.clone(), backing: backing.clone() };
+    judge(&state, ops.cluster.me(), ClusterOp::Pool(op.clone()))?;
+    ops.cluster.check_quorum().await?;
+    let asked = nodes.iter().map(|&id| (id, id, calls::AcceptPool { backing: backing.clone() })).collect();
+    let mut answers = ops.cluster.call_all(asked, POOL_CALL_TIMEOUT).await;
+    answers.sort_by_key(|(id, _)| *id);
+    let (mut rooms, mut reasons) = (Vec::new(), Vec::new());
+    for (id, answer) in answers {
+        let node = state.node_label(id);
+        match answer {
+            Ok(room) => rooms.push(format!("{} free on {node}", bytes(room.free_bytes))),
+            Err(error) => reasons.push(error.naming(&node, "use pools")),
+        }
+    }
+    if let Some(refusal) = Refusal::of_all(&reasons) {
+        return Err(refusal.reworded(|why| format!("{why}. No node got the pool")));
+    }
+    let known = submit(&ops.cluster, op).await?;
+    // So that the next command finds the pool and its room on these nodes.
+    measure(ops, &nodes, known).await;
+    let text = format!("pool {name} is {backing}, with {}", rooms.join(" and "));
+    ops.events.record(None, NewEvent::new(EventKind::PoolChanged, text.clone()));
+    Ok(Done::of_cluster(text))
+}
+
+/// Takes a pool from nodes, unless it holds a replica there.
+pub(crate) async fn remove(ops: &Arc<Operations>, request: &PoolRemove) -> Result<Done, Refusal> {
+    let (state, name) = (ops.state(), &request.pool);
+    let named = find_nodes(&state, &request.nodes)?;
+    let holders = state.pools.by_node.iter().filter(|(_, pools)| pools.contains_key(name)).map(|(id, _)| *id);
+    let nodes: Vec<NodeId> = holders.filter(|id| named.is_empty() || named.contains(id)).collect();
+    if nodes.is_empty() {
+        return Err(
+            RefusalKind::NotFound.with(format!("there is no such pool {name}; see `blkrepl pool list`"))
+        );
+    }
+    let op = PoolOp::Remove { name: name.clone(), nodes: nodes.clone() };
+    judge(&state, ops.cluster.me(), ClusterOp::Pool(op.clone()))
+        .map_err(|why| RefusalKind::InUse.with(why.text))?;
+    ops.cluster.check_quorum().await?;
+    submit(&ops.cluster, op).await?;
+    let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();
+    let mut text = format!("pool {name} is no longer used on {}", on.join(" and "));
+    for left in &state.pools.leftovers {
+        if nodes.contains(&left.node) && left.site.pool() == Some(name) {
+            let (volume, node, home, site) = (left.volume, left.node, left.home.clone(), left.site.clone());
+            let path = pool::SitedReplica { volume, node, home, site }.path();
+            text +=
+                &format!("; {} may be left on {}: remove it by hand", path.display(), state.node_label(node));
+        }
+    }
+    ops.events.record(None, NewEvent::new(EventKind::PoolChanged, text.clone()));
+    Ok(Done::of_cluster(text))
+}
+
+/// Has nodes measure their storage now, with a state as new as `known`. Leaves out the nodes that do not answer.
+pub(crate) async fn measure(
+    ops: &Arc<Operations>,
+    nodes: &[NodeId],
+    known: LogIndex,
+) -> Vec<(NodeId, Vec<StorageView>)> {
+    let asked = nodes.iter().map(|&id| (id, id, calls::Measure { known })).collect();
+    let answers = ops.cluster.call_all(asked, CALL_TIMEOUT).await;
+    answers.into_iter().filter_map(|(id, answer)| Some((id, answer.ok()?))).collect()
+}
+
+impl Handler<calls::AcceptPool> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::AcceptPool) -> Result<Room, Refusal> {
+        call.backing.check()?;
+        self.blocking(move |_| Ok(pool::accept(&call.backing)?)).await
+    }
+}
+
+impl Handler<calls::Measure> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::Measure) -> Result<Vec<StorageView>, Refusal> {
+        catch_up(&self.cluster, Some(call.known)).await?;
+        let measured = tokio::time::timeout(CALL_TIMEOUT, self.volumes.measure()).await;
+        Ok(measured.map_err(|_| "its disks do not answer")?.storage)
+    }
+}

@@ -1,0 +1,174 @@
+//! Restores the copies of volumes that ask for it, after a node has been away for too long. The Raft leader does that.
+//!
+//! A new replica is added first, on the node with the most room. Once it is in sync, the replica of the absent node is
+//! removed. If that node catches up sooner, the new replica is removed instead. A new leader counts the time anew.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blkrepl_api::events::EventKind;
+use blkrepl_api::overview::words::span;
+use blkrepl_api::{Done, Refusal};
+use blkrepl_cluster::pools::{PoolOp, Restore};
+use blkrepl_cluster::{ClusterState, VolumeRecord};
+use blkrepl_core::types::NodeId;
+
+use super::removal::{self, RemovalOptions};
+use super::replicas::{self, Placing};
+use super::sites::{self, Wish};
+use crate::cluster::calls;
+use crate::cluster::lookup::find_volume;
+use crate::events::NewEvent;
+use crate::operations::outcome::{done, is_served};
+use crate::operations::{Operations, pools};
+
+/// Interval at which the leader asks the nodes that have fallen out of sync, and how long it waits for their answers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest pause after a step has failed.
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// `volume set --restore-after`. 0 seconds: never.
+pub(crate) async fn set(ops: &Arc<Operations>, name: &str, seconds: u64) -> Result<Done, Refusal> {
+    let volume = find_volume(&ops.state(), name)?.id;
+    pools::submit(&ops.cluster, op(volume, seconds)).await?;
+    let text = match seconds {
+        0 => format!("the copies of volume {name} stay where they are, however long a node is away"),
+        _ => format!(
+            "a copy of volume {name} is restored on another node once its node is away for {}",
+            span(seconds)
+        ),
+    };
+    ops.events.record(Some(name), NewEvent::new(EventKind::SettingsChanged, text.clone()));
+    Ok(done(&ops.cluster, volume, text))
+}
+
+/// The command behind [`set`].
+pub(crate) fn op(volume: blkrepl_core::types::VolumeId, seconds: u64) -> PoolOp {
+    PoolOp::RestoreAfter { volume, seconds: Some(seconds).filter(|seconds| *seconds > 0) }
+}
+
+/// What to do next about a volume.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    /// Add a replica in place of the one on this node.
+    AddFor(NodeId),
+    /// Remove the replica on this node.
+    Remove(NodeId),
+}
+
+/// `is_gone`: whether a node has been away for the volume's time.
+fn next_step(volume: &VolumeRecord, restore: Restore, is_gone: impl Fn(NodeId) -> bool) -> Option<Step> {
+    let is_member = |node| volume.member(node).is_some();
+    let is_primary = |node| volume.primary.is_some_and(|primary| primary.node == node);
+    match restore.under_way {
+        Some((old, new)) if is_member(old) => Some(Step::Remove(if is_primary(new) { old } else { new })),
+        Some((old, new)) if is_member(new) => Some(Step::Remove(old)),
+        Some((_, new)) => is_gone(new).then_some(Step::Remove(new)),
+        None => {
+            volume.replicas.iter().map(|r| r.node).find(|n| !is_member(*n) && is_gone(*n)).map(Step::AddFor)
+        }
+    }
+}
+
+/// Restores copies while this node is the leader, until the task is dropped.
+pub(crate) async fn follow(ops: Arc<Operations>) {
+    let mut silent: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    // For each volume whose last step has failed: when, and why.
+    let mut failed = BTreeMap::new();
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let state = ops.state();
+        let leads = ops.cluster.control.leader() == Some(ops.config.id) && ops.cluster.has_lease();
+        let wishes = state.pools.restores.iter().filter(|_| leads && state.services.maintenance.is_none());
+        let volumes: Vec<_> =
+            wishes.filter_map(|(id, restore)| Some((state.volumes.get(id)?, *restore))).collect();
+        let replicas = volumes.iter().flat_map(|(v, _)| v.replicas.iter().map(move |r| (*v, r.node)));
+        // A drained node is expected back, and a leaving one is an operator's matter.
+        let behind = replicas.filter(|(v, node)| v.member(*node).is_none() && state.does_full_part(*node));
+        let behind: BTreeSet<NodeId> = behind.map(|(_, node)| node).collect();
+        let asked = behind.into_iter().map(|node| (node, node, calls::Replicas {})).collect();
+        let answers = ops.cluster.call_all(asked, PROBE_INTERVAL).await;
+        let away =
+            answers.into_iter().filter(|(_, answer)| answer.as_ref().is_err_and(|e| e.is_unanswered()));
+        silent =
+            away.map(|(node, _)| (node, silent.get(&node).copied().unwrap_or_else(Instant::now))).collect();
+        let mut before = std::mem::take(&mut failed);
+        for (volume, restore) in volumes {
+            let after = Duration::from_secs(restore.after_s);
+            let is_gone = |node| silent.get(&node).is_some_and(|since| since.elapsed() >= after);
+            let Some(step) = next_step(volume, restore, is_gone) else { continue };
+            let last: Option<(Instant, String)> = before.remove(&volume.id);
+            if last.as_ref().is_some_and(|(at, _)| at.elapsed() < after.min(RETRY_INTERVAL_MAX)) {
+                failed.extend(last.map(|last| (volume.id, last)));
+            } else if let Err(why) = take(&ops, &state, volume, step).await {
+                if last.is_none_or(|(_, told)| told != why.text) {
+                    let text = format!("its copies cannot be restored yet: {why}");
+                    ops.events.record(Some(&volume.name), NewEvent::new(EventKind::RestoreWaits, text));
+                }
+                failed.insert(volume.id, (Instant::now(), why.text));
+            }
+        }
+    }
+}
+
+async fn take(
+    ops: &Arc<Operations>,
+    state: &ClusterState,
+    volume: &VolumeRecord,
+    step: Step,
+) -> Result<(), Refusal> {
+    let primary = volume.primary.ok_or("it is demoted")?;
+    if !is_served(&ops.cluster, volume.id, primary).await {
+        return Err("no node serves it".into());
+    }
+    let away = match step {
+        Step::AddFor(away) => away,
+        Step::Remove(node) => {
+            let terms = RemovalOptions { lost: false, discard_differing: false, dry_run: false };
+            removal::check_equal(ops, &[volume], &state.node_label(node), terms).await?;
+            return replicas::remove_from(ops, state, volume, node).await.map(drop);
+        }
+    };
+    let (wish, is_free) = (Wish::default(), |node| volume.replica(node).is_none());
+    let (fit, mut reasons) = sites::by_room(ops, state, wish, Some(volume.id), is_free).await;
+    for node in fit {
+        let placing = Placing { overwrite: false, as_file: false, wish, instead_of: Some(away) };
+        match replicas::add_on(ops, state, volume, node, placing).await {
+            Ok(_) => return Ok(()),
+            Err(why) => reasons.push(why.text),
+        }
+    }
+    let none = format!("{} is away, and no other data node can take a replica", state.node_label(away));
+    Err([none].into_iter().chain(reasons).collect::<Vec<_>>().join("; ").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_core::types::{ConfiguredReplica, Member};
+
+    use super::*;
+    use crate::cluster::fixture::record;
+
+    #[test]
+    fn the_copy_stays_that_is_in_sync_first() {
+        let (old, new) = (NodeId(2), NodeId(4));
+        let step = |in_sync: &[NodeId], under_way: bool, gone: &[NodeId]| {
+            let mut volume = record();
+            let primary = volume.primary.unwrap();
+            volume
+                .replicas
+                .extend(under_way.then_some(ConfiguredReplica { node: new, ..volume.replicas[0] }));
+            volume.in_sync =
+                in_sync.iter().map(|node| Member { node: *node, ..primary }).chain([primary]).collect();
+            let restore = Restore { after_s: 60, under_way: under_way.then_some((old, new)) };
+            next_step(&volume, restore, |node| gone.contains(&node))
+        };
+        assert_eq!([step(&[], false, &[]), step(&[old], false, &[old])], [None, None]);
+        assert_eq!([step(&[], false, &[old]), step(&[], true, &[old])], [Some(Step::AddFor(old)), None]);
+        assert_eq!(step(&[new], true, &[]), Some(Step::Remove(old)));
+        for (in_sync, gone) in [(&[old][..], &[][..]), (&[old, new], &[]), (&[], &[old, new])] {
+            assert_eq!(step(in_sync, true, gone), Some(Step::Remove(new)));
+        }
+    }
+}

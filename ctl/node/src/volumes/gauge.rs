@@ -1,0 +1,83 @@
+//! Measures this node's capacity in the background. `status` and the metrics read the last result, so they never wait
+//! for a disk or for LVM.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use blkrepl_cluster::NodeKind;
+use blkrepl_cluster::pools::Backing;
+use blkrepl_disks::pool::capacity::{self, Capacity, Occupant};
+use blkrepl_host::task;
+use tokio::sync::Notify;
+
+use super::Volumes;
+use crate::lock;
+
+/// Interval between two measurements.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
+/// The same on a node with a pool on LVM, whose commands read all disks.
+const LVM_MEASURE_INTERVAL: Duration = Duration::from_secs(30);
+/// The least pause between two measurements in the background, so that a burst of changes causes few.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+
+/// The last measurement of this node's capacity.
+#[derive(Default)]
+pub(super) struct Gauge {
+    last: Mutex<Capacity>,
+    /// Held during a measurement, so that a hung disk ties up only one thread.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    changed: Notify,
+}
+
+impl Gauge {
+    /// Asks for a measurement soon.
+    pub(super) fn wake(&self) {
+        self.changed.notify_one();
+    }
+}
+
+impl Volumes {
+    /// The last measurement.
+    pub(crate) fn capacity(&self) -> Capacity {
+        lock(&self.gauge.last).clone()
+    }
+
+    /// Measures now.
+    pub(crate) async fn measure(self: &Arc<Self>) -> Capacity {
+        let (turn, this) = (Arc::clone(&self.gauge.turn).lock_owned().await, Arc::clone(self));
+        let measuring = task::spawn_blocking(move || {
+            let (_turn, state, config) = (turn, this.cluster.state(), &this.cluster.config);
+            let pools: Vec<_> =
+                state.pools.of(config.id).map(|(name, b)| (name.clone(), b.clone())).collect();
+            let here = state.volumes.values().filter(|volume| volume.replica(config.id).is_some());
+            let replicas = here.map(|volume| {
+                let sited =
+                    this.sited(&state, volume.id).filter(|sited| sited.overruled_by(config).is_none());
+                let (path, pool) = match sited {
+                    Some(sited) => (sited.path(), sited.site.pool().map(Into::into)),
+                    None => (this.place(volume).paths().data.clone(), None),
+                };
+                Occupant { volume: volume.id, size: volume.geometry.size(), path, pool }
+            });
+            let measured = capacity::measure(&config.dir, &pools, &replicas.collect::<Vec<_>>());
+            *lock(&this.gauge.last) = measured;
+        });
+        let _last_result_stays = measuring.await;
+        self.capacity()
+    }
+
+    /// Measures again and again, until the task is dropped.
+    pub(crate) async fn follow_capacity(self: Arc<Self>) {
+        if self.cluster.config.kind == NodeKind::Witness {
+            return;
+        }
+        loop {
+            self.measure().await;
+            tokio::time::sleep(PAUSE_MIN).await;
+            let is_lvm = |(_, backing): (_, &Backing)| matches!(backing, Backing::Lvm { .. });
+            let has_lvm = self.cluster.state().pools.of(self.cluster.config.id).any(is_lvm);
+            let interval = if has_lvm { LVM_MEASURE_INTERVAL } else { MEASURE_INTERVAL };
+            let _or_due = tokio::time::timeout(interval, self.gauge.changed.notified()).await;
+        }
+    }
+}

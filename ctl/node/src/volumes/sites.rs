@@ -1,0 +1,237 @@
+//! Provides and clears the storage of this node's replicas that a command has placed, as the cluster state says.
+//!
+//! One step runs at a time, and reads the state only once it has its turn. So a step never acts on an older state than
+//! the step before it, and the storage of a replica that was added again is never taken for a leftover.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use blkrepl_api::Refusal;
+use blkrepl_api::events::EventKind;
+use blkrepl_cluster::pools::{Leftover, PoolOp};
+use blkrepl_cluster::{Applied, ClusterOp, ClusterState};
+use blkrepl_core::types::VolumeId;
+use blkrepl_disks::files::{FilesError, NewVolume};
+use blkrepl_disks::pool::{Provided, SitedReplica};
+use blkrepl_host::task;
+use tokio::time::Instant;
+
+use super::{CONFIG_TIMEOUT, Opening, SlotPhase, Volumes};
+use crate::events::NewEvent;
+use crate::lock;
+
+/// Interval between two searches for leftovers, and for replicas that wait for their pool.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a step has failed for the first time, and the longest pause.
+const RETRY_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
+
+/// The work on the sites of this node.
+#[derive(Default)]
+pub(super) struct SiteWork {
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// The logical volumes that are being made for the first replicas of new volumes.
+    firsts: Mutex<BTreeMap<VolumeId, Arc<Zeroing>>>,
+    /// For each volume whose last step has failed: when to try again, and the present pause.
+    retries: Mutex<BTreeMap<VolumeId, (Instant, Duration)>>,
+}
+
+#[derive(Default)]
+struct Zeroing {
+    done: AtomicU64,
+    end: OnceLock<Result<(), Refusal>>,
+}
+
+impl SiteWork {
+    /// Notes a failure, and returns true if it is the first in a row.
+    fn failed(&self, volume: VolumeId) -> bool {
+        let mut retries = lock(&self.retries);
+        let pause =
+            retries.get(&volume).map_or(RETRY_INTERVAL.0, |(_, last)| RETRY_INTERVAL.1.min(*last * 2));
+        retries.insert(volume, (Instant::now() + pause, pause)).is_none()
+    }
+
+    fn is_due(&self, volume: VolumeId) -> bool {
+        lock(&self.retries).get(&volume).is_none_or(|(at, _)| Instant::now() >= *at)
+    }
+}
+
+impl Volumes {
+    /// This node's replica of a volume, if a command has placed it.
+    pub(crate) fn sited(&self, state: &ClusterState, volume: VolumeId) -> Option<SitedReplica> {
+        let (node, placement) = (self.cluster.config.id, state.pools.placed.get(&volume)?);
+        let site = placement.sites.get(&node)?.clone();
+        Some(SitedReplica { volume, node, home: placement.home.clone(), site })
+    }
+
+    /// Runs a step in its turn, on a thread that may block.
+    async fn in_turn<T: Send + 'static>(
+        self: &Arc<Self>,
+        step: impl FnOnce(&Self, &ClusterState) -> Result<T, FilesError> + Send + 'static,
+    ) -> Result<T, FilesError> {
+        let (turn, this) = (Arc::clone(&self.site_work.turn).lock_owned().await, Arc::clone(self));
+        let done = task::spawn_blocking(move || {
+            let _turn = turn;
+            step(&this, &this.cluster.state())
+        });
+        let done =
+            done.await.unwrap_or_else(|_| Err(FilesError::Unfit("its pool panicked; see the log".into())));
+        self.gauge.wake();
+        done
+    }
+
+    /// Provides the storage for a replica that is about to be opened.
+    pub(super) async fn provide(
+        self: &Arc<Self>,
+        id: VolumeId,
+        home: &str,
+        overwrite: bool,
+    ) -> Result<Provided, FilesError> {
+        self.clear_home(home).await;
+        if self.sited(&self.cluster.state(), id).is_none() {
+            return Ok(Provided::Nothing);
+        }
+        let provided =
+            self.in_turn(move |this, state| match (this.sited(state, id), state.volumes.get(&id)) {
+                (Some(replica), Some(v)) => {
+                    replica.provide(&this.cluster.config, v.geometry.size(), overwrite)
+                }
+                _ => Err(FilesError::NotHere),
+            });
+        let provided = provided.await;
+        if matches!(provided, Err(FilesError::Pool(_))) {
+            self.site_work.failed(id);
+        } else {
+            lock(&self.site_work.retries).remove(&id);
+        }
+        provided
+    }
+
+    /// Runs a step for the first replica of a new volume, after providing its storage. Fails unless the volume's sites
+    /// are still reserved.
+    pub(crate) async fn with_first<T: Send + 'static>(
+        self: &Arc<Self>,
+        new: &NewVolume,
+        step: impl FnOnce(SitedReplica, Provided) -> Result<T, FilesError> + Send + 'static,
+    ) -> Result<T, FilesError> {
+        let (id, size) = (new.id, new.geometry.size());
+        self.in_turn(move |this, state| {
+            let replica = this.sited(state, id).filter(|_| !state.volumes.contains_key(&id));
+            let replica = replica.ok_or_else(|| FilesError::Unfit("this creation was given up".into()))?;
+            let provided = replica.provide(&this.cluster.config, size, false)?;
+            if provided == Provided::Nothing {
+                return Err(FilesError::Unfit("another volume has taken its place; try again".into()));
+            }
+            step(replica, provided)
+        })
+        .await
+    }
+
+    /// Begins to make and zero the logical volume for the first replica of a new volume, unless that has begun. Returns
+    /// the bytes that are zeroed so far, or `None` when it is ready.
+    pub(crate) fn zero_first(self: &Arc<Self>, new: &NewVolume) -> Result<Option<u64>, Refusal> {
+        let mut firsts = lock(&self.site_work.firsts);
+        let zeroing = firsts.entry(new.id).or_insert_with(|| {
+            let zeroing = Arc::<Zeroing>::default();
+            let (this, new, shared) = (Arc::clone(self), new.clone(), Arc::clone(&zeroing));
+            task::spawn(async move {
+                let end = this.zero(&new, Arc::clone(&shared)).await;
+                shared.end.get_or_init(|| end);
+            });
+            zeroing
+        });
+        match zeroing.end.get() {
+            Some(end) => end.clone().map(|()| None),
+            None => Ok(Some(zeroing.done.load(Ordering::Relaxed))),
+        }
+    }
+
+    async fn zero(self: Arc<Self>, new: &NewVolume, zeroing: Arc<Zeroing>) -> Result<(), Refusal> {
+        let (replica, size) = (self.with_first(new, |replica, _| Ok(replica)).await?, new.geometry.size());
+        let zeroed = task::spawn_blocking(move || {
+            replica.zero(size, |done| {
+                zeroing.done.store(done, Ordering::Relaxed);
+                !self.cluster.is_stopping() && self.sited(&self.cluster.state(), replica.volume).is_some()
+            })
+        });
+        Ok(zeroed.await.map_err(|error| format!("zeroing it panicked: {error}"))??)
+    }
+
+    /// Clears this node's leftover of a volume, and tells the cluster. Returns what was done; `None` if there is no
+    /// leftover.
+    pub(super) async fn clear(self: &Arc<Self>, volume: VolumeId) -> Result<Option<String>, FilesError> {
+        if self.cluster.state().pools.leftover(volume, self.cluster.config.id).is_none() {
+            return Ok(None);
+        }
+        let cleared = self.in_turn(move |this, state| {
+            let left = state.pools.leftover(volume, this.cluster.config.id).cloned();
+            let Some(Leftover { node, volume, home, site }) = left else { return Ok(None) };
+            SitedReplica { volume, node, home, site }.clear(&this.cluster.config).map(Some)
+        });
+        let Some(text) = cleared.await? else { return Ok(None) };
+        // If the cluster does not hear of it, the leftover is cleared once more.
+        let told = self.cluster.control.submit(ClusterOp::Pool(PoolOp::Cleared { volume })).await;
+        if let Ok(Applied::Done { index, .. }) = told {
+            self.cluster.applied(index, CONFIG_TIMEOUT).await;
+        }
+        Ok(Some(text))
+    }
+
+    /// The volumes and file stems of the leftovers that nothing here uses any more.
+    fn idle_leftovers(&self) -> Vec<(VolumeId, String)> {
+        let (state, me) = (self.cluster.state(), self.cluster.me());
+        // A state from before the start of this process may name a leftover that has become a replica again.
+        if !state.is_newest(me) {
+            return Vec::new();
+        }
+        let (slots, firsts) = (self.lock(), lock(&self.site_work.firsts));
+        let is_idle = |id| !slots.contains_key(id) && firsts.get(id).is_none_or(|z| z.end.get().is_some());
+        let mine = state.pools.leftovers.iter().filter(|left| left.node == me.node && is_idle(&left.volume));
+        mine.map(|left| (left.volume, left.home.clone())).collect()
+    }
+
+    async fn clear_idle(self: &Arc<Self>, volume: VolumeId, home: &str) {
+        let (kind, text) = match self.clear(volume).await {
+            Ok(Some(end)) => {
+                (EventKind::ReplicaGone, format!("this node has no such replica any more; {end}"))
+            }
+            Err(why) if self.site_work.failed(volume) => {
+                (EventKind::PoolFailed, format!("a former replica is not removed yet: {why}"))
+            }
+            Ok(None) | Err(_) => return,
+        };
+        self.events.record(Some(home), NewEvent::new(kind, text));
+    }
+
+    /// Clears the leftovers of volumes whose files were named `home`, because a new replica needs that name.
+    pub(crate) async fn clear_home(self: &Arc<Self>, home: &str) {
+        for (volume, _) in self.idle_leftovers().into_iter().filter(|(_, of)| of == home) {
+            self.clear_idle(volume, home).await;
+        }
+    }
+
+    /// Clears leftovers, and opens the replicas again that their pool has kept from starting, until the node stops.
+    pub(crate) async fn follow_sites(self: Arc<Self>) {
+        while !self.cluster.is_stopping() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let (state, work) = (self.cluster.state(), &self.site_work);
+            let has_site = |id: &VolumeId| state.pools.site(*id, self.cluster.config.id).is_some();
+            let is_left = |id: &VolumeId| state.pools.leftover(*id, self.cluster.config.id).is_some();
+            let is_reserved = |id: &VolumeId| has_site(id) && !state.volumes.contains_key(id);
+            lock(&work.firsts).retain(|id, zeroing| is_reserved(id) || zeroing.end.get().is_none());
+            lock(&work.retries).retain(|id, _| has_site(id) || is_left(id));
+            for (volume, home) in self.idle_leftovers().into_iter().filter(|(id, _)| work.is_due(*id)) {
+                self.clear_idle(volume, &home).await;
+            }
+            let waiting: Vec<VolumeId> = lock(&work.retries).keys().copied().filter(has_site).collect();
+            for id in waiting.into_iter().filter(|id| work.is_due(*id)) {
+                let failed = |slot: &&super::ReplicaEntry| matches!(slot.phase, SlotPhase::Failed(_));
+                let home = self.lock().get(&id).filter(failed).map(|slot| slot.home.clone());
+                if let Some(home) = home {
+                    self.open_again(&home, Opening::AsFound).await;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! `blkrepl pool`: the list of its commands.
+
+mod add;
+mod list;
+mod remove;
+
+use clap::Subcommand;
+
+use crate::help::examples;
+use crate::run::Invocation;
+
+/// Add, list and remove the pools in which nodes make their replicas.
+#[derive(Debug, Subcommand)]
+#[command(after_help = examples(&[
+    ("Keep new replicas of n1 and n2 in their volume groups vg0", "blkrepl pool add fast --node n1,n2 --lvm vg0"),
+]))]
+pub(crate) enum PoolCommand {
+    Add(add::PoolAddArgs),
+    List(list::PoolListArgs),
+    Remove(remove::PoolRemoveArgs),
+}
+
+impl PoolCommand {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        match self {
+            Self::Add(args) => args.run(invocation),
+            Self::List(args) => args.run(invocation),
+            Self::Remove(args) => args.run(invocation),
+        }
+    }
+}

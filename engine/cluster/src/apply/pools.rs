@@ -1,0 +1,318 @@
+//! The rules about pools and the sites of replicas.
+
+use std::collections::BTreeMap;
+
+use blkrepl_core::types::{LogIndex, NodeId, REPLICAS_MAX, VolumeId};
+
+use super::nodes::check_name;
+use super::{Effect, volumes};
+use crate::command::{ClusterOp, NOT_YET};
+use crate::level::Level;
+use crate::refused::Refused;
+use crate::state::ClusterState;
+use crate::state::pools::{
+    Backing, LEFTOVERS_MAX, Leftover, POOLS_MAX, Placement, PoolOp, RESERVATIONS_MAX, RESTORE_AFTER_S,
+    Restore, Site,
+};
+
+/// The refusal of a volume whose reservation has ended.
+pub(super) const GIVEN_UP: &str = "this creation was given up, or a later one has taken its place";
+
+/// `origin` is the node that requested the change.
+pub(super) fn apply(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: PoolOp) -> Effect {
+    if state.level < Level::HEALTH {
+        return Err(NOT_YET.into());
+    }
+    match op {
+        PoolOp::Add { name, nodes, backing } => add(state, &name, &nodes, &backing)?,
+        PoolOp::Remove { name, nodes } => remove(state, &name, &nodes)?,
+        PoolOp::Reserve { volume, home, sites } => reserve(state, origin, volume, home, sites)?,
+        PoolOp::Abandon { volume } => abandon(state, volume),
+        PoolOp::AddReplica { volume, expected_epoch, node, site, instead_of } => {
+            site.iter().try_for_each(|site| check_site(state, node, site))?;
+            let epoch = volumes::apply(state, index, ClusterOp::AddReplica { volume, expected_epoch, node })?;
+            if let (Some(site), Some(record)) = (site, state.volumes.get(&volume)) {
+                let new = || Placement {
+                    home: record.file_stem().into(),
+                    sites: BTreeMap::new(),
+                    reserved_by: None,
+                };
+                state.pools.placed.entry(volume).or_insert_with(new).sites.insert(node, site);
+            }
+            if let (Some(away), Some(restore)) = (instead_of, state.pools.restores.get_mut(&volume)) {
+                restore.under_way = Some((away, node));
+            }
+            return Ok(epoch);
+        }
+        PoolOp::Cleared { volume } => {
+            state.pools.leftovers.retain(|left| (left.volume, left.node) != (volume, origin));
+        }
+        PoolOp::RestoreAfter { volume, seconds } => restore_after(state, volume, seconds)?,
+    }
+    Ok(None)
+}
+
+fn add(state: &mut ClusterState, name: &str, nodes: &[NodeId], backing: &Backing) -> Result<(), Refused> {
+    check_name("pool", name)?;
+    backing.check()?;
+    for &node in nodes {
+        volumes::check_data_node(state, node)?;
+        let label = state.node_label(node);
+        // A pool that the node has already is no obstacle, so that the command can be repeated.
+        let others: Vec<_> =
+            state.pools.of(node).filter(|(n, b)| (n.as_str(), *b) != (name, backing)).collect();
+        if let Some((other, has)) = others.iter().find(|(other, has)| *other == name || *has == backing) {
+            return Err(Refused(format!("{label} has the pool {other} on {has} already")));
+        }
+        if others.len() >= POOLS_MAX {
+            return Err(Refused(format!("{label} has its maximum of {POOLS_MAX} pools")));
+        }
+    }
+    for node in nodes {
+        state.pools.by_node.entry(*node).or_default().insert(name.into(), backing.clone());
+    }
+    Ok(())
+}
+
+fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), Refused> {
+    let is_in = |node: &NodeId, site: &Site| nodes.contains(node) && site.pool() == Some(name);
+    for (volume, placement) in &state.pools.placed {
+        if let Some((node, _)) = placement.sites.iter().find(|(node, site)| is_in(node, site)) {
+            let volume = state.volumes.get(volume).map_or(&placement.home, |record| &record.name);
+            let node = state.node_label(*node);
+            return Err(Refused(format!(
+                "pool {name} of {node} holds a replica of {volume}; remove that first: `blkrepl volume remove-replica \
+                 {volume} --on {node}`"
+            )));
+        }
+    }
+    state.pools.leftovers.retain(|left| !is_in(&left.node, &left.site));
+    state.pools.by_node.retain(|node, pools| {
+        pools.retain(|pool, _| pool != name || !nodes.contains(node));
+        !pools.is_empty()
+    });
+    Ok(())
+}
+
+fn check_site(state: &ClusterState, node: NodeId, site: &Site) -> Result<(), Refused> {
+    volumes::check_data_node(state, node)?;
+    match site {
+        Site::Pool { name, backing } if !state.pools.of(node).any(|pool| pool == (name, backing)) => {
+            Err(Refused(format!("{} has no pool {name} on {backing} any more", state.node_label(node))))
+        }
+        _ => site.check(),
+    }
+}
+
+fn reserve(
+    state: &mut ClusterState,
+    by: NodeId,
+    volume: VolumeId,
+    home: String,
+    sites: BTreeMap<NodeId, Site>,
+) -> Result<(), Refused> {
+    check_name("volume", &home)?;
+    if state.pools.placed.contains_key(&volume)
+        || state.volumes.values().any(|v| v.id == volume || v.file_stem() == home)
+    {
+        return Err(Refused(format!("a volume named {home} exists; choose another name")));
+    }
+    if sites.len() > REPLICAS_MAX {
+        return Err(Refused(format!("a volume has at most {REPLICAS_MAX} replicas")));
+    }
+    sites.iter().try_for_each(|(node, site)| check_site(state, *node, site))?;
+    let reserved = state.pools.placed.iter().filter(|(_, placement)| placement.reserved_by.is_some());
+    let (earlier, others): (Vec<_>, Vec<_>) = reserved.partition(|(_, placement)| placement.home == home);
+    if others.len() >= RESERVATIONS_MAX {
+        return Err(Refused(format!("{RESERVATIONS_MAX} volumes are being created; wait for one of them")));
+    }
+    if let Some(earlier) = earlier.first().map(|(id, _)| **id) {
+        abandon(state, earlier);
+    }
+    state.pools.placed.insert(volume, Placement { home, sites, reserved_by: Some(by) });
+    Ok(())
+}
+
+/// Ends a reservation. [`follow`] then turns its sites into leftovers.
+fn abandon(state: &mut ClusterState, volume: VolumeId) {
+    let pools = &mut state.pools;
+    if pools.placed.get_mut(&volume).and_then(|placement| placement.reserved_by.take()).is_some() {
+        if pools.abandoned.len() >= RESERVATIONS_MAX {
+            pools.abandoned.pop_front();
+        }
+        pools.abandoned.push_back(volume);
+    }
+}
+
+fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64>) -> Result<(), Refused> {
+    if !state.volumes.contains_key(&volume) {
+        return Err(Refused(format!("volume {volume} does not exist")));
+    }
+    match seconds {
+        None => drop(state.pools.restores.remove(&volume)),
+        Some(after_s) if RESTORE_AFTER_S.contains(&after_s) => {
+            state.pools.restores.entry(volume).or_insert(Restore { after_s, under_way: None }).after_s =
+                after_s;
+        }
+        Some(_) => {
+            let (min, max) = RESTORE_AFTER_S.into_inner();
+            return Err(Refused(format!("copies can be restored after {min} to {max} seconds")));
+        }
+    }
+    Ok(())
+}
+
+/// Runs after each command. Turns the sites of replicas that are gone into leftovers, and forgets what concerns nodes
+/// and volumes that are gone.
+pub(super) fn follow(state: &mut ClusterState) {
+    let is_void = |placement: &Placement| {
+        let is_gone = |node: &NodeId| !state.nodes.contains_key(node);
+        placement.reserved_by.is_some_and(|by| is_gone(&by) || placement.sites.keys().any(is_gone))
+    };
+    let void: Vec<VolumeId> =
+        state.pools.placed.iter().filter(|(_, p)| is_void(p)).map(|(id, _)| *id).collect();
+    void.into_iter().for_each(|volume| abandon(state, volume));
+    let ClusterState { pools, volumes, nodes, .. } = state;
+    let has =
+        |volume: &VolumeId, node: NodeId| volumes.get(volume).is_some_and(|v| v.replica(node).is_some());
+    pools.placed.retain(|volume, Placement { home, sites, reserved_by }| {
+        if reserved_by.is_some() && !volumes.contains_key(volume) {
+            return true;
+        }
+        *reserved_by = None;
+        for (node, site) in sites.extract_if(.., |node, _| !has(volume, *node)) {
+            pools.leftovers.push(Leftover { node, volume: *volume, home: home.clone(), site });
+        }
+        !sites.is_empty()
+    });
+    pools.leftovers.retain(|left| nodes.contains_key(&left.node));
+    pools.leftovers.truncate(LEFTOVERS_MAX);
+    pools.by_node.retain(|node, _| nodes.contains_key(node));
+    pools.restores.retain(|volume, restore| {
+        restore.under_way = restore.under_way.filter(|(away, new)| has(volume, *away) && has(volume, *new));
+        volumes.contains_key(volume)
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_core::types::{Incarnation, LineageId};
+
+    use super::*;
+    use crate::command::RequestId;
+    use crate::fixture::{Cluster, VOL, member, record};
+    use crate::state::NodeKind;
+
+    const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(4)];
+
+    fn site() -> Site {
+        Site::Pool { name: "fast".into(), backing: group("vg0") }
+    }
+
+    fn group(name: &str) -> Backing {
+        Backing::Lvm { group: name.into(), thin: None }
+    }
+
+    fn add(name: &str, nodes: &[NodeId], backing: Backing) -> ClusterOp {
+        ClusterOp::Pool(PoolOp::Add { name: name.into(), nodes: nodes.into(), backing })
+    }
+
+    /// The usual pair, and the node 4 without a replica. All three have the pool `fast`.
+    fn pooled() -> Cluster {
+        let mut c = Cluster::pair();
+        assert!(c.refused(add("fast", &NODES[..2], group("vg0"))).contains("every node"));
+        c.must(ClusterOp::RaiseLevel(Level::HEALTH));
+        c.must(ClusterOp::AddNode(record(4, NodeKind::Data)));
+        c.must(add("fast", &NODES, group("vg0")));
+        c
+    }
+
+    fn reserve(id: u128) -> ClusterOp {
+        let sites = [(NODES[0], site()), (NODES[1], site())].into();
+        ClusterOp::Pool(PoolOp::Reserve { volume: VolumeId(id), home: "db".into(), sites })
+    }
+
+    fn create(c: &Cluster, id: u128) -> ClusterOp {
+        let (geometry, settings, replicas) = (c.vol().geometry, c.vol().settings, NODES[..2].into());
+        let (id, name, first, lineage) = (VolumeId(id), "db".into(), member(1, 1), LineageId(2));
+        ClusterOp::CreateVolume { id, name, geometry, settings, replicas, first, lineage, home: None }
+    }
+
+    fn add_replica(c: &Cluster, instead_of: Option<NodeId>) -> ClusterOp {
+        let (expected_epoch, site) = (c.epoch(), Some(site()));
+        ClusterOp::Pool(PoolOp::AddReplica { volume: VOL, expected_epoch, node: NODES[2], site, instead_of })
+    }
+
+    fn left(c: &Cluster) -> Vec<(u128, u64)> {
+        c.state.pools.leftovers.iter().map(|left| (left.volume.0, left.node.0)).collect()
+    }
+
+    #[test]
+    fn a_pool_is_added_to_all_its_nodes_or_to_none() {
+        let mut c = pooled();
+        c.must(add("fast", &NODES, group("vg0")));
+        let before = c.state.pools.clone();
+        assert!(c.refused(add("fast", &NODES, group("vg1"))).contains("has the pool fast on vg0"));
+        assert!(c.refused(add("twin", &NODES, group("vg0"))).contains("has the pool fast on vg0"));
+        assert!(c.refused(add("slow", &[NodeId(1), NodeId(3)], group("vg1"))).contains("witness"));
+        for wrong in [group("--all"), group("../x"), group(""), Backing::Dir("srv".into())] {
+            c.refused(add("slow", &NODES, wrong));
+        }
+        assert_eq!(c.state.pools, before);
+        (1..POOLS_MAX).for_each(|n| c.must(add(&format!("p{n}"), &NODES, group(&format!("vg{n}")))));
+        assert!(c.refused(add("more", &NODES, group("more"))).contains("maximum"));
+    }
+
+    #[test]
+    fn a_creation_that_was_given_up_never_takes_effect_and_one_that_has_is_never_given_up() {
+        let mut c = pooled();
+        c.must(reserve(20));
+        c.must(reserve(21));
+        assert_eq!(left(&c), [(20, 1), (20, 2)]);
+        assert!(c.refused(create(&c, 20)).contains("given up"));
+        c.must(create(&c, 21));
+        c.must(ClusterOp::Pool(PoolOp::Abandon { volume: VolumeId(21) }));
+        c.refused(reserve(22));
+        assert_eq!((left(&c).len(), c.state.pools.site(VolumeId(21), NODES[1])), (2, Some(&site())));
+        let remove = || ClusterOp::Pool(PoolOp::Remove { name: "fast".into(), nodes: vec![NODES[1]] });
+        assert!(c.refused(remove()).contains("holds a replica of db"));
+        let expected_epoch = c.state.volumes[&VolumeId(21)].epoch;
+        c.must(ClusterOp::DeleteVolume { volume: VolumeId(21), expected_epoch });
+        c.must(ClusterOp::Pool(PoolOp::Cleared { volume: VolumeId(20) }));
+        assert_eq!(left(&c), [(20, 2), (21, 1), (21, 2)], "a node clears only its own");
+        c.must(remove());
+        assert_eq!(left(&c), [(21, 1)]);
+        assert!(c.refused(reserve(23)).contains("n2 has no pool fast"));
+    }
+
+    #[test]
+    fn a_node_gets_a_replica_again_only_after_it_has_cleared_the_last_one() {
+        let mut c = pooled();
+        c.must(ClusterOp::Pool(PoolOp::RestoreAfter { volume: VOL, seconds: Some(60) }));
+        c.must(add_replica(&c, Some(NODES[1])));
+        assert_eq!(c.state.pools.restores[&VOL].under_way, Some((NODES[1], NODES[2])));
+        let remove =
+            |c: &Cluster| ClusterOp::RemoveReplica { volume: VOL, expected_epoch: c.epoch(), node: NODES[2] };
+        c.must(remove(&c));
+        assert_eq!((left(&c), c.state.pools.restores[&VOL].under_way), (vec![(VOL.0, 4)], None));
+        assert!(c.refused(add_replica(&c, None)).contains("still"));
+        let request =
+            RequestId { node: NODES[2], incarnation: Incarnation::default(), volume: None, number: 1 };
+        assert!(c.apply_as(request, ClusterOp::Pool(PoolOp::Cleared { volume: VOL })).is_done());
+        c.must(add_replica(&c, None));
+        c.must(remove(&c));
+        c.must(ClusterOp::RemoveNode { node: NODES[2] });
+        assert_eq!((left(&c), c.state.pools.of(NODES[2]).count()), (vec![], 0));
+    }
+
+    #[test]
+    fn the_state_stays_bounded_and_a_recovery_dooms_nothing() {
+        let mut c = pooled();
+        (100..300).for_each(|id| c.must(reserve(id)));
+        let pools = &mut c.state.pools;
+        assert_eq!([pools.leftovers.len(), pools.abandoned.len()], [LEFTOVERS_MAX, RESERVATIONS_MAX]);
+        pools.leftovers.clear();
+        pools.keep_only(NODES[0], |volume| *volume == VOL);
+        assert_eq!((pools.placed.len(), pools.leftovers.len(), pools.by_node.len()), (0, 0, 1));
+    }
+}

@@ -1,0 +1,303 @@
+//! Pools, and where the replicas lie that a command has placed. A node that was away learns from this what it has to
+//! make and to remove. It never removes anything merely because the cluster state does not mention it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+
+use blkrepl_core::types::{Epoch, NodeId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+use crate::refused::Refused;
+
+/// Maximum number of pools of one node.
+pub const POOLS_MAX: usize = 8;
+/// Longest path of a pool's directory, or of a disk that a command names, in bytes.
+pub const PATH_LEN_MAX: usize = 200;
+/// Maximum number of creations that are under way at once.
+pub const RESERVATIONS_MAX: usize = 16;
+/// Maximum number of [leftovers](Leftover). The storage of further replicas has to be removed by hand.
+pub const LEFTOVERS_MAX: usize = 256;
+/// The shortest and the longest time, in seconds, after which a volume's copies can be restored.
+pub const RESTORE_AFTER_S: std::ops::RangeInclusive<u64> = 5..=30 * 24 * 3600;
+/// Longest name of a volume group or thin pool. With it, a replica's name still fits the device mapper's limit.
+const LVM_NAME_LEN_MAX: usize = 48;
+
+/// The storage of a pool.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Backing {
+    /// A directory. Each replica is a sparse file.
+    Dir(String),
+    /// A volume group of LVM. Each replica is a logical volume.
+    Lvm {
+        /// The volume group.
+        group: String,
+        /// The thin pool in that group, if the logical volumes are thin.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        thin: Option<String>,
+    },
+}
+
+impl Backing {
+    /// Checks the path or the names, which become arguments of programs.
+    ///
+    /// # Errors
+    /// Says what is allowed.
+    pub fn check(&self) -> Result<(), Refused> {
+        let (group, thin) = match self {
+            Self::Dir(path) => return check_path(path),
+            Self::Lvm { group, thin } => (group, thin),
+        };
+        let is_name = |name: &String| {
+            let is_good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '_' | '.' | '-');
+            (1..=LVM_NAME_LEN_MAX).contains(&name.len())
+                && name.chars().all(is_good)
+                && !name.starts_with(['-', '.'])
+        };
+        if is_name(group) && thin.iter().all(is_name) {
+            return Ok(());
+        }
+        Err(Refused(format!(
+            "name a volume group such as vg0, or a thin pool such as vg0/thin, each with at most {LVM_NAME_LEN_MAX} of \
+             A-Z a-z 0-9 + _ . -"
+        )))
+    }
+
+    /// Whether the replicas are thin logical volumes.
+    #[must_use]
+    pub fn is_thin_lvm(&self) -> bool {
+        matches!(self, Self::Lvm { thin: Some(_), .. })
+    }
+}
+
+impl fmt::Display for Backing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Dir(name) | Self::Lvm { group: name, thin: None } => f.write_str(name),
+            Self::Lvm { group, thin: Some(thin) } => write!(f, "{group}/{thin}"),
+        }
+    }
+}
+
+fn check_path(path: &str) -> Result<(), Refused> {
+    if path.starts_with('/') && path.len() <= PATH_LEN_MAX && !path.contains(char::is_control) {
+        return Ok(());
+    }
+    Err(Refused(format!("name the whole path, from /, with at most {PATH_LEN_MAX} bytes")))
+}
+
+/// Where a command has placed a replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Site {
+    /// In a pool. The node makes, extends and removes the file or logical volume.
+    Pool {
+        /// The pool's name.
+        name: String,
+        /// The pool's storage.
+        backing: Backing,
+    },
+    /// On a file or disk that an operator named. It stays when the replica goes.
+    Disk(String),
+}
+
+impl Site {
+    /// Checks the path or the names.
+    ///
+    /// # Errors
+    /// Says what is allowed.
+    pub fn check(&self) -> Result<(), Refused> {
+        match self {
+            Self::Pool { backing, .. } => backing.check(),
+            Self::Disk(path) => check_path(path),
+        }
+    }
+
+    /// The pool's storage, if the site is in a pool.
+    #[must_use]
+    pub fn backing(&self) -> Option<&Backing> {
+        match self {
+            Self::Pool { backing, .. } => Some(backing),
+            Self::Disk(_) => None,
+        }
+    }
+
+    /// The pool's name, if the site is in a pool.
+    #[must_use]
+    pub fn pool(&self) -> Option<&str> {
+        match self {
+            Self::Pool { name, .. } => Some(name),
+            Self::Disk(_) => None,
+        }
+    }
+
+    /// Whether the replica is a logical volume that its node makes.
+    #[must_use]
+    pub fn is_lvm(&self) -> bool {
+        matches!(self.backing(), Some(Backing::Lvm { .. }))
+    }
+}
+
+/// The sites of one volume's replicas. A replica without a site lies where the config of its node says.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// The [stem of the volume's file names](super::VolumeRecord::file_stem()).
+    pub home: String,
+    /// The sites, by node.
+    pub sites: BTreeMap<NodeId, Site>,
+    /// While the volume does not exist yet: the node that leads its creation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserved_by: Option<NodeId>,
+}
+
+/// The site of a replica that no longer exists, until its node has cleared it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leftover {
+    /// The node.
+    pub node: NodeId,
+    /// The volume, which may be deleted.
+    pub volume: VolumeId,
+    /// The stem of the volume's file names.
+    pub home: String,
+    /// Where the replica was.
+    pub site: Site,
+}
+
+/// A volume's wish that a copy on a node that stays away is restored on another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// How long a node has to be away, in seconds.
+    pub after_s: u64,
+    /// While a copy is being restored: the node that is away, and the node that has the new replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub under_way: Option<(NodeId, NodeId)>,
+}
+
+/// The pools of all nodes, and the sites of replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pools {
+    /// The pools of each node, by name.
+    pub by_node: BTreeMap<NodeId, BTreeMap<String, Backing>>,
+    /// The volumes that have a replica with a site.
+    pub placed: BTreeMap<VolumeId, Placement>,
+    /// What nodes still have to clear.
+    pub leftovers: Vec<Leftover>,
+    /// The latest creations that were given up, at most [`RESERVATIONS_MAX`]. These volumes can no longer be created,
+    /// because their storage may be gone.
+    pub abandoned: VecDeque<VolumeId>,
+    /// The volumes whose copies are restored automatically.
+    pub restores: BTreeMap<VolumeId, Restore>,
+}
+
+impl Pools {
+    /// True if pools have never been used.
+    #[must_use]
+    pub fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The pools of a node, by name.
+    pub fn of(&self, node: NodeId) -> impl Iterator<Item = (&String, &Backing)> {
+        self.by_node.get(&node).into_iter().flatten()
+    }
+
+    /// The site of a replica.
+    #[must_use]
+    pub fn site(&self, volume: VolumeId, node: NodeId) -> Option<&Site> {
+        self.placed.get(&volume)?.sites.get(&node)
+    }
+
+    /// The sites of all replicas of a volume.
+    pub fn sites(&self, volume: VolumeId) -> impl Iterator<Item = &Site> {
+        self.placed.get(&volume).into_iter().flat_map(|placement| placement.sites.values())
+    }
+
+    /// What a node still has to clear of its replica of a volume.
+    #[must_use]
+    pub fn leftover(&self, volume: VolumeId, node: NodeId) -> Option<&Leftover> {
+        self.leftovers.iter().find(|left| (left.volume, left.node) == (volume, node))
+    }
+
+    /// Keeps only what concerns `node` and the volumes that still `exist`, for a cluster that is recovered from that
+    /// node. Nothing becomes a leftover: a creation may have succeeded without that node's knowledge.
+    pub fn keep_only(&mut self, node: NodeId, exist: impl Fn(&VolumeId) -> bool) {
+        self.by_node.retain(|of, _| *of == node);
+        self.leftovers.retain(|left| left.node == node);
+        self.placed.retain(|volume, placement| {
+            placement.sites.retain(|of, _| *of == node);
+            exist(volume) && !placement.sites.is_empty()
+        });
+        self.restores.retain(|volume, restore| {
+            restore.under_way = None;
+            exist(volume)
+        });
+    }
+
+    /// Checks a state that arrives from outside.
+    pub(super) fn check(&self) -> Result<(), Refused> {
+        self.by_node.values().flat_map(BTreeMap::values).try_for_each(Backing::check)?;
+        let placed = self.placed.values().flat_map(|placement| placement.sites.values());
+        placed.chain(self.leftovers.iter().map(|left| &left.site)).try_for_each(Site::check)
+    }
+}
+
+/// A change of pools or sites.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PoolOp {
+    /// Give nodes a pool.
+    Add {
+        /// The pool's name.
+        name: String,
+        /// Data nodes.
+        nodes: Vec<NodeId>,
+        /// The pool's storage, which has the same name on each of them.
+        backing: Backing,
+    },
+    /// Forget a pool that holds no replica, and its leftovers.
+    Remove {
+        /// The pool's name.
+        name: String,
+        /// The nodes that lose the pool.
+        nodes: Vec<NodeId>,
+    },
+    /// Choose the sites of a volume that is about to be created. Gives up any other creation with the same `home`.
+    Reserve {
+        /// The volume.
+        volume: VolumeId,
+        /// The stem of its file names.
+        home: String,
+        /// The sites, by node.
+        sites: BTreeMap<NodeId, Site>,
+    },
+    /// Give up the creation of a volume. Has no effect if the volume exists.
+    Abandon {
+        /// The volume.
+        volume: VolumeId,
+    },
+    /// Add an empty replica at a site.
+    AddReplica {
+        /// The volume.
+        volume: VolumeId,
+        /// The command is refused unless the volume is at this epoch.
+        expected_epoch: Epoch,
+        /// A data node.
+        node: NodeId,
+        /// The site; `None`: where the node's config says.
+        site: Option<Site>,
+        /// The node whose copy the new replica [restores](Restore).
+        instead_of: Option<NodeId>,
+    },
+    /// The node that sends this has cleared its leftover of a volume.
+    Cleared {
+        /// The volume.
+        volume: VolumeId,
+    },
+    /// Have a volume's copies restored, or end that.
+    RestoreAfter {
+        /// The volume.
+        volume: VolumeId,
+        /// How long a node has to be away, in seconds; `None`: never.
+        seconds: Option<u64>,
+    },
+}
