@@ -7,6 +7,9 @@ use crate::size::bytes;
 use crate::table::table;
 use crate::{NodeView, word};
 
+/// From this fill level on, the metadata of a thin pool counts as about to run out.
+const METADATA_PERCENT_MAX: u8 = 90;
+
 /// The kind of a node's storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -85,6 +88,17 @@ impl StorageView {
             Backing::Lvm { thin: Some(_), .. } => StorageKind::LvmThin,
         };
         Self { pool: pool.map(Into::into), kind, path: backing.to_string(), room: None, error: None }
+    }
+
+    /// Why writes to the replicas here could fail for lack of room; `None` if they cannot, as far as is known.
+    pub fn shortage(&self) -> Option<String> {
+        let (label, room) = (self.label(), self.room?);
+        if let Some(percent) = room.metadata_percent.filter(|percent| *percent >= METADATA_PERCENT_MAX) {
+            return Some(format!("the metadata of {label} is {percent}% full"));
+        }
+        let (free, promised) = (bytes(room.free_bytes), bytes(room.promised_bytes));
+        (room.unpromised() < 0)
+            .then(|| format!("{label} has {free} free, and its volumes may grow by {promised}"))
     }
 
     /// `pool fast`, or the directory if this is no pool.

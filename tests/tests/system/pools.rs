@@ -75,13 +75,14 @@ fn nodes_make_and_remove_what_their_replicas_need() {
 }
 
 fn adding(fleet: &Fleet, pool: &Path) -> Result<()> {
-    let add = format!("pool add fast --node n1,n2,n3 --dir {}", pool.display());
-    wait_for("the feature level", FAILOVER_LIMIT, || refused(fleet, &add, &["n3: there is no directory"]))?;
+    let add = format!("pool add fast --node n1,n2 --dir {}", pool.display());
+    wait_for("the feature level", FAILOVER_LIMIT, || refused(fleet, &add, &["n2: there is no directory"]))?;
     refused(fleet, "pool add fast --node n1 --dir srv", &["whole path"])?;
     refused(fleet, "pool add fast --node n1 --lvm vg0/a/b", &["vg0/thin"])?;
     refused(fleet, "volume create db --size 4MiB --pool fast", &["n1 has no pool fast"])?;
     ensure!(must(fleet, "pool list")?.contains("No pools"));
-    fs::create_dir(pool)?;
+    fs::create_dir_all(pool.join("n3"))?;
+    must(fleet, &format!("pool add fast --node n3 --dir {}/n3", pool.display()))?;
     must(fleet, &add)?;
     must(fleet, &add)?;
     let listed = json(fleet, "pool list")?;
@@ -117,11 +118,40 @@ fn life_of_a_volume(fleet: &Fleet, pool: &Path) -> Result<()> {
         compare(&paths[0], &paths[2], 8 * MIB)?;
     }
     // The nodes share a file system, so what they have promised decides.
-    must(fleet, "volume create big --size 100GiB --replicas n1")?;
+    let free = json(fleet, "pool list")?[0]["room"]["free_bytes"].as_u64().context("no room")?;
+    let notices = fleet.home("notices");
+    let command = format!("cat >>{}", notices.display());
+    fleet.ask("n1", &["notify", "set", "--command", &command, "--interval", "1"])?.ok()?;
+    must(fleet, &format!("volume create big --size {}GiB --replicas n1", (free >> 30) + 16))?;
+    finding(fleet, "overfill", "may overfill: n1", &["warning"])?;
     let said = must(fleet, "volume create two --size 4MiB --copies 2")?;
     settled(fleet, "two", &["n2", "n3"]).context(said)?;
     refused(fleet, "volume create four --size 4MiB --copies 4", &["4 copies need 4 data nodes"])?;
-    ["big", "two"].iter().try_for_each(|volume| delete(fleet, volume).map(drop))
+    ["big", "two"].iter().try_for_each(|volume| delete(fleet, volume).map(drop))?;
+    finding(fleet, "overfill", "may overfill: n1", &["warning", "resolved"])
+}
+
+/// Waits for exactly these notices about a kind of finding. `status` and `check` name it until it is resolved.
+fn finding(fleet: &Fleet, kind: &str, words: &str, notices: &[&str]) -> Result<()> {
+    wait_for(kind, SYNC_LIMIT, || {
+        let mut sent = Vec::new();
+        for line in fs::read_to_string(fleet.home("notices"))?.lines() {
+            let message: Value = serde_json::from_str(line)?;
+            let events = message["events"].as_array().into_iter().flatten();
+            let meant = events.filter(|event| event["finding"] == kind);
+            sent.extend(meant.map(|event| (event["id"].clone(), event["kind"].clone())));
+        }
+        sent.dedup();
+        ensure!(
+            sent.iter().map(|(_, kind)| kind.as_str().unwrap_or_default()).eq(notices.iter().copied()),
+            "{sent:?}"
+        );
+        for view in ["status", "check"] {
+            let shown = fleet.ask("n2", &[view])?.stdout;
+            ensure!(shown.contains(words) == (notices.len() == 1), "{shown}");
+        }
+        Ok(())
+    })
 }
 
 /// A node catches up on a deletion, a new volume with the same name and a growth, also if its pool comes late.
@@ -133,7 +163,7 @@ fn a_node_away(fleet: &mut Fleet, pool: &Path) -> Result<()> {
     must(fleet, "volume create db --size 4MiB --replicas n1,n3")?;
     must(fleet, "volume resize db --size 6MiB")?;
     write(fleet, "db", 2)?;
-    let (mark, aside) = (pool.join(".blkrepl-pool"), fleet.home("mark"));
+    let (mark, aside) = (pool.join("n3/.blkrepl-pool"), fleet.home("mark"));
     fs::rename(&mark, &aside)?;
     fleet.serve("n3")?;
     wait_for("the missing pool to be named", FAILOVER_LIMIT, || {
@@ -141,10 +171,12 @@ fn a_node_away(fleet: &mut Fleet, pool: &Path) -> Result<()> {
         ensure!(shown.contains("mount its file system"), "{shown}");
         Ok(())
     })?;
+    finding(fleet, "pool_unusable", "pool unusable", &["warning"])?;
     fs::rename(&aside, &mark)?;
     let new = settled(fleet, "db", &["n1", "n3"])?;
     compare(&new[0], &new[1], 6 * MIB)?;
-    gone(&old[2])
+    gone(&old[2])?;
+    finding(fleet, "pool_unusable", "pool unusable", &["warning", "resolved"])
 }
 
 fn restoring(fleet: &mut Fleet) -> Result<()> {
@@ -192,9 +224,9 @@ fn disks(fleet: &mut Fleet) -> Result<()> {
     ensure!(settled(fleet, "own", &["n1", "n2"])? == [one.as_path(), &two]);
     ["own", "db", "stays"].iter().try_for_each(|volume| delete(fleet, volume).map(drop))?;
     [&two, &three].iter().try_for_each(|other| compare(&one, other, 4 * MIB)).context("named files stay")?;
-    let left: Vec<_> =
-        fs::read_dir(fleet.home("pool"))?.map(|entry| Ok(entry?.file_name())).collect::<Result<_>>()?;
-    ensure!(left == [".blkrepl-pool"], "{left:?}");
+    let left = fs::read_dir(fleet.home("pool"))?.chain(fs::read_dir(fleet.home("pool/n3"))?);
+    let left: Vec<_> = left.flatten().filter(|entry| entry.path().extension().is_some()).collect();
+    ensure!(left.is_empty(), "{left:?}");
     must(fleet, "pool remove fast")?;
     refused(fleet, "pool remove fast", &["no such pool"])
 }

@@ -10,6 +10,7 @@ use super::words::listed;
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
 use crate::paths::{PathState, PathView};
 use crate::services::{InstanceView, ServiceState, ServiceView};
+use crate::storage::StorageView;
 use crate::{Duty, NodeView, ReplicaState, ReplicaView, SLOW_FLUSH_MS, StatusView, VolumeView};
 
 /// Judges a cluster. `if_it_dies` is the forecast for the death of each node; `None` if there is none.
@@ -125,6 +126,18 @@ impl Judge<'_> {
             let text =
                 format!("a flush of the control store of {name} takes {ms} ms, which slows a failover");
             self.add(K::SlowStore, name, text, "give its `dir` a faster disk");
+        }
+        let pools = node.storage.iter().filter(|storage| storage.pool.is_some());
+        let broken: Vec<_> =
+            pools.filter_map(|pool| Some(format!("{}: {}", pool.label(), pool.error.as_ref()?))).collect();
+        if !broken.is_empty() {
+            let text = format!("{name} cannot use {}", broken.join("; "));
+            self.add(K::PoolUnusable, name, text, "mend it, or forget it with `blkrepl pool remove`");
+        }
+        let short: Vec<_> = node.storage.iter().filter_map(StorageView::shortage).collect();
+        if !short.is_empty() {
+            let text = format!("thin volumes may overfill a disk of {name}: {}", short.join("; "));
+            self.add(K::Overfill, name, text, "enlarge it, or move replicas to other nodes");
         }
         if let Some(duty) = node.duty {
             let state = if duty == Duty::Leaving { "leaving" } else { "drained" };

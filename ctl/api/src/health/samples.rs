@@ -57,6 +57,14 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         }
         K::NoTakeover => loss.volumes.push("v00".into()),
         K::NoStandby => drop(loss.services.insert("db".into(), "n2 is barred".into())),
+        K::PoolUnusable | K::Overfill => {
+            let room = json!({"size_bytes": 9, "free_bytes": 4, "promised_bytes": 5});
+            let (room, error) =
+                if kind == K::Overfill { (Some(room), None) } else { (None, Some("it is gone")) };
+            let pool =
+                json!({"pool": "fast", "kind": "lvm_thin", "path": "vg0/thin", "room": room, "error": error});
+            nodes[0].storage.push(serde_json::from_value(pool).unwrap());
+        }
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
         K::Demoted => (volume.serving, volume.demoted) = (false, true),
         K::Drained => nodes[1].duty = Some(Duty::Drained),

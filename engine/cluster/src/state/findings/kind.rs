@@ -87,6 +87,8 @@ finding_kinds! {
     FirstSync = "first_sync", Warn, Volume, Fact, "first sync";
     NoTakeover = "no_takeover", Warn, Volume, Fact, "no takeover";
     NoStandby = "no_standby", Warn, Service, Risk, "no standby";
+    PoolUnusable = "pool_unusable", Warn, Node, Fact, "pool unusable";
+    Overfill = "overfill", Warn, Node, Risk, "may overfill";
     SlowStore = "slow_store", Warn, Node, Risk, "slow control store";
     Demoted = "demoted", Busy, Volume, Fact, "demoted";
     Drained = "drained", Busy, Node, Fact, "drained";
