@@ -43,6 +43,8 @@ sed -i '/^\[services\]/,$d' $config
 systemctl reload blkrepl
 echo nonsense >>$config
 fails 'failed' systemctl reload blkrepl
+fails 'nonsense' blkrepl volume create none --size 8MiB --fs ext4
+sed -i '$d' $config
 
 # A directory with everything that a copy can get wrong.
 mkdir -p /srv/data/{sub,lost+found} /srv/elsewhere
@@ -97,8 +99,9 @@ stand_in meddling/cp '/usr/bin/cp "$@"; chmod 4750 /srv/data/hard'
 fails 'has changed during the copy' env "PATH=/root/meddling:$PATH" "${create[@]}"
 # An unfinished volume that somebody has put files on is not formatted.
 by_hand() {
-    blkrepl map "$1" /dev/nbd7 >/root/map.log 2>&1 &
-    within 60 test -e /sys/block/nbd7/pid
+    : >/root/map.log
+    blkrepl map "$1" /dev/nbd7 >>/root/map.log 2>&1 &
+    within 60 is_mapped
     eval "$2"
     within 20 blkrepl unmap "$1"
     wait $!
@@ -113,6 +116,7 @@ fails 'holds ext4, so it was not formatted' "${create[@]}"
 says 'xfs file system holds a copy' blkrepl volume create big --size 300MiB --fs xfs --from-dir /srv/data
 cd /
 by_hand big 'mount /dev/nbd7 /mnt; describe /mnt | diff /root/described -; umount /mnt'
+by_hand big "fails 'exists, and it cannot be mapped' blkrepl volume create big --size 300MiB --fs xfs"
 fails 'holds xfs' blkrepl volume create big --size 300MiB --fs ext4
 describe /srv/data | diff /root/described -
 

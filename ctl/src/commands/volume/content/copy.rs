@@ -1,7 +1,7 @@
 //! Copies a directory into a new file system.
 //!
-//! The copy is made in a directory of its own, and moves to the root only when it is whole. So a program that is started
-//! on an unfinished volume never finds half of its files, and whatever else is in the root is somebody's data.
+//! The copy is made in a directory of its own, and moves to the root only when it is whole. So a program that is
+//! started on an unfinished volume never finds half of its files, and whatever else is in the root is somebody's data.
 
 use std::fs::{self, File, FileTimes};
 use std::io;

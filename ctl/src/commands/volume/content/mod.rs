@@ -28,6 +28,7 @@ use blkrepl_api::{
     Done, NodeKind, Refusal, RefusalKind, SharingWord, StatusView, VolumeView, render, request,
 };
 use blkrepl_host::args::path;
+use blkrepl_host::config;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
 
@@ -89,6 +90,8 @@ impl ContentArgs {
         let status = invocation.status()?;
         let existing = existing(&status, wanted)?;
         let config = invocation.ask(&request::ConfigFile {})?;
+        // `blkrepl map` reads that file, too.
+        config::load(&config)?;
         kind.check_tools()?;
         device::check_machine()?;
         // From here on, a signal ends the command only where a repetition can go on.
@@ -109,7 +112,10 @@ impl ContentArgs {
                  with `blkrepl volume delete {name}`"
             ))
         };
-        let device = Device::map(name, &config).map_err(unfinished)?;
+        let device = Device::map(name, &config).map_err(|error| match existing {
+            None => unfinished(error),
+            Some(_) => RefusalKind::Exists.with(format!("a volume named '{name}' exists, and {error:#}")),
+        })?;
         check_blank(&device, name, existing.is_none(), &interrupt)?;
         fill(&device, kind, source.as_ref(), &interrupt).map_err(unfinished)?;
         let what = source.as_ref().map_or_else(|| "is empty".into(), Source::summary);

@@ -84,8 +84,8 @@ impl Source {
 
     /// Describes a process that has a file of the directory open or mapped, or that works in the directory.
     fn user(&self) -> Option<String> {
-        // Look only at descriptors on the directory's file system: `stat` on another one may hang. A container sees that
-        // file system under other mount ids.
+        // Look only at descriptors on the directory's file system: `stat` on another one may hang. A container sees
+        // that file system under other mount ids.
         let own = mounts::own();
         let number = mounts::at(&own, &self.dir).map(|mount| &mount.number);
         let ids: HashSet<u64> =
@@ -153,7 +153,8 @@ impl Source {
         let mut text = format!("holds a copy of {} ({})", self.dir.display(), bytes(self.bytes));
         if let Some(link) = self.exits.iter().min() {
             text += &format!(
-                "\nsymbolic links to directories outside the copy: {}, such as {}. What they lead to is not on the volume",
+                "\nsymbolic links to directories outside the copy: {}, such as {}. What they lead to is not on \
+                 the volume",
                 self.exits.len(),
                 link.display()
             );
