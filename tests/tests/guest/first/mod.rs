@@ -19,10 +19,10 @@ pub(crate) use site::SOFTDOG;
 use site::{LEASE, MACHINES, Site};
 
 const NAME: &str = "vm_first";
-const FIRST_START: &str = "systemctl enable --now blkrepl";
-/// Goes with the longer lease: at the default pace, slow machines keep electing leaders and renew no lease.
-const TIMING: &str = "printf '%s\\n' '[timing]' renew_ms=700 heartbeat_ms=400 election_min_ms=1200 \
-                      election_max_ms=2000 >>/etc/blkrepl/node.toml";
+/// The most commands that the page may take until the database runs, on all machines together.
+const COMMANDS_MAX: usize = 15;
+/// The first section that is no longer about setting up.
+const FIRST_FAULT: u32 = 4;
 
 /// One block of commands.
 #[derive(Debug, PartialEq, Eq)]
@@ -87,13 +87,43 @@ fn blocks_are_found_where_they_are_to_be_run() {
     );
 }
 
+fn page() -> Result<String> {
+    Ok(fs::read_to_string(workspace().join("docs/tutorial/first-database.md"))?)
+}
+
+/// How many commands are typed, each once for every machine. The installation of the package does not count.
+fn count(blocks: &[Block]) -> Result<usize> {
+    let mut count = 0;
+    for block in blocks.iter().filter(|block| block.section < FIRST_FAULT) {
+        for line in block.script.replace("\\\n", " ").lines().filter(|line| !line.is_empty()) {
+            let is_one = !line.contains(['&', ';', '|', '`']) && !line.contains("$(");
+            ensure!(is_one, "this line may hold several commands: {line}");
+            count += if line.starts_with("dpkg -i ") { 0 } else { block.machines.len() };
+        }
+    }
+    Ok(count)
+}
+
+#[test]
+fn the_database_takes_as_few_commands_as_the_page_says() -> Result<()> {
+    assert_eq!(count(&blocks("On db1 and db2:\n\n    dpkg -i a\n    b \\\n      c\n\n    d\n"))?, 4);
+    assert!(count(&blocks("On db1:\n\n    a && b\n")).is_err());
+    let text = page()?;
+    let count = count(&blocks(&text))?;
+    measured(NAME, &format!("from nothing to PostgreSQL takes {count} commands"));
+    ensure!(count <= COMMANDS_MAX && text.contains(&format!("takes {count} commands")), "it takes {count}");
+    Ok(())
+}
+
 /// What happens before a section, and is no command of the page.
 fn enter(site: &mut Site, section: u32) -> Result<()> {
     site.step(&format!("section {section}"));
     match section {
         2 => site.lengthen_lease()?,
-        4 => {
+        FIRST_FAULT => {
             site.wait_in_sync("db")?;
+            let on_lvm = "[ $(lvs --noheadings vg0 | wc -l) = 1 ]; test ! -f /var/lib/blkrepl/db.data";
+            site.run_on_all(&["db1", "db2"], on_lvm)?;
             // What was installed has long been on a disk where people do this; here half a minute ago.
             site.run("db1", "sync -f /etc")?;
             let begun = Instant::now();
@@ -122,14 +152,9 @@ fn follow(site: &mut Site, page: &[Block]) -> Result<()> {
             section = block.section;
             enter(site, section)?;
         }
-        let script =
-            block.script.replace("TOKEN", &token).replace(FIRST_START, &format!("{TIMING}\n{FIRST_START}"));
-        said = site.run_on_all(&block.machines, &script)?;
+        said = site.run_on_all(&block.machines, &block.script.replace("TOKEN", &token))?;
         if block.script.starts_with("blkrepl node add") {
             said.trim().clone_into(&mut token);
-        }
-        if block.script.contains("systemctl restart blkrepl") {
-            site.wait_nodes_up()?;
         }
     }
     ensure!(said.lines().last() == Some("2"), "two orders were taken, and there are: {said}");
@@ -140,8 +165,7 @@ fn follow(site: &mut Site, page: &[Block]) -> Result<()> {
 
 #[test]
 fn the_page_for_newcomers_works_as_written() -> Result<()> {
-    let text = fs::read_to_string(workspace().join("docs/tutorial/first-database.md"))?;
-    let page = blocks(&text);
+    let page = blocks(&page()?);
     let nowhere = page.iter().find(|block| block.machines.is_empty());
     ensure!(nowhere.is_none() && page.len() >= 9, "a block is for no machine: {nowhere:?} of {}", page.len());
     if let Some(reason) = unavailable(Kind::Uml).or_else(netns::unavailable) {

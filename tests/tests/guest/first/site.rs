@@ -10,7 +10,7 @@ use blkrepl_tests::mapped::dist;
 use blkrepl_tests::netns::NetNs;
 use blkrepl_tests::proc::run_ok;
 use blkrepl_tests::report::{human, step};
-use blkrepl_tests::vm::{Kind, Vm, VmOptions};
+use blkrepl_tests::vm::{DiskKind, Kind, Vm, VmOptions};
 use serde_json::Value;
 
 use super::NAME;
@@ -24,6 +24,20 @@ pub(crate) const LEASE: Duration = Duration::from_secs(6);
 /// otherwise, it only logs where it would reset the machine.
 pub(crate) const SOFTDOG: [&str; 3] =
     ["initcall_blacklist=harddog_miscdev_init", "softdog.nowayout=0", "softdog.soft_noboot=1"];
+
+/// Goes with the longer lease: at the default pace, slow machines keep electing leaders and renew no lease. The page
+/// writes a node's config and starts the node in one command, so the unit adds these keys.
+const TIMING: &str = r#"
+cat >/etc/timing <<'END'
+grep -q timing /etc/blkrepl/node.toml ||
+    printf '%s\n' '[timing]' renew_ms=700 heartbeat_ms=400 election_min_ms=1200 election_max_ms=2000 \
+        >>/etc/blkrepl/node.toml
+END
+mkdir /etc/systemd/system/blkrepl.service.d
+printf '[Service]\nExecStartPre=/bin/sh /etc/timing\n' >/etc/systemd/system/blkrepl.service.d/timing.conf
+"#;
+/// The disk of each data machine, for its volume group.
+const DISK: u64 = 1 << 30;
 
 pub(crate) struct Site {
     machines: BTreeMap<&'static str, Vm>,
@@ -53,7 +67,8 @@ impl Site {
         for name in MACHINES {
             let mut words = vec![format!("eth0=mcast,,{GROUP},20000,0")];
             words.extend(SOFTDOG.map(String::from));
-            let vm = Vm::new(VmOptions { words, memory_mib: 512, ..VmOptions::new(Kind::Uml).systemd() })?;
+            let options = VmOptions { words, memory_mib: 512, ..VmOptions::new(Kind::Uml).systemd() };
+            let vm = Vm::new(if name == "wit" { options } else { options.disk(DISK, DiskKind::File) })?;
             std::fs::copy(&package, vm.share().join("blkrepl.deb"))?;
             site.machines.insert(name, vm);
         }
@@ -64,6 +79,8 @@ impl Site {
         })?;
         // Debian's package does this, but not in the machines' image.
         site.run_on_all(&["db1", "db2"], "pg_createcluster 15 main -- --no-sync")?;
+        site.run_on_all(&["db1", "db2"], &format!("vgcreate vg0 {}", site.vm("db1").device(0)))?;
+        site.run_on_all(&MACHINES, TIMING)?;
         Ok(site)
     }
 
