@@ -1,7 +1,10 @@
 //! What operators have asked of the cluster and `status` does not show. `export` and `apply` need it.
 
+use std::collections::BTreeMap;
+
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::notify::Settings;
+use blkrepl_cluster::pools::{Backing, Site};
 use serde::{Deserialize, Serialize};
 
 /// The reply to `intent`. It holds secrets, so only operators get it.
@@ -14,6 +17,10 @@ pub struct IntentView {
     pub stopped: Vec<String>,
     /// The exclusive volumes that are shared only until a live migration ends.
     pub shared_for_migration: Vec<String>,
+    /// The storage of each pool, by the names of pool and node.
+    pub pools: BTreeMap<String, BTreeMap<String, Backing>>,
+    /// The pool's name, or the disk's path, of each replica that a command has placed; by volume and node.
+    pub places: BTreeMap<String, BTreeMap<String, String>>,
     /// Why the node has no quorum, so that its view may be out of date; `null` if it has one.
     pub no_quorum: Option<String>,
 }
@@ -24,7 +31,22 @@ impl IntentView {
         let services = || state.services.described();
         let shared = services().flat_map(|(_, service)| &service.shared);
         let unformed = || "the cluster is not formed yet; see `blkrepl status`".to_owned();
+        let mut pools = BTreeMap::<String, BTreeMap<_, _>>::new();
+        for (node, own) in &state.pools.by_node {
+            for (name, backing) in own {
+                pools.entry(name.clone()).or_default().insert(state.node_label(*node), backing.clone());
+            }
+        }
+        let places = state.pools.placed.iter().filter_map(|(id, placement)| {
+            let sites = placement.sites.iter().map(|(node, site)| {
+                let (Site::Pool { name: place, .. } | Site::Disk(place)) = site;
+                (state.node_label(*node), place.clone())
+            });
+            Some((state.volumes.get(id)?.name.clone(), sites.collect()))
+        });
         Self {
+            pools,
+            places: places.collect(),
             notify: state.outbox.as_ref().map(|outbox| outbox.settings.clone()),
             stopped: services()
                 .filter(|(_, service)| !service.enabled)

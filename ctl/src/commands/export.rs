@@ -10,10 +10,11 @@ use super::cluster_file::print::{self, Section};
 use crate::help::examples;
 use crate::run::Invocation;
 
-/// Print volumes, services, clients and notifications as TOML.
+/// Print the setup of the cluster as TOML.
 ///
-/// `blkrepl apply` reads the output. It describes the setup, and holds neither data nor keys. It does show the commands
-/// of services and notifications, so keep passwords out of those.
+/// The output describes pools, volumes, services, clients, notifications and accepted risks, and `blkrepl apply` reads
+/// it. It holds neither data nor keys. It does show the commands of services and notifications, so keep passwords out
+/// of those.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Save the setup, to edit it or to keep it in git", "blkrepl export > cluster.toml"),

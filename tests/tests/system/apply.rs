@@ -16,15 +16,25 @@ use serde_json::{Value, json};
 /// As `export` prints it.
 const FILE: &str = r#"# A blkrepl cluster. `blkrepl apply FILE` makes a cluster match this file.
 
+[pool.fast]
+n1.dir = "$DIR/fast1"
+n2.dir = "$DIR/fast2"
+
+[pool.slow]
+n2.dir = "$DIR/slow2"
+
 [volume.db]
 size = "4MiB"
 replicas = ["n1", "n2"]
+storage = { n1 = "fast", n2 = "slow" }
+restore_after = "30m"
 durability = "always"
 peer_timeout = "5s"
 
 [volume."scratch.1"]
 size = "1028KiB"
 replicas = ["n1"]
+pool = "fast"
 sharing = "shared"
 
 [service.db]
@@ -44,6 +54,10 @@ volumes = ["db:ro", "scratch.1"]
 
 [notify]
 webhook = "http://127.0.0.1:1/s3cret"
+
+[accept]
+no_standby = ["web"]
+one_copy = ["scratch.1"]
 "#;
 
 #[test]
@@ -56,8 +70,11 @@ fn a_file_sets_up_an_empty_cluster_changes_it_and_deletes_only_with_the_flag() {
         fleet.wait_whole("n1")?;
         let (file, keys, socket) =
             (fleet.home("cluster.toml"), fleet.home("keys"), fleet.home("n2/admin.sock"));
+        let dir = fleet.home("pools");
+        ["fast1", "fast2", "slow2"].iter().try_for_each(|pool| fs::create_dir_all(dir.join(pool)))?;
+        let dir = dir.to_string_lossy();
         let apply = |text: &str, flags: &str| {
-            fs::write(&file, text)?;
+            fs::write(&file, text.replace("$DIR", &dir))?;
             let line = format!("exec \"$0\" --admin \"$1\" apply - --client-dir \"$2\" {flags} <\"$3\"");
             let mut shell = Command::new("sh");
             proc::run(shell.args(["-c", &line]).arg(blkrepl()?).args([&socket, &keys, &file]), COMMAND_LIMIT)
@@ -65,17 +82,18 @@ fn a_file_sets_up_an_empty_cluster_changes_it_and_deletes_only_with_the_flag() {
         let report = |text: &str, flags: &str| -> Result<Value> {
             Ok(serde_json::from_str(&apply(text, &format!("--json {flags}"))?.ok()?.stdout)?)
         };
-        let export = || anyhow::Ok(fleet.ask("n2", &["export", "--secrets"])?.ok()?.stdout);
+        let export =
+            || anyhow::Ok(fleet.ask("n2", &["export", "--secrets"])?.ok()?.stdout.replace(&*dir, "$DIR"));
 
         let empty = export()?;
-        ensure!(report(FILE, "--dry-run")?["changes"].as_array().map(Vec::len) == Some(6));
-        refused(&apply(&FILE.replace("[\"n1\"]", "[\"n9\"]"), "")?, &["line 11", "replicas", "n9"])?;
+        ensure!(report(FILE, "--dry-run")?["changes"].as_array().map(Vec::len) == Some(9));
+        refused(&apply(&FILE.replace("[\"n1\"]", "[\"n9\"]"), "")?, &["line 20", "replicas", "n9"])?;
         ensure!(export()? == empty && !keys.exists(), "a dry run or a wrong file has changed something");
         let told = apply(&format!("\u{feff}{}", FILE.replace('\n', "\r\n")), "")?.ok()?.text();
         ensure!(told.contains("create volume db") && !told.contains("s3cret"), "{told}");
         ensure!(export()? == FILE, "the cluster has: {}", export()?);
 
-        let plain = fleet.ask("n2", &["export"])?.ok()?.stdout;
+        let plain = fleet.ask("n2", &["export"])?.ok()?.stdout.replace(&*dir, "$DIR");
         ensure!(plain == FILE.replace("http://127.0.0.1:1/s3cret", "(hidden)"), "{plain}");
         let again = report(&plain, "--delete")?;
         ensure!(again["changes"] == json!([]) && again["applied"] == false, "{again}");
@@ -95,9 +113,10 @@ fn a_file_sets_up_an_empty_cluster_changes_it_and_deletes_only_with_the_flag() {
         let moved = edit(&plain).replace("[\"n1\"]", "[\"n2\"]");
         ensure!(report(&moved, "")?["kept"] == json!(["replica of scratch.1 on n1"]));
         ensure!(export()? == edit(FILE).replace("[\"n1\"]", "[\"n1\", \"n2\"]"), "{}", export()?);
-        refused(&apply(&plain, "")?, &["line 4", "volume.db.size", "shrink"])?;
+        refused(&apply(&plain, "")?, &["line 11", "volume.db.size", "shrink"])?;
 
-        let least = "[volume.\"scratch.1\"]\nsize = \"1028KiB\"\nreplicas = [\"n2\"]\nsharing = \"shared\"\n";
+        let least = "[pool.fast]\nn2.dir = \"$DIR/fast2\"\n\n[volume.\"scratch.1\"]\nsize = \"1028KiB\"\n\
+                     replicas = [\"n2\"]\npool = \"fast\"\nsharing = \"shared\"\n";
         ensure!(report(least, "")?["applied"] == false);
         apply(least, "--delete")?.ok()?;
         ensure!(export()? == format!("{empty}\n{least}"), "{}", export()?);

@@ -34,6 +34,7 @@ stopped = true
 volume = "vol0"
 mount = "/srv/idle"
 options = "password=s3cret-mount"
+start = "ocf:heartbeat:mysql test_passwd=s3cret-agent"
 check.http = "http://user:s3cret-url@127.0.0.1:1/"
 
 [notify]
@@ -125,7 +126,8 @@ fn a_bundle_has_no_secret_and_says_what_is_missing() {
                 ("versions.txt", "n3: "),
                 ("status.txt", "leaky"),
                 ("status.json", "\"failed\""),
-                ("health.txt", "CRITICAL"),
+                ("health.txt", "leaky"),
+                ("history.txt", "brief"),
                 ("doctor.txt", "n2"),
                 ("why/vol0.txt", "vol0"),
                 ("why/wal.txt", "wal"),

@@ -1,14 +1,16 @@
 //! `blkrepl apply` (docs/how-to/apply.md).
 //!
 //! The command keeps no record of its progress. `plan` compares the file with what the cluster has now, so a run that
-//! was cut short continues when it is repeated. `volumes`, `clients`, `notify` and `services` plan one kind of table
-//! each, `model` tries changes without the cluster, `report` shows the difference, and `step` makes the changes.
+//! was cut short continues when it is repeated. `model` tries changes without the cluster, `report` shows the
+//! difference, and `step` makes the changes. The other modules plan one kind of table each.
 
 mod clients;
 mod model;
 mod notify;
 mod plan;
+mod pools;
 mod report;
+mod risks;
 mod services;
 mod step;
 #[cfg(test)]
@@ -41,7 +43,8 @@ pub(crate) struct ApplyArgs {
     /// The cluster file, or - for standard input.
     #[arg(value_parser = path())]
     file: PathBuf,
-    /// Delete the volumes, replicas, services, clients and notification settings that the file does not name.
+    /// Delete the pools, volumes, replicas, services, clients, notification settings and accepted risks that the file
+    /// does not name.
     #[arg(long)]
     delete: bool,
     /// Write the certificate and key of each new client to DIR/CLIENT.

@@ -1,6 +1,7 @@
 //! A cluster state in this process, on which changes are tried by the cluster's own rules. It has the real cluster's
 //! nodes, volumes and services, but nothing runs in it.
 
+use blkrepl_cluster::pools::{Backing, PoolOp};
 use blkrepl_cluster::service::{self, ServiceOp};
 use blkrepl_cluster::{
     Applied, ClusterOp, ClusterState, Command, Level, NodeAddrs, NodeKind, NodeRecord, Refused, RequestId,
@@ -58,6 +59,12 @@ impl Model {
             lineage: LineageId(1),
             home: None,
         })
+    }
+
+    /// Fails if the cluster would refuse this pool. Does nothing for an unknown node.
+    pub(super) fn add_pool(&mut self, name: &str, node: &str, backing: &Backing) -> Result<(), Refused> {
+        let nodes = self.0.node_by_name(node).map(|node| node.id).into_iter().collect();
+        self.commit(ClusterOp::Pool(PoolOp::Add { name: name.into(), nodes, backing: backing.clone() }))
     }
 
     /// Fails if the cluster would refuse this change of a stopped service.

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use blkrepl_api::{Refusal, Request};
+use blkrepl_api::{NodeKind, Refusal, Request};
 
 use super::model::Model;
 use super::report::Report;
 use super::step::Step;
-use super::{clients, notify, services, volumes};
+use super::{clients, notify, pools, risks, services, volumes};
 use crate::commands::cluster_file::Setup;
 use crate::commands::cluster_file::places::Places;
 use crate::commands::cluster_file::present::Present;
@@ -62,14 +62,18 @@ impl Plan {
         draft.target.services = draft.merged("service", &now.services, &wanted.services);
         draft.target.clients = draft.merged("client", &now.clients, &wanted.clients);
         // The quick steps come before those that copy data. A volume is deleted only after its service has let it go.
+        pools::add(&mut draft);
         volumes::create(&mut draft);
+        risks::plan(&mut draft);
         clients::plan(&mut draft);
         notify::plan(&mut draft);
         volumes::change(&mut draft);
         services::check(&mut draft);
         draft.places.check()?;
         services::plan(&mut draft)?;
+        risks::of_services(&mut draft);
         volumes::delete(&mut draft);
+        pools::remove(&mut draft);
         draft.places.check()?;
         draft.plan.report.compare(now, &draft.target);
         Ok(draft.plan)
@@ -102,6 +106,14 @@ impl Draft<'_> {
         if !self.target.volumes.contains_key(volume) {
             self.places
                 .wrong(path, format!("the file has no [volume.{volume}]; add it, or correct the name"));
+        }
+    }
+
+    /// Records a mistake at `path` unless the cluster has this data node.
+    pub(super) fn need_data_node(&mut self, path: &[&str], name: &str) {
+        self.need_node(path, name);
+        if self.present.status.nodes.iter().any(|node| node.name == name && node.kind == NodeKind::Witness) {
+            self.places.wrong(path, format!("{name} is a witness and stores no blocks; name data nodes"));
         }
     }
 

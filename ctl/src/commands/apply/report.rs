@@ -49,6 +49,8 @@ struct KeyChange {
 pub(super) enum Interruption {
     Restart,
     Move,
+    /// A service on every node stops on some of them.
+    Leave,
     Stop,
 }
 
@@ -63,6 +65,7 @@ impl Report {
         let (text, verb) = match what {
             Interruption::Restart => ("restarts the service", "restarts"),
             Interruption::Move => ("moves the service to another node", "restarts"),
+            Interruption::Leave => ("stops the service on the nodes that it loses", "interrupts"),
             Interruption::Stop => ("stops the service", "stops"),
         };
         self.remark("service", name, text.into());
@@ -100,6 +103,7 @@ impl Report {
     pub(super) fn needs_consent(&self) -> bool {
         let loses_entry = |key: &KeyChange| match (&key.old, &key.new) {
             (Some(Value::Array(old)), Some(Value::Array(new))) => old.iter().any(|one| !new.contains(one)),
+            (Some(Value::Table(_)), None) => true,
             _ => false,
         };
         let deletes = |change: &Change| {

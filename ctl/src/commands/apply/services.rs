@@ -39,7 +39,8 @@ pub(super) fn check(draft: &mut Draft<'_>) {
         }
         spec.nodes.iter().for_each(|node| draft.need_node(&["service", name, "nodes"], node));
         for node in &draft.present.status.nodes {
-            let own = [known_ips(&node.control), known_ips(&node.peer)].concat();
+            let second = node.second.as_ref().map(|host| known_ips(&format!("{host}:0"))).unwrap_or_default();
+            let own = [known_ips(&node.control), known_ips(&node.peer), second].concat();
             for address in spec.addresses.iter().filter(|address| own.contains(&address.ip)) {
                 let why =
                     format!("{} is the address of {}; a service needs one of its own", address.ip, node.name);
@@ -120,12 +121,17 @@ fn changes_while_running(old: &ServiceSpec, new: &ServiceSpec, times_change: boo
 
 /// Reports what happens to a running service, and to those that start after it.
 fn foretell(draft: &mut Draft<'_>, view: &ServiceView, new: Option<&Service>, stops: bool) {
-    let Some(node) = &view.place() else { return };
+    let nodes = view.nodes();
+    if nodes.is_empty() {
+        return;
+    }
+    let leaves =
+        |allowed: &[String]| !allowed.is_empty() && nodes.iter().any(|n| allowed.iter().all(|a| a != n));
     let what = match new {
         Some(new) if stops && !new.stopped => Interruption::Restart,
         _ if stops => Interruption::Stop,
-        Some(new) if new.spec.every_node => return,
-        Some(new) if !new.spec.nodes.is_empty() && !new.spec.nodes.contains(node) => Interruption::Move,
+        Some(new) if new.spec.every_node && leaves(&new.spec.nodes) => Interruption::Leave,
+        Some(new) if leaves(&new.spec.nodes) => Interruption::Move,
         _ => return,
     };
     let now = &draft.present.setup.services;

@@ -13,7 +13,7 @@ use crate::commands::cluster_file::{print, read};
 
 /// A cluster that has what `text` describes. Its services run on n1, unless they are stopped.
 fn cluster(text: &str) -> Present {
-    let (setup, mut status) = (setup(text), fixture::cluster(1));
+    let (setup, mut status) = (setup(&format!("{text}\n#")), fixture::cluster(1));
     (status.feature_level, status.tls.on) = (Level::NEWEST.into(), true);
     let mut fourth = status.nodes[0].clone();
     (fourth.name, fourth.control) = ("n4".into(), "10.0.0.4:7000".into());
@@ -41,7 +41,8 @@ fn steps(present: &Present, text: &str, deletes: bool) -> String {
         },
         other => {
             let fields = serde_json::to_value(other).unwrap();
-            let words = ["op", "volume", "on", "client"].map(|name| fields[name].as_str());
+            let words =
+                ["op", "volume", "on", "client", "pool", "disk", "risk"].map(|name| fields[name].as_str());
             words.into_iter().flatten().collect::<Vec<_>>().join(" ")
         }
     };
@@ -64,8 +65,9 @@ fn refusal(present: &Present, text: &str, deletes: bool) -> String {
 fn an_empty_cluster_gets_everything_in_order_and_an_export_changes_nothing() {
     assert_eq!(
         steps(&cluster(""), EVERYTHING, false),
-        "volume_create db, volume_set db, volume_create vm.1, client_add backup, notify_set, create db, create vm, \
-         start db"
+        "pool_add fast, pool_add fast, volume_create db fast, volume_set db, volume_create vm.1, \
+         health_accept no_witness, client_add backup, notify_set, create db, create vm, start db, \
+         health_accept no_standby"
     );
     let present = cluster(EVERYTHING);
     let mut exported = present.setup.clone();
@@ -79,15 +81,17 @@ fn an_empty_cluster_gets_everything_in_order_and_an_export_changes_nothing() {
 
 #[test]
 fn nothing_is_deleted_without_the_flag() {
-    let (present, text) =
-        (cluster(EVERYTHING), "[volume.db]\nsize = '1.5G'\nreplicas = 'n1'\ndurability = 'always'");
+    let present = cluster(EVERYTHING);
+    let volume = "[volume.db]\nsize = '1.5G'\nreplicas = 'n1'\ndurability = 'always'";
+    let text = &format!("[pool.fast]\nn1.lvm = 'vg0/thin'\n{volume}");
     assert_eq!(steps(&present, text, false), "volume_set db");
-    assert_eq!(plan(&present, text, false).unwrap().report.kept.len(), 6);
+    assert_eq!(plan(&present, text, false).unwrap().report.kept.len(), 9);
     assert_eq!(
         steps(&present, text, true),
-        "client_remove backup, notify_off, volume_set db, replica_remove db n2, stop db, delete vm, delete db, \
-         volume_delete vm.1"
+        "health_unaccept no_witness, health_unaccept no_standby, client_remove backup, notify_off, volume_set db, \
+         replica_remove db n2, stop db, delete vm, delete db, volume_delete vm.1, pool_remove fast"
     );
+    assert!(refusal(&present, volume, true).contains("its replica on n1 lies in pool fast"));
     assert!(refusal(&present, "# nothing", true).contains("everything"));
 }
 
@@ -114,6 +118,29 @@ fn a_replica_goes_only_when_those_that_stay_are_in_sync() {
     assert_eq!(steps(&cluster(&volume("n1,n2")), &volume("n4,n1"), true), moved);
     // As after a run that was cut short: n4 has a replica, which is not in sync.
     assert_eq!(steps(&cluster(&volume("n1,n2,n4")), &volume("n4,n1"), true), moved);
+}
+
+#[test]
+fn each_replica_is_made_where_the_file_says() {
+    let pools = "[pool.a]\nn1.dir = '/a'\nn2.dir = '/a'\n[pool.b]\nn2.dir = '/b'\n";
+    let (present, volume) = (cluster(pools), |keys: &str| format!("{pools}[volume.v]\nsize = '1G'\n{keys}"));
+    let mixed = volume("replicas = 'n1,n2,n4'\npool = 'a'\nstorage = { n2 = 'b', n4 = '/dev/sdb' }");
+    assert_eq!(steps(&present, &mixed, false), "volume_create v a, replica_add v n2 b");
+    let Step::Create(first) = &plan(&present, &mixed, false).unwrap().steps[0] else { panic!("no volume") };
+    assert_eq!((first.replicas.join(" "), first.disks.len()), ("n1 n4".into(), 1));
+    assert_eq!(steps(&present, &volume("pool = 'a'\ncopies = 2"), false), "volume_create v a");
+    for (text, words) in [
+        (volume(""), "n2 has several pools"),
+        (volume("pool = 'b'"), "line 8, key volume.v.pool: the file gives n1 no pool b"),
+        (volume("pool = 'b'\ncopies = 2"), "line 9, key volume.v.copies"),
+        (pools.replace("/b", "/c"), "line 5, key pool.b.n2: n2 has the pool b on /b"),
+    ] {
+        let why = refusal(&present, &text, false);
+        assert!(why.contains(words), "{text}: {why}");
+    }
+    let old = cluster(&volume("replicas = 'n2'\npool = 'a'"));
+    let report = plan(&old, &volume("replicas = 'n2'\npool = 'b'"), true).unwrap().report;
+    assert!(report.changes.is_empty() && report.text().contains("stays where it is"), "{}", report.text());
 }
 
 #[test]
@@ -161,6 +188,7 @@ fn what_the_cluster_would_refuse_is_refused_beforehand() {
         ("[service.a]\nstart = 'a'\nafter = 'a'", "line 3, key service.a.after"),
         ("[service.a]\nstart = 'a'\nwith = 'x'", "line 3, key service.a.with"),
         ("[service.a]\naddress = '10.0.0.4/8'", "the address of n4"),
+        ("[accept]\none_copy = 'x'", "line 2, key accept.one_copy: the file has no [volume.x]"),
         ("[client.n1]", "like a node"),
         ("[client.a]\nvolumes = 'x'", "line 2, key client.a.volumes"),
         ("[client.a]\nexpires = '2001-01-01'", "has passed"),

@@ -1,10 +1,14 @@
 //! Plans the steps for the tables `[volume.NAME]`.
 
+use std::collections::BTreeMap;
+
 use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeCreate, VolumeDelete, VolumeResize, VolumeSet};
-use blkrepl_api::{NodeKind, word};
+use blkrepl_api::{NodeKind, NodePath, word};
+use blkrepl_cluster::Level;
 use blkrepl_core::types::REPLICAS_MAX;
 
 use super::plan::Draft;
+use super::pools;
 use super::step::Step;
 use crate::commands::cluster_file::Volume;
 use crate::commands::cluster_file::print::exact_size;
@@ -20,33 +24,81 @@ pub(super) fn create(draft: &mut Draft<'_>) {
             draft.places.wrong_in(&["volume", name], why);
         }
     }
-    for (name, volume) in new() {
-        let nodes = &draft.present.status.nodes;
-        let mut replicas = volume.replicas.clone();
-        if replicas.is_empty() {
-            let data = nodes.iter().filter(|node| node.kind == NodeKind::Data);
-            check_count(draft, name, data.count());
+    for (name, volume) in wanted {
+        volume.storage.keys().for_each(|node| draft.need_data_node(&["volume", name, "storage"], node));
+        let uses_pools = volume.restore_after_s > 0 || volume.copies.is_some() || !volume.storage.is_empty();
+        if uses_pools && draft.present.status.feature_level < u32::from(Level::HEALTH) {
+            let why = "`copies`, `storage` and `restore_after` work only once all nodes run this release";
+            draft.places.wrong_in(&["volume", name], why);
         }
-        check_nodes(draft, name, &replicas);
-        check_count(draft, name, replicas.len());
-        // The first node becomes primary, so it has to be there.
-        replicas
-            .sort_by_key(|name| !nodes.iter().any(|n| n.name == *name && n.reachable && n.duty.is_none()));
-        let Volume { size, durability, sharing, .. } = *volume;
-        let overwrite = Vec::new();
-        draft.step(Step::Create(VolumeCreate {
-            volume: name.clone(),
-            size,
-            replicas,
-            durability,
-            sharing,
-            overwrite,
-            pool: None,
-            disks: Vec::new(),
-            copies: None,
-        }));
-        set(draft, name, &Volume { sharing, ..Volume::default() }, volume);
     }
+    new().for_each(|(name, volume)| create_one(draft, name, volume));
+}
+
+fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
+    let nodes = &draft.present.status.nodes;
+    let mut replicas = volume.replicas.clone();
+    if replicas.is_empty() {
+        replicas
+            .extend(nodes.iter().filter(|node| node.kind == NodeKind::Data).map(|node| node.name.clone()));
+    }
+    if let Some(copies) = volume.copies {
+        let has_pool = |node: &String, pool: &String| {
+            draft.target.pools.get(pool).is_some_and(|on| on.contains_key(node))
+        };
+        let fit = replicas.iter().filter(|node| volume.pool.iter().all(|pool| has_pool(node, pool))).count();
+        if fit < usize::from(copies) {
+            draft.places.wrong(&["volume", name, "copies"], format!("only {fit} nodes can take a copy"));
+        }
+        replicas.clear();
+    }
+    replicas.iter().for_each(|node| draft.need_data_node(&["volume", name, "replicas"], node));
+    check_count(draft, name, replicas.len());
+    // The first node becomes primary, so it has to be there.
+    replicas.sort_by_key(|name| !nodes.iter().any(|n| n.name == *name && n.reachable && n.duty.is_none()));
+    for node in &replicas {
+        pools::place(draft, name, volume, node, &[]);
+    }
+    // One request names one pool. The replicas in other pools are added afterwards.
+    let pool = replicas.iter().find_map(|node| site(volume, node).0).or_else(|| volume.pool.clone());
+    let (replicas, later): (Vec<String>, Vec<String>) = replicas
+        .into_iter()
+        .partition(|node| matches!(site(volume, node), (own, disk) if own == pool || disk.is_some()));
+    draft.step(Step::Create(VolumeCreate {
+        volume: name.into(),
+        size: volume.size,
+        disks: replicas.iter().filter_map(|node| site(volume, node).1).collect(),
+        replicas,
+        durability: volume.durability,
+        sharing: volume.sharing,
+        overwrite: Vec::new(),
+        pool,
+        copies: volume.copies,
+    }));
+    set(draft, name, &Volume { sharing: volume.sharing, ..Volume::default() }, volume);
+    later.iter().for_each(|node| add_replica(draft, name, volume, node));
+}
+
+/// The pool or the disk that the file names for the replica on `node`.
+fn site(volume: &Volume, node: &str) -> (Option<String>, Option<NodePath>) {
+    match volume.place(node) {
+        Some(path) if path.starts_with('/') => {
+            (None, Some(NodePath { node: node.into(), path: path.into() }))
+        }
+        pool => (pool.cloned(), None),
+    }
+}
+
+/// Adds a replica unless it exists, and waits until it is in sync.
+fn add_replica(draft: &mut Draft<'_>, name: &str, volume: &Volume, on: &str) {
+    if draft.present.status.nodes.iter().any(|node| node.name == on && !node.reachable) {
+        let why = format!("{on} does not answer, so its replica cannot get in sync; start that node");
+        draft.places.wrong(&["volume", name, "replicas"], why);
+    }
+    let (volume, on, (pool, disk)) = (name.to_owned(), on.to_owned(), site(volume, on));
+    let request =
+        ReplicaAdd { volume, on, overwrite: false, as_file: false, copy_differing: false, pool, disk };
+    draft.step(Step::OnVolume(name.into(), request.into()));
 }
 
 /// Changes the volumes that exist.
@@ -63,8 +115,8 @@ pub(super) fn change(draft: &mut Draft<'_>) {
         }
         set(draft, name, old, new);
         // Replicas move before the volume grows, because the disk that is left may be too small.
-        let replicas = move_replicas(draft, name, &old.replicas, &new.replicas);
-        draft.target.volumes.insert(name.clone(), Volume { replicas, ..new.clone() });
+        let replicas = move_replicas(draft, name, old, new);
+        draft.target.volumes.insert(name.clone(), new.clone().with_replicas(replicas));
         if new.size > old.size {
             draft.step(Step::OnVolume(
                 name.clone(),
@@ -92,52 +144,60 @@ pub(super) fn delete(draft: &mut Draft<'_>) {
 
 fn set(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume) {
     let sharing = (new.sharing != old.sharing).then_some(new.sharing);
-    if sharing.is_some() || new.settings != old.settings {
+    let restore_after_s = (new.restore_after_s != old.restore_after_s).then_some(new.restore_after_s);
+    if sharing.is_some() || restore_after_s.is_some() || new.settings != old.settings {
         let request = VolumeSet {
             volume: name.into(),
             change: new.settings_change(),
             sharing,
             allow: None,
-            restore_after_s: None,
+            restore_after_s,
         };
         draft.step(Step::Change(request.into()));
     }
 }
 
-/// Adds and removes replicas. Returns the nodes that have one afterwards.
-fn move_replicas(draft: &mut Draft<'_>, name: &str, old: &[String], new: &[String]) -> Vec<String> {
-    if new.is_empty() {
-        return old.to_vec();
-    }
-    let status = &draft.present.status;
-    let added: Vec<String> = new.iter().filter(|node| !old.contains(node)).cloned().collect();
-    let mut removed: Vec<&String> = old.iter().filter(|node| !new.contains(node)).collect();
-    check_nodes(draft, name, &added);
-    check_count(draft, name, old.len() + added.len());
+/// Adds and removes replicas. Returns the nodes that have one afterwards, each with its pool or disk.
+fn move_replicas(
+    draft: &mut Draft<'_>,
+    name: &str,
+    old: &Volume,
+    new: &Volume,
+) -> BTreeMap<String, Option<String>> {
+    let nodes = if new.replicas.is_empty() { &old.replicas } else { &new.replicas };
+    let added: Vec<&String> = nodes.iter().filter(|node| !old.replicas.contains(node)).collect();
+    let mut removed: Vec<&String> = old.replicas.iter().filter(|node| !nodes.contains(node)).collect();
+    check_count(draft, name, old.replicas.len() + added.len());
     if !draft.options.deletes {
         draft.plan.report.kept.extend(removed.drain(..).map(|node| format!("replica of {name} on {node}")));
     }
-    // Before a replica goes, all that stay have to be in sync: an earlier run may have been cut short while it copied.
-    // Adding a replica that exists only waits for that.
-    let in_sync = status.volumes.iter().find(|view| view.name == name).map(|view| &view.in_sync);
-    let lags = |node: &String| !removed.is_empty() && in_sync.is_some_and(|nodes| !nodes.contains(node));
-    let filled: Vec<&String> = new.iter().filter(|node| added.contains(node) || lags(node)).collect();
-    for on in &filled {
-        if status.nodes.iter().any(|node| node.name == **on && !node.reachable) {
-            let why = format!("{on} does not answer, so its replica cannot get in sync; start that node");
-            draft.places.wrong(&["volume", name, "replicas"], why);
+    if new.copies.is_some_and(|copies| usize::from(copies) != old.replicas.len()) {
+        let note =
+            format!("volume {name}: `copies` applies only to a new volume; name its nodes in `replicas`");
+        draft.plan.report.notes.push(note);
+    }
+    let mut after = BTreeMap::new();
+    for node in old.replicas.iter().filter(|node| !removed.contains(node)) {
+        if nodes.contains(node) && new.place(node).is_some_and(|place| Some(place) != old.place(node)) {
+            let note = format!(
+                "volume {name}: its replica on {node} stays where it is; to move it, remove it and add it"
+            );
+            draft.plan.report.notes.push(note);
         }
-        let (volume, on) = (name.to_owned(), (*on).clone());
-        let request = ReplicaAdd {
-            volume,
-            on,
-            overwrite: false,
-            as_file: false,
-            copy_differing: false,
-            pool: None,
-            disk: None,
-        };
-        draft.step(Step::OnVolume(name.into(), request.into()));
+        after.insert(node.clone(), old.place(node).cloned());
+    }
+    let used: Vec<&String> = old.replicas.iter().filter_map(|node| old.place(node)).collect();
+    for node in &added {
+        draft.need_data_node(&["volume", name, "replicas"], node);
+        after.insert((*node).clone(), pools::place(draft, name, new, node, &used));
+    }
+    // Before a replica goes, all that stay have to be in sync: an earlier run may have been cut short while it copied.
+    let in_sync =
+        draft.present.status.volumes.iter().find(|view| view.name == name).map(|view| &view.in_sync);
+    let lags = |node: &String| !removed.is_empty() && in_sync.is_some_and(|nodes| !nodes.contains(node));
+    let filled: Vec<&String> = nodes.iter().filter(|node| added.contains(node) || lags(node)).collect();
+    for on in &filled {
+        add_replica(draft, name, if added.contains(on) { new } else { old }, on);
     }
     for on in &removed {
         let request = |dry_run| {
@@ -148,21 +208,7 @@ fn move_replicas(draft: &mut Draft<'_>, name: &str, old: &[String], new: &[Strin
         }
         draft.step(Step::OnVolume(name.into(), request(false)));
     }
-    let mut after: Vec<String> =
-        old.iter().filter(|node| !removed.contains(node)).chain(&added).cloned().collect();
-    after.sort_unstable();
     after
-}
-
-fn check_nodes(draft: &mut Draft<'_>, volume: &str, nodes: &[String]) {
-    let path = ["volume", volume, "replicas"];
-    for name in nodes {
-        draft.need_node(&path, name);
-        if draft.present.status.nodes.iter().any(|node| node.name == *name && node.kind == NodeKind::Witness)
-        {
-            draft.places.wrong(&path, format!("{name} is a witness and stores no blocks; name data nodes"));
-        }
-    }
 }
 
 fn check_count(draft: &mut Draft<'_>, volume: &str, replicas: usize) {

@@ -60,11 +60,6 @@ impl CheckArgs {
     }
 }
 
-/// The line that `check` prints for this status.
-pub(super) fn line(view: &StatusView) -> String {
-    Verdict::of_cluster(view).line()
-}
-
 /// Fetches the status on a thread, so that the timeout also covers `connect`, which blocks once the listen queue of a
 /// hung node is full.
 fn ask(socket: PathBuf, seconds: u64) -> anyhow::Result<StatusView> {

@@ -10,11 +10,13 @@ pub(crate) mod read;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::security::Access;
 use blkrepl_api::{Durability, SettingsChange, SettingsView, SharingWord};
+use blkrepl_cluster::health::FindingKind;
 use blkrepl_cluster::notify::{Secret, Settings};
+use blkrepl_cluster::pools::Backing;
 use blkrepl_cluster::service::ServiceSpec;
 use blkrepl_core::types::VolumeSettings;
 
@@ -24,10 +26,14 @@ pub(crate) const HIDDEN: &str = "(hidden)";
 /// Everything that a cluster file describes, by name.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Setup {
+    /// `[pool.NAME]`: the storage on each node.
+    pub(crate) pools: BTreeMap<String, BTreeMap<String, Backing>>,
     pub(crate) volumes: BTreeMap<String, Volume>,
     pub(crate) services: BTreeMap<String, Service>,
     pub(crate) clients: BTreeMap<String, Client>,
     pub(crate) notify: Option<Settings>,
+    /// `[accept]`: each risk with the name of its volume, service or node.
+    pub(crate) accepted: BTreeSet<(FindingKind, Option<String>)>,
 }
 
 /// `[volume.NAME]`.
@@ -36,6 +42,14 @@ pub(crate) struct Volume {
     pub(crate) size: u64,
     /// Names of nodes. Empty if the file leaves the choice to the cluster.
     pub(crate) replicas: Vec<String>,
+    /// In place of `replicas`: how many nodes the cluster chooses for a new volume.
+    pub(crate) copies: Option<u8>,
+    /// The pool of the replicas that `storage` does not name.
+    pub(crate) pool: Option<String>,
+    /// By node: the name of its replica's pool, or the path of its disk.
+    pub(crate) storage: BTreeMap<String, String>,
+    /// 0 is never.
+    pub(crate) restore_after_s: u64,
     pub(crate) durability: Durability,
     pub(crate) sharing: SharingWord,
     pub(crate) settings: SettingsView,
@@ -61,6 +75,10 @@ impl Default for Volume {
         Self {
             size: 0,
             replicas: Vec::new(),
+            copies: None,
+            pool: None,
+            storage: BTreeMap::new(),
+            restore_after_s: 0,
             durability: Durability::default(),
             sharing: SharingWord::default(),
             settings: VolumeSettings::default().into(),
@@ -69,6 +87,21 @@ impl Default for Volume {
 }
 
 impl Volume {
+    /// The name of the pool, or the path of the disk, for the replica on `node`.
+    pub(crate) fn place(&self, node: &str) -> Option<&String> {
+        self.storage.get(node).or(self.pool.as_ref())
+    }
+
+    /// This volume with other replicas, each with its [place](Self::place). Uses `pool` if that says it all.
+    pub(crate) fn with_replicas(self, replicas: BTreeMap<String, Option<String>>) -> Self {
+        let is_common =
+            |pool: &String| !pool.starts_with('/') && replicas.values().all(|p| p.as_ref() == Some(pool));
+        let pool = replicas.values().next().cloned().flatten().filter(is_common);
+        let placed = replicas.iter().filter_map(|(node, place)| Some((node.clone(), place.clone()?)));
+        let storage = placed.filter(|_| pool.is_none()).collect();
+        Self { replicas: replicas.into_keys().collect(), copies: None, pool, storage, ..self }
+    }
+
     /// The change that gives any volume the settings of this one.
     pub(crate) fn settings_change(&self) -> SettingsChange {
         let settings = self.settings;

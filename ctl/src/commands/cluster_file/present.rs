@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 use blkrepl_api::intent::IntentView;
 use blkrepl_api::security::ClientView;
 use blkrepl_api::{Refusal, RefusalKind, SharingWord, StatusView, VolumeView, request};
+use blkrepl_cluster::health::FindingKind;
 
 use super::{Client, Service, Setup, Volume};
 use crate::run::Invocation;
@@ -43,22 +44,29 @@ impl Present {
             let expires = view.certificate_ends.as_deref().and_then(parse_date);
             (view.name, Client { volumes: view.volumes, expires })
         });
-        let setup = Setup { volumes, services, clients: clients.collect(), notify: intent.notify };
-        Ok(Self { setup, status, no_quorum: intent.no_quorum })
+        let risks = status.health.iter().flat_map(|health| &health.accepted);
+        let accepted = risks
+            .filter_map(|risk| Some((FindingKind::from_word(&risk.kind)?, risk.subject.clone())))
+            .collect();
+        let IntentView { pools, notify, no_quorum, .. } = intent;
+        let setup = Setup { pools, volumes, services, clients: clients.collect(), notify, accepted };
+        Ok(Self { setup, status, no_quorum })
     }
 }
 
 fn volume(view: &VolumeView, intent: &IntentView) -> Volume {
-    let mut replicas: Vec<String> = view.replicas.iter().map(|replica| replica.node.clone()).collect();
-    replicas.sort_unstable();
+    let place = |node: &String| intent.places.get(&view.name)?.get(node).cloned();
+    let replicas = view.replicas.iter().map(|replica| (replica.node.clone(), place(&replica.node)));
     let migrates = intent.shared_for_migration.contains(&view.name);
-    Volume {
+    let volume = Volume {
         size: view.size,
-        replicas,
+        restore_after_s: view.restore_after_s.unwrap_or(0),
         durability: view.durability,
         sharing: if migrates { SharingWord::Exclusive } else { view.sharing },
         settings: view.settings.unwrap_or_else(|| Volume::default().settings),
-    }
+        ..Volume::default()
+    };
+    volume.with_replicas(replicas.collect())
 }
 
 /// Reads a date in UTC, with or without a time of day, as seconds since 1970.

@@ -1,12 +1,15 @@
 //! Writes a cluster file. Tables are sorted by name, and keys with default values are left out, so that the text
 //! changes only if the setup does.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blkrepl_api::security::Access;
 use blkrepl_api::verify::date;
 use blkrepl_api::word;
+use blkrepl_cluster::health::FindingKind;
 use blkrepl_cluster::notify::Settings;
+use blkrepl_cluster::pools::Backing;
 use toml::{Table, Value};
 
 use super::{Client, Service, Setup, Volume};
@@ -14,7 +17,7 @@ use crate::commands::service::print::to_toml;
 
 /// One table of the file.
 pub(crate) struct Section {
-    /// `volume`, `service`, `client` or `notify`.
+    /// The first word of its heading, such as `volume`.
     pub(crate) kind: &'static str,
     /// `None` for a kind of which there is only one.
     pub(crate) name: Option<String>,
@@ -27,8 +30,7 @@ impl Section {
     pub(crate) fn heading(&self) -> String {
         match &self.name {
             None => format!("[{}]", self.kind),
-            Some(name) if name.contains('.') => format!("[{}.\"{name}\"]", self.kind),
-            Some(name) => format!("[{}.{name}]", self.kind),
+            Some(name) => format!("[{}.{}]", self.kind, quoted(name)),
         }
     }
 
@@ -41,11 +43,14 @@ impl Section {
 /// The tables that describe `setup`.
 pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
     let named = |kind, name: &String, body| Section { kind, name: Some(name.clone()), body };
+    let pools = setup.pools.iter().map(|(name, one)| named("pool", name, pool(one)));
     let volumes = setup.volumes.iter().map(|(name, one)| named("volume", name, volume(one)));
     let services = setup.services.iter().map(|(name, one)| named("service", name, service(one)));
     let clients = setup.clients.iter().map(|(name, one)| named("client", name, client(one)));
     let notify = setup.notify.iter().map(|one| Section { kind: "notify", name: None, body: notify(one) });
-    volumes.chain(services).chain(clients).chain(notify).collect()
+    let accepted = Section { kind: "accept", name: None, body: accepted(&setup.accepted) };
+    let accepted = (!setup.accepted.is_empty()).then_some(accepted);
+    pools.chain(volumes).chain(services).chain(clients).chain(notify).chain(accepted).collect()
 }
 
 /// The whole file.
@@ -61,6 +66,27 @@ fn lines<K: std::fmt::Display>(keys: impl IntoIterator<Item = (K, Value)>) -> St
     keys.into_iter().map(|(key, value)| format!("{key} = {value}\n")).collect()
 }
 
+/// A name as a key of TOML, where a dot would begin another table.
+fn quoted(name: &str) -> String {
+    if name.contains('.') { format!("\"{name}\"") } else { name.into() }
+}
+
+fn pool(nodes: &BTreeMap<String, Backing>) -> String {
+    lines(nodes.iter().map(|(node, backing)| {
+        let key = if matches!(backing, Backing::Dir(_)) { "dir" } else { "lvm" };
+        (format!("{}.{key}", quoted(node)), Value::from(backing.to_string()))
+    }))
+}
+
+fn accepted(risks: &BTreeSet<(FindingKind, Option<String>)>) -> String {
+    let mut by_kind = BTreeMap::<_, Vec<String>>::new();
+    for (kind, name) in risks {
+        by_kind.entry(kind.word()).or_default().extend(name.clone());
+    }
+    let value = |names: Vec<String>| if names.is_empty() { Value::from(true) } else { Value::from(names) };
+    lines(by_kind.into_iter().map(|(kind, names)| (kind, value(names))))
+}
+
 fn volume(volume: &Volume) -> String {
     let defaults = volume_keys(&Volume::default());
     lines(volume_keys(volume).into_iter().filter(|key| !defaults.contains(key)))
@@ -69,11 +95,16 @@ fn volume(volume: &Volume) -> String {
 /// Every key of a volume's table.
 pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
     // The pattern has no `..`, so that a new field causes a compile error here.
-    let Volume { size, replicas, durability, sharing, settings } = volume;
+    let Volume { size, replicas, copies, pool, storage, restore_after_s, durability, sharing, settings } =
+        volume;
     let time = |ms| Value::from(humantime::format_duration(Duration::from_millis(ms)).to_string());
     vec![
         ("size", exact_size(*size).into()),
         ("replicas", replicas.clone().into()),
+        ("copies", i64::from(copies.unwrap_or(0)).into()),
+        ("pool", pool.clone().unwrap_or_default().into()),
+        ("storage", storage.clone().into()),
+        ("restore_after", time(restore_after_s.saturating_mul(1000))),
         ("durability", word(durability).into()),
         ("sharing", word(sharing).into()),
         ("peer_timeout", time(settings.peer_timeout_ms)),

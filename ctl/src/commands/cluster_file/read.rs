@@ -7,12 +7,15 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use blkrepl_api::Refusal;
+use blkrepl_api::request::parse_restore_after;
 use blkrepl_api::security::parse_grants;
 use blkrepl_api::settings::{parse_regions, parse_window};
 use blkrepl_api::size::parse_volume_size;
 use blkrepl_api::time::millis;
+use blkrepl_cluster::health::{About, FindingKind, Nature};
 use blkrepl_cluster::notify::Settings;
-use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, Geometry, REGION_SIZE_DEFAULT};
+use blkrepl_cluster::pools::{Backing, Site};
+use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, Geometry, REGION_SIZE_DEFAULT, REPLICAS_MAX};
 use blkrepl_host::config::check_name;
 use blkrepl_host::config::text::decode;
 use serde::de::{DeserializeOwned, IntoDeserializer};
@@ -55,19 +58,25 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<(Setup, Places), Refusal
     // TOML would keep the carriage returns inside a command of several lines, and a shell takes them for letters.
     let text = text.replace("\r\n", "\n");
     let (mut setup, mut places) = (Setup::default(), Places::new(file, &text));
+    if text.trim().is_empty() {
+        places.wrong(&[], "it is empty, as after an export that has failed");
+    }
     let tables = DeTable::parse(&text).inspect_err(|error| places.unreadable(&[], error));
     let tables = tables.map(Spanned::into_inner).unwrap_or_default();
     places.learn(&[], &tables);
     for (kind, part) in tables {
         let kind: &str = kind.get_ref();
         match kind {
+            "pool" => setup.pools = named(&mut places, kind, part, pool),
+            "accept" => setup.accepted = by_keys(&mut places, &[kind], part, accept).unwrap_or_default(),
             "volume" => setup.volumes = named(&mut places, kind, part, volume),
             "service" => setup.services = named(&mut places, kind, part, service),
             "client" => setup.clients = named(&mut places, kind, part, client),
             "notify" => setup.notify = notify(&mut places, part),
             _ => places.wrong(
                 &[kind],
-                "a cluster file has [volume.NAME], [service.NAME], [client.NAME] and [notify]",
+                "a cluster file has [pool.NAME], [volume.NAME], [service.NAME], [client.NAME], [notify] and \
+                 [accept]",
             ),
         }
     }
@@ -153,9 +162,54 @@ fn one_of<T: DeserializeOwned>(value: &Value, words: &str) -> anyhow::Result<T> 
     Value::from(text(value).to_lowercase()).try_into().map_err(|_| anyhow!("write {words}"))
 }
 
+fn pool(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<BTreeMap<String, Backing>> {
+    if part.get_ref().as_table().is_some_and(DeTable::is_empty) {
+        places.wrong(path, "name the storage of a node, such as n1.lvm = \"vg0\"");
+    }
+    by_keys(places, path, part, |nodes: &mut BTreeMap<String, Backing>, node, value| {
+        let only = value.as_table().filter(|keys| keys.len() == 1).and_then(|keys| keys.iter().next());
+        let backing = match only.map(|(key, value)| (key.as_str(), text(value))) {
+            Some(("dir", dir)) if dir.len() > 1 => Backing::Dir(dir.trim_end_matches('/').into()),
+            Some(("dir", dir)) => Backing::Dir(dir),
+            Some(("lvm", lvm)) => {
+                let mut names = lvm.trim_start_matches("/dev/").splitn(2, '/').map(str::to_owned);
+                Backing::Lvm { group: names.next().unwrap_or_default(), thin: names.next() }
+            }
+            _ => bail!("write NODE.dir = \"PATH\", or NODE.lvm = \"VG\" or \"VG/THIN\""),
+        };
+        check_name(node)?;
+        backing.check()?;
+        nodes.insert(node.into(), backing);
+        Ok(())
+    })
+}
+
+fn accept(
+    risks: &mut BTreeSet<(FindingKind, Option<String>)>,
+    key: &str,
+    value: &Value,
+) -> anyhow::Result<()> {
+    let kinds = || FindingKind::ALL.iter().copied().filter(|kind| kind.nature() == Nature::Risk);
+    let kind =
+        kinds().find(|kind| kind.word() == key).ok_or_else(|| unknown(kinds().map(FindingKind::word)))?;
+    if kind.about() == About::Cluster {
+        risks.extend(value.as_bool().context("write true or false")?.then_some((kind, None)));
+    } else {
+        risks.extend(names(value)?.into_iter().map(|name| (kind, Some(name))));
+    }
+    Ok(())
+}
+
 fn volume(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Volume> {
     if part.get_ref().get("size").is_none() {
         places.wrong(path, "add `size`, such as size = \"10GiB\"");
+    }
+    let has = |key: &str| part.get_ref().get(key).is_some();
+    if has("copies") && has("replicas") {
+        places.wrong_in(path, "`copies` takes the place of `replicas`; leave one of them out");
+    }
+    if has("storage") && !has("replicas") {
+        places.wrong_in(path, "`storage` needs `replicas`");
     }
     by_keys(places, path, part, |volume: &mut Volume, key, value| {
         match key {
@@ -170,6 +224,30 @@ fn volume(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Volume> 
                 ensure!(distinct > 0, "name at least one node, or leave the key out");
                 ensure!(distinct == volume.replicas.len(), "a node is named twice");
             }
+            "copies" => {
+                let copies =
+                    text(value).parse::<u8>().ok().filter(|n| (1..=REPLICAS_MAX).contains(&usize::from(*n)));
+                volume.copies =
+                    Some(copies.with_context(|| format!("write a number from 1 to {REPLICAS_MAX}"))?);
+            }
+            "pool" => {
+                check_name(&text(value))?;
+                volume.pool = Some(text(value));
+            }
+            "storage" => {
+                let nodes =
+                    value.as_table().context("write a table such as { n1 = \"/dev/sdb\", n2 = \"POOL\" }")?;
+                for (node, place) in nodes {
+                    let place = text(place);
+                    if place.starts_with('/') {
+                        Site::Disk(place.clone()).check()?;
+                    } else {
+                        check_name(&place)?;
+                    }
+                    volume.storage.insert(node.clone(), place);
+                }
+            }
+            "restore_after" => volume.restore_after_s = parse_restore_after(&text(value))?,
             "durability" => volume.durability = one_of(value, "\"flush\" or \"always\"")?,
             "sharing" => volume.sharing = one_of(value, "\"exclusive\" or \"shared\"")?,
             "peer_timeout" => volume.settings.peer_timeout_ms = time(value)?,

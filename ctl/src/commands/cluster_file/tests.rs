@@ -7,8 +7,14 @@ use super::{Setup, print};
 
 /// A file with every kind of table and value. Whatever may be secret has `s3cret` in it.
 pub(crate) const EVERYTHING: &str = r#"
+[pool.fast]
+n1.lvm = "vg0/thin"
+n2.dir = "/srv/fast"
+
 [volume.db]
 size = "1.5GiB"
+pool = "fast"
+restore_after = "30m"
 replicas = ["n1", "n2"]
 durability = "always"
 peer_timeout = "2500ms"
@@ -51,6 +57,10 @@ webhook = "https://example.org/s3cret"
 webhook_token = "s3cret-token"
 command = "page --key s3cret"
 interval = 30
+
+[accept]
+no_witness = true
+no_standby = ["db"]
 "#;
 
 pub(crate) fn setup(text: &str) -> Setup {
@@ -88,6 +98,8 @@ fn ordinary_spellings_mean_the_same() {
         ("\"1.5GiB\"", "\" 1536 m\""),
         ("[\"n1\", \"n2\"]", "'n1, n2'"),
         ("\"always\"", "'Always'"),
+        ("\"vg0/thin\"", "'/dev/vg0/thin'"),
+        ("/srv/fast", "/srv/fast/"),
         ("= 64", "= '64'"),
         ("\"2500ms\"", "'2.5s'"),
         ("\"2999-01-31\"", "2999-01-31"),
@@ -112,6 +124,11 @@ fn a_mistake_is_named_with_file_line_and_key_and_without_a_secret() {
         ("[volume.a]\nsize = '1G'\nreplicas = ['a', 'a']", "named twice"),
         ("[volume]\nsize = '1G'", "line 2, key volume.size: each volume has a table"),
         ("[[volume]]\nsize = '1G'", "line 1, key volume: each volume has a table"),
+        ("[pool.a]\nn1 = 'vg0'", "line 2, key pool.a.n1: write NODE.dir"),
+        ("[pool.a]\nn1.dir = 'srv'", "line 2, key pool.a.n1: name the whole path"),
+        ("[volume.a]\nsize = '1G'\ncopies = 2\nreplicas = 'a'", "line 3, key volume.a.copies"),
+        ("[accept]\ndegraded = ['a']", "line 2, key accept.degraded: there is no such key; the keys are"),
+        ("\n", "f.toml, line 1: it is empty"),
         ("[volumes.a]", "line 1, key volumes: a cluster file has"),
         ("[client.'../a']", "is not a name"),
         ("[volume.a]\n[volume.a]", "line 2"),

@@ -68,7 +68,7 @@ impl Bundle {
         let Self { scrubber, texts, values, mut missing } = self;
         missing.iter_mut().for_each(|missing| missing.why = scrubber.text(&missing.why));
         let mut readme = format!(
-            "A support bundle of blkrepl {}.\nTimes are in UTC. What may be secret is replaced by a word in brackets.\n\n",
+            "A support bundle of blkrepl {}.\nTimes are in UTC. Words in brackets replace what may be secret.\n\n",
             version::line()
         );
         readme.extend(missing.iter().map(|missing| format!("{missing}\n")));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use blkrepl_api::client::ask;
 use blkrepl_api::events::EventRecord;
 use blkrepl_api::facts::Survey;
-use blkrepl_api::{Refusal, RefusalKind, Reply, Secrets, StatusView, render, request, why};
+use blkrepl_api::{Refusal, RefusalKind, Reply, Secrets, StatusView, health, render, request, why};
 use blkrepl_host::config::{self, CONFIG_DEFAULT};
 use blkrepl_node::{clean_event, without_secrets};
 use serde::Serialize;
@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use super::archive::Bundle;
 use super::secrets;
 use crate::commands::cluster_file::present::Present;
-use crate::commands::{check, doctor};
+use crate::commands::doctor;
 use crate::run::Invocation;
 use crate::version;
 
@@ -52,7 +52,9 @@ pub(super) fn gather(bundle: &mut Bundle, socket: &Path, config_file: Option<&Pa
             running_with = here.and_then(|facts| Some(facts.config.as_ref()?.file.clone()));
         }
         Err(why) if bundle.has("status.txt") => bundle.miss("facts of the other nodes", why),
-        Err(why) => bundle.miss("status, health, why, events, cluster.toml and all about other nodes", why),
+        Err(why) => {
+            bundle.miss("status, health, why, history, events, cluster.toml and all about other nodes", why)
+        }
     }
     bundle.add("versions.txt", versions);
     match doctor::judged(survey, config) {
@@ -68,7 +70,7 @@ pub(super) fn gather(bundle: &mut Bundle, socket: &Path, config_file: Option<&Pa
 fn of_node(bundle: &mut Bundle, socket: &Path, status: &StatusView) {
     bundle.add("status.txt", render::status(status));
     bundle.add_json("status.json", status);
-    bundle.add("health.txt", check::line(status) + "\n");
+    bundle.add("health.txt", health::report(status));
     match Present::ask(&Invocation { socket: socket.into(), json: false }) {
         Ok(Present { setup, no_quorum, .. }) => {
             if let Some(why) = no_quorum {
@@ -79,6 +81,8 @@ fn of_node(bundle: &mut Bundle, socket: &Path, status: &StatusView) {
         }
         Err(why) => bundle.miss("cluster.toml", why),
     }
+    let history = ask(socket, &request::History { after: 0 }, ANSWER_TIMEOUT);
+    bundle.try_add("history.txt", history.map(|history| lines(history.events)));
     let volumes = status.volumes.iter().map(|volume| volume.name.as_str()).collect();
     each(bundle, "why", volumes, |volume| {
         Ok(why::render(&ask(socket, &request::Why { volume: volume.into(), node: None }, ANSWER_TIMEOUT)?))

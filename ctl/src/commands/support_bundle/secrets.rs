@@ -75,11 +75,8 @@ impl Scrubber {
             let is_key = in_key || line.contains("-----BEGIN");
             in_key = is_key && !line.contains("-----END");
             // The TOML parser quotes a line as `12 | TEXT`. In the log, that follows an escaped line break.
-            // The line of `check` has a bar, too.
             let is_number = |word: &str| word.parse::<u32>().is_ok();
-            let ends_in_number = |head: &str| {
-                !head.starts_with("BLKREPL ") && head.rsplit([' ', 'n']).next().is_some_and(is_number)
-            };
+            let ends_in_number = |head: &str| head.rsplit([' ', 'n']).next().is_some_and(is_number);
             match line.match_indices(" | ").map(|(at, _)| &line[..at]).find(|head| ends_in_number(head)) {
                 _ if is_key => WITHHELD.into(),
                 Some(head) => without_tokens(&format!("{head} | {WITHHELD}")),

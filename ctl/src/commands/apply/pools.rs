@@ -1,0 +1,97 @@
+//! Plans the steps for the tables `[pool.NAME]`, and says where a new replica will lie.
+
+use blkrepl_api::request::{PoolAdd, PoolRemove};
+use blkrepl_cluster::pools::Backing;
+
+use super::plan::Draft;
+use super::step::Step;
+use crate::commands::cluster_file::Volume;
+
+/// Gives the nodes their new pools.
+pub(super) fn add(draft: &mut Draft<'_>) {
+    let now = &draft.present.setup.pools;
+    for (pool, nodes) in now {
+        for (node, backing) in nodes {
+            let _valid = draft.model.add_pool(pool, node, backing);
+            let is_named = draft.wanted.pools.get(pool).is_some_and(|nodes| nodes.contains_key(node));
+            if !is_named && draft.options.deletes {
+                continue;
+            }
+            draft.plan.report.kept.extend((!is_named).then(|| format!("pool {pool} of {node}")));
+            draft.target.pools.entry(pool.clone()).or_default().insert(node.clone(), backing.clone());
+        }
+    }
+    for (pool, nodes) in &draft.wanted.pools {
+        for (node, backing) in nodes {
+            if now.get(pool).and_then(|nodes| nodes.get(node)) == Some(backing) {
+                continue;
+            }
+            let path = ["pool", pool, node];
+            draft.need_data_node(&path, node);
+            if let Err(why) = draft.model.add_pool(pool, node, backing) {
+                draft.places.wrong(&path, why);
+            }
+            draft.target.pools.entry(pool.clone()).or_default().insert(node.clone(), backing.clone());
+            let (dir, lvm) = match backing {
+                Backing::Dir(dir) => (Some(dir.clone()), None),
+                Backing::Lvm { .. } => (None, Some(backing.to_string())),
+            };
+            draft.step(Step::Change(
+                PoolAdd { pool: pool.clone(), nodes: vec![node.clone()], dir, lvm }.into(),
+            ));
+        }
+    }
+}
+
+/// Takes the pools away that the target lacks.
+pub(super) fn remove(draft: &mut Draft<'_>) {
+    for (pool, nodes) in &draft.present.setup.pools {
+        for node in nodes.keys() {
+            if has(draft, node, pool) {
+                continue;
+            }
+            let lies_there =
+                |volume: &Volume| volume.replicas.contains(node) && volume.place(node) == Some(pool);
+            for (name, _) in draft.target.volumes.iter().filter(|(_, volume)| lies_there(volume)) {
+                let why = format!(
+                    "its replica on {node} lies in pool {pool}; add that to the file as [pool.{pool}]"
+                );
+                draft.places.wrong(&["volume", name], why);
+            }
+            draft.step(Step::Change(PoolRemove { pool: pool.clone(), nodes: vec![node.clone()] }.into()));
+        }
+    }
+}
+
+fn has(draft: &Draft<'_>, node: &str, pool: &str) -> bool {
+    draft.target.pools.get(pool).is_some_and(|nodes| nodes.contains_key(node))
+}
+
+/// The pool or disk in which `node` makes its new replica of the volume `name`; `None` if the node has no pool. `used`
+/// are the places of the other replicas.
+pub(super) fn place(
+    draft: &mut Draft<'_>,
+    name: &str,
+    volume: &Volume,
+    node: &str,
+    used: &[&String],
+) -> Option<String> {
+    if let Some(place) = volume.place(node) {
+        if !place.starts_with('/') && !has(draft, node, place) {
+            let key = if volume.storage.contains_key(node) { "storage" } else { "pool" };
+            draft.places.wrong(&["volume", name, key], format!("the file gives {node} no pool {place}"));
+        }
+        return Some(place.clone());
+    }
+    // A pool that is to be deleted counts, too: it goes only in the last step.
+    let all = draft.target.pools.iter().chain(&draft.present.setup.pools);
+    let mut own: Vec<&String> =
+        all.filter(|(_, nodes)| nodes.contains_key(node)).map(|(pool, _)| pool).collect();
+    own.sort_unstable();
+    own.dedup();
+    let chosen = own.iter().find(|pool| own.len() == 1 || used.contains(pool)).map(|pool| (*pool).clone());
+    if chosen.is_none() && !own.is_empty() {
+        draft.places.wrong(&["volume", name], format!("{node} has several pools; choose one with `pool`"));
+    }
+    chosen
+}
