@@ -14,7 +14,7 @@ use blkrepl_tests::mount::{self, Mount};
 use blkrepl_tests::netns::{self, Bridge, Network};
 use blkrepl_tests::plan::NodePlan;
 use blkrepl_tests::postgres::{self, Postgres};
-use blkrepl_tests::proc::{self, Proc, refused, run, run_ok};
+use blkrepl_tests::proc::{self, Finished, Proc, refused, run, run_ok};
 use blkrepl_tests::report::{measured, skipped};
 use blkrepl_tests::status::Status;
 use blkrepl_tests::wait::wait_for;
@@ -59,6 +59,15 @@ fn wait_sessions(cluster: &Cluster, bridge: &Bridge, network: Network) -> Result
     })
 }
 
+/// Waits until the output of `health --json` has the finding about a dead path, or lacks it.
+fn wait_finding(health: impl Fn() -> Result<Finished>, is_wanted: bool) -> Result<()> {
+    wait_for("the finding", LIMIT, || {
+        let text = health()?.stdout;
+        ensure!(text.contains("\"findings\"") && text.contains("\"path_down\"") == is_wanted, "{text}");
+        Ok(())
+    })
+}
+
 fn metrics(bridge: &Bridge) -> Result<String> {
     let (mut stream, mut text) = (bridge.host(1).within(|| Ok(TcpStream::connect(HTTP)?))?, String::new());
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
@@ -99,6 +108,9 @@ fn is_shown(cluster: &Cluster, bridge: &Bridge) -> Result<()> {
     let text = cluster.cli("n1", &["status"])?.ok()?.stdout;
     let row = text.lines().find(|line| line.starts_with("n2") && line.contains("replication"));
     ensure!(row.is_some_and(|row| row.contains("down from n1") && row.ends_with("up; used by n1")), "{text}");
+    let check = cluster.cli("n1", &["check"])?;
+    ensure!(check.code() == 1 && check.stdout.contains("path"), "{}", check.text());
+    wait_finding(|| cluster.cli("n1", &["health", "--json"]), true)?;
     let text = metrics(bridge)?;
     for (metric, path, value) in
         [("up", "preferred", 0.0), ("up", "fallback", 1.0), ("in_use", "fallback", 1.0)]
@@ -149,6 +161,7 @@ fn cut_each_network(cluster: &Cluster, bridge: &Bridge, server: &Postgres) -> Re
         measure(server, &format!("the {name} network returns"), || {
             bridge.set_switch(network, true)?;
             routes(["up", "up"])?;
+            wait_finding(|| cluster.cli("n1", &["health", "--json"]), false)?;
             wait_sessions(cluster, bridge, Network::First)
         })?;
     }
@@ -246,6 +259,14 @@ fn nodes_are_set_up_with_two_addresses_and_start_without_the_preferred_one() {
         let create = ["volume", "create", VOLUME, "--size", "16MiB"];
         wait_for("a volume", FAILOVER_LIMIT, || fleet.ask("db1", &create)?.ok())?;
         fleet.wait_whole("db1")?;
+
+        // That the witness is on one network only is no finding.
+        wait_for("the witness to find its path", LIMIT, || {
+            let routes = &fleet.status("db1")?.nodes[2]["routes"];
+            ensure!(routes[0]["preferred"]["state"] == "down", "{routes}");
+            Ok(())
+        })?;
+        wait_finding(|| fleet.ask("db1", &["health", "--json"]), false)?;
 
         fleet.end("db2", Signal::KILL)?;
         fleet.bridge.as_ref().context("no bridge")?.drop_address(2, Network::First)?;

@@ -116,7 +116,9 @@ impl Judge<'_> {
             let advice = "start it, or repair the network; `blkrepl doctor` on its machine tells more";
             self.add(K::NodeDown, name, format!("node {name} does not answer"), advice);
         }
-        let routes = self.status.nodes.iter().flat_map(|from| &from.routes).filter(|route| route.to == *name);
+        // A node with one address may well be on only one of the two networks.
+        let on_both = self.status.nodes.iter().filter(|from| from.second.is_some());
+        let routes = on_both.flat_map(|from| &from.routes).filter(|route| route.to == *name);
         let is_down = |path: &&PathView| matches!(path.state, PathState::Down | PathState::Returning);
         if let Some(path) = routes.flat_map(|route| route.paths()).find(is_down) {
             let text = format!("node {name} is reached on one path only: that to {} is down", path.address);

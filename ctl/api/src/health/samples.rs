@@ -40,6 +40,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             let path = |state| json!({"address": "10.0.0.3:7100", "state": state});
             let route = json!({"to": "n3", "carries": "control", "preferred": path("down"), "fallback": path("up"),
                 "uses_fallback": true});
+            nodes[0].second = Some("10.1.0.1".into());
             nodes[0].routes.push(serde_json::from_value(route).unwrap());
         }
         K::ReplicaFailed => volume.replicas[1].state = ReplicaState::Failed,
