@@ -11,6 +11,7 @@
 //! events, facts, notify, paths, security, services, settings, storage, verify, why
 //!                           the types of one topic each, and their texts
 //! intent                    what operators have asked for, beyond what the status shows
+//! findings                  the cluster's health, as part of a status
 //! health/                   judges a status: the findings that every view shows
 //! history                   the cluster's history as events
 //! render                    a status as text
@@ -25,6 +26,7 @@
 pub mod client;
 pub mod events;
 pub mod facts;
+mod findings;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod health;

@@ -6,9 +6,10 @@ use blkrepl_cluster::{Duty, NodeKind};
 use blkrepl_core::types::{Durability, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
+use crate::findings::HealthView;
 use crate::settings::{SettingsView, SharingWord};
 use crate::storage::{PlaceView, StorageView};
-use crate::{health, security, services, verify};
+use crate::{security, services, verify};
 
 /// A flush of a node's control store counts as slow from this duration on, because a failover needs several flushes.
 pub const SLOW_FLUSH_MS: u64 = 100;
@@ -44,7 +45,7 @@ pub struct StatusView {
     pub missing: Vec<MissingView>,
     /// The cluster's health; `null` from a node of an earlier release. Read it through [`Self::judged`].
     #[serde(default)]
-    pub health: Option<health::HealthView>,
+    pub health: Option<HealthView>,
 }
 
 impl StatusView {

@@ -6,6 +6,7 @@ use blkrepl_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::forecast::{Forecast, Scene, is_quorum};
+use crate::history::History;
 use crate::service::Service;
 use crate::state::findings::Findings;
 use crate::state::{NodeKind, NodeRecord};
@@ -37,6 +38,7 @@ impl Scene {
         }
         // The state is copied for each node, so drop what no decision reads.
         self.state.recent.clear();
+        self.state.history = History::default();
         (self.state.outbox, self.state.findings) = (None, Findings::default());
         let before = self.forecast();
         let nodes = self.state.nodes.values().filter(|node| self.present.contains(&node.id));
@@ -60,7 +62,7 @@ impl Scene {
         loss.volumes = stopped.map(|volume| volume.name.clone()).collect();
         loss.volumes.sort();
         let services = &self.state.services;
-        // A service that runs on every node loses its instance on the dead node. That counts only for the last instance.
+        // A service that runs on every node loses its instance on the dead node. That counts only for the last one.
         for name in services.every_node.keys() {
             let running = services.instances(name).filter(|(name, one)| self.runs(before, name, one));
             if running.map(|(_, one)| one.only_on).eq([Some(node)]) {
