@@ -18,16 +18,7 @@ impl Invocation {
     /// Requests a change, and prints its result. For a change in several steps, repeats the request until all are done,
     /// and prints the progress to standard error.
     pub(crate) fn change(&self, request: &impl TypedRequest<Reply = Done>) -> anyhow::Result<()> {
-        self.change_within(request, ANSWER_TIMEOUT)
-    }
-
-    /// As [`Self::change`], for a request whose answer may take longer than usual.
-    pub(crate) fn change_within(
-        &self,
-        request: &impl TypedRequest<Reply = Done>,
-        timeout: Duration,
-    ) -> anyhow::Result<()> {
-        self.repeat(&request.clone().into(), timeout, None)
+        self.repeat(&request.clone().into(), ANSWER_TIMEOUT, None)
     }
 
     /// As [`Self::change`], for a change of one volume in several steps. Fails if the name passes to another volume

@@ -94,8 +94,6 @@ impl ContentArgs {
         config::load(&config)?;
         kind.check_tools()?;
         device::check_machine()?;
-        // From here on, a signal ends the command only where a repetition can go on.
-        let interrupt = Interrupt::install().context("cannot handle signals")?;
         let mut done = match existing {
             None => create()?,
             Some(volume) => Done {
@@ -105,6 +103,8 @@ impl ContentArgs {
                 ..Done::of_cluster(format!("volume {name} existed already, and held no data"))
             },
         };
+        // From here on, a signal ends the command only where a repetition can go on.
+        let interrupt = Interrupt::install().context("cannot handle signals")?;
         let unfinished = |error: anyhow::Error| {
             let kind = error.downcast_ref::<Refusal>().map_or(RefusalKind::Failed, |refusal| refusal.kind);
             kind.with(format!(
