@@ -39,8 +39,8 @@ pub struct StatusView {
     /// When maintenance mode was turned on, in seconds since 1970; `null` while it is off.
     #[serde(default)]
     pub maintenance: Option<u64>,
-    /// While the cluster is not formed: founders that the asked node cannot find. If the asked node has joined a cluster
-    /// that has not reached it yet: that node itself.
+    /// While the cluster is not formed: founders that the asked node cannot find. If the asked node has joined a
+    /// cluster that has not reached it yet: that node itself.
     #[serde(default)]
     pub missing: Vec<MissingView>,
     /// The cluster's health; `null` from a node of an earlier release. Read it through [`Self::judged`].

@@ -9,7 +9,8 @@ const PREFIXES: [&str; 2] = ["!", "exec"];
 const SCRIPT_WORDS: [&str; 11] =
     ["if", "for", "while", "until", "case", "cd", "set", "trap", "export", "umask", "."];
 
-/// A unit's or a resource agent's name, or else the step's position in `start`, counted from 1, with its program if that is plain to see.
+/// A unit's or a resource agent's name, or else the step's position in `start`, counted from 1, with its program if
+/// that is plain to see.
 pub(super) fn of(number: usize, step: &Step) -> String {
     let command = match step {
         Step::Unit(unit) => return unit.clone(),

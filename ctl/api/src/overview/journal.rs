@@ -154,6 +154,8 @@ fn tells(entry: &EventRecord, event: &EventRecord) -> bool {
                 matches!(entry.kind, K::Failover | K::Moved | K::Promoted)
                     && event.data.get("peer").and_then(|peer| peer.as_str()) == Some(entry.node.as_str())
             }
+            // The node tells when its process began, and the history when the cluster heard of that.
+            K::Started => false,
             K::Command | K::ServiceChanged => entry.kind == event.kind && event.text.starts_with(&entry.text),
             kind => entry.kind == *kind && entry.data.get("service") == event.data.get("service"),
         }

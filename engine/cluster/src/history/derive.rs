@@ -230,7 +230,8 @@ impl Before {
         })
     }
 
-    /// A reason may quote a program, so it comes after the first colon, where it is hidden from users who may only look.
+    /// A reason may quote a program, so it follows the first colon. Users with read-only access see only what
+    /// precedes that colon.
     fn of_service(&self, state: &ClusterState, name: &str, now: &Service) -> Vec<Change> {
         let Some(before) = self.services.get(name) else {
             return vec![(EntryKind::ServiceChanged, None, format!("service {name} is created"))];

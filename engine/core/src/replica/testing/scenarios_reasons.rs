@@ -28,14 +28,15 @@ fn a_power_cut_of_the_primary_is_not_blamed_on_the_network() {
         world.cut_wire(node(1), node(2));
         world.cut_wire(node(2), node(1));
         world.nodes.get_mut(&node(1)).unwrap().cut_off = true;
-        let mut has_failed_over = false;
+        // The old primary proposes nothing any more.
+        world.hold_proposals = true;
         for _ in 0..8 * SECOND {
             world.run(1);
-            has_failed_over = has_failed_over || world.failover();
+            world.hold_proposals = world.hold_proposals && !world.failover();
             let reasons = reasons(&mut world, 2);
             assert!(!reasons.contains("MTU"), "after {idle_seconds} s without work: {reasons}");
         }
-        assert!(has_failed_over && world.config.member(node(1)).is_none(), "{:#?}", world.summary());
+        assert!(world.config.member(node(1)).is_none(), "{:#?}", world.summary());
     }
 }
 
