@@ -22,7 +22,9 @@ pub(super) fn mark(dir: &str) -> Result<(), FilesError> {
     }
     let text = b"blkrepl keeps replicas in this directory, as long as this file is here.\n";
     check(dir).or_else(|_| {
-        let written = durable::replace(&Path::new(dir).join(MARK), text);
+        // Only the name counts, and nodes that share a machine may write it at the same time.
+        let mark = Path::new(dir).join(MARK);
+        let written = std::fs::write(&mark, text).and_then(|()| durable::sync_directory_of(&mark));
         written.map_err(|error| FilesError::Pool(format!("cannot write to {dir}: {error}")))
     })
 }

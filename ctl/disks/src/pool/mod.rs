@@ -297,7 +297,7 @@ impl SitedReplica {
     /// stays. Returns a text that says what was done.
     ///
     /// # Errors
-    /// The storage stays for now. The metadata is removed all the same, so that a new volume can have the name.
+    /// The storage is not removed. The metadata is removed all the same, so that a new volume can have the name.
     pub fn clear(&self, config: &NodeConfig) -> Result<String, FilesError> {
         let place = self.place(config);
         if files::goes_to_drbd(&place, self.volume) {

@@ -81,6 +81,8 @@ fn health(survey: &Survey, found: &mut Findings) {
         };
         let check = match first.known_kind().map(|kind| (kind, kind.about())) {
             Some((FindingKind::NoWitness | FindingKind::QuorumAtRisk, _)) => Subject::Witness,
+            Some((FindingKind::Overfill, _)) => Subject::DiskRoom,
+            Some((FindingKind::PoolUnusable, _)) => Subject::Disk,
             Some((_, About::Volume | About::Replica)) => Subject::Volumes,
             Some((_, About::Service)) => Subject::Services,
             _ => Subject::Nodes,
