@@ -5,7 +5,7 @@
 use crate::events::{EventRecord, format_wall};
 use crate::overview::words::span;
 use crate::size::bytes;
-use crate::storage;
+use crate::storage::{NodeStorage, Room};
 use crate::table::table;
 use crate::{
     Done, MissingView, NodeView, ReplicaView, SLOW_FLUSH_MS, SharingWord, StatusView, VolumeView, word,
@@ -42,8 +42,36 @@ pub fn status(view: &StatusView) -> String {
 
 /// The table of these nodes' storage, after an empty line. Empty if they have not reported any.
 fn capacity(nodes: &[NodeView]) -> String {
-    let all = storage::of_nodes(nodes);
-    if all.is_empty() { String::new() } else { format!("\n{}", storage::list(&all)) }
+    let all = storage_of(nodes);
+    if all.is_empty() { String::new() } else { format!("\n{}", storage(&all)) }
+}
+
+/// The storage of these nodes, node by node.
+pub fn storage_of(nodes: &[NodeView]) -> Vec<NodeStorage> {
+    let each = nodes.iter().flat_map(|node| node.storage.iter().map(move |storage| (node, storage)));
+    each.map(|(node, storage)| NodeStorage { node: node.name.clone(), storage: storage.clone() }).collect()
+}
+
+/// `blkrepl pool list`, and the part of `blkrepl status` about capacity.
+pub fn storage(all: &[NodeStorage]) -> String {
+    let row = |NodeStorage { node, storage }: &NodeStorage| {
+        let figure = |of: fn(Room) -> u64| storage.room.map_or_else(|| "?".into(), |room| bytes(of(room)));
+        vec![
+            storage.pool.clone().unwrap_or_else(|| "-".into()),
+            node.clone(),
+            word(storage.kind).replace('_', "-"),
+            figure(|room| room.size_bytes),
+            figure(|room| room.free_bytes),
+            figure(|room| room.promised_bytes),
+            storage.path.clone(),
+        ]
+    };
+    let rows: Vec<_> = all.iter().map(row).collect();
+    let mut out = table(&["POOL", "NODE", "KIND", "SIZE", "FREE", "PROMISED", "PATH"], &rows);
+    for NodeStorage { node, storage } in all {
+        out.extend(storage.error.as_ref().map(|error| format!("  {node}: {error}\n")));
+    }
+    out
 }
 
 /// A table of replicas. The last two columns are left out if no node has said where its replica lies.

@@ -4,8 +4,6 @@ use blkrepl_cluster::pools::Backing;
 use serde::{Deserialize, Serialize};
 
 use crate::size::bytes;
-use crate::table::table;
-use crate::{NodeView, word};
 
 /// From this fill level on, the metadata of a thin pool counts as about to run out.
 const METADATA_PERCENT_MAX: u8 = 90;
@@ -105,32 +103,4 @@ impl StorageView {
     pub fn label(&self) -> String {
         self.pool.as_ref().map_or_else(|| self.path.clone(), |pool| format!("pool {pool}"))
     }
-}
-
-/// The storage of these nodes, node by node.
-pub fn of_nodes(nodes: &[NodeView]) -> Vec<NodeStorage> {
-    let each = nodes.iter().flat_map(|node| node.storage.iter().map(move |storage| (node, storage)));
-    each.map(|(node, storage)| NodeStorage { node: node.name.clone(), storage: storage.clone() }).collect()
-}
-
-/// `blkrepl pool list`, and the part of `blkrepl status` about capacity.
-pub fn list(all: &[NodeStorage]) -> String {
-    let row = |NodeStorage { node, storage }: &NodeStorage| {
-        let figure = |of: fn(Room) -> u64| storage.room.map_or_else(|| "?".into(), |room| bytes(of(room)));
-        vec![
-            storage.pool.clone().unwrap_or_else(|| "-".into()),
-            node.clone(),
-            word(storage.kind).replace('_', "-"),
-            figure(|room| room.size_bytes),
-            figure(|room| room.free_bytes),
-            figure(|room| room.promised_bytes),
-            storage.path.clone(),
-        ]
-    };
-    let rows: Vec<_> = all.iter().map(row).collect();
-    let mut out = table(&["POOL", "NODE", "KIND", "SIZE", "FREE", "PROMISED", "PATH"], &rows);
-    for NodeStorage { node, storage } in all {
-        out.extend(storage.error.as_ref().map(|error| format!("  {node}: {error}\n")));
-    }
-    out
 }

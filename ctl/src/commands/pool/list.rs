@@ -1,6 +1,6 @@
 //! `blkrepl pool list`.
 
-use blkrepl_api::storage;
+use blkrepl_api::render;
 use clap::Args;
 
 use crate::help::examples;
@@ -17,10 +17,10 @@ pub(crate) struct PoolListArgs;
 
 impl PoolListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let mut pools = storage::of_nodes(&invocation.status()?.nodes);
+        let mut pools = render::storage_of(&invocation.status()?.nodes);
         pools.retain(|one| one.storage.pool.is_some());
         pools.sort_by(|a, b| a.storage.pool.cmp(&b.storage.pool));
         let none = "No pools. Add one with: blkrepl pool add NAME --node NODE --lvm VG";
-        invocation.print(&pools, || if pools.is_empty() { none.into() } else { storage::list(&pools) })
+        invocation.print(&pools, || if pools.is_empty() { none.into() } else { render::storage(&pools) })
     }
 }
