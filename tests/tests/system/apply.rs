@@ -135,8 +135,9 @@ fn a_service_restarts_as_foretold_even_if_the_command_is_cut_short() {
         let write = |version: u8| {
             let dir = dir.display();
             let db = format!(
-                "start = 'exec:echo db{version} >>{dir}/notes'\n\
-                 stop = 'touch {dir}/stops; until [ -e {dir}/go ]; do sleep 0.1; done'"
+                "volume = 'data'\nmap = false\nstart = 'exec:echo db{version} >>{dir}/notes'\n\
+                 stop = 'touch {dir}/stops; until [ -e {dir}/go ]; do sleep 0.1; done'\n\
+                 [volume.data]\nsize = '1MiB'"
             );
             fs::write(
                 &file,
@@ -145,6 +146,7 @@ fn a_service_restarts_as_foretold_even_if_the_command_is_cut_short() {
                 ),
             )
         };
+        let before = cluster.cli("n3", &["export"])?.ok()?.stdout;
         write(1)?;
         cluster.cli("n3", &["apply", &file])?.ok()?;
 
@@ -164,6 +166,11 @@ fn a_service_restarts_as_foretold_even_if_the_command_is_cut_short() {
         ensure!(notes == "db1\napp\ndb2\napp\n", "{notes}");
         let last = cluster.cli("n1", &["apply", &file])?.ok()?.stdout;
         ensure!(last.starts_with("Nothing to change") && last.contains("service worker"), "{last}");
+
+        fs::write(&file, &before)?;
+        cluster.cli("n2", &["apply", &file, "--delete"])?.ok()?;
+        let after = cluster.cli("n2", &["export"])?.ok()?.stdout;
+        ensure!(after == before, "{after}");
         Ok(())
     });
 }

@@ -1,26 +1,19 @@
-//! Plans the steps for the tables `[client.NAME]`, and writes the files of new clients.
+//! Plans the steps for the tables `[client.NAME]`.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
-use anyhow::Context;
-use blkrepl_api::client::{ANSWER_TIMEOUT, ask};
+use blkrepl_api::SettingsChange;
 use blkrepl_api::events::wall_ms;
 use blkrepl_api::request::{ClientAdd, ClientRemove, VolumeSet};
 use blkrepl_api::security::Access;
-use blkrepl_api::{Refusal, RefusalKind, SettingsChange};
-use blkrepl_tls::CLIENT_KEY;
 
-use super::plan::Draft;
+use super::client_files::is_unfinished;
+use super::draft::Draft;
 use super::step::Step;
 use crate::commands::client::add;
 use crate::commands::cluster_file::Client;
-
-/// This file lies in a client's directory until the key is written. The cluster keeps no copy of a client's key, so a
-/// client whose key never reached the disk needs a new one.
-const UNFINISHED: &str = "unfinished";
 
 pub(super) fn plan(draft: &mut Draft<'_>) {
     let now = &draft.present.setup.clients;
@@ -29,7 +22,6 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     for (name, new) in &draft.wanted.clients {
         new.volumes.keys().for_each(|volume| draft.need_volume(&["client", name, "volumes"], volume));
         let dir = draft.options.client_dir.join(name);
-        let is_unfinished = dir.join(UNFINISHED).exists() && !dir.join(CLIENT_KEY).exists();
         match now.get(name) {
             None => {
                 check_new(draft, name, new, &dir);
@@ -43,7 +35,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
                     ));
                 }
                 draft.target.clients.insert(name.clone(), Client { expires: old.expires, ..new.clone() });
-                if !is_unfinished {
+                if !is_unfinished(&dir) {
                     continue;
                 }
             }
@@ -100,21 +92,4 @@ fn check_new(draft: &mut Draft<'_>, name: &str, client: &Client, dir: &Path) {
             format!("{} holds certificates already; name another directory with --client-dir", dir.display());
         draft.places.wrong(&path, why);
     }
-}
-
-/// Adds a client, and writes its files to `dir`.
-pub(super) fn add(admin: &Path, request: &ClientAdd, dir: &Path) -> anyhow::Result<String> {
-    let (mark, shown) = (dir.join(UNFINISHED), dir.display());
-    add::make_dir(dir)
-        .and_then(|()| fs::write(&mark, ""))
-        .with_context(|| format!("cannot write to {shown}; name another directory with --client-dir"))?;
-    let files = ask(admin, request, ANSWER_TIMEOUT).map_err(Refusal::from).inspect_err(|refusal| {
-        if !request.replace && refusal.kind != RefusalKind::Uncertain {
-            let _stays = fs::remove_file(&mark).and_then(|()| fs::remove_dir(dir));
-        }
-    })?;
-    add::write(dir, &files)
-        .and_then(|()| fs::remove_file(&mark))
-        .with_context(|| format!("cannot write to {shown}"))?;
-    Ok(format!("wrote {shown}; move it to the machine of {}, and to no other", request.client))
 }

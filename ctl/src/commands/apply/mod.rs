@@ -2,9 +2,12 @@
 //!
 //! The command keeps no record of its progress. `plan` compares the file with what the cluster has now, so a run that
 //! was cut short continues when it is repeated. `model` tries changes without the cluster, `report` shows the
-//! difference, and `step` makes the changes. The other modules plan one kind of table each.
+//! difference, and `step` makes the changes, with `client_files`. The other modules each add the steps for one kind of
+//! table to a `draft`.
 
+mod client_files;
 mod clients;
+mod draft;
 mod model;
 mod notify;
 mod plan;
@@ -27,7 +30,7 @@ use super::cluster_file::present::Present;
 use super::cluster_file::read;
 use crate::help::examples;
 use crate::run::{ConfirmArgs, Invocation};
-use plan::{Options, Plan};
+use draft::{Options, Plan};
 
 /// Make the cluster match a file that `export` has printed.
 ///

@@ -3,7 +3,7 @@
 use blkrepl_api::request::{NotifyOff, NotifySet};
 use blkrepl_cluster::notify::{Secret, Settings};
 
-use super::plan::Draft;
+use super::draft::Draft;
 use super::step::Step;
 use crate::commands::cluster_file::{HIDDEN, secrets};
 

@@ -3,7 +3,7 @@
 use blkrepl_api::request::{PoolAdd, PoolRemove};
 use blkrepl_cluster::pools::Backing;
 
-use super::plan::Draft;
+use super::draft::Draft;
 use super::step::Step;
 use crate::commands::cluster_file::Volume;
 

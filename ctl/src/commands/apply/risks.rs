@@ -5,7 +5,7 @@ use blkrepl_cluster::Level;
 use blkrepl_cluster::health::{About, FindingKind};
 use blkrepl_cluster::service::base_name;
 
-use super::plan::Draft;
+use super::draft::Draft;
 use super::step::Step;
 
 /// Checks the risks, and accepts or withdraws all but the new ones of services.

@@ -9,7 +9,7 @@ use blkrepl_cluster::service::{ServiceOp, ServiceSpec};
 use blkrepl_cluster::{Level, Refused};
 use blkrepl_raft::names::known_ips;
 
-use super::plan::Draft;
+use super::draft::Draft;
 use super::report::Interruption;
 use super::step::Step;
 use crate::commands::cluster_file::Service;

@@ -8,7 +8,7 @@ use blkrepl_api::services::{ServiceAction, ServiceState};
 use blkrepl_api::{Done, Refusal, Request, request};
 use blkrepl_host::errors::with_next_step;
 
-use super::clients;
+use super::client_files;
 use crate::commands::service::action;
 use crate::run::Invocation;
 
@@ -74,7 +74,7 @@ fn take(invocation: &Invocation, step: &Step, tell: &dyn Fn(&str)) -> anyhow::Re
             tell(&invocation.finish(request, ANSWER_TIMEOUT, Some(volume))?.text)
         }
         Step::Change(request) => tell(&invocation.finish(request, ANSWER_TIMEOUT, None)?.text),
-        Step::AddClient(request, dir) => tell(&clients::add(&invocation.socket, request, dir)?),
+        Step::AddClient(request, dir) => tell(&client_files::add(&invocation.socket, request, dir)?),
         Step::Stop { services, .. } => steer(invocation, &ServiceAction::Stop, services, services, tell)?,
         Step::Start { services, awaited } => {
             steer(invocation, &ServiceAction::Start, services, awaited, tell)?

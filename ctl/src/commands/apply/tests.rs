@@ -5,7 +5,7 @@ use blkrepl_api::{Refusal, Request, fixture};
 use blkrepl_cluster::Level;
 use serde_json::json;
 
-use super::plan::{Options, Plan};
+use super::draft::{Options, Plan};
 use super::step::Step;
 use crate::commands::cluster_file::present::Present;
 use crate::commands::cluster_file::tests::{EVERYTHING, setup};

@@ -7,7 +7,7 @@ use blkrepl_api::{NodeKind, NodePath, word};
 use blkrepl_cluster::Level;
 use blkrepl_core::types::REPLICAS_MAX;
 
-use super::plan::Draft;
+use super::draft::Draft;
 use super::pools;
 use super::step::Step;
 use crate::commands::cluster_file::Volume;
