@@ -14,7 +14,7 @@
 //! findings                  the cluster's health, as part of a status
 //! health/                   judges a status: the findings that every view shows
 //! history                   the cluster's history as events
-//! render                    a status as text
+//! render, path_table        a status as text
 //! overview/                 a status at a glance, for `status --watch` and the web page
 //! severity                  the scale on which events and states are rated
 //! size, time, table         sizes, durations and tables as people write and read them
@@ -34,6 +34,7 @@ pub mod history;
 pub mod intent;
 pub mod notify;
 pub mod overview;
+mod path_table;
 pub mod paths;
 pub mod refusal;
 pub mod render;

@@ -14,7 +14,7 @@ use crate::{
 /// `blkrepl status`.
 pub fn status(view: &StatusView) -> String {
     let mut out = view.health_line() + "\n\n" + &nodes(&view.nodes) + &crate::security::warnings(view);
-    out.push_str(&crate::paths::list(&view.nodes));
+    out.push_str(&crate::path_table::list(&view.nodes));
     out.extend(view.maintenance.map(|since| format!("\n{}\n", crate::services::maintenance_line(since))));
     if let Some(me) = view.unreached() {
         out.push_str(&format!("\n{}; {}.\n", me.unreached(), MissingView::UNREACHED_FIX));
