@@ -67,6 +67,12 @@ pub enum ServiceState {
     Failed,
 }
 
+impl ServiceState {
+    fn word(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
 /// The status of one service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceView {
@@ -215,7 +221,7 @@ impl ServiceView {
 
     /// Its state in a word.
     pub fn word(&self) -> String {
-        format!("{:?}", self.state).to_lowercase()
+        self.state.word()
     }
 
     /// The nodes on which the service starts, runs or stops.
@@ -322,7 +328,7 @@ pub fn show(service: &ServiceView) -> String {
             vec![
                 one.node.clone(),
                 one.node_address.clone().unwrap_or_default(),
-                crate::word(one.state),
+                one.state.word(),
                 time(one.since),
             ]
         };

@@ -1,6 +1,7 @@
 //! The operator of three services: `db`, `web` after and with it, and `vm`, which migrates live if it has the volume.
 //!
-//! Once faults have ended the operator only undoes a stop, a pause or maintenance mode, and resets what no node is left for.
+//! Once faults have ended the operator only undoes a stop, a pause or maintenance mode, and resets what no node is
+//! left for.
 
 use blkrepl_cluster::service::{ServiceOp, ServiceSpec, Step, VolumeUse};
 use blkrepl_core::types::NodeId;
