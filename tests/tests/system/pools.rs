@@ -119,36 +119,27 @@ fn life_of_a_volume(fleet: &Fleet, pool: &Path) -> Result<()> {
     }
     // The nodes share a file system, so what they have promised decides.
     let free = json(fleet, "pool list")?[0]["room"]["free_bytes"].as_u64().context("no room")?;
-    let notices = fleet.home("notices");
-    let command = format!("cat >>{}", notices.display());
-    fleet.ask("n1", &["notify", "set", "--command", &command, "--interval", "1"])?.ok()?;
     must(fleet, &format!("volume create big --size {}GiB --replicas n1", (free >> 30) + 16))?;
-    finding(fleet, "overfill", "may overfill: n1", &["warning"])?;
+    finding(fleet, "overfill", "may overfill: n1", true)?;
     let said = must(fleet, "volume create two --size 4MiB --copies 2")?;
     settled(fleet, "two", &["n2", "n3"]).context(said)?;
     refused(fleet, "volume create four --size 4MiB --copies 4", &["4 copies need 4 data nodes"])?;
     ["big", "two"].iter().try_for_each(|volume| delete(fleet, volume).map(drop))?;
-    finding(fleet, "overfill", "may overfill: n1", &["warning", "resolved"])
+    finding(fleet, "overfill", "may overfill: n1", false)
 }
 
-/// Waits for exactly these notices about a kind of finding. `status` and `check` name it until it is resolved.
-fn finding(fleet: &Fleet, kind: &str, words: &str, notices: &[&str]) -> Result<()> {
+/// Waits until a finding has begun once and, unless it `is_open`, has ended once. `status` and `check` agree.
+fn finding(fleet: &Fleet, kind: &str, words: &str, is_open: bool) -> Result<()> {
     wait_for(kind, SYNC_LIMIT, || {
-        let mut sent = Vec::new();
-        for line in fs::read_to_string(fleet.home("notices"))?.lines() {
-            let message: Value = serde_json::from_str(line)?;
-            let events = message["events"].as_array().into_iter().flatten();
-            let meant = events.filter(|event| event["finding"] == kind);
-            sent.extend(meant.map(|event| (event["id"].clone(), event["kind"].clone())));
+        let mut told = Vec::new();
+        for line in must(fleet, "events --json")?.lines() {
+            let event: Value = serde_json::from_str(line)?;
+            told.extend((event["data"]["finding"] == kind).then(|| event["kind"] == "resolved"));
         }
-        sent.dedup();
-        ensure!(
-            sent.iter().map(|(_, kind)| kind.as_str().unwrap_or_default()).eq(notices.iter().copied()),
-            "{sent:?}"
-        );
+        ensure!(told == [false, true][..if is_open { 1 } else { 2 }], "{told:?}");
         for view in ["status", "check"] {
             let shown = fleet.ask("n2", &[view])?.stdout;
-            ensure!(shown.contains(words) == (notices.len() == 1), "{shown}");
+            ensure!(shown.contains(words) == is_open, "{shown}");
         }
         Ok(())
     })
@@ -171,12 +162,12 @@ fn a_node_away(fleet: &mut Fleet, pool: &Path) -> Result<()> {
         ensure!(shown.contains("mount its file system"), "{shown}");
         Ok(())
     })?;
-    finding(fleet, "pool_unusable", "pool unusable", &["warning"])?;
+    finding(fleet, "pool_unusable", "pool unusable", true)?;
     fs::rename(&aside, &mark)?;
     let new = settled(fleet, "db", &["n1", "n3"])?;
     compare(&new[0], &new[1], 6 * MIB)?;
     gone(&old[2])?;
-    finding(fleet, "pool_unusable", "pool unusable", &["warning", "resolved"])
+    finding(fleet, "pool_unusable", "pool unusable", false)
 }
 
 fn restoring(fleet: &mut Fleet) -> Result<()> {
