@@ -166,10 +166,7 @@ fn stays_readable_with_sixty_volumes(browser: &mut Browser, shots: &Path) -> Res
 
 fn a_bad_night(cluster: &mut Cluster, browser: &mut Browser, shots: &Path, address: &str) -> Result<()> {
     cluster.kill("n1")?;
-    browser.wait_text(
-        "#summary",
-        &["node unreachable: n1", "v01 and 9 more", "start it, or repair the network"],
-    )?;
+    browser.wait_text("#summary", &["node unreachable: n1", "v01 and 9 more", "service show db"])?;
     browser.wait_text(".machine[data-name=n1]", &["down"])?;
     browser.wait_text("tr[data-name=v03]", &["degraded", "n1 away lacks ", "n2 primary"])?;
     browser.wait_text("#volumes tr", &["v03"])?;
