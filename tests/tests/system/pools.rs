@@ -132,7 +132,7 @@ fn life_of_a_volume(fleet: &Fleet, pool: &Path) -> Result<()> {
 fn finding(fleet: &Fleet, kind: &str, words: &str, is_open: bool) -> Result<()> {
     wait_for(kind, SYNC_LIMIT, || {
         let mut told = Vec::new();
-        for line in must(fleet, "events --json")?.lines() {
+        for line in must(fleet, "events --cluster --json")?.lines() {
             let event: Value = serde_json::from_str(line)?;
             told.extend((event["data"]["finding"] == kind).then(|| event["kind"] == "resolved"));
         }

@@ -60,7 +60,7 @@ first_boot() {
     within 90 in_sync db
     blank db 20
     within 60 lacks vg2 old
-    within 60 says "$twin stays" blkrepl --admin /disk/nodes/n2/admin.sock events
+    within 60 says "$twin stays" blkrepl --admin /disk/nodes/n2/admin.sock events --local
     [ -b "$twin" ] || die "a foreign logical volume was removed"
 
     # A thin volume takes what is written: mkfs does not fill it.
@@ -97,7 +97,7 @@ second_boot() {
     lvcreate -q --snapshot --name before --size 4M "$(lv vg2 db)"
     blkrepl volume delete db
     blkrepl volume delete fs
-    within 60 says 'has the snapshot before' blkrepl --admin /disk/nodes/n2/admin.sock events
+    within 60 says 'has the snapshot before' blkrepl --admin /disk/nodes/n2/admin.sock events --local
     lvremove -qy vg2/before
     for group in vg1 vg2; do
         within 90 lacks $group db
