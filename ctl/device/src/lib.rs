@@ -37,5 +37,6 @@ mod unmap;
 pub use args::{MapArgs, MappedArgs, UnmapArgs};
 pub use map::map;
 pub use mapped::{MappedView, mapped, table, volume_of};
+pub use nbd::kernel::wait_for_udev;
 pub use nbd::kernel_tls;
 pub use unmap::{Unmapped, claim, end, unmap};

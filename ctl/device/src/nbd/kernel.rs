@@ -132,7 +132,7 @@ impl KernelNbd {
             bail!("this kernel's NBD devices have no backend identifier; Linux 5.14 or later is needed");
         }
         tune(index);
-        wait_for_names();
+        wait_for_udev();
         Ok(index)
     }
 
@@ -280,8 +280,9 @@ pub(crate) fn untune(index: u32, ended: &DeviceIdentity) {
     }
 }
 
-/// Waits until udev has created the device's links, so that they exist when the device is announced as ready.
-fn wait_for_names() {
+/// Waits until udev is done with all devices. It creates the links of a new device, and reads a device again after a
+/// program has written to it.
+pub fn wait_for_udev() {
     if !Path::new("/run/udev/control").exists() {
         return;
     }

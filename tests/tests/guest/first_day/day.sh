@@ -110,7 +110,11 @@ by_hand() {
 by_hand data 'mount /dev/nbd7 /mnt; test ! -e /mnt/hard; touch /mnt/mine; umount /mnt'
 fails 'holds files' "${create[@]}"
 by_hand data 'mount /dev/nbd7 /mnt; rm /mnt/mine; umount /mnt'
+udevadm settle
+dmesg --clear
 says 'such as /srv/data/away' "${create[@]}"
+udevadm settle
+[[ $(dmesg) != *'I/O error'* ]] || die "the kernel has logged errors"
 fails 'holds ext4, so it was not formatted' "${create[@]}"
 
 says 'xfs file system holds a copy' blkrepl volume create big --size 300MiB --fs xfs --from-dir /srv/data

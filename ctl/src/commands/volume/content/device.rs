@@ -116,6 +116,7 @@ impl Device {
 
     /// Waits until nothing has the device open or mounted.
     pub(super) fn wait_unused(&self) -> Result<()> {
+        blkrepl_device::wait_for_udev();
         let claim = |mapped| patiently(|| blkrepl_device::claim(mapped)).map(drop);
         self.mapped.iter().try_for_each(claim).with_context(|| format!("{} is in use", self.node.display()))
     }
@@ -154,6 +155,8 @@ impl Device {
 
     fn end(&mut self) -> Result<()> {
         let Some(mapped) = self.mapped.take() else { return Ok(()) };
+        // Otherwise udev may read the device while it is disconnected, and the kernel logs I/O errors.
+        blkrepl_device::wait_for_udev();
         let claim = patiently(|| blkrepl_device::claim(&mapped))?;
         blkrepl_device::end(&mapped)?;
         drop(claim);

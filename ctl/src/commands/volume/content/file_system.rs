@@ -104,7 +104,9 @@ pub(super) fn probe(device: &Path) -> Result<Probed> {
 pub(super) struct Mounted(Child);
 
 impl Mounted {
-    pub(super) fn new(device: &Path, kind: FileSystem) -> Result<Self> {
+    pub(super) fn new(device: &Device, kind: FileSystem) -> Result<Self> {
+        device.wait_unused()?;
+        let device = device.node();
         let mut command = tool::apart("sh");
         let errors = tool::capture(&mut command)?;
         command.args(["-c", HOLD, kind.word()]).arg(device).stdin(Stdio::piped()).stdout(Stdio::piped());

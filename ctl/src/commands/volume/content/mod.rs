@@ -164,7 +164,7 @@ fn check_blank(device: &Device, name: &str, is_new: bool, interrupt: &Interrupt)
     let holds = match file_system::probe(device.node())? {
         Probed::Nothing if is_new || device.is_zeroed(interrupt)? => return Ok(()),
         Probed::Nothing => "data".into(),
-        Probed::Unfinished(kind) => match Mounted::new(device.node(), kind).and_then(copy::has_other_files) {
+        Probed::Unfinished(kind) => match Mounted::new(device, kind).and_then(copy::has_other_files) {
             Ok(false) => return Ok(()),
             Ok(true) => format!("files in a file system with the label {UNFINISHED}"),
             Err(error) => format!("a file system that cannot be examined ({error:#})"),
@@ -181,7 +181,7 @@ fn check_blank(device: &Device, name: &str, is_new: bool, interrupt: &Interrupt)
 fn fill(device: &Device, kind: FileSystem, source: Option<&Source>, interrupt: &Interrupt) -> Result<()> {
     kind.make(device, source.map(|_| UNFINISHED))?;
     if let Some(source) = source {
-        copy::copy(source, Mounted::new(device.node(), kind)?, interrupt)?;
+        copy::copy(source, Mounted::new(device, kind)?, interrupt)?;
         kind.clear_label(device)?;
     }
     device.flush()
