@@ -131,11 +131,9 @@ fn life_of_a_volume(fleet: &Fleet, pool: &Path) -> Result<()> {
 /// Waits until a finding has begun once and, unless it `is_open`, has ended once. `status` and `check` agree.
 fn finding(fleet: &Fleet, kind: &str, words: &str, is_open: bool) -> Result<()> {
     wait_for(kind, SYNC_LIMIT, || {
-        let mut told = Vec::new();
-        for line in must(fleet, "events --cluster --json")?.lines() {
-            let event: Value = serde_json::from_str(line)?;
-            told.extend((event["data"]["finding"] == kind).then(|| event["kind"] == "resolved"));
-        }
+        let events = json(fleet, "events --cluster")?;
+        let meant = events.as_array().into_iter().flatten().filter(|event| event["data"]["finding"] == kind);
+        let told: Vec<bool> = meant.map(|event| event["kind"] == "resolved").collect();
         ensure!(told == [false, true][..if is_open { 1 } else { 2 }], "{told:?}");
         for view in ["status", "check"] {
             let shown = fleet.ask("n2", &[view])?.stdout;

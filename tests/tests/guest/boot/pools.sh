@@ -16,6 +16,7 @@ in_sync() {
 }
 # lv GROUP VOLUME: the logical volume of a replica.
 lv() { compgen -G "/dev/$1/blkrepl-$2-*"; }
+has_one() { [[ $(lv "$@") == /dev/* && $(lv "$@") != *$'\n'* ]]; }
 lacks() { ! lv "$@"; }
 bytes() { dd if="$1" iflag=direct bs=1M count="$2" status=none; }
 # blank VOLUME MIB: both replicas read as zeroes.
@@ -43,8 +44,20 @@ first_boot() {
     blkrepl volume resize db --size 14MiB
     blank db 14
 
-    # A node that is away catches up. Meanwhile, another logical volume takes the name of a replica.
+    # A creation is cut short while LVM is slow, and is repeated on another node. One logical volume remains.
+    printf '%s\n' '#!/bin/sh' 'while [ $1 = lvcreate ] && [ -e /run/hold ]; do sleep 0.5; done' \
+        'exec /usr/sbin/lvm "$@"' >/usr/local/sbin/lvm
+    chmod 755 /usr/local/sbin/lvm
+    touch /run/hold
+    blkrepl --admin /disk/nodes/n2/admin.sock volume create old --size 4MiB >/root/old.log 2>&1 &
+    within 90 grep -q 'is zeroed on n1' /root/old.log
+    kill $!
+    rm /run/hold
     blkrepl volume create old --size 4MiB
+    within 60 has_one vg1 old
+    rm /usr/local/sbin/lvm
+
+    # A node that is away catches up. Meanwhile, another logical volume takes the name of a replica.
     blkrepl volume create twin --size 4MiB
     within 60 in_sync old
     within 60 in_sync twin

@@ -70,6 +70,7 @@ fn known_requests(cluster: &Cluster, nodes: &[SocketAddr]) -> Result<()> {
         nodes[0],
         &[
             ("volume_serving", "node=n1 volume=vol0", Some(1)),
+            ("storage_usable", "node=n1 kind=dir", Some(1)),
             ("request_duration_seconds_count", "op=write", Some(9)),
             ("request_duration_seconds_bucket", "op=flush le=+Inf", Some(1)),
             ("request_duration_seconds_count", "op=read", Some(1)),

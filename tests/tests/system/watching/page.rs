@@ -52,6 +52,8 @@ fn a_good_day(cluster: &Cluster, browser: &mut Browser) -> Result<()> {
     browser.wait_text("#summary", &["All is well", "12 volumes are served and in sync"])?;
     browser.wait_text(".machine[data-name=n1]", &["up", "primary of 12 of 12 volumes"])?;
     browser.wait_text(".machine[data-name=n3]", &["witness"])?;
+    browser.wait_text(".machine[data-name=n1] .storage", &["free of", "promised"])?;
+    browser.wait_text(".copy[data-node=n2] .place", &["B in ", ".data"])?;
     browser.wait_true(
         "one('.link.good text').textContent == '12 copies in sync' && all('.machine .tile').length == 24",
     )?;
