@@ -50,7 +50,7 @@ first_boot() {
     chmod 755 /usr/local/sbin/lvm
     touch /run/hold
     blkrepl --admin /disk/nodes/n2/admin.sock volume create old --size 4MiB >/root/old.log 2>&1 &
-    within 90 grep -q 'is zeroed on n1' /root/old.log
+    within 90 grep -q 'waits for LVM on n1' /root/old.log
     kill $!
     rm /run/hold
     blkrepl volume create old --size 4MiB
@@ -92,6 +92,8 @@ first_boot() {
     systemctl stop blkrepl-map@fs
     [ "$(lvs --noheadings -o data_percent vg2/thin | cut -d. -f1)" -lt 50 ] || die "mkfs has filled the thin pool"
     lvchange -q --setautoactivation n "$(lv vg1 db)"
+    # The machine lacks the unit that does this at shut-down, and LVM's event daemon would not stop.
+    vgchange -q --monitor n
 }
 
 second_boot() {

@@ -87,7 +87,10 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
     };
     if let Some(zeroed) = reservation::zero_first(ops, &plan).await? {
         let (name, first) = (&wanted.volume, ops.state().node_label(plan.first));
-        let text = format!("volume {name} is zeroed on {first}: {} of {}", bytes(zeroed), bytes(wanted.size));
+        let text = match zeroed {
+            0 => format!("volume {name} waits for LVM on {first}"),
+            _ => format!("volume {name} is zeroed on {first}: {} of {}", bytes(zeroed), bytes(wanted.size)),
+        };
         ops.reservations.pause(plan);
         return Ok(Done::of_cluster(text).going());
     }
