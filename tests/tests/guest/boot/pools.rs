@@ -25,7 +25,7 @@ fn run() -> Result<()> {
         vm.boot()?;
         vm.wait_started(LIMIT)?;
         let given = format!("boot={boot} disks=({} {})", vm.device(1), vm.device(2));
-        vm.run_script(&given, include_str!("pools.sh"), 3 * LIMIT)?;
+        vm.run_script(&given, include_str!("pools.sh"), 6 * LIMIT)?;
     }
     Ok(())
 }

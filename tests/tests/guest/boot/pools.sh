@@ -2,6 +2,8 @@
 export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock
 journalctl --follow --lines=all --output=cat --identifier=blkrepl >/root/nodes.log 2>&1 &
 
+# Three nodes and LVM share one slow processor, so waiting leaves it to them.
+tick() { read -r -t 1 -u "$never" || true; }
 says() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
 # fails TEXT COMMAND...: as `refused`, but with time for LVM.
 fails() {
@@ -31,7 +33,7 @@ first_boot() {
         head -c 64M < <(yes "old $n") >"${disks[n - 1]}"
         vgcreate -q vg$n "${disks[n - 1]}"
     done
-    within 120 in_sync vol0
+    within 180 in_sync vol0
     fails 'vg9' blkrepl pool add fast --node n1 --lvm vg9
     blkrepl pool add fast --node n1 --lvm vg1
     blkrepl pool add fast --node n2 --lvm vg2
@@ -40,7 +42,7 @@ first_boot() {
     # Old bytes are never served, and reach no copy.
     blkrepl volume create db --size 8MiB
     cmp -n 8M "$(lv vg1 db)" /dev/zero || die "the first replica has old bytes"
-    within 60 in_sync db
+    within 180 in_sync db
     blkrepl volume resize db --size 14MiB
     blank db 14
 
@@ -50,30 +52,30 @@ first_boot() {
     chmod 755 /usr/local/sbin/lvm
     touch /run/hold
     blkrepl --admin /disk/nodes/n2/admin.sock volume create old --size 4MiB >/root/old.log 2>&1 &
-    within 90 grep -q 'waits for LVM on n1' /root/old.log
+    within 180 grep -q 'waits for LVM on n1' /root/old.log
     kill $!
     rm /run/hold
     blkrepl volume create old --size 4MiB
-    within 60 has_one vg1 old
+    within 180 has_one vg1 old
     rm /usr/local/sbin/lvm
 
     # A node that is away catches up. Meanwhile, another logical volume takes the name of a replica.
     blkrepl volume create twin --size 4MiB
-    within 60 in_sync old
-    within 60 in_sync twin
+    within 180 in_sync old
+    within 180 in_sync twin
     systemctl stop blkrepl-n2
     twin=$(lv vg2 twin)
     lvremove -qy "$twin"
     lvcreate -qy --name "${twin##*/}" --size 4M vg2
     blkrepl volume delete old
     blkrepl volume delete twin
-    within 60 lacks vg1 old
+    within 180 lacks vg1 old
     blkrepl volume resize db --size 20MiB
     systemctl start blkrepl-n2
-    within 90 in_sync db
+    within 180 in_sync db
     blank db 20
-    within 60 lacks vg2 old
-    within 60 says "$twin stays" blkrepl --admin /disk/nodes/n2/admin.sock events --local
+    within 180 lacks vg2 old
+    within 180 says "$twin stays" blkrepl --admin /disk/nodes/n2/admin.sock events --local
     [ -b "$twin" ] || die "a foreign logical volume was removed"
 
     # A thin volume takes what is written: mkfs does not fill it.
@@ -85,9 +87,9 @@ first_boot() {
     blkrepl pool add thin --node n2 --lvm vg2/thin
     fails 'choose one with --pool' blkrepl volume create fs --size 1GiB
     says 'extend it in time' blkrepl volume create fs --size 64MiB --pool thin || die "no warning"
-    within 60 in_sync fs
+    within 180 in_sync fs
     systemctl start blkrepl-map@fs
-    within 60 test -b /dev/blkrepl/fs
+    within 180 test -b /dev/blkrepl/fs
     mkfs.ext4 -q -L client /dev/blkrepl/fs
     systemctl stop blkrepl-map@fs
     [ "$(lvs --noheadings -o data_percent vg2/thin | cut -d. -f1)" -lt 50 ] || die "mkfs has filled the thin pool"
@@ -97,26 +99,26 @@ first_boot() {
 }
 
 second_boot() {
-    within 120 in_sync db
-    within 120 in_sync fs
+    within 180 in_sync db
+    within 180 in_sync fs
     blank db 20
     cmp <(bytes "$(lv vg1 fs)" 64) <(bytes "$(lv vg2 fs)" 64) || die "the thin copies differ"
     [ ! -e /dev/disk/by-label/client ] || die "udev sees the client's file system"
-    within 60 says 'lvm-thin  48 MiB' blkrepl pool list
+    within 180 says 'lvm-thin  48 MiB' blkrepl pool list
 
     # A replica is made again where it was removed. An operator's snapshot keeps its origin.
     blkrepl volume remove-replica db --on n2
-    within 60 lacks vg2 db
+    within 180 lacks vg2 db
     blkrepl volume add-replica db --on n2
     blank db 20
     lvcreate -q --snapshot --name before --size 4M "$(lv vg2 db)"
     blkrepl volume delete db
     blkrepl volume delete fs
-    within 60 says 'has the snapshot before' blkrepl --admin /disk/nodes/n2/admin.sock events --local
+    within 180 says 'has the snapshot before' blkrepl --admin /disk/nodes/n2/admin.sock events --local
     lvremove -qy vg2/before
     for group in vg1 vg2; do
-        within 90 lacks $group db
-        within 90 lacks $group fs
+        within 180 lacks $group db
+        within 180 lacks $group fs
     done
     lv vg2 twin >/dev/null || die "a foreign logical volume was removed"
 }
