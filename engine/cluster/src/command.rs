@@ -56,7 +56,7 @@ pub struct Command {
 }
 
 /// The refusal for a feature that the cluster's feature level does not include yet.
-pub(super) const NOT_YET: &str =
+pub const NOT_YET: &str =
     "the cluster does not use this feature yet; install this release on every node, and try again";
 
 impl Command {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use blkrepl_cluster::command::{Applied, ClusterOp, Command, ENTRIES_PER_MESSAGE_MAX, RequestId};
+use blkrepl_cluster::command::{Applied, ClusterOp, Command, ENTRIES_PER_MESSAGE_MAX, NOT_YET, RequestId};
 use blkrepl_cluster::failover::VolumeReport;
 use blkrepl_cluster::lease::{LeaseSnapshot, NodeLease, with_drift};
 use blkrepl_cluster::state::{ClusterState, LEASE_MAX, LEASE_MIN, VOLUMES_MAX};
@@ -371,6 +371,9 @@ impl Inner {
                     }
                     return Err(SubmitError::Unknown("it took effect but did not arrive here yet".into()));
                 }
+                // This node has applied the feature level that the command needs. The leader has committed that level,
+                // but may apply it a moment later than a follower.
+                Attempt::Declined(why) if why == NOT_YET => last = why,
                 Attempt::Declined(why) if uncertain => return Err(SubmitError::Unknown(why)),
                 Attempt::Declined(why) => return Err(SubmitError::Refused(why)),
                 Attempt::NoEffect(why) => last = why,
