@@ -240,7 +240,7 @@ pub(super) fn check_data_node(state: &ClusterState, node: NodeId) -> Result<(), 
     match state.nodes.get(&node) {
         None => Err(Refused(format!("{node} is not in this cluster"))),
         Some(record) if record.kind == NodeKind::Witness => {
-            Err(Refused(format!("{node} is a witness and holds no replicas; choose a data node")))
+            Err(Refused(format!("{} is a witness and holds no replicas; choose a data node", record.name)))
         }
         Some(_) => Ok(()),
     }

@@ -74,9 +74,6 @@ impl Replica {
     }
 
     fn incoming_failed(&mut self, kind: DiskErrorKind) {
-        self.fail(format!(
-            "writing data failed: {kind}; this replica is taken out, mend the disk (or free space) and restart the \
-             node, it will be resynced"
-        ));
+        self.fail(format!("writing data failed: {kind}; this replica is taken out, {}", kind.remedy()));
     }
 }

@@ -221,6 +221,16 @@ pub enum DiskErrorKind {
     NoSpace,
 }
 
+impl DiskErrorKind {
+    /// What an operator has to do for a replica that has left the in-sync set because a write failed in this way.
+    pub(super) fn remedy(self) -> &'static str {
+        match self {
+            Self::Io => "mend the disk and restart the node, it will be resynced",
+            Self::NoSpace => "free some space, and it will be resynced by itself",
+        }
+    }
+}
+
 impl fmt::Display for DiskErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -46,7 +46,9 @@ pub(crate) async fn drain(ops: &Arc<Operations>, name: &str, force: bool) -> Res
         };
         ops.cluster.submit(ClusterOp::SetDuty { node: id, duty: Some(Duty::Drained) }).await?;
         ops.events.record(None, NewEvent::new(EventKind::NodeDrained, format!("{name} is drained")));
-        return Ok(Done::of_cluster(format!("{name} moves its volumes to other nodes{warning}")).going());
+        let is_witness = state.nodes.get(&id).is_some_and(|node| node.kind == NodeKind::Witness);
+        let what = if is_witness { "is drained" } else { "moves its volumes to other nodes" };
+        return Ok(Done::of_cluster(format!("{name} {what}{warning}")).going());
     }
     if let Some(step) = services::move_off(ops, id).await? {
         return Ok(step);

@@ -345,10 +345,10 @@ impl Primary {
             Ok(_) => part.local_done = true,
             Err(kind) if alone && self.member_joining().is_none() => self.only_copy_failed(local, seq, kind),
             Err(kind) => {
-                return self.fail(local, format!(
-                    "writing data failed: {kind}; the role is handed over, mend the disk (or free space) and \
-                     restart the node, it will be resynced"
-                ));
+                return self.fail(
+                    local,
+                    format!("writing data failed: {kind}; the role is handed over, {}", kind.remedy()),
+                );
             }
         }
         self.part_progress(local, seq);
