@@ -17,6 +17,8 @@ use crate::events::{EventLog, NewEvent};
 
 /// Most characters logged of one field.
 const FIELD_CHARS_MAX: usize = 200;
+/// The actions on a service whose only argument is a node.
+const NAMES_A_NODE: [&str; 2] = ["move", "reset_on"];
 /// Most multi-step commands that are tracked at once.
 const STEPPING_MAX: usize = 128;
 /// If the next step of a multi-step command comes later than this, it is logged as a new command.
@@ -105,10 +107,16 @@ pub(crate) fn describe(request: &Request) -> String {
     let mut text = fields["op"].as_str().unwrap_or_default().to_owned();
     for name in request.audited_fields() {
         let value = match &fields[name] {
-            Value::Null | Value::Bool(false) => continue,
+            // A flag that is not set is left out, but turning something off is the command itself.
+            Value::Bool(false) if name != "on" => continue,
+            Value::Null => continue,
+            Value::Object(change) if change.is_empty() => continue,
             Value::Array(list) if list.is_empty() => continue,
-            // Log only the action's name: a service description contains commands, which may hold passwords.
-            Value::Object(action) if name == "action" && !action.contains_key("move") => {
+            // Of an action, log only its name and its node: a service description contains commands, which may hold
+            // passwords.
+            Value::Object(action)
+                if name == "action" && !NAMES_A_NODE.iter().any(|key| action.contains_key(*key)) =>
+            {
                 json!(action.keys().next())
             }
             value => value.clone(),
@@ -137,6 +145,11 @@ mod tests {
             told(json!({"op": "service", "name": "db", "action": {"move": "n2"}})),
             r#"service name="db" action={"move":"n2"}"#
         );
+        assert_eq!(
+            told(json!({"op": "service", "name": "db", "action": {"reset_on": "n2"}})),
+            r#"service name="db" action={"reset_on":"n2"}"#
+        );
+        assert_eq!(told(json!({"op": "maintenance", "on": false})), "maintenance on=false");
         assert!(told(json!({"op": "demote", "volume": "v".repeat(60_000)})).len() < 2 * FIELD_CHARS_MAX);
     }
 
