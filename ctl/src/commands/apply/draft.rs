@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use blkrepl_api::{NodeKind, Refusal, Request};
+use blkrepl_api::{NodeKind, Refusal, RefusalKind, Request};
 
 use super::model::Model;
 use super::report::Report;
@@ -15,6 +15,8 @@ use crate::commands::cluster_file::present::Present;
 /// What the flags say.
 pub(super) struct Options {
     pub(super) deletes: bool,
+    /// Only show the difference.
+    pub(super) is_dry_run: bool,
     /// Wait until the services have started.
     pub(super) waits: bool,
     pub(super) client_dir: PathBuf,
@@ -59,6 +61,15 @@ impl Draft<'_> {
 
     pub(super) fn step(&mut self, step: Step) {
         self.plan.steps.push(step);
+    }
+
+    /// Refuses the plan for a reason that passes, such as maintenance mode. A dry run only notes the reason.
+    pub(super) fn hold_back(&mut self, why: String) -> Result<(), Refusal> {
+        if !self.options.is_dry_run {
+            return Err(RefusalKind::InUse.with(format!("{why}. Nothing was changed")));
+        }
+        self.plan.report.notes.push(why);
+        Ok(())
     }
 
     /// Records a mistake at `path` unless the cluster will have this volume.

@@ -64,7 +64,12 @@ impl ApplyArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let (wanted, places) = read::load(&self.file)?;
         let client_dir = std::path::absolute(&self.client_dir)?;
-        let options = Options { deletes: self.delete, waits: !self.no_wait, client_dir };
+        let options = Options {
+            deletes: self.delete,
+            is_dry_run: self.confirm.is_dry_run(),
+            waits: !self.no_wait,
+            client_dir,
+        };
         let Plan { mut report, trials, steps } =
             Plan::new(&wanted, places, &Present::certain(invocation)?, &options)?;
         for trial in &trials {

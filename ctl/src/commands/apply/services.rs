@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::services::{ServiceAction, ServiceView};
-use blkrepl_api::{Refusal, RefusalKind, request};
+use blkrepl_api::{Refusal, request};
 use blkrepl_cluster::service::{ServiceOp, ServiceSpec};
 use blkrepl_cluster::{Level, Refused};
 use blkrepl_raft::names::known_ips;
@@ -75,10 +75,10 @@ pub(super) fn plan(draft: &mut Draft<'_>) -> Result<(), Refusal> {
         let stop = (!old.stopped && !is_to_run) || (is_rewritten && (!old.stopped || view.place().is_some()));
         let start = is_to_run && (stop || old.stopped);
         if view.paused && (stop || start) {
-            return Err(RefusalKind::InUse.with(format!(
+            draft.hold_back(format!(
                 "service {name} is paused, and would have to stop or start; `blkrepl service resume {name}` ends the \
-                 pause. Nothing was changed"
-            )));
+                 pause"
+))?;
         }
         stops.extend(stop.then(|| name.clone()));
         starts.extend(start.then(|| name.clone()));
@@ -94,10 +94,10 @@ pub(super) fn plan(draft: &mut Draft<'_>) -> Result<(), Refusal> {
     if let Some(name) =
         stops.iter().chain(&starts).next().filter(|_| draft.present.status.maintenance.is_some())
     {
-        return Err(RefusalKind::InUse.with(format!(
+        draft.hold_back(format!(
             "maintenance mode is on, and service {name} would have to stop or start; `blkrepl maintenance off` ends \
-             the mode. Nothing was changed"
-        )));
+             the mode"
+))?;
     }
     if !stops.is_empty() {
         let back =

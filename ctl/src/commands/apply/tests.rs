@@ -28,7 +28,11 @@ fn cluster(text: &str) -> Present {
 
 fn plan(present: &Present, text: &str, deletes: bool) -> Result<Plan, Refusal> {
     let (wanted, places) = read::parse("f", text.as_bytes())?;
-    Plan::new(&wanted, places, present, &Options { deletes, waits: true, client_dir: "/nowhere".into() })
+    Plan::new(&wanted, places, present, &options(deletes))
+}
+
+fn options(deletes: bool) -> Options {
+    Options { deletes, is_dry_run: false, waits: true, client_dir: "/nowhere".into() }
 }
 
 /// The steps in short, separated by commas.
@@ -160,6 +164,10 @@ fn a_restart_is_foretold_and_an_interrupted_one_is_finished() {
     let mut paused = cluster(&two("start = 'old'"));
     paused.status.services[0].paused = true;
     assert!(refusal(&paused, &two("start = 'new'"), false).contains("service resume db"));
+    let (wanted, places) = read::parse("f", two("start = 'new'").as_bytes()).unwrap();
+    let dry = Plan::new(&wanted, places, &paused, &Options { is_dry_run: true, ..options(false) }).unwrap();
+    let text = dry.report.text();
+    assert!(text.contains("new") && text.contains("Note: service db is paused"), "{text}");
 }
 
 #[test]
