@@ -21,6 +21,7 @@ use crate::cluster::calls;
 use crate::cluster::lookup::find_volume;
 use crate::events::NewEvent;
 use crate::operations::outcome::{done, is_served};
+use crate::operations::status::status;
 use crate::operations::{Operations, pools};
 
 /// Interval at which the leader asks the nodes that have fallen out of sync, and how long it waits for their answers.
@@ -112,6 +113,13 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
     }
 }
 
+/// The bytes that the primary's replica takes on its disk, if that is known.
+async fn taken_by_primary(ops: &Arc<Operations>, volume: &VolumeRecord) -> Option<u64> {
+    let view = status(ops).await.volumes.into_iter().find(|view| view.name == volume.name)?;
+    let primary = view.primary?;
+    view.replicas.into_iter().find(|replica| replica.node == primary)?.place?.taken_bytes
+}
+
 async fn take(
     ops: &Arc<Operations>,
     state: &ClusterState,
@@ -131,7 +139,8 @@ async fn take(
         }
     };
     let (wish, is_free) = (Wish::default(), |node| volume.replica(node).is_none());
-    let (fit, mut reasons) = sites::by_room(ops, state, wish, Some(volume.id), is_free).await;
+    let needed = taken_by_primary(ops, volume).await.unwrap_or(volume.geometry.size());
+    let (fit, mut reasons) = sites::by_room(ops, state, wish, Some(volume.id), needed, is_free).await;
     for node in fit {
         let placing = Placing { overwrite: false, as_file: false, wish, instead_of: Some(away) };
         match replicas::add_on(ops, state, volume, node, placing).await {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blkrepl_api::request::{NodeReplace, VolumeCreate};
+use blkrepl_api::size::bytes;
 use blkrepl_api::storage::StorageView;
 use blkrepl_api::{NodePath, Refusal, RefusalKind};
 use blkrepl_cluster::pools::Site;
@@ -159,7 +160,7 @@ pub(crate) async fn for_copies(
     let mut chosen: Vec<String> = wanted.disks.iter().map(|disk| disk.node.clone()).collect();
     let wish = Wish { disk: None, pool: wanted.pool.as_deref() };
     let (fit, unfit) =
-        by_room(ops, state, wish, None, |node| !chosen.contains(&state.node_label(node))).await;
+        by_room(ops, state, wish, None, 0, |node| !chosen.contains(&state.node_label(node))).await;
     chosen.extend(fit.into_iter().map(|node| state.node_label(node)));
     if chosen.len() < copies {
         let can = if chosen.is_empty() { "no node".into() } else { format!("only {}", chosen.join(" and ")) };
@@ -171,12 +172,14 @@ pub(crate) async fn for_copies(
 }
 
 /// The data nodes that can take a replica, best first, and why the others cannot. Nodes with a pool come first. Among
-/// them, the room counts that stays free when the replicas that are there have written all their blocks.
+/// them, the room counts that stays free when the replicas that are there have written all their blocks. A node is
+/// unfit unless it has `needed` bytes free now.
 pub(crate) async fn by_room(
     ops: &Arc<Operations>,
     state: &ClusterState,
     wish: Wish<'_>,
     volume: Option<VolumeId>,
+    needed: u64,
     is_wanted: impl Fn(NodeId) -> bool,
 ) -> (Vec<NodeId>, Vec<String>) {
     let data = state.nodes.values().filter(|node| node.kind == NodeKind::Data && is_wanted(node.id));
@@ -184,7 +187,7 @@ pub(crate) async fn by_room(
     let measured: BTreeMap<_, _> = pools::measure(ops, &nodes, state.applied).await.into_iter().collect();
     let (mut fit, mut unfit) = (Vec::new(), Vec::new());
     for node in nodes {
-        match room_of(state, node, measured.get(&node), wish.site(state, node, volume)) {
+        match room_of(state, node, measured.get(&node), wish.site(state, node, volume), needed) {
             Ok(room) => fit.push((Reverse(room), node)),
             Err(why) => unfit.push(why.text),
         }
@@ -199,6 +202,7 @@ fn room_of(
     node: NodeId,
     measured: Option<&Vec<StorageView>>,
     site: Result<Option<Site>, Refusal>,
+    needed: u64,
 ) -> Result<(bool, i128), Refusal> {
     let (label, site) = (state.node_label(node), site?);
     if !state.does_full_part(node) {
@@ -209,5 +213,28 @@ fn room_of(
     let storage = storage.ok_or_else(|| format!("{label} does not answer"))?;
     let room =
         storage.room.ok_or_else(|| format!("{label}: {}", storage.error.clone().unwrap_or_default()))?;
+    if room.free_bytes < needed {
+        let (free, needed) = (bytes(room.free_bytes), bytes(needed));
+        return Err(format!("{label} has {free} free, and the copy takes {needed}").into());
+    }
     Ok((pool.is_some(), room.unpromised()))
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_api::storage::{Room, StorageKind};
+
+    use super::*;
+    use crate::cluster::fixture::cluster;
+
+    #[test]
+    fn a_node_without_the_room_for_a_copy_is_unfit() {
+        let room = Some(Room { size_bytes: 8 << 20, free_bytes: 1 << 20, ..Room::default() });
+        let storage =
+            StorageView { pool: None, kind: StorageKind::Dir, path: "/srv".into(), room, error: None };
+        let measured = vec![storage];
+        let room = |needed| room_of(&cluster(&[1, 2]), NodeId(2), Some(&measured), Ok(None), needed);
+        assert_eq!(room(1 << 20).unwrap(), (false, 1 << 20));
+        assert_eq!(room(2 << 20).unwrap_err().text, "n2 has 1 MiB free, and the copy takes 2 MiB");
+    }
 }
