@@ -1,4 +1,5 @@
-//! Turns SIGINT, SIGTERM and SIGHUP into a flag that blocking commands such as `map` and `dev` poll.
+//! Turns SIGINT, SIGTERM and SIGHUP into a flag that blocking commands such as `map` and `dev` poll, or puts
+//! them off during work that should not be left half done.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,5 +26,31 @@ impl Interrupt {
     /// True once the user wants the program to end.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Puts off the first SIGINT, SIGTERM or SIGHUP. A second signal ends the process at once.
+#[derive(Debug)]
+pub struct Grace(Arc<AtomicBool>);
+
+impl Grace {
+    /// Begins the grace.
+    ///
+    /// # Errors
+    /// The handlers cannot be installed.
+    pub fn begin() -> std::io::Result<Self> {
+        let is_over = Arc::new(AtomicBool::new(false));
+        for signal in [SIGINT, SIGTERM, SIGHUP] {
+            // The actions run in this order, so the first signal still finds the flag unset.
+            signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_over))?;
+            signal_hook::flag::register(signal, Arc::clone(&is_over))?;
+        }
+        Ok(Self(is_over))
+    }
+
+    /// Lets signals end the process again. True if a signal has come meanwhile.
+    #[must_use]
+    pub fn end(self) -> bool {
+        self.0.swap(true, Ordering::SeqCst)
     }
 }

@@ -164,6 +164,18 @@ fn a_service_restarts_as_foretold_even_if_the_command_is_cut_short() {
         hosts.wait("app", |shown| shown["state"] == "running")?;
         let notes = fs::read_to_string(dir.join("notes"))?;
         ensure!(notes == "db1\napp\ndb2\napp\n", "{notes}");
+
+        // A signal that can be handled waits until the services run again.
+        write(3)?;
+        ["go", "stops"].iter().try_for_each(|name| fs::remove_file(dir.join(name)))?;
+        let mut second = Proc::spawn("apply", &mut command, &dir.join("hang-up.log"))?;
+        wait_until("the stop of db", SERVICE_LIMIT, || dir.join("stops").exists())?;
+        second.signal(Signal::HUP)?;
+        fs::write(dir.join("go"), "")?;
+        ensure!(second.wait(SERVICE_LIMIT)?.success(), "{}", second.output());
+        hosts.wait("app", |shown| shown["state"] == "running")?;
+        let notes = fs::read_to_string(dir.join("notes"))?;
+        ensure!(notes.ends_with("db2\napp\ndb3\napp\n"), "{notes}");
         let last = cluster.cli("n1", &["apply", &file])?.ok()?.stdout;
         ensure!(last.starts_with("Nothing to change") && last.contains("service worker"), "{last}");
 

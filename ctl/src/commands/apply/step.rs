@@ -7,6 +7,7 @@ use blkrepl_api::request::{ClientAdd, VolumeCreate};
 use blkrepl_api::services::{ServiceAction, ServiceState};
 use blkrepl_api::{Done, Refusal, Request, request};
 use blkrepl_host::errors::with_next_step;
+use blkrepl_host::signals::Grace;
 
 use super::client_files;
 use crate::commands::service::action;
@@ -41,10 +42,14 @@ pub(super) fn try_out(invocation: &Invocation, trial: &Request) -> Result<(), Re
 
 /// Takes the steps until one fails. `tell` gets the result of each.
 pub(super) fn take_all(invocation: &Invocation, steps: &[Step], tell: &dyn Fn(&str)) -> Result<(), Refusal> {
-    let mut stopped: &[String] = &[];
-    for step in steps {
-        if let Step::Stop { back, .. } = step {
+    let (mut stopped, mut grace): (&[String], _) = (&[], None);
+    for (at, step) in steps.iter().enumerate() {
+        if let Step::Stop { back, .. } = step
+            && !back.is_empty()
+        {
             stopped = back;
+            // A lost terminal must not leave services down that were only to restart.
+            grace = Some(Grace::begin().map_err(|error| format!("cannot handle signals: {error}"))?);
         }
         if let Err(error) = take(invocation, step, tell) {
             let mut refusal =
@@ -59,6 +64,9 @@ pub(super) fn take_all(invocation: &Invocation, steps: &[Step], tell: &dyn Fn(&s
         }
         if let Step::Start { .. } = step {
             stopped = &[];
+            if grace.take().is_some_and(Grace::end) && at + 1 < steps.len() {
+                return Err("interrupted; the file is not fully applied, so repeat the command".into());
+            }
         }
     }
     Ok(())
