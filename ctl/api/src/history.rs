@@ -52,6 +52,7 @@ fn kind_and_key(kind: EntryKind) -> (EventKind, Option<&'static str>) {
         EntryKind::Resized => (EventKind::Resized, None),
         EntryKind::ReplicaAdded => (EventKind::ReplicaAdded, None),
         EntryKind::ReplicaRemoved => (EventKind::ReplicaRemoved, None),
+        EntryKind::RestoreWaits => (EventKind::RestoreWaits, None),
         EntryKind::Failover => (EventKind::Failover, None),
         EntryKind::Moved => (EventKind::Moved, None),
         EntryKind::Promoted => (EventKind::Promoted, None),

@@ -171,14 +171,24 @@ fn a_node_away(fleet: &mut Fleet, pool: &Path) -> Result<()> {
 fn restoring(fleet: &mut Fleet) -> Result<()> {
     must(fleet, "volume create stays --size 4MiB --replicas n1,n3")?;
     settled(fleet, "stays", &["n1", "n3"])?;
+    must(fleet, "volume create everywhere --size 4MiB --replicas n1,n2,n3")?;
+    settled(fleet, "everywhere", &["n1", "n2", "n3"])?;
+    must(fleet, "volume set everywhere --restore-after 5s")?;
     must(fleet, "volume set db --restore-after 5s")?;
     ensure!(json(fleet, "volume show db")?["restore_after_s"] == 5);
     let before = settled(fleet, "db", &["n1", "n3"])?;
     fleet.end("n3", Signal::KILL)?;
     let after = settled(fleet, "db", &["n1", "n2"])?;
     compare(&after[0], &after[1], 6 * MIB)?;
+    wait_for("the history to tell of a copy that no node can take", FAILOVER_LIMIT, || {
+        let history = must(fleet, "events --cluster")?;
+        ensure!(history.contains("cannot be restored yet"), "{history}");
+        Ok(())
+    })?;
     fleet.serve("n3")?;
     gone(&before[1])?;
+    settled(fleet, "everywhere", &["n1", "n2", "n3"])?;
+    delete(fleet, "everywhere")?;
     settled(fleet, "stays", &["n1", "n3"])?;
     must(fleet, "volume set db --restore-after never")?;
     ensure!(json(fleet, "volume show db")?["restore_after_s"].is_null());

@@ -98,8 +98,14 @@ fn entry(event: EventRecord) -> Option<Entry> {
     let kind = match event.kind {
         EventKind::Command => EntryKind::Command,
         EventKind::Stopping => EntryKind::Stopping,
+        EventKind::RestoreWaits => EntryKind::RestoreWaits,
         _ => return None,
     };
-    let name = event.data.get("user").and_then(|user| user.as_str()).map(str::to_owned);
+    let name = event
+        .data
+        .get("user")
+        .and_then(|user| user.as_str())
+        .map(str::to_owned)
+        .or(event.volume.filter(|_| kind == EntryKind::RestoreWaits));
     Some(Entry { time_ms: event.time_ms, kind, node: event.node, name, text: event.text }.trimmed())
 }

@@ -40,6 +40,7 @@ pub enum EntryKind {
     Resized,
     ReplicaAdded,
     ReplicaRemoved,
+    RestoreWaits,
     Failover,
     Moved,
     Promoted,

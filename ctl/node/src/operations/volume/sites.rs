@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blkrepl_api::request::{NodeReplace, VolumeCreate};
-use blkrepl_api::size::bytes;
 use blkrepl_api::storage::StorageView;
 use blkrepl_api::{NodePath, Refusal, RefusalKind};
 use blkrepl_cluster::pools::Site;
@@ -214,8 +213,8 @@ fn room_of(
     let room =
         storage.room.ok_or_else(|| format!("{label}: {}", storage.error.clone().unwrap_or_default()))?;
     if room.free_bytes < needed {
-        let (free, needed) = (bytes(room.free_bytes), bytes(needed));
-        return Err(format!("{label} has {free} free, and the copy takes {needed}").into());
+        // No figures: a reason that changes would be recorded again at each try.
+        return Err(format!("{label} has too little free room; see `blkrepl status`").into());
     }
     Ok((pool.is_some(), room.unpromised()))
 }
@@ -235,6 +234,6 @@ mod tests {
         let measured = vec![storage];
         let room = |needed| room_of(&cluster(&[1, 2]), NodeId(2), Some(&measured), Ok(None), needed);
         assert_eq!(room(1 << 20).unwrap(), (false, 1 << 20));
-        assert_eq!(room(2 << 20).unwrap_err().text, "n2 has 1 MiB free, and the copy takes 2 MiB");
+        assert!(room(2 << 20).unwrap_err().text.starts_with("n2 has too little free room"));
     }
 }
