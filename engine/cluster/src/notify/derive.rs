@@ -48,7 +48,7 @@ pub fn change_of_volume(op: &ClusterOp) -> Option<(VolumeId, Option<&'static str
         }
         ClusterOp::ForcePromote { volume, .. } => (volume, Some("an operator forced it")),
         ClusterOp::Propose(p) => {
-            (&p.volume, matches!(p.kind, ProposalKind::HandOver(_)).then_some("the replica failed"))
+            (&p.volume, matches!(p.kind, ProposalKind::HandOver(_)).then_some("the disk failed or hung"))
         }
         _ => return None,
     };

@@ -67,7 +67,7 @@ fn a_volume_tells_of_what_nobody_planned() {
     c.propose_ok(two, ProposalKind::Drop(one));
     let expected = [
         "volume vol0 failed over from n2 to n1: the lease ended",
-        "volume vol0 failed over from n1 to n2: the replica failed",
+        "volume vol0 failed over from n1 to n2: the disk failed or hung",
         "volume vol0 is degraded: n1 is out; replicas in sync: 1 of 2",
         "volume vol0 is in sync on n1; replicas in sync: 2 of 2",
     ];
