@@ -188,7 +188,7 @@ mod tests {
             &["blkrepl", "volume", "create", "v", "--size", "1G", "--replicas", ""],
             &["blkrepl", "volume", "create", "v"],
             &["blkrepl", "volume", "create", "v", "--adopt", "/dev/sdb"],
-            &["blkrepl", "volume", "create", "v", "--size", "1G", "--disk", "n2:/dev/sdb"],
+            &["blkrepl", "volume", "create", "v", "--size", "1G", "--disk", "/dev/sdb"],
             &["blkrepl", "volume", "release", "v"],
             &["blkrepl", "volume", "verify"],
             &["blkrepl", "volume", "verify", "v", "--all"],
