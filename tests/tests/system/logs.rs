@@ -110,7 +110,7 @@ fn levels_change_for_a_while_and_lines_come_as_json() {
         ensure!(cluster.log("n2").contains("BLKREPL_LOG is ignored: 'loud' is no level"));
         ensure!(has_line(json!({"level": "info", "volume": "vol0", "kind": "config_followed"})));
         proc::refused(&cluster.cli("n2", &["log", "engine=debug"])?, &["blkrepl_engine"])?;
-        proc::refused(&cluster.cli("n2", &["log", "debug", "--for", "1year"])?, &["BLKREPL_LOG"])?;
+        proc::refused(&cluster.cli("n2", &["log", "debug", "--for", "1year"])?, &["log.levels"])?;
         ensure!(levels(&[])? == usual && !has_line(json!({"level": "debug"})));
 
         let changed = levels(&["openraft=debug"])?;

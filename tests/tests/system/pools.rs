@@ -195,7 +195,7 @@ fn restoring(fleet: &mut Fleet) -> Result<()> {
     Ok(())
 }
 
-fn disks(fleet: &mut Fleet) -> Result<()> {
+fn disks(fleet: &Fleet) -> Result<()> {
     let [one, two, three] = ["one.img", "two.img", "three.img"].map(|name| fleet.home(name));
     let [at_one, at_two, at_three] = [&one, &two, &three].map(|path| path.display());
     refused(
