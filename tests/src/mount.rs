@@ -182,7 +182,7 @@ impl Mount {
     /// Where it is busy or a write fails.
     pub fn unmount(&mut self) -> Result<()> {
         if let Some(at) = self.mounted.take() {
-            run_ok("umount", &[at.as_os_str()], STEP_LIMIT)?;
+            unmount_everywhere(&at)?;
         }
         Ok(())
     }
@@ -196,7 +196,7 @@ impl Mount {
         if let Some(device) = self.device.take() {
             run_ok("losetup", &["-d", &device], STEP_LIMIT)?;
         }
-        run_ok("umount", &[self.shown.as_os_str()], STEP_LIMIT)?;
+        unmount_everywhere(&self.shown)?;
         if let Some(mut fuse) = self.fuse.take() {
             fuse.wait(STEP_LIMIT)?;
         }
@@ -207,6 +207,13 @@ impl Mount {
     pub fn abandon(self) {
         drop(self);
     }
+}
+
+/// Unmounts `at`, also in the mount namespaces that other tests have made meanwhile. Their copies of the mount would
+/// keep the file system alive. Removing the mount point detaches them, so it is removed and made again.
+fn unmount_everywhere(at: &Path) -> Result<()> {
+    run_ok("umount", &[at.as_os_str()], STEP_LIMIT)?;
+    fs::remove_dir(at).and_then(|()| fs::create_dir(at)).with_context(|| format!("renew {}", at.display()))
 }
 
 impl Drop for Mount {
