@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::io::TICK;
-use crate::types::Nanos;
+use crate::types::{BlockRange, Geometry, Nanos};
 
 /// No disk gets more than this many peer timeouts for a request that clients wait for.
 pub(super) const CEILING_FACTOR: u32 = 8;
@@ -21,6 +21,14 @@ const HANG_FACTOR: u32 = 4;
 const SAMPLES_MIN: u32 = 40;
 /// The longest stall counts half after each period of this length.
 const HALF_LIFE: Duration = Duration::from_secs(600);
+
+/// Zeroing more bytes than this may take long on a healthy disk.
+const QUICK_ZERO_BYTES_MAX: u64 = 4 << 20;
+
+/// True if a healthy disk may need long to zero `blocks`.
+pub(super) fn is_long_zero(blocks: BlockRange, geometry: Geometry) -> bool {
+    blocks.count > QUICK_ZERO_BYTES_MAX / u64::from(geometry.block_size())
+}
 
 /// The present stall of one disk, and its longest recent stall.
 #[derive(Clone, Copy, Debug, Default)]

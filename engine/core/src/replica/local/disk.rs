@@ -11,7 +11,7 @@ use super::meta_store::{MetaIo, MetaWrite};
 use super::range_lock::{LockId, RangeLocks};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Output};
-use crate::replica::stall::{CEILING_FACTOR, Owes, Stall};
+use crate::replica::stall::{CEILING_FACTOR, Owes, Stall, is_long_zero};
 use crate::rising_map::RisingMap;
 use crate::types::{BlockRange, Nanos, NodeId};
 use crate::wire::WriteSeq;
@@ -73,7 +73,7 @@ struct InFlight {
     since: Nanos,
     purpose: DiskPurpose,
     lock: Option<LockId>,
-    /// The operation may take long on a healthy disk, because its range has no bound.
+    /// The operation may take long on a healthy disk, because of its range.
     is_long: bool,
 }
 
@@ -151,7 +151,7 @@ impl Local {
         );
         let id = DiskOpId(self.disk.next);
         self.disk.next += 1;
-        let is_long = matches!(op, DiskOp::Zero { .. })
+        let is_long = matches!(op, DiskOp::Zero { blocks, .. } if is_long_zero(blocks, self.geometry))
             || matches!(purpose, DiskPurpose::Growing | DiskPurpose::Primary(PrimaryIo::Extents(_)));
         self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long });
         self.out.push_back(Output::Disk(DiskRequest { id, op }));

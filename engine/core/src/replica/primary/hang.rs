@@ -15,7 +15,7 @@ use super::handover::Handover;
 use crate::replica::io::Event;
 use crate::replica::local::Local;
 use crate::replica::peer::LateAnswer;
-use crate::replica::stall::{CEILING_FACTOR, Owes};
+use crate::replica::stall::{CEILING_FACTOR, Owes, is_long_zero};
 use crate::types::{Nanos, NodeId, ProposalKind};
 use crate::wire::PeerMsg;
 
@@ -59,7 +59,9 @@ impl Primary {
         let flush = self.round.as_ref().filter(|round| round.waiting.contains(node));
         let answers_pings = self.reported_session(local, node).is_some()
             && local.peers[&node].echo.unanswered(local.now) < prompt(local);
-        if writes().next().is_none() && flush.is_none() || writes().any(|part| part.payload.is_none()) {
+        let is_long =
+            writes().any(|part| part.payload.is_none() && is_long_zero(part.blocks, local.geometry));
+        if writes().next().is_none() && flush.is_none() || is_long {
             Owes::Nothing
         } else if !answers_pings {
             Owes::Unknown

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::world::Hang;
-use super::{World, node, three, two};
+use super::{Options, World, node, three, two};
 use crate::replica::io::TICK;
 use crate::types::{NodeId, ProposalKind, ProposalOutcome};
 
@@ -128,14 +128,20 @@ fn disks_that_hang_together_stay_as_they_are() {
 }
 
 #[test]
-fn a_long_zeroing_and_a_short_cut_of_the_link_are_no_hang() {
-    for sick in [1, 2] {
-        let mut world = on_flash(two());
+fn only_the_zeroing_of_a_large_range_may_take_long() {
+    for (sick, blocks, members) in [(1, 1025, 2), (2, 1025, 2), (1, 1024, 1), (2, 1024, 1)] {
+        let mut world = World::new(&Options { blocks: 2048, ..Options::default() });
+        world.run(12);
+        let mut world = on_flash(world);
         world.nodes.get_mut(&node(sick)).unwrap().hangs.push(Hang::Write(5));
-        world.zero_bytes(node(1), 0, 16 * 4096);
-        world.run(100);
-        assert!(world.all_in_sync() && primary(&world) == node(1), "{:#?}", world.summary());
+        world.zero_bytes(node(1), 0, blocks * 4096);
+        world.run(40);
+        assert_eq!(world.config.in_sync.len(), members, "node {sick}, {blocks} blocks");
     }
+}
+
+#[test]
+fn a_short_cut_of_the_link_is_no_hang() {
     let mut world = on_flash(two());
     world.cut_wire(node(1), node(2));
     world.write(node(1), 5, false);
