@@ -5,6 +5,7 @@
 //! - [`service`]: which node runs which service; [`notify`]: notifications for operators;
 //! - [`health`]: what the death of a node would stop, and the record of findings;
 //! - [`history`]: what has happened in the cluster;
+//! - [`Retention`]: which snapshots or backups are kept;
 //! - [`pools`]: the storage of the nodes, and where replicas lie;
 //! - [`security`]: the keys of the nodes and clients that are admitted;
 //! - [`codec`]: the envelope of everything on disk and on the wire; [`level`]: the features that all nodes understand.
@@ -30,6 +31,7 @@ pub mod level;
 mod model;
 pub mod notify;
 mod refused;
+mod retention;
 pub mod service;
 pub mod state;
 mod store_id;
@@ -40,6 +42,7 @@ pub use failover::{Decisions, Failover, NodeReport, Reports, VolumeReport};
 pub use lease::{LeaseGrant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
 pub use refused::Refused;
+pub use retention::Retention;
 pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,
     StoreId, Tenure, VolumeRecord, pools, security,

@@ -127,14 +127,18 @@ impl ChangeSet {
         let (runs, bytes) = bytes.split_first_chunk()?;
         let (number, runs) = (u64::from(u32::from_le_bytes(*number)), u16::from_le_bytes(*runs));
         let base = Some(number * PAGE_BITS).filter(|base| *base < blocks)?;
-        let (body, rest) = bytes.split_at_checked(if runs == 0 { 8 * PAGE_WORDS } else { 4 * usize::from(runs) })?;
+        let (body, rest) =
+            bytes.split_at_checked(if runs == 0 { 8 * PAGE_WORDS } else { 4 * usize::from(runs) })?;
         if runs == 0 {
             let page = self.pages.entry(number).or_insert_with(|| Box::new([0; PAGE_WORDS]));
-            page.iter_mut().zip(body.as_chunks().0).for_each(|(word, bits)| *word |= u64::from_le_bytes(*bits));
+            page.iter_mut()
+                .zip(body.as_chunks().0)
+                .for_each(|(word, bits)| *word |= u64::from_le_bytes(*bits));
             return Some(rest);
         }
         for &[a, b, c, d] in body.as_chunks().0 {
-            let (start, count) = (u64::from(u16::from_le_bytes([a, b])), u64::from(u16::from_le_bytes([c, d])) + 1);
+            let (start, count) =
+                (u64::from(u16::from_le_bytes([a, b])), u64::from(u16::from_le_bytes([c, d])) + 1);
             if start + count > PAGE_BITS {
                 return None;
             }
