@@ -47,6 +47,8 @@ enum Command {
     Volume(commands::volume::VolumeCommand),
     #[command(subcommand)]
     Pool(commands::pool::PoolCommand),
+    #[command(subcommand)]
+    Snapshot(commands::snapshot::SnapshotCommand),
     #[command(flatten)]
     Role(commands::volume::RoleCommand),
     Map(commands::map::MapCommand),
@@ -95,6 +97,7 @@ impl Command {
             Self::Status(command) => command.run(invocation),
             Self::Volume(command) => command.run(invocation),
             Self::Pool(command) => command.run(invocation),
+            Self::Snapshot(command) => command.run(invocation),
             Self::Role(command) => command.run(invocation),
             Self::Map(command) => command.run(),
             Self::Unmap(command) => command.run(invocation),

@@ -8,7 +8,7 @@
 //! request/, reply, refusal  what crosses the socket
 //! client                    sends a request and waits for the reply
 //! status                    the cluster, its nodes, volumes and replicas
-//! events, facts, notify, paths, security, services, settings, storage, verify, why
+//! events, facts, notify, paths, security, services, settings, snapshots, storage, verify, why
 //!                           the types of one topic each, and their texts
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
@@ -45,6 +45,7 @@ pub mod services;
 pub mod settings;
 mod severity;
 pub mod size;
+pub mod snapshots;
 mod status;
 pub mod storage;
 pub mod table;

@@ -36,6 +36,7 @@ pub(crate) mod pool;
 pub(crate) mod secure;
 pub(crate) mod serve;
 pub(crate) mod service;
+pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod supervise;
 pub(crate) mod support_bundle;

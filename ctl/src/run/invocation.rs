@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use blkrepl_api::client::{self, ADMIN_SOCKET_DEFAULT, ANSWER_TIMEOUT};
+use blkrepl_api::snapshots::VolumeSnapshots;
 use blkrepl_api::{Refusal, Reply, StatusView, TypedRequest, VolumeView, request};
 use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
@@ -45,6 +46,12 @@ impl Invocation {
             .find(|volume| volume.name == name)
             .cloned()
             .ok_or_else(|| Refusal::unknown_volume(name, volumes.iter().map(|volume| volume.name.as_str())))
+    }
+
+    /// The snapshots and bookmarks of a volume.
+    pub(crate) fn snapshots(&self, volume: &str) -> Result<VolumeSnapshots, Refusal> {
+        let mut view = self.ask(&request::SnapshotList { volume: Some(volume.to_owned()) })?;
+        view.volumes.pop().ok_or_else(|| format!("the node has not listed volume {volume}").into())
     }
 
     /// Prints the result of a command: `value` with `--json`, and `text` without.

@@ -85,6 +85,11 @@ const OF_VOLUMES: &[Step] = &[
     Run("n1", &["node rejoin"]),
 ];
 
+const OF_SNAPSHOTS: &[Step] = &[
+    Run("n1", &["snapshot create", "snapshot list", "snapshot show"]),
+    Run("n2", &["snapshot rollback", "snapshot delete"]),
+];
+
 const OF_NODES: &[Step] = &[
     Run("n1", &["node list", "node show", "node drain", "node undrain"]),
     Run("n1", &["node add", "node tokens", "node revoke"]),
@@ -130,7 +135,7 @@ fn examples() -> Vec<String> {
 
 /// The entries of all tables.
 fn entries() -> Vec<&'static str> {
-    let steps = [FOUNDING, OF_VOLUMES, OF_NODES, OF_THE_REST].into_iter().flatten();
+    let steps = [FOUNDING, OF_VOLUMES, OF_SNAPSHOTS, OF_NODES, OF_THE_REST].into_iter().flatten();
     let run = steps.flat_map(|step| match step {
         Run(_, entries) => *entries,
         Attached(_, entry, _) | Interrupt(_, entry, _) | Serve(_, entry) => std::slice::from_ref(entry),
@@ -263,6 +268,11 @@ fn every_example_is_run_or_has_a_reason() {
 #[test]
 fn the_examples_about_volumes_and_clients_work() {
     play("examples_volumes", OF_VOLUMES);
+}
+
+#[test]
+fn the_examples_about_snapshots_work() {
+    play("examples_snapshots", OF_SNAPSHOTS);
 }
 
 #[test]

@@ -22,7 +22,8 @@ use crate::operations::volume::{
     adopt, clients, create, handover, promote, release, rename, resize, settings, verify,
 };
 use crate::operations::{
-    Operations, doctor, events, health, lease, log, maintenance, notify, pools, reload, services, why,
+    Operations, doctor, events, health, lease, log, maintenance, notify, pools, reload, services, snapshot,
+    why,
 };
 use crate::peers::tls::Trust;
 
@@ -104,6 +105,11 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::Verify(r) => reply(r, verify::begin(ops, r.clone()).await),
         Request::VerifyStop(r) => reply(r, verify::stop(cluster, &r.volume).await),
         Request::VerifyShow(r) => reply(r, verify::show(cluster, &r.volume).await),
+        Request::SnapshotCreate(r) => reply(r, snapshot::create(ops, r).await),
+        Request::SnapshotList(r) => reply(r, snapshot::list(ops, r.volume.as_deref()).await),
+        Request::SnapshotChanged(r) => reply(r, snapshot::changed(ops, r).await),
+        Request::SnapshotDelete(r) => reply(r, snapshot::delete(ops, r).await),
+        Request::SnapshotRollback(r) => reply(r, snapshot::rollback(ops, r).await),
         Request::VolumeRename(r) => reply(r, rename::rename(ops, &r.volume, &r.to).await),
         Request::VolumeRecreate(r) => reply(r, replicas::recreate(ops, r).await),
         Request::Promote(r) => reply(r, promote::promote(ops, r).await.map(with_services)),

@@ -19,6 +19,7 @@ pub(crate) mod pools;
 pub(crate) mod reload;
 pub(crate) mod security;
 pub(crate) mod services;
+pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod volume;
 pub(crate) mod why;

@@ -1,0 +1,97 @@
+//! `blkrepl snapshot create`.
+
+use std::str::FromStr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use blkrepl_api::client::ANSWER_TIMEOUT;
+use blkrepl_api::snapshots::{PointId, PointName, dated_name, parse_volumes};
+use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
+use blkrepl_host::random::random_id;
+use clap::Args;
+use serde::Serialize;
+
+use crate::help::examples;
+use crate::run::Invocation;
+
+/// How often a name from the date is tried. Another point may have been made in the same second.
+const DATED_TRIES_MAX: usize = 5;
+
+/// Take a snapshot of a volume, or of several volumes at one instant.
+///
+/// The volumes may be in use. A snapshot holds what a volume would hold after a power cut. The first snapshot of a
+/// volume reserves snapshot space beside each replica. When that space is full, the oldest snapshot is evicted.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    ("Take a snapshot of vol0", "blkrepl snapshot create vol0@before-upgrade"),
+    ("Take one that is named after the date and time", "blkrepl snapshot create vol0"),
+    ("Take a snapshot of two volumes at one instant", "blkrepl snapshot create vol0,data@monday"),
+    ("Only track which blocks change from now on", "blkrepl snapshot create vol0@mark --bookmark"),
+]))]
+pub(crate) struct SnapshotCreateArgs {
+    /// The volumes, separated by commas, and the name of the snapshot [default name: the time in UTC].
+    #[arg(value_name = "VOLUMES[@NAME]")]
+    point: Wanted,
+    /// Make a bookmark. It keeps no content, and serves as the start of an incremental backup.
+    #[arg(long)]
+    bookmark: bool,
+}
+
+/// A new point, with or without a name.
+#[derive(Clone, Debug)]
+struct Wanted {
+    volumes: Vec<String>,
+    name: Option<String>,
+}
+
+impl FromStr for Wanted {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<Self, Refusal> {
+        if text.contains('@') {
+            return text.parse().map(|PointName { volumes, name }| Self { volumes, name: Some(name) });
+        }
+        Ok(Self { volumes: parse_volumes(text)?, name: None })
+    }
+}
+
+/// The result, as `--json` prints it.
+#[derive(Serialize)]
+struct Created {
+    #[serde(flatten)]
+    done: Done,
+    name: String,
+    id: PointId,
+}
+
+impl SnapshotCreateArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        let is_taken = |error: &anyhow::Error| {
+            error.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.kind == RefusalKind::Exists)
+        };
+        let mut created = self.create(invocation);
+        for _ in 1..DATED_TRIES_MAX {
+            if self.point.name.is_some() || !created.as_ref().is_err_and(is_taken) {
+                break;
+            }
+            std::thread::sleep(Duration::from_secs(1));
+            created = self.create(invocation);
+        }
+        let created = created?;
+        invocation.print(&created, || render::done(&created.done))
+    }
+
+    fn create(&self, invocation: &Invocation) -> anyhow::Result<Created> {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let name = self.point.name.clone().unwrap_or_else(|| dated_name(now));
+        let id = PointId(random_id()?);
+        let request = request::SnapshotCreate {
+            volumes: self.point.volumes.clone(),
+            name: name.clone(),
+            bookmark: self.bookmark,
+            id: Some(id),
+            ..Default::default()
+        };
+        let done = invocation.finish(&request.into(), ANSWER_TIMEOUT, None)?;
+        Ok(Created { done, name, id })
+    }
+}

@@ -1,0 +1,38 @@
+//! `blkrepl snapshot`: the list of its commands.
+
+mod create;
+mod delete;
+mod list;
+mod rollback;
+mod show;
+
+use clap::Subcommand;
+
+use crate::help::examples;
+use crate::run::Invocation;
+
+/// Keep the content of a volume as it is now, and return to it later.
+#[derive(Debug, Subcommand)]
+#[command(after_help = examples(&[
+    ("Take a snapshot of vol0", "blkrepl snapshot create vol0@before-upgrade"),
+    ("List the snapshots of all volumes", "blkrepl snapshot list"),
+]))]
+pub(crate) enum SnapshotCommand {
+    Create(create::SnapshotCreateArgs),
+    List(list::SnapshotListArgs),
+    Show(show::SnapshotShowArgs),
+    Delete(delete::SnapshotDeleteArgs),
+    Rollback(rollback::SnapshotRollbackArgs),
+}
+
+impl SnapshotCommand {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        match self {
+            Self::Create(args) => args.run(invocation),
+            Self::List(args) => args.run(invocation),
+            Self::Show(args) => args.run(invocation),
+            Self::Delete(args) => args.run(invocation),
+            Self::Rollback(args) => args.run(invocation),
+        }
+    }
+}
