@@ -36,8 +36,8 @@ mod misbehaviour;
 
 pub use client::{
     ClientNegotiation, ClientOptions, Completion, ExportFacts, Handle, Membership, NbdClient, NbdError,
-    OptionErrorKind, Request, RequestOp, WithoutTls, connect_in_tenure, connect_raw, connect_session,
-    connect_to_read, is_local, list_exports, places, size_of,
+    OptionErrorKind, Request, RequestOp, StatusRun, WithoutTls, connect_in_tenure, connect_raw,
+    connect_session, connect_to_read, is_local, list_exports, places, size_of,
 };
 pub use context::{Contexts, MetaContext};
 pub use export::{

@@ -190,6 +190,10 @@ pub const NBD_STATE_ZERO: u32 = 1 << 1;
 /// Status flag of blkrepl's own context `blkrepl:dirty`: a replica that is missing or resyncing lacks some of the
 /// extent.
 pub const BLKREPL_STATE_DIRTY: u32 = 1 << 0;
+/// The name of a context that tells the changes since a point in time begins with this. QEMU defines these contexts.
+pub const QEMU_DIRTY_BITMAP: &str = "qemu:dirty-bitmap:";
+/// Status flag of `qemu:dirty-bitmap:NAME`: the extent has changed.
+pub const QEMU_STATE_DIRTY: u32 = 1 << 0;
 
 /// Length of the greeting in bytes.
 pub const GREETING_LEN: usize = 18;

@@ -8,9 +8,11 @@ use std::time::Instant;
 use blkrepl_reactor::ClientSession;
 use blkrepl_tls::{Channel, Identity, Purpose};
 
-use super::ClientOptions;
+use super::chunks::ContextIds;
 use super::error::{NbdError, OptionErrorKind};
 use super::sock::{Sock, is_local};
+use super::{ClientOptions, NbdClient};
+use crate::context::MetaContext;
 use crate::export::ReplicaAddress;
 use crate::proto::{self, be16, be32, be64};
 use crate::uri::{NbdUri, ServerAddress};
@@ -45,7 +47,8 @@ pub struct ExportFacts {
     /// Minimum block size, preferred block size and maximum payload, in bytes. `None` if the server did not report
     /// them.
     pub block_sizes: Option<[u32; 3]>,
-    /// The lineage of the volume's content. Only a blkrepl server reports it, and only for a client session.
+    /// The lineage of the volume's content, or the id of a snapshot. Only a blkrepl server reports it, and only to a
+    /// client that has a session or only reads.
     pub lineage: Option<u128>,
     /// The volume's current tenure, which the client passes in [`Membership::tenure`] when it reconnects. Only a
     /// blkrepl server reports it, only for a client session, and only if the cluster's feature level includes tenures.
@@ -160,6 +163,71 @@ impl ClientNegotiation {
         Ok((sock.into_channel()?, facts))
     }
 
+    /// Negotiates up to the transmission phase, and returns a client for the export.
+    ///
+    /// # Errors
+    /// As [`Self::hand_over`].
+    pub fn into_client(
+        self,
+        export: &str,
+        membership: Membership,
+        options: ClientOptions,
+    ) -> Result<NbdClient, NbdError> {
+        let (sock, facts) = self.go(export, membership)?;
+        Ok(NbdClient::on(sock, facts, options, None))
+    }
+
+    /// As [`Self::into_client`], for a client that only reads and may call [`NbdClient::block_status`]. It selects the
+    /// context `base:allocation`, and `qemu:dirty-bitmap:SINCE` if `since` names an older point of a snapshot's export.
+    ///
+    /// # Errors
+    /// As [`Self::hand_over`]. A context that the export lacks is refused as [`OptionErrorKind::Unknown`].
+    pub fn into_reader(
+        mut self,
+        export: &str,
+        since: Option<&str>,
+        options: ClientOptions,
+    ) -> Result<NbdClient, NbdError> {
+        tell(&mut self.sock, proto::NBD_OPT_STRUCTURED_REPLY, &[], self.deadline)?;
+        let mut names = vec![MetaContext::Allocation.name().to_owned()];
+        names.extend(since.map(|since| format!("{}{since}", proto::QEMU_DIRTY_BITMAP)));
+        let ids = self.select(export, &names)?;
+        let contexts = ContextIds { allocation: ids[0], changes: ids.get(1).copied() };
+        let (sock, facts) = self.go(export, Membership { only_reads: true, ..Membership::default() })?;
+        Ok(NbdClient::on(sock, facts, options, Some(contexts)))
+    }
+
+    /// Selects metadata contexts by name, and returns their ids in the same order.
+    fn select(&mut self, export: &str, names: &[String]) -> Result<Vec<u32>, NbdError> {
+        let asked = proto::NBD_OPT_SET_META_CONTEXT;
+        let mut data = string(export)?;
+        data.extend_from_slice(&(names.len() as u32).to_be_bytes());
+        for name in names {
+            data.extend(string(name)?);
+        }
+        self.sock.send_all(&option(asked, &data), self.deadline)?;
+        let mut given: Vec<Vec<u8>> = Vec::new();
+        loop {
+            match receive_reply(&mut self.sock, asked, self.deadline)? {
+                (proto::NBD_REP_ACK, _) => break,
+                (proto::NBD_REP_META_CONTEXT, data) if data.len() > 4 && given.len() < names.len() => {
+                    given.push(data)
+                }
+                (other, _) => {
+                    return Err(NbdError::Protocol(format!("option reply {other:#x} to option {asked}")));
+                }
+            }
+        }
+        let id = |name: &String| {
+            let found = given.iter().find(|context| &context[4..] == name.as_bytes());
+            found.map(|context| be32(context, 0)).ok_or_else(|| NbdError::Refused {
+                kind: OptionErrorKind::Unknown,
+                message: format!("{export} has no metadata context {name}"),
+            })
+        };
+        names.iter().map(id).collect()
+    }
+
     /// Negotiates up to the transmission phase, and returns the non-blocking socket for use within this crate.
     pub(crate) fn go(
         mut self,
@@ -239,7 +307,7 @@ fn go(
     }
     let wanted =
         [proto::NBD_INFO_BLOCK_SIZE, proto::NBD_INFO_BLKREPL_LINEAGE, proto::NBD_INFO_BLKREPL_TENURE];
-    let wanted = &wanted[..if session.is_some() { 3 } else { 1 }];
+    let wanted = &wanted[..if session.is_some() { 3 } else { 1 + usize::from(only_reads) }];
     ask_export(sock, proto::NBD_OPT_GO, export, wanted, deadline)
 }
 
@@ -259,12 +327,7 @@ fn ask_export(
     wanted: &[u16],
     deadline: Instant,
 ) -> Result<ExportFacts, NbdError> {
-    let name_len = u32::try_from(export.len()).ok().filter(|_| export.len() <= proto::STRING_BYTES_MAX);
-    let name_len = name_len.ok_or_else(|| {
-        NbdError::Usage(format!("an export name of {} bytes; NBD allows 4096", export.len()))
-    })?;
-    let mut data = name_len.to_be_bytes().to_vec();
-    data.extend_from_slice(export.as_bytes());
+    let mut data = string(export)?;
     data.extend_from_slice(&[0, wanted.len() as u8]);
     wanted.iter().for_each(|info| data.extend_from_slice(&info.to_be_bytes()));
     sock.send_all(&option(asked, &data), deadline)?;
@@ -328,6 +391,14 @@ fn greet(sock: &mut Sock, deadline: Instant) -> Result<(), NbdError> {
         answer |= proto::NBD_FLAG_C_NO_ZEROES;
     }
     sock.send_all(&answer.to_be_bytes(), deadline)
+}
+
+/// A name after its length, as options carry it.
+fn string(name: &str) -> Result<Vec<u8>, NbdError> {
+    if name.len() > proto::STRING_BYTES_MAX {
+        return Err(NbdError::Usage(format!("a name of {} bytes; NBD allows 4096", name.len())));
+    }
+    Ok([&(name.len() as u32).to_be_bytes(), name.as_bytes()].concat())
 }
 
 fn option(option: u32, data: &[u8]) -> Vec<u8> {

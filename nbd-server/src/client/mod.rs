@@ -7,6 +7,7 @@
 //! It never retries, reconnects or sends a request twice: after an error the caller decides, with
 //! [`NbdClient::in_flight`], what to do about requests whose outcome is not known.
 
+mod chunks;
 mod error;
 mod handshake;
 mod sock;
@@ -20,6 +21,8 @@ use blkrepl_reactor::ClientSession;
 
 use crate::proto::{self, NbdErrno, RequestHeader, SIMPLE_REPLY_LEN};
 use crate::uri::NbdUri;
+pub use chunks::StatusRun;
+use chunks::{Chunk, Collected, ContextIds};
 pub use error::{NbdError, OptionErrorKind};
 pub use handshake::{ClientNegotiation, ExportFacts, Membership, WithoutTls, list_exports, places, size_of};
 use sock::Ready;
@@ -143,6 +146,8 @@ pub struct NbdClient {
     sock: Sock,
     facts: ExportFacts,
     options: ClientOptions,
+    /// The selected metadata contexts. With them, replies are structured.
+    contexts: Option<ContextIds>,
     next: u64,
     in_flight: BTreeMap<Handle, PendingRequest>,
     /// The send queue. `out[out_at..]` is not sent yet.
@@ -159,16 +164,17 @@ pub struct NbdClient {
     over: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct PendingRequest {
     op: RequestOp,
-    reply_len: u32,
+    reply: Collected,
 }
 
 #[derive(Debug)]
 struct ReceiveState {
     handle: Handle,
-    op: RequestOp,
+    /// The chunk whose payload this is; `None` for the data of a simple reply.
+    chunk: Option<Chunk>,
     data: Vec<u8>,
     got: usize,
 }
@@ -239,11 +245,15 @@ impl NbdClient {
     /// [`NbdError::Refused`] with the server's text if it does not serve the export. Any other error means that the
     /// connection, TLS or the negotiation failed.
     pub fn connect(uri: &NbdUri, options: ClientOptions) -> Result<Self, NbdError> {
-        let (sock, facts) = ClientNegotiation::to(uri, options)?.go(&uri.export, Membership::default())?;
-        Ok(Self {
+        ClientNegotiation::to(uri, options)?.into_client(&uri.export, Membership::default(), options)
+    }
+
+    fn on(sock: Sock, facts: ExportFacts, options: ClientOptions, contexts: Option<ContextIds>) -> Self {
+        Self {
             sock,
             facts,
             options,
+            contexts,
             next: 1,
             in_flight: BTreeMap::new(),
             out: Vec::new(),
@@ -254,7 +264,7 @@ impl NbdClient {
             reading: None,
             done: VecDeque::new(),
             over: None,
-        })
+        }
     }
 
     /// The properties of the export, as the server reported them in the negotiation.
@@ -320,6 +330,21 @@ impl NbdClient {
         self.call(Request::WriteZeroes { offset, len, fua: false, no_hole: false }).map(drop)
     }
 
+    /// The status of the bytes from `offset` on, which must lie within the export. The server decides how far the runs
+    /// reach: at least one byte, and at most 1 GiB or the end of the export.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read). [`NbdError::Usage`] unless [`ClientNegotiation::into_reader`] has made this client.
+    pub fn block_status(&mut self, offset: u64) -> Result<Vec<StatusRun>, NbdError> {
+        let ids = self.contexts.ok_or_else(|| NbdError::Usage("no metadata context is selected".into()))?;
+        let len = self.size().saturating_sub(offset).min(1 << 30) as u32;
+        let command = proto::NBD_CMD_BLOCK_STATUS;
+        let collected =
+            self.call(Request::Raw { command, flags: 0, offset, len, payload: &[], reply_len: 0 })?;
+        chunks::runs(&collected, ids, u64::from(len))
+            .inspect_err(|error| drop(self.fail_text(&error.to_string())))
+    }
+
     /// Sends one request and waits for its answer, at most [`ClientOptions::io_timeout`]. Answers to other
     /// requests that come in meanwhile are kept for [`poll`](Self::poll).
     ///
@@ -353,7 +378,7 @@ impl NbdClient {
             }
         }
         let handle = Handle(self.next);
-        let (header, payload, pending) = encode(handle, request)?;
+        let (header, payload, pending) = encode(handle, request, self.contexts.is_some())?;
         self.next += 1;
         self.in_flight.insert(handle, pending);
         let sent = if self.out_at == self.out.len() { self.send_now(&header, payload) } else { 0 };
@@ -518,31 +543,57 @@ impl NbdClient {
                     self.reading = Some(reading);
                     return Ok(());
                 }
-                let result = Ok(reading.data);
-                self.done.push_back(Completion { handle: reading.handle, op: reading.op, result });
+                self.take_payload(reading)?;
                 continue;
             }
             let Some(header) = staged.first_chunk::<SIMPLE_REPLY_LEN>() else { return Ok(()) };
-            let (error, handle) = match proto::decode_simple_reply(header) {
-                Ok((error, handle)) => (error, Handle(handle)),
+            let (error, handle, chunk, used) = match proto::decode_simple_reply(header) {
+                Ok((error, handle)) => (error, Handle(handle), None, SIMPLE_REPLY_LEN),
+                Err(proto::NBD_STRUCTURED_REPLY_MAGIC) if self.contexts.is_some() => {
+                    let Some((chunk, used)) = Chunk::decode(staged) else { return Ok(()) };
+                    (None, Handle(chunk.handle), Some(chunk), used)
+                }
                 Err(magic) => {
                     return Err(self.fail_protocol(format!("a reply begins with {magic:#010x}")));
                 }
             };
-            self.stage_at += SIMPLE_REPLY_LEN;
-            let Some(pending) = self.in_flight.remove(&handle) else {
+            self.stage_at += used;
+            let Some(PendingRequest { reply, .. }) = self.in_flight.get(&handle) else {
                 return Err(self.fail_protocol(format!("a reply to request {}, which is not open", handle.0)));
             };
+            // The server cannot force a large allocation: the length is that of the request, or is checked.
+            let Some(len) = chunk.map_or(Some(reply.read_len as usize), |chunk| reply.payload_len(&chunk))
+            else {
+                return Err(self.fail_protocol(format!("a chunk that does not fit request {}", handle.0)));
+            };
             match error {
-                Some(errno) => {
-                    self.done.push_back(Completion { handle, op: pending.op, result: Err(errno) });
-                }
-                None => {
-                    // The server cannot force a large allocation: the length comes from the client's own request.
-                    let data = vec![0; pending.reply_len as usize];
-                    self.reading = Some(ReceiveState { handle, op: pending.op, data, got: 0 });
-                }
+                Some(errno) => self.complete(handle, |_| Err(errno)),
+                None => self.reading = Some(ReceiveState { handle, chunk, data: vec![0; len], got: 0 }),
             }
+        }
+    }
+
+    /// Takes the complete data of a simple reply, or the complete payload of a chunk.
+    fn take_payload(
+        &mut self,
+        ReceiveState { handle, chunk, data, .. }: ReceiveState,
+    ) -> Result<(), NbdError> {
+        let Some(chunk) = chunk else {
+            self.complete(handle, |_| Ok(data));
+            return Ok(());
+        };
+        if !self.in_flight.get_mut(&handle).is_some_and(|pending| pending.reply.add(&chunk, data)) {
+            return Err(self.fail_protocol(format!("the chunks do not cover request {}", handle.0)));
+        }
+        if chunk.is_last {
+            self.complete(handle, Collected::finish);
+        }
+        Ok(())
+    }
+
+    fn complete(&mut self, handle: Handle, result: impl FnOnce(Collected) -> Result<Vec<u8>, NbdErrno>) {
+        if let Some(PendingRequest { op, reply }) = self.in_flight.remove(&handle) {
+            self.done.push_back(Completion { handle, op, result: result(reply) });
         }
     }
 
@@ -551,11 +602,7 @@ impl NbdClient {
     }
 
     fn fail_text(&mut self, reason: &str) -> NbdError {
-        if let Some(reading) = self.reading.take() {
-            // Discard the partly received reply, so that `in_flight` reports its request as unanswered.
-            let reply_len = u32::try_from(reading.data.len()).unwrap_or(u32::MAX);
-            self.in_flight.insert(reading.handle, PendingRequest { op: reading.op, reply_len });
-        }
+        self.reading = None;
         self.sock.shutdown();
         self.over = Some(reason.to_owned());
         NbdError::Disconnected(reason.to_owned())
@@ -594,6 +641,7 @@ fn request_len(len: usize) -> Result<u32, NbdError> {
 fn encode(
     handle: Handle,
     request: Request<'_>,
+    is_structured: bool,
 ) -> Result<([u8; proto::REQUEST_LEN], &[u8], PendingRequest), NbdError> {
     let fua_flag = |fua| if fua { proto::NBD_CMD_FLAG_FUA } else { 0 };
     let mut payload: &[u8] = &[];
@@ -601,7 +649,8 @@ fn encode(
     let (op, command, flags, offset, len) = match request {
         Request::Read { offset, len } => {
             reply_len = len;
-            (RequestOp::Read, proto::NBD_CMD_READ, 0, offset, len)
+            let whole = if is_structured { proto::NBD_CMD_FLAG_DF } else { 0 };
+            (RequestOp::Read, proto::NBD_CMD_READ, whole, offset, len)
         }
         Request::Write { offset, data, fua } => {
             payload = data;
@@ -622,5 +671,5 @@ fn encode(
         }
     };
     let header = RequestHeader { flags, command, handle: handle.0, offset, len };
-    Ok((header.encode(), payload, PendingRequest { op, reply_len }))
+    Ok((header.encode(), payload, PendingRequest { op, reply: Collected::new(offset, reply_len) }))
 }
