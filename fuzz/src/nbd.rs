@@ -1,6 +1,9 @@
 //! What an NBD client sends: the negotiation, then request headers.
 
+use std::sync::Arc;
+
 use blkrepl_core::types::Extent;
+use blkrepl_core::wire::Run;
 use blkrepl_nbd::negotiate::{
     Negotiation, NegotiationStatus, OPTION_BYTES_MAX, OPTION_DRAIN_MAX, Terms, Want,
 };
@@ -13,10 +16,11 @@ use blkrepl_nbd::proto::{
     STRUCTURED_REPLY_LEN, decode_simple_reply,
 };
 use blkrepl_nbd::{
-    Admitting, ClientOrigin, Contexts, ExportInfo, ExportRefusal, Exports, Grant, MetaContext, Replies,
-    Session, TlsPolicy,
+    Admitting, BITMAPS_MAX, ClientOrigin, Contexts, ExportInfo, ExportRefusal, Exports, Grant, MetaContext,
+    Replies, Session, SnapshotInfo, TlsPolicy,
 };
 use blkrepl_reactor::client::{ClientFrame, ClientProtocol, ClientReply, FrontOp, FrontRequest};
+use blkrepl_snapshots::{ChangeSet, PointId};
 
 use crate::Verdict;
 use crate::input::Input;
@@ -24,21 +28,42 @@ use crate::input::Input;
 /// More than the server ever answers to one option of a node with few volumes.
 const ANSWER_BYTES_MAX: usize = 16 << 10;
 
+/// The room that the reactor has for the reply to a block status request.
+const STATUS_BYTES_MAX: usize = 12 << 10;
+
 /// Size of the first export, in bytes.
 pub(crate) const EXPORT_SIZE: u64 = 1 << 30;
 
-/// The volumes of a node.
+/// The volumes of a node, and six snapshots of each.
 struct Shelf(Vec<ExportInfo>);
 
 impl Shelf {
     fn new(count: u8) -> Self {
-        Self((0..u64::from(count)).map(|n| ExportInfo::new(format!("vol{n}"), EXPORT_SIZE << n)).collect())
+        let volume = |n: u8| ExportInfo::new(format!("vol{n}"), EXPORT_SIZE << n);
+        let snapshot = |n: u8, id: u128| {
+            let older = (0..id).map(|id| (format!("p{id}"), PointId(id))).collect();
+            ExportInfo::of_snapshot(
+                format!("vol{n}@p{id}"),
+                EXPORT_SIZE,
+                SnapshotInfo { id: PointId(id), older },
+            )
+        };
+        let snapshots = (0..count).flat_map(|n| (0..6).map(move |id| snapshot(n, id)));
+        Self((0..count).map(volume).chain(snapshots).collect())
+    }
+
+    fn names(&self, is_meant: impl Fn(&ExportInfo) -> bool) -> Vec<String> {
+        self.0.iter().filter(|export| is_meant(export)).map(|export| export.name.clone()).collect()
     }
 }
 
 impl Exports for Shelf {
     fn list(&self) -> Vec<String> {
-        self.0.iter().map(|export| export.name.clone()).collect()
+        self.names(|export| export.snapshot.is_none())
+    }
+
+    fn snapshots(&self, volume: &str) -> Vec<String> {
+        self.names(|export| export.snapshot.is_some() && export.name.starts_with(volume))
     }
 
     fn open(&self, name: &str) -> Result<ExportInfo, ExportRefusal> {
@@ -90,9 +115,13 @@ pub fn nbd_negotiation(data: &[u8]) -> Verdict {
         if let NegotiationStatus::Admit(info) = &progress {
             assert!(out.is_empty(), "an answer before the admission");
             assert!(has_tls || !policy.required, "an admission without TLS");
-            // A name of even length is admitted.
+            let since = negotiation.since(info);
+            let is_older = |id: &PointId| info.snapshot.as_ref().is_some_and(|snapshot| *id < snapshot.id);
+            assert!(since.len() <= BITMAPS_MAX && since.iter().all(is_older), "the bitmaps {since:?}");
+            // A volume whose name has an even length is admitted, and a snapshot of the first volume.
             let refusal = || ExportRefusal::Policy(format!("{} is attached by another client", info.name));
-            let admitted = (info.name.len() % 2 == 0).then(Grant::default).ok_or_else(refusal);
+            let is_welcome = info.name.len() % 2 == 0 || info.name.starts_with("vol0@");
+            let admitted = is_welcome.then(Grant::default).ok_or_else(refusal);
             progress = negotiation.admitted(admitted, &mut out);
         }
         assert!(out.len() <= ANSWER_BYTES_MAX, "an answer of {} bytes", out.len());
@@ -157,7 +186,11 @@ pub fn nbd_requests(data: &[u8]) -> Verdict {
     let bits = [(32, MetaContext::Allocation), (64, MetaContext::Dirty)];
     let contexts: Contexts =
         bits.into_iter().filter(|(bit, _)| control & bit != 0).map(|(_, context)| context).collect();
-    let mut session = Session::new(&export, replies).with_contexts(contexts);
+    // A read-only export without `blkrepl:dirty` is a snapshot, with as many dirty bitmaps as one client may have.
+    let bitmaps = if control & 65 == 1 { BITMAPS_MAX } else { 0 };
+    let ids: Vec<u32> = contexts.iter().map(MetaContext::id).chain((3..).take(bitmaps)).collect();
+    let changes = (0..bitmaps as u64).map(changes_of).collect();
+    let mut session = Session::new(&export, replies).with_contexts(contexts).with_changes(changes);
     let mut accepted = false;
     while !input.is_empty() {
         let Some(sent) = next_header(&mut input, &mut session, replies, control & 0x80 != 0) else { break };
@@ -173,9 +206,9 @@ pub fn nbd_requests(data: &[u8]) -> Verdict {
         }
         let mut out = Vec::new();
         if request.error.is_none() && request.op == FrontOp::BlockStatus {
-            assert!(replies != Replies::Simple && !contexts.is_empty());
+            assert!(replies != Replies::Simple && !ids.is_empty());
             session.reply(&request, ClientReply::Extents(&extents_of(&request)), &mut out);
-            check_status(&out, &request, replies, contexts);
+            check_status(&out, &request, replies, &ids);
             continue;
         }
         let done = if request.op == FrontOp::Read { ClientReply::Data } else { ClientReply::Done };
@@ -282,8 +315,16 @@ fn extents_of(request: &FrontRequest) -> Vec<Extent> {
     extents
 }
 
+/// A set of 300 times `n` runs of `n` blocks.
+fn changes_of(n: u64) -> Arc<ChangeSet> {
+    let mut changes = ChangeSet::default();
+    (0..300 * n).for_each(|run| changes.insert(Run { start: run * 5 * n, count: n }));
+    Arc::new(changes)
+}
+
 /// Holds: a chunk for each context, in their order, with descriptors that lie within the request.
-fn check_status(mut out: &[u8], request: &FrontRequest, replies: Replies, contexts: Contexts) {
+fn check_status(mut out: &[u8], request: &FrontRequest, replies: Replies, ids: &[u32]) {
+    assert!(out.len() <= STATUS_BYTES_MAX, "a block status of {} bytes", out.len());
     let extended = replies == Replies::Extended;
     let (header_len, head_len, descriptor_len, kind) = if extended {
         (EXTENDED_REPLY_LEN, 8, 16, NBD_REPLY_TYPE_BLOCK_STATUS_EXT)
@@ -291,14 +332,14 @@ fn check_status(mut out: &[u8], request: &FrontRequest, replies: Replies, contex
         (STRUCTURED_REPLY_LEN, 4, 8, NBD_REPLY_TYPE_BLOCK_STATUS)
     };
     let number = |bytes: &[u8]| bytes.iter().fold(0_u64, |number, byte| number << 8 | u64::from(*byte));
-    for context in contexts.iter() {
+    for id in ids {
         let (head, rest) = out.split_at_checked(header_len).expect("a whole chunk header");
         assert_eq!(number(&head[6..8]), u64::from(kind));
         assert_eq!(number(&head[8..16]), request.handle);
         let len = number(&head[header_len - if extended { 8 } else { 4 }..]);
         let (payload, rest) = rest.split_at_checked(len as usize).expect("a whole chunk");
         assert_eq!(head[5] == 1, rest.is_empty(), "the last chunk says so");
-        assert_eq!(number(&payload[..4]), u64::from(context.id()));
+        assert_eq!(number(&payload[..4]), u64::from(*id));
         let descriptors = payload[head_len..].chunks(descriptor_len);
         assert!(descriptors.len() > 0 && (!request.one || descriptors.len() == 1));
         let lens = descriptors.map(|descriptor| number(&descriptor[..descriptor_len / 2]));

@@ -92,7 +92,15 @@ fn negotiations() -> Vec<Seed> {
     let list = option(NBD_OPT_LIST_META_CONTEXT, &contexts_request("vol1", &[]));
     let queries = ["base:allocation", "x-none:", "blkrepl:dirty"];
     let set = option(NBD_OPT_SET_META_CONTEXT, &contexts_request("vol0", &queries));
+    let queries = ["qemu:", "qemu:dirty-bitmap:p0", "qemu:dirty-bitmap:p3", "base:allocation"];
+    let increment = [
+        structured.clone(),
+        option(NBD_OPT_LIST_META_CONTEXT, &contexts_request("vol0@p5", &queries)),
+        option(NBD_OPT_SET_META_CONTEXT, &contexts_request("vol0@p5", &queries)),
+        option(NBD_OPT_GO, &info_request("vol0@p5", &[])),
+    ];
     vec![
+        ("go-snapshot", client(1, 3, &increment)),
         // As the Linux client and qemu do it.
         ("go-tls", client(9, 3, &[go.clone(), option(NBD_OPT_STARTTLS, &[]), go.clone()])),
         ("refused-without-tls", client(9, 3, std::slice::from_ref(&go))),

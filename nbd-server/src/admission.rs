@@ -104,6 +104,10 @@ impl Exports for NoRoom {
         self.exports.list()
     }
 
+    fn snapshots(&self, volume: &str) -> Vec<String> {
+        self.exports.snapshots(volume)
+    }
+
     fn open(&self, _name: &str) -> Result<ExportInfo, ExportRefusal> {
         Err(ExportRefusal::Policy(self.full.to_string()))
     }

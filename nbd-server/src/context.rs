@@ -2,12 +2,14 @@
 //! them.
 //!
 //! This module defines the contexts, parses the two options that list and select them, and builds the descriptors of a
-//! reply. It does no I/O, and does not decide whether an export may be served. A client's queries are evaluated one by
-//! one and not stored.
+//! reply. It does no I/O, and does not decide whether an export may be served. The contexts that only snapshots have
+//! are in `changes`.
 
 use blkrepl_core::types::Extent;
+use blkrepl_snapshots::PointId;
 
-use crate::proto;
+use crate::export::ExportInfo;
+use crate::{changes, proto};
 
 /// A metadata context that this server knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,36 +107,76 @@ impl FromIterator<MetaContext> for Contexts {
 pub(crate) struct MetaRequest<'a> {
     /// The name of the export.
     pub(crate) name: &'a str,
-    /// The contexts that a list option returns. Without any query, these are all contexts.
-    pub(crate) listed: Contexts,
-    /// The contexts that a set option selects: those whose full name is among the queries.
-    pub(crate) selected: Contexts,
+    queries: Vec<&'a str>,
+}
+
+/// The contexts of an export that a request matches.
+#[derive(Debug)]
+pub(crate) struct Matched<'a> {
+    pub(crate) contexts: Contexts,
+    /// The older points whose dirty bitmaps are matched.
+    pub(crate) points: Vec<&'a (String, PointId)>,
 }
 
 impl<'a> MetaRequest<'a> {
     /// Parses the option's data. `None` if the lengths contradict each other, or the name or a query is not a valid
-    /// string. Queries for unknown contexts are ignored, as the specification requires.
+    /// string.
     pub(crate) fn parse(data: &'a [u8]) -> Option<Self> {
         let (name, rest) = split_string(data)?;
         let (count, mut rest) = rest.split_first_chunk::<4>()?;
-        let count = u32::from_be_bytes(*count);
-        let mut request = Self { name, listed: Contexts::NONE, selected: Contexts::NONE };
-        for _ in 0..count {
+        let mut queries = Vec::new();
+        for _ in 0..u32::from_be_bytes(*count) {
             let query;
             (query, rest) = split_string(rest)?;
-            for context in MetaContext::ALL {
-                if context.is_listed_by(query) {
-                    request.listed.insert(context);
-                }
-                if query == context.name() {
-                    request.selected.insert(context);
-                }
-            }
+            queries.push(query);
         }
-        if count == 0 {
-            request.listed = Contexts::all();
+        rest.is_empty().then_some(Self { name, queries })
+    }
+
+    /// The contexts that a list option returns. Without any query, these are all contexts of the export.
+    pub(crate) fn listed<'e>(&self, export: &'e ExportInfo) -> Matched<'e> {
+        let all = self.queries.is_empty();
+        Matched::of(
+            export,
+            |context| all || self.queries.iter().any(|query| context.is_listed_by(query)),
+            |point| all || self.queries.iter().any(|query| changes::is_listed_by(point, query)),
+        )
+    }
+
+    /// The contexts that a set option selects: those whose full name is among the queries. Queries for unknown contexts
+    /// are ignored, as the specification requires.
+    pub(crate) fn selected<'e>(&self, export: &'e ExportInfo) -> Matched<'e> {
+        Matched::of(
+            export,
+            |context| self.queries.contains(&context.name()),
+            |point| self.queries.iter().any(|query| changes::is_named_by(point, query)),
+        )
+    }
+}
+
+impl<'a> Matched<'a> {
+    fn of(
+        export: &'a ExportInfo,
+        context: impl Fn(MetaContext) -> bool,
+        point: impl Fn(&str) -> bool,
+    ) -> Self {
+        // What a replica lacks says nothing about a snapshot.
+        let is_offered = |context| context != MetaContext::Dirty || export.snapshot.is_none();
+        let older = export.snapshot.iter().flat_map(|snapshot| &snapshot.older);
+        Self {
+            contexts: MetaContext::ALL
+                .into_iter()
+                .filter(|each| is_offered(*each) && context(*each))
+                .collect(),
+            points: older.filter(|(name, _)| point(name)).collect(),
         }
-        rest.is_empty().then_some(request)
+    }
+
+    /// The id that each context has once it is selected, and its name.
+    pub(crate) fn names(&self) -> Vec<(u32, String)> {
+        let own = self.contexts.iter().map(|context| (context.id(), context.name().to_owned()));
+        let names = self.points.iter().map(|(name, _)| format!("{}{name}", proto::QEMU_DIRTY_BITMAP));
+        own.chain(names.enumerate().map(|(index, name)| (changes::id(index), name))).collect()
     }
 }
 

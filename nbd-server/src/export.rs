@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use blkrepl_core::types::Fingerprint;
 use blkrepl_reactor::client::{ClientProtocol, ClientSession, Permission};
+use blkrepl_snapshots::{ChangeSet, PointId};
 use blkrepl_tls::{Channel, Identity, Proof, TlsError};
 use thiserror::Error;
 
@@ -120,7 +121,12 @@ pub trait Exports: Send + Sync + 'static {
     /// Names of all volumes that the node has a replica of, primary or not.
     fn list(&self) -> Vec<String>;
 
-    /// The properties of the volume `name`, if this node currently serves it.
+    /// Names of the exports of a volume's snapshots, as `VOLUME@NAME`, if this node serves them.
+    fn snapshots(&self, _volume: &str) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// The properties of the volume or snapshot `name`, if this node currently serves it.
     ///
     /// # Errors
     /// Why the volume is not served. This becomes the error reply to the client's option.
@@ -149,6 +155,24 @@ pub trait Exports: Send + Sync + 'static {
     fn admit_as(&self, name: &str, client: Applicant) -> Admitting {
         self.admit(name, client.peer)
     }
+
+    /// As [`Self::admit_as`], for the export `name` of the snapshot with the id `snapshot`. The admission has the
+    /// [changes](Admission::changes) since each of the older points `since`.
+    fn admit_to_snapshot(
+        &self,
+        name: &str,
+        _snapshot: PointId,
+        _since: &[PointId],
+        _client: Applicant,
+    ) -> Admitting {
+        Box::pin(std::future::ready(Err(ExportRefusal::Unknown(format!("there is no snapshot {name}")))))
+    }
+}
+
+/// Splits the name of an export into the name of the volume, and that of the snapshot if it has the form `VOLUME@NAME`.
+#[must_use]
+pub fn split_export(name: &str) -> (&str, Option<&str>) {
+    name.split_once('@').map_or((name, None), |(volume, snapshot)| (volume, Some(snapshot)))
 }
 
 /// The NBD address of a node that has a replica of a volume.
@@ -188,6 +212,11 @@ pub trait Admission: Send {
     /// The gate to ask before the client changes the volume. `None`: the client needs no permission.
     fn gate(&self) -> Option<Arc<dyn WriteGate>> {
         None
+    }
+
+    /// The blocks that have changed since each point that [`Exports::admit_to_snapshot`] was given, in the same order.
+    fn changes(&self) -> Vec<Arc<ChangeSet>> {
+        Vec::new()
     }
 
     /// Takes over the connection, which has just entered the transmission phase. An implementation that can no longer
@@ -234,6 +263,17 @@ pub struct ExportInfo {
     pub lineage: Option<u128>,
     /// The terms of the client's admission, once the client is admitted.
     pub grant: Grant,
+    /// Set if the export is a snapshot.
+    pub snapshot: Option<SnapshotInfo>,
+}
+
+/// What the negotiation has to know of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotInfo {
+    /// The snapshot's id.
+    pub id: PointId,
+    /// The name and id of each older snapshot and bookmark of the volume. The export offers a dirty bitmap for each.
+    pub older: Vec<(String, PointId)>,
 }
 
 impl ExportInfo {
@@ -253,12 +293,24 @@ impl ExportInfo {
             trims: true,
             lineage: None,
             grant: Grant::default(),
+            snapshot: None,
         }
+    }
+
+    /// The read-only export of a snapshot. Its lineage is the snapshot's id, so that a client notices if the name comes
+    /// to stand for another snapshot.
+    #[must_use]
+    pub fn of_snapshot(name: impl Into<String>, size: u64, snapshot: SnapshotInfo) -> Self {
+        let lineage = Some(snapshot.id.0);
+        Self { read_only: true, trims: false, lineage, snapshot: Some(snapshot), ..Self::new(name, size) }
     }
 
     /// The human-readable text for `NBD_INFO_DESCRIPTION`. It includes the reason if the client may only read.
     #[must_use]
     pub fn description(&self) -> String {
+        if self.snapshot.is_some() {
+            return format!("snapshot {} of blkrepl", self.name);
+        }
         let why = self.grant.read_only.as_ref().map(|why| format!("; read-only: {why}")).unwrap_or_default();
         format!("replicated volume {} of blkrepl{why}", self.name)
     }

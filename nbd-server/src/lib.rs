@@ -5,6 +5,7 @@
 //! server     tokio: listens, runs the negotiation, hands the socket to Admission::attach
 //! listen     TCP and unix listeners
 //! context    metadata contexts: their names, and the status flags of an extent
+//! changes    the metadata contexts that tell the changes between two points
 //! negotiate  sans-IO: fixed newstyle negotiation
 //! session    sans-IO: request headers and replies (a ClientProtocol); runs on the reactor
 //! keepalive  TCP keepalive, to detect that a client's machine is gone
@@ -30,10 +31,12 @@ pub mod session;
 pub mod uri;
 
 mod admission;
+mod changes;
 mod limits;
 mod listen;
 mod misbehaviour;
 
+pub use changes::BITMAPS_MAX;
 pub use client::{
     ClientNegotiation, ClientOptions, Completion, ExportFacts, Handle, Membership, NbdClient, NbdError,
     OptionErrorKind, Request, RequestOp, StatusRun, WithoutTls, connect_in_tenure, connect_raw,
@@ -42,7 +45,8 @@ pub use client::{
 pub use context::{Contexts, MetaContext};
 pub use export::{
     Admission, Admitting, Applicant, Attached, ClientOrigin, ExportInfo, ExportRefusal, Exports, Grant,
-    LocalSocket, Looking, ReplicaAddress, Replies, TlsPolicy, WriteGate, admit_with,
+    LocalSocket, Looking, ReplicaAddress, Replies, SnapshotInfo, TlsPolicy, WriteGate, admit_with,
+    split_export,
 };
 pub use limits::{CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX, ConnectionLimits};
 pub use listen::{ListenAddr, ListenError};

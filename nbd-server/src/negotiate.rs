@@ -9,12 +9,14 @@
 //!
 //! Memory is bounded whatever the peer sends: an option's data is held only up to [`OPTION_BYTES_MAX`], longer data is
 //! thrown away as it comes, up to [`OPTION_DRAIN_MAX`], and there are at most [`OPTIONS_MAX`] options in one
-//! negotiation.
+//! negotiation, and a few more for each snapshot that was listed.
 
 use blkrepl_reactor::ClientSession;
+use blkrepl_snapshots::PointId;
 use blkrepl_tls::TlsError;
 use thiserror::Error;
 
+use crate::changes::BITMAPS_MAX;
 use crate::context::{Contexts, MetaRequest};
 use crate::export::{Applicant, ClientOrigin, ExportInfo, ExportRefusal, Exports, Grant, Replies, TlsPolicy};
 use crate::proto::{self, be16, be32, be64, parse_string};
@@ -27,6 +29,8 @@ pub const OPTION_BYTES_MAX: u32 = 16384;
 pub const OPTION_DRAIN_MAX: u32 = 1 << 20;
 /// Most options in one negotiation. One more closes the connection.
 pub const OPTIONS_MAX: u32 = 1024;
+/// Further options that are allowed for each listed snapshot. `nbdinfo --list` asks about every export in turn.
+const OPTIONS_PER_SNAPSHOT: usize = 4;
 
 /// The input that the negotiation needs next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,6 +166,8 @@ pub struct Negotiation {
     tenure: Option<u64>,
     only_reads: bool,
     options: u32,
+    /// The number of snapshots in the last list of exports.
+    listed_snapshots: usize,
 }
 
 /// The export that the client has chosen, and with which option, kept while the client's admission is pending.
@@ -185,6 +191,8 @@ enum FinalOption {
 struct Selection {
     export: String,
     contexts: Contexts,
+    /// The points whose dirty bitmaps were chosen, in the order of their contexts' ids.
+    since: Vec<PointId>,
 }
 
 impl Negotiation {
@@ -208,6 +216,7 @@ impl Negotiation {
             tenure: None,
             only_reads: false,
             options: 0,
+            listed_snapshots: 0,
         }
     }
 
@@ -268,6 +277,16 @@ impl Negotiation {
     pub fn applicant(&self) -> Applicant {
         let Self { peer, replies, session, tenure, only_reads, .. } = *self;
         Applicant { peer, replies, session, tenure, only_reads, key: None }
+    }
+
+    /// The older points whose dirty bitmaps the client has chosen for `export`, for the decision on its admission.
+    #[must_use]
+    pub fn since(&self, export: &ExportInfo) -> &[PointId] {
+        self.chosen(export).map_or(&[], |chosen| chosen.since.as_slice())
+    }
+
+    fn chosen(&self, export: &ExportInfo) -> Option<&Selection> {
+        self.selection.as_ref().filter(|chosen| chosen.export == export.name)
     }
 
     /// Takes the outcome of [`NegotiationStatus::Admit`] and appends what is to be sent to `out`.
@@ -339,7 +358,7 @@ impl Negotiation {
         }
         let (option, len) = (be32(header, 8), be32(header, 12));
         self.options += 1;
-        if self.options > OPTIONS_MAX {
+        if self.options as usize > OPTIONS_MAX as usize + OPTIONS_PER_SNAPSHOT * self.listed_snapshots {
             return NegotiationStatus::Close(CloseReason::TooManyOptions);
         }
         if option != proto::NBD_OPT_EXPORT_NAME && !self.fixed_newstyle {
@@ -446,7 +465,7 @@ impl Negotiation {
                 NegotiationStatus::Close(CloseReason::Aborted)
             }
             proto::NBD_OPT_LIST => {
-                on_list(data, exports, out);
+                self.listed_snapshots = on_list(data, exports, out);
                 NegotiationStatus::Continue
             }
             proto::NBD_OPT_STRUCTURED_REPLY => {
@@ -543,9 +562,9 @@ impl Negotiation {
 
     fn on_list_contexts(&self, data: &[u8], exports: &dyn Exports, out: &mut Vec<u8>) {
         let option = proto::NBD_OPT_LIST_META_CONTEXT;
-        if let Some((_, request)) = self.meta_request(option, data, exports, out) {
+        if let Some((info, request)) = self.meta_request(option, data, exports, out) {
             // The context id has no meaning in a list reply.
-            request.listed.iter().for_each(|context| put_context(out, option, 0, context.name()));
+            request.listed(&info).names().iter().for_each(|(_, name)| put_context(out, option, 0, name));
             put_reply(out, option, proto::NBD_REP_ACK, &[]);
         }
     }
@@ -554,12 +573,16 @@ impl Negotiation {
         let option = proto::NBD_OPT_SET_META_CONTEXT;
         // This option cancels the previous selection, even if the option fails.
         self.selection = None;
-        if let Some((info, request)) = self.meta_request(option, data, exports, out) {
-            let contexts = request.selected;
-            contexts.iter().for_each(|context| put_context(out, option, context.id(), context.name()));
-            put_reply(out, option, proto::NBD_REP_ACK, &[]);
-            self.selection = Some(Selection { export: info.name, contexts });
+        let Some((info, request)) = self.meta_request(option, data, exports, out) else { return };
+        let selected = request.selected(&info);
+        if selected.points.len() > BITMAPS_MAX {
+            let text = format!("one connection may select at most {BITMAPS_MAX} dirty bitmaps");
+            return put_error(out, option, proto::NBD_REP_ERR_TOO_BIG, &text);
         }
+        selected.names().iter().for_each(|(id, name)| put_context(out, option, *id, name));
+        put_reply(out, option, proto::NBD_REP_ACK, &[]);
+        let since = selected.points.iter().map(|(_, id)| *id).collect();
+        self.selection = Some(Selection { export: info.name.clone(), contexts: selected.contexts, since });
     }
 
     /// Parses an option that lists or selects metadata contexts, and looks up its export. On failure, appends the error
@@ -617,8 +640,7 @@ impl Negotiation {
 
     /// Enters the transmission phase of an export, on the agreed terms.
     fn enter(&self, info: ExportInfo) -> NegotiationStatus {
-        let chosen = self.selection.as_ref().filter(|chosen| chosen.export == info.name);
-        let contexts = chosen.map_or(Contexts::NONE, |chosen| chosen.contexts);
+        let contexts = self.chosen(&info).map_or(Contexts::NONE, |chosen| chosen.contexts);
         NegotiationStatus::Transmission(Terms {
             export: info,
             replies: self.replies,
@@ -644,7 +666,9 @@ impl Negotiation {
                 return self.ask(info, FinalOption::Go(request.wanted.to_vec()));
             }
             Ok(mut info) => {
-                info.grant.read_only = exports.only_reads(&info.name, self.applicant());
+                if info.snapshot.is_none() {
+                    info.grant.read_only = exports.only_reads(&info.name, self.applicant());
+                }
                 put_infos(out, option, &info, self.replies, request.wanted);
                 put_reply(out, option, proto::NBD_REP_ACK, &[]);
             }
@@ -654,15 +678,19 @@ impl Negotiation {
     }
 }
 
-fn on_list(data: &[u8], exports: &dyn Exports, out: &mut Vec<u8>) {
+/// Lists the volumes, and then their snapshots. Returns the number of snapshots.
+fn on_list(data: &[u8], exports: &dyn Exports, out: &mut Vec<u8>) -> usize {
     if !data.is_empty() {
         put_error(out, proto::NBD_OPT_LIST, proto::NBD_REP_ERR_INVALID, "NBD_OPT_LIST carries no data");
-        return;
+        return 0;
     }
-    for name in exports.list() {
-        put_server(out, proto::NBD_OPT_LIST, &name, &[]);
+    let volumes = exports.list();
+    let snapshots: Vec<String> = volumes.iter().flat_map(|volume| exports.snapshots(volume)).collect();
+    for name in volumes.iter().chain(&snapshots) {
+        put_server(out, proto::NBD_OPT_LIST, name, &[]);
     }
     put_reply(out, proto::NBD_OPT_LIST, proto::NBD_REP_ACK, &[]);
+    snapshots.len()
 }
 
 fn on_nodes(data: &[u8], exports: &dyn Exports, out: &mut Vec<u8>) {

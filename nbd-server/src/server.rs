@@ -273,7 +273,8 @@ async fn serve(
     match into_fd(stream) {
         Ok(fd) => {
             tracing::debug!(peer, export = terms.export.name, "NBD client attached");
-            let protocol = Box::new(Session::on(&terms).with_guest(guest).with_gate(admission.gate()));
+            let session = Session::on(&terms).with_changes(admission.changes());
+            let protocol = Box::new(session.with_guest(guest).with_gate(admission.gate()));
             admission.attach(Attached {
                 socket: Channel { fd, protection },
                 protocol,
@@ -351,7 +352,14 @@ async fn haggle<S: AsyncRead + AsyncWrite + Unpin>(
         };
         let mut progress = machine.advance(bytes, exports, &mut out);
         if let NegotiationStatus::Admit(info) = &progress {
-            let result = exports.admit_as(&info.name, machine.applicant()).await;
+            let client = machine.applicant();
+            let admitting = match &info.snapshot {
+                Some(snapshot) => {
+                    exports.admit_to_snapshot(&info.name, snapshot.id, machine.since(info), client)
+                }
+                None => exports.admit_as(&info.name, client),
+            };
+            let result = admitting.await;
             let grant = result.map(|given| admission.insert(given).grant());
             progress = machine.admitted(grant, &mut out);
         }

@@ -7,14 +7,16 @@
 
 use std::sync::Arc;
 
-use blkrepl_core::replica::ClientError;
+use blkrepl_core::replica::{ClientError, EXTENTS_MAX};
 use blkrepl_core::types::Extent;
 use blkrepl_reactor::client::{
     ClientFrame, ClientProtocol, ClientReply, CloseReason, FrontOp, FrontRequest, Permission,
 };
+use blkrepl_snapshots::ChangeSet;
 use thiserror::Error;
 
-use crate::context::{Contexts, Descriptors, MetaContext};
+use crate::changes;
+use crate::context::{Contexts, Descriptors};
 use crate::export::{ExportInfo, Replies, WriteGate};
 use crate::misbehaviour::Guest;
 use crate::negotiate::Terms;
@@ -27,6 +29,8 @@ const LAST: u16 = proto::NBD_REPLY_FLAG_DONE;
 /// Longest extent in a 32-bit block status descriptor: the largest `u32` that is a multiple of every minimum block size
 /// (up to 64 KiB).
 const DESCRIPTOR_LEN_MAX: u32 = u32::MAX - 0xffff;
+/// The descriptors of all contexts in one reply take at most this many bytes, for which the reactor has room.
+const DESCRIPTOR_BYTES_MAX: usize = 2 * 16 * EXTENTS_MAX;
 
 /// The NBD codec of one connection in the transmission phase.
 ///
@@ -42,6 +46,8 @@ pub struct Session {
     fast_zero: bool,
     replies: Replies,
     contexts: Contexts,
+    /// The changes that the selected dirty bitmaps tell, in the order of their ids.
+    changes: Vec<Arc<ChangeSet>>,
     /// The connection's slot and misbehaviour recorder; `None` if the connection is not counted.
     guest: Option<Arc<Guest>>,
     /// The gate to ask before the client changes the volume; `None` if the client needs no permission.
@@ -71,6 +77,7 @@ impl Session {
             fast_zero: export.fast_zero,
             replies,
             contexts: Contexts::NONE,
+            changes: Vec::new(),
             guest: None,
             gate: None,
         }
@@ -87,6 +94,13 @@ impl Session {
     #[must_use]
     pub fn with_contexts(mut self, contexts: Contexts) -> Self {
         self.contexts = if self.replies == Replies::Simple { Contexts::NONE } else { contexts };
+        self
+    }
+
+    /// Sets the changes for the dirty bitmaps that the client has chosen, at most [`BITMAPS_MAX`](crate::BITMAPS_MAX).
+    #[must_use]
+    pub fn with_changes(mut self, changes: Vec<Arc<ChangeSet>>) -> Self {
+        self.changes = if self.replies == Replies::Simple { Vec::new() } else { changes };
         self
     }
 
@@ -172,7 +186,7 @@ impl Session {
             // The specification reserves the offset and length of a flush, so both must be 0.
             return if header.offset == 0 && header.len == 0 { Ok(()) } else { Err(ClientError::Invalid) };
         }
-        if op == FrontOp::BlockStatus && self.contexts.is_empty() {
+        if op == FrontOp::BlockStatus && self.contexts.is_empty() && self.changes.is_empty() {
             return Err(ClientError::Invalid);
         }
         if self.read_only && matches!(op, FrontOp::Write | FrontOp::Trim | FrontOp::WriteZeroes) {
@@ -252,30 +266,38 @@ impl Session {
 
     /// Appends the reply to a block status request: one chunk for each selected metadata context.
     fn put_status(&self, request: &FrontRequest, extents: &[Extent], out: &mut Vec<u8>) {
-        let last = self.contexts.iter().next_back();
-        for context in self.contexts.iter() {
-            let flags = if Some(context) == last { LAST } else { 0 };
-            self.put_context(request, context, flags, extents, out);
+        let extended = self.replies == Replies::Extended;
+        let (longest, descriptor_len) =
+            if extended { (u64::MAX, 16) } else { (u64::from(DESCRIPTOR_LEN_MAX), 8) };
+        let count = self.contexts.iter().count() + self.changes.len();
+        let wanted = if request.one { 1 } else { DESCRIPTOR_BYTES_MAX / descriptor_len / count.max(1) };
+        let flags = |index: usize| if index + 1 == count { LAST } else { 0 };
+        for (index, context) in self.contexts.iter().enumerate() {
+            let descriptors = Descriptors::new(context, extents, request.len, longest);
+            self.put_context(request, context.id(), flags(index), descriptors.take(wanted), out);
+        }
+        for (index, set) in self.changes.iter().enumerate() {
+            let descriptors = changes::descriptors(set, request.offset, request.len, longest);
+            let flags = flags(count - self.changes.len() + index);
+            self.put_context(request, changes::id(index), flags, descriptors.take(wanted), out);
         }
     }
 
     fn put_context(
         &self,
         request: &FrontRequest,
-        context: MetaContext,
+        id: u32,
         flags: u16,
-        extents: &[Extent],
+        descriptors: impl Iterator<Item = (u64, u32)>,
         out: &mut Vec<u8>,
     ) {
         let extended = self.replies == Replies::Extended;
-        let longest = if extended { u64::MAX } else { u64::from(DESCRIPTOR_LEN_MAX) };
-        let wanted = if request.one { 1 } else { usize::MAX };
-        let descriptors = Descriptors::new(context, extents, request.len, longest).take(wanted);
-        let count = u32::try_from(descriptors.clone().count()).expect("some hundreds of extents at most");
+        let descriptors: Vec<(u64, u32)> = descriptors.collect();
+        let count = u32::try_from(descriptors.len()).expect("some hundreds of extents at most");
         if extended {
             let kind = proto::NBD_REPLY_TYPE_BLOCK_STATUS_EXT;
             self.put_chunk(request, flags, kind, 4 + 4 + 16 * count, out);
-            out.extend_from_slice(&context.id().to_be_bytes());
+            out.extend_from_slice(&id.to_be_bytes());
             out.extend_from_slice(&count.to_be_bytes());
             for (len, state) in descriptors {
                 out.extend_from_slice(&len.to_be_bytes());
@@ -284,7 +306,7 @@ impl Session {
             return;
         }
         self.put_chunk(request, flags, proto::NBD_REPLY_TYPE_BLOCK_STATUS, 4 + 8 * count, out);
-        out.extend_from_slice(&context.id().to_be_bytes());
+        out.extend_from_slice(&id.to_be_bytes());
         for (len, state) in descriptors {
             let len = u32::try_from(len).expect("a descriptor is cut to what 32 bits can say");
             out.extend_from_slice(&len.to_be_bytes());

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::context::MetaContext;
 use crate::proto::*;
 
 const SIZE: u64 = 1 << 30;
@@ -368,9 +369,14 @@ fn status_request(flags: u16, offset: u64, len: u64) -> FrontRequest {
 
 /// Encodes a block status reply, checks the framing of its chunks, and returns each chunk's context id and descriptors.
 fn statuses(replies: Replies, contexts: Contexts, request: &FrontRequest, extents: &[Extent]) -> Statuses {
-    let (mut session, mut out) = (both(replies).with_contexts(contexts), Vec::new());
+    statuses_of(both(replies).with_contexts(contexts), request, extents)
+}
+
+fn statuses_of(mut session: Session, request: &FrontRequest, extents: &[Extent]) -> Statuses {
+    let mut out = Vec::new();
     session.reply(request, ClientReply::Extents(extents), &mut out);
-    let extended = replies == Replies::Extended;
+    assert!(out.len() <= DESCRIPTOR_BYTES_MAX + 1024, "the reactor has no room for {} bytes", out.len());
+    let extended = session.replies == Replies::Extended;
     let (mut bytes, mut found) = (&out[..], Vec::new());
     while !bytes.is_empty() {
         let (magic, header_len, kind) = if extended {
@@ -405,6 +411,39 @@ type Statuses = Vec<(u32, Vec<(u64, u64)>)>;
 
 fn extent(len: u64, hole: bool, dirty: bool) -> Extent {
     Extent { len, hole, dirty }
+}
+
+#[test]
+fn dirty_bitmaps_follow_the_other_contexts_and_share_the_room_of_one_reply() {
+    let mut every_other = ChangeSet::default();
+    (0..5000).for_each(|n| every_other.insert(blkrepl_core::wire::Run { start: 2 * n, count: 1 }));
+    let mut changes = vec![Arc::new(every_other); crate::BITMAPS_MAX];
+    changes[1] = Arc::default();
+    let extents: Vec<Extent> = (0..EXTENTS_MAX).map(|n| extent(4096, n % 2 == 0, false)).collect();
+    for replies in [Replies::Structured, Replies::Extended] {
+        let session = |contexts| both(replies).with_contexts(contexts).with_changes(changes.clone());
+        let allocation = [MetaContext::Allocation].into_iter().collect();
+        let said = statuses_of(session(allocation), &status_request(0, 4096, 1 << 30), &extents);
+        assert_eq!(said.iter().map(|(id, _)| *id).collect::<Vec<_>>(), [1, 3, 4, 5, 6]);
+        assert!(said[1].1.len() > 100 && said[1].1.starts_with(&[(4096, 0), (4096, 1), (4096, 0)]));
+        assert_eq!(said[2].1, [(1 << 30, 0)], "a bitmap reaches further than the extents");
+        let one = status_request(NBD_CMD_FLAG_REQ_ONE, 8192 + 96, 1 << 20);
+        let said = statuses_of(session(Contexts::NONE), &one, &extents[..1]);
+        assert_eq!(said[..2], [(3, vec![(4000, 1)]), (4, vec![(1 << 20, 0)])]);
+        assert_eq!(
+            session(Contexts::NONE).check(
+                FrontOp::BlockStatus,
+                &Header::from(RequestHeader {
+                    flags: 0,
+                    command: NBD_CMD_BLOCK_STATUS,
+                    handle: 1,
+                    offset: 0,
+                    len: 512
+                })
+            ),
+            Ok(())
+        );
+    }
 }
 
 #[test]

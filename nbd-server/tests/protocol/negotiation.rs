@@ -1,5 +1,7 @@
 //! The negotiation, option by option, as a pure state machine.
 
+mod snapshots;
+
 use blkrepl_nbd::negotiate::{
     CloseReason, Negotiation, NegotiationStatus, OPTION_BYTES_MAX, OPTION_DRAIN_MAX, OPTIONS_MAX, Terms, Want,
 };
