@@ -14,7 +14,7 @@ use crate::locator::target_of;
 /// `blkrepl map`.
 #[derive(Debug, Args)]
 pub struct MapArgs {
-    /// Name of the volume.
+    /// Name of the volume, or of a snapshot such as db@monday. The device of a snapshot is read-only.
     pub volume: String,
     /// The device, such as /dev/nbd0 [default: one that is free].
     #[arg(value_name = "DEVICE", value_parser = parse_node)]
@@ -42,7 +42,7 @@ pub struct MapArgs {
 /// `blkrepl unmap`.
 #[derive(Debug, Args)]
 pub struct UnmapArgs {
-    /// Name of the volume, or the device.
+    /// Name of the volume or snapshot, or the device.
     #[arg(value_name = "VOLUME|DEVICE")]
     pub what: String,
     /// Unmap even while in use. Unwritten data is lost.

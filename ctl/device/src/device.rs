@@ -10,6 +10,7 @@ use std::{fmt, fs, io};
 use anyhow::{Context, Result, anyhow, bail};
 use blkrepl_host::config::check_name;
 use blkrepl_host::users::{self, Tree};
+use blkrepl_nbd::split_export;
 
 const PREFIX: &str = "blkrepl";
 /// Marker in the low 32 bits of a client session id. It says that the next 32 bits hold a tenure.
@@ -20,9 +21,9 @@ const SECTOR: u64 = 512;
 /// Identifies a device's volume and client session. The kernel stores it as the device's backend identifier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceIdentity {
-    /// The volume's name.
+    /// The volume's name, or `VOLUME@NAME` for a snapshot.
     pub volume: String,
-    /// The lineage of its content: the device never reconnects to another lineage.
+    /// The lineage of its content, or the snapshot's id: the device never reconnects to another lineage.
     pub lineage: u128,
     /// The client session of its connections.
     pub session: u128,
@@ -40,6 +41,18 @@ impl DeviceIdentity {
         let [marker, tenure] = [self.session, self.session >> 32].map(|bits| (bits & 0xffff_ffff) as u32);
         (marker == BEARS_TENURE).then_some(tenure.into())
     }
+}
+
+/// Checks the name of a volume, or of a snapshot as `VOLUME@NAME`.
+pub(crate) fn check_export(name: &str) -> Result<()> {
+    let (volume, snapshot) = split_export(name);
+    check_name(volume)?;
+    Ok(snapshot.map_or(Ok(()), check_name)?)
+}
+
+/// True if `name` is that of a snapshot.
+pub(crate) fn is_snapshot(name: &str) -> bool {
+    split_export(name).1.is_some()
 }
 
 /// Builds a session id from `random`, with `tenure` embedded if there is one and it fits in 32 bits.
@@ -62,7 +75,7 @@ impl FromStr for DeviceIdentity {
     fn from_str(text: &str) -> Result<Self, ()> {
         let parts: Vec<&str> = text.split(':').collect();
         let [PREFIX, volume, lineage, session] = parts[..] else { return Err(()) };
-        check_name(volume).map_err(drop)?;
+        check_export(volume).map_err(drop)?;
         let hex = |text: &str| match text.len() {
             32 => u128::from_str_radix(text, 16).map_err(drop),
             _ => Err(()),
@@ -184,7 +197,12 @@ mod tests {
     #[test]
     fn an_identity_is_read_as_it_was_written() {
         let identity = DeviceIdentity { volume: "db-1.a_b".into(), lineage: u128::MAX - 1, session: 7 };
-        assert_eq!(identity.to_string().parse(), Ok(identity));
+        for identity in [DeviceIdentity { volume: "db@mon.1".into(), ..identity.clone() }, identity] {
+            assert_eq!(identity.to_string().parse(), Ok(identity));
+        }
+        for wrong in ["db@", "@mon", "db@a@b", "db@../a", "db,wal@mon"] {
+            assert!(check_export(wrong).is_err(), "{wrong}");
+        }
         for strange in ["", "blkrepl", "blkrepl:a:b:c", "other:v:1:2", "blkrepl::1:2", "blkrepl:v:1:2:3"] {
             assert_eq!(strange.parse::<DeviceIdentity>(), Err(()), "{strange}");
         }

@@ -6,7 +6,7 @@
 //! device keeps its connection, and the next keeper takes over.
 //!
 //! The keeper never connects a device to another lineage or to a volume smaller than the device, and never removes a
-//! device.
+//! device. Requests to the device of a snapshot that is gone fail, because waiting cannot help.
 
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
@@ -17,6 +17,7 @@ use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::{ExportFacts, NbdError, OptionErrorKind, ServerAddress};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use crate::device::{self, DeviceIdentity};
 use crate::front_end::FrontEnd;
 use crate::locator::{Locator, PrimaryConnection, Refusals, target_of};
 use crate::nbd::{kernel_tls, refuser};
@@ -184,17 +185,20 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         let mut warnings = Throttle::new(WARNING_INTERVAL);
         self.recorder.searching();
         while self.front.is_there().context("cannot read the state of the device")? && !interrupt.is_set() {
-            let reason = match self.locator.find() {
-                Ok(found) => match self.take(found, dead) {
+            let found = self.locator.find();
+            let gone = self.lost_snapshot(&found);
+            let reason = match (&gone, found) {
+                (Some(advice), _) => advice.clone(),
+                (None, Ok(found)) => match self.take(found, dead) {
                     Ok(()) => {
                         self.recorder.reconnected(since.elapsed());
                         return Ok(true);
                     }
                     Err(reason) => reason.to_string(),
                 },
-                Err(refusals) => self.outlived(&refusals).unwrap_or_else(|| explain(&refusals)),
+                (None, Err(refusals)) => self.outlived(&refusals).unwrap_or_else(|| explain(&refusals)),
             };
-            if self.give_up_after.is_some_and(|timeout| since.elapsed() >= timeout) {
+            if gone.is_some() || self.give_up_after.is_some_and(|timeout| since.elapsed() >= timeout) {
                 // On failure, either the device is gone, which the loop notices next, or the next round retries.
                 match self.refuse(dead) {
                     Ok(()) => dead = false,
@@ -209,6 +213,17 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
             pause = (pause * 2).min(SEARCH_INTERVAL.1);
         }
         Ok(false)
+    }
+
+    /// Advice for the operator, if the device shows a snapshot and a search has found that the snapshot is gone.
+    fn lost_snapshot(&self, found: &Result<PrimaryConnection, Refusals>) -> Option<String> {
+        let DeviceIdentity { volume: name, lineage, .. } = self.front.identity();
+        let why = match found {
+            Ok(found) => (device::is_snapshot(name) && found.facts.lineage != Some(*lineage))
+                .then(|| format!("{name} was deleted, and another snapshot has its name now"))?,
+            Err(refusals) => self.locator.lacks_snapshot(refusals)?,
+        };
+        Some(format!("{why}. Requests to the device fail; unmount it, and run `blkrepl unmap {name}`"))
     }
 
     /// Advice for the operator, if a node refused the device because its tenure is over.

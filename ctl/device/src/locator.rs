@@ -11,10 +11,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use blkrepl_nbd::keepalive::{self, KeepaliveTimeouts};
-use blkrepl_nbd::{ClientOptions, ExportFacts, Membership, NbdError, NbdUri, ReplicaAddress, ServerAddress};
+use blkrepl_nbd::{
+    ClientOptions, ExportFacts, Membership, NbdError, NbdUri, OptionErrorKind, ReplicaAddress, ServerAddress,
+};
 use blkrepl_reactor::{ClientSession, boot_time};
 
 use crate::access::{DeviceConnection, NbdAccess};
+use crate::device;
 
 /// Timeout of one attempt. Attempts at other nodes run in parallel.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -209,6 +212,20 @@ impl Locator {
             }
         }
         Err(refusals)
+    }
+
+    /// The primary's words, if the locator looks for a snapshot and the primary has said that there is none of that
+    /// name. A node that is behind may not know the volume at all, which does not count.
+    pub(crate) fn lacks_snapshot(&self, refusals: &Refusals) -> Option<String> {
+        let fallbacks = self.fallbacks.iter().map(|(_, fallback)| fallback);
+        let mut targets = self.targets.iter().chain(fallbacks).filter(|_| device::is_snapshot(&self.volume));
+        targets.find_map(|target| match refusals.get(&target.to_string())? {
+            NbdError::Refused { kind: OptionErrorKind::Unknown, message } => {
+                let places = ask_places(&self.access, target, &self.volume)?;
+                (!places.is_empty()).then(|| message.clone())
+            }
+            _ => None,
+        })
     }
 
     /// The primary according to the node that the previous call asked; `None` if that node has not answered. Never

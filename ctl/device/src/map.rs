@@ -31,7 +31,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 /// # Errors
 /// The volume cannot be mapped, or the device can no longer be watched.
 pub fn map(args: &MapArgs) -> Result<()> {
-    config::check_name(&args.volume)?;
+    device::check_export(&args.volume)?;
     let (seeds, access) = cluster(args)?;
     // A process that serves a block device must not wait for memory that only writes to that device would free.
     memory::hold_for_block_io();
@@ -188,7 +188,8 @@ pub(crate) fn attach(
 /// Waits for a primary; `None` if interrupted.
 ///
 /// # Errors
-/// Every reachable server gives a permanent error, for example because the cluster has no such volume.
+/// Every reachable server gives a permanent error, for example because the cluster has no such volume. Or the primary
+/// has no such snapshot.
 fn wait_for_primary(locator: &mut Locator, interrupt: &Interrupt) -> Result<Option<PrimaryConnection>> {
     let mut warnings = Throttle::new(keeper::WARNING_INTERVAL);
     while !interrupt.is_set() {
@@ -196,7 +197,7 @@ fn wait_for_primary(locator: &mut Locator, interrupt: &Interrupt) -> Result<Opti
             Ok(found) => return Ok(Some(found)),
             Err(refusals) => refusals,
         };
-        if let Some(reason) = hopeless(&refusals) {
+        if let Some(reason) = locator.lacks_snapshot(&refusals).or_else(|| hopeless(&refusals)) {
             bail!("{reason}");
         }
         if warnings.allows() {

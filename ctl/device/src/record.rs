@@ -254,7 +254,10 @@ pub(crate) fn lock(dir: &Path, volume: &str) -> anyhow::Result<KeeperLock> {
     use anyhow::Context;
     std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     let file = DirLock::take(dir, &lock_of(volume), "blkrepl map")?;
-    let address = SocketAddr::from_abstract_name(format!("blkrepl-map/{volume}"))?;
+    let Ok(address) = SocketAddr::from_abstract_name(format!("blkrepl-map/{volume}")) else {
+        // Only the name of a snapshot can be too long for an address. Two keepers of a snapshot cannot harm any data.
+        return Ok(KeeperLock { _file: file, _name: None });
+    };
     let name = match UnixListener::bind_addr(&address) {
         Ok(name) => Some(name),
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {

@@ -27,6 +27,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The state of `vol0` on a fake node.
 struct NodeState {
     serves: bool,
+    /// The node says that it has no export of that name.
+    lacks: bool,
     size: u64,
     lineage: u128,
     tenure: Option<u64>,
@@ -59,6 +61,9 @@ impl Exports for Node {
         self.with(|says| {
             if !says.serves {
                 return Err(ExportRefusal::Policy("another node is primary".into()));
+            }
+            if says.lacks {
+                return Err(ExportRefusal::Unknown("no such export".into()));
             }
             Ok(ExportInfo { lineage: Some(says.lineage), ..ExportInfo::new(name, says.size) })
         })
@@ -142,6 +147,7 @@ impl Cluster {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let says = |serves| NodeState {
             serves,
+            lacks: false,
             size: SIZE,
             lineage: LINEAGE,
             tenure: None,
@@ -281,6 +287,8 @@ struct KeeperSetup {
     give_up_after: Option<Duration>,
     /// The tenure embedded in the device's identity.
     tenure: Option<u64>,
+    /// The device shows the snapshot `vol0@mon`.
+    of_snapshot: bool,
 }
 
 /// Runs a keeper for a new device that is connected to the first node, calls `body`, and then unmaps the device.
@@ -296,11 +304,12 @@ fn with_keeper_of(
 ) -> KeeperExit {
     let dir = tempfile::tempdir().unwrap();
     let session = session_in(given.tenure, 1 << 64);
-    let identity = DeviceIdentity { volume: "vol0".into(), lineage: LINEAGE, session };
+    let name = if given.of_snapshot { "vol0@mon" } else { "vol0" };
+    let identity = DeviceIdentity { volume: name.into(), lineage: LINEAGE, session };
     let state = Arc::new(Mutex::new(DeviceState::default()));
     let mut front = FakeDevice { identity, state: Arc::clone(&state) };
-    let mut locator = Locator::new("vol0", session, cluster.targets.clone());
-    let mut recorder = Recorder::new(dir.path(), "vol0");
+    let mut locator = Locator::new(name, session, cluster.targets.clone());
+    let mut recorder = Recorder::new(dir.path(), name);
     let found = locator.find().unwrap();
     state.lock().unwrap().connection = Some(found.connection.try_clone().unwrap());
     thread::scope(|scope| {
@@ -560,6 +569,44 @@ fn what_was_sent_fails_too_when_there_was_no_primary_for_long_enough() {
             assert_eq!(replaced(state), 2);
         },
     );
+}
+
+#[test]
+fn requests_to_a_snapshot_fail_when_it_is_gone_or_its_name_is_taken_by_another() {
+    let losses: [(fn(&mut NodeState), &str); 2] =
+        [(|says| says.lacks = true, "no such export"), (|says| says.lineage += 1, "another snapshot")];
+    for (lose, words) in losses {
+        let cluster = Cluster::new(2);
+        with_keeper_of(
+            &cluster,
+            KeeperSetup { of_snapshot: true, ..KeeperSetup::default() },
+            |state, dir| {
+                cluster.nodes[0].with(lose);
+                state.lock().unwrap().die();
+                eventually("it gets a connection that fails", || replaced(state) == 1);
+                let connection = state.lock().unwrap().connection.as_ref().unwrap().try_clone().unwrap();
+                let mut connection = std::os::unix::net::UnixStream::from(connection);
+                let command = proto::NBD_CMD_READ;
+                let read = proto::RequestHeader { flags: 0, command, handle: 9, offset: 0, len: 4096 };
+                connection.write_all(&read.encode()).unwrap();
+                let mut reply = [0; proto::SIMPLE_REPLY_LEN];
+                connection.read_exact(&mut reply).unwrap();
+                assert_eq!(proto::decode_simple_reply(&reply), Ok((Some(NbdErrno::Io), 9)));
+                let waiting = || record::read(dir, "vol0@mon").and_then(|record| record.waiting);
+                eventually("it says why", || waiting().is_some_and(|why| why.contains(words)));
+            },
+        );
+    }
+}
+
+#[test]
+fn a_node_that_does_not_know_the_volume_cannot_say_that_a_snapshot_is_gone() {
+    let cluster = Cluster::new(1);
+    cluster.nodes[0].with(|says| (says.lacks, says.primary) = (true, None));
+    let mut locator = Locator::new("vol0@mon", 1, cluster.targets.clone());
+    let mut answers = std::iter::repeat_with(|| locator.find().unwrap_err());
+    let refusals = answers.find(|refusals| super::explain(refusals).contains("no such export")).unwrap();
+    assert_eq!(locator.lacks_snapshot(&refusals), None);
 }
 
 /// Waits until the keeper says that the device waits because of its tenure.
