@@ -3,7 +3,9 @@
 mod create;
 mod delete;
 mod list;
+mod receive;
 mod rollback;
+mod send;
 mod show;
 
 use clap::Subcommand;
@@ -23,6 +25,8 @@ pub(crate) enum SnapshotCommand {
     Show(show::SnapshotShowArgs),
     Delete(delete::SnapshotDeleteArgs),
     Rollback(rollback::SnapshotRollbackArgs),
+    Send(send::SnapshotSendArgs),
+    Receive(receive::SnapshotReceiveArgs),
 }
 
 impl SnapshotCommand {
@@ -33,6 +37,8 @@ impl SnapshotCommand {
             Self::Show(args) => args.run(invocation),
             Self::Delete(args) => args.run(invocation),
             Self::Rollback(args) => args.run(invocation),
+            Self::Send(args) => args.run(invocation),
+            Self::Receive(args) => args.run(invocation),
         }
     }
 }

@@ -1,0 +1,166 @@
+//! `blkrepl snapshot receive`.
+//!
+//! ```text
+//! input       reads the stream, and keeps a copy of a pipe for a second pass
+//! increment   applies an increment to an existing volume
+//! unchanged   finds out whether that volume still has the content of the increment's base
+//! ```
+
+mod increment;
+mod input;
+mod unchanged;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use blkrepl_api::client::ANSWER_TIMEOUT;
+use blkrepl_api::snapshots::{Origin, PointId, check_point_name};
+use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
+use blkrepl_cluster::Level;
+use blkrepl_host::args::path;
+use blkrepl_host::config::check_name;
+use blkrepl_host::signals::Interrupt;
+use blkrepl_stream::Header;
+use clap::{Args, ValueHint};
+use serde::Serialize;
+
+use self::input::Input;
+use crate::commands::volume::placement::PlacementArgs;
+use crate::help::examples;
+use crate::run::Invocation;
+use crate::transfer::{NewVolume, points_of, retold};
+
+/// Read a stream of `snapshot send` into a volume.
+///
+/// A full stream creates the volume. An increment needs a volume that is not in use, has the increment's base, and has
+/// not changed since. Afterwards the volume has the snapshot under the sender's name. A cut or damaged stream changes
+/// nothing, and an interrupted command can be repeated.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    ("Create the volume 'standby' from a full stream", "blkrepl snapshot receive standby --from monday.stream"),
+    ("Apply an increment to it", "blkrepl snapshot receive standby --from tuesday.stream"),
+]))]
+pub(crate) struct SnapshotReceiveArgs {
+    /// Name of the volume that receives the snapshot.
+    volume: String,
+    /// The file with the stream [default: standard input].
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    from: Option<PathBuf>,
+    /// Where an increment from a pipe is kept while it is checked [default: $TMPDIR, or /var/tmp].
+    #[arg(long, value_name = "DIR", value_parser = path(), value_hint = ValueHint::DirPath)]
+    spool: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "If the volume is created")]
+    placement: PlacementArgs,
+}
+
+/// The result, as `--json` prints it.
+#[derive(Serialize)]
+struct Received<'a> {
+    #[serde(flatten)]
+    done: &'a Done,
+    name: &'a str,
+    id: PointId,
+}
+
+/// The volume that receives a stream.
+struct Target<'a> {
+    invocation: &'a Invocation,
+    interrupt: &'a Interrupt,
+    volume: &'a str,
+    header: &'a Header,
+}
+
+impl SnapshotReceiveArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
+        check_name(&self.volume).map_err(Refusal::invalid)?;
+        let file = input::open(self.from.as_deref().filter(|from| *from != Path::new("-")))?;
+        let interrupt = Interrupt::install().context("cannot handle signals")?;
+        let (mut input, header) = Input::begin(file, self.spool.clone(), &interrupt).map_err(untouched)?;
+        check_point_name(&header.name)?;
+        let status = invocation.status()?;
+        if status.cluster.is_some() && status.feature_level < u32::from(Level::NEWEST) {
+            let text =
+                "snapshots need a newer feature level; upgrade every node first (docs/how-to/upgrading.md)";
+            return Err(RefusalKind::Unsupported.with(text).into());
+        }
+        let target = Target { invocation, interrupt: &interrupt, volume: &self.volume, header: &header };
+        let exists = status.volumes.iter().any(|volume| volume.name == self.volume);
+        let done = match (exists.then(|| target.has_already()).transpose()?.flatten(), &header.base) {
+            (Some(name), _) => {
+                input.drain()?;
+                increment::unmark(&target)?;
+                target.done(format!("volume {} has the snapshot {name} already", self.volume))?
+            }
+            (None, Some(base)) => increment::apply(&target, base, input)?,
+            (None, None) => self.create(&target, input)?,
+        };
+        let received = Received { done: &done, name: &header.name, id: header.id };
+        invocation.print(&received, || render::done(&done))
+    }
+
+    fn create(&self, target: &Target<'_>, mut input: Input<'_>) -> Result<Done> {
+        let Target { invocation, interrupt, volume, header } = *target;
+        let wanted = self.placement.request(volume, header.size);
+        let new = NewVolume::plan(invocation, wanted, header.id, interrupt).map_err(|error| {
+            retold(&error, |why| format!("{why}. This is a full stream, which creates its volume"))
+        })?;
+        if new.exists() {
+            input.verify(|_| ()).map_err(untouched)?;
+        }
+        let complete = |working: &str| {
+            let target = Target { volume: working, ..*target };
+            // An earlier run may have made the snapshot, and writing everything again may have evicted it.
+            target.has_already()?.iter().try_for_each(|name| target.delete(name))?;
+            target.make_snapshot()
+        };
+        let mut done = new.fill(|writer| input.write_to(writer, volume), complete)?;
+        done.text += &format!("\nsnapshot {volume}@{} is received", header.name);
+        Ok(done)
+    }
+}
+
+impl Target<'_> {
+    /// The name under which the volume has the stream's snapshot, if it does.
+    fn has_already(&self) -> Result<Option<String>> {
+        let points = points_of(self.invocation, self.volume)?.points;
+        Ok(points.into_iter().find(|point| point.id == self.header.id).map(|point| point.name))
+    }
+
+    /// Makes the stream's snapshot of what the volume holds now.
+    fn make_snapshot(&self) -> Result<()> {
+        let Header { id, name, time, .. } = self.header;
+        self.make(request::SnapshotCreate { time: Some(*time), ..self.point(name, *id) })
+    }
+
+    /// The request for a snapshot of the volume.
+    fn point(&self, name: &str, id: PointId) -> request::SnapshotCreate {
+        let (volumes, name) = (vec![self.volume.to_owned()], name.to_owned());
+        request::SnapshotCreate {
+            volumes,
+            name,
+            origin: Origin::Received,
+            id: Some(id),
+            ..Default::default()
+        }
+    }
+
+    fn make(&self, point: request::SnapshotCreate) -> Result<()> {
+        self.invocation.finish(&point.into(), ANSWER_TIMEOUT, Some(self.volume)).map(drop)
+    }
+
+    fn delete(&self, name: &str) -> Result<()> {
+        let (volumes, name) = (vec![self.volume.to_owned()], name.to_owned());
+        self.invocation.ask(&request::SnapshotDelete { volumes, name, ..Default::default() })?;
+        Ok(())
+    }
+
+    fn done(&self, text: String) -> Result<Done> {
+        let volume = self.invocation.volume(self.volume)?;
+        let (epoch, primary) = (Some(volume.epoch), volume.primary);
+        Ok(Done { volume: Some(volume.name), epoch, primary, ..Done::of_cluster(text) })
+    }
+}
+
+fn untouched(error: anyhow::Error) -> anyhow::Error {
+    retold(&error, |why| format!("{why}. Nothing was changed"))
+}

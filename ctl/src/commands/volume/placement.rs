@@ -1,0 +1,71 @@
+//! The flags that say where a new volume lies and how it is used, for every command that creates one.
+
+use anyhow::bail;
+use blkrepl_api::{Durability, NodePath, SharingWord, request};
+use blkrepl_host::args::durability;
+use clap::Args;
+
+#[derive(Debug, Args)]
+pub(crate) struct PlacementArgs {
+    /// The file or disk for the replica of a node, in place of a pool. May be repeated.
+    #[arg(long, value_name = "NODE:PATH")]
+    disk: Vec<NodePath>,
+    /// The pool for the replicas [default: each node's only pool; without a pool, a file in the node's directory].
+    #[arg(long)]
+    pool: Option<String>,
+    /// Keep this many replicas, on the data nodes with the most room.
+    #[arg(long, value_name = "COUNT", conflicts_with = "replicas")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=8))]
+    copies: Option<u8>,
+    /// The nodes that hold a replica, separated by commas, at most 8. The first node becomes primary [default: all data
+    /// nodes].
+    #[arg(long, value_delimiter = ',', value_parser = parse_listed)]
+    replicas: Vec<String>,
+    /// When a write is on stable storage.
+    #[arg(long, value_parser = durability(), default_value = "flush")]
+    durability: Durability,
+    /// How many client hosts may be attached at once.
+    #[arg(long, value_enum, default_value_t = SharingWord::Exclusive)]
+    sharing: SharingWord,
+    /// Overwrite the data that the disk or files of this node already hold. Without this option, a node that finds data
+    /// there refuses. May be repeated.
+    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = parse_listed)]
+    overwrite: Vec<String>,
+}
+
+impl PlacementArgs {
+    /// The request for a volume with this name and size.
+    pub(crate) fn request(&self, volume: &str, size: u64) -> request::VolumeCreate {
+        request::VolumeCreate {
+            volume: volume.into(),
+            size,
+            replicas: self.replicas.clone(),
+            durability: self.durability,
+            sharing: self.sharing,
+            overwrite: self.overwrite.clone(),
+            pool: self.pool.clone(),
+            disks: self.disk.clone(),
+            copies: self.copies,
+        }
+    }
+}
+
+/// Parses one name of a comma-separated list. Spaces around it are allowed, as in `n1, n2`.
+fn parse_listed(text: &str) -> anyhow::Result<String> {
+    let name = text.trim();
+    if name.is_empty() || name.contains(char::is_whitespace) {
+        bail!("names are separated by commas, such as n1,n2");
+    }
+    Ok(name.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::commands::parsed;
+
+    #[test]
+    fn replicas_are_separated_by_commas() {
+        let args: super::PlacementArgs = parsed(&["--replicas", "n1, n2"]);
+        assert_eq!(args.replicas, ["n1", "n2"]);
+    }
+}

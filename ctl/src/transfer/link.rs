@@ -1,0 +1,235 @@
+//! The NBD connection to a volume's primary, which is opened again after a failover or a move.
+//!
+//! The node that the command asks names the primary. If that node is gone, the addresses that it gave last are tried in
+//! turn, so a transfer outlives the node on which it runs.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use blkrepl_api::snapshots::{PointId, PointView};
+use blkrepl_api::{Refusal, RefusalKind, StatusView, request};
+use blkrepl_device::access::NbdAccess;
+use blkrepl_device::locator::target_of;
+use blkrepl_host::config::{self, NodeConfig};
+use blkrepl_host::progress::ProgressLine;
+use blkrepl_host::random::random_id;
+use blkrepl_host::signals::Interrupt;
+use blkrepl_nbd::{
+    ClientOptions, Completion, Membership, NbdClient, NbdError, OptionErrorKind, ServerAddress,
+};
+use blkrepl_reactor::ClientSession;
+use blkrepl_tls::Purpose;
+
+use super::{go_on, points_of};
+use crate::run::Invocation;
+
+/// How long the volume may be without a primary that admits this client.
+const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long the search for the primary stays silent.
+const SEARCH_DELAY: Duration = Duration::from_secs(3);
+/// Pause between two rounds of that search, and between two looks for a signal.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A primary that is silent for `io_timeout` counts as gone.
+const OPTIONS: ClientOptions =
+    ClientOptions { connect_timeout: Duration::from_secs(5), io_timeout: Duration::from_secs(30) };
+
+/// What a link is for.
+pub(super) enum Role {
+    /// Reads the snapshot with this name and id, or else the live volume. Block status tells the changes `since`.
+    Reads { snapshot: Option<(String, PointId)>, since: Option<String> },
+    /// Writes the live volume. A client session keeps a request of a lost connection from undoing a later one.
+    Writes { session: ClientSession, tenure: Option<u64> },
+}
+
+impl Role {
+    pub(super) fn reader(snapshot: Option<&PointView>, since: Option<&PointView>) -> Self {
+        let snapshot = snapshot.map(|point| (point.name.clone(), point.id));
+        Self::Reads { snapshot, since: since.map(|point| point.name.clone()) }
+    }
+
+    pub(super) fn writer() -> Result<Self> {
+        Ok(Self::Writes { session: ClientSession { id: random_id()?, generation: 0 }, tenure: None })
+    }
+}
+
+pub(super) struct Link<'a> {
+    invocation: &'a Invocation,
+    interrupt: &'a Interrupt,
+    volume: String,
+    export: String,
+    role: Role,
+    config: NodeConfig,
+    access: NbdAccess,
+    /// The addresses of the nodes with a replica, beginning with the last known primary.
+    addresses: Vec<ServerAddress>,
+    /// What every connection must report: the snapshot's id, or the volume's lineage at the first connection.
+    lineage: Option<u128>,
+    client: Option<NbdClient>,
+}
+
+impl<'a> Link<'a> {
+    /// Makes a link, which connects when it is first used.
+    pub(super) fn new(
+        invocation: &'a Invocation,
+        volume: &str,
+        role: Role,
+        interrupt: &'a Interrupt,
+    ) -> Result<Self> {
+        let config = config::load(&invocation.ask(&request::ConfigFile {})?)?;
+        let (export, lineage) = match &role {
+            Role::Reads { snapshot: Some((name, id)), .. } => (format!("{volume}@{name}"), Some(id.0)),
+            _ => (volume.to_owned(), None),
+        };
+        let (volume, access, addresses) = (volume.to_owned(), NbdAccess::of_node(&config), Vec::new());
+        let mut link = Self {
+            invocation,
+            interrupt,
+            volume,
+            export,
+            role,
+            config,
+            access,
+            addresses,
+            lineage,
+            client: None,
+        };
+        link.learn(&invocation.status()?)?;
+        Ok(link)
+    }
+
+    /// Does `work` with the connection. If the connection breaks, `work` is called again with a new one.
+    pub(super) fn with<T>(
+        &mut self,
+        mut work: impl FnMut(Connection<'_>) -> Result<T, NbdError>,
+    ) -> Result<T> {
+        let (mut troubled, mut progress) = (None, ProgressLine::default());
+        loop {
+            go_on(self.interrupt)?;
+            let is_new = self.client.is_none();
+            let error = match self.client.take().map_or_else(|| self.connect(), Ok) {
+                Ok(mut client) => {
+                    self.check_lineage(&client)?;
+                    match work(Connection { client: &mut client, is_new, interrupt: self.interrupt }) {
+                        Ok(result) => {
+                            self.client = Some(client);
+                            return Ok(result);
+                        }
+                        Err(error) => error,
+                    }
+                }
+                Err(error) => error,
+            };
+            go_on(self.interrupt)?;
+            if let Ok(status) = self.invocation.status() {
+                self.learn(&status)?;
+            }
+            self.check_points()?;
+            let waited = troubled.get_or_insert_with(Instant::now).elapsed();
+            if !may_pass(&error) || waited > PRIMARY_TIMEOUT {
+                let verb = if matches!(self.role, Role::Writes { .. }) { "write" } else { "read" };
+                bail!("cannot {verb} {}: {error}", self.export);
+            }
+            if waited > SEARCH_DELAY {
+                progress.tell(&format!("waiting for the primary of {}: {error}", self.volume));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Ends the connection in good order, so that a writer's attachment ends at once.
+    pub(super) fn close(&mut self) {
+        let _ends_by_itself = self.client.take().map(NbdClient::disconnect);
+    }
+
+    /// Drops the connection as if it had broken. A writer's attachment then waits for the next one.
+    pub(super) fn abandon(&mut self) {
+        self.client = None;
+    }
+
+    fn learn(&mut self, status: &StatusView) -> Result<(), Refusal> {
+        let known = || status.volumes.iter().map(|volume| volume.name.as_str());
+        let volume = status.volumes.iter().find(|volume| volume.name == self.volume);
+        let volume = volume.ok_or_else(|| Refusal::unknown_volume(&self.volume, known()))?;
+        let mut nodes = Vec::from_iter(&status.nodes);
+        nodes.retain(|node| volume.replicas.iter().any(|replica| replica.node == node.name));
+        nodes.sort_by_key(|node| volume.primary.as_ref() != Some(&node.name));
+        self.addresses.clear();
+        for node in nodes {
+            if node.name == status.asked {
+                self.addresses.push(ServerAddress::Unix(self.config.nbd_unix.clone()));
+            } else if let Some(ServerAddress::Tcp { host, port }) = target_of(&node.nbd) {
+                let hosts = [host].into_iter().chain(node.second.clone());
+                self.addresses.extend(hosts.map(|host| ServerAddress::Tcp { host, port }));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a point that is read is known to be gone. That is a better reason than any error of NBD.
+    fn check_points(&self) -> Result<(), Refusal> {
+        let Role::Reads { snapshot, since } = &self.role else { return Ok(()) };
+        let Ok(points) = points_of(self.invocation, &self.volume) else { return Ok(()) };
+        snapshot.iter().try_for_each(|(name, _)| points.snapshot(name).map(drop))?;
+        since.iter().try_for_each(|name| points.point(name).map(drop))
+    }
+
+    fn check_lineage(&mut self, client: &NbdClient) -> Result<()> {
+        let told = client.facts().lineage;
+        self.lineage = self.lineage.or(told);
+        let text = || format!("{} was replaced by other content meanwhile", self.export);
+        ensure!(self.lineage == told, RefusalKind::NotFound.with(text()));
+        Ok(())
+    }
+
+    /// Tries each address once. The error is that of the last known primary.
+    fn connect(&mut self) -> Result<NbdClient, NbdError> {
+        let mut first = None;
+        for address in self.addresses.clone() {
+            match self.connect_to(&address) {
+                Ok(client) => return Ok(client),
+                Err(error) => first = first.or(Some(error)),
+            }
+        }
+        Err(first.unwrap_or_else(|| NbdError::Usage("none of its nodes has an NBD address".into())))
+    }
+
+    fn connect_to(&mut self, address: &ServerAddress) -> Result<NbdClient, NbdError> {
+        let open = self.access.open(address, OPTIONS, Purpose::Plain, || true)?;
+        match &mut self.role {
+            Role::Reads { since, .. } => open.into_reader(&self.export, since.as_deref(), OPTIONS),
+            Role::Writes { session, tenure } => {
+                session.generation += 1;
+                let membership = Membership { session: Some(*session), tenure: *tenure, only_reads: false };
+                let client = open.into_client(&self.export, membership, OPTIONS)?;
+                *tenure = client.facts().tenure.or(*tenure);
+                Ok(client)
+            }
+        }
+    }
+}
+
+/// Whether another attempt may succeed. A node may not know a volume's new name yet, or not yet its snapshots.
+fn may_pass(error: &NbdError) -> bool {
+    error.is_transient() || matches!(error, NbdError::Refused { kind: OptionErrorKind::Unknown, .. })
+}
+
+/// The connection during one call of [`Link::with`].
+pub(super) struct Connection<'c> {
+    pub(super) client: &'c mut NbdClient,
+    /// No earlier call has had this connection, so the requests of earlier calls will never be answered.
+    pub(super) is_new: bool,
+    interrupt: &'c Interrupt,
+}
+
+impl Connection<'_> {
+    /// Waits for the next answer.
+    pub(super) fn answer(&mut self) -> Result<Completion, NbdError> {
+        let begun = Instant::now();
+        while begun.elapsed() < OPTIONS.io_timeout && !self.interrupt.is_set() {
+            if let Some(completion) = self.client.poll(POLL_INTERVAL)? {
+                return Ok(completion);
+            }
+        }
+        Err(NbdError::TimedOut("an answer"))
+    }
+}

@@ -1,0 +1,47 @@
+//! Moves the content of snapshots and volumes, as an NBD client that follows the primary.
+//!
+//! ```text
+//! reader       reads a snapshot, or what has changed between two points, as runs of data and of zeroes
+//! writer       writes such runs to a volume
+//! new_volume   creates and fills a volume, which has its name only when it is whole
+//! link         the connection to the primary, which the three share
+//! progress     tells how far a transfer is
+//! ```
+
+mod link;
+mod new_volume;
+mod progress;
+mod reader;
+mod writer;
+
+use anyhow::{Result, ensure};
+use blkrepl_api::snapshots::VolumeSnapshots;
+use blkrepl_api::{Refusal, RefusalKind, request};
+use blkrepl_host::errors::with_next_step;
+use blkrepl_host::signals::Interrupt;
+pub(crate) use blkrepl_stream::Run;
+
+pub(crate) use self::new_volume::{NewVolume, create_volume};
+pub(crate) use self::progress::Progress;
+pub(crate) use self::reader::PointReader;
+pub(crate) use self::writer::VolumeWriter;
+use crate::run::Invocation;
+
+/// The points of one volume.
+pub(crate) fn points_of(invocation: &Invocation, volume: &str) -> Result<VolumeSnapshots, Refusal> {
+    let listed = invocation.ask(&request::SnapshotList { volume: Some(volume.into()) })?.volumes;
+    let none = || VolumeSnapshots { volume: volume.into(), ..VolumeSnapshots::default() };
+    Ok(listed.into_iter().next().unwrap_or_else(none))
+}
+
+/// Fails once the user wants the command to end.
+pub(crate) fn go_on(interrupt: &Interrupt) -> Result<()> {
+    ensure!(!interrupt.is_set(), "the command was interrupted");
+    Ok(())
+}
+
+/// An error in other words, with the kind of refusal that it had.
+pub(crate) fn retold(error: &anyhow::Error, words: impl FnOnce(String) -> String) -> anyhow::Error {
+    let kind = error.downcast_ref::<Refusal>().map_or(RefusalKind::Failed, |refusal| refusal.kind);
+    kind.with(words(with_next_step(error))).into()
+}

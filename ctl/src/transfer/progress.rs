@@ -1,0 +1,52 @@
+//! Tells on standard error how far a transfer is.
+
+use std::time::{Duration, Instant};
+
+use blkrepl_api::size::bytes;
+use blkrepl_host::console;
+
+use super::Run;
+
+/// A shorter transfer prints no progress.
+const FIRST_DELAY: Duration = Duration::from_secs(2);
+/// Time between two lines.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The progress of one pass over a volume, from its first byte to its last.
+pub(crate) struct Progress {
+    what: String,
+    size: u64,
+    data_bytes: u64,
+    begun: Instant,
+    due: Duration,
+}
+
+impl Progress {
+    /// `what` begins each line, such as `sending db@tue`. `size` is that of the volume.
+    pub(crate) fn new(what: impl Into<String>, size: u64) -> Self {
+        Self { what: what.into(), size, data_bytes: 0, begun: Instant::now(), due: FIRST_DELAY }
+    }
+
+    /// Counts a run, and prints a line if one is due.
+    pub(crate) fn count(&mut self, run: &Run) {
+        if matches!(run, Run::Data { .. }) {
+            self.data_bytes += run.size();
+        }
+        let age = self.begun.elapsed();
+        if age >= self.due {
+            self.due = age + LINE_INTERVAL;
+            let percent = run.end().saturating_mul(100) / self.size.max(1);
+            console::err(format_args!("{}: {percent}% of the volume, {}", self.what, self.summary()));
+        }
+    }
+
+    /// The bytes of data so far. Zeroes do not count.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.data_bytes
+    }
+
+    /// The work so far, such as `1.5 GiB of data in 12.3 s`.
+    pub(crate) fn summary(&self) -> String {
+        format!("{} of data in {:.1} s", bytes(self.data_bytes), self.begun.elapsed().as_secs_f64())
+    }
+}
