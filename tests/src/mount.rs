@@ -236,7 +236,7 @@ impl Drop for Mount {
     }
 }
 
-/// A small file system in a file, for tests of a full disk. Unmounted when dropped.
+/// A small file system in a file, such as for tests of a full disk. Unmounted when dropped.
 pub struct SmallDisk {
     at: PathBuf,
 }
@@ -247,7 +247,6 @@ impl SmallDisk {
     /// # Errors
     /// Where a step fails.
     pub fn mount(image: &Path, len: u64, at: &Path) -> Result<Self> {
-        fs::create_dir_all(at).with_context(|| format!("make {}", at.display()))?;
         let file = fs::File::create(image).with_context(|| format!("create {}", image.display()))?;
         file.set_len(len).with_context(|| format!("size {}", image.display()))?;
         run_ok(
@@ -255,6 +254,15 @@ impl SmallDisk {
             &["-q".as_ref(), "-F".as_ref(), "-m".as_ref(), "0".as_ref(), image.as_os_str()],
             STEP_LIMIT,
         )?;
+        Self::mount_image(image, at)
+    }
+
+    /// Mounts the file system in `image` at `at`, which replays its journal.
+    ///
+    /// # Errors
+    /// Where a step fails.
+    pub fn mount_image(image: &Path, at: &Path) -> Result<Self> {
+        fs::create_dir_all(at).with_context(|| format!("make {}", at.display()))?;
         run_ok("mount", &["-o".as_ref(), "loop".as_ref(), image.as_os_str(), at.as_os_str()], STEP_LIMIT)?;
         Ok(Self { at: at.to_path_buf() })
     }

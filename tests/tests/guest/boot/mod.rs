@@ -116,6 +116,36 @@ fn later_boot(vm: &mut Vm) -> Result<()> {
     Ok(())
 }
 
+/// A snapshot of a mounted file system is mapped by the unit, has a name, follows its primary, and is mounted as the
+/// manual says.
+fn map_snapshot(vm: &mut Vm) -> Result<()> {
+    let run =
+        |script: &str| vm.ok(&format!("set -e; export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock\n{script}"));
+    run("systemctl start blkrepl-map@vol0")?;
+    vm.until("test -e /dev/blkrepl/vol0")?;
+    run("mountpoint -q /srv/db || mount /srv/db
+        echo old >/srv/db/day
+        umount /srv/db
+        mount /srv/db
+        blkrepl volume set vol0 --snapshot-space 16MiB
+        blkrepl snapshot create vol0@mon
+        echo new >/srv/db/day; sync
+        blkrepl map vol0@sun 2>&1 | grep \"no snapshot or bookmark named 'sun'\"
+        systemctl start blkrepl-map@vol0@mon")?;
+    vm.until("test -e /dev/blkrepl/vol0@mon")?;
+    run(r#"[ "$(blockdev --getro /dev/blkrepl/vol0@mon)" = 1 ]
+        udevadm settle
+        [ "$(udevadm info /dev/blkrepl/vol0@mon | grep '^L:')" = 'L: -100' ]
+        blkrepl mapped | grep '^vol0@mon '
+        mount -o ro,noload /dev/blkrepl/vol0@mon /mnt
+        primary=$(blkrepl volume show vol0 --json | jq -r .primary)
+        blkrepl move vol0 --to "$([ "$primary" = n1 ] && echo n2 || echo n1)"
+        [ "$(dd if=/mnt/day iflag=direct bs=4096 status=none)" = old ]
+        umount /mnt
+        systemctl stop blkrepl-map@vol0@mon"#)?;
+    vm.until("test ! -e /dev/blkrepl/vol0@mon")
+}
+
 /// A boot on which no node serves the volume must not block logins: an administrator has to log in and help.
 fn boot_without_primary(vm: &mut Vm) -> Result<()> {
     vm.ok("cd /etc/systemd/system/multi-user.target.wants && rm blkrepl-n2.service blkrepl-n3.service")?;
@@ -240,6 +270,7 @@ fn a_volume_of_fstab_is_there_after_a_boot_whatever_becomes_of_its_keeper() {
     with_machine(NAME, |vm| {
         first_boot(vm).context("first boot")?;
         later_boot(vm).context("later boot")?;
+        map_snapshot(vm).context("a snapshot")?;
         boot_without_primary(vm).context("boot without a primary")
     });
 }
