@@ -20,6 +20,7 @@ mod nbd;
 mod node_config;
 pub mod seeds;
 mod service_file;
+mod stream;
 mod tls;
 mod wire;
 
@@ -29,6 +30,7 @@ pub use meta::{metadata_pages, superblock_pair};
 pub use nbd::{nbd_negotiation, nbd_requests};
 pub use node_config::config;
 pub use service_file::service_file;
+pub use stream::snapshot_stream;
 pub use tls::{enrolment, http_request, tls_handshake, tls_records};
 pub use wire::{hello, peer_frame};
 
@@ -51,7 +53,7 @@ impl Verdict {
 pub type Target = fn(&[u8]) -> Verdict;
 
 /// Every target with its name, which is that of its program and of its corpus directory.
-pub const TARGETS: [(&str, Target); 14] = [
+pub const TARGETS: [(&str, Target); 15] = [
     ("nbd_negotiation", nbd_negotiation),
     ("nbd_requests", nbd_requests),
     ("peer_frame", peer_frame),
@@ -61,6 +63,7 @@ pub const TARGETS: [(&str, Target); 14] = [
     ("control_codec", control_codec),
     ("config", config),
     ("service_file", service_file),
+    ("snapshot_stream", snapshot_stream),
     ("drbd_superblock", drbd_superblock),
     ("http_request", http_request),
     ("enrolment", enrolment),

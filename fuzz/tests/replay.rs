@@ -130,6 +130,11 @@ fn service_file() {
 }
 
 #[test]
+fn snapshot_stream() {
+    run("snapshot_stream");
+}
+
+#[test]
 fn drbd_superblock() {
     run("drbd_superblock");
 }

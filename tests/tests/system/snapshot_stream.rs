@@ -1,0 +1,339 @@
+//! `snapshot send`, `snapshot receive` and `volume create --from`, between a cluster of three and a cluster of one.
+//!
+//! Where network namespaces are available, each node has one, so a command reaches another node's replica with TLS.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::bits::Random;
+use blkrepl_tests::client::{Link, Request};
+use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT};
+use blkrepl_tests::fleet::{Fleet, with_fleet};
+use blkrepl_tests::netns::{self, Bridge};
+use blkrepl_tests::proc::{self, Finished, refused};
+use blkrepl_tests::verify::connect_any;
+use blkrepl_tests::wait::wait_for;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+const MIB: usize = 1 << 20;
+/// The only node of the second cluster.
+const FAR: &str = "far4";
+
+/// The machines, and what the volume `db` of the first cluster holds.
+struct Site<'f> {
+    fleet: &'f mut Fleet,
+    db: Vec<u8>,
+    random: Random,
+}
+
+/// A command whose standard input and output the test holds. It is killed when this value is dropped.
+struct Piped(Child, PathBuf);
+
+impl Piped {
+    fn feed(&mut self, bytes: &[u8]) -> Result<()> {
+        let fed = self.0.stdin.as_mut().context("no input")?.write_all(bytes);
+        fed.with_context(|| fs::read_to_string(&self.1).unwrap_or_default())
+    }
+
+    /// Waits for the exit code, and returns what was printed to standard error.
+    fn ends_with(&mut self, code: i32) -> Result<String> {
+        let status =
+            wait_for("the command's end", 2 * COMMAND_LIMIT, || self.0.try_wait()?.context("it runs"))?;
+        let said = fs::read_to_string(&self.1)?;
+        ensure!(status.code() == Some(code), "{status}: {said}");
+        Ok(said)
+    }
+}
+
+impl Drop for Piped {
+    fn drop(&mut self) {
+        let _has_ended = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+impl<'f> Site<'f> {
+    /// n1, which is primary of `db`, n2, the witness n3, and [`FAR`].
+    fn start(fleet: &'f mut Fleet, size: usize) -> Result<Self> {
+        fleet.bridge = netns::unavailable().is_none().then(|| Bridge::new(4)).transpose()?;
+        fs::create_dir(fleet.home("work"))?;
+        for first in ["n1", FAR] {
+            fleet.set_up(first, &["init", "--name", first])?.ok()?;
+            fleet.serve(first)?;
+        }
+        fleet.join("n2", "n1", &[])?;
+        fleet.join("n3", "n1", &["--witness"])?;
+        fleet.wait_whole("n1")?;
+        fleet.wait_part(FAR)?;
+        let site = Self { fleet, db: vec![0; size], random: Random::new(1) };
+        site.ok("n1", &format!("volume create db --size {size} --replicas n1,n2"))?;
+        site.fleet.wait_whole("n1")?;
+        Ok(site)
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.fleet.home("work").join(name)
+    }
+
+    /// Gives `start` a shell that runs `blkrepl LINE` on a node. In the line, `far` is `blkrepl` on [`FAR`].
+    fn shell<T: Send>(
+        &self,
+        node: &str,
+        line: &str,
+        start: impl FnOnce(&mut Command) -> Result<T> + Send,
+    ) -> Result<T> {
+        let mut shell = Command::new("bash");
+        let script =
+            format!("set -o pipefail; far() {{ \"$0\" --admin \"$FAR\" \"$@\"; }}; exec \"$0\" {line}");
+        shell.arg("-c").arg(script).arg(blkrepl()?).current_dir(self.fleet.home("work"));
+        shell.env("BLKREPL_ADMIN", self.fleet.home(node).join("admin.sock"));
+        shell.env("FAR", self.fleet.home(FAR).join("admin.sock")).env("TMPDIR", self.fleet.home("work"));
+        match &self.fleet.bridge {
+            Some(bridge) => bridge.host(Fleet::number(node)).within(|| start(&mut shell)),
+            None => start(&mut shell),
+        }
+    }
+
+    fn run(&self, node: &str, line: &str) -> Result<Finished> {
+        self.shell(node, line, |shell| proc::run(shell, 2 * COMMAND_LIMIT))
+    }
+
+    fn ok(&self, node: &str, line: &str) -> Result<Finished> {
+        self.run(node, line)?.ok()
+    }
+
+    fn piped(&self, node: &str, line: &str) -> Result<Piped> {
+        let log = self.file("piped.log");
+        let stderr = File::create(&log)?;
+        let spawn = |shell: &mut Command| {
+            Ok(shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(stderr).spawn()?)
+        };
+        Ok(Piped(self.shell(node, line, spawn)?, log))
+    }
+
+    fn connect(&self, node: &str, export: &str) -> Result<Link> {
+        let nodes = if node == FAR { &[FAR][..] } else { &["n1", "n2"] };
+        connect_any(&self.fleet.targets_of(export, nodes), FAILOVER_LIMIT)
+    }
+
+    /// Writes noise to `db`.
+    fn write(&mut self, offset: usize, len: usize) -> Result<()> {
+        let data = self.random.bytes(len);
+        self.db[offset..offset + len].copy_from_slice(&data);
+        self.connect("n1", "db")?.write(offset as u64, &data)
+    }
+
+    fn trim(&mut self, offset: usize, len: usize) -> Result<()> {
+        self.db[offset..offset + len].fill(0);
+        self.connect("n1", "db")?.call(&Request::Trim { offset: offset as u64, len: len as u32 }).map(drop)
+    }
+
+    fn holds(&self, node: &str, export: &str, wanted: &[u8]) -> Result<()> {
+        let mut link = self.connect(node, export)?;
+        ensure!(link.size() == wanted.len() as u64, "{export} has {} bytes", link.size());
+        ensure!(link.read(0, wanted.len() as u32)? == wanted, "{export} on {node} has other content");
+        Ok(())
+    }
+
+    fn volumes(&self, node: &str) -> Result<Vec<String>> {
+        Ok(self.fleet.status(node)?.volumes.into_iter().map(|volume| volume.name).collect())
+    }
+
+    fn points(&self, node: &str, volume: &str) -> Result<Vec<Value>> {
+        let listed = self.ok(node, &format!("snapshot list {volume} --json"))?.stdout;
+        serde_json::from_str::<Value>(&listed)?["volumes"][0]["points"].as_array().cloned().context(listed)
+    }
+
+    fn has_points(&self, node: &str, volume: &str, wanted: &[&str]) -> Result<()> {
+        let names = Vec::from_iter(self.points(node, volume)?.into_iter().map(|point| point["name"].clone()));
+        ensure!(names == wanted, "{volume} has {names:?}");
+        Ok(())
+    }
+
+    /// Runs a command on [`FAR`], and kills it at its first request that contains `words`.
+    fn kill_at(&self, words: &'static str, line: &str) -> Result<()> {
+        let (relay, admin) =
+            (UnixListener::bind(self.file("relay.sock"))?, self.fleet.home(FAR).join("admin.sock"));
+        let (tell, told) = mpsc::channel();
+        std::thread::spawn(move || -> Result<()> {
+            loop {
+                let (mut client, mut request, mut reply) = (relay.accept()?.0, String::new(), String::new());
+                BufReader::new(&client).read_line(&mut request)?;
+                if request.contains(words) {
+                    return Ok(tell.send(client)?);
+                }
+                let mut node = UnixStream::connect(&admin)?;
+                node.write_all(request.as_bytes())?;
+                BufReader::new(node).read_line(&mut reply)?;
+                client.write_all(reply.as_bytes())?;
+            }
+        });
+        let command = self.piped(FAR, &format!("--admin relay.sock {line}"))?;
+        let _unanswered =
+            told.recv_timeout(2 * COMMAND_LIMIT).with_context(|| format!("no request with {words}"))?;
+        drop(command);
+        Ok(fs::remove_file(self.file("relay.sock"))?)
+    }
+}
+
+#[test]
+fn a_chain_arrives_whole_and_nothing_else_arrives() {
+    with_fleet("snapshot_stream_chain", |fleet| {
+        let mut site = Site::start(fleet, 16 * MIB)?;
+        site.write(MIB + 512, 3 * MIB)?;
+        site.write(16 * MIB - 4096, 4096)?;
+        site.ok("n1", "snapshot create db@mon")?;
+        let monday = site.db.clone();
+        site.write(8 * MIB, MIB)?;
+        site.trim(2 * MIB, MIB)?;
+        site.ok("n1", "snapshot create db@tue")?;
+        site.ok("n2", "snapshot send db@mon --to mon")?;
+        site.ok("n1", "snapshot send db@tue --since mon --to tue")?;
+        ensure!(fs::metadata(site.file("tue"))?.len() < 3 * MIB as u64 / 2, "the increment is too large");
+        wrong_wishes_are_refused(&site)?;
+        spoiled_streams_are_refused(&site, "mon", "Volume copy was not created")?;
+        ensure!(site.volumes(FAR)?.is_empty());
+        refused(&site.run(FAR, "snapshot receive copy --from tue")?, &["receive mon first"])?;
+
+        site.ok("n2", "snapshot send db@mon | far snapshot receive copy")?;
+        spoiled_streams_are_refused(&site, "tue", "Nothing was changed")?;
+        site.holds(FAR, "copy", &monday)?;
+        site.has_points(FAR, "copy", &["mon"])?;
+
+        // A change that the increment would overwrite counts, too. After a rollback it is gone.
+        site.connect(FAR, "copy")?.write(8 * MIB as u64, b"changed")?;
+        refused(&site.run(FAR, "snapshot receive copy --from tue")?, &["snapshot rollback copy@mon"])?;
+        site.has_points(FAR, "copy", &["mon"])?;
+        site.ok(FAR, "snapshot rollback copy@mon")?;
+        site.ok(FAR, "snapshot receive copy < tue")?;
+        site.holds(FAR, "copy", &site.db)?;
+
+        site.ok("n1", "snapshot delete db@tue --keep-bookmark")?;
+        site.ok("n1", "volume resize db --size 20MiB")?;
+        site.db.resize(20 * MIB, 0);
+        site.write(17 * MIB, 8192)?;
+        site.trim(16 * MIB - 4096, 4096)?;
+        site.ok("n1", "snapshot create db@wed")?;
+        for said in ["is received", "already"] {
+            let done = site.ok("n2", "snapshot send db@wed --since db@tue | far snapshot receive copy")?;
+            ensure!(done.stdout.contains(said), "{}", done.text());
+        }
+        site.holds(FAR, "copy@wed", &site.db)?;
+        site.holds(FAR, "copy@mon", &monday)?;
+        site.has_points(FAR, "copy", &["mon", "tue", "wed"])?;
+        for (sent, received) in site.points("n1", "db")?.iter().zip(site.points(FAR, "copy")?) {
+            let is_same = ["id", "time", "size"].iter().all(|field| sent[field] == received[field]);
+            ensure!(is_same && received["origin"] == "received", "{sent} became {received}");
+        }
+        a_killed_increment_is_repeated(&mut site)?;
+
+        site.ok("n2", "volume create trial --from db@mon --replicas n1")?;
+        site.holds("n1", "trial", &monday)?;
+        ensure!(site.volumes("n1")? == ["db", "trial"] && site.fleet.home("n1").join("trial.data").exists());
+        let taken = |volume: &str| fs::metadata(site.fleet.home("n1").join(volume)).map(|file| file.blocks());
+        site.ok("n1", "volume create empty --size 16MiB --replicas n1")?;
+        ensure!(taken("trial.data")? < taken("empty.data")? + 8 * MIB as u64 / 512, "the holes were filled");
+        refused(&site.run("n1", "volume create trial --from db@mon")?, &["exists"])?;
+        // A command that is killed right after the creation leaves such a volume.
+        site.ok("n1", "volume create empty --from db@mon")?;
+        site.holds("n1", "empty", &monday)
+    });
+}
+
+fn wrong_wishes_are_refused(site: &Site<'_>) -> Result<()> {
+    for (line, words) in [
+        ("snapshot send db@mon --to mon", "mon exists"),
+        ("snapshot send db@mon --since tue --to x", "not older"),
+        ("snapshot send db@sun --to x", "it has: tue, mon"),
+        ("snapshot send db@mon --to /dev/ptmx", "not for a terminal"),
+        ("snapshot send db@mon --to /dev/full", "No space left"),
+        ("snapshot send db@mon | true", "has ended before"),
+        ("snapshot receive copy", "empty"),
+        ("snapshot receive copy --from ../n1/node.toml", "not a stream"),
+    ] {
+        refused(&site.run("n1", line)?, &[words])?;
+    }
+    ensure!(fs::read_dir(site.file(""))?.count() == 2, "a refused command has left a file");
+    Ok(())
+}
+
+fn spoiled_streams_are_refused(site: &Site<'_>, name: &str, outcome: &str) -> Result<()> {
+    let mut stream = fs::read(site.file(name))?;
+    let mut cut = site.piped(FAR, "snapshot receive copy")?;
+    cut.feed(&stream[..stream.len() - 1])?;
+    drop(cut.0.stdin.take());
+    let said = cut.ends_with(1)?;
+    ensure!(said.contains("cut off") && said.contains(outcome), "{said}");
+    let late = stream.len() - 200;
+    stream[late] ^= 1;
+    fs::write(site.file("flipped"), stream)?;
+    refused(&site.run(FAR, "snapshot receive copy --from flipped")?, &["damaged", outcome])
+}
+
+fn a_killed_increment_is_repeated(site: &mut Site<'_>) -> Result<()> {
+    site.write(0, MIB)?;
+    site.ok("n1", "snapshot create db@thu")?;
+    site.ok("n1", "snapshot send db@thu --since wed --to thu")?;
+    site.kill_at("\"name\":\"thu\"", "snapshot receive copy --from thu")?;
+    site.has_points(FAR, "copy", &["mon", "tue", "wed", "thu.unfinished"])?;
+    // Only the stream's own ranges may differ from the base.
+    let mut client = site.connect(FAR, "copy")?;
+    client.write(4096, b"not written yet")?;
+    client.write(12 * MIB as u64, b"somebody else")?;
+    drop(client);
+    refused(&site.run(FAR, "snapshot receive copy --from thu")?, &["has changed since wed", "not finished"])?;
+    site.connect(FAR, "copy")?.write(12 * MIB as u64, &[0; 4096])?;
+    site.ok(FAR, "snapshot receive copy --from thu")?;
+    site.has_points(FAR, "copy", &["mon", "tue", "wed", "thu"])?;
+    site.holds(FAR, "copy@thu", &site.db)
+}
+
+#[test]
+fn a_transfer_outlives_a_failover_and_can_be_interrupted() {
+    with_fleet("snapshot_stream_failover", |fleet| {
+        // More than a sender reads ahead, so that it needs the new primary.
+        let mut site = Site::start(fleet, 16 * MIB)?;
+        site.write(0, 16 * MIB)?;
+        site.ok("n1", "snapshot create db@mon")?;
+        let mut send = site.piped("n1", "snapshot send db@mon")?;
+        let (mut output, mut stream) = (send.0.stdout.take().context("no output")?, vec![0; MIB]);
+        output.read_exact(&mut stream)?;
+        site.fleet.end("n1", Signal::KILL)?;
+        output.read_to_end(&mut stream)?;
+        send.ends_with(0)?;
+        site.fleet.serve("n1")?;
+        site.fleet.wait_whole("n2")?;
+
+        let (first, rest) = stream.split_at(4 * MIB);
+        let mut receive = site.piped(FAR, "snapshot receive copy")?;
+        receive.feed(first)?;
+        kill_process(Pid::from_child(&receive.0), Signal::INT)?;
+        ensure!(receive.ends_with(1)?.contains("interrupted") && site.volumes(FAR)?.is_empty());
+
+        site.piped(FAR, "snapshot receive copy")?.feed(first)?;
+        let left = site.volumes(FAR)?;
+        ensure!(matches!(&left[..], [name] if name.starts_with("copy.unfinished-")), "{left:?}");
+        fs::write(site.file("mon"), &stream)?;
+        site.ok(FAR, "snapshot receive copy --from mon")?;
+        ensure!(site.volumes(FAR)? == ["copy"]);
+        site.holds(FAR, "copy@mon", &site.db)?;
+
+        let mut receive = site.piped("n2", "snapshot receive twin --replicas n1,n2")?;
+        receive.feed(first)?;
+        site.fleet.wait_whole("n2")?;
+        site.fleet.end("n1", Signal::KILL)?;
+        site.fleet.serve("n1")?;
+        site.fleet.wait_whole("n2")?;
+        receive.feed(rest)?;
+        drop(receive.0.stdin.take());
+        receive.ends_with(0)?;
+        site.holds("n2", "twin@mon", &site.db)
+    });
+}
