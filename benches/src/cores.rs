@@ -264,6 +264,7 @@ fn superblock(slot: u8) -> Superblock {
         slot: ReplicaSlot(slot),
         geometry: geometry(),
         grown_from: None,
+        store_mark: Default::default(),
         seq: 0,
         epoch: Epoch(1),
         reign: Reign(1),

@@ -288,6 +288,7 @@ fn superblock(seq: u64) -> Superblock {
         slot: ReplicaSlot(1),
         geometry: Geometry::new(1 << 30, 4096, 1 << 20).expect("a good geometry"),
         grown_from: None,
+        store_mark: Default::default(),
         seq,
         epoch: Epoch(6),
         reign: Reign(5),

@@ -96,6 +96,7 @@ fn replica(dir: &tempfile::TempDir, n: u8, replicas: u8) -> VolumeHandle {
         slot: ReplicaSlot(n),
         geometry: geometry(),
         grown_from: None,
+        store_mark: Default::default(),
         seq: 0,
         epoch: Epoch(1),
         reign: Reign(1),
@@ -195,6 +196,7 @@ fn connect(volume: &VolumeHandle) -> Client {
     let session = Box::new(Session::new(&ExportInfo::new("vol0", SIZE), Replies::Simple));
     let (theirs, guard) = (OwnedFd::from(there).into(), Box::new(|_| ()));
     volume.client_connected(NegotiatedClient {
+        snapshot: None,
         reader: None,
         key: ClientKey(1),
         socket: theirs,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blkrepl_core::types::{
     ClusterId, Epoch, Fingerprint, Geometry, Incarnation, LineageId, Member, NodeId, Proposal, ProposalKind,
-    VolumeId, VolumeSettings, Written,
+    Store, VolumeId, VolumeSettings, Written,
 };
 use serde::{Deserialize, Serialize};
 
@@ -359,6 +359,18 @@ pub enum ClusterOp {
     History(#[serde(with = "codec::later::variant")] Report),
     /// A change of pools, or of the sites of replicas.
     Pool(#[serde(with = "codec::later::variant")] PoolOp),
+    /// Gives a volume a store for its snapshots, enlarges the store, or gives it up with all snapshots [R25].
+    SetStore {
+        /// The volume.
+        volume: VolumeId,
+        /// Compare-and-set.
+        expected_epoch: Epoch,
+        /// The store from now on.
+        #[serde(with = "codec::later::variant")]
+        store: Option<Store>,
+        /// The members that have prepared it.
+        prepared: Vec<Member>,
+    },
 }
 
 impl ClusterOp {
@@ -391,6 +403,9 @@ impl ClusterOp {
             Self::Health(_) => Level::HEALTH,
             Self::History(_) => Level::HEALTH,
             Self::Pool(_) => Level::HEALTH,
+            Self::SetStore { .. } | Self::Propose(Proposal { kind: ProposalKind::DropStore(_), .. }) => {
+                Level::SNAPSHOTS
+            }
             Self::InitCluster { .. }
             | Self::Register { .. }
             | Self::AddNode(_)
@@ -439,7 +454,7 @@ impl ClusterOp {
             }
             Self::Propose(p) => match p.kind {
                 K::Move(_) | K::Demote | K::HandOver(_) => Some((p.volume, p.expected_epoch, Consent::With)),
-                K::Remove(_) | K::Join(_) | K::Bump | K::Drop(_) => None,
+                K::Remove(_) | K::Join(_) | K::Bump | K::Drop(_) | K::DropStore(_) => None,
             },
             Self::InitCluster { .. }
             | Self::Register { .. }
@@ -461,6 +476,7 @@ impl ClusterOp {
             | Self::Admit { .. }
             | Self::SetDuty { .. }
             | Self::RenameVolume { .. }
+            | Self::SetStore { .. }
             | Self::Service(_)
             | Self::Pool(_)
             | Self::Notice(_)

@@ -45,8 +45,10 @@ impl Level {
     /// The cluster records its findings and its history. Nodes have pools and second addresses. There is a maintenance
     /// mode, and a service can run on every node.
     pub const HEALTH: Self = Self(6);
+    /// Volumes have stores, in which they keep snapshots and bookmarks.
+    pub const SNAPSHOTS: Self = Self(7);
     /// The highest feature level that this release knows.
-    pub const NEWEST: Self = Self::HEALTH;
+    pub const NEWEST: Self = Self::SNAPSHOTS;
 }
 
 impl From<Level> for u32 {

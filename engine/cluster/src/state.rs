@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use blkrepl_core::types::{
-    BLOCK_SIZE_DEFAULT, ClusterId, ConfigView, ConfiguredReplica, Epoch, Geometry, Incarnation, LineageFork,
-    LineageId, LogIndex, Member, NodeId, Reign, ReplicaReport, ReplicaSlot, SlotSet, VolumeId,
+    BLOCK_SIZE_DEFAULT, CHANGE_SLOT, ClusterId, ConfigView, ConfiguredReplica, Epoch, Geometry, Incarnation,
+    LineageFork, LineageId, LogIndex, Member, NodeId, Reign, ReplicaReport, ReplicaSlot, SlotSet, VolumeId,
     VolumeSettings, Written, shared_epoch,
 };
 use serde::{Deserialize, Serialize};
@@ -293,7 +293,9 @@ impl VolumeRecord {
     /// fresh slot costs every other replica one more dirty bitmap on its disk.
     #[must_use]
     pub fn free_slot(&self, level: Level) -> Option<(ReplicaSlot, Epoch)> {
-        let is_free = |slot: &ReplicaSlot| self.replicas.iter().all(|r| r.slot != *slot);
+        let is_change_map = |slot: &ReplicaSlot| *slot == CHANGE_SLOT && self.geometry.store().is_some();
+        let is_free =
+            |slot: &ReplicaSlot| self.replicas.iter().all(|r| r.slot != *slot) && !is_change_map(slot);
         let may_be_given = |slot: &ReplicaSlot| level >= Level::REPLACING || !self.slots_used.contains(*slot);
         let slot = (0..8u8).map(ReplicaSlot).find(|slot| is_free(slot) && may_be_given(slot))?;
         Some((slot, if self.slots_used.contains(slot) { self.epoch.next() } else { Epoch(0) }))
@@ -674,9 +676,8 @@ impl ClusterState {
     }
 
     fn check_volume(v: &VolumeRecord) -> Option<&'static str> {
-        let g = v.geometry;
         // Deserializing a geometry bypasses the checks of its constructor, so repeat them.
-        if Geometry::new(g.size(), g.block_size(), g.region_size()).is_err() {
+        if v.geometry.check().is_err() {
             return Some("its geometry breaks the rules");
         }
         if check_settings(&v.settings).is_err() {
@@ -688,6 +689,9 @@ impl ClusterState {
                 return Some("a replica slot is out of range, or doubled");
             }
             slots.insert(slot);
+        }
+        if v.geometry.store().is_some() && slots.contains(CHANGE_SLOT) {
+            return Some("a replica has the slot of the change map");
         }
         if v.replicas.iter().any(|r| r.since > v.epoch) {
             return Some("a replica slot was given out after the last change");

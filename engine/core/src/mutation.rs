@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R31], and some more that a careless change could introduce.
+//! of the rules [R1] to [R31] and [P1] to [P16], and some more that a careless change could introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
 //! `false`, so no production build holds a mutation. With the feature, a per-thread switch decides. The switch starts
@@ -108,6 +108,39 @@ mutations! {
     /// R31: an outgoing voter votes for a candidate whatever log entries the candidate lacks
     /// (`lacks_only_the_departure`).
     R31 = "r31",
+    /// P1: a point is cut while earlier writes are still under way (`hold`).
+    P1 = "p1",
+    /// P2: the catalog names a point before the volume is flushed (`record`).
+    P2 = "p2",
+    /// P3: a write starts before the entry of its copy is stable (`keep`).
+    P3 = "p3",
+    /// P4: a slot is reused before the catalog has dropped its snapshot (`commit`).
+    P4 = "p4",
+    /// P5: a new copier does not flush what it has read (`load`).
+    P5 = "p5",
+    /// P6: point numbers go on from the catalog alone (`load`).
+    P6 = "p6",
+    /// P7: a snapshot's reader does not look again after it has read (`read`).
+    P7 = "p7",
+    /// P8: a rollback is not recorded in the catalog (`begin`).
+    P8 = "p8",
+    /// P9: intent regions do not enter the change map at start (`Local::new`).
+    P9 = "p9",
+    /// P10: a point is cut while members are unequal (`may_cut`).
+    P10 = "p10",
+    /// P11: the new change map lacks the writes since the cut (`record`).
+    P11 = "p11",
+    /// P12: a point of a group is cut although its hold has lapsed (`create`).
+    P12 = "p12",
+    /// P13: waiting writes lose their order, and outlive their connection (`Waiting`).
+    P13 = "p13",
+    /// P14: a damaged page of the table reads as empty (`read_table`).
+    P14 = "p14",
+    /// P15: the store outlives a forced promotion of a mixed copy, and foreign writes (`follow_store`;
+    /// `mark_for_comparison`).
+    P15 = "p15",
+    /// P16: a repair does not mark the change map (`mark_repair`).
+    P16 = "p16",
     /// A write is acknowledged before the secondaries have committed it (`part_progress`).
     AckBeforeSecondary = "ack-before-secondary",
     /// A member leaves the ack set when its removal is proposed, not when it commits (`refresh_acks`).

@@ -230,7 +230,7 @@ impl Clients {
 
     /// Takes over a negotiated connection. Closes it and returns `None` if the volume already has [`CONNECTIONS_MAX`].
     pub(super) fn add(&mut self, io: &mut Io, client: NegotiatedClient) -> Option<ConnId> {
-        let NegotiatedClient { key, socket, mut protocol, session, name, reader, guard } = client;
+        let NegotiatedClient { key, socket, mut protocol, session, name, reader, guard, .. } = client;
         if self.connections.len() >= CONNECTIONS_MAX {
             // Debug level only: the protocol logs this with a rate limit, as it does all client misbehaviour.
             tracing::debug!(client = name, max = CONNECTIONS_MAX, "too many client connections: refused");

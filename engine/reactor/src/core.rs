@@ -4,8 +4,9 @@ use blkrepl_core::replica::{
     ClientInput, CommandError, DiskDone, Lease, Output, PeerInput, Replica, VerifyMode,
 };
 use blkrepl_core::types::{
-    BlockRange, ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, ReplicaReport, ReplicaStatus,
+    BlockRange, ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, ReplicaReport, ReplicaStatus, Store,
 };
+use blkrepl_snapshots::Engine;
 
 /// The sans-IO core as the reactor sees it. The core is used only on the volume's thread, so it need not be `Send`. The
 /// reactor reads each `now` from the clock after it has reaped the accompanying input [R27], and `now` never decreases.
@@ -63,6 +64,17 @@ pub trait Core {
         ranges: Vec<BlockRange>,
         mode: VerifyMode,
     ) -> Result<(), CommandError>;
+    /// Begins to prepare a new or larger store, or ends such a preparation.
+    ///
+    /// # Errors
+    /// The reason for the refusal.
+    fn begin_store(&mut self, _now: Nanos, _store: Option<Store>) -> Result<(), CommandError> {
+        Err(CommandError::NotServing)
+    }
+    /// The core as the copier needs it; `None` for a core that cannot keep snapshots.
+    fn engine(&mut self) -> Option<&mut dyn Engine> {
+        None
+    }
     /// Begins a clean stop, which ends with [`Output::Stopped`].
     fn begin_stop(&mut self, now: Nanos);
     /// The next action for the reactor to carry out, if any.
@@ -124,6 +136,12 @@ impl Core for Replica {
         mode: VerifyMode,
     ) -> Result<(), CommandError> {
         Self::begin_verify(self, now, ranges, mode)
+    }
+    fn begin_store(&mut self, now: Nanos, store: Option<Store>) -> Result<(), CommandError> {
+        Self::begin_store(self, now, store)
+    }
+    fn engine(&mut self) -> Option<&mut dyn Engine> {
+        Some(self)
     }
     fn begin_stop(&mut self, now: Nanos) {
         Self::begin_stop(self, now);

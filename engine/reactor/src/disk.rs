@@ -1,4 +1,4 @@
-//! Carries out the core's disk operations on the data object and the metadata file.
+//! Carries out the core's disk operations on the data object, the store and their metadata files.
 //!
 //! One [`DiskOp`] becomes one or more ring operations. A short read or write is continued. If the file system refuses
 //! O_DIRECT, the file is switched to buffered I/O with a warning. If it cannot punch holes, zeroes are written instead.
@@ -17,18 +17,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use blkrepl_core::meta::{Layout, META_GROUP_LEN, SUPERBLOCKS_END};
+use blkrepl_core::meta::{DataIdentity, Layout, META_GROUP_LEN, STORE_META_START, SUPERBLOCKS_END};
 use blkrepl_core::replica::{Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult};
 use blkrepl_core::rising_map::RisingMap;
-use blkrepl_core::types::{BlockRange, Geometry};
+use blkrepl_core::types::{BlockRange, Geometry, STORE_OFFSET, STORE_START, Store};
 use blkrepl_core::wire::{BLOCK_HASH_LEN, BlockHash, BufId, Payload};
-use blkrepl_storage::{OpenFile, VolumeFiles};
-use rustix::fs::OFlags;
+use blkrepl_storage::{OpenFile, OpenStore, STORE_HEADER_LEN, VolumeFiles};
+use rustix::fs::{FileType, OFlags};
 
 use crate::buffers::{ALIGN, Buffers};
 use crate::extend::Extender;
 use crate::holes::{Searcher, Waker};
 use crate::ring::{Io, RingToken, Span};
+use crate::store::{StoreDone, StoreJob, StoreKeeper};
 
 /// Bytes of zeroes written at a time where holes cannot be punched.
 const ZERO_CHUNK: usize = 1 << 20;
@@ -49,6 +50,46 @@ struct Object {
 enum DiskFile {
     Data,
     Meta,
+    Store,
+    StoreMeta,
+}
+
+/// The open files of a store.
+struct StoreObjects {
+    object: Object,
+    meta: Object,
+    identity: DataIdentity,
+    /// A write to the object may not be stable yet. The copier's writes are, so a flush seldom has to include the store.
+    is_unflushed: bool,
+}
+
+/// The open files of a replica.
+struct Objects {
+    data: Object,
+    meta: Object,
+    store: Option<StoreObjects>,
+}
+
+impl StoreObjects {
+    fn new(open: OpenStore) -> Self {
+        let mut object = Object::new(open.object);
+        // A hole in the file would give up reserved space.
+        object.punch = rustix::fs::fstat(&*object.file)
+            .is_ok_and(|found| FileType::from_raw_mode(found.st_mode).is_block_device());
+        Self { object, meta: Object::new(open.meta), identity: open.identity, is_unflushed: true }
+    }
+}
+
+impl Objects {
+    fn get(&mut self, file: DiskFile) -> &mut Object {
+        match (file, &mut self.store) {
+            (DiskFile::Data, _) => &mut self.data,
+            (DiskFile::Meta, _) => &mut self.meta,
+            (DiskFile::Store, Some(store)) => &mut store.object,
+            (DiskFile::StoreMeta, Some(store)) => &mut store.meta,
+            (_, None) => panic!("disk operation on a store that does not exist"),
+        }
+    }
 }
 
 /// A read or write between a buffer and the data object or the metadata file.
@@ -74,11 +115,30 @@ enum StepOutcome {
 }
 
 enum DiskOperation {
-    Read { transfer: Transfer, digest: Digest },
+    Read {
+        transfer: Transfer,
+        digest: Digest,
+    },
     Edges(Edges),
     Write(Transfer),
     Zero(Zero),
-    Flush,
+    /// Flushes the data object, and then the store if the second field is true.
+    Flush(DiskFile, bool),
+}
+
+impl DiskOperation {
+    fn file(&self) -> DiskFile {
+        match self {
+            Self::Read { transfer, .. } | Self::Write(transfer) | Self::Edges(Edges { transfer, .. }) => {
+                transfer.target
+            }
+            Self::Zero(Zero { target, .. }) | Self::Flush(target, _) => *target,
+        }
+    }
+
+    fn uses_store(&self) -> bool {
+        matches!(self.file(), DiskFile::Store | DiskFile::StoreMeta) || matches!(self, Self::Flush(_, true))
+    }
 }
 
 /// Fills the unwritten head and tail of a partial-block write: reads the first and the last block into a bounce buffer,
@@ -94,6 +154,7 @@ struct Edges {
 }
 
 struct Zero {
+    target: DiskFile,
     at: u64,
     len: u64,
     durable: bool,
@@ -139,8 +200,10 @@ impl MetaWrites {
 
 /// Runs the disk operations of one volume.
 pub(super) struct Disk {
-    data: Object,
-    meta: Object,
+    objects: Objects,
+    keeper: StoreKeeper,
+    /// A new store, or with `None` a removal, that waits until no operation uses the old store.
+    replacing: Option<(DiskOpId, Option<Store>)>,
     geometry: Geometry,
     operations: RisingMap<DiskOpId, DiskOperation>,
     finished: VecDeque<DiskDone>,
@@ -236,11 +299,13 @@ impl Disk {
         let meta = Object::new(files.meta);
         let (object, its_meta) = ((Rc::clone(&data.file), data.path.clone()), Rc::clone(&meta.file));
         let extender = Extender::new(object, its_meta, files.layout, Arc::clone(&waker));
+        let keeper = StoreKeeper::new(files.store_place, Arc::clone(&waker));
         let searcher = Searcher::new(Rc::clone(&data.file), block, waker);
         Self {
-            data,
-            meta,
-            geometry: files.geometry,
+            geometry: files.geometry.with_store(files.geometry.store().filter(|_| files.store.is_some())),
+            objects: Objects { data, meta, store: files.store.map(StoreObjects::new) },
+            keeper,
+            replacing: None,
             operations: RisingMap::new(),
             finished: VecDeque::new(),
             searcher,
@@ -256,24 +321,54 @@ impl Disk {
 
     /// The next completion for the core.
     pub(super) fn poll_done(&mut self) -> Option<DiskDone> {
-        self.finished.pop_front().or_else(|| self.searcher.poll()).or_else(|| {
-            let (done, room) = self.extender.poll()?;
-            self.geometry = room.unwrap_or(self.geometry);
-            Some(done)
-        })
+        self.finished.pop_front().or_else(|| self.searcher.poll()).or_else(|| self.poll_store()).or_else(
+            || {
+                let (done, room) = self.extender.poll()?;
+                self.geometry = room.unwrap_or(self.geometry).with_store(self.geometry.store());
+                Some(done)
+            },
+        )
     }
 
-    /// The byte offset and length of `blocks` in the data object. Panics if the blocks lie outside the volume.
-    fn place(&self, blocks: BlockRange) -> (u64, u64) {
+    /// Replaces or removes the store once it is unused, and returns the result of any change of the store.
+    fn poll_store(&mut self) -> Option<DiskDone> {
+        let operations = &self.operations;
+        if let Some((id, to)) =
+            self.replacing.take_if(|_| !operations.values().any(DiskOperation::uses_store))
+        {
+            (self.objects.store, self.geometry) = (None, self.geometry.with_store(None));
+            let (meta, layout) = (&self.objects.meta.file, self.writes.layout.grown(&self.geometry));
+            let create = |to| Ok(StoreJob::Create { to, meta: meta.try_clone()?, layout });
+            self.keeper.start(id, self.geometry, to.map_or(Ok(StoreJob::Remove), create));
+        }
+        let StoreDone { done, opened, ready } = self.keeper.poll()?;
+        self.objects.store = opened.map(StoreObjects::new).or(self.objects.store.take());
+        self.geometry = self.geometry.with_store(ready.or(self.geometry.store()));
+        Some(done)
+    }
+
+    fn extend_store(&mut self, id: DiskOpId, to: Store) {
+        let StoreObjects { object, meta, identity, .. } =
+            self.objects.store.as_ref().expect("only a store grows");
+        let files = object.file.try_clone().and_then(|object| Ok((object, meta.file.try_clone()?)));
+        let job = files.map(|(object, meta)| StoreJob::Extend { to, object, meta, identity: *identity });
+        self.keeper.start(id, self.geometry, job);
+    }
+
+    /// The file that holds `blocks`, and their byte offset and length there. Panics if there are no such blocks.
+    fn place(&self, blocks: BlockRange) -> (DiskFile, u64, u64) {
         assert!(self.geometry.contains_blocks(blocks), "disk operation outside the volume: {blocks:?}");
         let bytes = self.geometry.bytes_of(blocks);
-        (bytes.offset, bytes.len)
+        if blocks.start.0 < STORE_START {
+            return (DiskFile::Data, bytes.offset, bytes.len);
+        }
+        (DiskFile::Store, bytes.offset - STORE_OFFSET + STORE_HEADER_LEN, bytes.len)
     }
 
     /// Like [`Self::place`], but returns the length as a `usize`, for use as a buffer length.
-    fn place_in_buffer(&self, blocks: BlockRange) -> (u64, usize) {
-        let (at, len) = self.place(blocks);
-        (at, usize::try_from(len).expect("addresses have 64 bits here"))
+    fn place_in_buffer(&self, blocks: BlockRange) -> (DiskFile, u64, usize) {
+        let (file, at, len) = self.place(blocks);
+        (file, at, usize::try_from(len).expect("addresses have 64 bits here"))
     }
 
     /// Starts an operation.
@@ -281,9 +376,9 @@ impl Disk {
         let id = request.id;
         let operation = match request.op {
             DiskOp::Read { blocks, digest } => {
-                let (at, len) = self.place_in_buffer(blocks);
+                let (file, at, len) = self.place_in_buffer(blocks);
                 let span = Span { buf: io.buffers.alloc(len), start: 0, len };
-                DiskOperation::Read { transfer: Transfer::new(DiskFile::Data, at, span, None), digest }
+                DiskOperation::Read { transfer: Transfer::new(file, at, span, None), digest }
             }
             DiskOp::FillEdges { buf, blocks, head, tail } => {
                 if head == 0 && tail == 0 {
@@ -301,22 +396,31 @@ impl Disk {
                 return;
             }
             DiskOp::Write { blocks, buf, durable } => {
-                let (at, len) = self.place_in_buffer(blocks);
+                let (file, at, len) = self.place_in_buffer(blocks);
                 io.buffers.retain(buf);
                 let span = Span { buf, start: 0, len };
-                DiskOperation::Write(Transfer::new(DiskFile::Data, at, span, Some(durable)))
+                DiskOperation::Write(Transfer::new(file, at, span, Some(durable)))
             }
             DiskOp::Zero { blocks, durable } => {
-                let (at, len) = self.place(blocks);
-                let zero = Zero { at, len, durable, step: ZeroStep::Punch };
-                DiskOperation::Zero(if self.data.punch { zero } else { zero.by_writing(io) })
+                let (target, at, len) = self.place(blocks);
+                let zero = Zero { target, at, len, durable, step: ZeroStep::Punch };
+                DiskOperation::Zero(if self.objects.get(target).punch { zero } else { zero.by_writing(io) })
             }
             DiskOp::Extents { blocks, max } => {
                 let _checked = self.place(blocks);
                 return self.searcher.start(id, blocks, max);
             }
             DiskOp::Extend { from, to } => return self.extender.start(id, from, to),
-            DiskOp::Flush => DiskOperation::Flush,
+            DiskOp::ProvideStore { from: Some(_), to } => return self.extend_store(id, to),
+            DiskOp::ProvideStore { from: None, to } => return self.replacing = Some((id, Some(to))),
+            DiskOp::RemoveStore => return self.replacing = Some((id, None)),
+            DiskOp::Flush => {
+                let store = self.objects.store.as_mut().filter(|_| self.replacing.is_none());
+                DiskOperation::Flush(
+                    DiskFile::Data,
+                    store.is_some_and(|store| std::mem::take(&mut store.is_unflushed)),
+                )
+            }
             DiskOp::MetaWrite { offset, bytes } => DiskOperation::Write(meta_write(io, offset, &bytes)),
         };
         self.operations.insert(id, operation);
@@ -324,9 +428,10 @@ impl Disk {
     }
 
     fn edges(&self, io: &mut Io, buf: BufId, blocks: BlockRange, head: usize, tail: usize) -> Edges {
-        let (at, len) = self.place_in_buffer(blocks);
+        let (file, at, len) = self.place_in_buffer(blocks);
         let block = self.geometry.block_size() as usize;
         assert!(head < block && tail < block && head + tail < len, "edges {head} and {tail} of {len} bytes");
+        assert!(file == DiskFile::Data, "the store is written in whole blocks");
         assert!(io.buffers.len(buf) >= len, "a buffer shorter than its blocks");
         io.buffers.retain(buf);
         let bounce = io.buffers.alloc(2 * block);
@@ -348,55 +453,52 @@ impl Disk {
     fn issue(&mut self, io: &mut Io, id: DiskOpId) {
         let token = RingToken::Disk(id);
         let operation = self.operations.get_mut(&id).expect("issued only while it is known");
+        let object = self.objects.get(operation.file());
         match operation {
             DiskOperation::Read { transfer, .. }
             | DiskOperation::Write(transfer)
             | DiskOperation::Edges(Edges { transfer, .. })
             | DiskOperation::Zero(Zero { step: ZeroStep::Write { transfer, .. }, .. }) => {
-                let object = if transfer.target == DiskFile::Data { &self.data } else { &self.meta };
                 transfer.issue(object, io, token);
             }
             DiskOperation::Zero(Zero { at, len, step: ZeroStep::Punch, .. }) => {
-                io.punch(&self.data.file, *at, *len, token);
+                io.punch(&object.file, *at, *len, token);
             }
-            DiskOperation::Zero(Zero { step: ZeroStep::Flush, .. }) | DiskOperation::Flush => {
-                if self.data.in_memory {
-                    return self.flush_in_place(io, id);
+            DiskOperation::Zero(Zero { step: ZeroStep::Flush, .. }) | DiskOperation::Flush(..) => {
+                if !object.in_memory {
+                    return io.flush(&object.file, token);
                 }
-                io.flush(&self.data.file, token);
+                // A flush on tmpfs never blocks. The ring would hand it to a worker thread, and that takes many times
+                // longer than the system call.
+                let result =
+                    rustix::fs::fdatasync(&*object.file).map_or_else(|error| -error.raw_os_error(), |()| 0);
+                self.complete(io, id, result);
             }
         }
-    }
-
-    /// Flushes a file on tmpfs synchronously, which never blocks. The ring would hand the flush to a worker thread, and
-    /// that takes many times longer than the system call.
-    fn flush_in_place(&mut self, io: &mut Io, id: DiskOpId) {
-        let result = match rustix::fs::fdatasync(&*self.data.file) {
-            Ok(()) => 0,
-            Err(error) => -error.raw_os_error(),
-        };
-        self.complete(io, id, result);
     }
 
     /// Handles the ring's completion of one step of an operation. The caller has released the ring's buffer reference.
     pub(super) fn complete(&mut self, io: &mut Io, id: DiskOpId, result: i32) {
         let block = self.geometry.block_size() as usize;
         let operation = self.operations.get_mut(&id).expect("only known operations are in the kernel");
+        let object = self.objects.get(operation.file());
         let step = match operation {
-            DiskOperation::Read { transfer, .. } => transfer.complete(&mut self.data, result),
-            DiskOperation::Write(transfer) => {
-                let object = if transfer.target == DiskFile::Data { &mut self.data } else { &mut self.meta };
+            DiskOperation::Read { transfer, .. } | DiskOperation::Write(transfer) => {
                 transfer.complete(object, result)
             }
-            DiskOperation::Edges(edges) => match edges.transfer.complete(&mut self.data, result) {
+            DiskOperation::Edges(edges) => match edges.transfer.complete(object, result) {
                 StepOutcome::Finished if edges.last_pending => edges.go_to_last(block),
                 step => step,
             },
-            DiskOperation::Zero(zero) => zero.complete(&mut self.data, io, result),
-            DiskOperation::Flush => match result {
-                0.. => StepOutcome::Finished,
-                error => StepOutcome::Failed(self.data.failure(-error, "flush", 0)),
-            },
+            DiskOperation::Zero(zero) => zero.complete(object, io, result),
+            DiskOperation::Flush(..) if result < 0 => {
+                StepOutcome::Failed(object.failure(-result, "flush", 0))
+            }
+            DiskOperation::Flush(_, false) => StepOutcome::Finished,
+            DiskOperation::Flush(_, true) => {
+                *operation = DiskOperation::Flush(DiskFile::Store, false);
+                StepOutcome::Again
+            }
         };
         match step {
             StepOutcome::Again => self.issue(io, id),
@@ -409,6 +511,11 @@ impl Disk {
     fn finish(&mut self, io: &mut Io, id: DiskOpId, failed: Option<DiskErrorKind>) {
         let block = self.geometry.block_size() as usize;
         let operation = self.operations.remove(&id).expect("an operation finishes once");
+        if let DiskOperation::Write(Transfer { target: DiskFile::Store, write: Some(false), .. })
+        | DiskOperation::Zero(Zero { target: DiskFile::Store, durable: false, .. }) = operation
+        {
+            self.objects.store.iter_mut().for_each(|store| store.is_unflushed = true);
+        }
         let buffers = &mut *io.buffers;
         let done = match operation {
             DiskOperation::Read { transfer, digest } => {
@@ -435,7 +542,7 @@ impl Disk {
                 buffers.release(transfer.span.buf);
                 DiskResult::Done
             }
-            DiskOperation::Zero(_) | DiskOperation::Flush => DiskResult::Done,
+            DiskOperation::Zero(_) | DiskOperation::Flush(..) => DiskResult::Done,
         };
         self.finished.push_back(DiskDone { id, result: failed.map_or(Ok(done), Err) });
     }
@@ -479,10 +586,7 @@ impl Zero {
         let buf = io.buffers.alloc(len);
         io.buffers.bytes_mut(buf).fill(0);
         let span = Span { buf, start: 0, len };
-        ZeroStep::Write {
-            transfer: Transfer::new(DiskFile::Data, self.at, span, Some(self.durable)),
-            done: 0,
-        }
+        ZeroStep::Write { transfer: Transfer::new(self.target, self.at, span, Some(self.durable)), done: 0 }
     }
 
     fn complete(&mut self, data: &mut Object, io: &mut Io, result: i32) -> StepOutcome {
@@ -548,7 +652,9 @@ fn meta_write(io: &mut Io, offset: u64, bytes: &[u8]) -> Transfer {
     );
     let buf = io.buffers.alloc(bytes.len());
     io.buffers.bytes_mut(buf).copy_from_slice(bytes);
-    Transfer::new(DiskFile::Meta, offset, Span { buf, start: 0, len: bytes.len() }, Some(true))
+    let (file, at) =
+        offset.checked_sub(STORE_META_START).map_or((DiskFile::Meta, offset), |at| (DiskFile::StoreMeta, at));
+    Transfer::new(file, at, Span { buf, start: 0, len: bytes.len() }, Some(true))
 }
 
 /// Builds the result of a read: whether the data is all zeroes, and the checksum and hashes that `digest` asks for.

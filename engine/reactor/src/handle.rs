@@ -18,8 +18,9 @@ use std::time::{Duration, Instant};
 use blkrepl_core::replica::{CommandError, Event, Lease, Verified, VerifyMode};
 use blkrepl_core::types::{
     BlockRange, ConfigView, Incarnation, LogIndex, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome,
-    ReplicaReport, ReplicaStatus,
+    ReplicaReport, ReplicaStatus, Store,
 };
+use blkrepl_snapshots::{Answer, Command, Inventory, Notice, PointId, SnapshotError};
 use blkrepl_storage::VolumeFiles;
 use blkrepl_tls::Channel;
 use rustix::event::EventfdFlags;
@@ -53,6 +54,8 @@ pub trait VolumeHooks: Send + 'static {
     fn refused(&mut self, reason: &'static str, text: &str);
     /// Reports that the volume has published a changed status.
     fn status_changed(&mut self, status: Arc<ReplicaStatus>);
+    /// Reports what has happened to the volume's snapshots without a command.
+    fn snapshot_notice(&mut self, _notice: Notice) {}
 }
 
 /// Settings of a volume's thread.
@@ -95,6 +98,9 @@ pub type ForceReply = Box<dyn FnOnce(Result<ReplicaReport, CommandError>) + Send
 /// A callback that gets the answer to [`VolumeHandle::verify`]. Must not block the volume's thread.
 pub(super) type VerifyReply = Box<dyn FnOnce(Result<Verified, CommandError>) + Send>;
 
+/// A callback that gets the answer to [`VolumeHandle::snapshots`]. Must not block the volume's thread.
+pub(super) type SnapshotReply = Box<dyn FnOnce(Result<Answer, SnapshotError>) + Send>;
+
 /// Identifies a client connection. The caller that hands the connection to the volume chooses the key, and never reuses
 /// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -117,6 +123,8 @@ pub struct NegotiatedClient {
     pub name: String,
     /// The client's name, if the client may only read. All connections with this name share one limit on buffer memory.
     pub reader: Option<String>,
+    /// The snapshot that the connection reads, instead of the live volume.
+    pub snapshot: Option<PointId>,
     /// Called with the reason when the connection is over, that is, when the volume takes no more requests from it.
     /// Dropped without a call if the volume refuses the connection, or stops before it has taken the connection.
     pub guard: ClientGuard,
@@ -137,6 +145,8 @@ pub(super) enum VolumeCommand {
     Force(bool, ForceReply),
     EndForce,
     Grow(u64, CommandReply),
+    Store(Option<Store>, CommandReply),
+    Snapshots(Command, SnapshotReply),
     Verify(Vec<BlockRange>, VerifyMode, VerifyReply),
     Stop,
 }
@@ -160,6 +170,7 @@ pub(super) struct Shared {
     name: String,
     mailbox: Mutex<Mailbox>,
     status: Mutex<Option<Arc<ReplicaStatus>>>,
+    inventory: Mutex<Option<Arc<Inventory>>>,
     stopped: Mutex<bool>,
     stopped_changed: Condvar,
     wake: OwnedFd,
@@ -181,6 +192,7 @@ impl Shared {
             name: name.to_owned(),
             mailbox: Mutex::default(),
             status: Mutex::new(None),
+            inventory: Mutex::new(None),
             stopped: Mutex::new(false),
             stopped_changed: Condvar::new(),
             wake,
@@ -239,6 +251,11 @@ impl Shared {
         *lock(&self.status) = Some(status);
     }
 
+    /// Stores what [`VolumeHandle::inventory`] returns.
+    pub(super) fn publish_inventory(&self, inventory: Option<Arc<Inventory>>) {
+        *lock(&self.inventory) = inventory;
+    }
+
     /// The published status.
     pub(super) fn status(&self) -> Option<Arc<ReplicaStatus>> {
         lock(&self.status).clone()
@@ -252,7 +269,9 @@ fn refuse(command: VolumeCommand, name: &str, end: CloseReason) {
         VolumeCommand::Move(_, reply)
         | VolumeCommand::Demote(reply)
         | VolumeCommand::Removal(_, reply)
+        | VolumeCommand::Store(_, reply)
         | VolumeCommand::Grow(_, reply) => reply(Err(stopped)),
+        VolumeCommand::Snapshots(_, reply) => reply(Err(SnapshotError::NoStore)),
         VolumeCommand::Force(_, reply) => reply(Err(stopped)),
         VolumeCommand::Verify(_, _, reply) => reply(Err(stopped)),
         VolumeCommand::Client(mut client) => client.protocol.closed(end),
@@ -378,6 +397,32 @@ impl VolumeHandle {
     /// began, and the status shows its progress.
     pub fn begin_grow(&self, size: u64, reply: impl FnOnce(Result<(), CommandError>) + Send + 'static) {
         self.send(VolumeCommand::Grow(size, Box::new(reply)));
+    }
+
+    /// Begins to prepare this replica for a new or larger store; `None` ends a preparation that is not committed.
+    /// `reply` tells whether the preparation began, and the status shows its progress.
+    pub fn begin_store(
+        &self,
+        store: Option<Store>,
+        reply: impl FnOnce(Result<(), CommandError>) + Send + 'static,
+    ) {
+        self.send(VolumeCommand::Store(store, Box::new(reply)));
+    }
+
+    /// Gives a command about snapshots to the primary. `reply` is called once.
+    pub fn snapshots(
+        &self,
+        command: Command,
+        reply: impl FnOnce(Result<Answer, SnapshotError>) + Send + 'static,
+    ) {
+        self.send(VolumeCommand::Snapshots(command, Box::new(reply)));
+    }
+
+    /// The snapshots and bookmarks of the volume: at most 50 ms old, and never older than the answer to a command.
+    /// `None` unless this replica is primary and has read its store.
+    #[must_use]
+    pub fn inventory(&self) -> Option<Arc<Inventory>> {
+        lock(&self.shared.inventory).clone()
     }
 
     /// Compares blocks with the other members for a second or so, and repairs them as `mode` says. Call it on the

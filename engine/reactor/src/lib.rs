@@ -19,7 +19,7 @@
 //! alarm     timers that end the ring's waits; clock: the time that the core is given
 //! buffers   aligned, pooled, reference-counted buffers
 //! holes     where the data object has holes
-//! extend    extends the files for a larger volume
+//! extend    extends the files for a larger volume; store: makes and removes the files for snapshots
 //! ```
 //!
 //! Never does: deciding anything about replication, speaking NBD, blocking the volume's thread.
@@ -44,6 +44,7 @@ mod ring;
 mod sessions;
 mod socket;
 mod staging;
+mod store;
 mod volume;
 
 #[cfg(test)]

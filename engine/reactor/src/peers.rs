@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use blkrepl_core::types::{BlockRange, Geometry, Incarnation, NodeId};
+use blkrepl_core::types::{BlockRange, Geometry, Incarnation, NodeId, STORE_START};
 use blkrepl_core::wire::{
     Body, BodyLen, BufId, FRAME_HEADER_LEN, FrameHeader, Payload, PeerMsg, SessionId, decode_header, encode,
 };
@@ -142,7 +142,8 @@ impl PeerSessions {
         let Some(entry) = self.sessions.get_mut(&session) else { return Ok(None) };
         let Some(message) = entry.next(io)? else { return Ok(None) };
         match blocks_of(&message) {
-            Some(blocks) if !self.geometry.contains_blocks(blocks) => {
+            // The core checks the blocks of a store, because it may have given the store up before the peer has.
+            Some(blocks) if blocks.start.0 < STORE_START && !self.geometry.contains_blocks(blocks) => {
                 if let Some(buf) = content_of(&message) {
                     io.buffers.release(buf);
                 }

@@ -10,8 +10,10 @@
 //!
 //! Never does: blocking calls, or deciding anything about replication.
 
+mod snapshots;
+
 use std::any::Any;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::OwnedFd;
 use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
@@ -19,9 +21,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_core::mutation::{Mutation, mutated};
-use blkrepl_core::replica::{ClientInput, ClientOp, ConnId, DiskResult, Output, PeerInput};
+use blkrepl_core::replica::{
+    ClientError, ClientInput, ClientOp, ConnId, Cookie, DiskResult, Output, PeerInput, ReplyData,
+};
 use blkrepl_core::types::{Health, Incarnation, Nanos, NodeId, ReplicaState, ReplicaStatus};
 use blkrepl_core::wire::SessionId;
+use blkrepl_snapshots::{Copier, Ticket};
 use blkrepl_storage::VolumeFiles;
 use blkrepl_tls::Channel;
 
@@ -32,7 +37,8 @@ use crate::core::Core;
 use crate::disk::Disk;
 use crate::error::ReactorError;
 use crate::handle::{
-    ClientKey, NegotiatedClient, ReactorOptions, Shared, VerifyReply, VolumeCommand, VolumeHooks,
+    ClientKey, NegotiatedClient, ReactorOptions, Shared, SnapshotReply, VerifyReply, VolumeCommand,
+    VolumeHooks,
 };
 use crate::meters::Stopwatch;
 use crate::peers::{PeerSessions, content_of};
@@ -77,6 +83,10 @@ struct StatusBoard {
 /// The state of one volume's event loop, owned by the volume's thread.
 pub(super) struct Volume<C> {
     core: C,
+    copier: Copier,
+    /// The callbacks for the commands that the copier has not answered yet.
+    tickets: BTreeMap<Ticket, SnapshotReply>,
+    next_ticket: u64,
     io: Io,
     disk: Disk,
     clients: Clients,
@@ -115,6 +125,9 @@ impl<C: Core> Volume<C> {
         hooks.status_changed(Arc::clone(&last));
         Ok(Self {
             core,
+            copier: Copier::default(),
+            tickets: BTreeMap::new(),
+            next_ticket: 0,
             io,
             clients: Clients::new(disk.geometry(), options.unread_max, options.idle_max),
             peers: PeerSessions::new(disk.geometry()),
@@ -150,6 +163,7 @@ impl<C: Core> Volume<C> {
         let mut done = Vec::new();
         self.settle();
         loop {
+            self.pump_copier();
             let now = boot_time();
             let quiet = self.clients.flush(&mut self.io, now) + self.peers.flush(&mut self.io);
             let quiet = if self.clients.any_waiting() { 0 } else { quiet };
@@ -178,7 +192,13 @@ impl<C: Core> Volume<C> {
     fn deadline(&self) -> Option<Nanos> {
         let status = self.board.touched.then(|| self.board.at.after(STATUS_INTERVAL));
         let trim = self.io.buffers.has_spare().then_some(self.trim_at);
-        let deadlines = [self.core.poll_deadline(), self.clients.deadline(&self.io), status, trim];
+        let deadlines = [
+            self.core.poll_deadline(),
+            self.copier.poll_deadline(),
+            self.clients.deadline(&self.io),
+            status,
+            trim,
+        ];
         deadlines.into_iter().flatten().min()
     }
 
@@ -203,6 +223,11 @@ impl<C: Core> Volume<C> {
         for completion in done.drain(..) {
             self.complete(completion);
         }
+        self.pump_waiting();
+    }
+
+    /// Goes on with the connections that waited for memory, as far as there is some.
+    fn pump_waiting(&mut self) {
         while let Some(conn) = self.clients.first_waiting(&self.io) {
             self.pump_client(conn);
         }
@@ -317,6 +342,8 @@ impl<C: Core> Volume<C> {
             VolumeCommand::Force(discard, reply) => reply(self.core.begin_force(now, discard)),
             VolumeCommand::EndForce => self.core.end_force(now),
             VolumeCommand::Grow(size, reply) => reply(self.core.begin_grow(now, size)),
+            VolumeCommand::Store(store, reply) => reply(self.core.begin_store(now, store)),
+            VolumeCommand::Snapshots(command, reply) => self.snapshot_command(now, command, reply),
             VolumeCommand::Verify(ranges, mode, reply) => match self.core.begin_verify(now, ranges, mode) {
                 Ok(()) => self.verifying = Some(reply),
                 Err(why) => reply(Err(why)),
@@ -359,7 +386,9 @@ impl<C: Core> Volume<C> {
             }
         }
         self.settle();
+        let snapshot = client.snapshot;
         if let Some(conn) = self.clients.add(&mut self.io, client) {
+            snapshot.into_iter().for_each(|id| self.copier.open_reader(conn, id));
             self.pump_client(conn);
         }
     }
@@ -412,7 +441,7 @@ impl<C: Core> Volume<C> {
                     self.io.buffers.release(payload.buf);
                 }
             }
-            Input::Client(input) => self.core.handle_client(now, input),
+            Input::Client(input) => self.give_client(now, input),
             Input::Peer(PeerInput::Msg(session, message)) if !self.peers.is_open(session) => {
                 if let Some(buf) = content_of(&message) {
                     self.io.buffers.release(buf);
@@ -465,12 +494,10 @@ impl<C: Core> Volume<C> {
                 self.watch.sent(&message);
                 self.peers.send(&mut self.io, session, &message);
             }
-            Output::Reply { conn, cookie, result } => {
-                self.clients.time_answer(conn, cookie, result.is_ok(), &self.watch);
-                if let Some(piece) = self.clients.reply(&mut self.io, conn, cookie, result) {
-                    self.pending.push_back(Input::Client(ClientInput::Request(piece)));
-                }
+            Output::Reply { conn, cookie, result } if Copier::owns(conn) => {
+                self.copier.handle_reply(conn, cookie, result, &*self.io.buffers);
             }
+            Output::Reply { conn, cookie, result } => self.answer_client(conn, cookie, result),
             Output::Release(buf) => self.io.buffers.release(buf),
             Output::Propose(proposal) => {
                 self.board.urgent = true;
@@ -493,6 +520,13 @@ impl<C: Core> Volume<C> {
                 }
             }
             Output::Stopped => self.stopped = true,
+        }
+    }
+
+    fn answer_client(&mut self, conn: ConnId, cookie: Cookie, result: Result<ReplyData, ClientError>) {
+        self.clients.time_answer(conn, cookie, result.is_ok(), &self.watch);
+        if let Some(piece) = self.clients.reply(&mut self.io, conn, cookie, result) {
+            self.pending.push_back(Input::Client(ClientInput::Request(piece)));
         }
     }
 
@@ -552,6 +586,7 @@ impl<C: Core> Volume<C> {
         board.touched = false;
         board.at = now;
         self.watch.held(self.clients.held());
+        self.shared.publish_inventory(self.copier.inventory());
         if status != **last {
             board.last = Arc::new(status);
             self.shared.publish(Arc::clone(&board.last));
@@ -602,6 +637,7 @@ impl<C: Core> Volume<C> {
     /// Closes every socket and waits up to [`DRAIN_TIMEOUT`] for the operations in the kernel to complete.
     fn shut_down(&mut self) {
         self.shared.close();
+        self.end_snapshots();
         self.watch.held((0, None));
         for conn in self.clients.all() {
             self.clients.close(&mut self.io, conn, CloseReason::Server, "the volume stops");

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_core::replica::{ClientError, ConnId, Cookie, ReplyData};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -246,4 +247,30 @@ pub enum Notice {
         /// The bytes of the snapshot that no replica could read. The volume keeps its newer content there.
         unreadable_bytes: u64,
     },
+}
+
+/// The driver's number for a [`Command`], which the answer carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(pub u64);
+
+/// An action that the copier asks its driver to perform.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    /// Answer a reader of a snapshot, and then release the buffer in `result`, if there is one.
+    Reply {
+        /// The connection, which may be gone.
+        conn: ConnId,
+        /// The request.
+        cookie: Cookie,
+        /// The answer.
+        result: Result<ReplyData, ClientError>,
+    },
+    /// Answer a command. Each command is answered once.
+    Answer(Ticket, Result<Answer, SnapshotError>),
+    /// Close the connection of a snapshot's reader without answering, because the snapshot is not served here any more.
+    CloseReader(ConnId),
+    /// Close every connection to the live volume without answering, because the volume is rolled back.
+    CloseLive,
+    /// Tell the operator.
+    Notice(Notice),
 }

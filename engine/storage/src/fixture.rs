@@ -26,6 +26,7 @@ pub fn superblock(geometry: Geometry) -> Superblock {
         slot: ReplicaSlot(0),
         geometry,
         grown_from: None,
+        store_mark: Default::default(),
         seq: 0,
         epoch: Epoch(1),
         reign: Reign(1),

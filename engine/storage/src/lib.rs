@@ -6,6 +6,7 @@
 //! metadata   writes metadata: new files, superblocks, a full intent map
 //! open       opens, locks and checks existing files; finds a disk whose device name has changed
 //! seal       detects writes by other programs while the node was down
+//! store      the second file or device of a replica, which holds its snapshots
 //! content    measures and reads a file or device
 //! durable    small files that survive a power loss
 //! ```
@@ -19,6 +20,7 @@ pub mod fixture;
 mod metadata;
 mod open;
 mod seal;
+mod store;
 
 pub use metadata::{
     NewReplica, StagedMetadata, adopt, create, create_on_zeroes, fit_data, holds_nothing, mark_for_comparison,
@@ -30,3 +32,7 @@ pub use open::{
     data_path_now, identity_of, names_device, open, open_knowing, remove_lone_metadata, superblock_of,
 };
 pub use seal::{Sealed, bears_seal, remove_seal, seal, sealed};
+pub use store::{
+    OpenStore, STORE_HEADER_LEN, STORE_MAGIC, StoreFile, StorePlace, StoreSite, default_store_path,
+    reserve_change_map, store_meta_path,
+};

@@ -38,6 +38,7 @@ use blkrepl_core::wire::BaseContent;
 use rustix::fs::SeekFrom;
 
 use crate::content;
+use crate::store::{OpenStore, StorePlace};
 use device::{Device, DeviceRecords};
 use error::{OpenError, failed};
 use file::{check_is_at, finish, is_block_device, lock, open_existing, read_or_zero};
@@ -98,6 +99,10 @@ pub struct VolumeFiles {
     pub layout: Layout,
     /// The number of durable metadata writes, counted as in [`Image::writes`].
     pub writes: Arc<AtomicU64>,
+    /// Where the store lies, or will lie.
+    pub store_place: StorePlace,
+    /// The files of the store, once [`OpenVolume::attach_store`] has opened them.
+    pub store: Option<OpenStore>,
 }
 
 impl VolumeFiles {
@@ -231,6 +236,8 @@ pub fn open_knowing(
         geometry: image.superblock.geometry,
         layout: image.layout(),
         writes: Arc::new(AtomicU64::new(writes)),
+        store_place: StorePlace::beside(paths),
+        store: None,
     };
     Ok(OpenVolume { files, image, identity_changed, reverted: reverted.is_some() })
 }

@@ -12,7 +12,8 @@ use blkrepl_core::types::{ConfigView, Epoch, Member, Nanos, ReplicaSlot, Written
 use blkrepl_core::wire::BaseContent;
 use blkrepl_reactor::{ReactorError, ReactorOptions, VolumeHandle};
 use blkrepl_storage::{
-    Expected, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, durable,
+    Expected, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, VolumePaths,
+    durable,
 };
 
 use super::check::{check_present, foreign_content};
@@ -302,7 +303,11 @@ pub fn start(
     idle_max: Option<Duration>,
     hooks: Box<impl blkrepl_reactor::VolumeHooks + 'static>,
 ) -> Result<VolumeHandle, ReactorError> {
-    let OpenReplica { name, volume, write_count, .. } = opened;
+    let OpenReplica { name, mut volume, write_count, .. } = opened;
+    let paths = VolumePaths { data: volume.files.data.path.clone(), meta: volume.files.meta.path.clone() };
+    volume.attach_store(std::sync::Arc::new(blkrepl_storage::StoreFile(
+        blkrepl_storage::default_store_path(&paths),
+    )));
     let OpenVolume { files, image, identity_changed, reverted } = volume;
     // A rolled-back disk is trusted as little as a replaced disk.
     let data_replaced = identity_changed || reverted;

@@ -22,6 +22,7 @@ use std::{fs, io};
 use blkrepl_core::replica::Event;
 use blkrepl_core::types::{Epoch, NodeId, Proposal, ReplicaStatus, VolumeId, Written};
 use blkrepl_reactor::VolumeHooks;
+use blkrepl_snapshots::Notice;
 use blkrepl_storage::durable;
 
 /// Delay before the count is first recorded. The delay doubles each time after that.
@@ -152,6 +153,9 @@ impl<H: VolumeHooks> VolumeHooks for HooksWithWriteCount<H> {
     }
     fn status_changed(&mut self, status: Arc<ReplicaStatus>) {
         self.hooks.status_changed(status);
+    }
+    fn snapshot_notice(&mut self, notice: Notice) {
+        self.hooks.snapshot_notice(notice);
     }
 }
 

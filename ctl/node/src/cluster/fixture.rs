@@ -99,6 +99,7 @@ pub(crate) fn own(node: u64, serving: bool, peers: Vec<PeerStatus>) -> OwnReplic
         peers,
         report,
         growth: Growth::default(),
+        store_growth: Default::default(),
         comparing: false,
         failure: None,
     };

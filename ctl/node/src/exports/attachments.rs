@@ -227,6 +227,7 @@ impl Admission for Ticket {
             drop(ticket);
         });
         handle.client_connected(NegotiatedClient {
+            snapshot: None,
             key,
             socket,
             protocol,

@@ -174,6 +174,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         | ClusterOp::ForcePromote { .. }
         | ClusterOp::Resize { .. }
         | ClusterOp::ChangeSettings { .. }
+        | ClusterOp::SetStore { .. }
         | ClusterOp::RenameVolume { .. } => volumes::apply(state, index, op),
     }
 }

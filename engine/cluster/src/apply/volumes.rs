@@ -2,8 +2,8 @@
 
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::{
-    ConfiguredReplica, Epoch, Geometry, LineageId, LogIndex, Member, NodeId, Proposal, ProposalKind,
-    REPLICAS_MAX, Reign, ReplicaSlot, SlotSet, VolumeId, VolumeSettings,
+    CHANGE_SLOT, ConfiguredReplica, Epoch, Geometry, LineageId, LogIndex, Member, NodeId, Proposal,
+    ProposalKind, REPLICAS_MAX, Reign, ReplicaSlot, SlotSet, Store, VolumeId, VolumeSettings,
 };
 
 use super::Effect;
@@ -59,6 +59,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
                 v.settings = settings;
                 Ok(())
             })
+        }
+        ClusterOp::SetStore { volume, expected_epoch, store, prepared } => {
+            change(state, index, volume, expected_epoch, |s, v| set_store(s, v, store, &prepared))
         }
         ClusterOp::RenameVolume { volume, from, to } => rename(state, volume, &from, to),
         ClusterOp::InitCluster { .. }
@@ -185,7 +188,7 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
     let record = VolumeRecord {
         id: new.id,
         name: new.name,
-        geometry: new.geometry,
+        geometry: new.geometry.with_store(None),
         settings,
         replicas,
         slots_used,
@@ -289,7 +292,13 @@ fn add_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Resu
         return Err(Refused(format!("{node} is still removing its last replica of {}; try again", v.name)));
     }
     let Some((slot, since)) = v.free_slot(state.level) else {
-        return Err(if state.level < Level::REPLACING {
+        return Err(if v.geometry.store().is_some() {
+            Refused(format!(
+                "volume {} has the {} replicas that snapshots allow; remove one first",
+                v.name,
+                REPLICAS_MAX - 1
+            ))
+        } else if state.level < Level::REPLACING {
             Refused(format!(
                 "volume {} has given out all of its {REPLICAS_MAX} replica slots, and none is reused",
                 v.name
@@ -367,6 +376,12 @@ fn propose(state: &ClusterState, v: &mut VolumeRecord, p: &Proposal) -> Result<(
             v.demoted = true;
         }
         ProposalKind::Bump => {}
+        ProposalKind::DropStore(id) if v.geometry.store().is_some_and(|store| store.id == id) => {
+            set_store(state, v, None, &[])?
+        }
+        ProposalKind::DropStore(_) => {
+            return Err(Refused(format!("volume {} has no such snapshot space", v.name)));
+        }
         ProposalKind::Drop(_) if state.level < Level::REPLACING => return Err(NOT_YET.into()),
         ProposalKind::Drop(m) => {
             remove_member(v, m, p.by)?;
@@ -501,6 +516,42 @@ fn resize(v: &mut VolumeRecord, size: u64, prepared: &[Prepared]) -> Result<(), 
             )));
         }
     }
-    v.geometry = Geometry::new(size, old.block_size(), old.region_size()).map_err(|e| e.to_string())?;
+    v.geometry = old.of_size(size).map_err(|e| e.to_string())?;
+    Ok(())
+}
+
+/// [R25]: a store is made or enlarged only if every member has prepared it, and never shrinks. Its change map takes a
+/// replica slot.
+fn set_store(
+    state: &ClusterState,
+    v: &mut VolumeRecord,
+    store: Option<Store>,
+    prepared: &[Member],
+) -> Result<(), Refused> {
+    if state.level < Level::SNAPSHOTS {
+        return Err(NOT_YET.into());
+    }
+    let geometry = v.geometry.with_store(store);
+    geometry.check().map_err(|e| e.to_string())?;
+    if let Some(store) = store {
+        if let Some(old) = v.geometry.store().filter(|old| !store.covers(*old)) {
+            return Err(Refused(format!(
+                "volume {} has {} bytes of snapshot space, which only grows",
+                v.name, old.size
+            )));
+        }
+        if let Some(replica) = v.replicas.iter().find(|r| r.slot == CHANGE_SLOT) {
+            let (name, node) = (&v.name, state.node_label(replica.node));
+            return Err(Refused(format!(
+                "snapshots need the replica slot that {node} has in volume {name}; remove that replica, and add it again if \
+                 the volume then has fewer than 7"
+            )));
+        }
+        if let Some(member) = v.in_sync.iter().find(|m| !prepared.contains(m)) {
+            return Err(Refused::overtaken(format!("{} has not prepared the snapshot space", member.node)));
+        }
+        v.slots_used.insert(CHANGE_SLOT);
+    }
+    v.geometry = geometry;
     Ok(())
 }

@@ -106,6 +106,24 @@ impl PagedBitmap {
         bitmap
     }
 
+    /// Creates a bitmap with all bits clear, for the replica that got its slot at epoch `since`. `written` is true if a
+    /// [`super::GrowthWrites`] has written the whole area.
+    pub(crate) fn prepared(
+        area: Area,
+        volume: VolumeId,
+        layout: &Layout,
+        since: Epoch,
+        written: bool,
+    ) -> Self {
+        let mut bitmap = Self::new_clear(area, layout.area(area).bits(), volume, layout);
+        bitmap.since = since;
+        for group in &mut bitmap.groups {
+            (group.seq, group.slots_bad) = (SEQ_MADE, if written { 0 } else { 0b11 });
+        }
+        bitmap.unsaved.retain(|_| !written);
+        bitmap
+    }
+
     pub(super) fn unwritten(
         area: Area,
         bits: u64,

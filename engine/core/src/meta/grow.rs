@@ -15,7 +15,8 @@ const GROUPS_PER_WRITE: u32 = 128;
 #[derive(Clone, Debug)]
 pub struct GrowthWrites {
     volume: VolumeId,
-    from: Layout,
+    /// `None` for a new file.
+    from: Option<Layout>,
     to: Layout,
     /// A stack of the areas still to be written, each with the epoch at which its replica got the replica slot.
     areas: Vec<(Area, Epoch)>,
@@ -28,6 +29,16 @@ impl GrowthWrites {
     /// epoch at which its replica got the slot.
     #[must_use]
     pub fn new(volume: VolumeId, from: Layout, to: Layout, slots: &[(ReplicaSlot, Epoch)]) -> Self {
+        Self::from_optional(volume, Some(from), to, slots)
+    }
+
+    /// Like [`Self::new`]. Without `from`, the writes create every group.
+    pub(crate) fn from_optional(
+        volume: VolumeId,
+        from: Option<Layout>,
+        to: Layout,
+        slots: &[(ReplicaSlot, Epoch)],
+    ) -> Self {
         let dirty = slots.iter().map(|(slot, since)| (Area::Dirty(*slot), *since));
         let areas = dirty.chain([(Area::Intent, Epoch(0))]).collect();
         Self { volume, from, to, areas, current: None }
@@ -36,8 +47,9 @@ impl GrowthWrites {
     /// The total length of the remaining areas' writes, in bytes.
     #[must_use]
     pub fn byte_len(&self) -> u64 {
-        let grows =
-            |(area, _): &(Area, Epoch)| self.to.area(*area).byte_len() - self.from.area(*area).byte_len();
+        let grows = |(area, _): &(Area, Epoch)| {
+            self.to.area(*area).byte_len() - self.from.map_or(0, |from| from.area(*area).byte_len())
+        };
         self.areas.iter().map(grows).sum()
     }
 }
@@ -63,10 +75,10 @@ impl Iterator for GrowthWrites {
                 return Some((offset, bytes));
             }
             let (area, since) = self.areas.pop()?;
-            let (old, new) = (self.from.area(area), self.to.area(area));
+            let (old, new) = (self.from.map_or(0, |from| from.area(area).groups()), self.to.area(area));
             let mut clear = PagedBitmap::unwritten(area, new.bits(), self.volume, &self.to, GroupBits::clear);
             clear.since = since;
-            self.current = Some((clear, old.groups()));
+            self.current = Some((clear, old));
         }
     }
 }

@@ -9,9 +9,10 @@ use thiserror::Error;
 
 use super::bitmap::PagedBitmap;
 use super::layout::{Area, AreaLayout, Layout};
+use super::split::StoreShape;
 use super::superblock::{SUPERBLOCK_LEN, Superblock, SuperblockCopy, SuperblockError, read_pair};
 use crate::mutation::{Mutation, mutated};
-use crate::types::{Epoch, ReplicaSlot, SlotSet, SuperblockTrust, Written};
+use crate::types::{CHANGE_SLOT, Epoch, ReplicaSlot, SlotSet, SuperblockTrust, Written};
 
 /// Reads from a metadata file: fills the buffer from the offset given, with zeroes for what lies beyond
 /// the file's end. Offsets and lengths are multiples of 4096; a length is 1 MiB at most.
@@ -33,6 +34,13 @@ pub enum ImageError<E> {
     },
 }
 
+/// The parts of the intent map and of the dirty bitmaps that cover the store.
+#[derive(Clone, Debug)]
+pub struct StoreImage {
+    pub(crate) intent: PagedBitmap,
+    pub(crate) dirty: BTreeMap<ReplicaSlot, PagedBitmap>,
+}
+
 /// All metadata of one replica.
 #[derive(Clone, Debug)]
 pub struct Image {
@@ -44,6 +52,8 @@ pub struct Image {
     pub intent: PagedBitmap,
     /// The dirty bitmaps for other replicas.
     pub dirty: BTreeMap<ReplicaSlot, PagedBitmap>,
+    /// The bitmaps of the store, once [`Image::read_store`] has read them. Without them, the store counts as lost.
+    pub store: Option<StoreImage>,
     /// The number of bitmap pages that were found damaged, and whose bits therefore count as set.
     pub damaged_pages: u32,
     /// Descriptions of the damage that was found, for the log; one line each.
@@ -72,6 +82,7 @@ impl Image {
             trust: SuperblockTrust::Sound,
             intent: PagedBitmap::new_clear(Area::Intent, regions, volume, &layout),
             dirty,
+            store: None,
             damaged_pages: 0,
             notes: Vec::new(),
             superblock,
@@ -137,7 +148,40 @@ impl Image {
                 }
             }
         }
-        Ok(Self { superblock, trust, intent, dirty, damaged_pages, notes })
+        Ok(Self { superblock, trust, intent, dirty, store: None, damaged_pages, notes })
+    }
+
+    /// Reads the bitmaps of the store that the superblock names, if it names one, from the store's metadata file.
+    ///
+    /// # Errors
+    /// Only those of `read_at`.
+    pub fn read_store<E>(&mut self, read_at: ReadAt<'_, E>) -> Result<(), E> {
+        let Some(store) = self.superblock.geometry.store() else { return Ok(()) };
+        let shape = StoreShape::new(self.superblock.volume, &self.superblock.geometry, store);
+        let mut read = |area: Area| {
+            let (bitmap, damaged) =
+                PagedBitmap::decode(area, shape.bits(area), shape.salt, &shape.layout, read_at)?;
+            if damaged > 0 {
+                self.notes
+                    .push(format!("{area} of the snapshot space: {damaged} damaged page(s) read all-set"));
+                self.damaged_pages = self.damaged_pages.saturating_add(damaged);
+            }
+            Ok(bitmap)
+        };
+        let intent = read(Area::Intent)?;
+        let slots = self.dirty.keys().filter(|slot| **slot != CHANGE_SLOT);
+        let dirty = slots.map(|slot| Ok((*slot, read(Area::Dirty(*slot))?))).collect::<Result<_, E>>()?;
+        self.store = Some(StoreImage { intent, dirty });
+        Ok(())
+    }
+
+    /// Treats the store as lost. The replica makes it anew, and a resync fills it. If all members have restarted, a
+    /// failover prefers any other member [R6].
+    pub fn forget_store(&mut self) {
+        if self.superblock.geometry.store().is_some() {
+            self.superblock.set_store(None);
+            (self.store, self.superblock.clean, self.superblock.os_boot) = (None, None, 0);
+        }
     }
 
     /// Returns the writes that store the whole image, in order: both slots of every bitmap group, then the two copies

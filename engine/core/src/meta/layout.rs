@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::Range;
 
 use super::superblock::SUPERBLOCKS_END;
-use crate::types::{Geometry, REPLICAS_MAX, ReplicaSlot};
+use crate::types::{Geometry, REPLICAS_MAX, ReplicaSlot, Store};
 
 /// Length of a page in bytes. Each page has its own checksum, and a disk writes a page atomically.
 pub const META_PAGE_LEN: usize = 512;
@@ -215,6 +215,18 @@ impl Layout {
     pub fn new(geometry: &Geometry) -> Self {
         let (regions, blocks) = (geometry.regions(), geometry.blocks());
         Self { made: Made { intent: groups(regions), dirty: groups(blocks) }, regions, blocks }
+    }
+
+    /// The layout of the metadata file of a store. That file is laid out as if it had been created for one block, and
+    /// had grown since. Its superblocks are unused.
+    #[must_use]
+    pub fn of_store(geometry: &Geometry, store: Store) -> Self {
+        let regions = store.size.div_ceil(geometry.region_size().into());
+        Self {
+            made: Made { intent: 1, dirty: 1 },
+            regions,
+            blocks: store.size / u64::from(geometry.block_size()),
+        }
     }
 
     /// The layout of the same file after the volume has grown to `geometry`. Existing groups keep their offsets.

@@ -28,17 +28,20 @@ mod grow;
 mod image;
 mod layout;
 mod page;
+mod split;
 mod superblock;
 
 pub use bitmap::{PagedBitmap, RunOutside};
 pub(crate) use coarse::coarse_runs;
 pub use grow::GrowthWrites;
-pub use image::{Image, ImageError, ReadAt};
+pub use image::{Image, ImageError, ReadAt, StoreImage};
 pub use layout::{Area, AreaLayout, GROUP_BITS, Layout, META_GROUP_LEN, META_PAGE_LEN, PAGES_PER_GROUP};
+pub use split::STORE_META_START;
+pub(crate) use split::{Part, SplitBitmap, StoreShape};
 pub(crate) use superblock::CHAIN_MAX;
 #[cfg(test)]
 pub(crate) use superblock::tests::blank;
 pub use superblock::{
-    CleanMark, DataIdentity, SUPERBLOCK_LEN, SUPERBLOCK_VERSION, SUPERBLOCKS_END, Superblock, SuperblockCopy,
-    SuperblockError, read_pair,
+    CleanMark, DataIdentity, SUPERBLOCK_LEN, SUPERBLOCK_VERSION, SUPERBLOCKS_END, StoreMark, Superblock,
+    SuperblockCopy, SuperblockError, read_pair,
 };

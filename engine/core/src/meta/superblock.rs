@@ -15,7 +15,7 @@ use thiserror::Error;
 use super::layout::Layout;
 use crate::types::{
     ClusterId, Epoch, Geometry, Incarnation, LineageId, Member, NodeId, REPLICAS_MAX, Reign, ReplicaSlot,
-    SuperblockTrust, VolumeId,
+    Store, SuperblockTrust, VolumeId,
 };
 use crate::wire::{BaseContent, InconsistentMark};
 
@@ -23,8 +23,10 @@ use crate::wire::{BaseContent, InconsistentMark};
 pub const SUPERBLOCK_LEN: usize = 4096;
 /// The file offset at which the two copies of the superblock end.
 pub const SUPERBLOCKS_END: u64 = 8192;
-/// The version of the metadata format that this program reads and writes.
+/// The version of the metadata format of a volume without a store.
 pub const SUPERBLOCK_VERSION: u32 = 1;
+/// The version for a volume with a store. An older release, which would write past the snapshots, refuses it.
+const VERSION_WITH_STORE: u32 = 2;
 
 const MAGIC: [u8; 8] = *b"BLKREPSB";
 /// [`SUPERBLOCK_LEN`] as the `u32` that is stored in the superblock.
@@ -63,7 +65,9 @@ const AT_BASE: usize = AT_SLOT + 1;
 const AT_PRESENT: usize = AT_BASE + 1;
 const AT_CHAIN_LEN: usize = AT_PRESENT + 1;
 const AT_CHAIN: usize = AT_CHAIN_LEN + 5;
-const AT_END: usize = AT_CHAIN + 16 * CHAIN_MAX;
+const AT_STORE: usize = AT_CHAIN + 16 * CHAIN_MAX;
+const AT_STORE_IDENTITY: usize = AT_STORE + 24;
+const AT_END: usize = AT_STORE_IDENTITY + 32;
 /// This field ends the first 512-byte sector, which a disk writes atomically. The bytes from `AT_END` to here are free.
 const AT_GROWN_FROM: usize = 504;
 
@@ -136,6 +140,15 @@ pub struct CleanMark {
     pub epoch: Epoch,
 }
 
+/// What a replica records about its store; all zeroes if it has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct StoreMark {
+    /// The epoch of the config under which the replica took the store, or last enlarged it.
+    pub epoch: Epoch,
+    /// The identity of the file or device that holds the store [R15].
+    pub identity: DataIdentity,
+}
+
 /// The identity and state of a replica, as stored in its metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
@@ -152,6 +165,8 @@ pub struct Superblock {
     /// If the volume has grown: its size in bytes when this metadata was created. That size determines the layout of
     /// the file.
     pub grown_from: Option<u64>,
+    /// What is recorded about the store of `geometry`.
+    pub store_mark: StoreMark,
     /// Counts the writes of the superblock; [`Superblock::advance`] raises it.
     pub seq: u64,
     /// Newest epoch that the replica followed.
@@ -206,7 +221,7 @@ pub enum SuperblockError {
     Checksum(SuperblockCopy),
     /// The checksum matches, but the copy has another format version.
     #[error(
-        "the metadata file has format version {found}, this program reads version {SUPERBLOCK_VERSION}: \
+        "the metadata file has format version {found}, this program reads versions up to {VERSION_WITH_STORE}: \
          start the release that wrote it; nothing was changed"
     )]
     Version {
@@ -262,7 +277,13 @@ impl Superblock {
     /// file.
     pub fn grow(&mut self, geometry: Geometry) {
         self.grown_from.get_or_insert(self.geometry.size());
-        self.geometry = geometry;
+        self.geometry = geometry.with_store(self.geometry.store());
+    }
+
+    /// Records the store, or that there is none.
+    pub fn set_store(&mut self, store: Option<(Store, StoreMark)>) {
+        self.geometry = self.geometry.with_store(store.map(|(store, _)| store));
+        self.store_mark = store.map(|(_, mark)| mark).unwrap_or_default();
     }
 
     /// Increments the sequence number, and returns the writes of both copies as file offset and bytes. The first write
@@ -289,6 +310,11 @@ impl Superblock {
         let mut put = |at: usize, field: &[u8]| bytes[at..at + field.len()].copy_from_slice(field);
         put(AT_MAGIC, &MAGIC);
         put(AT_VERSION, &SUPERBLOCK_VERSION.to_le_bytes());
+        if let Some(Store { id, size }) = self.geometry.store() {
+            put(AT_VERSION, &VERSION_WITH_STORE.to_le_bytes());
+            put(AT_STORE, [id, size, self.store_mark.epoch.0].map(u64::to_le_bytes).as_flattened());
+            put(AT_STORE_IDENTITY, &self.store_mark.identity.0);
+        }
         put(AT_LENGTH, &LENGTH.to_le_bytes());
         put(AT_ADDRESS, &copy.offset().to_le_bytes());
         put(AT_CLUSTER, &self.cluster.0.to_le_bytes());
@@ -356,13 +382,23 @@ impl Superblock {
             return Err(SuperblockError::Checksum(copy));
         }
         let version = u32_at(bytes, AT_VERSION);
-        if version != SUPERBLOCK_VERSION {
+        if version != SUPERBLOCK_VERSION && version != VERSION_WITH_STORE {
             return Err(SuperblockError::Version { found: version });
         }
         if u64_at(bytes, AT_ADDRESS) != copy.offset() {
             return Err(SuperblockError::Address(copy));
         }
-        let superblock = Self::decode_fields(bytes, copy)?;
+        let mut superblock = Self::decode_fields(bytes, copy)?;
+        if version == VERSION_WITH_STORE {
+            let [id, size, epoch] = [0, 8, 16].map(|at| u64_at(bytes, AT_STORE + at));
+            let mark =
+                StoreMark { epoch: Epoch(epoch), identity: DataIdentity(array_at(bytes, AT_STORE_IDENTITY)) };
+            superblock.set_store(Some((Store { id, size }, mark)));
+            superblock
+                .geometry
+                .check()
+                .map_err(|_| SuperblockError::Field { copy, field: "snapshot space" })?;
+        }
         // Re-encoding detects anything that this version does not write: nonzero reserved bytes, unknown flags, and
         // values in fields that are marked absent.
         if superblock.encode_fields(copy) != *bytes {
@@ -420,6 +456,7 @@ impl Superblock {
             slot,
             geometry,
             grown_from,
+            store_mark: StoreMark::default(),
             seq,
             epoch: Epoch(u64_at(bytes, AT_EPOCH)),
             reign: Reign(u64_at(bytes, AT_REIGN)),

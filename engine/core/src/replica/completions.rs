@@ -48,6 +48,7 @@ impl Replica {
                 }
             }
             DiskPurpose::Growing => self.growing_done(result),
+            DiskPurpose::StoreRoom => self.store_room_done(result),
             DiskPurpose::Primary(purpose) => match &mut self.primary {
                 Some(primary) => primary.disk_done(&mut self.local, purpose, result),
                 None => self.local.discard_read(result), // this replica is no longer primary

@@ -29,6 +29,7 @@ impl Replica {
             self.leave_reign(&config);
         }
         self.follow_size(&config);
+        self.follow_store(&config);
         self.follow_replicas(&config);
         if config.in_sync.contains(&self.local.me) && !self.local.belongs_to(&config) {
             let next = if self.local.is_only_member() {

@@ -7,6 +7,9 @@ use crate::types::{GeometryError, NodeId};
 /// Why a replica refuses an operator's command. The text is shown to the operator.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CommandError {
+    /// A store is to be prepared while the volume has another.
+    #[error("the volume has been given snapshot space meanwhile; try again")]
+    OtherStore,
     /// The command needs the primary.
     #[error("this node is not primary")]
     NotPrimary,

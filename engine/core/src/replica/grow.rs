@@ -7,21 +7,14 @@
 //! A replica that was absent, or was reopened since, prepares when it sees the config. Until it is ready it does not
 //! act on that config, because its superblock must record the size before any write to the new space.
 
-use std::time::Duration;
-
 use super::Replica;
 use super::io::{DiskErrorKind, DiskOp, DiskResult, Event, Output};
 use super::local::disk::DiskPurpose;
 use super::local::flusher::FlushTicket;
+use super::zeroing::Zeroing;
 use crate::meta::{DataIdentity, GrowthWrites as MetaGrowth};
 use crate::replica::error::CommandError;
 use crate::types::{BlockRange, ConfigView, Epoch, Geometry, Growth, Nanos, ReplicaSlot, SuperblockTrust};
-use crate::wire::BaseContent;
-
-/// Blocks zeroed by one request: the initial, minimum and maximum count.
-const ZERO_BLOCKS: (u64, u64, u64) = (4096, 256, 1 << 18);
-/// The shortest and the longest time that one zeroing request should take, since clients use the same disk.
-const ZERO_TIME: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(200));
 
 /// Why `work` exists whenever a step ends: each step waits for one disk operation or flush, and `work` is removed only
 /// at the end of a step, even if the growth was cancelled in the meantime.
@@ -55,7 +48,7 @@ enum GrowStep {
     /// The data object is being made longer.
     Extend,
     /// The new space is being zeroed, because a device may hold old data there.
-    Zero { next: u64, count: u64, asked: Option<Nanos>, not_before: Nanos },
+    Zero(Zeroing),
     /// The data object is being flushed, so that the zeroes are stable.
     Flush(FlushTicket),
     /// The new bitmap groups are being written to the metadata file.
@@ -64,7 +57,13 @@ enum GrowStep {
 
 impl GrowthProgress {
     pub(super) fn new(geometry: Geometry) -> Self {
-        Self { ready: geometry, slots: Vec::new(), wanted: geometry.size(), work: None, failure: None }
+        Self {
+            ready: geometry.with_store(None),
+            slots: Vec::new(),
+            wanted: geometry.size(),
+            work: None,
+            failure: None,
+        }
     }
 
     pub(super) fn is_under_way(&self) -> bool {
@@ -91,17 +90,20 @@ impl Replica {
 
     /// Adopts a larger size from `config` if this replica is prepared for that size, and otherwise begins to prepare.
     pub(super) fn follow_size(&mut self, config: &ConfigView) {
-        if !self.local.must_grow() || self.local.failure.is_some() {
+        if !self.local.is_too_small() || self.local.failure.is_some() {
             return;
         }
         if self.growing.ready.size() >= config.geometry.size() {
-            return self.take_size(config.geometry);
+            return self.take_size(config.geometry.with_store(self.local.geometry.store()));
         }
         (self.growing.wanted, self.growing.failure) = (self.growing.wanted.max(config.geometry.size()), None);
-        // Close the sessions: a peer that sent a request now would wait for an answer until this replica is ready.
+        self.withdraw("it gets ready for the larger volume first");
+    }
+
+    /// Closes the sessions while this replica prepares: a peer that sent a request would wait for the answer so long.
+    pub(super) fn withdraw(&mut self, reason: &str) {
         for session in self.local.sessions() {
             self.session_down(session);
-            let reason = "it gets ready for the larger volume first";
             self.local.out.push_back(Output::CloseSession(session, reason.into()));
         }
     }
@@ -110,25 +112,12 @@ impl Replica {
     fn take_size(&mut self, to: Geometry) {
         debug_assert!(to.size() > self.local.geometry.size(), "a volume only grows");
         debug_assert!(to.size() <= self.growing.ready.size(), "space is used before it is prepared [R25]");
-        let doubtful = self.local.store.trust != SuperblockTrust::Sound;
-        self.local.config_version = self.local.store.change_superblock(|sb| {
-            sb.grow(to);
-            if doubtful {
-                // Growing rewrites the doubtful superblock, after which it looks sound. So erase what it records about
-                // the content, because that was never matched against the config [R16].
-                (sb.member, sb.clean, sb.epoch, sb.base) = (None, None, Epoch(0), BaseContent::Unknown);
-                sb.chain.clear();
-            }
-        });
-        if doubtful {
-            self.local.store.trust = SuperblockTrust::Sound;
-            self.local.config_version = self.local.store.rewrite_superblock();
-        }
+        self.local.change_sizes(|superblock| superblock.grow(to));
         let layout = self.local.store.superblock().layout();
-        self.local.store.intent_mut().grow(&layout, true);
+        self.local.store.intent_mut().volume.grow(&layout, true);
         for (slot, since) in self.local.store.slots_given() {
             let written = self.growing.slots.contains(&(slot, since));
-            let Some(bitmap) = self.local.store.dirty_mut(slot) else { continue };
+            let Some(bitmap) = self.local.store.dirty_mut(slot).map(|b| &mut b.volume) else { continue };
             let (before, lacks_all) = (bitmap.len(), bitmap.count() == bitmap.len());
             bitmap.grow(&layout, written);
             if lacks_all {
@@ -137,7 +126,7 @@ impl Replica {
                 bitmap.set_range(before, bitmap.len() - before);
             }
         }
-        self.local.intents.grow(&self.local.store);
+        self.local.intents.resize(&self.local.store);
         self.local.geometry = to;
         self.local.event(Event::Grown { size: to.size() });
     }
@@ -150,12 +139,10 @@ impl Replica {
             return self.begin_growing();
         };
         match &mut work.step {
-            GrowStep::Zero { next, count, asked, not_before }
-                if asked.is_none() && *not_before <= self.local.now =>
-            {
-                *asked = Some(self.local.now);
-                let blocks = BlockRange::between(*next, work.to.blocks().min(*next + *count));
-                self.local.put_disk(DiskOp::Zero { blocks, durable: false }, DiskPurpose::Growing, None);
+            GrowStep::Zero(zeroing) => {
+                if let Some(op) = zeroing.poll(self.local.now) {
+                    self.local.put_disk(op, DiskPurpose::Growing, None);
+                }
             }
             GrowStep::Flush(ticket) if self.local.flusher.redeemed(*ticket) => self.write_groups(),
             _ => {}
@@ -199,27 +186,16 @@ impl Replica {
                 let (next, end) = (ready.blocks(), work.to.blocks());
                 if !zero {
                     work.total = (end - next) * u64::from(ready.block_size());
-                    work.step = GrowStep::Zero { next, count: ZERO_BLOCKS.0, asked: None, not_before: now };
+                    work.step = GrowStep::Zero(Zeroing::new(BlockRange::between(next, end), now));
                 }
                 self.note_identity(identity);
                 if zero {
                     self.write_groups();
                 }
             }
-            (GrowStep::Zero { next, count, asked, not_before }, _) => {
-                let took = now.since(asked.take().unwrap_or(now));
-                let end = work.to.blocks().min(*next + *count);
-                work.done += (end - *next) * u64::from(ready.block_size());
-                *next = end;
-                *count = match took {
-                    took if took < ZERO_TIME.0 => (*count * 2).min(ZERO_BLOCKS.2),
-                    took if took > ZERO_TIME.1 => (*count / 2).max(ZERO_BLOCKS.1),
-                    _ => *count,
-                };
-                // Leave half of the disk's time to the clients, unless the new size is committed: then this replica
-                // executes no requests until it is prepared.
-                *not_before = if hurries { now } else { now.after(took) };
-                if end == work.to.blocks() {
+            (GrowStep::Zero(zeroing), _) => {
+                work.done += zeroing.advance(now, hurries) * u64::from(ready.block_size());
+                if zeroing.is_done() {
                     work.step = GrowStep::Flush(self.local.flusher.request());
                 }
             }
@@ -257,7 +233,7 @@ impl Replica {
 
     fn is_ready(&mut self) {
         let GrowWork { to, slots, .. } = self.growing.work.take().expect(IS_GROWING);
-        if self.local.geometry == self.growing.ready {
+        if self.local.geometry.size() == self.growing.ready.size() {
             self.growing.slots = slots;
         } else {
             // Space from an earlier preparation is not in use yet, so only the dirty bitmaps that both preparations
@@ -272,7 +248,7 @@ impl Replica {
 
     fn growing_failed(&mut self, kind: DiskErrorKind) {
         let size = self.growing.work.take().expect(IS_GROWING).to.size();
-        if self.local.must_grow() {
+        if self.local.is_too_small() {
             return self.fail(format!(
                 "the volume has grown to {size} bytes, and to make room for that failed: {kind}; free space or enlarge \
                  the disk, and restart the node"

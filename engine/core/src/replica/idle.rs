@@ -25,6 +25,8 @@ impl Replica {
             && self.local.config_usable()
             && !self.is_changing()
             && !self.growing.is_under_way()
+            && !self.room.is_under_way()
+            && self.local.broken_store.is_none()
             && self.local.disk.is_idle()
             && self.secondary.is_idle()
             && self.local.store.intent().is_empty()

@@ -17,6 +17,7 @@ use crate::meta::{DataIdentity, Image};
 use crate::rising_map::rising;
 use crate::types::{
     BlockRange, Epoch, Extent, Geometry, Incarnation, Member, Nanos, NodeId, Proposal, Reign, ResyncProgress,
+    Store,
 };
 use crate::wire::{BlockHash, BufId, Payload, PeerMsg, SessionId};
 
@@ -141,7 +142,8 @@ pub struct DiskRequest {
     pub op: DiskOp,
 }
 
-/// A disk operation. Block ranges refer to the data object; only `MetaWrite` goes to the metadata file.
+/// A disk operation. Block ranges refer to the data object or, from [`STORE_START`](crate::types::STORE_START) on, to
+/// the store. Only `MetaWrite` goes to a metadata file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskOp {
     /// Read into a new buffer; completes with [`DiskResult::Read`].
@@ -200,12 +202,22 @@ pub enum DiskOp {
         /// The new geometry of the volume.
         to: Geometry,
     },
-    /// Flush the data object.
+    /// Make or extend the store and its metadata file, durably and with all space reserved. Completes with
+    /// [`DiskResult::Extended`]. A new store waits until no operation on an earlier store is in flight.
+    ProvideStore {
+        /// The store that is extended. With `None`, any earlier store is discarded, with its metadata.
+        from: Option<Store>,
+        /// The store to provide.
+        to: Store,
+    },
+    /// Remove the store and its metadata file, once no operation on them is in flight.
+    RemoveStore,
+    /// Flush the data object and the store.
     Flush,
     /// Write whole 4 KiB groups at a 4 KiB offset of the metadata file, to stable storage. The write may extend the
     /// file.
     MetaWrite {
-        /// Byte offset in the metadata file.
+        /// Byte offset in the metadata file; from [`STORE_META_START`](crate::meta::STORE_META_START) on, in the store's.
         offset: u64,
         /// The bytes to write.
         bytes: Vec<u8>,

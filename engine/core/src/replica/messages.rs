@@ -125,7 +125,11 @@ impl Replica {
         runs: Vec<Run>,
         last: bool,
     ) {
-        if let RunsKind::Dirty(slot) = kind {
+        if kind == RunsKind::Changes {
+            if self.obeys(node, reign) && self.secondary.confirmed == Some((session, reign)) {
+                self.local.replace_changes(&runs);
+            }
+        } else if let RunsKind::Dirty(slot) = kind {
             if self.obeys(node, reign) {
                 self.secondary.dirty_runs(&mut self.local, session, reign, slot, &runs);
             }

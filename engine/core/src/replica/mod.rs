@@ -20,12 +20,13 @@
 //! |---|---|
 //! | `commands`, `completions`, `messages`, `config` | inputs from operators, the disk, peers and the control plane |
 //! | `grow`, `stop`, `idle`, `status` | in every role: a larger volume, a clean stop, no ticks while idle, status |
+//! | `store_room`, `copier_port` | for snapshots: the life of the store, and what the copier may ask |
 //! | `primary/` | client requests, takeover, handover, the in-sync set, resync and verification |
 //! | `secondary/` | carrying out what the primary sends, as a member or as the target of a resync |
 //! | `walker/` | background work on blocks, in chunks, within the clients' latency budget |
 //! | `local/` | what every role uses: config, disk, metadata, sessions, outputs |
 //! | `peer/` | what is known of one other replica |
-//! | `stall` | tells a disk that hangs from a disk that is slow |
+//! | `stall`, `zeroing` | tells a disk that hangs from a disk that is slow; paces the zeroing of new space |
 //! | `io` | inputs and outputs, as plain data |
 
 // Lengths are bounded by Geometry and PAYLOAD_BYTES_MAX; a silent truncation would corrupt data.
@@ -34,6 +35,7 @@
 mod commands;
 mod completions;
 mod config;
+mod copier_port;
 mod error;
 mod grow;
 mod idle;
@@ -48,16 +50,20 @@ mod secondary;
 mod stall;
 mod status;
 mod stop;
+mod store_room;
 #[cfg(test)]
 mod testing;
 mod walker;
+mod zeroing;
 
 use self::grow::GrowthProgress;
 use self::local::Local;
 use self::primary::Primary;
 use self::secondary::Secondary;
+use self::store_room::StoreRoom;
 use crate::types::{ConfigView, Nanos, ProposalId, ProposalOutcome, Reign};
 
+pub use copier_port::Served;
 pub use error::CommandError;
 pub use io::{
     Boot, ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskDone, DiskErrorKind,
@@ -74,6 +80,7 @@ pub struct Replica {
     /// Present on a primary too: disk writes that it began as a secondary still have to complete [R7].
     secondary: Secondary,
     growing: GrowthProgress,
+    room: StoreRoom,
 }
 
 /// The most dirty bitmap groups that a tick writes, while no request is running, only to save cleared bits.
@@ -85,7 +92,8 @@ impl Replica {
     pub fn new(boot: Boot) -> Self {
         let local = Local::new(boot);
         let growing = GrowthProgress::new(local.geometry);
-        let mut replica = Self { local, primary: None, secondary: Secondary::default(), growing };
+        let room = StoreRoom::new(local.geometry.store(), local.store.superblock().store_mark.identity);
+        let mut replica = Self { local, primary: None, secondary: Secondary::default(), growing, room };
         replica.maintain();
         replica
     }
@@ -224,6 +232,7 @@ impl Replica {
         }
         if news {
             self.pump_growing();
+            self.pump_store_room();
             if let Some(primary) = &mut self.primary {
                 primary.pump_handover(&mut self.local);
             }

@@ -77,6 +77,7 @@ impl Replica {
             peers: self.local.peers.keys().map(|node| self.peer_status(*node)).collect(),
             report: self.report(),
             growth: self.growth(),
+            store_growth: self.room.growth(),
             comparing: self.primary.as_ref().is_some_and(|primary| !primary.unequal.is_empty()),
             failure: self.local.failure.clone(),
         }

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::{STORE_OFFSET, STORE_START, Store, later};
+
 /// Block size of new volumes, in bytes.
 pub const BLOCK_SIZE_DEFAULT: u32 = 4096;
 /// Region size of new volumes, in bytes: what one bit of the intent map covers.
@@ -28,6 +30,9 @@ pub enum GeometryError {
     /// Region size is not a power of two from 64 KiB to 64 MiB.
     #[error("region size {0} is not a power of two between 65536 and 67108864")]
     RegionSize(u32),
+    /// The size of the store is not valid.
+    #[error("snapshot space is a multiple of 1 MiB, up to {VOLUME_SIZE_MAX} bytes, not {0} bytes")]
+    StoreSize(u64),
 }
 
 /// The message for an invalid volume size, including the valid range or the next valid size.
@@ -45,6 +50,8 @@ pub struct Geometry {
     size: u64,
     block_size: u32,
     region_size: u32,
+    #[serde(default, with = "later", skip_serializing_if = "Option::is_none")]
+    store: Option<Store>,
 }
 
 impl Geometry {
@@ -62,15 +69,50 @@ impl Geometry {
         if size == 0 || size > VOLUME_SIZE_MAX || !size.is_multiple_of(u64::from(block_size)) {
             return Err(GeometryError::Size { size, block_size });
         }
-        Ok(Self { size, block_size, region_size })
+        Ok(Self { size, block_size, region_size, store: None })
     }
 
-    /// A geometry with the same block and region sizes, for a volume of `size` bytes.
+    /// The same geometry, for a volume of `size` bytes.
     ///
     /// # Errors
     /// [`GeometryError::Size`].
     pub fn of_size(&self, size: u64) -> Result<Self, GeometryError> {
-        Self::new(size, self.block_size, self.region_size)
+        Ok(Self::new(size, self.block_size, self.region_size)?.with_store(self.store))
+    }
+
+    /// The same geometry with another store, whose size is not checked.
+    #[must_use]
+    pub fn with_store(self, store: Option<Store>) -> Self {
+        Self { store, ..self }
+    }
+
+    /// Checks a geometry that was deserialized, or has been given a store.
+    ///
+    /// # Errors
+    /// [`GeometryError`] names the first rule that is broken.
+    pub fn check(&self) -> Result<(), GeometryError> {
+        self.of_size(self.size)?;
+        self.store
+            .filter(|store| !store.is_valid())
+            .map_or(Ok(()), |store| Err(GeometryError::StoreSize(store.size)))
+    }
+
+    /// The store, in which the volume keeps its snapshots.
+    #[must_use]
+    pub fn store(&self) -> Option<Store> {
+        self.store
+    }
+
+    /// The blocks of the store.
+    #[must_use]
+    pub fn store_blocks(&self) -> Option<BlockRange> {
+        self.store.map(|store| self.blocks_of(ByteRange { offset: STORE_OFFSET, len: store.size }))
+    }
+
+    /// The block after the last one of the store or, without a store, of the volume.
+    #[must_use]
+    pub fn end(&self) -> u64 {
+        self.store_blocks().map_or(self.blocks(), |blocks| blocks.end())
     }
 
     /// Size of the volume in bytes.
@@ -121,10 +163,11 @@ impl Geometry {
         range.len > 0 && range.offset.checked_add(range.len).is_some_and(|end| end <= self.size)
     }
 
-    /// True if the block range is not empty and lies within the volume (no overflow).
+    /// True if the block range is not empty and lies within the volume, or within its store (no overflow).
     #[must_use]
     pub fn contains_blocks(&self, range: BlockRange) -> bool {
-        range.count > 0 && range.start.0.checked_add(range.count).is_some_and(|end| end <= self.blocks())
+        let limit = if range.start.0 < STORE_START { self.blocks() } else { self.end() };
+        range.count > 0 && range.start.0.checked_add(range.count).is_some_and(|end| end <= limit)
     }
 
     /// The blocks that a byte range touches. The range must lie within the volume.
@@ -148,11 +191,13 @@ impl Geometry {
         self.blocks_of_regions(region.0, 1)
     }
 
-    /// The blocks of `count` regions starting at region `first`, clipped to the end of the volume.
+    /// The blocks of `count` regions starting at region `first`, clipped to the end of the volume or store.
     #[must_use]
     pub(crate) fn blocks_of_regions(&self, first: u64, count: u64) -> BlockRange {
         let (start, per) = (first * self.blocks_per_region(), self.blocks_per_region());
-        BlockRange::between(start, (start + count * per).min(self.blocks()))
+        let end = start + count * per;
+        let limit = if end <= STORE_START { self.blocks() } else { self.end() };
+        BlockRange::between(start, end.min(limit).max(start))
     }
 
     /// The regions that a block range touches, ascending.

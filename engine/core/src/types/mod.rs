@@ -12,6 +12,7 @@ mod ids;
 pub mod later;
 mod proposal;
 mod status;
+mod store;
 
 pub use config::{
     ConfigView, ConfiguredReplica, Durability, LineageFork, Member, VolumeSettings, shared_epoch,
@@ -31,3 +32,4 @@ pub use status::{
     Growth, Health, PeerStatus, ReplicaReport, ReplicaState, ReplicaStatus, ResyncProgress, ResyncWait, Role,
     SuperblockTrust, Written,
 };
+pub use store::{CHANGE_SLOT, STORE_OFFSET, STORE_START, STORE_UNIT, Store, StoreGrowth};

@@ -44,6 +44,8 @@ pub enum ProposalKind {
     Bump,
     /// Remove a member from the in-sync set, and its replica from the volume. The first release lacks this variant.
     Drop(#[serde(with = "later::variant")] Member),
+    /// Give up the store with this id, and all snapshots, because the primary cannot make or write it.
+    DropStore(#[serde(with = "later::variant")] u64),
 }
 
 /// What became of a proposal.

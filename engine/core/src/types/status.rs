@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Epoch, Incarnation, LineageId, NodeId, Reign};
+use super::{Epoch, Incarnation, LineageId, NodeId, Reign, StoreGrowth};
 
 /// A replica's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -196,6 +196,9 @@ pub struct ReplicaStatus {
     /// The replica's volume size, and its progress towards a larger size.
     #[serde(default)]
     pub growth: Growth,
+    /// The replica's progress towards a new or larger store.
+    #[serde(default, skip_serializing_if = "StoreGrowth::is_unused")]
+    pub store_growth: StoreGrowth,
     /// The replica is primary and is still comparing other members with itself, so their content may differ [R11].
     #[serde(default)]
     pub comparing: bool,

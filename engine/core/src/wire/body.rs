@@ -11,6 +11,7 @@ use crate::types::{Epoch, Incarnation, Member, NodeId, REPLICAS_MAX, Reign, Repl
 
 const SELECT_INTENT: u8 = 0;
 const SELECT_FOREIGN: u8 = 1;
+const SELECT_CHANGES: u8 = 2;
 /// The selector of a dirty bitmap is this value plus the replica's slot.
 const SELECT_DIRTY: u8 = 16;
 
@@ -19,6 +20,7 @@ pub(super) fn selector_of(kind: RunsKind) -> u8 {
     match kind {
         RunsKind::Intent => SELECT_INTENT,
         RunsKind::Foreign => SELECT_FOREIGN,
+        RunsKind::Changes => SELECT_CHANGES,
         // A slot out of range becomes a selector that no decoder accepts.
         RunsKind::Dirty(slot) => SELECT_DIRTY.saturating_add(slot.0),
     }
@@ -29,6 +31,7 @@ pub(super) fn runs_kind_of(selector: u8) -> Option<RunsKind> {
     match selector {
         SELECT_INTENT => Some(RunsKind::Intent),
         SELECT_FOREIGN => Some(RunsKind::Foreign),
+        SELECT_CHANGES => Some(RunsKind::Changes),
         _ => {
             let slot = selector.checked_sub(SELECT_DIRTY)?;
             (usize::from(slot) < REPLICAS_MAX).then_some(RunsKind::Dirty(ReplicaSlot(slot)))

@@ -12,7 +12,7 @@ use super::kind::CONFIG_LEN_MIN;
 use super::{FrameKind, WireError};
 use crate::types::{
     ConfigView, ConfiguredReplica, Durability, Epoch, Geometry, Incarnation, LineageFork, LogIndex, Member,
-    NodeId, REPLICAS_MAX, Reign, ReplicaSlot, SlotSet, VolumeSettings,
+    NodeId, REPLICAS_MAX, Reign, ReplicaSlot, SlotSet, Store, VolumeSettings,
 };
 
 const KIND: FrameKind = FrameKind::Config;
@@ -20,6 +20,8 @@ const FIXED_LEN: usize = 152;
 const MEMBER_LEN: usize = 24;
 const REPLICA_LEN: usize = 32;
 const FORK_LEN: usize = 24;
+/// Set in the byte of the durability if the id and the size of a store follow the fixed part.
+const HAS_STORE: u8 = 0x80;
 /// The encoded length of the epoch at which a replica was given its slot. The first release sends zeroes in these
 /// bytes.
 const SINCE_LEN: usize = 6;
@@ -51,7 +53,7 @@ pub(super) fn encode_config(view: &ConfigView, out: &mut Vec<u8>) {
         Durability::Always => 1,
     };
     out.extend_from_slice(&[
-        durability,
+        durability | view.geometry.store().map_or(0, |_| HAS_STORE),
         u8::from(view.primary.is_some()),
         small(view.in_sync.len()),
         small(view.replicas.len()),
@@ -64,6 +66,9 @@ pub(super) fn encode_config(view: &ConfigView, out: &mut Vec<u8>) {
     out.extend_from_slice(&nanos(view.settings.resync_latency_budget).to_le_bytes());
     put_member(out, view.primary.unwrap_or(NO_MEMBER));
     debug_assert_eq!(out.len() - at, FIXED_LEN);
+    if let Some(store) = view.geometry.store() {
+        out.extend_from_slice([store.id, store.size].map(u64::to_le_bytes).as_flattened());
+    }
     for member in &view.in_sync {
         put_member(out, *member);
     }
@@ -116,7 +121,7 @@ fn decode_fixed(c: &mut Cursor<'_>) -> Result<(ConfigView, ListLengths), WireErr
     let [durability, has_primary, in_sync, replicas] = c.array::<4>()?;
     let history = c.u32()? as usize;
     let settings = VolumeSettings {
-        durability: match durability {
+        durability: match durability & !HAS_STORE {
             0 => Durability::Flush,
             1 => Durability::Always,
             _ => return Err(wrong("durability", u64::from(durability))),
@@ -128,6 +133,9 @@ fn decode_fixed(c: &mut Cursor<'_>) -> Result<(ConfigView, ListLengths), WireErr
         resync_latency_budget: Duration::from_nanos(c.u64()?),
     };
     let primary = optional(KIND, "primary", has_primary, c.member()?, NO_MEMBER)?;
+    let store = if durability & HAS_STORE == 0 { None } else { Some(Store { id: c.u64()?, size: c.u64()? }) };
+    let geometry = geometry.with_store(store);
+    geometry.check()?;
     if in_sync == 0 || in_sync > replicas {
         return Err(wrong("number of members", u64::from(in_sync)));
     }

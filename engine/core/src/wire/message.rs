@@ -70,6 +70,8 @@ pub enum RunsKind {
     Foreign,
     /// Blocks set in the primary's dirty bitmap for the replica in this slot. The primary sends them to a joiner [R12].
     Dirty(ReplicaSlot),
+    /// The blocks that replace the receiver's change map [P11]. The list is always one message.
+    Changes,
 }
 
 /// What is known about the origin of a replica's content.

@@ -45,8 +45,8 @@ pub const RUNS_MAX: u32 = INLINE_BYTES_MAX / 16;
 /// The most blocks in one write, copy, compare or read request. Their content fits in one payload, and so in one buffer
 /// of the receiver.
 pub const CONTENT_BLOCKS_MAX: u32 = PAYLOAD_BYTES_MAX / BLOCK_SIZE_DEFAULT;
-/// The number of blocks in the largest volume. Every block number on the wire is smaller, so converting a block range
-/// to bytes cannot overflow.
-pub(crate) const VOLUME_BLOCKS_MAX: u64 = VOLUME_SIZE_MAX / BLOCK_SIZE_DEFAULT as u64;
-/// Regions of the largest volume with the smallest regions (64 KiB).
-pub(crate) const REGIONS_MAX: u64 = VOLUME_SIZE_MAX / (64 << 10);
+/// The number of blocks in the largest volume and its store. Every block number on the wire is smaller, so converting
+/// a block range to bytes cannot overflow.
+pub(crate) const VOLUME_BLOCKS_MAX: u64 = 2 * VOLUME_SIZE_MAX / BLOCK_SIZE_DEFAULT as u64;
+/// Regions of the largest volume and its store, with the smallest regions (64 KiB).
+pub(crate) const REGIONS_MAX: u64 = 2 * VOLUME_SIZE_MAX / (64 << 10);

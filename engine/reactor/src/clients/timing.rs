@@ -27,6 +27,11 @@ impl Clients {
         }
     }
 
+    /// True if a connection is open that has been allowed to change the volume.
+    pub(crate) fn any_writer(&self) -> bool {
+        self.connections.values().any(|connection| connection.may_change)
+    }
+
     /// The number of requests in the core, and the start time of the oldest request.
     pub(crate) fn held(&self) -> (usize, Option<Nanos>) {
         let requests = || self.connections.values().map(|c| &c.requests);

@@ -348,6 +348,7 @@ impl Core for TestCore {
                 same_os_boot: true,
             },
             growth: Growth::default(),
+            store_growth: Default::default(),
             comparing: false,
             failure: None,
         }
@@ -516,6 +517,7 @@ pub(super) struct Rig {
 pub(super) fn new_client(socket: OwnedFd, key: u64, guard: ClientGuard) -> NegotiatedClient {
     let (key, protocol) = (ClientKey(key), Box::new(Toy));
     NegotiatedClient {
+        snapshot: None,
         key,
         socket: socket.into(),
         protocol,

@@ -18,6 +18,7 @@ use crate::open::error::{OpenError, failed};
 use crate::open::file::{check_is_at, finish, is_at, is_block_device, lock, open_existing};
 use crate::open::identity::{TAG_LEN, TAG_NAME};
 use crate::open::{DataObject, OpenVolume, ReplicaFile, VolumeFiles, VolumePaths, check_size, identity_of};
+use crate::store::StorePlace;
 use crate::{content, durable};
 
 /// Creates the files of a new replica: a sparse data file and its metadata, both durable when this returns. If the data
@@ -155,6 +156,8 @@ fn make_locked(
         geometry,
         layout: image.layout(),
         writes: Arc::new(AtomicU64::new(image.writes())),
+        store_place: StorePlace::beside(paths),
+        store: None,
     };
     Ok(OpenVolume { files, image, identity_changed: false, reverted: false })
 }

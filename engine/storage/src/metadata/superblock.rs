@@ -32,8 +32,10 @@ impl NewReplica {
             volume: self.volume,
             node: self.me.node,
             slot: self.slot,
-            geometry: self.geometry,
+            // The replica makes a store when it sees one in the config.
+            geometry: self.geometry.with_store(None),
             grown_from: None,
+            store_mark: Default::default(),
             seq: 0,
             epoch: Epoch(0),
             reign: Reign(0),

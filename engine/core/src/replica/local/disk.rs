@@ -33,6 +33,8 @@ pub(crate) enum DiskPurpose {
     Incoming(IncomingId),
     /// A step in preparing the data object or the metadata for a larger volume.
     Growing,
+    /// A step in preparing or removing a store.
+    StoreRoom,
     Primary(PrimaryIo),
 }
 
@@ -136,7 +138,8 @@ impl DiskBook {
     /// True if any disk operation has been in flight for longer than `limit`. Operations that grow the volume are
     /// exempt, since they may take long.
     pub(crate) fn overdue(&self, now: Nanos, limit: Duration) -> bool {
-        let oldest = self.ops.values().find(|op| !matches!(op.purpose, DiskPurpose::Growing));
+        let oldest =
+            self.ops.values().find(|op| !matches!(op.purpose, DiskPurpose::Growing | DiskPurpose::StoreRoom));
         oldest.is_some_and(|op| now.since(op.since) > limit)
     }
 }
@@ -152,7 +155,10 @@ impl Local {
         let id = DiskOpId(self.disk.next);
         self.disk.next += 1;
         let is_long = matches!(op, DiskOp::Zero { blocks, .. } if is_long_zero(blocks, self.geometry))
-            || matches!(purpose, DiskPurpose::Growing | DiskPurpose::Primary(PrimaryIo::Extents(_)));
+            || matches!(
+                purpose,
+                DiskPurpose::Growing | DiskPurpose::StoreRoom | DiskPurpose::Primary(PrimaryIo::Extents(_))
+            );
         self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long });
         self.out.push_back(Output::Disk(DiskRequest { id, op }));
     }

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 
 use super::meta_store::{MetaStore, MetaTicket};
-use crate::meta::PagedBitmap;
+use crate::meta::SplitBitmap;
 use crate::mutation::{Mutation, mutated};
 use crate::types::{BlockRange, Geometry, Nanos, RegionIndex};
 use crate::wire::{Run, WriteSeq};
@@ -82,7 +82,7 @@ pub(crate) struct IntentBook {
     geometry: Geometry,
     busy: BTreeMap<RegionIndex, Busy>,
     /// The set regions that are young: written to in the current age (see the module comment). Kept only in memory.
-    young: PagedBitmap,
+    young: SplitBitmap,
     /// The summary of the writes since the current age began.
     recent: Writes,
     /// The summary of the writes of all earlier ages.
@@ -117,10 +117,14 @@ impl IntentBook {
         }
     }
 
-    /// Adopts the new geometry from `store`, after the volume and its intent map have grown.
-    pub(crate) fn grow(&mut self, store: &MetaStore) {
+    /// Adopts the new geometry from `store`, after the intent map has grown, or has gained or lost its second part.
+    pub(crate) fn resize(&mut self, store: &MetaStore) {
         self.geometry = store.superblock().geometry;
-        self.young.grow(&store.superblock().layout(), true);
+        let before = std::mem::replace(&mut self.young, store.intent().clone());
+        self.young.clear_all();
+        before.runs().for_each(|run| self.young.set_range(run.start, run.count));
+        self.busy.retain(|region, _| store.intent().get(region.0));
+        self.clearing = None;
     }
 
     /// When the last write began; zero if there was none since the start.
@@ -286,7 +290,7 @@ impl IntentBook {
         let (mut regions, mut tickets) = (Vec::new(), Vec::new());
         for from in [self.hand, 0] {
             self.hand = from;
-            while let Some(run) = self.next_old(store, self.hand, self.young.len(), room) {
+            while let Some(run) = self.next_old(store, self.hand, self.young.end(), room) {
                 tickets.extend(save_bitmaps(store, self.geometry.blocks_of_regions(run.start, run.count)));
                 (room, self.hand) = (room - run.count, run.start + run.count);
                 regions.push(run);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Local;
 use crate::mutation::{Mutation, mutated};
-use crate::types::{BlockRange, Nanos, NodeId, ReplicaSlot};
+use crate::types::{BlockRange, CHANGE_SLOT, Nanos, NodeId, ReplicaSlot};
 use crate::wire::WriteSeq;
 
 /// After this time without any write to the volume, intent regions are cleared if they are stable on the ack set.
@@ -16,13 +16,16 @@ pub(crate) const INTENT_IDLE: Duration = Duration::from_millis(1000);
 const INTENT_IDLE_BUSY: Duration = Duration::from_secs(60);
 
 impl Local {
-    /// Marks all blocks of the set intent regions as dirty for every other replica [R3].
+    /// Marks all blocks of the set intent regions as dirty for every other replica [R3]. The change map is left alone,
+    /// so that a failover does not enlarge the next increment.
     pub(crate) fn mark_intents_for_all(&mut self) {
         if mutated(Mutation::R3) {
             return;
         }
         for slot in self.store.slots() {
-            self.mark_intents_for(slot);
+            if slot != CHANGE_SLOT || self.snapshot_store().is_none() {
+                self.mark_intents_for(slot);
+            }
         }
     }
 
@@ -33,9 +36,9 @@ impl Local {
         self.intents.reconsider_clears();
     }
 
-    /// Marks `blocks` as dirty for every replica outside the in-sync set [R12].
+    /// Marks `blocks` as dirty for every replica outside the in-sync set [R12], and in the change map.
     pub(crate) fn mark_missing(&mut self, blocks: BlockRange) {
-        for slot in self.missing_slots().iter() {
+        for slot in self.marked_slots().iter() {
             // A replica that is just being added has no bitmap yet. Its first bitmap marks every block.
             if let Some(bitmap) = self.store.dirty_mut(slot) {
                 bitmap.set_range(blocks.start.0, blocks.count);
@@ -76,7 +79,7 @@ impl Local {
         // At `intent_regions_max`, clear down to three quarters of that limit, and at least one region. Otherwise keep
         // the recently written regions: clearing them would only make the next write wait.
         let keep_max = if room_wanted { u64::from(max.saturating_sub((max / 4).max(1))) } else { u64::MAX };
-        let missing = self.missing_slots();
+        let missing = self.marked_slots();
         loop {
             let more =
                 self.intents.clear_idle(&mut self.store, stable, idle_before, keep_max, |store, blocks| {

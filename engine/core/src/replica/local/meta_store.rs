@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::meta::{Area, Image, PagedBitmap, Superblock, coarse_runs};
+use crate::meta::{Area, Image, PagedBitmap, Part, STORE_META_START, SplitBitmap, StoreShape, Superblock};
 use crate::mutation::{Mutation, mutated};
-use crate::types::{BlockRange, Epoch, ReplicaSlot, SuperblockTrust};
+use crate::types::{BlockRange, CHANGE_SLOT, Epoch, ReplicaSlot, Store, SuperblockTrust};
 use crate::wire::Run;
 
 /// Most runs per TiB of volume in a block list that is sent to a peer: 2 MiB of memory, against 32 MiB for the bitmap.
@@ -28,6 +28,8 @@ const GROUPS_IN_FLIGHT_MAX: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct GroupKey {
     area: u8,
+    /// 0 for the volume's part of the bitmap; for the store's part, [`MetaStore::stores`] of its time.
+    store: u32,
     group: u32,
 }
 
@@ -78,8 +80,12 @@ pub(crate) struct MetaStore {
     flight: Option<(u64, (u64, Vec<u8>))>,
     /// The superblock is not written before these group writes are durable.
     superblock_after: Vec<MetaTicket>,
-    intent: PagedBitmap,
-    dirty: BTreeMap<ReplicaSlot, PagedBitmap>,
+    intent: SplitBitmap,
+    dirty: BTreeMap<ReplicaSlot, SplitBitmap>,
+    /// Present while the bitmaps have parts for a store.
+    shape: Option<StoreShape>,
+    /// One more than the number of stores that were dropped since the start.
+    stores: u32,
     groups: BTreeMap<GroupKey, GroupState>,
     wanted: BTreeSet<GroupKey>,
     /// The number of group writes in flight.
@@ -89,19 +95,69 @@ pub(crate) struct MetaStore {
 
 impl MetaStore {
     pub(crate) fn new(image: Image) -> Self {
-        Self {
+        let mut this = Self {
             superblock: image.superblock,
             trust: image.trust,
             version: 0,
             durable: 0,
             flight: None,
             superblock_after: Vec::new(),
-            intent: image.intent,
-            dirty: image.dirty,
+            intent: SplitBitmap::new(image.intent),
+            dirty: image.dirty.into_iter().map(|(slot, bitmap)| (slot, SplitBitmap::new(bitmap))).collect(),
+            shape: None,
+            stores: 1,
             groups: BTreeMap::new(),
             wanted: BTreeSet::new(),
             in_flight: 0,
             damaged_pages: image.damaged_pages,
+        };
+        if let (Some(store), Some(parts)) = (this.superblock.geometry.store(), image.store) {
+            let shape = this.begin_store(store);
+            this.intent.put_store(&shape, parts.intent);
+            for (slot, part) in parts.dirty {
+                this.dirty.entry(slot).and_modify(|bitmap| bitmap.put_store(&shape, part));
+            }
+        }
+        this
+    }
+
+    /// Notes the shape of the store's bitmaps, and makes sure that there is a change map.
+    fn begin_store(&mut self, store: Store) -> StoreShape {
+        self.keep_dirty(CHANGE_SLOT, Epoch(0));
+        *self.shape.insert(StoreShape::new(self.superblock.volume, &self.superblock.geometry, store))
+    }
+
+    /// Adds clear bits for a new store, or for the new space of a larger store. `written` lists the dirty bitmaps whose
+    /// new groups are on disk, as those of the intent map are.
+    pub(crate) fn take_store(&mut self, store: Store, written: &[(ReplicaSlot, Epoch)]) {
+        let shape = self.begin_store(store);
+        let dirty = self.dirty.iter_mut().filter(|(slot, _)| **slot != CHANGE_SLOT);
+        let dirty = dirty.map(|(slot, bitmap)| (written.contains(&(*slot, bitmap.volume.since())), bitmap));
+        for (is_written, bitmap) in dirty.chain([(true, &mut self.intent)]) {
+            let (area, since) = (bitmap.volume.area(), bitmap.volume.since());
+            match bitmap.part_mut(Part::Store) {
+                Some(part) => part.grow(&shape.layout, is_written && part.since() == since),
+                None => bitmap.put_store(
+                    &shape,
+                    PagedBitmap::prepared(area, shape.salt, &shape.layout, since, is_written),
+                ),
+            }
+        }
+    }
+
+    /// Forgets the bits of the store. Nothing waits for their writes any more.
+    pub(crate) fn drop_store(&mut self) {
+        self.dirty.values_mut().chain([&mut self.intent]).for_each(SplitBitmap::drop_store);
+        self.wanted.retain(|key| key.store == 0);
+        self.groups.retain(|key, state| key.store == 0 || state.in_flight);
+        (self.shape, self.stores) = (None, self.stores + 1);
+    }
+
+    fn key(&self, bitmap: &PagedBitmap, part: Part, group: u32) -> GroupKey {
+        GroupKey {
+            area: bitmap.area().number(),
+            store: if part == Part::Store { self.stores } else { 0 },
+            group,
         }
     }
 
@@ -121,7 +177,7 @@ impl MetaStore {
     }
 
     /// Delays further superblock writes until the group writes of `tickets` are durable.
-    pub(super) fn hold_superblock_until(&mut self, tickets: Vec<MetaTicket>) {
+    pub(crate) fn hold_superblock_until(&mut self, tickets: Vec<MetaTicket>) {
         self.superblock_after.extend(tickets);
     }
 
@@ -136,25 +192,25 @@ impl MetaStore {
         self.durable >= version
     }
 
-    pub(crate) fn intent(&self) -> &PagedBitmap {
+    pub(crate) fn intent(&self) -> &SplitBitmap {
         &self.intent
     }
 
     /// The set regions of the intent map.
     #[cfg(test)]
     pub(super) fn intent_regions(&self) -> impl Iterator<Item = crate::types::RegionIndex> + use<'_> {
-        self.intent.runs(0).flat_map(|run| run.start..run.start + run.count).map(crate::types::RegionIndex)
+        self.intent.runs().flat_map(|run| run.start..run.start + run.count).map(crate::types::RegionIndex)
     }
 
-    pub(crate) fn intent_mut(&mut self) -> &mut PagedBitmap {
+    pub(crate) fn intent_mut(&mut self) -> &mut SplitBitmap {
         &mut self.intent
     }
 
-    pub(crate) fn dirty(&self, slot: ReplicaSlot) -> Option<&PagedBitmap> {
+    pub(crate) fn dirty(&self, slot: ReplicaSlot) -> Option<&SplitBitmap> {
         self.dirty.get(&slot)
     }
 
-    pub(crate) fn dirty_mut(&mut self, slot: ReplicaSlot) -> Option<&mut PagedBitmap> {
+    pub(crate) fn dirty_mut(&mut self, slot: ReplicaSlot) -> Option<&mut SplitBitmap> {
         self.dirty.get_mut(&slot)
     }
 
@@ -168,17 +224,17 @@ impl MetaStore {
 
     /// The blocks that the replica in `slot` lacks, as runs. If there are too many runs, they are widened and merged.
     pub(crate) fn dirty_runs(&self, slot: ReplicaSlot) -> Vec<Run> {
-        let bits = self.superblock.geometry.blocks();
-        self.dirty.get(&slot).map_or_else(Vec::new, |b| coarse_runs(b.runs(0), bits, self.runs_max()))
+        self.dirty.get(&slot).map_or_else(Vec::new, |bitmap| bitmap.coarse_runs(self.runs_max()))
     }
 
     /// The blocks that any other replica lacks according to the bitmaps here, possibly coarsened. After a forced
     /// promotion, a resync must overwrite the blocks that this replica wrote and the promoted replica lacked. The
     /// promoted replica need not be the source of this resync, so the result is the union of all bitmaps [R17].
     pub(crate) fn dirty_for_anyone(&self) -> Vec<Run> {
-        let mut runs: Vec<Run> = self.dirty.keys().flat_map(|slot| self.dirty_runs(*slot)).collect();
-        runs.sort_unstable_by_key(|run| run.start);
-        coarse_runs(runs, self.superblock.geometry.blocks(), self.runs_max())
+        let mut slots = self.dirty.keys().filter(|slot| **slot != CHANGE_SLOT || self.shape.is_none());
+        let Some(mut union) = slots.next().map(|slot| self.dirty[slot].clone()) else { return Vec::new() };
+        slots.flat_map(|slot| self.dirty_runs(*slot)).for_each(|run| union.set_range(run.start, run.count));
+        union.coarse_runs(self.runs_max())
     }
 
     /// Ensures a dirty bitmap for the replica that was given `slot` at epoch `since`. A replica that is new to the
@@ -186,18 +242,21 @@ impl MetaStore {
     /// reset, and true is returned [R12].
     pub(crate) fn keep_dirty(&mut self, slot: ReplicaSlot, since: Epoch) -> bool {
         let Superblock { geometry, volume, .. } = self.superblock;
-        let layout = self.superblock.layout();
-        let bitmap = self
-            .dirty
-            .entry(slot)
-            .or_insert_with(|| PagedBitmap::new_full(Area::Dirty(slot), geometry.blocks(), volume, &layout));
+        let (layout, area) = (self.superblock.layout(), Area::Dirty(slot));
+        let bitmap = self.dirty.entry(slot).or_insert_with(|| {
+            let mut bitmap =
+                SplitBitmap::new(PagedBitmap::new_full(area, geometry.blocks(), volume, &layout));
+            if let Some(shape) = &self.shape {
+                bitmap.put_store(
+                    shape,
+                    PagedBitmap::new_full(area, shape.bits(area), shape.salt, &shape.layout),
+                );
+            }
+            bitmap
+        });
         // Reset the bitmap only if it belongs to an earlier replica in this slot. A bitmap with a later `since` is
         // kept: it comes from a newer config that this replica followed before.
-        let anew = bitmap.since() < since && !mutated(Mutation::OldBitmapKept);
-        if anew {
-            bitmap.begin_anew(since);
-        }
-        anew
+        !mutated(Mutation::OldBitmapKept) && bitmap.begin_anew(since)
     }
 
     pub(crate) fn slots(&self) -> Vec<ReplicaSlot> {
@@ -206,31 +265,28 @@ impl MetaStore {
 
     /// The slots that have a dirty bitmap, each with the epoch at which its replica got the slot.
     pub(crate) fn slots_given(&self) -> Vec<(ReplicaSlot, Epoch)> {
-        self.dirty.iter().map(|(slot, bitmap)| (*slot, bitmap.since())).collect()
+        self.dirty.iter().map(|(slot, bitmap)| (*slot, bitmap.volume.since())).collect()
     }
 
     /// Asks for the intent group of `region` to be written; see [`MetaTicket`].
     pub(super) fn save_intent(&mut self, region: u64) -> MetaTicket {
-        let group = self.intent.group_of(region);
-        let unsaved = self.intent.is_group_unsaved(group);
-        self.save(GroupKey { area: 0, group }, unsaved)
+        let (part, group, bitmap) =
+            self.intent.groups_of(region, 1).next().expect("a region has an intent bit");
+        self.save(self.key(bitmap, part, group), bitmap.is_group_unsaved(group))
     }
 
     /// Clears regions of the intent map and asks for that to be written.
     pub(crate) fn clear_intents(&mut self, regions: Run) {
-        debug_assert!(regions.count > 0, "an empty run has no last group");
         self.intent.clear_range(regions.start, regions.count);
-        for group in
-            self.intent.group_of(regions.start)..=self.intent.group_of(regions.start + regions.count - 1)
-        {
-            self.save(GroupKey { area: 0, group }, true);
-        }
+        let groups = self.intent.groups_of(regions.start, regions.count);
+        let keys: Vec<_> = groups.map(|(part, group, bitmap)| self.key(bitmap, part, group)).collect();
+        self.wanted.extend(keys);
     }
 
     /// Marks all blocks of the set intent regions in the dirty bitmap for `slot`.
     pub(super) fn mark_intents(&mut self, slot: ReplicaSlot) {
         let Some(bitmap) = self.dirty.get_mut(&slot) else { return };
-        for run in self.intent.runs(0) {
+        for run in self.intent.runs() {
             let blocks = self.superblock.geometry.blocks_of_regions(run.start, run.count);
             bitmap.set_range(blocks.start.0, blocks.count);
         }
@@ -239,23 +295,21 @@ impl MetaStore {
     /// Requests that the set bits of the dirty bitmap for `slot` become durable in the groups that cover `blocks`, and
     /// returns the unredeemed tickets. Cleared bits need not be saved yet: an extra bit costs only a comparison.
     pub(super) fn save_dirty(&mut self, slot: ReplicaSlot, blocks: BlockRange) -> Vec<MetaTicket> {
-        debug_assert!(blocks.count > 0, "an empty range has no last group");
-        let Some(bitmap) = self.dirty.get(&slot) else { return Vec::new() };
-        let (first, last) = (bitmap.group_of(blocks.start.0), bitmap.group_of(blocks.end() - 1));
-        let groups: Vec<_> = (first..=last).map(|g| (g, bitmap.has_unsaved_sets(g))).collect();
-        let area = slot.0 + 1;
-        let tickets = groups.into_iter().map(|(group, unsaved)| self.save(GroupKey { area, group }, unsaved));
+        let groups =
+            self.dirty.get(&slot).into_iter().flat_map(|b| b.groups_of(blocks.start.0, blocks.count));
+        let groups: Vec<_> =
+            groups.map(|(part, at, b)| (self.key(b, part, at), b.has_unsaved_sets(at))).collect();
+        let tickets = groups.into_iter().map(|(key, unsaved)| self.save(key, unsaved));
         let tickets: Vec<_> = tickets.collect();
         tickets.into_iter().filter(|t| !self.redeemed(*t)).collect()
     }
 
     /// Requests the write of every unsaved group of all bitmaps, and returns the tickets to wait for.
     pub(crate) fn save_all(&mut self) -> Vec<MetaTicket> {
-        let mut keys: Vec<GroupKey> =
-            self.intent.unsaved_groups().map(|group| GroupKey { area: 0, group }).collect();
-        for (slot, bitmap) in &self.dirty {
-            keys.extend(bitmap.unsaved_groups().map(|group| GroupKey { area: slot.0 + 1, group }));
-        }
+        let parts = [&self.intent].into_iter().chain(self.dirty.values()).flat_map(SplitBitmap::parts);
+        let groups =
+            parts.flat_map(|(part, _, bitmap)| bitmap.unsaved_groups().map(move |at| (part, at, bitmap)));
+        let keys: Vec<GroupKey> = groups.map(|(part, group, bitmap)| self.key(bitmap, part, group)).collect();
         let mut tickets: Vec<_> = keys.into_iter().map(|key| self.save(key, true)).collect();
         // Also wait for the group writes that are already in flight.
         tickets.extend(
@@ -270,18 +324,20 @@ impl MetaStore {
     /// Queues up to `count` groups that differ from the disk only by cleared bits. No request waits for these writes,
     /// but stale bits on disk make a resync after a restart longer.
     pub(crate) fn save_cleared(&mut self, count: usize) {
-        let only_clears = |(slot, bitmap): (&ReplicaSlot, &PagedBitmap)| {
-            let groups: Vec<u32> =
-                bitmap.unsaved_groups().filter(|g| !bitmap.has_unsaved_sets(*g)).take(count).collect();
-            groups.into_iter().map(|group| GroupKey { area: slot.0 + 1, group }).collect::<Vec<_>>()
-        };
-        let keys: Vec<GroupKey> = self.dirty.iter().flat_map(only_clears).take(count).collect();
+        let keys: Vec<GroupKey> = self.unsaved_clears().take(count).collect();
         self.wanted.extend(keys);
     }
 
     /// True if [`Self::save_cleared`] has something left to save.
     pub(crate) fn has_unsaved_clears(&self) -> bool {
-        self.dirty.values().any(|bitmap| bitmap.unsaved_groups().any(|group| !bitmap.has_unsaved_sets(group)))
+        self.unsaved_clears().next().is_some()
+    }
+
+    fn unsaved_clears(&self) -> impl Iterator<Item = GroupKey> {
+        self.dirty.values().flat_map(SplitBitmap::parts).flat_map(move |(part, _, bitmap)| {
+            let groups = bitmap.unsaved_groups().filter(|group| !bitmap.has_unsaved_sets(*group));
+            groups.map(move |group| self.key(bitmap, part, group))
+        })
     }
 
     fn save(&mut self, key: GroupKey, unsaved: bool) -> MetaTicket {
@@ -296,7 +352,8 @@ impl MetaStore {
 
     /// True if the group write that `ticket` waits for is durable.
     pub(crate) fn redeemed(&self, ticket: MetaTicket) -> bool {
-        self.groups.get(&ticket.key).map_or(0, |g| g.durable) >= ticket.number
+        let is_dropped = ticket.key.store != 0 && ticket.key.store != self.stores;
+        is_dropped || self.groups.get(&ticket.key).map_or(0, |g| g.durable) >= ticket.number
     }
 
     /// The next metadata write to submit, if there is one.
@@ -316,7 +373,9 @@ impl MetaStore {
             let slot = ReplicaSlot(key.area - 1);
             self.dirty.get_mut(&slot).expect("a group is only wanted of a bitmap that exists")
         };
-        let (offset, bytes) = bitmap.encode_group(key.group);
+        let (part, start) = if key.store == 0 { (Part::Volume, 0) } else { (Part::Store, STORE_META_START) };
+        let part = bitmap.part_mut(part).expect("a group is only wanted of a store that exists");
+        let (offset, bytes) = part.encode_group(key.group);
         let state = self.groups.entry(key).or_default();
         debug_assert!(
             !state.in_flight,
@@ -324,7 +383,7 @@ impl MetaStore {
         );
         state.encoded += 1;
         state.in_flight = true;
-        Some(MetaIo { what: MetaWrite::Group(key), offset, bytes })
+        Some(MetaIo { what: MetaWrite::Group(key), offset: start + offset, bytes })
     }
 
     fn poll_superblock(&mut self) -> Option<MetaIo> {

@@ -7,9 +7,11 @@
 //! | `disk`, `flusher`, `range_lock`, `ids` | disk operations in flight, shared flushes, locks on blocks |
 //! | `meta_store`, `superblock` | the metadata, the order of its writes, and what the superblock records |
 //! | `intent`, `marks`, `suspects` | the intent map and the dirty bitmaps |
+//! | `changes` | the store and the change map, which snapshots need |
 //! | `sessions` | the sessions to the other replicas |
 //! | `force`, `stop_phase` | a forced promotion or a clean stop that is under way |
 
+mod changes;
 pub(super) mod disk;
 pub(super) mod flusher;
 pub(super) mod force;
@@ -38,8 +40,8 @@ use super::peer::Peer;
 use crate::meta::CHAIN_MAX;
 use crate::mutation::{Mutation, mutated};
 use crate::types::{
-    ConfigView, Epoch, Geometry, Incarnation, LogIndex, Member, Nanos, NodeId, ProposalId, Reign,
-    ReplicaSlot, SlotSet, SuperblockTrust, VolumeSettings,
+    CHANGE_SLOT, ConfigView, Epoch, Geometry, Incarnation, LogIndex, Member, Nanos, NodeId, ProposalId,
+    Reign, ReplicaSlot, SlotSet, SuperblockTrust, VolumeSettings,
 };
 use crate::wire::{BaseContent, BufId, Payload, PeerMsg, SessionId};
 
@@ -73,6 +75,10 @@ pub(super) struct Local {
     pub(super) stop: Stop,
     pub(super) pending_force: Option<PendingForce>,
     pub(super) failure: Option<String>,
+    /// The id of a store that this replica cannot make or write, and that it gives up if it is primary.
+    pub(super) broken_store: Option<u64>,
+    /// How many repairs of a verification have marked the change map.
+    pub(super) repairs: u64,
     /// This copy was a member when it was opened, or has been resynced or forcibly promoted since. If false, an in-sync
     /// set that names this incarnation means an earlier copy, which has been recreated.
     pub(super) belongs: bool,
@@ -98,7 +104,10 @@ pub(super) struct Local {
 
 impl Local {
     /// Takes over the metadata, and records this start in the superblock.
-    pub(super) fn new(boot: Boot) -> Self {
+    pub(super) fn new(mut boot: Boot) -> Self {
+        if boot.image.store.is_none() {
+            boot.image.forget_store();
+        }
         let superblock = &boot.image.superblock;
         let (slot, geometry) = (superblock.slot, superblock.geometry);
         let was_clean =
@@ -140,6 +149,8 @@ impl Local {
             stop: Stop::No,
             pending_force: None,
             failure: None,
+            broken_store: None,
+            repairs: 0,
             belongs,
             was_clean,
             never_served,
@@ -163,6 +174,10 @@ impl Local {
             }
         }
         local.mark_intents_for_all();
+        // The change map lacks the bits that were only in memory when the last incarnation ended [P9].
+        if local.snapshot_store().is_some() && !mutated(Mutation::P9) {
+            local.store.mark_intents(CHANGE_SLOT);
+        }
         // The clean mark is durably removed before the first data write: no data is written until the superblock
         // version of the first config or resync mark is durable, and that version includes this change. A doubtful
         // superblock is left as it is until it matches the committed config [R16].
@@ -305,8 +320,13 @@ impl Local {
         self.out.push_back(Output::CloseClients("this node is not primary".into()));
     }
 
-    /// True if the config's volume size is larger than the size that this replica uses.
+    /// True if the config names space that this replica does not use yet, of the volume or of its store.
     pub(super) fn must_grow(&self) -> bool {
+        self.is_too_small() || self.lacks_store()
+    }
+
+    /// True if the config's volume size is larger than the size that this replica uses.
+    pub(super) fn is_too_small(&self) -> bool {
         self.config.as_ref().is_some_and(|config| config.geometry.size() > self.geometry.size())
     }
 

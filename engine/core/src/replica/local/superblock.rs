@@ -3,7 +3,7 @@
 use super::Local;
 use super::stop_phase::Stop;
 use crate::meta::{CleanMark, Superblock};
-use crate::types::{ConfigView, Epoch, Incarnation, SuperblockTrust};
+use crate::types::{CHANGE_SLOT, ConfigView, Epoch, Incarnation, SuperblockTrust};
 use crate::wire::{BaseContent, PeerReport};
 
 impl Local {
@@ -34,7 +34,8 @@ impl Local {
     fn doubt_all_copies(&mut self) {
         let runs = self.store.dirty_for_anyone();
         for slot in self.store.slots() {
-            let Some(bitmap) = self.store.dirty_mut(slot) else { continue };
+            let is_replica = slot != CHANGE_SLOT || self.snapshot_store().is_none();
+            let Some(bitmap) = self.store.dirty_mut(slot).filter(|_| is_replica) else { continue };
             for run in &runs {
                 bitmap.set_range(run.start, run.count);
             }
@@ -78,6 +79,24 @@ impl Local {
                 .clean
                 .filter(|mark| stays_clean && mark.incarnation == me)
                 .map(|mark| CleanMark { epoch: config.epoch, ..mark });
+        });
+        if doubtful {
+            self.store.trust = SuperblockTrust::Sound;
+            self.config_version = self.store.rewrite_superblock();
+        }
+    }
+
+    /// Records a new size of the volume or of its store. The change is not used before the superblock is durable.
+    pub(crate) fn change_sizes(&mut self, change: impl FnOnce(&mut Superblock)) {
+        let doubtful = self.store.trust != SuperblockTrust::Sound;
+        self.config_version = self.store.change_superblock(|sb| {
+            change(sb);
+            if doubtful {
+                // The doubtful superblock looks sound once it is rewritten. So erase what it records about the content,
+                // because that was never matched against the config [R16].
+                (sb.member, sb.clean, sb.epoch, sb.base) = (None, None, Epoch(0), BaseContent::Unknown);
+                sb.chain.clear();
+            }
         });
         if doubtful {
             self.store.trust = SuperblockTrust::Sound;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::meta::PagedBitmap;
+use crate::meta::SplitBitmap;
 use crate::types::{RegionIndex, ReplicaSlot};
 
 /// The regions in which blocks that are marked dirty for one other replica may in fact be equal. A resync compares such
@@ -14,28 +14,26 @@ use crate::types::{RegionIndex, ReplicaSlot};
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Suspect {
     all: bool,
-    regions: Option<PagedBitmap>,
+    regions: Option<SplitBitmap>,
 }
 
 impl Suspect {
     pub(crate) fn contains(&self, region: RegionIndex) -> bool {
-        // The volume may have grown since `regions` was copied, so check the bounds.
-        let named = |regions: &PagedBitmap| region.0 < regions.len() && regions.get(region.0);
-        self.all || self.regions.as_ref().is_some_and(named)
+        self.all || self.regions.as_ref().is_some_and(|regions| regions.get(region.0))
     }
 
     /// Adds the regions that are set in `map`.
-    pub(crate) fn add(&mut self, map: &PagedBitmap) {
-        match &mut self.regions {
-            _ if self.all => {}
-            Some(regions) => {
-                let shorter = (regions.len() < map.len()).then(|| std::mem::replace(regions, map.clone()));
-                shorter.as_ref().unwrap_or(map).runs(0).for_each(|run| {
-                    regions.set_range(run.start, run.count);
-                });
-            }
-            None => self.regions = Some(map.clone()),
+    pub(crate) fn add(&mut self, map: &SplitBitmap) {
+        if self.all {
+            return;
         }
+        // The volume may have grown since the last call, so begin with the newer map.
+        let mut regions = map.clone();
+        self.regions
+            .iter()
+            .flat_map(SplitBitmap::runs)
+            .for_each(|run| regions.set_range(run.start, run.count));
+        self.regions = Some(regions);
     }
 }
 
@@ -52,7 +50,7 @@ impl Suspects {
     }
 
     /// Makes the regions that are set in `map` suspect for the replica in `slot`.
-    pub(crate) fn add(&mut self, slot: ReplicaSlot, map: &PagedBitmap) {
+    pub(crate) fn add(&mut self, slot: ReplicaSlot, map: &SplitBitmap) {
         self.slots.entry(slot).or_default().add(map);
     }
 

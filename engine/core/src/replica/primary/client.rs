@@ -12,11 +12,17 @@ use crate::replica::local::Local;
 use crate::replica::local::disk::DiskLockOwner;
 use crate::replica::local::ids::OpId;
 use crate::replica::local::range_lock::LockId;
-use crate::types::{BlockRange, ByteRange};
+use crate::types::{BlockRange, ByteRange, STORE_OFFSET};
 use crate::wire::BufId;
 
 /// Most client requests that may have started and not finished; further requests wait in the queue.
 const STARTED_MAX: usize = 4096;
+
+/// True if the bytes lie in the store. Only the copier asks for those; the driver refuses clients that do.
+fn is_in_store(local: &Local, bytes: ByteRange) -> bool {
+    let end = bytes.offset.checked_add(bytes.len).filter(|_| bytes.offset >= STORE_OFFSET);
+    local.snapshot_store().zip(end).is_some_and(|(store, end)| end <= STORE_OFFSET + store.size)
+}
 
 impl Op {
     /// Releases each buffer of a request once, except `kept`, which the answer carries.
@@ -48,7 +54,7 @@ impl Primary {
         let bytes = ByteRange { offset: request.offset, len: request.len };
         let blocks = if matches!(request.op, ClientOp::Flush) || request.len == 0 {
             BlockRange::default()
-        } else if local.geometry.contains(bytes) {
+        } else if local.geometry.contains(bytes) || is_in_store(local, bytes) {
             local.geometry.blocks_of(bytes)
         } else {
             local.release_request(&request);

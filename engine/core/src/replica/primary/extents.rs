@@ -50,7 +50,7 @@ impl Primary {
         let missing = local.missing_slots();
         let lacking: Vec<&PagedBitmap> = (local.store.slots().into_iter())
             .filter(|slot| missing.contains(*slot))
-            .filter_map(|slot| local.store.dirty(slot))
+            .filter_map(|slot| local.store.dirty(slot).map(|bitmap| &bitmap.volume))
             .collect();
         let states = States { blocks, found: &found, busy: &busy(self, blocks), lacking: &lacking, max };
         let (offset, len) = (op.request.offset, op.request.len);

@@ -80,7 +80,7 @@ impl Primary {
     }
 
     /// Sends `msg` to each replica of the ack set that has confirmed this reign.
-    fn send_to_acks(&self, local: &mut Local, msg: &PeerMsg) {
+    pub(super) fn send_to_acks(&self, local: &mut Local, msg: &PeerMsg) {
         let nodes: NodeSet = self.acks.keys().copied().collect();
         for node in nodes.iter() {
             if let Some(session) = self.reported_session(local, node) {

@@ -135,7 +135,7 @@ impl Primary {
         if self.pending.is_some() {
             return self.repeat_pending(local);
         }
-        if local.now < self.retry_after || !local.config_usable() {
+        if local.now < self.retry_after || self.drops_store(local) || !local.config_usable() {
             return;
         }
         if local.failure.is_some() {
@@ -329,7 +329,10 @@ impl Primary {
             ProposalKind::Move(_) | ProposalKind::Demote | ProposalKind::HandOver(_) => {
                 self.resume(local, reason);
             }
-            ProposalKind::Remove(_) | ProposalKind::Drop(_) | ProposalKind::Bump => {}
+            ProposalKind::Remove(_)
+            | ProposalKind::Drop(_)
+            | ProposalKind::DropStore(_)
+            | ProposalKind::Bump => {}
         }
     }
 

@@ -12,6 +12,7 @@
 //! | `hang` | a disk that hangs while another replica's disk works |
 //! | `resync/` | bringing a replica in sync, and making the members equal after a promotion |
 //! | `verify` | comparing and repairing the copies of members, for an operator |
+//! | `store` | the change map and the store, for snapshots |
 //! | `answers` | routing of peers' answers and of disk results |
 
 mod answers;
@@ -24,6 +25,7 @@ mod membership;
 mod node_set;
 mod read;
 pub(super) mod resync;
+mod store;
 mod takeover;
 pub(super) mod verify;
 mod write;

@@ -353,6 +353,9 @@ impl Primary {
 
     fn begin_step(&mut self, local: &mut Local, id: ChunkId, step: VerifyStep) {
         let (mut lock, mut granted, mut flush) = (None, false, None);
+        if let VerifyStep::Copy { blocks, .. } | VerifyStep::Take(blocks, _) = step {
+            self.mark_repair(local, blocks);
+        }
         match step {
             VerifyStep::Compare { blocks, .. }
             | VerifyStep::Vote(blocks)

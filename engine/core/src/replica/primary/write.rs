@@ -306,7 +306,7 @@ impl Primary {
     /// once a replica of the ack set has reconnected.
     pub(super) fn send_part(&self, local: &mut Local, seq: WriteSeq, node: NodeId) -> bool {
         let Some(session) = self.reported_session(local, node) else { return false };
-        let missing = local.missing_slots();
+        let missing = local.marked_slots();
         let config = local.config.as_ref().map_or(LogIndex(0), |c| c.index);
         let part = &self.parts[&seq];
         // A replica outside the ack set acknowledges only for the resync, so its write need not be stable.

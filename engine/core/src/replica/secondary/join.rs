@@ -9,7 +9,7 @@ use crate::replica::io::Output;
 use crate::replica::local::Local;
 use crate::replica::local::flusher::FlushTicket;
 use crate::replica::local::meta_store::MetaTicket;
-use crate::types::{Epoch, Member, Reign, ReplicaSlot, SuperblockTrust};
+use crate::types::{CHANGE_SLOT, Epoch, Member, Reign, ReplicaSlot, STORE_START, SuperblockTrust};
 use crate::wire::{BaseContent, InconsistentMark, PeerMsg, Run, RunsKind, SessionId, WriteSeq};
 
 /// The state of a resync target while it prepares for the resync, and while it prepares for its join.
@@ -149,16 +149,19 @@ impl Secondary {
         if self.confirmed != Some((session, reign)) || slot == local.slot {
             return;
         }
-        let blocks = local.geometry.blocks();
-        let Some(bitmap) = local.store.dirty_mut(slot) else { return };
-        for run in runs {
-            if run.start.checked_add(run.count).is_none_or(|end| end > blocks) {
-                let reason = "a bitmap names blocks outside the volume".to_owned();
-                local.out.push_back(Output::CloseSession(session, reason));
-                return;
-            }
-            bitmap.set_range(run.start, run.count);
+        // The primary may still have a store that this replica has given up.
+        let is_inside = |run: &Run| {
+            run.start >= STORE_START || run.start.saturating_add(run.count) <= local.geometry.blocks()
+        };
+        if !runs.iter().all(is_inside) {
+            let reason = "a bitmap names blocks outside the volume".to_owned();
+            return local.out.push_back(Output::CloseSession(session, reason));
         }
+        if slot == CHANGE_SLOT && local.snapshot_store().is_some() {
+            return local.add_changes(runs);
+        }
+        let Some(bitmap) = local.store.dirty_mut(slot) else { return };
+        runs.iter().for_each(|run| bitmap.set_range(run.start, run.count));
         local.suspects.suspect_all(slot);
     }
 }

@@ -20,10 +20,9 @@ use super::local::disk::{DiskLockOwner, DiskPurpose};
 use super::local::flusher::FlushTicket;
 use super::local::ids::IncomingId;
 use super::local::range_lock::LockId;
-use crate::meta::coarse_runs;
 use crate::mutation::{Mutation, mutated};
 use crate::rising_map::RisingMap;
-use crate::types::{BlockRange, LogIndex, Reign, SlotSet};
+use crate::types::{BlockRange, LogIndex, Reign, STORE_START, SlotSet};
 use crate::wire::{BlockHash, Payload, PeerMsg, REPAIR, RunsKind, SessionId, WriteSeq};
 
 /// Most runs (32 MiB) in which an intent map is reported to a new primary, which cannot serve until it has them. A more
@@ -87,6 +86,10 @@ impl Secondary {
         self.incoming.values().any(|incoming| !incoming.started)
     }
 
+    pub(super) fn uses_store(&self) -> bool {
+        self.incoming.values().any(|incoming| incoming.blocks.start.0 >= STORE_START)
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.incoming.is_empty()
     }
@@ -106,6 +109,10 @@ impl Secondary {
         }
         if self.confirmed != Some((session, reign)) {
             return local.release_msg(msg); // not confirmed yet: the primary resends it after the report
+        }
+        if let Some(answer) = answer_without_store(local, reign, &msg) {
+            local.release_msg(msg);
+            return self.answers.push_back((session, reign, answer));
         }
         if !is_sound(local, &msg) {
             let reason = "a message names blocks outside the volume or a payload of the wrong length";
@@ -398,13 +405,34 @@ impl Secondary {
         self.confirmed = Some((session, reign));
         let report = local.peer_report();
         local.send(session, PeerMsg::Report { reign, report });
-        let runs = coarse_runs(local.store.intent().runs(0), local.geometry.regions(), INTENT_RUNS_MAX);
+        let runs = local.store.intent().coarse_runs(INTENT_RUNS_MAX);
         local.send_runs(session, reign, RunsKind::Intent, &runs);
     }
 
     /// Clears the intent regions whose writes the primary has announced as stable [R5].
     pub(super) fn clear_intents(&self, local: &mut Local, drain: bool) {
         local.clear_stable_intents(self.stable, local.intents_over_limit(), drain);
+    }
+}
+
+/// The answer to a request for blocks of a store that this replica has given up. The primary learns of that later, or
+/// is ending the requests that it had begun.
+fn answer_without_store(local: &Local, reign: Reign, msg: &PeerMsg) -> Option<PeerMsg> {
+    let is_gone = |blocks: &BlockRange| blocks.start.0 >= STORE_START && local.snapshot_store().is_none();
+    match msg {
+        PeerMsg::Write { seq, blocks, .. } | PeerMsg::Zero { seq, blocks, .. } if is_gone(blocks) => {
+            Some(PeerMsg::WriteAck { reign, seq: *seq })
+        }
+        PeerMsg::Copy { id, blocks, .. } | PeerMsg::CopyZero { id, blocks, .. } if is_gone(blocks) => {
+            Some(PeerMsg::CopyAck { reign, id: *id })
+        }
+        PeerMsg::Compare { id, blocks, hashes, .. } if is_gone(blocks) => {
+            Some(PeerMsg::CompareResult { reign, id: *id, differ: vec![false; hashes.len()] })
+        }
+        PeerMsg::ReadRequest { id, blocks, .. } if is_gone(blocks) => {
+            Some(PeerMsg::ReadReply { reign, id: *id, payload: None })
+        }
+        _ => None,
     }
 }
 

@@ -48,6 +48,7 @@ impl World {
                 next.primary = Some(m);
             }
             ProposalKind::Bump => {}
+            ProposalKind::DropStore(_) => unreachable!("this world has no store"),
             ProposalKind::Drop(m) if next.in_sync.contains(&m) && m != proposal.by => {
                 next.in_sync.retain(|x| *x != m);
                 next.replicas.retain(|r| r.node != m.node);

@@ -235,6 +235,7 @@ impl World {
             slot: mine,
             geometry,
             grown_from: None,
+            store_mark: Default::default(),
             seq: 1,
             epoch: Epoch(0),
             reign: Reign(0),
@@ -721,6 +722,7 @@ impl World {
                 Ok(DiskResult::Done)
             }
             DiskOp::Extents { blocks, .. } => Ok(DiskResult::Extents(n.disk.stretches(*blocks))),
+            DiskOp::ProvideStore { .. } | DiskOp::RemoveStore => Err(DiskErrorKind::NoSpace),
             DiskOp::Extend { from, to } => n.disk.extend(from / BLOCK, to.blocks()),
             DiskOp::Flush => {
                 if n.disk.flush_error {

@@ -177,8 +177,8 @@ impl Model {
         assert!(wants || !all_idle || !unflushed, "nothing is flushed, and nothing can go");
         // `free`: no metadata write is outstanding, so `clear_idle` has no ticket to wait for.
         let free = self.rig.flights.is_empty()
-            && self.rig.store.intent().unsaved_groups().next().is_none()
-            && SLOTS.iter().all(|slot| !self.rig.store.dirty(*slot).unwrap().has_unsaved_sets(0));
+            && self.rig.store.intent().volume.unsaved_groups().next().is_none()
+            && SLOTS.iter().all(|slot| !self.rig.store.dirty(*slot).unwrap().volume.has_unsaved_sets(0));
         let (store, before) = (&mut self.rig.store, Nanos(idle_before));
         self.book.clear_idle(store, stable.map(WriteSeq), before, keep as u64, |store, blocks| {
             SLOTS.iter().flat_map(|slot| store.save_dirty(*slot, blocks)).collect()

@@ -199,6 +199,7 @@ impl Model {
             let store = &mut self.rig.store;
             let map =
                 if area == 0 { store.intent_mut() } else { store.dirty_mut(ReplicaSlot(area - 1)).unwrap() };
+            let map = &mut map.volume;
             let changed = if to { map.set(bit) } else { map.clear(bit) };
             let before = self.memory.insert((area, bit), to).unwrap();
             assert_eq!(changed, before != to);
@@ -216,7 +217,7 @@ impl Model {
         let end = (start + count).min(geometry().blocks());
         let tickets = self.rig.store.save_dirty(slot, BlockRange::between(start, end));
         for group in start / GROUP..=(end - 1) / GROUP {
-            let key = GroupKey { area: slot.0 + 1, group: u32::try_from(group).unwrap() };
+            let key = GroupKey { store: 0, area: slot.0 + 1, group: u32::try_from(group).unwrap() };
             let ticket = tickets.iter().copied().find(|t| t.key == key);
             self.promised(key, ticket, false);
         }
@@ -227,7 +228,7 @@ impl Model {
         for area in [0, SLOTS[0].0 + 1, SLOTS[1].0 + 1] {
             let groups: BTreeSet<u64> = bits_of(area).iter().map(|bit| bit / GROUP).collect();
             for group in groups {
-                let key = GroupKey { area, group: u32::try_from(group).unwrap() };
+                let key = GroupKey { store: 0, area, group: u32::try_from(group).unwrap() };
                 // A group that changed while its write is in flight has two tickets. The later ticket covers all its
                 // bits.
                 let ticket = tickets.iter().copied().filter(|t| t.key == key).max_by_key(|t| t.number);
@@ -316,7 +317,7 @@ proptest! {
         model.rig.settle();
         prop_assert!(model.promises.iter().all(|p| model.rig.store.redeemed(p.ticket)));
         model.check();
-        prop_assert_eq!(model.rig.store.intent().first_unsaved(0), None);
+        prop_assert_eq!(model.rig.store.intent().volume.first_unsaved(0), None);
     }
 
     /// Cleared bits that no request waits for still reach the disk eventually.
@@ -335,7 +336,7 @@ proptest! {
             model.rig.settle();
         }
         prop_assert_eq!(model.rig.read().dirty[&SLOTS[0]].count(), 0);
-        prop_assert_eq!(model.rig.store.dirty(SLOTS[0]).unwrap().first_unsaved(0), None);
+        prop_assert_eq!(model.rig.store.dirty(SLOTS[0]).unwrap().volume.first_unsaved(0), None);
     }
 
     /// At any moment, the superblock on disk is valid, and no older than the last version reported as durable [R16].

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use self::chunk::Chunk;
 use super::Primary;
 use super::handover::Handover;
-use crate::meta::PagedBitmap;
+use crate::meta::SplitBitmap;
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{Event, Output};
 use crate::replica::local::Local;
@@ -323,7 +323,7 @@ impl Primary {
         // The bitmap of an added replica also marks blocks that were never written. Compare first: copied unchecked,
         // the zero blocks between data blocks would take up space on the target.
         let slot = local.peers[&node].slot;
-        if report.base == BaseContent::Zero && local.dirty_bytes(node) == local.geometry.size() {
+        if report.base == BaseContent::Zero && local.dirty_bytes(node) >= local.geometry.size() {
             local.suspects.suspect_all(slot);
         }
         self.add_target(local, node, false, everything, TargetPhase::Preparing);
@@ -357,10 +357,7 @@ impl Primary {
         if goes_on {
             intents.clear_all();
         } else {
-            let regions = intents.len();
-            for run in theirs.iter().filter(|run| run.start < regions) {
-                intents.set_range(run.start, run.count.min(regions - run.start));
-            }
+            theirs.iter().for_each(|run| intents.set_range(run.start, run.count));
         }
         let mut compare = local.suspects.of(slot);
         compare.add(&intents);
@@ -368,7 +365,7 @@ impl Primary {
         if everything {
             bitmap.set_all();
         }
-        for run in intents.runs(0) {
+        for run in intents.runs() {
             let blocks = geometry.blocks_of_regions(run.start, run.count);
             bitmap.set_range(blocks.start.0, blocks.count);
         }
@@ -411,7 +408,7 @@ impl Primary {
         }
         target.phase = TargetPhase::Copying;
         let slot = target.slot;
-        let blocks = local.geometry.blocks();
+        let blocks = local.geometry.end();
         let peer = local.peers.get_mut(&node).expect("a target is a known replica");
         peer.copied_to = true;
         let foreign = std::mem::take(&mut peer.foreign);
@@ -512,7 +509,7 @@ impl Primary {
     /// Advances a target through the phases of a join [R4].
     fn pump_phase(&mut self, local: &mut Local, node: NodeId) {
         let target = self.targets.get(&node).expect("a replica in resync is a target");
-        let dirty = local.store.dirty(target.slot).map_or(0, PagedBitmap::count);
+        let dirty = local.store.dirty(target.slot).map_or(0, SplitBitmap::count);
         let last = self.last_seq();
         let under_way = if target.member { 0 } else { target.live.len() as u64 };
         let brought = target.walker.chunks.is_empty() && dirty == under_way;
@@ -577,6 +574,7 @@ impl Primary {
             let runs = local.store.dirty_runs(slot);
             local.send_runs(session, reign, RunsKind::Dirty(slot), &runs);
         }
+        self.send_changes(local, session);
         let id = local.request_id();
         self.set_phase(node, TargetPhase::Flushing(id));
         local.send(session, PeerMsg::JoinFlush { reign, id, through });

@@ -1,0 +1,203 @@
+//! Keeps the old content of chunks that waiting writes are about to change.
+//!
+//! The chunks of all waiting writes are copied together, as one *batch*, so that they share the two stable writes that
+//! a copy takes: first the slots, then their entries. Only then do the writes start [P3].
+
+use std::collections::{BTreeMap, VecDeque};
+
+use blkrepl_core::replica::ClientOp;
+
+use crate::catalog::{Catalog, Record};
+use crate::interface::{Notice, Output, PointKind};
+use crate::state::{Loaded, State, Work};
+use crate::table::Kind;
+use crate::tasks::Shared;
+use crate::waiting::is_write;
+
+/// The most batches under way. Writes that arrive meanwhile share the next batch.
+const BATCHES_MAX: usize = 3;
+/// The most old content in one batch, in bytes.
+const BATCH_LEN_MAX: u64 = 4 << 20;
+/// The most that is copied ahead of a sequential writer, in bytes.
+const AHEAD_LEN_MAX: u64 = 1 << 20;
+/// The number of sequential writers that are recognised at one time.
+const STREAMS_MAX: usize = 8;
+
+/// The chunks of a batch. The value is true if the chunk is only to be zeroed.
+pub(crate) type Batch = BTreeMap<u64, bool>;
+
+/// Recognises sequential writers: for each, the chunk after those that were copied for it, and how many that were.
+#[derive(Debug, Default)]
+pub(crate) struct Streams(VecDeque<(u64, u64)>);
+
+impl Streams {
+    /// Notes that the chunks `start .. end` are copied, and returns up to which chunk the copy is to go on.
+    fn follow(&mut self, start: u64, end: u64, ahead_max: u64) -> u64 {
+        let stream = self.0.iter().position(|(next, _)| *next == start).and_then(|at| self.0.remove(at));
+        let before = stream.map_or(0, |(_, count)| count);
+        let until = end + before.min(ahead_max);
+        self.0.truncate(STREAMS_MAX - 1);
+        self.0.push_front((until, before + until - start));
+        until
+    }
+}
+
+/// Chooses the chunks of the next batch, if one is due, and marks them as being copied.
+pub(crate) fn next_batch(state: &mut State, streams: &mut Streams) -> Option<Batch> {
+    if state.batches >= BATCHES_MAX || state.loaded != Loaded::All {
+        return None;
+    }
+    // A batch takes little of a small store, so that it evicts no more than its writes need.
+    let most = (BATCH_LEN_MAX / state.layout.chunk).min(u64::from(state.table.slots / 16)).max(1);
+    let mut batch = Batch::new();
+    let is_open = |chunk: &u64| !state.copying.contains(chunk);
+    for request in state.waiting.iter().filter(|request| is_write(request)) {
+        let room = most as usize - batch.len();
+        if room == 0 {
+            break;
+        }
+        let chunks = state.layout.chunks(request.offset, request.len).filter(is_open);
+        let chunks = chunks.filter(|chunk| !batch.contains_key(chunk) && state.waits_for(request, *chunk));
+        let chunks: Vec<u64> = chunks.take(room).collect();
+        let zeroes = request.op == ClientOp::Zero;
+        batch.extend(chunks.iter().map(|chunk| (*chunk, zeroes)));
+        if let (false, Some(first), Some(last)) = (zeroes, chunks.first(), chunks.last()) {
+            let ahead_max = (AHEAD_LEN_MAX / state.layout.chunk).min((room - chunks.len()) as u64);
+            let ahead = last + 1..streams.follow(*first, last + 1, ahead_max);
+            batch.extend(
+                ahead.filter(|chunk| is_open(chunk) && state.needs_copy(*chunk)).map(|chunk| (chunk, false)),
+            );
+        }
+    }
+    state.copying.extend(batch.keys());
+    state.batches += usize::from(!batch.is_empty());
+    (!batch.is_empty()).then_some(batch)
+}
+
+/// The byte ranges of adjacent chunks, as offset and length, clipped to the volume.
+fn ranges(chunks: impl Iterator<Item = u64>, chunk_len: u64, volume_size: u64) -> Vec<(u64, u64)> {
+    let mut ranges: Vec<(u64, u64)> = Vec::new();
+    for offset in chunks.map(|chunk| chunk * chunk_len) {
+        let len = chunk_len.min(volume_size.saturating_sub(offset));
+        match ranges.last_mut() {
+            Some((start, so_far)) if *start + *so_far == offset => *so_far += len,
+            _ => ranges.push((offset, len)),
+        }
+    }
+    ranges
+}
+
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
+    bytes.chunks(4096).all(|block| *block == [0; 4096][..block.len()])
+}
+
+/// Makes the oldest snapshot a bookmark if `needed` slots do not fit, and returns its name.
+fn evict(state: &State, catalog: &mut Catalog, needed: u32) -> Option<String> {
+    let target = catalog.rollback;
+    let may_go =
+        |record: &&mut Record| record.point.kind == PointKind::Snapshot && Some(record.number) != target;
+    let oldest =
+        catalog.records.iter_mut().find(may_go).filter(|_| state.table.used + needed > state.room())?;
+    oldest.point.kind = PointKind::Evicted;
+    Some(oldest.point.name.clone())
+}
+
+impl Shared {
+    /// The task that copies one batch.
+    pub(crate) async fn keep(self, batch: Batch) {
+        let (chunk_len, volume_size) = self.with(|state| (state.layout.chunk, state.view.volume_size));
+        let mut blank = self.holes(&batch, chunk_len, volume_size).await;
+        let to_read = batch.keys().copied().filter(|chunk| blank.binary_search(chunk).is_err());
+        let pieces = self.read_old(ranges(to_read, chunk_len, volume_size), chunk_len).await;
+
+        let mut old: Vec<(u64, Kind, &[u8])> = Vec::new();
+        for (offset, bytes) in &pieces {
+            let Some(bytes) = bytes else {
+                old.push((offset / chunk_len, Kind::Unreadable, &[]));
+                continue;
+            };
+            for (chunk, content) in (offset / chunk_len..).zip(bytes.chunks(chunk_len as usize)) {
+                match (is_zero(content), batch[&chunk]) {
+                    (true, true) => blank.push(chunk),
+                    (true, false) => old.push((chunk, Kind::Zeroes, &[])),
+                    (false, _) => old.push((chunk, Kind::Content, content)),
+                }
+            }
+        }
+        self.make_room(&mut old).await;
+        let slots = self.reserve(old.len()).await;
+        let kept = || slots.iter().copied().zip(&old);
+        self.write_slots(kept().filter(|(_, old)| old.1 == Kind::Content).map(|(slot, old)| (slot, old.2)))
+            .await;
+        // No write has changed the chunks since they were read, so the copies serve a snapshot cut meanwhile, too.
+        self.with(|state| {
+            for (slot, (chunk, kind, _)) in kept() {
+                state.table.fill(slot, state.table.entry_for(*chunk, *kind).unwrap_or_default());
+            }
+        });
+        self.write_entries(slots).await;
+        self.with(|state| {
+            state.copying.retain(|chunk| !batch.contains_key(chunk));
+            state.blank.extend(blank);
+            state.batches -= 1;
+        });
+    }
+
+    /// The chunks that are to be zeroed and are holes already, in ascending order. They need not even be read.
+    async fn holes(&self, batch: &Batch, chunk_len: u64, volume_size: u64) -> Vec<u64> {
+        let zeroed = batch.iter().filter(|(_, zeroes)| **zeroes).map(|(chunk, _)| *chunk);
+        let mut holes = Vec::new();
+        for (mut at, len) in ranges(zeroed, chunk_len, volume_size) {
+            for extent in self.extents(at, len).await {
+                if extent.hole {
+                    holes.extend(at.div_ceil(chunk_len)..(at + extent.len) / chunk_len);
+                }
+                at += extent.len;
+            }
+        }
+        holes
+    }
+
+    /// Reads ranges of chunks. A range that cannot be read is read chunk by chunk; `None` stands for one bad chunk.
+    async fn read_old(&self, ranges: Vec<(u64, u64)>, chunk_len: u64) -> Vec<(u64, Option<Vec<u8>>)> {
+        let asked: Vec<_> = ranges.iter().map(|(offset, len)| self.ask(*offset, Work::Read(*len))).collect();
+        let mut pieces = Vec::new();
+        for ((offset, len), asked) in ranges.into_iter().zip(asked) {
+            match self.bytes(asked).await {
+                None if len > chunk_len => {
+                    for at in (offset..offset + len).step_by(chunk_len as usize) {
+                        pieces.push((at, self.read(at, chunk_len.min(offset + len - at)).await));
+                    }
+                }
+                bytes => pieces.push((offset, bytes)),
+            }
+        }
+        pieces
+    }
+
+    /// Evicts snapshots until there is room for `old`, and drops the chunks from it that no snapshot needs any more.
+    async fn make_room(&self, old: &mut Vec<(u64, Kind, &[u8])>) {
+        loop {
+            let (fits, fits_reserve, can_evict) = self.with(|state| {
+                old.retain(|(chunk, ..)| state.needs_copy(*chunk));
+                let used = state.table.used + old.len() as u32;
+                let may_go =
+                    state.catalog.snapshots().any(|record| Some(record.number) != state.catalog.rollback);
+                (old.is_empty() || used <= state.room(), used <= state.table.slots, may_go)
+            });
+            if fits || fits_reserve && !can_evict {
+                return;
+            }
+            if can_evict {
+                let needed = old.len() as u32;
+                if let Some(name) = self.commit(|state, catalog| evict(state, catalog, needed)).await {
+                    self.with(|state| state.output(Output::Notice(Notice::Evicted(name))));
+                }
+            } else if self.with(|state| state.new_snapshot.is_some()) {
+                self.until(|state| state.new_snapshot.is_none().then_some(())).await;
+            } else {
+                self.give_up::<()>().await;
+            }
+        }
+    }
+}

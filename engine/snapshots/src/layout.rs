@@ -1,0 +1,75 @@
+//! Where the catalog, the table and the slots lie in a store.
+//!
+//! Two copies of the catalog begin the store. *Sections* follow: each has 1 MiB of the table, and then the slots that
+//! this part of the table describes. So a store grows at its end, and nothing moves.
+
+use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, STORE_OFFSET, Store};
+
+/// The smallest store that an operator may ask for, in bytes.
+pub const STORE_SIZE_MIN: u64 = 8 << 20;
+
+pub(crate) const BLOCK: u64 = BLOCK_SIZE_DEFAULT as u64;
+/// The room for one copy of the catalog, in bytes.
+const CATALOG_ROOM: u64 = 256 << 10;
+/// The entries in one block of the table.
+pub(crate) const BLOCK_ENTRIES: u32 = 240;
+/// The slots of one section.
+pub(crate) const SECTION_SLOTS: u32 = 256 * BLOCK_ENTRIES;
+const TABLE_ROOM: u64 = 256 * BLOCK;
+/// The smallest and the largest chunk, in bytes.
+pub(crate) const CHUNK_LEN: (u32, u32) = (16 << 10, 1 << 20);
+/// A new catalog doubles the chunk until the store has no more slots than this, since a used slot takes memory.
+const SLOTS_WANTED_MAX: u64 = 1 << 22;
+/// The most slots that are used, however much a store grows.
+const SLOTS_MAX: u64 = 1 << 28;
+
+/// The positions in one store. Offsets are those that the core takes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Layout {
+    pub(crate) store: Store,
+    /// The length of a chunk and of a slot, in bytes.
+    pub(crate) chunk: u64,
+}
+
+impl Layout {
+    /// The layout that a new catalog chooses.
+    pub(crate) fn new(store: Store) -> Self {
+        let chunk = store.size.div_ceil(SLOTS_WANTED_MAX).next_power_of_two();
+        Self { store, chunk: chunk.clamp(CHUNK_LEN.0.into(), CHUNK_LEN.1.into()) }
+    }
+
+    /// The offset of copy 0 or 1 of the catalog.
+    pub(crate) fn catalog(copy: usize) -> u64 {
+        STORE_OFFSET + copy as u64 * CATALOG_ROOM
+    }
+
+    fn section_len(&self) -> u64 {
+        TABLE_ROOM + u64::from(SECTION_SLOTS) * self.chunk
+    }
+
+    fn section(&self, slot: u32) -> u64 {
+        Self::catalog(2) + u64::from(slot / SECTION_SLOTS) * self.section_len()
+    }
+
+    /// The number of slots. The last section may have fewer than the others.
+    pub(crate) fn slots(&self) -> u32 {
+        let room = self.store.size.saturating_sub(2 * CATALOG_ROOM);
+        let in_last = (room % self.section_len()).saturating_sub(TABLE_ROOM) / self.chunk;
+        (room / self.section_len() * u64::from(SECTION_SLOTS) + in_last).min(SLOTS_MAX) as u32
+    }
+
+    pub(crate) fn slot(&self, slot: u32) -> u64 {
+        self.section(slot) + TABLE_ROOM + u64::from(slot % SECTION_SLOTS) * self.chunk
+    }
+
+    /// The offset of the block of the table that has this number, counted over all sections.
+    pub(crate) fn table_block(&self, block: u32) -> u64 {
+        let slot = block * BLOCK_ENTRIES;
+        self.section(slot) + u64::from(slot % SECTION_SLOTS / BLOCK_ENTRIES) * BLOCK
+    }
+
+    /// The chunks that `len` bytes at `offset` of the volume touch.
+    pub(crate) fn chunks(&self, offset: u64, len: u64) -> std::ops::Range<u64> {
+        offset / self.chunk..if len == 0 { 0 } else { (offset + len).div_ceil(self.chunk) }
+    }
+}

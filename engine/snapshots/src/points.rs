@@ -1,0 +1,201 @@
+//! The commands that make, delete and compare points. One of them runs at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use blkrepl_core::mutation::{Mutation, mutated};
+
+use crate::catalog::{Record, StoredSet};
+use crate::change_set::ChangeSet;
+use crate::interface::{
+    Answer, HOLD_TIMEOUT, NAME_LEN_MAX, NewPoint, Output, POINTS_MAX, Point, PointId, PointKind,
+    SnapshotError, Ticket,
+};
+use crate::layout::BLOCK;
+use crate::state::{Action, Group, Loaded, State};
+use crate::tasks::Shared;
+
+/// How long a command waits for its turn, and then for the members to become equal.
+pub(crate) const TURN_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long writes are held at most while earlier writes end.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) type Outcome = Result<Answer, SnapshotError>;
+
+/// Refuses a command that would change the points during a rollback.
+fn no_rollback(state: &State) -> Result<(), SnapshotError> {
+    state
+        .catalog
+        .rollback_target()
+        .map_or(Ok(()), |target| Err(SnapshotError::RollingBack(target.point.name.clone())))
+}
+
+/// Checks that a point can be made. Returns false if it has been made already.
+fn is_new(state: &State, new: &NewPoint) -> Result<bool, SnapshotError> {
+    let mut points = state.catalog.records.iter().map(|record| &record.point);
+    match points.find(|point| point.id == new.id || point.name == new.name) {
+        Some(point) if point.id == new.id && point.name == new.name => Ok(false),
+        Some(point) => Err(SnapshotError::Exists(point.name.clone())),
+        None if !(1..=NAME_LEN_MAX).contains(&new.name.len()) => Err(SnapshotError::BadName),
+        None if state.catalog.records.len() >= POINTS_MAX || state.next_number == u32::MAX => {
+            Err(SnapshotError::TooMany)
+        }
+        None => no_rollback(state).map(|()| true),
+    }
+}
+
+/// Handles `Cut` for a group. Returns the answer, unless the task that holds the writes will give it.
+pub(crate) fn cut_group(state: &mut State, id: PointId, ticket: Ticket) -> Option<Outcome> {
+    match state.groups.get_mut(&id) {
+        Some(group @ Group::Held(_)) => {
+            *group = Group::Cut(ticket);
+            None
+        }
+        _ if state.catalog.find(id).is_some() => Some(Ok(Answer::Done)),
+        _ => Some(Err(SnapshotError::Lapsed)),
+    }
+}
+
+impl Shared {
+    /// Runs a command when the store has been read and no other command runs.
+    pub(crate) async fn in_turn<R>(
+        &self,
+        command: impl Future<Output = Result<R, SnapshotError>>,
+    ) -> Result<R, SnapshotError> {
+        let is_free = |state: &mut State| (state.loaded == Loaded::All && !state.is_commanded).then_some(());
+        self.until_or(self.now().after(TURN_TIMEOUT), is_free).await.ok_or(SnapshotError::Busy)?;
+        self.with(|state| state.is_commanded = true);
+        let outcome = command.await;
+        self.with(|state| state.is_commanded = false);
+        outcome
+    }
+
+    /// Waits until all writes that have gone to the core have ended [P1]. The caller holds the further writes.
+    pub(crate) async fn drain(&self) -> Result<(), SnapshotError> {
+        let is_quiet = |state: &mut State| (state.view.is_quiet || mutated(Mutation::P1)).then_some(());
+        self.until_or(self.now().after(DRAIN_TIMEOUT), is_quiet).await.ok_or(SnapshotError::Busy)
+    }
+
+    /// Makes a point. In a group, `ticket` is answered as soon as writes are held, and replaced by that of the cut.
+    pub(crate) async fn create(&self, new: NewPoint, in_group: bool, ticket: &mut Option<Ticket>) -> Outcome {
+        if !self.with(|state| is_new(state, &new))? {
+            return Ok(Answer::Done);
+        }
+        let may_cut = |state: &mut State| state.view.may_cut.then_some(());
+        self.until_or(self.now().after(TURN_TIMEOUT), may_cut).await.ok_or(SnapshotError::Busy)?;
+        self.with(|state| state.holds += 1);
+        let mut held = self.drain().await;
+        if held.is_ok() && in_group {
+            held = self.await_group(new.id, ticket).await;
+        }
+        self.with(|state| state.holds -= 1);
+        held?;
+        self.record(new).await
+    }
+
+    /// Keeps the writes held until all volumes of the group are held, too [P12].
+    async fn await_group(&self, id: PointId, ticket: &mut Option<Ticket>) -> Result<(), SnapshotError> {
+        let lapse = self.now().after(HOLD_TIMEOUT);
+        self.with(|state| {
+            let group = state.groups.get_mut(&id).filter(|group| **group == Group::Asked);
+            *group.ok_or(SnapshotError::Lapsed)? = Group::Held(lapse);
+            ticket
+                .take()
+                .into_iter()
+                .for_each(|ticket| state.output(Output::Answer(ticket, Ok(Answer::Done))));
+            Ok(())
+        })?;
+        let decided =
+            |state: &mut State| state.groups.get(&id).copied().filter(|group| *group != Group::Held(lapse));
+        let mut decision = self.until_or(lapse, decided).await;
+        if decision.is_none() && mutated(Mutation::P12) {
+            self.with(|state| state.holds -= 1);
+            decision = Some(self.until(decided).await);
+            self.with(|state| state.holds += 1);
+        }
+        let Some(Group::Cut(cut)) = decision else { return Err(SnapshotError::Lapsed) };
+        *ticket = Some(cut);
+        Ok(())
+    }
+
+    /// Cuts a point at this instant, at which no write is under way, and records it while the writes go on.
+    async fn record(&self, new: NewPoint) -> Outcome {
+        let NewPoint { id, name, time, origin, group, keeps_content } = new;
+        let (number, view, earlier) = self.with(|state| {
+            let number = state.take_number().ok_or(SnapshotError::TooMany)?;
+            state.new_snapshot = keeps_content.then_some((number, state.view.volume_size));
+            state.since_cut = Some(ChangeSet::default());
+            state.blank.clear();
+            state.follow_points();
+            Ok((number, state.view, state.catalog.tail.filter(|_| !state.catalog.records.is_empty())))
+        })?;
+        let changed = if earlier.is_some() { self.change_map().await } else { ChangeSet::default() };
+        // The point has the writes before it, so they must be stable before it exists [P2].
+        if !mutated(Mutation::P2) {
+            self.flush().await;
+        }
+        let set = self.store_union(changed, &[earlier]).await;
+        let kind = if keeps_content { PointKind::Snapshot } else { PointKind::Bookmark };
+        let point = Point { id, name, time, origin, group, kind, size: view.volume_size };
+        self.commit(|_, catalog| {
+            catalog.records.push(Record { number, point, set });
+            catalog.tail = Some(StoredSet::default());
+            Some(())
+        })
+        .await;
+        // Only now that the point has the earlier changes may the change map forget them [P11].
+        self.with(|state| {
+            (state.new_snapshot, state.new_set) = (None, None);
+            let later = state.since_cut.take().filter(|_| !mutated(Mutation::P11)).unwrap_or_default();
+            if state.view.repairs == view.repairs {
+                state.actions.push_back(Action::ReplaceChanges(later.runs(0).collect()));
+            }
+        });
+        Ok(Answer::Done)
+    }
+
+    async fn store_union(&self, set: ChangeSet, stored: &[Option<StoredSet>]) -> Option<StoredSet> {
+        self.write_set(&self.union(set, stored).await?).await
+    }
+
+    /// Deletes a point, or only its content. The change set of a deleted point joins that of the next point.
+    pub(crate) async fn delete(&self, id: PointId, keep_bookmark: bool) -> Outcome {
+        let (at, sets) = self.with(|state| {
+            no_rollback(state)?;
+            let (records, at) =
+                (&state.catalog.records, state.catalog.find(id).ok_or(SnapshotError::NotFound)?);
+            let next = records.get(at + 1).map_or(state.catalog.tail, |next| next.set);
+            Ok((at, [records[at].set, next]))
+        })?;
+        // The oldest point has no change set, so neither has the point that takes its place.
+        let merged = if keep_bookmark { None } else { self.store_union(ChangeSet::default(), &sets).await };
+        self.commit(|_, catalog| {
+            if keep_bookmark {
+                catalog.records[at].point.kind = PointKind::Bookmark;
+            } else {
+                catalog.records.remove(at);
+                *catalog.records.get_mut(at).map_or(&mut catalog.tail, |next| &mut next.set) = merged;
+            }
+            Some(())
+        })
+        .await;
+        self.with(|state| state.new_set = None);
+        Ok(Answer::Done)
+    }
+
+    /// The blocks that were written between two points, or since a point.
+    pub(crate) async fn compare(&self, since: PointId, until: Option<PointId>) -> Outcome {
+        let (sets, size) = self.with(|state| {
+            let (catalog, find) =
+                (&state.catalog, |id| state.catalog.find(id).ok_or(SnapshotError::NotFound));
+            let (from, to) = (find(since)?, until.map(find).transpose()?);
+            let between = catalog.records.get(from + 1..to.map_or(catalog.records.len(), |to| to + 1));
+            let sets = between.ok_or(SnapshotError::WrongOrder)?.iter().map(|record| record.set);
+            let sets: Vec<_> = sets.chain(to.is_none().then_some(catalog.tail)).collect();
+            Ok((sets, to.map_or(state.view.volume_size, |to| catalog.records[to].point.size)))
+        })?;
+        let live = if until.is_none() { self.change_map().await } else { ChangeSet::default() };
+        let set = self.union(live, &sets).await.unwrap_or_else(|| ChangeSet::everything(size / BLOCK));
+        Ok(Answer::Changes(Arc::new(set)))
+    }
+}

@@ -1,0 +1,311 @@
+//! A *session*: the copier's work on one store in one reign. It runs the tasks, carries out what they ask, and passes
+//! waiting requests to the core.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+use blkrepl_core::replica::{
+    ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, EXTENTS_MAX, Replica, ReplyData,
+    Served,
+};
+use blkrepl_core::types::{Nanos, STORE_OFFSET, Store};
+use blkrepl_core::wire::{BufId, Payload, Run};
+
+use crate::interface::{Answer, Command, Inventory, Output, PointId, SnapshotError, Ticket};
+use crate::keep::{Streams, is_zero, next_batch};
+use crate::points::{TURN_TIMEOUT, cut_group};
+use crate::sets::RUNS_PER_SLICE;
+use crate::state::{Action, Group, Loaded, Reply, State, View, Work};
+use crate::tasks::Shared;
+
+/// The core as the copier sees it. [`Replica`] documents the methods.
+#[expect(missing_docs, reason = "each forwards to the method of the same name")]
+pub trait Engine {
+    fn served(&self) -> Option<Served>;
+    fn handle_client(&mut self, now: Nanos, input: ClientInput);
+    fn is_writing(&self) -> bool;
+    fn may_cut(&self) -> bool;
+    fn changes(&self, from: u64, max: usize) -> Vec<Run>;
+    fn repairs(&self) -> u64;
+    fn replace_changes(&mut self, now: Nanos, runs: &[Run]);
+    fn give_up_store(&mut self, now: Nanos);
+}
+
+impl Engine for Replica {
+    fn served(&self) -> Option<Served> {
+        Self::served(self)
+    }
+    fn handle_client(&mut self, now: Nanos, input: ClientInput) {
+        Self::handle_client(self, now, input);
+    }
+    fn is_writing(&self) -> bool {
+        Self::is_writing(self)
+    }
+    fn may_cut(&self) -> bool {
+        Self::may_cut(self)
+    }
+    fn changes(&self, from: u64, max: usize) -> Vec<Run> {
+        Self::changes(self, from, max)
+    }
+    fn repairs(&self) -> u64 {
+        Self::repairs(self)
+    }
+    fn replace_changes(&mut self, now: Nanos, runs: &[Run]) {
+        Self::replace_changes(self, now, runs);
+    }
+    fn give_up_store(&mut self, now: Nanos) {
+        Self::give_up_store(self, now);
+    }
+}
+
+/// The driver's buffers.
+pub trait Memory {
+    /// A new buffer that begins with `bytes`, and their checksum. The caller has the only reference. The bytes are
+    /// whole blocks, except in the answer to a reader of a snapshot.
+    fn put(&mut self, bytes: &[u8]) -> Payload;
+    /// `len` bytes of a buffer, from byte `skip` on.
+    fn get(&self, buf: BufId, skip: usize, len: usize) -> Vec<u8>;
+    /// Drops a reference.
+    fn release(&mut self, buf: BufId);
+}
+
+/// What a session works with during one call of the driver.
+pub(crate) struct Host<'a> {
+    pub(crate) now: Nanos,
+    pub(crate) engine: &'a mut dyn Engine,
+    pub(crate) memory: &'a mut dyn Memory,
+    pub(crate) out: &'a mut VecDeque<Output>,
+}
+
+impl Host<'_> {
+    pub(crate) fn discard(&mut self, request: &ClientRequest) {
+        if let ClientOp::Write(payload) = request.op {
+            self.memory.release(payload.buf);
+        }
+    }
+}
+
+pub(crate) struct Session {
+    pub(crate) conn: ConnId,
+    shared: Shared,
+    tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
+    streams: Streams,
+}
+
+impl Session {
+    pub(crate) fn new(conn: ConnId, store: Store) -> Self {
+        let shared = Shared::new(State::new(conn, store));
+        let mut session = Self { conn, tasks: Vec::new(), shared, streams: Streams::default() };
+        session.spawn(session.shared.clone().load());
+        session
+    }
+
+    /// Ends the session, and returns the requests that still waited.
+    pub(crate) fn end(self) -> Vec<ClientRequest> {
+        self.shared.borrow().waiting.take_all()
+    }
+
+    /// Passes a request for the live volume to the core, or has it wait.
+    pub(crate) fn request(&self, host: &mut Host<'_>, request: ClientRequest) {
+        let mut state = self.shared.borrow();
+        pass_or_wait(&mut state, host, request);
+        if !state.waiting.is_empty() || state.holds > 0 {
+            state.deadline = Some(host.now);
+        }
+    }
+
+    pub(crate) fn closed(&self, host: &mut Host<'_>, conn: ConnId) {
+        let mut state = self.shared.borrow();
+        state.waiting.take_of(conn).iter().for_each(|request| host.discard(request));
+        state.deadline = Some(host.now);
+    }
+
+    pub(crate) fn read(&mut self, snapshot: PointId, request: ClientRequest) {
+        self.spawn(self.shared.clone().serve(snapshot, request));
+    }
+
+    fn spawn(&mut self, task: impl Future<Output = ()> + 'static) {
+        self.tasks.push(Box::pin(task));
+        self.shared.borrow().deadline = Some(Nanos(0));
+    }
+
+    pub(crate) fn reply(&self, cookie: Cookie, result: Result<ReplyData, ClientError>, memory: &dyn Memory) {
+        let reply = result.map(|data| match data {
+            ReplyData::None => Reply::Done,
+            ReplyData::Read { buf, skip, len, .. } => {
+                Reply::Bytes(memory.get(buf, skip as usize, len as usize))
+            }
+            ReplyData::Extents(extents) => Reply::Extents(extents),
+        });
+        let mut state = self.shared.borrow();
+        state.replies.insert(cookie, reply);
+        state.deadline = Some(state.view.now);
+    }
+
+    pub(crate) fn command(&mut self, ticket: Ticket, command: Command) {
+        match &command {
+            // The driver has just seen that no client writes, and none may until the rollback is on record.
+            Command::Rollback(_) => self.shared.borrow().holds += 1,
+            Command::Hold(new) => _ = self.shared.borrow().groups.entry(new.id).or_insert(Group::Asked),
+            _ => {}
+        }
+        self.spawn(run(self.shared.clone(), ticket, command));
+    }
+
+    pub(crate) fn inventory(&self) -> Option<Arc<Inventory>> {
+        let mut state = self.shared.borrow();
+        (state.loaded == Loaded::All).then(|| state.inventory())
+    }
+
+    pub(crate) fn has_news(&self) -> bool {
+        self.shared.borrow().inventory.is_none()
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Nanos> {
+        self.shared.borrow().deadline
+    }
+
+    /// Runs the tasks and passes on waiting requests, until neither goes on.
+    pub(crate) fn pump(&mut self, host: &mut Host<'_>, store: Store, volume_size: u64) {
+        let turn = {
+            let mut state = self.shared.borrow();
+            (state.layout.store, state.deadline) = (store, None);
+            if state.loaded == Loaded::All && state.table.slots != state.layout.slots() {
+                let slots = state.layout.slots();
+                state.table.resize(slots);
+                state.inventory = None;
+            }
+            state.view.turn + 1
+        };
+        let mut has_moved = !self.tasks.is_empty() || !self.shared.borrow().waiting.is_empty();
+        while has_moved {
+            self.shared.with(|state| {
+                let (may_cut, repairs) = (host.engine.may_cut(), host.engine.repairs());
+                let is_quiet = state.holds > 0 && !host.engine.is_writing();
+                state.view = View { now: host.now, turn, volume_size, may_cut, is_quiet, repairs };
+                state.deadline = None;
+            });
+            let before = self.tasks.len();
+            self.tasks
+                .retain_mut(|task| task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            let state = &mut *self.shared.borrow();
+            has_moved = std::mem::take(&mut state.has_moved)
+                || self.tasks.len() < before
+                || !state.actions.is_empty();
+            if has_moved {
+                state.inventory = None;
+            }
+            while let Some(action) = state.actions.pop_front() {
+                act(state, host, action);
+            }
+            for request in state.waiting.take_all() {
+                pass_or_wait(state, host, request);
+            }
+            if state.waiting.is_empty() {
+                state.blank.clear();
+            }
+            while let Some(batch) = next_batch(state, &mut self.streams) {
+                self.tasks.push(Box::pin(self.shared.clone().keep(batch)));
+                has_moved = true;
+            }
+        }
+        let state = self.shared.borrow();
+        if state.catalog.rollback.is_some() && state.waiting.iter().any(|request| request.conn != self.conn) {
+            host.out.push_back(Output::CloseLive);
+        }
+    }
+}
+
+fn pass_or_wait(state: &mut State, host: &mut Host<'_>, request: ClientRequest) {
+    if state.admits(&request) {
+        state.passes(&request);
+        host.engine.handle_client(host.now, ClientInput::Request(request));
+    } else {
+        state.waiting.push(request);
+    }
+}
+
+fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
+    match action {
+        Action::Request { cookie, offset, work } => {
+            let (op, len, fua) = match work {
+                Work::Read(len) => (ClientOp::Read, len, false),
+                Work::Write { bytes, fua } => {
+                    (ClientOp::Write(host.memory.put(&bytes)), bytes.len() as u64, fua)
+                }
+                Work::Zero(len) => (ClientOp::Zero, len, false),
+                Work::Extents(len) => (ClientOp::Extents { max: EXTENTS_MAX }, len, false),
+                Work::Flush => (ClientOp::Flush, 0, false),
+            };
+            let request = ClientRequest { conn: state.conn, cookie, op, offset, len, fua };
+            if offset >= STORE_OFFSET {
+                host.engine.handle_client(host.now, ClientInput::Request(request));
+            } else {
+                pass_or_wait(state, host, request);
+            }
+        }
+        Action::ReadChanges(cookie, from) => {
+            state.replies.insert(cookie, Ok(Reply::Runs(host.engine.changes(from, RUNS_PER_SLICE))));
+        }
+        Action::ReplaceChanges(runs) => host.engine.replace_changes(host.now, &runs),
+        Action::GiveUp => host.engine.give_up_store(host.now),
+        Action::Reply(conn, cookie, result) => {
+            let result = result.map(|reply| match reply {
+                Reply::Bytes(bytes) => {
+                    let buf = host.memory.put(&bytes).buf;
+                    ReplyData::Read { buf, skip: 0, len: bytes.len() as u32, zero: is_zero(&bytes) }
+                }
+                Reply::Extents(extents) => ReplyData::Extents(extents),
+                Reply::Done | Reply::Runs(_) => ReplyData::None,
+            });
+            host.out.push_back(Output::Reply { conn, cookie, result });
+        }
+        Action::Output(output) => host.out.push_back(output),
+    }
+}
+
+/// The task of one command.
+async fn run(shared: Shared, ticket: Ticket, command: Command) {
+    let (mut open, mut rolls_back) = (Some(ticket), false);
+    let outcome = match command {
+        Command::List => {
+            let listed = |state: &mut State| {
+                (state.loaded == Loaded::All).then(|| Answer::Inventory(state.inventory()))
+            };
+            shared.with(|state| state.inventory = None);
+            shared.until_or(shared.now().after(TURN_TIMEOUT), listed).await.ok_or(SnapshotError::Busy)
+        }
+        Command::Create(new) => shared.in_turn(shared.create(new, false, &mut open)).await,
+        Command::Hold(new) => {
+            let id = new.id;
+            let outcome = shared.in_turn(shared.create(new, true, &mut open)).await;
+            shared.with(|state| state.groups.remove(&id));
+            outcome
+        }
+        Command::Cut(id) => match shared.with(|state| cut_group(state, id, ticket)) {
+            Some(outcome) => outcome,
+            None => return,
+        },
+        Command::Release(id) => shared.with(|state| {
+            let group = state.groups.get_mut(&id).filter(|group| !matches!(group, Group::Cut(_)));
+            group.into_iter().for_each(|group| *group = Group::Released);
+            Ok(Answer::Done)
+        }),
+        Command::Delete { id, keep_bookmark } => shared.in_turn(shared.delete(id, keep_bookmark)).await,
+        Command::Changes { since, until } => shared.in_turn(shared.compare(since, until)).await,
+        Command::Rollback(id) => {
+            let begun = shared.in_turn(shared.begin_rollback(id)).await;
+            shared.with(|state| state.holds -= 1);
+            rolls_back = begun == Ok(true);
+            begun.map(|_| Answer::Done)
+        }
+    };
+    if let Some(ticket) = open {
+        shared.with(|state| state.output(Output::Answer(ticket, outcome)));
+    }
+    if rolls_back {
+        shared.roll_back().await;
+    }
+}

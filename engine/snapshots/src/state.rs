@@ -1,0 +1,262 @@
+//! What the tasks of one session share, and the decision whether a request may go to the core.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use blkrepl_core::replica::{ClientError, ClientOp, ClientRequest, ConnId, Cookie};
+use blkrepl_core::types::{Extent, Nanos, Store};
+use blkrepl_core::wire::Run;
+
+use crate::catalog::Catalog;
+use crate::change_set::ChangeSet;
+use crate::interface::{Inventory, ListedPoint, Output, PointId, Rollback, Ticket};
+use crate::layout::{BLOCK, Layout};
+use crate::table::{Live, Table};
+use crate::waiting::{Waiting, is_write};
+
+/// How much of the store a new copier has read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loaded {
+    Nothing,
+    Catalog,
+    All,
+}
+
+/// A request of a task to the core.
+#[derive(Debug)]
+pub(crate) enum Work {
+    Read(u64),
+    Write { bytes: Vec<u8>, fua: bool },
+    Zero(u64),
+    Extents(u64),
+    Flush,
+}
+
+/// What a task asks the session to do, because only the session has the core and the buffers.
+#[derive(Debug)]
+pub(crate) enum Action {
+    Request {
+        cookie: Cookie,
+        offset: u64,
+        work: Work,
+    },
+    /// Read a slice of the change map from this block on.
+    ReadChanges(Cookie, u64),
+    ReplaceChanges(Vec<Run>),
+    GiveUp,
+    Reply(ConnId, Cookie, Result<Reply, ClientError>),
+    Output(Output),
+}
+
+/// The result of an [`Action`].
+#[derive(Debug)]
+pub(crate) enum Reply {
+    Done,
+    Bytes(Vec<u8>),
+    Extents(Vec<Extent>),
+    Runs(Vec<Run>),
+}
+
+/// What the core said before the tasks were last run.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct View {
+    pub(crate) now: Nanos,
+    /// Counts the calls of the driver.
+    pub(crate) turn: u64,
+    pub(crate) volume_size: u64,
+    pub(crate) may_cut: bool,
+    /// Writes are held, and all earlier writes have ended [P1].
+    pub(crate) is_quiet: bool,
+    pub(crate) repairs: u64,
+}
+
+/// A hold for a point in several volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Group {
+    /// The hold is asked for, but writes are still under way.
+    Asked,
+    /// The hold lapses at this time.
+    Held(Nanos),
+    Cut(Ticket),
+    Released,
+}
+
+/// The state of a session.
+#[derive(Debug)]
+pub(crate) struct State {
+    /// The connection on which the tasks ask the core.
+    pub(crate) conn: ConnId,
+    pub(crate) view: View,
+    pub(crate) actions: VecDeque<Action>,
+    pub(crate) replies: BTreeMap<Cookie, Result<Reply, ClientError>>,
+    pub(crate) next_cookie: u64,
+    /// A task has gone on, so that another task or a waiting request may be able to.
+    pub(crate) has_moved: bool,
+    pub(crate) deadline: Option<Nanos>,
+
+    pub(crate) loaded: Loaded,
+    pub(crate) layout: Layout,
+    /// The catalog as both copies in the store have it.
+    pub(crate) catalog: Catalog,
+    pub(crate) table: Table,
+    pub(crate) next_number: u32,
+    /// The number and the volume size of a snapshot that is cut, but not in the catalog yet.
+    pub(crate) new_snapshot: Option<(u32, u64)>,
+    /// The number of a change set that is not in the catalog yet.
+    pub(crate) new_set: Option<u32>,
+    /// The number and the volume size of the newest snapshot.
+    newest: Option<(u32, u64)>,
+    /// The blocks that were given to the core to write since the cut that is being recorded.
+    pub(crate) since_cut: Option<ChangeSet>,
+
+    pub(crate) waiting: Waiting,
+    /// The number of tasks that hold the clients' writes.
+    pub(crate) holds: u32,
+    pub(crate) groups: BTreeMap<PointId, Group>,
+    /// The chunks whose old content is on its way into the store [P3].
+    pub(crate) copying: BTreeSet<u64>,
+    /// Chunks that hold only zeroes, and that a waiting request zeroes. They need no copy.
+    pub(crate) blank: BTreeSet<u64>,
+    pub(crate) batches: usize,
+    pub(crate) is_commanded: bool,
+    pub(crate) is_committing: bool,
+    pub(crate) is_broken: bool,
+    /// The bytes that the rollback has written, and has to write.
+    pub(crate) rolled_back: (u64, u64),
+    /// The inventory, unless something has changed since it was made.
+    pub(crate) inventory: Option<Arc<Inventory>>,
+}
+
+impl State {
+    pub(crate) fn new(conn: ConnId, store: Store) -> Self {
+        let layout = Layout::new(store);
+        Self {
+            conn,
+            view: View::default(),
+            actions: VecDeque::new(),
+            replies: BTreeMap::new(),
+            next_cookie: 0,
+            has_moved: false,
+            deadline: None,
+            loaded: Loaded::Nothing,
+            layout,
+            catalog: Catalog::empty(layout.chunk as u32),
+            table: Table::default(),
+            next_number: 1,
+            new_snapshot: None,
+            new_set: None,
+            newest: None,
+            since_cut: None,
+            waiting: Waiting::default(),
+            holds: 0,
+            groups: BTreeMap::new(),
+            copying: BTreeSet::new(),
+            blank: BTreeSet::new(),
+            batches: 0,
+            is_commanded: false,
+            is_committing: false,
+            is_broken: false,
+            rolled_back: (0, 0),
+            inventory: None,
+        }
+    }
+
+    pub(crate) fn output(&mut self, output: Output) {
+        self.actions.push_back(Action::Output(output));
+    }
+
+    /// Tells the table which points exist, after the catalog, the new snapshot or the new change set has changed.
+    pub(crate) fn follow_points(&mut self) {
+        let snapshots = self.catalog.snapshots().map(|record| (record.number, record.point.size));
+        let snapshots: BTreeMap<u32, u64> = snapshots.chain(self.new_snapshot).collect();
+        let stored = self.catalog.records.iter().filter_map(|record| record.set).chain(self.catalog.tail);
+        let sets: BTreeSet<u32> = stored.map(|set| set.number).chain(self.new_set).collect();
+        self.newest = snapshots.last_key_value().map(|(number, size)| (*number, *size));
+        self.table
+            .set_live(Live { snapshots: snapshots.into_keys().collect(), sets: sets.into_iter().collect() });
+    }
+
+    /// A number for a new point or change set; `None` after four billion of them.
+    pub(crate) fn take_number(&mut self) -> Option<u32> {
+        let next = self.next_number.checked_add(1)?;
+        Some(std::mem::replace(&mut self.next_number, next))
+    }
+
+    /// The slots that old chunks may fill. The last tenth is left for change sets, which never wait for an eviction.
+    pub(crate) fn room(&self) -> u32 {
+        self.table.slots - self.table.slots / 10
+    }
+
+    /// True if a snapshot reads this chunk from the live volume. If any does, the newest does.
+    pub(crate) fn needs_copy(&self, chunk: u64) -> bool {
+        let reads_it =
+            |(number, size)| chunk * self.layout.chunk < size && self.table.find(chunk, number).is_none();
+        self.newest.is_some_and(reads_it)
+    }
+
+    /// True if `request` cannot change `chunk` before a copy is made.
+    pub(crate) fn waits_for(&self, request: &ClientRequest, chunk: u64) -> bool {
+        self.needs_copy(chunk) && !(request.op == ClientOp::Zero && self.blank.contains(&chunk))
+    }
+
+    /// True if the request may go to the core now.
+    pub(crate) fn admits(&self, request: &ClientRequest) -> bool {
+        let is_client = request.conn != self.conn;
+        if is_client && (self.loaded == Loaded::Nothing || self.catalog.rollback.is_some()) {
+            return false;
+        }
+        if !is_write(request) {
+            return true;
+        }
+        if is_client && self.holds > 0 || self.waiting.is_behind(request) {
+            return false;
+        }
+        let mut chunks = self.layout.chunks(request.offset, request.len);
+        let is_free = |chunk| !self.copying.contains(&chunk) && !self.waits_for(request, chunk);
+        self.newest.is_none() && self.copying.is_empty() || self.loaded == Loaded::All && chunks.all(is_free)
+    }
+
+    /// Notes a request that goes to the core.
+    pub(crate) fn passes(&mut self, request: &ClientRequest) {
+        if let Some(set) = self.since_cut.as_mut().filter(|_| is_write(request)) {
+            let start = request.offset / BLOCK;
+            set.insert(Run { start, count: (request.offset + request.len).div_ceil(BLOCK) - start });
+        }
+        let chunks = self.layout.chunks(request.offset, request.len);
+        if request.op == ClientOp::Zero && !chunks.is_empty() {
+            self.blank.extract_if(chunks, |_| true).for_each(drop);
+        }
+    }
+
+    pub(crate) fn inventory(&mut self) -> Arc<Inventory> {
+        if let Some(known) = &self.inventory {
+            return Arc::clone(known);
+        }
+        let (usage, bytes) = (self.table.usage(), |slots: u32| u64::from(slots) * self.layout.chunk);
+        let points = self.catalog.records.iter().map(|record| {
+            let (own, kept) = usage.get(&record.number).copied().unwrap_or_default();
+            let changed_bytes = record.set.map(|set| set.blocks.saturating_mul(BLOCK));
+            ListedPoint {
+                point: record.point.clone(),
+                own_bytes: bytes(own),
+                kept_bytes: bytes(kept),
+                changed_bytes,
+            }
+        });
+        let (done_bytes, total_bytes) = self.rolled_back;
+        let rollback = self.catalog.rollback_target().map(|target| Rollback {
+            name: target.point.name.clone(),
+            done_bytes,
+            total_bytes,
+            is_stuck: self.is_broken,
+        });
+        let inventory = Inventory {
+            points: points.collect(),
+            used_bytes: bytes(self.table.used),
+            room_bytes: bytes(self.room()),
+            chunk_bytes: self.catalog.chunk,
+            rollback,
+        };
+        Arc::clone(self.inventory.insert(Arc::new(inventory)))
+    }
+}

@@ -1,0 +1,124 @@
+//! The writes to the store: slots, the table and the catalog. Each is stable on every member when it returns.
+
+use std::collections::BTreeSet;
+
+use blkrepl_core::mutation::{Mutation, mutated};
+
+use crate::catalog::Catalog;
+use crate::interface::{Notice, Output};
+use crate::layout::{BLOCK_ENTRIES, Layout};
+use crate::state::{Action, State, Work};
+use crate::tasks::{Asked, Shared};
+
+/// The most slots that are searched for free ones before the clients are served again.
+const SEARCH_STEPS_MAX: u32 = 1 << 16;
+/// The longest write to adjacent slots, in bytes.
+const WRITE_LEN_MAX: usize = 1 << 20;
+
+impl Shared {
+    /// Has the store given up, and never returns: the session ends with the store. In a rollback, the store stays and
+    /// so does the volume's refusal of clients, because they would get half of the rollback [P8].
+    pub(crate) async fn give_up<R>(&self) -> R {
+        self.with(|state| {
+            if !std::mem::replace(&mut state.is_broken, true) && state.catalog.rollback.is_none() {
+                state.actions.push_back(Action::GiveUp);
+                state.output(Output::Notice(Notice::GivenUp));
+            }
+        });
+        std::future::pending().await
+    }
+
+    /// Waits for writes to the store. The core returns an error only if there is no other member to take over.
+    async fn stored(&self, writes: impl IntoIterator<Item = Asked>) {
+        for write in writes {
+            if self.reply(write).await.is_err() {
+                self.give_up::<()>().await;
+            }
+        }
+    }
+
+    pub(crate) async fn flush(&self) {
+        self.stored([self.ask(0, Work::Flush)]).await;
+    }
+
+    /// Reserves `count` slots. The caller has just seen that so many are free.
+    pub(crate) async fn reserve(&self, count: usize) -> Vec<u32> {
+        let mut slots = Vec::with_capacity(count);
+        self.with(|state| state.table.used += count as u32);
+        loop {
+            self.with(|state| state.table.reserve(&mut slots, count, SEARCH_STEPS_MAX));
+            if slots.len() == count {
+                return slots;
+            }
+            self.breathe().await;
+        }
+    }
+
+    /// Writes the content of slots, which is padded with zeroes.
+    pub(crate) async fn write_slots<'a>(&self, contents: impl Iterator<Item = (u32, &'a [u8])>) {
+        let layout = self.with(|state| state.layout);
+        let mut writes: Vec<(u64, Vec<u8>)> = Vec::new();
+        for (slot, content) in contents {
+            let offset = layout.slot(slot);
+            let goes_on = |(at, bytes): &(u64, Vec<u8>)| {
+                at + bytes.len() as u64 == offset && bytes.len() < WRITE_LEN_MAX
+            };
+            if !writes.last().is_some_and(goes_on) {
+                writes.push((offset, Vec::new()));
+            }
+            let (_, bytes) = writes.last_mut().expect("a write was just begun");
+            bytes.extend_from_slice(content);
+            bytes.resize(bytes.len().next_multiple_of(layout.chunk as usize), 0);
+        }
+        let asked =
+            writes.into_iter().map(|(offset, bytes)| self.ask(offset, Work::Write { bytes, fua: true }));
+        self.stored(asked.collect::<Vec<_>>()).await;
+    }
+
+    /// Writes the blocks of the table that have the entries of `slots`. The core keeps two writes of one block in
+    /// order, and the later write has the entries of the earlier one.
+    pub(crate) async fn write_entries(&self, slots: impl IntoIterator<Item = u32>) {
+        let blocks: BTreeSet<u32> = slots.into_iter().map(|slot| slot / BLOCK_ENTRIES).collect();
+        let asked = blocks.into_iter().map(|block| {
+            let encoded =
+                |s: &mut State| (s.layout.table_block(block), s.table.encode_block(block, s.layout.store.id));
+            let (offset, bytes) = self.with(encoded);
+            self.ask(offset, Work::Write { bytes, fua: !mutated(Mutation::P3) })
+        });
+        self.stored(asked.collect::<Vec<_>>()).await;
+    }
+
+    pub(crate) async fn write_catalog(&self, catalog: &Catalog, copy: usize) {
+        let bytes = catalog.encode(self.with(|state| state.layout.store.id));
+        self.stored([self.ask(Layout::catalog(copy), Work::Write { bytes, fua: true })]).await;
+    }
+
+    /// Changes the catalog, unless `change` returns `None` when its turn has come. The change takes effect when both
+    /// copies have it. Until then the slots of a dropped snapshot stay in use, and its chunks are copied [P4].
+    pub(crate) async fn commit<R>(
+        &self,
+        change: impl FnOnce(&State, &mut Catalog) -> Option<R>,
+    ) -> Option<R> {
+        self.until(|state| (!state.is_committing).then_some(())).await;
+        let (catalog, result) = self.with(|state| {
+            let mut catalog = state.catalog.clone();
+            let result = change(state, &mut catalog)?;
+            (catalog.sequence, catalog.next_number) = (catalog.sequence + 1, state.next_number);
+            state.is_committing = true;
+            if mutated(Mutation::P4) {
+                state.catalog = catalog.clone();
+                state.follow_points();
+            }
+            Some((catalog, result))
+        })?;
+        // One copy after the other, so that a torn write leaves one whole.
+        for copy in [0, 1] {
+            self.write_catalog(&catalog, copy).await;
+        }
+        self.with(|state| {
+            (state.catalog, state.is_committing) = (catalog, false);
+            state.follow_points();
+        });
+        Some(result)
+    }
+}

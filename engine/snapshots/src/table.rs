@@ -1,0 +1,281 @@
+//! The table, which says what each slot of the store holds: in memory, and as pages in the store.
+//!
+//! An entry is *live* while its span has the number of a snapshot, or of a change set, that exists. The slot of any
+//! other entry is free. So one change of the catalog frees all slots of a snapshot, and no entry has to be written.
+//!
+//! Entries are found through a hash of their chunk, with a chain of slots for each bucket. A slot that was ever used
+//! takes 24 bytes of memory.
+
+use std::collections::BTreeMap;
+
+use crate::layout::BLOCK_ENTRIES;
+
+/// A page is as long as what a disk writes atomically, so a torn write leaves each page old or new.
+pub(crate) const PAGE_LEN: usize = 512;
+const PAGE_HEAD_LEN: usize = 32;
+pub(crate) const PAGE_ENTRIES: u32 = 30;
+const MAGIC: [u8; 4] = *b"BRtb";
+
+/// What a slot holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Kind {
+    #[default]
+    Free,
+    /// The old content of a chunk.
+    Content,
+    /// Nothing: the chunk held only zeroes.
+    Zeroes,
+    /// Nothing: no replica could read the chunk.
+    Unreadable,
+    /// A piece of a change set.
+    Changes,
+    /// The slot is being written. In the store it is still free.
+    Reserved,
+}
+
+/// The entry of one slot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Entry {
+    /// The chunk of the volume, or the piece of the change set.
+    pub(crate) chunk: u32,
+    /// With `last`, the *span*: the numbers of the snapshots that read this slot, or the number of the change set.
+    pub(crate) first: u32,
+    pub(crate) last: u32,
+    pub(crate) kind: Kind,
+}
+
+impl Entry {
+    fn span(self) -> Option<Span> {
+        let span = Span { is_set: self.kind == Kind::Changes, first: self.first, last: self.last };
+        (!matches!(self.kind, Kind::Free | Kind::Reserved)).then_some(span)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Span {
+    is_set: bool,
+    first: u32,
+    last: u32,
+}
+
+/// The numbers of the snapshots and of the change sets that exist, each in ascending order.
+#[derive(Debug, Default)]
+pub(crate) struct Live {
+    pub(crate) snapshots: Vec<u32>,
+    pub(crate) sets: Vec<u32>,
+}
+
+impl Live {
+    /// The positions of the numbers that lie in the span.
+    fn within(&self, span: Span) -> std::ops::Range<usize> {
+        let numbers = if span.is_set { &self.sets } else { &self.snapshots };
+        numbers.partition_point(|n| *n < span.first)..numbers.partition_point(|n| *n <= span.last)
+    }
+
+    fn has(&self, entry: Entry) -> bool {
+        entry.span().is_some_and(|span| !self.within(span).is_empty())
+    }
+}
+
+/// The entries of all slots.
+#[derive(Debug, Default)]
+pub(crate) struct Table {
+    /// Slots beyond the end are free.
+    entries: Vec<Entry>,
+    /// For each bucket its first slot, and for each slot the next slot of its bucket: the slot plus one, or 0.
+    heads: Vec<u32>,
+    links: Vec<u32>,
+    live: Live,
+    /// The number of live entries with each span.
+    spans: BTreeMap<Span, u32>,
+    pub(crate) slots: u32,
+    /// The slots with a live entry, and those that a task has been promised.
+    pub(crate) used: u32,
+    /// Where the search for free slots goes on.
+    cursor: u32,
+}
+
+impl Table {
+    /// Follows the size of the store.
+    pub(crate) fn resize(&mut self, slots: u32) {
+        self.slots = slots;
+        if self.heads.len() * 4 <= slots as usize {
+            self.heads = vec![0; slots as usize | 1];
+            (0..self.entries.len() as u32).for_each(|slot| self.link(slot));
+        }
+    }
+
+    fn bucket(&self, chunk: u32) -> usize {
+        chunk as usize % self.heads.len()
+    }
+
+    fn link(&mut self, slot: u32) {
+        let entry = self.entries[slot as usize];
+        if entry.span().is_some() {
+            let bucket = self.bucket(entry.chunk);
+            self.links[slot as usize] = std::mem::replace(&mut self.heads[bucket], slot + 1);
+        }
+    }
+
+    fn unlink(&mut self, slot: u32) {
+        let entry = self.entries[slot as usize];
+        if entry.span().is_none() {
+            return;
+        }
+        let (bucket, next) = (self.bucket(entry.chunk), self.links[slot as usize]);
+        match self.chain(entry.chunk).take_while(|other| *other != slot).last() {
+            Some(before) => self.links[before as usize] = next,
+            None => self.heads[bucket] = next,
+        }
+    }
+
+    fn chain(&self, chunk: u32) -> impl Iterator<Item = u32> {
+        let first = self.heads[self.bucket(chunk)].checked_sub(1);
+        std::iter::successors(first, |slot| self.links[*slot as usize].checked_sub(1))
+    }
+
+    fn replace(&mut self, slot: u32, entry: Entry) {
+        if self.entries.len() <= slot as usize {
+            self.entries.resize(slot as usize + 1, Entry::default());
+            self.links.resize(slot as usize + 1, 0);
+        }
+        self.unlink(slot);
+        self.entries[slot as usize] = entry;
+        self.link(slot);
+    }
+
+    /// Frees the slots that the points of `live` do not need.
+    pub(crate) fn set_live(&mut self, live: Live) {
+        let dead = self.spans.extract_if(.., |span, _| live.within(*span).is_empty());
+        let freed: u32 = dead.map(|(_, count)| count).sum();
+        (self.live, self.used) = (live, self.used - freed);
+        if freed > 0 {
+            self.cursor = 0; // reusing the lowest slots keeps the table short
+        }
+    }
+
+    /// Fills in an entry that was read from the store, if it is live.
+    pub(crate) fn load(&mut self, slot: u32, entry: Entry) {
+        if slot < self.slots && self.live.has(entry) {
+            self.used += 1;
+            self.fill(slot, entry);
+        }
+    }
+
+    /// Reserves free slots until `slots` has `count`, but looks at no more than `steps` slots. The caller has added
+    /// `count` to `used`, so there are enough.
+    pub(crate) fn reserve(&mut self, slots: &mut Vec<u32>, count: usize, steps: u32) {
+        for _ in 0..steps {
+            if slots.len() == count {
+                return;
+            }
+            let slot = self.cursor;
+            self.cursor = (slot + 1) % self.slots;
+            let entry = self.entry(slot);
+            if entry.kind != Kind::Reserved && !self.live.has(entry) {
+                self.replace(slot, Entry { kind: Kind::Reserved, ..Entry::default() });
+                slots.push(slot);
+            }
+        }
+    }
+
+    /// Gives a reserved slot its entry. An entry that is not live frees the slot.
+    pub(crate) fn fill(&mut self, slot: u32, entry: Entry) {
+        self.replace(slot, entry);
+        match entry.span().filter(|_| self.live.has(entry)) {
+            Some(span) => *self.spans.entry(span).or_default() += 1,
+            None => self.used -= 1,
+        }
+    }
+
+    pub(crate) fn entry(&self, slot: u32) -> Entry {
+        self.entries.get(slot as usize).copied().unwrap_or_default()
+    }
+
+    /// All slots from this one on are free.
+    pub(crate) fn end(&self) -> u32 {
+        self.entries.len() as u32
+    }
+
+    /// The slot from which snapshot `number` reads `chunk`; `None` if the snapshot reads the live volume there.
+    pub(crate) fn find(&self, chunk: u64, number: u32) -> Option<(u32, Kind)> {
+        let mut entries = self.chain(chunk as u32).map(|slot| (slot, self.entries[slot as usize]));
+        let spans = |e: &Entry| e.kind != Kind::Changes && (e.first..=e.last).contains(&number);
+        entries.find(|(_, e)| u64::from(e.chunk) == chunk && spans(e)).map(|(slot, entry)| (slot, entry.kind))
+    }
+
+    /// The slot with a piece of change set `number`.
+    pub(crate) fn find_piece(&self, piece: u32, number: u32) -> Option<u32> {
+        let wanted = Entry { chunk: piece, first: number, last: number, kind: Kind::Changes };
+        self.chain(piece).find(|slot| self.entries[*slot as usize] == wanted)
+    }
+
+    /// The entry that keeps `chunk` for all snapshots that still read it from the live volume, if there are any.
+    pub(crate) fn entry_for(&self, chunk: u64, kind: Kind) -> Option<Entry> {
+        let entries = self.chain(chunk as u32).map(|slot| self.entries[slot as usize]);
+        let kept =
+            entries.filter(|e| u64::from(e.chunk) == chunk && e.kind != Kind::Changes).map(|e| e.last).max();
+        let first = *self.live.snapshots.iter().find(|number| Some(**number) > kept)?;
+        Some(Entry { chunk: chunk as u32, first, last: *self.live.snapshots.last()?, kind })
+    }
+
+    /// For each snapshot, the number of slots that it alone needs, and the number that it needs at all.
+    pub(crate) fn usage(&self) -> BTreeMap<u32, (u32, u32)> {
+        let numbers = &self.live.snapshots;
+        let (mut own, mut steps) = (vec![0; numbers.len()], vec![0_i64; numbers.len() + 1]);
+        for (span, count) in self.spans.iter().filter(|(span, _)| !span.is_set) {
+            let readers = self.live.within(*span);
+            own[readers.start] += if readers.len() == 1 { *count } else { 0 };
+            steps[readers.start] += i64::from(*count);
+            steps[readers.end] -= i64::from(*count);
+        }
+        let kept = steps.into_iter().scan(0, |sum, step| Some(std::mem::replace(sum, *sum + step) + step));
+        numbers.iter().copied().zip(own.into_iter().zip(kept.map(|kept| kept as u32))).collect()
+    }
+
+    /// The bytes of the table's block with this number, for the store with the id `store`.
+    pub(crate) fn encode_block(&self, block: u32, store: u64) -> Vec<u8> {
+        let pages = BLOCK_ENTRIES / PAGE_ENTRIES;
+        let mut out = Vec::with_capacity(pages as usize * PAGE_LEN);
+        for page in block * pages..(block + 1) * pages {
+            let at = out.len();
+            out.extend(MAGIC);
+            out.resize(at + PAGE_HEAD_LEN, 0);
+            for slot in page * PAGE_ENTRIES..(page + 1) * PAGE_ENTRIES {
+                let Entry { chunk, first, last, kind } = self.entry(slot);
+                let kind = if kind == Kind::Reserved { Kind::Free } else { kind };
+                out.extend([chunk, first, last, kind as u32].map(u32::to_le_bytes).as_flattened());
+            }
+            let crc = checksum(&out[at..], page, store);
+            out[at + 4..at + 8].copy_from_slice(&crc.to_le_bytes());
+        }
+        out
+    }
+}
+
+/// The checksum of a page. It covers the page's number and store, so that a page in the wrong place is damage.
+fn checksum(bytes: &[u8], page: u32, store: u64) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&store.to_le_bytes());
+    hasher.update(&page.to_le_bytes());
+    hasher.update(&bytes[8..]);
+    hasher.finalize()
+}
+
+/// The entries of the table's page with the number `page`; none if it was never written, and `None` if it is damaged.
+#[must_use]
+pub fn decode_page(bytes: &[u8; PAGE_LEN], page: u32, store: u64) -> Option<Vec<Entry>> {
+    if *bytes == [0; PAGE_LEN] {
+        return Some(Vec::new());
+    }
+    if bytes[..4] != MAGIC || bytes[4..8] != checksum(bytes, page, store).to_le_bytes() {
+        return None;
+    }
+    let entry = |fields: &[[u8; 4]; 4]| {
+        let [chunk, first, last, kind] = fields.map(u32::from_le_bytes);
+        let kind =
+            *[Kind::Free, Kind::Content, Kind::Zeroes, Kind::Unreadable, Kind::Changes].get(kind as usize)?;
+        (first <= last).then_some(Entry { chunk, first, last, kind })
+    };
+    bytes[PAGE_HEAD_LEN..].as_chunks::<4>().0.as_chunks::<4>().0.iter().map(entry).collect()
+}

@@ -1,0 +1,286 @@
+//! The files of a replica's store, which holds its snapshots: makes, extends, opens and removes them.
+//!
+//! The *object* is a file or a device. It begins with a header, whose random identity the superblock records [R15]; the
+//! blocks of the store follow. The store's bitmaps are in a second metadata file, beside the replica's metadata. All
+//! space of both is reserved at once, so that a full disk cannot fail a write to them.
+
+use std::fmt::Debug;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use blkrepl_core::meta::{Area, DataIdentity, Layout};
+use blkrepl_core::types::{CHANGE_SLOT, Geometry, Store};
+use rustix::fs::{FallocateFlags, IFlags};
+
+use crate::open::file::{finish, lock, open_existing, read_or_zero};
+use crate::open::{LOCK_WAIT_DEFAULT, OpenFile, OpenVolume, ReplicaFile, VolumePaths};
+use crate::{content, durable};
+
+/// The bytes of the object before the first block of the store.
+pub const STORE_HEADER_LEN: u64 = 1 << 20;
+/// The first bytes of the object.
+pub const STORE_MAGIC: [u8; 8] = *b"BLKREPST";
+/// A store is refused if it would leave less than this many bytes free, because the live volume may need them.
+const ROOM_LEFT_MIN: u64 = 4 << 20;
+
+/// Where the object of a replica's store lies. The methods may block.
+pub trait StoreSite: Debug + Send + Sync {
+    /// The path of the file or device.
+    fn path(&self) -> PathBuf;
+
+    /// Makes sure that a device has `len` bytes and may be overwritten. A file is made and extended by the caller.
+    ///
+    /// # Errors
+    /// The space cannot be had.
+    fn provide(&self, len: u64) -> io::Result<()>;
+
+    /// Removes the object, if there is one and it belongs to blkrepl.
+    ///
+    /// # Errors
+    /// The object stays.
+    fn remove(&self) -> io::Result<()>;
+}
+
+/// A store in the file with this path.
+#[derive(Clone, Debug)]
+pub struct StoreFile(pub PathBuf);
+
+impl StoreSite for StoreFile {
+    fn path(&self) -> PathBuf {
+        self.0.clone()
+    }
+
+    fn provide(&self, _len: u64) -> io::Result<()> {
+        if may_be_store(&self.0) {
+            return Ok(());
+        }
+        let text = format!("{} exists and is no snapshot space; move it away", self.0.display());
+        Err(io::Error::new(io::ErrorKind::AlreadyExists, text))
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        if may_be_store(&self.0) { remove_if_there(&self.0) } else { Ok(()) }
+    }
+}
+
+/// True unless `path` leads to something else than an empty file or the file of a store.
+fn may_be_store(path: &Path) -> bool {
+    let is_ours = |found: fs::Metadata| {
+        let mut magic = [0; 8];
+        let has_magic = |file: File| file.read_exact_at(&mut magic, 0).is_ok() && magic == STORE_MAGIC;
+        found.is_file() && (found.len() == 0 || File::open(path).is_ok_and(has_magic))
+    };
+    fs::metadata(path).map_or(true, is_ours)
+}
+
+fn remove_if_there(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// The usual place of a store: beside the data file or, if the replica lies on a device, beside the metadata.
+#[must_use]
+pub fn default_store_path(paths: &VolumePaths) -> PathBuf {
+    let is_device = fs::metadata(&paths.data).is_ok_and(|found| found.file_type().is_block_device());
+    durable::with_suffix(if is_device { &paths.meta } else { &paths.data }, ".store")
+}
+
+/// The path of the store's metadata file.
+#[must_use]
+pub fn store_meta_path(paths: &VolumePaths) -> PathBuf {
+    paths.meta.with_extension("store.meta")
+}
+
+/// The open, locked files of a store.
+#[derive(Debug)]
+pub struct OpenStore {
+    /// The file or device.
+    pub object: OpenFile,
+    /// The metadata file.
+    pub meta: OpenFile,
+    /// The identity in the object's header.
+    pub identity: DataIdentity,
+}
+
+/// Where the files of a replica's store lie or will lie.
+#[derive(Clone, Debug)]
+pub struct StorePlace {
+    site: Arc<dyn StoreSite>,
+    meta: PathBuf,
+}
+
+/// Makes sure that `len` bytes at `offset` of a file exist and can be written. A file system that cannot reserve space
+/// only gets a longer file.
+fn reserve(file: &File, offset: u64, len: u64) -> io::Result<()> {
+    match rustix::fs::fallocate(file, FallocateFlags::empty(), offset, len) {
+        Err(rustix::io::Errno::OPNOTSUPP) if content::end_of(file)? < offset + len => {
+            file.set_len(offset + len)
+        }
+        Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Extends a file to `len` bytes with reserved space, durably. After a failure the file takes no more than before.
+fn extend(file: &File, len: u64) -> io::Result<()> {
+    let (before, system) = (content::end_of(file)?, rustix::fs::fstatvfs(file)?);
+    if before < len {
+        let free = system.f_bavail.saturating_mul(system.f_frsize);
+        if system.f_blocks > 0 && free < len - before + ROOM_LEFT_MIN {
+            return Err(io::Error::new(io::ErrorKind::StorageFull, format!("only {free} bytes are free")));
+        }
+        reserve(file, before, len - before).or_else(|error| file.set_len(before).and(Err(error)))?;
+    }
+    file.sync_all()
+}
+
+fn create_file(path: &Path) -> io::Result<()> {
+    remove_if_there(path)?;
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    // On btrfs, an overwrite needs new space unless the file is made without copy-on-write. Others refuse the flag.
+    let _refused = rustix::fs::ioctl_getflags(&file)
+        .and_then(|flags| rustix::fs::ioctl_setflags(&file, flags | IFlags::NOCOW));
+    File::open(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))?.sync_all()
+}
+
+fn open_locked(path: &Path, part: ReplicaFile, wait: Duration) -> io::Result<File> {
+    let file = open_existing(path, part, wait).map_err(io::Error::other)?;
+    lock(&file, path, part, wait).map_err(io::Error::other)?;
+    Ok(file)
+}
+
+fn is_device(file: &File) -> io::Result<bool> {
+    Ok(file.metadata()?.file_type().is_block_device())
+}
+
+impl StorePlace {
+    /// The usual place for the replica with these paths.
+    #[must_use]
+    pub fn beside(paths: &VolumePaths) -> Self {
+        Self { site: Arc::new(StoreFile(default_store_path(paths))), meta: store_meta_path(paths) }
+    }
+
+    /// The path of the object.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        self.site.path()
+    }
+
+    /// Makes the files of a new store, which has no blocks until [`Self::extend`] is called. An earlier store is lost.
+    ///
+    /// # Errors
+    /// The site has no room or holds other data, or a file cannot be written.
+    pub fn create(&self, store: Store) -> io::Result<OpenStore> {
+        self.site.provide(STORE_HEADER_LEN + store.size)?;
+        let path = self.site.path();
+        if !fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device()) {
+            create_file(&path)?;
+        }
+        let object = open_locked(&path, ReplicaFile::Data, LOCK_WAIT_DEFAULT)?;
+        let mut identity = DataIdentity::default();
+        getrandom::fill(&mut identity.0)?;
+        // A device loses the signatures of its former content, too.
+        let mut header = [&STORE_MAGIC[..], &identity.0].concat();
+        header.resize(if is_device(&object)? { STORE_HEADER_LEN as usize } else { content::ALIGN }, 0);
+        object.write_all_at(&header, 0)?;
+        object.sync_all()?;
+        create_file(&self.meta)?;
+        self.finish(object, open_locked(&self.meta, ReplicaFile::Meta, Duration::ZERO)?, identity)
+    }
+
+    fn finish(&self, object: File, meta: File, identity: DataIdentity) -> io::Result<OpenStore> {
+        let object = finish(object, &self.site.path()).map_err(io::Error::other)?;
+        Ok(OpenStore { object, meta: finish(meta, &self.meta).map_err(io::Error::other)?, identity })
+    }
+
+    /// Gives the object and the metadata file of a store the size for `to`. Returns true if the new space reads as
+    /// zeroes.
+    ///
+    /// # Errors
+    /// There is no room, or a file cannot be written.
+    pub fn extend(&self, object: &File, meta: &File, geometry: &Geometry, to: Store) -> io::Result<bool> {
+        let (len, is_device) = (STORE_HEADER_LEN + to.size, is_device(object)?);
+        extend(meta, Layout::of_store(geometry, to).file_len())?;
+        if !is_device {
+            return extend(object, len).map(|()| true);
+        }
+        if content::end_of(object)? < len {
+            self.site.provide(len)?;
+        }
+        let found = content::end_of(object)?;
+        let too_small =
+            || io::Error::new(io::ErrorKind::StorageFull, format!("the device has {found} bytes"));
+        if found < len { Err(too_small()) } else { Ok(false) }
+    }
+
+    /// Removes the files of the store, which must be closed.
+    ///
+    /// # Errors
+    /// A file stays.
+    pub fn remove(&self) -> io::Result<()> {
+        self.site.remove()?;
+        remove_if_there(&self.meta)
+    }
+}
+
+/// Reserves the space of the change map in a replica's metadata file, where it is a hole until the volume has a store.
+///
+/// # Errors
+/// There is no room.
+pub fn reserve_change_map(meta: &File, layout: &Layout) -> io::Result<()> {
+    layout
+        .area(Area::Dirty(CHANGE_SLOT))
+        .places()
+        .try_for_each(|at| reserve(meta, at.start, at.end - at.start))
+}
+
+impl OpenVolume {
+    /// Says where the replica's store lies, and opens it if the superblock names one. A store that cannot be opened
+    /// counts as lost, and a note in the image says so: the live volume does not depend on it.
+    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>) {
+        self.files.store_place.site = site;
+        let place = self.files.store_place.clone();
+        let Some(store) = self.image.superblock.geometry.store() else {
+            // The process may have ended before it removed a store, or while it prepared one.
+            if let Some(Err(error)) = place.meta.exists().then(|| place.remove()) {
+                tracing::warn!(file = %place.path().display(), %error, "unused snapshot space cannot be removed");
+            }
+            return;
+        };
+        match self.open_store(&place, store) {
+            Ok(open) => self.files.store = Some(open),
+            Err(error) => {
+                let path = place.path();
+                self.image.notes.push(format!("the snapshot space {} is made anew: {error}", path.display()));
+                self.image.forget_store();
+                self.files.geometry = self.image.superblock.geometry;
+            }
+        }
+    }
+
+    fn open_store(&mut self, place: &StorePlace, store: Store) -> io::Result<OpenStore> {
+        let identity = self.image.superblock.store_mark.identity;
+        if !place.path().exists() {
+            place.site.provide(STORE_HEADER_LEN + store.size)?; // activates a logical volume
+        }
+        let object = open_locked(&place.path(), ReplicaFile::Data, LOCK_WAIT_DEFAULT)?;
+        let mut header = [0; 40];
+        read_or_zero(&object, 0, &mut header)?;
+        if header[..8] != STORE_MAGIC || header[8..] != identity.0 {
+            return Err(io::Error::other("it is not the file or device that the metadata was written for"));
+        }
+        if content::end_of(&object)? < STORE_HEADER_LEN + store.size {
+            return Err(io::Error::other("it was cut off"));
+        }
+        if !place.meta.exists() {
+            create_file(&place.meta)?; // all its bitmaps read all-set
+        }
+        let meta = open_locked(&place.meta, ReplicaFile::Meta, LOCK_WAIT_DEFAULT)?;
+        self.image.read_store(&mut |offset, bytes| read_or_zero(&meta, offset, bytes))?;
+        place.finish(object, meta, identity)
+    }
+}
