@@ -39,6 +39,7 @@ use blkrepl_nbd::{
 };
 use blkrepl_raft::SubmitError;
 use blkrepl_reactor::{ClientKey, CloseReason, NegotiatedClient, Permission};
+use blkrepl_snapshots::{ChangeSet, PointId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -193,6 +194,10 @@ struct Ticket {
     /// Consulted before the first write, if the connection was not admitted as a writer, or this tenure has no write
     /// yet.
     write_request: Option<Arc<WriteRequest>>,
+    /// The snapshot that the connection reads; `None` for the live volume.
+    snapshot: Option<PointId>,
+    /// The dirty bitmaps of that snapshot which the client has chosen.
+    changes: Vec<Arc<ChangeSet>>,
     /// How the connection ends, as far as is known.
     end: CloseReason,
 }
@@ -204,6 +209,10 @@ impl Admission for Ticket {
 
     fn gate(&self) -> Option<Arc<dyn WriteGate>> {
         self.write_request.clone().map(|write_request| write_request as Arc<dyn WriteGate>)
+    }
+
+    fn changes(&self) -> Vec<Arc<ChangeSet>> {
+        self.changes.clone()
     }
 
     fn attach(mut self: Box<Self>, client: Attached) {
@@ -221,19 +230,20 @@ impl Admission for Ticket {
         let Attached { socket, protocol, session, peer } = client;
         let connection = self.grant.read_only.as_ref().and_then(|_| attachments.connection(volume, key));
         let reader = connection.map(|connection| connection.client);
+        let snapshot = self.snapshot;
         let mut ticket = self;
         let guard = Box::new(move |end| {
             ticket.end = end;
             drop(ticket);
         });
         handle.client_connected(NegotiatedClient {
-            snapshot: None,
             key,
             socket,
             protocol,
             session,
             name: peer,
             reader,
+            snapshot,
             guard,
         });
     }
@@ -332,16 +342,7 @@ pub(crate) async fn admit(
 ) -> Result<Box<dyn Admission>, ExportRefusal> {
     let state = attachments.cluster.state();
     if let Some(why) = is_reader(&state, volume, applicant) {
-        let Some(record) = state.volumes.get(&volume) else {
-            return Err(ExportRefusal::Unknown("the volume is gone".into()));
-        };
-        let client = applicant_name(&state, record, attachments.cluster.config.id, applicant);
-        if let Some(why) =
-            attachments.of(volume, |connected| connected.pause(record, &client, Instant::now()))
-        {
-            return Err(ExportRefusal::Policy(why));
-        }
-        return let_read(attachments, volume, applicant, client, why);
+        return Ok(Box::new(admit_reader(attachments, volume, applicant, why)?));
     }
     let give_up = Instant::now() + HOLDER_TIMEOUT;
     loop {
@@ -352,11 +353,45 @@ pub(crate) async fn admit(
                 tokio::time::sleep(HOLDER_INTERVAL).await;
             }
             Err(Turned::Held(WaitReply { why, reader: Some(client), .. })) => {
-                return let_read(attachments, volume, applicant, client, why);
+                return Ok(Box::new(let_read(attachments, volume, applicant, client, why)?));
             }
             Err(Turned::Held(held)) => return Err(ExportRefusal::Policy(held.why)),
         }
     }
+}
+
+/// Admits a client to a snapshot of a volume, whoever has the volume. `changes`: the dirty bitmaps that it has chosen.
+///
+/// # Errors
+/// An operator has sent the client away, or too many connections only read.
+pub(crate) fn admit_to_snapshot(
+    attachments: &Arc<Attachments>,
+    volume: VolumeId,
+    applicant: Applicant,
+    snapshot: PointId,
+    changes: Vec<Arc<ChangeSet>>,
+) -> Result<Box<dyn Admission>, ExportRefusal> {
+    let mut ticket = admit_reader(attachments, volume, applicant, "it is a snapshot".into())?;
+    (ticket.snapshot, ticket.changes) = (Some(snapshot), changes);
+    Ok(Box::new(ticket))
+}
+
+/// Admits a client that cannot write in any case, for the reason `why`.
+fn admit_reader(
+    attachments: &Arc<Attachments>,
+    volume: VolumeId,
+    applicant: Applicant,
+    why: String,
+) -> Result<Ticket, ExportRefusal> {
+    let state = attachments.cluster.state();
+    let Some(record) = state.volumes.get(&volume) else {
+        return Err(ExportRefusal::Unknown("the volume is gone".into()));
+    };
+    let client = applicant_name(&state, record, attachments.cluster.config.id, applicant);
+    if let Some(why) = attachments.of(volume, |connected| connected.pause(record, &client, Instant::now())) {
+        return Err(ExportRefusal::Policy(why));
+    }
+    let_read(attachments, volume, applicant, client, why)
 }
 
 /// Admits a client read-only, and tells it why.
@@ -366,7 +401,7 @@ fn let_read(
     applicant: Applicant,
     client: String,
     why: String,
-) -> Result<Box<dyn Admission>, ExportRefusal> {
+) -> Result<Ticket, ExportRefusal> {
     attachments
         .check_place_to_read(&client, attachments.cluster.config.nbd.connections)
         .map_err(|why| ExportRefusal::Policy(why.text))?;
@@ -378,7 +413,7 @@ fn let_read(
     );
     let key = key.ok_or_else(|| ExportRefusal::Unknown("the volume is gone".into()))?;
     let grant = Grant { read_only: Some(why), ..Grant::default() };
-    Ok(Box::new(Ticket::new(attachments, volume, key, grant, None)))
+    Ok(Ticket::new(attachments, volume, key, grant, None))
 }
 
 impl Ticket {
@@ -396,6 +431,8 @@ impl Ticket {
             key,
             grant,
             write_request,
+            snapshot: None,
+            changes: Vec::new(),
             end: CloseReason::Client,
         }
     }

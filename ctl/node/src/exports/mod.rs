@@ -1,15 +1,17 @@
-//! The NBD exports of this node: every volume that it serves at the moment.
+//! The NBD exports of this node: every volume that it serves at the moment, and the snapshots of these volumes.
 //!
 //! A volume that this node does not serve is refused with a text that names the primary and its address. A volume that
 //! another client host has attached is refused with a text that names that host. Admitted connections go straight to
 //! the volume's reactor; no request is seen here.
 //!
 //! A client with a certificate sees the volumes that it is allowed. Without a certificate, a local client sees all
-//! volumes if its user is permitted, and a remote client does if the config says `insecure`.
+//! volumes if its user is permitted, and a remote client does if the config says `insecure`. A client that may use a
+//! volume may read its snapshots.
 
 pub(crate) mod attachments;
 pub(crate) mod client_host;
 pub(crate) mod local_users;
+mod snapshots;
 
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
@@ -22,8 +24,9 @@ use blkrepl_host::config::tls::NbdTls;
 use blkrepl_host::task;
 use blkrepl_nbd::{
     Admitting, Applicant, ClientOrigin, ExportInfo, ExportRefusal, Exports, LocalSocket, Looking,
-    ReplicaAddress, Replies, TlsPolicy,
+    ReplicaAddress, Replies, TlsPolicy, split_export,
 };
+use blkrepl_snapshots::PointId;
 use blkrepl_tls::{Proof, TlsError};
 
 use crate::cluster::Cluster;
@@ -31,6 +34,7 @@ use crate::peers::tls::Trust;
 use crate::volumes::Volumes;
 use attachments::Attachments;
 use local_users::LocalUsers;
+use snapshots::Bitmaps;
 
 /// The exports of a node. Until the node has started, every volume is refused, so that the sockets can be bound (and a
 /// port in use be found) before anything else is started.
@@ -50,6 +54,7 @@ struct Started {
     cluster: Arc<Cluster>,
     volumes: Arc<Volumes>,
     attachments: Arc<Attachments>,
+    bitmaps: Bitmaps,
 }
 
 impl NodeExports {
@@ -76,7 +81,7 @@ impl NodeExports {
 
     /// Starts to offer the volumes to clients.
     pub(crate) fn start(&self, cluster: Arc<Cluster>, volumes: Arc<Volumes>, attachments: Arc<Attachments>) {
-        if self.started.set(Started { cluster, volumes, attachments }).is_err() {
+        if self.started.set(Started { cluster, volumes, attachments, bitmaps: Bitmaps::default() }).is_err() {
             tracing::error!("the exports were started twice");
         }
     }
@@ -171,8 +176,8 @@ impl NodeExports {
     }
 }
 
-/// Why a volume is refused here: which node is primary, and at what address.
-fn refusal(state: &ClusterState, v: &VolumeRecord, my_name: &str) -> String {
+/// Why a volume or its snapshot is refused here: which node is primary, and at what address.
+fn refusal(state: &ClusterState, v: &VolumeRecord, snapshot: Option<&str>, my_name: &str) -> String {
     let Some(primary) = v.primary else {
         return format!("volume {} has no primary (demoted by an operator); promote a node first", v.name);
     };
@@ -181,7 +186,8 @@ fn refusal(state: &ClusterState, v: &VolumeRecord, my_name: &str) -> String {
         return format!("{name} is primary of volume {} but does not serve it yet; try again", v.name);
     }
     let nbd = state.nodes.get(&primary.node).map_or("", |n| n.addrs.nbd.as_str());
-    let place = if nbd.is_empty() { String::new() } else { format!(" at nbd://{nbd}/{}", v.name) };
+    let export = snapshot.map_or_else(|| v.name.clone(), |snapshot| format!("{}@{snapshot}", v.name));
+    let place = if nbd.is_empty() { String::new() } else { format!(" at nbd://{nbd}/{export}") };
     format!("{my_name} is not primary of volume {}; {name} is: connect there{place}", v.name)
 }
 
@@ -230,14 +236,28 @@ impl Exports for NodeExports {
         names
     }
 
+    fn snapshots(&self, volume: &str) -> Vec<String> {
+        let inventory = self.node().ok().and_then(|node| {
+            let id = self.find(&node.cluster.state(), volume).ok()?.id;
+            node.volumes.handle(id)?.inventory()
+        });
+        inventory.map(|inventory| snapshots::names(volume, &inventory)).unwrap_or_default()
+    }
+
     fn open(&self, name: &str) -> Result<ExportInfo, ExportRefusal> {
         let node = self.node()?;
         let state = node.cluster.state();
+        let (name, snapshot) = split_export(name);
         let volume = self.find(&state, name)?;
         let handle = node.volumes.handle(volume.id).filter(|handle| !handle.is_stopped());
-        let Some(served) = handle.map(|handle| handle.status()).filter(|status| status.serving) else {
-            return Err(ExportRefusal::Policy(refusal(&state, volume, &node.cluster.config.name)));
+        let served = handle.map(|handle| (handle.status(), handle)).filter(|(status, _)| status.serving);
+        let Some((served, handle)) = served else {
+            return Err(ExportRefusal::Policy(refusal(&state, volume, snapshot, &node.cluster.config.name)));
         };
+        if let Some(snapshot) = snapshot {
+            return snapshots::open(volume, &handle, snapshot);
+        }
+        snapshots::check_no_rollback(&volume.name, handle.inventory().as_deref())?;
         let nature = node.volumes.nature(volume.id);
         Ok(ExportInfo {
             rotational: nature.is_some_and(|nature| nature.rotational),
@@ -252,7 +272,7 @@ impl Exports for NodeExports {
 
     fn places(&self, name: &str) -> Result<Vec<ReplicaAddress>, ExportRefusal> {
         let state = self.node()?.cluster.state();
-        let volume = self.find(&state, name)?;
+        let volume = self.find(&state, split_export(name).0)?;
         let nodes = volume.replicas.iter().filter_map(|replica| state.nodes.get(&replica.node));
         let placed = nodes.filter(|node| !node.addrs.nbd.is_empty());
         let is_primary = |id| volume.primary.is_some_and(|primary| primary.node == id);
@@ -298,6 +318,29 @@ impl Exports for NodeExports {
             let ended =
                 |error| ExportRefusal::Policy(format!("the admission did not end: {error}; try again"));
             admitting?.await.map_err(ended)?
+        })
+    }
+
+    fn admit_to_snapshot(
+        &self,
+        name: &str,
+        snapshot: PointId,
+        since: &[PointId],
+        client: Applicant,
+    ) -> Admitting {
+        let client = Applicant { key: self.key(), ..client };
+        let volume =
+            self.node().and_then(|node| Ok(self.find(&node.cluster.state(), split_export(name).0)?.id));
+        let (started, since) = (Arc::clone(&self.started), since.to_vec());
+        Box::pin(async move {
+            let gone = || ExportRefusal::Policy("the volume has stopped on this node; try again".into());
+            let (volume, node) = (volume?, started.get().ok_or_else(gone)?);
+            let handle = node.volumes.handle(volume).ok_or_else(gone)?;
+            let mut changes = Vec::new();
+            for since in since {
+                changes.push(node.bitmaps.get(volume, &handle, since, snapshot).await?);
+            }
+            attachments::admit_to_snapshot(&node.attachments, volume, client, snapshot, changes)
         })
     }
 }
