@@ -89,10 +89,10 @@ pub fn default_store_path(paths: &VolumePaths) -> PathBuf {
     durable::with_suffix(if is_device { &paths.meta } else { &paths.data }, ".store")
 }
 
-/// The path of the store's metadata file.
+/// The path of the store's metadata file. It does not end in `.meta`, because a volume's name may end in `.store`.
 #[must_use]
 pub fn store_meta_path(paths: &VolumePaths) -> PathBuf {
-    paths.meta.with_extension("store.meta")
+    durable::with_suffix(&paths.meta, "-store")
 }
 
 /// The open, locked files of a store.
