@@ -21,6 +21,8 @@ pub struct IntentView {
     pub pools: BTreeMap<String, BTreeMap<String, Backing>>,
     /// The pool's name, or the disk's path, of each replica that a command has placed; by volume and node.
     pub places: BTreeMap<String, BTreeMap<String, String>>,
+    /// The bytes of snapshot space, by the names of the volumes that have some.
+    pub snapshot_space: BTreeMap<String, u64>,
     /// Why the node has no quorum, so that its view may be out of date; `null` if it has one.
     pub no_quorum: Option<String>,
 }
@@ -47,6 +49,11 @@ impl IntentView {
         Self {
             pools,
             places: places.collect(),
+            snapshot_space: state
+                .volumes
+                .values()
+                .filter_map(|volume| Some((volume.name.clone(), volume.geometry.store()?.size)))
+                .collect(),
             notify: state.outbox.as_ref().map(|outbox| outbox.settings.clone()),
             stopped: services()
                 .filter(|(_, service)| !service.enabled)

@@ -62,6 +62,9 @@ fn request() -> impl Strategy<Value = Request> {
         any::<(String, bool, bool)>().prop_map(|(volume, force, discard_inconsistent)| Request::Promote(
             request::Promote { volume, force, discard_inconsistent }
         )),
+        any::<(String, u64, bool)>().prop_map(|(volume, size, dry_run)| Request::SnapshotSpace(
+            request::SnapshotSpace { volume, size, dry_run }
+        )),
         any::<String>().prop_map(|volume| Request::Demote(request::Demote { volume })),
         any::<(String, String, bool)>().prop_map(|(volume, to, moves)| {
             if moves {

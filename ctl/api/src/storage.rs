@@ -56,7 +56,7 @@ pub struct PlaceView {
     pub path: String,
     /// Its pool; `null` if it is in none.
     pub pool: Option<String>,
-    /// Bytes that it takes there now; `null` if that is not known.
+    /// Bytes that it takes now, with its snapshot space; `null` if that is not known.
     pub taken_bytes: Option<u64>,
 }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
+use crate::is_false;
 use crate::size::bytes;
 use crate::table::table;
 use crate::time::DATE_SECONDS_MAX;
@@ -53,6 +54,9 @@ pub struct RangeView {
     pub primary: String,
     /// The range was repaired, and the repair is on stable storage.
     pub repaired: bool,
+    /// The range is in the snapshot space, and `offset` counts from the start of that space.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub in_snapshot_space: bool,
 }
 
 /// Bytes with a flaw, added up over the copies.
@@ -87,6 +91,9 @@ pub struct VerifyRun {
     pub done_bytes: u64,
     /// Bytes of the volume.
     pub total_bytes: u64,
+    /// The progress in the snapshot space, which is verified after the volume. Absent if the volume has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_space: Option<SpaceProgress>,
     /// The totals of the flaws that the run has found.
     #[serde(flatten)]
     pub found: FlawedBytes,
@@ -94,6 +101,15 @@ pub struct VerifyRun {
     pub ranges: Vec<RangeView>,
     /// The run found more ranges than `ranges` lists.
     pub more_ranges: bool,
+}
+
+/// How far a run has come in the snapshot space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpaceProgress {
+    /// The byte offset up to which the snapshot space has been verified.
+    pub done_bytes: u64,
+    /// Bytes of the snapshot space.
+    pub total_bytes: u64,
 }
 
 /// The result of the last run that finished.
@@ -174,6 +190,7 @@ impl VerifyRun {
             updated: now,
             done_bytes: 0,
             total_bytes,
+            snapshot_space: None,
             found: FlawedBytes::default(),
             ranges: Vec::new(),
             more_ranges: false,
@@ -190,8 +207,8 @@ impl VerifyRun {
             };
             *sum = sum.saturating_add(range.length);
         }
-        fn sort_of(range: &RangeView) -> (&str, &str, FlawWord, bool) {
-            (&range.node, &range.primary, range.flaw, range.repaired)
+        fn sort_of(range: &RangeView) -> (&str, &str, FlawWord, bool, bool) {
+            (&range.node, &range.primary, range.flaw, range.repaired, range.in_snapshot_space)
         }
         self.ranges.extend(ranges);
         self.ranges.sort_by(|a, b| (sort_of(a), a.offset).cmp(&(sort_of(b), b.offset)));
@@ -201,7 +218,7 @@ impl VerifyRun {
             before.length = before.length.saturating_add(if joins { next.length } else { 0 });
             joins
         });
-        self.ranges.sort_by_key(|range| range.offset);
+        self.ranges.sort_by_key(|range| (range.in_snapshot_space, range.offset));
         self.more_ranges |= self.ranges.len() > RANGES_MAX;
         self.ranges.truncate(RANGES_MAX);
     }
@@ -213,12 +230,17 @@ impl VerifyRun {
             Some(_) if self.by_majority => "repair by majority".into(),
             Some(node) => format!("repair from {node}"),
         };
-        let (done, total) = (self.done_bytes, self.total_bytes);
+        let space = self.snapshot_space.unwrap_or_default();
+        let done = self.done_bytes.saturating_add(space.done_bytes);
+        let total = self.total_bytes.saturating_add(space.total_bytes);
+        let also =
+            self.snapshot_space.map(|space| format!(" and {} of snapshot space", bytes(space.total_bytes)));
+        let whole = bytes(self.total_bytes) + &also.unwrap_or_default();
         let far = format!("{} of {} ({} %)", bytes(done), bytes(total), percent(done, total));
         let state = match self.state {
             RunState::Running => format!("is at {far}"),
             RunState::Stopped => format!("was stopped at {far}"),
-            RunState::Finished => format!("of {} finished at {}", bytes(total), date(self.updated)),
+            RunState::Finished => format!("of {whole} finished at {}", date(self.updated)),
         };
         let note = self.note.as_ref().map(|note| format!("; {note}")).unwrap_or_default();
         format!("{what} {state}: {}{note}", self.found.words())
@@ -237,6 +259,7 @@ impl VerifyView {
                 FlawWord::Unreadable => "unreadable".into(),
             };
             let flaw = if range.repaired { format!("repaired ({flaw})") } else { flaw };
+            let flaw = if range.in_snapshot_space { format!("{flaw}, in the snapshot space") } else { flaw };
             vec![format!("  {}", range.offset), range.length.to_string(), range.node.clone(), flaw]
         };
         if !run.ranges.is_empty() {

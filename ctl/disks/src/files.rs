@@ -24,5 +24,5 @@ pub use open::{
     OpenReplica, ReplicaContext, create, create_on_zeroes, open_doubted, open_or_create, seal, start,
 };
 pub use properties::DiskProperties;
-pub(crate) use remove::remove_made;
 pub use remove::{goes_to_drbd, is_of, remove, remove_all_but_data, retire};
+pub(crate) use remove::{remove_if_there, remove_made};

@@ -139,7 +139,8 @@ pub fn check_free(place: &Place, neighbours: &[Neighbour]) -> Result<(), FilesEr
     }
     for Neighbour { name, place } in neighbours {
         let theirs = place.paths();
-        for (mine, its) in [(&paths.data, &theirs.data), (&paths.meta, &theirs.meta)] {
+        let store = place.store_path();
+        for (mine, its) in [(&paths.data, &theirs.data), (&paths.meta, &theirs.meta), (&paths.data, &store)] {
             if is_same(mine, its) {
                 return belongs(mine, name);
             }

@@ -3,6 +3,7 @@
 //! ```text
 //! files          opens, creates and removes the files of this node's replicas
 //! pool           makes, extends, removes and measures what replicas need in pools
+//! store          where the snapshot space of a replica lies, and how large it can be
 //! orphan_files   files that a failed creation of a volume left behind
 //! inspect        whether a file or disk can take a new replica
 //! size           the size of the content of a disk that is to be adopted
@@ -28,3 +29,4 @@ mod place;
 pub mod pool;
 pub mod signature;
 pub mod size;
+pub mod store;

@@ -1,6 +1,7 @@
 //! Where the files of a replica lie, and the node's own small records about them.
 
 pub mod given;
+pub(crate) mod store;
 pub(crate) mod write_count;
 
 use std::io;
@@ -17,6 +18,7 @@ use crate::error::FilesError;
 use crate::paths::is_same;
 
 /// Another volume with a replica on this node, and its place.
+#[derive(Debug)]
 pub struct Neighbour {
     /// The volume's name.
     pub name: String,
@@ -30,10 +32,12 @@ pub struct Place {
     /// The volume's present name.
     pub(crate) name: String,
     /// The name by which this node knows the replica's files.
-    home: String,
+    pub(crate) home: String,
     /// node.toml has a section under the volume's present name, but none under `home`.
     is_misnamed: bool,
     pub(crate) paths: VolumePaths,
+    /// The file or disk that node.toml names for the snapshot space.
+    pub(crate) store: Option<PathBuf>,
     /// The node's record of how often the metadata was written.
     pub(crate) write_count: WriteCountFile,
     /// The node's record of the DRBD metadata that the disk had.
@@ -67,6 +71,7 @@ impl Place {
             home: home.to_string(),
             is_misnamed: false,
             paths: VolumePaths { data: data.map_or(configured, Path::to_owned), meta },
+            store: config.volumes.get(home).and_then(|paths| paths.store.clone()),
             write_count: WriteCountFile::new(&config.dir, home),
             drbd: drbd::RecordFile::new(&config.dir, home),
             given: PlaceFile::new(&config.dir, home),

@@ -40,6 +40,7 @@ mod services;
 mod slow_create;
 mod slow_handover;
 mod snapshot_exports;
+mod snapshot_space;
 mod snapshot_stream;
 mod soak;
 mod status;

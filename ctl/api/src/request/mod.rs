@@ -167,6 +167,7 @@ requests! {
     Clients {} -> Vec<ClientView>, Look(Nowhere), AnyNode;
     ClientRemove { client } -> Done, Change, FullNode;
     VolumeResize { volume, size } -> Done, Change, FullNode;
+    SnapshotSpace { volume, size, dry_run } -> Done, Change, FullNode;
     Verify { volume, repair, from, restart, max_age_s } -> VerifyView, Change, FullNode;
     VerifyStop { volume } -> VerifyView, Change, FullNode;
     VerifyShow { volume } -> VerifyView, Look(Nowhere), FullNode;

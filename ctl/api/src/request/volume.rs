@@ -138,6 +138,33 @@ pub fn parse_restore_after(text: &str) -> Result<u64, Refusal> {
     }
 }
 
+/// Reserve, enlarge or give up the snapshot space of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotSpace {
+    /// Name of the volume.
+    pub volume: String,
+    /// Bytes on each replica, rounded up to whole MiB. 0 gives the space up, with all snapshots and bookmarks.
+    pub size: u64,
+    /// Only check the request, and report what would be done.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub dry_run: bool,
+}
+
+/// Parses a size of snapshot space, and rounds it up to whole MiB. `none` is 0.
+///
+/// # Errors
+/// The text is no size.
+pub fn parse_snapshot_space(text: &str) -> Result<u64, Refusal> {
+    let text = text.trim();
+    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == ' ');
+    if text.eq_ignore_ascii_case("none") || number == "0" {
+        return Ok(0);
+    }
+    let size = crate::size::parse_size(text)?;
+    Ok(size.checked_next_multiple_of(1 << 20).unwrap_or(size))
+}
+
 /// Grow a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

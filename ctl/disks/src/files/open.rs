@@ -12,7 +12,7 @@ use blkrepl_core::types::{ConfigView, Epoch, Member, Nanos, ReplicaSlot, Written
 use blkrepl_core::wire::BaseContent;
 use blkrepl_reactor::{ReactorError, ReactorOptions, VolumeHandle};
 use blkrepl_storage::{
-    Expected, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, VolumePaths,
+    Expected, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, StoreSite,
     durable,
 };
 
@@ -290,13 +290,14 @@ fn new_superblock(wanted: &ReplicaContext<'_>) -> Result<Superblock, FilesError>
     Ok(NewReplica { cluster, volume, geometry, lineage, slot, me, os_boot }.superblock_of_non_member())
 }
 
-/// Starts the volume's reactor thread on the opened files. `failed`: the reason, if this replica has already failed
-/// since the node started.
+/// Starts the volume's reactor thread on the opened files. `store`: where its snapshot space lies. `failed`: the
+/// reason, if this replica has already failed since the node started.
 ///
 /// # Errors
 /// [`ReactorError`].
 pub fn start(
     opened: OpenReplica,
+    store: Arc<dyn StoreSite>,
     me: Member,
     os_boot: u128,
     failed: Option<String>,
@@ -304,10 +305,7 @@ pub fn start(
     hooks: Box<impl blkrepl_reactor::VolumeHooks + 'static>,
 ) -> Result<VolumeHandle, ReactorError> {
     let OpenReplica { name, mut volume, write_count, .. } = opened;
-    let paths = VolumePaths { data: volume.files.data.path.clone(), meta: volume.files.meta.path.clone() };
-    volume.attach_store(std::sync::Arc::new(blkrepl_storage::StoreFile(
-        blkrepl_storage::default_store_path(&paths),
-    )));
+    volume.attach_store(store);
     let OpenVolume { files, image, identity_changed, reverted } = volume;
     // A rolled-back disk is trusted as little as a replaced disk.
     let data_replaced = identity_changed || reverted;

@@ -10,14 +10,16 @@ use crate::drbd;
 use crate::error::FilesError;
 use crate::paths::is_block_device;
 use crate::place::Place;
+use crate::place::store::is_store;
 
 /// Removes what this node keeps about a replica whose volume is gone: its metadata, its recorded path and write count,
-/// and its seal (the hash that detects writes by other programs). The data stays.
+/// its snapshot space, and its seal (the hash that detects writes by other programs). The data stays.
 ///
 /// # Errors
 /// [`FilesError::Remove`].
 pub fn remove_all_but_data(place: &Place) -> Result<(), FilesError> {
     let failed = |source| FilesError::Remove { path: place.paths.meta.clone(), source };
+    remove_store(place)?;
     blkrepl_storage::remove_seal(&place.paths).map_err(failed)?;
     place.forget()?;
     remove_if_there(&place.paths.meta)?;
@@ -54,7 +56,7 @@ pub fn is_of(place: &Place, volume: VolumeId) -> bool {
     blkrepl_storage::superblock_of(&place.paths).is_ok_and(|found| found.volume == volume)
 }
 
-/// Removes the replica's metadata and its data file. A block device is left untouched.
+/// Removes the replica's metadata, data file and snapshot space. A block device is left untouched.
 ///
 /// # Errors
 /// [`FilesError::Remove`].
@@ -63,13 +65,27 @@ pub fn remove(place: &Place) -> Result<(), FilesError> {
     if !is_block_device(&place.paths.data) {
         doomed.push(&place.paths.data);
     }
+    remove_store(place)?;
     blkrepl_storage::remove_seal(&place.paths)
         .map_err(|source| FilesError::Remove { path: place.paths.meta.clone(), source })?;
     place.forget()?;
     doomed.into_iter().try_for_each(|path| remove_if_there(path))
 }
 
-fn remove_if_there(path: &Path) -> Result<(), FilesError> {
+/// Removes the files of the snapshot space, also from where it was before node.toml named a place. A block device
+/// stays, and so does a file with other content. The metadata must still be there, because it identifies the store.
+fn remove_store(place: &Place) -> Result<(), FilesError> {
+    let named = place.store.clone().filter(|path| place.has_store_at(path));
+    let usual = Some(place.usual_store_path()).filter(|path| is_store(path));
+    named
+        .into_iter()
+        .chain(usual)
+        .filter(|path| path.is_file())
+        .try_for_each(|path| remove_if_there(&path))?;
+    remove_if_there(&blkrepl_storage::store_meta_path(&place.paths))
+}
+
+pub(crate) fn remove_if_there(path: &Path) -> Result<(), FilesError> {
     match std::fs::remove_file(path) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
             Err(FilesError::Remove { path: path.to_owned(), source })

@@ -23,29 +23,31 @@ pub struct Capacity {
     pub places: Vec<(VolumeId, PlaceView)>,
 }
 
-/// A replica that is to be measured.
+/// A replica, or the snapshot space of a replica, that is to be measured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Occupant {
     /// Its volume.
     pub volume: VolumeId,
-    /// The volume's size.
+    /// Its full size.
     pub size: u64,
     /// Its file or disk, which may not exist yet.
     pub path: PathBuf,
     /// Its pool.
     pub pool: Option<String>,
+    /// True for snapshot space.
+    pub is_store: bool,
 }
 
 /// Measures the pools, the node's directory `home`, and the replicas.
 pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) -> Capacity {
     let device_of = |dir: &Path| fs::metadata(dir).ok().map(|found| found.dev());
     let (mut taken, mut promised, mut dirs) = (BTreeMap::new(), BTreeMap::new(), vec![home]);
-    for Occupant { volume, size, path, .. } in replicas {
+    for Occupant { size, path, .. } in replicas {
         if is_block_device(path) {
-            taken.insert(*volume, *size);
+            taken.insert(path.as_path(), *size);
         } else if let Some(dir) = path.parent().filter(|_| !blkrepl_storage::names_device(path)) {
             let has = fs::metadata(path).ok().map(|found| found.blocks().saturating_mul(512));
-            taken.extend(has.map(|has| (*volume, has)));
+            taken.extend(has.map(|has| (path.as_path(), has)));
             let sum: &mut u64 = promised.entry(device_of(dir)).or_default();
             *sum = sum.saturating_add(size.saturating_sub(has.unwrap_or(0)));
             dirs.push(dir);
@@ -78,24 +80,26 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
         }
     }
     let place = |Occupant { volume, path, pool, .. }: &Occupant| {
-        let (path, taken_bytes) = (path.to_string_lossy().into(), taken.get(volume).copied());
-        (*volume, PlaceView { path, pool: pool.clone(), taken_bytes })
+        let store = replicas.iter().find(|other| other.is_store && other.volume == *volume);
+        let more = store.and_then(|store| taken.get(store.path.as_path())).copied().unwrap_or(0);
+        let taken_bytes = taken.get(path.as_path()).map(|own| own.saturating_add(more));
+        (*volume, PlaceView { path: path.to_string_lossy().into(), pool: pool.clone(), taken_bytes })
     };
-    Capacity { storage, places: replicas.iter().map(place).collect() }
+    Capacity { storage, places: replicas.iter().filter(|one| !one.is_store).map(place).collect() }
 }
 
 fn of_group<'a>(
     group: &str,
     thin: Option<&str>,
     inside: impl Iterator<Item = &'a Occupant>,
-    taken: &mut BTreeMap<VolumeId, u64>,
+    taken: &mut BTreeMap<&'a Path, u64>,
 ) -> Result<Room, FilesError> {
     let all = lvm::volumes(group)?;
     let mut room = lvm::room(group, thin, &all)?;
     for replica in inside {
-        taken.remove(&replica.volume);
+        taken.remove(replica.path.as_path());
         match all.iter().find(|volume| replica.path.ends_with(&volume.lv_name)) {
-            Some(volume) => taken.extend(volume.taken().map(|bytes| (replica.volume, bytes))),
+            Some(volume) => taken.extend(volume.taken().map(|bytes| (replica.path.as_path(), bytes))),
             None => room.promised_bytes = room.promised_bytes.saturating_add(replica.size),
         }
     }

@@ -30,7 +30,7 @@ pub(super) fn mark(dir: &str) -> Result<(), FilesError> {
 }
 
 /// Fails unless the directory has the mark.
-pub(super) fn check(dir: &str) -> Result<(), FilesError> {
+pub(crate) fn check(dir: &str) -> Result<(), FilesError> {
     if Path::new(dir).join(MARK).exists() {
         return Ok(());
     }

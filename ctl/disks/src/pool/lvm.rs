@@ -69,6 +69,10 @@ impl LogicalVolume {
         self.lv_tags.split(',').any(|has| has == tag)
     }
 
+    pub(super) fn is_thin(&self) -> bool {
+        !self.pool_lv.is_empty()
+    }
+
     /// True for a snapshot that LVM would remove together with its origin. A thin snapshot outlives its origin.
     pub(super) fn depends_on(&self, origin: &str) -> bool {
         self.origin == origin && matches!(self.letter(0), Some('s' | 'S'))
@@ -76,7 +80,7 @@ impl LogicalVolume {
 
     /// The bytes that are allocated; `None` for a thin volume or pool that is not active.
     pub(super) fn taken(&self) -> Option<u64> {
-        if self.pool_lv.is_empty() && self.letter(0) != Some('t') {
+        if !self.is_thin() && self.letter(0) != Some('t') {
             return Some(self.lv_size);
         }
         let taken = |percent| ((self.lv_size as f64 * percent / 100.0) as u64).min(self.lv_size);
@@ -124,6 +128,44 @@ pub(super) fn volumes(group: &str) -> Result<Vec<LogicalVolume>, FilesError> {
     report("lvs", VOLUME_FIELDS, group)
 }
 
+/// Creates an active logical volume of `size` bytes with a tag; in the thin pool `thin`, if given.
+pub(super) fn create(
+    group: &str,
+    thin: Option<&str>,
+    all: &[LogicalVolume],
+    name: &str,
+    tag: &str,
+    size: u64,
+) -> Result<(), FilesError> {
+    let length = format!("{size}b");
+    let how = match thin {
+        None => vec!["--size", &length, "--zero", "y", "--wipesignatures", "y"],
+        Some(thin) => {
+            thin_pool(group, thin, all)?;
+            vec!["--virtualsize", &length, "--thinpool", thin]
+        }
+    };
+    let common = ["lvcreate", "--yes", "--activate", "y", "--name", name, "--addtag", tag];
+    run(&[&common[..], &how[..], &[group]].concat()).map(drop)
+}
+
+/// Activates a logical volume unless it `is_active`, and extends it if it has less than `size` bytes.
+pub(super) fn make_ready(
+    group: &str,
+    volume: &LogicalVolume,
+    is_active: bool,
+    size: u64,
+) -> Result<(), FilesError> {
+    let name = format!("{group}/{}", volume.lv_name);
+    if !is_active {
+        run(&["lvchange", "--activate", "y", &name])?;
+    }
+    if volume.lv_size < size {
+        run(&["lvextend", "--size", &format!("{size}b"), &name])?;
+    }
+    Ok(())
+}
+
 /// The room of a volume group, or of a thin pool among its volumes `all`.
 pub(super) fn room(group: &str, thin: Option<&str>, all: &[LogicalVolume]) -> Result<Room, FilesError> {
     let Some(thin) = thin else {
@@ -148,11 +190,7 @@ pub(super) fn room(group: &str, thin: Option<&str>, all: &[LogicalVolume]) -> Re
 
 /// Finds a thin pool, and fails unless it zeroes the chunks that it hands out. Without that, a small write would expose
 /// the old bytes in the rest of its chunk, and these differ from node to node.
-pub(super) fn thin_pool<'a>(
-    group: &str,
-    thin: &str,
-    all: &'a [LogicalVolume],
-) -> Result<&'a LogicalVolume, FilesError> {
+fn thin_pool<'a>(group: &str, thin: &str, all: &'a [LogicalVolume]) -> Result<&'a LogicalVolume, FilesError> {
     match all.iter().find(|volume| volume.lv_name == thin && volume.letter(0) == Some('t')) {
         Some(pool) if pool.letter(7) == Some('z') => Ok(pool),
         Some(_) => Err(FilesError::Pool(format!(

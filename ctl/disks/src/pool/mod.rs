@@ -7,6 +7,7 @@
 pub mod capacity;
 mod dir;
 mod lvm;
+mod store;
 
 use std::fs::{self, File};
 use std::io;
@@ -26,6 +27,7 @@ use crate::inspect::{self, Inspection};
 use crate::paths::{is_block_device, is_same};
 use crate::place::{Neighbour, Place};
 use crate::{boot_mounts, file_users};
+pub(crate) use dir::check as check_mounted;
 use lvm::LogicalVolume;
 
 /// How many characters of a volume's name the name of its file or logical volume repeats.
@@ -116,13 +118,16 @@ impl SitedReplica {
         }
     }
 
-    /// This replica's logical volume among `all`. Fails if another has its name.
-    fn find<'a>(&self, all: &'a [LogicalVolume]) -> Result<Option<&'a LogicalVolume>, FilesError> {
-        let name = self.name();
+    /// This replica's logical volume `name` among `all`. Fails if another has that name.
+    fn find<'a>(
+        &self,
+        all: &'a [LogicalVolume],
+        name: &str,
+    ) -> Result<Option<&'a LogicalVolume>, FilesError> {
         match all.iter().find(|volume| volume.lv_name == name) {
             Some(found) if !found.has_tag(&self.tag()) => Err(FilesError::Unfit(format!(
                 "{} lacks the tag {}, so it was not made for this replica, and is left alone; rename it",
-                self.path().display(),
+                self.path().with_file_name(name).display(),
                 self.tag()
             ))),
             found => Ok(found),
@@ -162,7 +167,7 @@ impl SitedReplica {
         let all = lvm::volumes(group)?;
         let room = lvm::room(group, thin, &all)?;
         findings.device = Some(self.path());
-        if self.find(&all)?.is_some() {
+        if self.find(&all, &self.name())?.is_some() {
             findings.content = Some(format!("{} exists and may hold data", self.path().display()));
         } else if thin.is_none() {
             self.check_room(room, size)?;
@@ -214,43 +219,25 @@ impl SitedReplica {
         if is_known && self.has(size) {
             return Ok(Provided::Recorded);
         }
-        let (all, name, length) = (lvm::volumes(group)?, self.name(), format!("{size}b"));
-        let (tag, whole_name) = (self.tag(), format!("{group}/{name}"));
-        let create = |how: &[&str]| {
-            let common = ["lvcreate", "--yes", "--activate", "y", "--name", &name, "--addtag", &tag];
-            lvm::run(&[&common, how, &[group]].concat())
-        };
-        let provided = match (self.find(&all)?, thin) {
-            (Some(found), _) => {
-                if !is_block_device(&data) {
-                    lvm::run(&["lvchange", "--activate", "y", &whole_name])?;
-                }
-                if found.lv_size < size {
-                    lvm::run(&["lvextend", "--size", &length, &whole_name])?;
-                }
+        let (all, name) = (lvm::volumes(group)?, self.name());
+        let provided = match self.find(&all, &name)? {
+            Some(found) => {
+                lvm::make_ready(group, found, is_block_device(&data), size)?;
                 Provided::Recorded
             }
             // The replica is lost. Opening it says so, and names the command that makes it anew.
-            (None, _) if has_metadata => return Ok(Provided::Recorded),
-            (None, None) => {
-                create(&["--size", &length, "--zero", "y", "--wipesignatures", "y"])?;
-                Provided::Unwritten
-            }
-            (None, Some(thin)) => {
-                lvm::thin_pool(group, thin, &all)?;
-                create(&["--virtualsize", &length, "--thinpool", thin])?;
-                Provided::Zeroes
+            None if has_metadata => return Ok(Provided::Recorded),
+            None => {
+                lvm::create(group, thin, &all, &name, &self.tag(), size)?;
+                if thin.is_some() { Provided::Zeroes } else { Provided::Unwritten }
             }
         };
-        if !is_block_device(&data) {
-            return Err(FilesError::Pool(format!("{} does not appear; does udev run?", data.display())));
-        }
-        Ok(provided)
+        appeared(&data).map(|()| provided)
     }
 
     /// Whether the replica's device exists, and has at least `size` bytes.
     pub fn has(&self, size: u64) -> bool {
-        File::open(self.path()).and_then(|file| content::end_of(&file)).is_ok_and(|found| found >= size)
+        has(&self.path(), size)
     }
 
     /// Zeroes the thick logical volume that [`Self::provide`] has made for the first replica of a new volume, durably.
@@ -285,7 +272,7 @@ impl SitedReplica {
         let Some((group, thin)) = self.lvm() else { return Ok(()) };
         let all = lvm::volumes(group)?;
         let gone = || FilesError::Pool(format!("there is no {}", self.path().display()));
-        let lacking = size.saturating_sub(self.find(&all)?.ok_or_else(gone)?.lv_size);
+        let lacking = size.saturating_sub(self.find(&all, &self.name())?.ok_or_else(gone)?.lv_size);
         self.check_room(lvm::room(group, thin, &all)?, lacking)?;
         if lacking > 0 && !only_look {
             lvm::run(&["lvextend", "--size", &format!("{size}b"), &format!("{group}/{}", self.name())])?;
@@ -319,21 +306,31 @@ impl SitedReplica {
 
     /// Returns false if the storage is not this replica's to remove.
     fn remove_storage(&self) -> Result<bool, FilesError> {
-        let (path, name) = (self.path(), self.name());
-        let group = match self.site.backing() {
-            None => return Ok(false),
+        match self.site.backing() {
+            None => Ok(false),
             Some(Backing::Dir(dir)) => {
-                return match fs::remove_file(&path).and_then(|()| durable::sync_directory_of(&path)) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => dir::check(dir).map(|()| true),
-                    removed => removed.map(|()| true).map_err(|source| FilesError::Remove { path, source }),
-                };
+                for path in [self.path().with_extension("store"), self.path()] {
+                    match fs::remove_file(&path).and_then(|()| durable::sync_directory_of(&path)) {
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => dir::check(dir)?,
+                        removed => removed.map_err(|source| FilesError::Remove { path, source })?,
+                    }
+                }
+                Ok(true)
             }
-            Some(Backing::Lvm { group, .. }) => group,
-        };
-        let all = lvm::volumes(group)?;
-        let Ok(found) = self.find(&all) else { return Ok(false) };
-        if let Some(snapshot) = all.iter().find(|other| other.depends_on(&name)) {
-            let (path, snapshot) = (path.display(), &snapshot.lv_name);
+            Some(Backing::Lvm { group, .. }) => {
+                let all = lvm::volumes(group)?;
+                self.remove_volume(group, &all, &self.store_name())?;
+                self.remove_volume(group, &all, &self.name())
+            }
+        }
+    }
+
+    /// Removes the logical volume `name`. Returns false if it is not this replica's to remove.
+    fn remove_volume(&self, group: &str, all: &[LogicalVolume], name: &str) -> Result<bool, FilesError> {
+        let Ok(found) = self.find(all, name) else { return Ok(false) };
+        if let Some(snapshot) = all.iter().find(|other| other.depends_on(name)) {
+            let (path, snapshot) = (self.path().with_file_name(name), &snapshot.lv_name);
+            let path = path.display();
             return Err(FilesError::Pool(format!("{path} stays as long as it has the snapshot {snapshot}")));
         }
         if found.is_some() {
@@ -341,4 +338,17 @@ impl SitedReplica {
         }
         Ok(true)
     }
+}
+
+/// Whether a device exists, and has at least `size` bytes.
+fn has(device: &Path, size: u64) -> bool {
+    File::open(device).and_then(|file| content::end_of(&file)).is_ok_and(|found| found >= size)
+}
+
+/// Fails unless a logical volume that LVM has activated is there.
+fn appeared(device: &Path) -> Result<(), FilesError> {
+    if is_block_device(device) {
+        return Ok(());
+    }
+    Err(FilesError::Pool(format!("{} does not appear; does udev run?", device.display())))
 }

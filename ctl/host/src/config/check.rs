@@ -72,7 +72,11 @@ pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
         let path = |key: &str, given: &Option<Spanned<PathBuf>>| {
             at.path_from(base, &format!("volume.{name}.{key}"), given.as_ref())
         };
-        let paths = ConfiguredPaths { data: path("data", &paths.data)?, meta: path("meta", &paths.meta)? };
+        let paths = ConfiguredPaths {
+            data: path("data", &paths.data)?,
+            meta: path("meta", &paths.meta)?,
+            store: path("store", &paths.store)?,
+        };
         volumes.insert(name.clone(), paths);
     }
     Ok(NodeConfig {

@@ -48,6 +48,8 @@ pub struct ConfiguredPaths {
     pub data: Option<PathBuf>,
     /// Metadata file.
     pub meta: Option<PathBuf>,
+    /// File or block device of the snapshot space.
+    pub store: Option<PathBuf>,
 }
 
 /// The timing of leases and of Raft: the section `[timing]`.

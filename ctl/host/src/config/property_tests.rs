@@ -87,8 +87,8 @@ fn nbd() -> impl Strategy<Value = NbdLimits> {
 }
 
 fn volumes() -> impl Strategy<Value = BTreeMap<String, ConfiguredPaths>> {
-    let paths =
-        (option::of(path()), option::of(path())).prop_map(|(data, meta)| ConfiguredPaths { data, meta });
+    let paths = (option::of(path()), option::of(path()), option::of(path()))
+        .prop_map(|(data, meta, store)| ConfiguredPaths { data, meta, store });
     btree_map(any::<String>(), paths, 0..3)
 }
 
@@ -164,8 +164,8 @@ fn written(config: &NodeConfig) -> Vec<String> {
     }
     for (name, paths) in &config.volumes {
         writeln!(text, "[volume.{}]", quoted(name)).unwrap();
-        let both = [("data", &paths.data), ("meta", &paths.meta)];
-        for (key, path) in both.into_iter().filter_map(|(key, path)| Some((key, path.as_ref()?))) {
+        let all = [("data", &paths.data), ("meta", &paths.meta), ("store", &paths.store)];
+        for (key, path) in all.into_iter().filter_map(|(key, path)| Some((key, path.as_ref()?))) {
             writeln!(text, "{key} = {}", quoted_path(path)).unwrap();
         }
     }
@@ -181,6 +181,7 @@ fn absolute(mut config: NodeConfig) -> NodeConfig {
     for paths in config.volumes.values_mut() {
         paths.data = paths.data.as_ref().map(at);
         paths.meta = paths.meta.as_ref().map(at);
+        paths.store = paths.store.as_ref().map(at);
     }
     config
 }

@@ -43,6 +43,9 @@ pub(super) struct RawVolume {
     /// The file that holds the replica's metadata. It cannot be a block device.
     /// Values: path. Default: `DIR/NAME.meta`.
     pub(super) meta: Option<Spanned<PathBuf>>,
+    /// The file or block device that holds the replica's snapshot space. It must be blank.
+    /// Values: path. Default: in the replica's pool, or else beside its data file, or else beside its metadata.
+    pub(super) store: Option<Spanned<PathBuf>>,
 }
 
 #[derive(Deserialize)]

@@ -19,7 +19,7 @@ use crate::operations::status::{patient_status, status};
 use crate::operations::volume::replicas;
 use crate::operations::volume::retry::while_overtaken;
 use crate::operations::volume::{
-    adopt, clients, create, handover, promote, release, rename, resize, settings, verify,
+    adopt, clients, create, handover, promote, release, rename, resize, settings, snapshot_space, verify,
 };
 use crate::operations::{
     Operations, doctor, events, health, lease, log, maintenance, notify, pools, reload, services, snapshot,
@@ -102,6 +102,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::Clients(r) => reply(r, Ok(ClientView::all(&cluster.state()))),
         Request::ClientRemove(r) => reply(r, certificates::remove_client(ops, r.client.clone()).await),
         Request::VolumeResize(r) => reply(r, resize::resize(ops, &r.volume, r.size).await),
+        Request::SnapshotSpace(r) => reply(r, snapshot_space::set(ops, r).await),
         Request::Verify(r) => reply(r, verify::begin(ops, r.clone()).await),
         Request::VerifyStop(r) => reply(r, verify::stop(cluster, &r.volume).await),
         Request::VerifyShow(r) => reply(r, verify::show(cluster, &r.volume).await),

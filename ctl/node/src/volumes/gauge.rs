@@ -8,6 +8,7 @@ use blkrepl_cluster::NodeKind;
 use blkrepl_cluster::pools::Backing;
 use blkrepl_disks::pool::capacity::{self, Capacity, Occupant};
 use blkrepl_host::task;
+use blkrepl_storage::StoreSite;
 use tokio::sync::Notify;
 
 use super::Volumes;
@@ -50,14 +51,21 @@ impl Volumes {
             let pools: Vec<_> =
                 state.pools.of(config.id).map(|(name, b)| (name.clone(), b.clone())).collect();
             let here = state.volumes.values().filter(|volume| volume.replica(config.id).is_some());
-            let replicas = here.map(|volume| {
+            let replicas = here.flat_map(|volume| {
                 let sited =
                     this.sited(&state, volume.id).filter(|sited| sited.overruled_by(config).is_none());
                 let (path, pool) = match sited {
-                    Some(sited) => (sited.path(), sited.site.pool().map(Into::into)),
+                    Some(sited) => (sited.path(), sited.site.pool().map(String::from)),
                     None => (this.place(volume).paths().data.clone(), None),
                 };
-                Occupant { volume: volume.id, size: volume.geometry.size(), path, pool }
+                let (id, size) = (volume.id, volume.geometry.size());
+                let replica = Occupant { volume: id, size, path, pool, is_store: false };
+                let store = volume.geometry.store().map(|store| {
+                    let place = this.store_place(&state, volume, Vec::new());
+                    let pool = replica.pool.clone().filter(|_| place.is_pooled());
+                    Occupant { volume: id, size: store.size, path: place.path(), pool, is_store: true }
+                });
+                [replica].into_iter().chain(store)
             });
             let measured = capacity::measure(&config.dir, &pools, &replicas.collect::<Vec<_>>());
             *lock(&this.gauge.last) = measured;

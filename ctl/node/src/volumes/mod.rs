@@ -443,8 +443,9 @@ impl Volumes {
         let hooks = Box::new(Hooks(to_node));
         let failed = self.lock().get(&id).and_then(|slot| slot.failed.clone());
         let idle_max = self.cluster.config.nbd.idle_timeout;
+        let store = Arc::new(self.store_place(&state, record, self.neighbours(record.file_stem())));
         let starting =
-            task::spawn_blocking(move || files::start(opened, me, os_boot, failed, idle_max, hooks));
+            task::spawn_blocking(move || files::start(opened, store, me, os_boot, failed, idle_max, hooks));
         let handle = starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
         let redial = Redial::start(Arc::clone(&self.cluster), Arc::clone(&self.trust), id, handle.clone());
         let pump = task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), from_volume));

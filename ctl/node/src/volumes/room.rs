@@ -85,9 +85,13 @@ impl Volumes {
         let state = self.cluster.state();
         let Some(volume) = state.volumes.get(&id) else { return false };
         let (place, size) = (self.place(volume), volume.geometry.size());
+        let store =
+            volume.geometry.store().map(|store| (store, self.store_place(&state, volume, Vec::new())));
         let looking = task::spawn_blocking(move || {
             let paths = place.paths();
-            has_room_for(&paths.data, size) && has_room_for(&paths.meta, 0)
+            let fits =
+                store.is_none_or(|(store, place)| place.room(0).is_ok_and(|room| room.most >= store.size));
+            fits && has_room_for(&paths.data, size) && has_room_for(&paths.meta, 0)
         });
         looking.await.unwrap_or(false)
     }

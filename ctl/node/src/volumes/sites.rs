@@ -11,10 +11,12 @@ use std::time::Duration;
 use blkrepl_api::Refusal;
 use blkrepl_api::events::EventKind;
 use blkrepl_cluster::pools::{Leftover, PoolOp};
-use blkrepl_cluster::{Applied, ClusterOp, ClusterState};
+use blkrepl_cluster::{Applied, ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_disks::files::{FilesError, NewVolume};
+use blkrepl_disks::inspect::Neighbour;
 use blkrepl_disks::pool::{Provided, SitedReplica};
+use blkrepl_disks::store::StoreLocation;
 use blkrepl_host::task;
 use tokio::time::Instant;
 
@@ -63,6 +65,16 @@ impl Volumes {
         let (node, placement) = (self.cluster.config.id, state.pools.placed.get(&volume)?);
         let site = placement.sites.get(&node)?.clone();
         Some(SitedReplica { volume, node, home: placement.home.clone(), site })
+    }
+
+    /// Where the snapshot space of a volume's replica lies on this node.
+    pub(crate) fn store_place(
+        &self,
+        state: &ClusterState,
+        volume: &VolumeRecord,
+        neighbours: Vec<Neighbour>,
+    ) -> StoreLocation {
+        StoreLocation::new(self.place(volume), self.sited(state, volume.id), neighbours)
     }
 
     /// Runs a step in its turn, on a thread that may block.

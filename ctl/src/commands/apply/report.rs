@@ -104,6 +104,7 @@ impl Report {
         let loses_entry = |key: &KeyChange| match (&key.old, &key.new) {
             (Some(Value::Array(old)), Some(Value::Array(new))) => old.iter().any(|one| !new.contains(one)),
             (Some(Value::Table(_)), None) => true,
+            (Some(_), None) => key.key == "snapshot_space",
             _ => false,
         };
         let deletes = |change: &Change| {

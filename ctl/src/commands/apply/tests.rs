@@ -69,9 +69,9 @@ fn refusal(present: &Present, text: &str, deletes: bool) -> String {
 fn an_empty_cluster_gets_everything_in_order_and_an_export_changes_nothing() {
     assert_eq!(
         steps(&cluster(""), EVERYTHING, false),
-        "pool_add fast, pool_add fast, volume_create db fast, volume_set db, volume_create vm.1, \
-         health_accept no_witness, client_add backup, notify_set, create db, create vm, start db, \
-         health_accept no_standby"
+        "pool_add fast, pool_add fast, volume_create db fast, volume_set db, snapshot_space db, \
+         volume_create vm.1, health_accept no_witness, client_add backup, notify_set, create db, create vm, \
+         start db, health_accept no_standby"
     );
     let present = cluster(EVERYTHING);
     let mut exported = present.setup.clone();
@@ -97,6 +97,20 @@ fn nothing_is_deleted_without_the_flag() {
     );
     assert!(refusal(&present, volume, true).contains("its replica on n1 lies in pool fast"));
     assert!(refusal(&present, "# nothing", true).contains("everything"));
+}
+
+#[test]
+fn snapshot_space_grows_and_goes_only_if_the_file_says_none_and_deleting_is_allowed() {
+    let file = |space: &str| format!("[volume.db]\nsize = '1G'\nreplicas = 'n1'\n{space}");
+    let present = cluster(&file("snapshot_space = '200M'"));
+    assert_eq!(steps(&present, &file("snapshot_space = '1G'"), false), "snapshot_space db");
+    assert!(refusal(&present, &file("snapshot_space = '100M'"), true).contains("\"200MiB\" or more"));
+    assert!(plan(&present, &file(""), true).unwrap().report.changes.is_empty());
+    let none = file("snapshot_space = 'none'");
+    assert_eq!([false, true].map(|deletes| steps(&present, &none, deletes)), ["", "snapshot_space db"]);
+    assert_eq!(plan(&present, &none, false).unwrap().report.kept, ["snapshot space of db"]);
+    assert!(plan(&present, &none, true).unwrap().report.needs_consent());
+    assert!(plan(&cluster(&file("")), &none, true).unwrap().report.changes.is_empty());
 }
 
 #[test]

@@ -50,6 +50,8 @@ pub(crate) struct Volume {
     pub(crate) storage: BTreeMap<String, String>,
     /// 0 is never.
     pub(crate) restore_after_s: u64,
+    /// Bytes; 0 is none. `None` if the file leaves it as it is, or the cluster's volume has none.
+    pub(crate) snapshot_space: Option<u64>,
     pub(crate) durability: Durability,
     pub(crate) sharing: SharingWord,
     pub(crate) settings: SettingsView,
@@ -79,6 +81,7 @@ impl Default for Volume {
             pool: None,
             storage: BTreeMap::new(),
             restore_after_s: 0,
+            snapshot_space: None,
             durability: Durability::default(),
             sharing: SharingWord::default(),
             settings: VolumeSettings::default().into(),

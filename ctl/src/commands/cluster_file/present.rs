@@ -61,6 +61,7 @@ fn volume(view: &VolumeView, intent: &IntentView) -> Volume {
     let volume = Volume {
         size: view.size,
         restore_after_s: view.restore_after_s.unwrap_or(0),
+        snapshot_space: intent.snapshot_space.get(&view.name).copied(),
         durability: view.durability,
         sharing: if migrates { SharingWord::Exclusive } else { view.sharing },
         settings: view.settings.unwrap_or_else(|| Volume::default().settings),

@@ -95,9 +95,20 @@ fn volume(volume: &Volume) -> String {
 /// Every key of a volume's table.
 pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
     // The pattern has no `..`, so that a new field causes a compile error here.
-    let Volume { size, replicas, copies, pool, storage, restore_after_s, durability, sharing, settings } =
-        volume;
+    let Volume {
+        size,
+        replicas,
+        copies,
+        pool,
+        storage,
+        restore_after_s,
+        snapshot_space,
+        durability,
+        sharing,
+        settings,
+    } = volume;
     let time = |ms| Value::from(humantime::format_duration(Duration::from_millis(ms)).to_string());
+    let space = |size| if size == 0 { "none".into() } else { exact_size(size) };
     vec![
         ("size", exact_size(*size).into()),
         ("replicas", replicas.clone().into()),
@@ -105,6 +116,7 @@ pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
         ("pool", pool.clone().unwrap_or_default().into()),
         ("storage", storage.clone().into()),
         ("restore_after", time(restore_after_s.saturating_mul(1000))),
+        ("snapshot_space", snapshot_space.map(space).unwrap_or_default().into()),
         ("durability", word(durability).into()),
         ("sharing", word(sharing).into()),
         ("peer_timeout", time(settings.peer_timeout_ms)),

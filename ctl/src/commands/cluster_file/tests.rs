@@ -15,6 +15,7 @@ n2.dir = "/srv/fast"
 size = "1.5GiB"
 pool = "fast"
 restore_after = "30m"
+snapshot_space = "300MiB"
 replicas = ["n1", "n2"]
 durability = "always"
 peer_timeout = "2500ms"

@@ -1,10 +1,12 @@
 //! `blkrepl volume set`.
 
-use blkrepl_api::{RefusalKind, SettingsChange, request};
+use blkrepl_api::client::ANSWER_TIMEOUT;
+use blkrepl_api::request::parse_snapshot_space;
+use blkrepl_api::{Done, Refusal, RefusalKind, SettingsChange, render, request};
 use clap::Args;
 
 use crate::help::examples;
-use crate::run::Invocation;
+use crate::run::{ConfirmArgs, Invocation};
 
 /// Change settings of a volume, also while it is in use.
 ///
@@ -17,22 +19,52 @@ use crate::run::Invocation;
     ),
     ("Wait longer for a replica on a slow link", "blkrepl volume set vol0 --peer-timeout 2s"),
     ("Restore a copy elsewhere if its node stays away", "blkrepl volume set vol0 --restore-after 30m"),
+    ("Reserve space for snapshots on every replica", "blkrepl volume set vol0 --snapshot-space 100MiB"),
+    ("Free that space, and delete all snapshots", "blkrepl volume set vol0 --snapshot-space none --yes"),
 ]))]
 pub(crate) struct VolumeSetArgs {
     #[command(flatten)]
     request: request::VolumeSet,
+    /// The space for snapshots on each replica, such as 50GiB. It can grow, but not shrink. `none` frees it, and
+    /// deletes all snapshots and bookmarks [initially: none; the first snapshot reserves a fifth of the volume].
+    #[arg(long, value_name = "SIZE|none", value_parser = parse_snapshot_space)]
+    snapshot_space: Option<u64>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 impl VolumeSetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        if self.request.change == SettingsChange::default()
-            && self.request.sharing.is_none()
-            && self.request.allow.is_none()
-            && self.request.restore_after_s.is_none()
-        {
+        let request::VolumeSet { volume, change, sharing, allow, restore_after_s } = &self.request;
+        let has_others = *change != SettingsChange::default()
+            || sharing.is_some()
+            || allow.is_some()
+            || restore_after_s.is_some();
+        if !has_others && self.snapshot_space.is_none() {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
             return Err(RefusalKind::Invalid.with(text).into());
         }
-        invocation.change(&self.request)
+        if has_others && self.confirm.is_dry_run() {
+            return Err(RefusalKind::Invalid.with("--dry-run works only with --snapshot-space alone").into());
+        }
+        let Some(size) = self.snapshot_space else { return invocation.change(&self.request) };
+        let space = |dry_run| request::SnapshotSpace { volume: volume.clone(), size, dry_run };
+        let request = if size == 0 {
+            self.confirm.confirmed(invocation, space)?
+        } else {
+            space(self.confirm.is_dry_run())
+        };
+        if !has_others {
+            return invocation.change_volume(volume, &request);
+        }
+        // Try the space first, so that a refusal of either request leaves everything unchanged.
+        invocation.ask(&space(true))?;
+        let set = invocation.ask(&self.request)?;
+        let reserved = invocation.finish(&request.into(), ANSWER_TIMEOUT, Some(volume)).map_err(|error| {
+            let refusal = error.downcast().unwrap_or_else(|error| Refusal::failed(error.to_string()));
+            refusal.reworded(|why| format!("{}. But --snapshot-space has failed: {why}", set.text))
+        })?;
+        let done = Done { text: format!("{}; {}", set.text, reserved.text), ..reserved };
+        invocation.print(&done, || render::done(&done))
     }
 }

@@ -46,6 +46,14 @@ first_boot() {
     blkrepl volume resize db --size 14MiB
     blank db 14
 
+    # Snapshot space is a logical volume of its own, which goes when it is given up.
+    blkrepl volume set db --snapshot-space 8MiB
+    blkrepl snapshot create db@one
+    compgen -G '/dev/vg2/blkrepl-db-*-store' >/dev/null || die "the snapshot space is no logical volume"
+    blkrepl volume set db --snapshot-space none
+    within 180 has_one vg1 db
+    within 180 has_one vg2 db
+
     # A creation is cut short while LVM is slow, and is repeated on another node. One logical volume remains.
     printf '%s\n' '#!/bin/sh' 'while [ $1 = lvcreate ] && [ -e /run/hold ]; do sleep 0.5; done' \
         'exec /usr/sbin/lvm "$@"' >/usr/local/sbin/lvm

@@ -27,8 +27,8 @@ use blkrepl_disks::size::AdoptedSize;
 
 use super::reports::OwnReplicas;
 use payload::{
-    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, Stored,
-    VerifyRecord,
+    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, SpaceReport,
+    SpaceStep, Stored, VerifyRecord,
 };
 use wire::{
     AdoptAnswer, AdoptCall, DoctorAnswer, DoctorCall, NodeAnswer, NodeCall, RefusalForm, ReleaseAnswer,
@@ -287,6 +287,13 @@ calls! {
     Grow { volume: VolumeId, size: u64, task: ResizeStep } -> Box<Growing> {
         call: [NodeCall::Grow { volume, size, task }],
         answer: |growing| [NodeAnswer::Growing(growing)],
+        refusal: Plain,
+    }
+
+    /// Take one step towards more snapshot space for your replica, with a cluster state as new as `known`.
+    Reserve { volume: VolumeId, known: LogIndex, step: SpaceStep } -> Box<SpaceReport> {
+        call: [NodeCall::Reserve { volume, known, step }],
+        answer: |report| [NodeAnswer::Space(report)],
         refusal: Plain,
     }
 

@@ -3,9 +3,11 @@
 use std::path::PathBuf;
 
 use blkrepl_api::verify::{LastResult, VerifyRun, Version};
-use blkrepl_core::types::{Fingerprint, Growth, Incarnation, Member, Reign, VolumeId};
+use blkrepl_core::types::{Fingerprint, Growth, Incarnation, Member, Reign, Store, StoreGrowth, VolumeId};
 use blkrepl_disks::drbd::DiskOwner;
 use blkrepl_disks::files::NewVolume;
+use blkrepl_disks::store::StoreRoom;
+use blkrepl_snapshots::Inventory;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::reports::OwnReplicas;
@@ -80,6 +82,38 @@ pub(crate) struct Growing {
     pub warning: Option<String>,
     /// The replica's progress; `None` if the replica does not run.
     pub growth: Option<Growth>,
+}
+
+/// The step of a reservation of snapshot space that a node is asked to perform.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SpaceStep {
+    /// Check the place of the store, and measure its room; change nothing.
+    Look,
+    /// Only report the points, if the replica is primary.
+    List,
+    /// Start preparing this store, whatever became of an earlier try.
+    Begin(Store),
+    /// Continue preparing this store, unless that has failed, or another size is being prepared.
+    GoOn(Store),
+    /// Abandon the preparation of a store of this size.
+    Cancel(u64),
+}
+
+/// A node's report on its replica during a reservation of snapshot space.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SpaceReport {
+    /// The node and its incarnation.
+    pub member: Member,
+    /// Why the replica cannot have a store.
+    pub obstacle: Option<Obstacle>,
+    /// The place and the room of the store, after the step `Look`.
+    pub room: Option<StoreRoom>,
+    /// The size of the store that a command is having prepared here.
+    pub pending: Option<u64>,
+    /// The replica's progress; `None` if the replica does not run.
+    pub growth: Option<StoreGrowth>,
+    /// The points, after the step `List`, once the primary has read its store.
+    pub inventory: Option<Inventory>,
 }
 
 /// The state of a volume's verifications, which nodes keep and exchange.

@@ -18,8 +18,8 @@ use blkrepl_disks::size::AdoptedSize;
 use serde::{Deserialize, Serialize};
 
 use super::payload::{
-    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, Stored,
-    VerifyRecord,
+    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, SpaceReport,
+    SpaceStep, Stored, VerifyRecord,
 };
 use crate::cluster::reports::OwnReplicas;
 
@@ -42,6 +42,7 @@ pub(crate) enum NodeCall {
     Admit { node: NodeId, secret: u128, store: StoreId, addrs: NodeAddrs },
     Drop { volume: VolumeId, node: NodeId },
     Grow { volume: VolumeId, size: u64, task: ResizeStep },
+    Reserve { volume: VolumeId, known: LogIndex, step: SpaceStep },
     Verify(VolumeId, VerifyCall),
     Stored(VolumeId),
     AcceptPool(Backing),
@@ -72,6 +73,7 @@ pub(crate) enum NodeAnswer {
     Writers(Vec<String>),
     Admitted(String),
     Growing(Box<Growing>),
+    Space(Box<SpaceReport>),
     Verify(Result<VerifyAnswer, Refusal>),
     Stored(Stored),
     Room(Room),

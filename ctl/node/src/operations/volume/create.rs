@@ -29,6 +29,7 @@ use blkrepl_disks::files::{self, NewVolume};
 use blkrepl_disks::inspect::{self, Inspection};
 use blkrepl_disks::orphan_files;
 use blkrepl_disks::pool::{Provided, SitedReplica};
+use blkrepl_disks::store::StoreLocation;
 use blkrepl_host::config::check_name;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
@@ -452,14 +453,20 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
     let looking = task::spawn_blocking(move || {
         let removed = orphan_files::remove(&place, cluster, me.node, &state);
         tracing::debug!(volume = %new.name, ?removed, "files of an earlier creation");
-        let mut findings = match at_site {
-            Some((place, sited)) => sited.examine(&place, &new, &neighbours),
+        let mut findings = match &at_site {
+            Some((place, sited)) => sited.examine(place, &new, &neighbours),
             None => {
                 inspect::examine(&place, &new.geometry, new.replicas.len().saturating_sub(1), &neighbours)
             }
         };
         if findings.refusal.is_none() && !overwrite {
             findings.refusal = orphan_files::next_step(&place, cluster, me, &state);
+        }
+        if let Some(store) = new.geometry.store().filter(|_| findings.refusal.is_none()) {
+            let (place, sited) = at_site.map_or((place, None), |(place, sited)| (place, Some(sited)));
+            let at = StoreLocation::new(place, sited, neighbours);
+            let fits = at.check_free().and_then(|()| at.room(new.geometry.size())?.check(store.size));
+            findings.refusal = fits.err().map(|why| why.to_string());
         }
         findings
     });

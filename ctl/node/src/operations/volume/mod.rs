@@ -16,6 +16,7 @@ pub(crate) mod restore;
 pub(crate) mod retry;
 pub(crate) mod settings;
 pub(crate) mod sites;
+pub(crate) mod snapshot_space;
 mod stored;
 pub(crate) mod verify;
 pub(crate) mod ways;

@@ -26,6 +26,7 @@ use blkrepl_disks::inspect::{self, Neighbour};
 use blkrepl_disks::pool::SitedReplica;
 use blkrepl_host::task;
 
+use super::snapshot_space;
 use crate::cluster::Cluster;
 use crate::cluster::calls::payload::{Growing, Obstacle, ResizeStep};
 use crate::cluster::calls::{self, Handler};
@@ -126,7 +127,8 @@ async fn grow_all(
     let measuring = Arc::clone(ops);
     task::spawn(async move { pools::measure(&measuring, &sited, state.applied).await });
     // Read the size again: a concurrent resize may have made the volume larger still.
-    let size = ops.state().volumes.get(&id).ok_or_else(gone)?.geometry.size();
+    let geometry = ops.state().volumes.get(&id).ok_or_else(gone)?.geometry;
+    let (size, remarks) = (geometry.size(), remarks + &snapshot_space::remark_if_small(name, &geometry));
     let text = format!(
         "volume {name} has {} now (before: {}). Devices of `blkrepl map` grow at once, other clients see the new size \
          when they connect again{remarks}",

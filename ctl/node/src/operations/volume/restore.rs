@@ -139,7 +139,8 @@ async fn take(
         }
     };
     let (wish, is_free) = (Wish::default(), |node| volume.replica(node).is_none());
-    let needed = taken_by_primary(ops, volume).await.unwrap_or(volume.geometry.size());
+    let whole = volume.geometry.size() + volume.geometry.store().map_or(0, |store| store.size);
+    let needed = taken_by_primary(ops, volume).await.unwrap_or(whole);
     let (fit, mut reasons) = sites::by_room(ops, state, wish, Some(volume.id), needed, is_free).await;
     for node in fit {
         let placing = Placing { overwrite: false, as_file: false, wish, instead_of: Some(away) };

@@ -79,7 +79,15 @@ mod tests {
 
     fn range(node: &str, offset: u64) -> RangeView {
         let (node, primary) = (node.into(), "n1".into());
-        RangeView { offset, length: 10, node, flaw: FlawWord::Differs, primary, repaired: false }
+        RangeView {
+            offset,
+            length: 10,
+            node,
+            flaw: FlawWord::Differs,
+            primary,
+            repaired: false,
+            in_snapshot_space: false,
+        }
     }
 
     #[test]

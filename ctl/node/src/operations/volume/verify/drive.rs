@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::Refusal;
-use blkrepl_api::verify::{FlawWord, RangeView, RunState, VerifyRun};
+use blkrepl_api::verify::{FlawWord, RangeView, RunState, SpaceProgress, VerifyRun};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::replica::{Flaw, FlawedRange, Verified, VerifyMode};
-use blkrepl_core::types::{BlockRange, Reign, VolumeId};
+use blkrepl_core::types::{BlockRange, Geometry, Reign, STORE_START, VolumeId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -87,6 +87,15 @@ async fn drive(ops: Arc<Operations>, id: VolumeId) -> VolumeId {
     id
 }
 
+/// Notes that a run has verified all blocks before `until`. Returns true if nothing is left.
+fn advance(run: &mut VerifyRun, geometry: &Geometry, until: u64) -> bool {
+    let block_size = u64::from(geometry.block_size());
+    (run.done_bytes, run.total_bytes) = (until.min(geometry.blocks()) * block_size, geometry.size());
+    let done_bytes = until.saturating_sub(STORE_START) * block_size;
+    run.snapshot_space = geometry.store().map(|store| SpaceProgress { done_bytes, total_bytes: store.size });
+    run.done_bytes == run.total_bytes && geometry.store().is_none_or(|store| done_bytes >= store.size)
+}
+
 struct Driver {
     ops: Arc<Operations>,
     id: VolumeId,
@@ -120,11 +129,10 @@ impl Driver {
                 (RunState::Stopped, Some(format!("{source} is not primary any more; {again}")));
         } else {
             let pass = self.pass(&volume, &run).await?;
-            let (size, block_size) = (volume.geometry.size(), u64::from(volume.geometry.block_size()));
-            (run.done_bytes, run.total_bytes) = (pass.until * block_size, size);
+            let is_whole = advance(&mut run, &volume.geometry, pass.until);
             run.note = (volume.replicas.len() == 1).then(|| "it has one replica, which was only read".into());
             run.add(pass.findings.iter().map(|finding| self.range(&volume, finding)).collect());
-            if run.done_bytes == size {
+            if is_whole {
                 run.state = RunState::Finished;
             }
             is_news = run.state == RunState::Finished || !pass.findings.is_empty();
@@ -138,14 +146,25 @@ impl Driver {
         interrupted.map_or(Ok(()), |why| Err(why.into()))
     }
 
-    /// Verifies the next blocks. Blocks that are holes in every copy count as verified.
+    /// The next blocks to read, and the block at which they end. Blocks of the volume that are holes in every copy
+    /// count as verified. The snapshot space comes after the volume, and has no holes.
+    async fn next_blocks(&self, volume: &VolumeRecord, run: &VerifyRun) -> (Vec<BlockRange>, u64) {
+        let (end, block_size) = (volume.geometry.blocks(), u64::from(volume.geometry.block_size()));
+        let from = run.done_bytes / block_size;
+        if let Some(store) = volume.geometry.store_blocks().filter(|_| from >= end) {
+            let done = run.snapshot_space.unwrap_or_default().done_bytes / block_size;
+            let rest = BlockRange::between(store.start.0 + done.min(store.count - 1), store.end());
+            return (vec![rest], store.end());
+        }
+        let call = calls::VerifyAllocation { volume: self.id, from: from.min(end - 1) };
+        let blocks = BlockRange::between(call.from, end);
+        let answers = call_replicas(&self.ops.cluster, volume, call).await;
+        to_read(blocks, answers.into_values().map(Result::ok).collect())
+    }
+
+    /// Verifies the next blocks.
     async fn pass(&self, volume: &VolumeRecord, run: &VerifyRun) -> Result<Verified, Refusal> {
-        let (ops, end) = (&self.ops, volume.geometry.blocks());
-        let from = (run.done_bytes / u64::from(volume.geometry.block_size())).min(end - 1);
-        let answers =
-            call_replicas(&ops.cluster, volume, calls::VerifyAllocation { volume: self.id, from }).await;
-        let copies = answers.into_values().map(Result::ok);
-        let (ranges, until) = to_read(BlockRange::between(from, end), copies.collect());
+        let (ops, (ranges, until)) = (&self.ops, self.next_blocks(volume, run).await);
         let last = ranges.last().map_or(0, BlockRange::end);
         let gone = || format!("the volume does not run on {}", ops.config.name);
         let (reply, mut ended) = tokio::sync::oneshot::channel();
@@ -168,10 +187,12 @@ impl Driver {
     }
 
     fn range(&self, volume: &VolumeRecord, finding: &FlawedRange) -> RangeView {
-        let bytes = volume.geometry.bytes_of(finding.blocks);
+        let (blocks, block_size) = (finding.blocks, u64::from(volume.geometry.block_size()));
+        let in_store = blocks.start.0.checked_sub(STORE_START);
         RangeView {
-            offset: bytes.offset,
-            length: bytes.len,
+            offset: in_store.unwrap_or(blocks.start.0) * block_size,
+            length: blocks.count * block_size,
+            in_snapshot_space: in_store.is_some(),
             node: self.ops.state().node_label(finding.node),
             flaw: match finding.flaw {
                 Flaw::Differs => FlawWord::Differs,
