@@ -110,6 +110,15 @@ event_kinds! {
     // Client hosts.
     Attached = "attached", Good;
     Detached = "detached", Good;
+    // Snapshots.
+    SnapshotCreated = "snapshot_created", Good;
+    SnapshotDeleted = "snapshot_deleted", Good;
+    SnapshotEvicted = "snapshot_evicted", Warn;
+    SnapshotsDamaged = "snapshots_damaged", Bad;
+    SnapshotsLost = "snapshots_lost", Bad;
+    RollbackStarted = "rollback_started", Busy;
+    RolledBack = "rolled_back", Good;
+    RollbackIncomplete = "rollback_incomplete", Bad;
     // Verification.
     Verified = "verified", Good;
     VerifyStopped = "verify_stopped", Good;

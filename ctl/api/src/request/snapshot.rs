@@ -26,7 +26,7 @@ pub struct SnapshotCreate {
     /// The point's id; `None` for a random one. A request with an id can be repeated, and makes one point.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<PointId>,
-    /// The point's time in seconds since 1970; `None` for now.
+    /// The point's time in seconds since 1970; `None` for the present time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<u64>,
 }

@@ -73,8 +73,8 @@ pub fn rollback(volume: &str, rollback: &Rollback) -> String {
     if *is_stuck {
         return format!(
             "the rollback of volume {volume} to {name} cannot end, because its snapshot space is damaged. The volume \
-             holds a mix of old and new content. `blkrepl volume set {volume} --snapshot-space 0` gives up all its \
-             snapshots and lets clients in again; then restore it from a backup"
+             holds a mix of old and new content. `blkrepl volume set {volume} --snapshot-space none` gives up all \
+             its snapshots and lets clients in again; then restore it from a backup"
         );
     }
     format!(

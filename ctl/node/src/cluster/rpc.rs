@@ -174,6 +174,7 @@ fn interpret<C: Call>(answer: NodeAnswer, name: &str) -> Result<C::Answer, CallE
     match answer {
         NodeAnswer::Adopted(AdoptAnswer::Refused(refusal))
         | NodeAnswer::Released(ReleaseAnswer::Refused(refusal))
+        | NodeAnswer::Snapshot(Err(refusal))
         | NodeAnswer::Verify(Err(refusal)) => Err(CallError::Refused(refusal)),
         NodeAnswer::Refused(body) if C::REFUSAL == RefusalForm::Plain => Err(CallError::Refused(body.into())),
         NodeAnswer::Refused(body) => Err(CallError::Unknown(body.into())),

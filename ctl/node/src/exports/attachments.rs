@@ -22,6 +22,7 @@
 //! [`ATTACHMENT_GRACE`]: connected::ATTACHMENT_GRACE
 
 mod connected;
+pub(crate) mod rollback;
 
 use std::collections::BTreeMap;
 use std::fmt;

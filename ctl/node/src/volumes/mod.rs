@@ -17,6 +17,7 @@ mod relocate;
 mod retire;
 mod room;
 mod sites;
+mod snapshots;
 pub(crate) mod verify;
 mod written;
 
@@ -136,6 +137,8 @@ enum FromVolume {
     SessionLost(NodeId),
     /// TLS refused data on an open connection: the reason's name, and its text.
     Refused(&'static str, String),
+    /// Something has happened to the snapshots.
+    Snapshots(blkrepl_snapshots::Notice),
     /// The published status changed.
     Status(Arc<ReplicaStatus>),
 }
@@ -156,6 +159,9 @@ impl blkrepl_reactor::VolumeHooks for Hooks {
     }
     fn refused(&mut self, reason: &'static str, text: &str) {
         let _stopping = self.0.send(FromVolume::Refused(reason, text.to_owned()));
+    }
+    fn snapshot_notice(&mut self, notice: blkrepl_snapshots::Notice) {
+        let _stopping = self.0.send(FromVolume::Snapshots(notice));
     }
     fn status_changed(&mut self, status: Arc<ReplicaStatus>) {
         let _stopping = self.0.send(FromVolume::Status(status));
@@ -472,6 +478,11 @@ impl Volumes {
                     let state = self.cluster.state();
                     let name = state.volumes.get(&id).map_or(&name, |volume| &volume.name);
                     self.events.record(Some(name), describe(&event, |n| state.node_label(n)));
+                }
+                FromVolume::Snapshots(notice) => {
+                    let state = self.cluster.state();
+                    let name = state.volumes.get(&id).map_or(&name, |volume| &volume.name);
+                    self.events.record(Some(name), snapshots::event_of(name, &notice));
                 }
                 FromVolume::SessionLost(node) => redial.lost(node),
                 FromVolume::Refused(reason, text) => {

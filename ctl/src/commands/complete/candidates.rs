@@ -24,6 +24,10 @@ enum Takes {
     File,
     /// `NODE:PATH`.
     FileOfNode,
+    /// A point with its volumes, such as `db,wal@monday`. The name of a new point is left to the user.
+    Point {
+        is_new: bool,
+    },
 }
 
 /// The completions for the last of `words`, which are the words after the program's name. Empty if nothing fits.
@@ -88,6 +92,8 @@ fn takes(path: &str, arg: &Arg) -> Option<Takes> {
         (_, "FILE" | "DIR" | "DEVICE") => return Some(Takes::File),
         _ if arg.get_value_hint() == ValueHint::AnyPath => return Some(Takes::File),
         (_, "NODE:PATH") => return Some(Takes::FileOfNode),
+        (_, "VOLUME@NAME" | "VOLUMES@NAME") => return Some(Takes::Point { is_new: false }),
+        (_, "VOLUMES[@NAME]") => return Some(Takes::Point { is_new: true }),
         (_, "VOLUME" | "VOLUMES") => Names::Volumes,
         (_, "VOLUME|DEVICE") => Names::Mapped,
         (_, "NODE" | "NODES" | "REPLICAS") => Names::Nodes,
@@ -105,10 +111,26 @@ fn values(takes: Takes, socket: &Path, typed: &str) -> Vec<CompletionCandidate> 
     let (names, end) = match takes {
         // The user is typing an option, so there is no need to ask the node.
         _ if typed.starts_with('-') => return Vec::new(),
+        Takes::Point { is_new } => return points(socket, typed, is_new),
         Takes::Name(names) => (names, ""),
         Takes::FileOfNode if !typed.contains(':') => (Names::Nodes, ":"),
         Takes::File | Takes::FileOfNode => return vec![CompletionCandidate::new(FILES)],
     };
     let fitting = names.look_up(socket).into_iter().filter(|name| name.starts_with(typed));
     fitting.map(|name| CompletionCandidate::new(name + end)).collect()
+}
+
+/// Completes the last volume of a list, or the name of a point that all volumes of the list have.
+fn points(socket: &Path, typed: &str, is_new: bool) -> Vec<CompletionCandidate> {
+    let listed = typed.split('@').next().unwrap_or_default();
+    let (before, earlier) =
+        listed.rsplit_once(',').map_or(("", ""), |(list, _)| (&listed[..=list.len()], list));
+    let known = if is_new { Names::Volumes } else { Names::Points }.look_up(socket);
+    let suits = |name: &&String| {
+        let (volume, point) = name.split_at(name.find('@').unwrap_or(name.len()));
+        let has_it = |other: &str| other != volume && known.contains(&format!("{other}{point}"));
+        earlier.split_terminator(',').all(has_it)
+    };
+    let whole = known.iter().filter(suits).map(|name| format!("{before}{name}"));
+    whole.filter(|word| word.starts_with(typed)).map(CompletionCandidate::new).collect()
 }

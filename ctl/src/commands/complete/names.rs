@@ -25,6 +25,8 @@ pub(super) enum Names {
     Attached,
     /// Volumes that are mapped on this machine, and their devices.
     Mapped,
+    /// Snapshots and bookmarks, as `db@monday`.
+    Points,
 }
 
 impl Names {
@@ -57,6 +59,14 @@ impl Names {
                     .flat_map(|node| node.storage)
                     .filter_map(|s| s.pool)
                     .collect();
+            }
+            Self::Points => {
+                let listed = client::ask(socket, &request::SnapshotList { volume: None }, LOOKUP_TIMEOUT);
+                let mut names = Vec::new();
+                for of in listed.unwrap_or_default().volumes {
+                    names.extend(of.points.iter().map(|point| format!("{}@{}", of.volume, point.name)));
+                }
+                return names;
             }
             Self::Mapped => {
                 let all = blkrepl_device::mapped().unwrap_or_default().into_iter();

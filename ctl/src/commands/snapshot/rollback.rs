@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blkrepl_api::events::EventKind;
 use blkrepl_api::snapshots::{PointName, text};
 use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
 use blkrepl_host::console;
@@ -46,6 +47,9 @@ impl SnapshotRollbackArgs {
             for volume in volumes {
                 self.wait_for_end(invocation, volume)?;
             }
+            for volume in volumes {
+                check_complete(invocation, volume)?;
+            }
             let subject = if volumes.len() == 1 { "volume" } else { "volumes" };
             done = Done { text: format!("rolled {subject} {} back to {name}", volumes.join(", ")), ..done };
         }
@@ -77,5 +81,19 @@ impl SnapshotRollbackArgs {
             std::thread::sleep(pause);
             pause = (pause * 2).min(POLL_INTERVAL.1);
         }
+    }
+}
+
+/// Fails if the volume's last rollback has left out a part of the snapshot. Only the primary's events tell that.
+fn check_complete(invocation: &Invocation, volume: &str) -> Result<(), Refusal> {
+    let primary = invocation.volume(volume)?.primary;
+    let events =
+        primary.and_then(|node| invocation.ask(&request::EventsOf { node }).ok()).unwrap_or_default();
+    let ends = [EventKind::RolledBack, EventKind::RollbackIncomplete];
+    match events.iter().rfind(|event| event.volume.as_deref() == Some(volume) && ends.contains(&event.kind)) {
+        Some(end) if end.kind == EventKind::RollbackIncomplete => {
+            Err(format!("volume {volume}: {}", end.text).into())
+        }
+        _ => Ok(()),
     }
 }

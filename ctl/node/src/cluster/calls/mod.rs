@@ -24,15 +24,16 @@ use blkrepl_disks::drbd::{Parting, Side};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
 use blkrepl_disks::size::AdoptedSize;
+use blkrepl_snapshots::{Inventory, PointId};
 
 use super::reports::OwnReplicas;
 use payload::{
-    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, SpaceReport,
-    SpaceStep, Stored, VerifyRecord,
+    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, SnapshotStep,
+    SpaceReport, SpaceStep, Stored, VerifyRecord,
 };
 use wire::{
     AdoptAnswer, AdoptCall, DoctorAnswer, DoctorCall, NodeAnswer, NodeCall, RefusalForm, ReleaseAnswer,
-    ReleaseCall, VerifyAnswer, VerifyCall,
+    ReleaseCall, SnapshotAnswer, SnapshotCall, VerifyAnswer, VerifyCall,
 };
 
 /// A request from one node to another, with the type of its answer.
@@ -330,6 +331,27 @@ calls! {
         call: [NodeCall::Verify(volume, VerifyCall::Allocation(from))],
         answer: |allocation| [NodeAnswer::Verify(Ok(VerifyAnswer::Allocation(allocation)))],
         refusal: InVerify,
+    }
+
+    /// To the primary: list the volume's snapshots and bookmarks.
+    SnapshotInventory { volume: VolumeId } -> Inventory {
+        call: [NodeCall::Snapshot(volume, SnapshotCall::Inventory)],
+        answer: |inventory| [NodeAnswer::Snapshot(Ok(SnapshotAnswer::Inventory(inventory)))],
+        refusal: InSnapshot,
+    }
+
+    /// To the primary: count the bytes that were written since a point.
+    SnapshotChanges { volume: VolumeId, since: PointId } -> u64 {
+        call: [NodeCall::Snapshot(volume, SnapshotCall::Changes(since))],
+        answer: |bytes| [NodeAnswer::Snapshot(Ok(SnapshotAnswer::Bytes(bytes)))],
+        refusal: InSnapshot,
+    }
+
+    /// To the primary: make, delete or return to a point.
+    SnapshotChange { volume: VolumeId, step: SnapshotStep } -> () {
+        call: [NodeCall::Snapshot(volume, SnapshotCall::Change(step))],
+        answer: |()| [NodeAnswer::Snapshot(Ok(SnapshotAnswer::Done))],
+        refusal: InSnapshot,
     }
 
     /// Report whether your replica is on a device, and when it was last written.

@@ -7,7 +7,7 @@ use blkrepl_core::types::{Fingerprint, Growth, Incarnation, Member, Reign, Store
 use blkrepl_disks::drbd::DiskOwner;
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::store::StoreRoom;
-use blkrepl_snapshots::Inventory;
+use blkrepl_snapshots::{Inventory, NewPoint, PointId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::reports::OwnReplicas;
@@ -20,6 +20,25 @@ pub(crate) struct NodeStanding {
     /// Whether the node has a lease; `None` if the node did not report that.
     pub has_lease: Option<bool>,
     pub own: OwnReplicas,
+}
+
+/// What a primary is to do with the points of a volume.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum SnapshotStep {
+    /// Make a point in this volume alone.
+    Create(NewPoint),
+    /// Hold the writes for a point of a group. `attempt` is random, and the same for all volumes.
+    Hold { point: NewPoint, attempt: u128 },
+    /// Make the point for which this attempt holds the writes.
+    Cut { id: PointId, attempt: u128 },
+    /// End the hold of this attempt without a point.
+    Release { id: PointId, attempt: u128 },
+    /// Delete a point, or only its content.
+    Delete { id: PointId, keep_bookmark: bool },
+    /// Fail if a client stands in the way of a rollback.
+    CheckUnused,
+    /// Record a rollback to this snapshot.
+    Rollback(PointId),
 }
 
 /// One reading of a node's wall clock and boot-time clock.

@@ -91,6 +91,39 @@ fn calls_about_pools_keep_their_lines() {
 }
 
 #[test]
+fn calls_about_snapshots_keep_their_lines() {
+    let (volume, id) = (VOLUME, format!(r#""{:032x}""#, 9));
+    let point = format!(r#""id":{id},"name":"a","time":3,"origin":"manual","group":2"#);
+    let sent = |call: &str| format!(r#"{{"Snapshot":[$VOLUME,{call}]}}"#);
+    let answered = |answer: &str| format!(r#"{{"Snapshot":{{"Ok":{answer}}}}}"#);
+    let inventory = concat!(
+        r#"{"Inventory":{"points":[{"point":{POINT,"kind":"evicted","size":4},"own_bytes":5,"kept_bytes":6,"#,
+        r#""changed_bytes":7}],"used_bytes":1,"room_bytes":2,"chunk_bytes":3,"#,
+        r#""rollback":{"name":"a","done_bytes":1,"total_bytes":2,"is_stuck":false}}}"#
+    );
+    check(
+        SnapshotInventory { volume },
+        &sent(r#""Inventory""#),
+        &answered(&inventory.replace("POINT", &point)),
+    );
+    let changes = SnapshotChanges { volume, since: PointId(9) };
+    check(changes, &sent(&format!(r#"{{"Changes":{id}}}"#)), &answered(r#"{"Bytes":4096}"#));
+    for step in [
+        r#"{"Create":{POINT,"keeps_content":true}}"#,
+        r#"{"Hold":{"point":{POINT,"keeps_content":true},"attempt":$VOLUME}}"#,
+        r#"{"Cut":{"id":ID,"attempt":1}}"#,
+        r#"{"Release":{"id":ID,"attempt":1}}"#,
+        r#"{"Delete":{"id":ID,"keep_bookmark":true}}"#,
+        r#""CheckUnused""#,
+        r#"{"Rollback":ID}"#,
+    ] {
+        let step = step.replace("POINT", &point).replace("ID", &id);
+        let line = sent(&format!(r#"{{"Change":{step}}}"#));
+        check(SnapshotChange { volume, step: value(&step) }, &line, &answered(r#""Done""#));
+    }
+}
+
+#[test]
 fn calls_about_a_node_keep_their_lines() {
     check(Replicas {}, r#""Replicas""#, r#"{"Replicas":$OWN}"#);
     check(ReplicasOf { of: NODE }, r#"{"ReplicasOf":2}"#, r#"{"Replicas":$OWN}"#);

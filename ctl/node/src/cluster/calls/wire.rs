@@ -15,11 +15,12 @@ use blkrepl_disks::drbd::{Parting, Side};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
 use blkrepl_disks::size::AdoptedSize;
+use blkrepl_snapshots::{Inventory, PointId};
 use serde::{Deserialize, Serialize};
 
 use super::payload::{
-    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, SpaceReport,
-    SpaceStep, Stored, VerifyRecord,
+    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, SnapshotStep,
+    SpaceReport, SpaceStep, Stored, VerifyRecord,
 };
 use crate::cluster::reports::OwnReplicas;
 
@@ -44,6 +45,7 @@ pub(crate) enum NodeCall {
     Grow { volume: VolumeId, size: u64, task: ResizeStep },
     Reserve { volume: VolumeId, known: LogIndex, step: SpaceStep },
     Verify(VolumeId, VerifyCall),
+    Snapshot(VolumeId, SnapshotCall),
     Stored(VolumeId),
     AcceptPool(Backing),
     Measure(LogIndex),
@@ -75,6 +77,7 @@ pub(crate) enum NodeAnswer {
     Growing(Box<Growing>),
     Space(Box<SpaceReport>),
     Verify(Result<VerifyAnswer, Refusal>),
+    Snapshot(Result<SnapshotAnswer, Refusal>),
     Stored(Stored),
     Room(Room),
     Storage(Vec<StorageView>),
@@ -94,6 +97,7 @@ pub(crate) enum RefusalForm {
     InAdopted,
     InReleased,
     InVerify,
+    InSnapshot,
 }
 
 impl RefusalForm {
@@ -103,6 +107,7 @@ impl RefusalForm {
             Self::InAdopted => NodeAnswer::Adopted(AdoptAnswer::Refused(refusal)),
             Self::InReleased => NodeAnswer::Released(ReleaseAnswer::Refused(refusal)),
             Self::InVerify => NodeAnswer::Verify(Err(refusal)),
+            Self::InSnapshot => NodeAnswer::Snapshot(Err(refusal)),
         }
     }
 }
@@ -153,6 +158,20 @@ pub(crate) enum ReleaseAnswer {
     Remains(Option<Remains>),
     Done,
     Refused(Refusal),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum SnapshotCall {
+    Inventory,
+    Changes(PointId),
+    Change(SnapshotStep),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum SnapshotAnswer {
+    Inventory(Inventory),
+    Bytes(u64),
+    Done,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -146,6 +146,11 @@ impl Connected {
         self.all().filter(|c| c.only_reads).map(|c| c.client.as_str())
     }
 
+    /// The client of each connection that may write, or may ask to.
+    pub(super) fn users(&self) -> impl Iterator<Item = &str> {
+        self.all().filter(|c| !c.only_reads).map(|c| c.client.as_str())
+    }
+
     /// The clients that may write.
     pub(super) fn writers(&self) -> BTreeSet<&str> {
         self.all().filter(|c| c.writes).map(|c| c.client.as_str()).collect()

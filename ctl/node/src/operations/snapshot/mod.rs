@@ -1,33 +1,35 @@
-//! Operations on snapshots and bookmarks.
+//! Operations on snapshots and bookmarks, one file for each command. Only a volume's primary knows its points, so each
+//! operation calls the primary: `primary` makes those calls, and `answer` carries them out. `cut` makes a point in
+//! several volumes at one instant.
 
-use std::sync::Arc;
+mod answer;
+mod create;
+mod cut;
+mod delete;
+mod list;
+mod primary;
+mod rollback;
 
-use blkrepl_api::request::{SnapshotChanged, SnapshotCreate, SnapshotDelete, SnapshotRollback};
-use blkrepl_api::snapshots::{ChangedView, SnapshotsView};
-use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_api::Refusal;
+use blkrepl_api::snapshots::{check_point_name, check_volumes};
+use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 
-use crate::operations::Operations;
+pub(super) use self::answer::Holds;
+pub(crate) use self::create::create;
+pub(crate) use self::delete::delete;
+pub(crate) use self::list::{changed, inventory, list};
+pub(crate) use self::rollback::rollback;
+use crate::cluster::lookup::{check_level, find_volume};
 
-fn unsupported<T>() -> Result<T, Refusal> {
-    Err(RefusalKind::Unsupported.with("this node keeps no snapshots"))
-}
-
-pub(crate) async fn create(_: &Arc<Operations>, _: &SnapshotCreate) -> Result<Done, Refusal> {
-    unsupported()
-}
-
-pub(crate) async fn delete(_: &Arc<Operations>, _: &SnapshotDelete) -> Result<Done, Refusal> {
-    unsupported()
-}
-
-pub(crate) async fn rollback(_: &Arc<Operations>, _: &SnapshotRollback) -> Result<Done, Refusal> {
-    unsupported()
-}
-
-pub(crate) async fn list(_: &Arc<Operations>, _: Option<&str>) -> Result<SnapshotsView, Refusal> {
-    unsupported()
-}
-
-pub(crate) async fn changed(_: &Arc<Operations>, _: &SnapshotChanged) -> Result<ChangedView, Refusal> {
-    unsupported()
+/// Checks the names of a request about a point, and looks up its volumes.
+fn find_volumes<'a>(
+    state: &'a ClusterState,
+    volumes: &[String],
+    name: &str,
+) -> Result<Vec<&'a VolumeRecord>, Refusal> {
+    check_volumes(volumes)?;
+    check_point_name(name)?;
+    let records = volumes.iter().map(|volume| find_volume(state, volume)).collect::<Result<_, _>>()?;
+    check_level(state, Level::SNAPSHOTS, "keep snapshots")?;
+    Ok(records)
 }

@@ -8,9 +8,10 @@ use blkrepl_api::verify::date;
 use blkrepl_api::{Refusal, RefusalKind, size};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::{NodeId, VolumeId};
+use blkrepl_snapshots::PointKind;
 
 use super::stored;
-use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
+use crate::cluster::rpc::{CALL_TIMEOUT, STATUS_CALL_TIMEOUT};
 use crate::cluster::{Cluster, calls};
 use crate::operations::Operations;
 use crate::operations::status::status;
@@ -73,6 +74,26 @@ pub(crate) async fn describe(cluster: &Cluster, volume: &VolumeRecord) -> String
         None => "last write unknown".into(),
     };
     format!("volume {} ({}, {used})", volume.name, size::bytes(volume.geometry.size()))
+}
+
+/// A remark, which begins with a comma, about the snapshots that go with a volume; empty if it has none.
+pub(crate) async fn with_points(cluster: &Cluster, volume: &VolumeRecord) -> String {
+    if volume.geometry.store().is_none() {
+        return String::new();
+    }
+    let asked = calls::SnapshotInventory { volume: volume.id };
+    let inventory = match volume.primary {
+        Some(primary) => cluster.call(primary.node, asked, CALL_TIMEOUT).await.ok(),
+        None => None,
+    };
+    let Some(inventory) = inventory else {
+        return ", with any snapshots that it has".into();
+    };
+    match inventory.points.iter().filter(|listed| listed.point.kind == PointKind::Snapshot).count() {
+        0 => String::new(),
+        1 => ", with its snapshot".into(),
+        count => format!(", with its {count} snapshots"),
+    }
 }
 
 /// Waits until the nodes that answer have removed their replicas, so that the next command finds their paths and disks

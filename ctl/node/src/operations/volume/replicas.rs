@@ -525,10 +525,12 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         )));
     }
     let nodes: Vec<NodeId> = record.replicas.iter().map(|r| r.node).collect();
+    let with_points = removal::with_points(&ops.cluster, record).await;
     if is_dry {
         let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();
         let text = removal::describe(&ops.cluster, record).await;
-        return Ok(dry_run(&ops.cluster, record, format!("{text} would be deleted on {}", on.join(", "))));
+        let text = format!("{text} would be deleted on {}{with_points}", on.join(", "));
+        return Ok(dry_run(&ops.cluster, record, text));
     }
     let answers = status(ops).await;
     let away = nodes.iter().filter(|id| answers.nodes.iter().any(|n| n.id == id.0 && !n.reachable));
@@ -537,8 +539,10 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
     let [later, away] =
         [later, away].map(|ids| ids.into_iter().map(|id| state.node_label(id)).collect::<Vec<_>>());
     ops.cluster.submit(ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch }).await?;
-    let mut text =
-        format!("volume {name} is deleted{}", removal::wait_gone(&ops.cluster, record.id, &nodes).await);
+    let mut text = format!(
+        "volume {name} is deleted{with_points}{}",
+        removal::wait_gone(&ops.cluster, record.id, &nodes).await
+    );
     if !later.is_empty() {
         text += &format!("; its replica on {} is removed when that node is back", later.join(", "));
     }

@@ -1,0 +1,72 @@
+//! A rollback writes to a volume, so it takes its turn like a client host: only while no other host uses the volume,
+//! and in a tenure of its own. A device that was away then learns that its cache is out of date.
+
+use std::sync::Arc;
+
+use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_cluster::VolumeRecord;
+use blkrepl_core::types::VolumeId;
+use tokio::time::Instant;
+
+use super::{Attachments, HOLDER_INTERVAL, HOLDER_TIMEOUT, attach_op, change, detach};
+
+/// The name under which a rollback is attached. The name of a client host has no blank.
+const ROLLBACK: &str = "a rollback";
+
+/// Fails if a client host may write to a volume that is served here, or may come back to write.
+pub(crate) async fn check_unused(attachments: &Attachments, volume: VolumeId) -> Result<(), Refusal> {
+    // The client may have hung up a moment ago.
+    let give_up = Instant::now() + HOLDER_TIMEOUT;
+    loop {
+        match unused(attachments, volume) {
+            Err(refusal) if refusal.kind == RefusalKind::InUse && Instant::now() < give_up => {
+                tokio::time::sleep(HOLDER_INTERVAL).await;
+            }
+            result => return result.map(drop),
+        }
+    }
+}
+
+/// Begins a new tenure, and then runs `begin`, which records the rollback. No client is admitted in between, because
+/// it would cache the old content in a tenure that stays valid.
+pub(crate) async fn in_new_tenure(
+    attachments: &Attachments,
+    volume: VolumeId,
+    begin: impl Future<Output = Result<(), Refusal>>,
+) -> Result<(), Refusal> {
+    let gate = attachments.of(volume, |connected| Arc::clone(&connected.gate));
+    let _turn = gate.lock().await;
+    let uncertain = |refusal: Refusal| RefusalKind::Uncertain.with(refusal.text);
+    let record = unused(attachments, volume)?;
+    if let Some(left) = &record.attached {
+        detach(attachments, &record, left).await.map_err(uncertain)?;
+    }
+    let attach = attach_op(&record, ROLLBACK, attachments.cluster.me(), None, true);
+    let attached = change(attachments, attach).await;
+    // From here on the attachment stands in nobody's way, whether or not it was made and whether or not it ends below.
+    attachments.of(volume, |connected| connected.never_came(ROLLBACK, Instant::now()));
+    attached.map_err(uncertain)?;
+    if let Some(own) = &unused(attachments, volume)?.attached {
+        detach(attachments, &record, own).await.map_err(uncertain)?;
+    }
+    begin.await
+}
+
+/// The record of a volume that is served here and that no client uses.
+fn unused(attachments: &Attachments, volume: VolumeId) -> Result<VolumeRecord, Refusal> {
+    let state = attachments.cluster.state();
+    let record = state.volumes.get(&volume).filter(|v| v.primary == Some(attachments.cluster.me()));
+    let record = record.ok_or_else(|| RefusalKind::Unreachable.with("the volume's primary has changed"))?;
+    let user = attachments.of(volume, |connected| {
+        let stays = |holder: &&str| *holder != ROLLBACK && !connected.is_over(holder, Instant::now());
+        record.holder().filter(stays).or(connected.users().next()).map(str::to_owned)
+    });
+    let name = &record.name;
+    match user {
+        None => Ok(record.clone()),
+        Some(user) => Err(RefusalKind::InUse.with(format!(
+            "{user} uses volume {name}. Unmount it there and type `blkrepl unmap {name}`. If that host is gone: \
+             `blkrepl detach {name} --client {user}`"
+        ))),
+    }
+}

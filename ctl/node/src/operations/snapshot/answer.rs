@@ -1,0 +1,154 @@
+//! The primary's side of the calls about snapshots: passes them to the volume's thread.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, VolumeId};
+use blkrepl_host::task;
+use blkrepl_snapshots::{Answer, Command, Inventory, PointId, SnapshotError};
+use tokio::sync::oneshot;
+
+use crate::cluster::calls::payload::SnapshotStep;
+use crate::cluster::calls::{self, Handler};
+use crate::exports::attachments::rollback;
+use crate::lock;
+use crate::operations::Operations;
+
+/// How long the volume's thread may take for a command. Shorter than the timeout of the call.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// For each volume whose writes were held here: the attempt that holds them.
+///
+/// All attempts of one request use one point id. A late cut of an earlier attempt must not end the present hold,
+/// because the other volumes may not be held yet.
+#[derive(Default)]
+pub(crate) struct Holds(Mutex<BTreeMap<VolumeId, u128>>);
+
+impl Holds {
+    /// Forgets the hold of `attempt`; false if the volume's last hold is not that attempt's.
+    fn end(&self, volume: VolumeId, attempt: u128) -> bool {
+        let mut holds = lock(&self.0);
+        holds.get(&volume) == Some(&attempt) && holds.remove(&volume).is_some()
+    }
+}
+
+impl Handler<calls::SnapshotInventory> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::SnapshotInventory) -> Result<Inventory, Refusal> {
+        list(self, call.volume).await.map(Arc::unwrap_or_clone)
+    }
+}
+
+impl Handler<calls::SnapshotChanges> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::SnapshotChanges) -> Result<u64, Refusal> {
+        let asked = Command::Changes { since: call.since, until: None };
+        let Answer::Changes(changes) = command(self, call.volume, asked).await? else {
+            return Err("the volume has not answered with its changes".into());
+        };
+        // The set of a large volume is long, and this thread renews the leases.
+        let blocks = task::spawn_blocking(move || changes.runs(0).map(|run| run.count).sum::<u64>());
+        Ok(blocks.await.map_err(Refusal::failed)? * u64::from(BLOCK_SIZE_DEFAULT))
+    }
+}
+
+impl Handler<calls::SnapshotChange> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::SnapshotChange) -> Result<(), Refusal> {
+        let volume = call.volume;
+        let asked = match call.step {
+            SnapshotStep::Create(point) => Command::Create(point),
+            SnapshotStep::Hold { point, attempt } => {
+                let id = point.id;
+                command(self, volume, Command::Hold(point)).await?;
+                // If an earlier attempt has made the point after all, the command has succeeded without a hold.
+                let inventory = self.volumes.handle(volume).and_then(|handle| handle.inventory());
+                if inventory.is_none_or(|now| now.points.iter().any(|listed| listed.point.id == id)) {
+                    return Err(refusal(self, volume, &SnapshotError::Lapsed));
+                }
+                lock(&self.holds.0).insert(volume, attempt);
+                return Ok(());
+            }
+            SnapshotStep::Cut { id, attempt } if self.holds.end(volume, attempt) => Command::Cut(id),
+            SnapshotStep::Cut { .. } => return Err(refusal(self, volume, &SnapshotError::Lapsed)),
+            SnapshotStep::Release { id, attempt } if self.holds.end(volume, attempt) => Command::Release(id),
+            SnapshotStep::Release { .. } => return Ok(()),
+            SnapshotStep::Delete { id, keep_bookmark } => Command::Delete { id, keep_bookmark },
+            SnapshotStep::CheckUnused => return rollback::check_unused(&self.attachments, volume).await,
+            SnapshotStep::Rollback(id) => return begin_rollback(self, volume, id).await,
+        };
+        command(self, volume, asked).await.map(drop)
+    }
+}
+
+async fn begin_rollback(ops: &Operations, volume: VolumeId, id: PointId) -> Result<(), Refusal> {
+    let begin = async { command(ops, volume, Command::Rollback(id)).await.map(drop) };
+    // A rollback that is under way admits no client, and has its tenure.
+    if list(ops, volume).await?.rollback.is_some() {
+        return begin.await;
+    }
+    rollback::in_new_tenure(&ops.attachments, volume, begin).await
+}
+
+async fn list(ops: &Operations, volume: VolumeId) -> Result<Arc<Inventory>, Refusal> {
+    match command(ops, volume, Command::List).await? {
+        Answer::Inventory(inventory) => Ok(inventory),
+        _ => Err("the volume has not answered with its snapshots".into()),
+    }
+}
+
+async fn command(ops: &Operations, volume: VolumeId, command: Command) -> Result<Answer, Refusal> {
+    let Some(handle) = ops.volumes.handle(volume).filter(|handle| handle.status().serving) else {
+        return Err(refusal(ops, volume, &SnapshotError::NoStore));
+    };
+    let (reply, answer) = oneshot::channel();
+    handle.snapshots(command, move |result| drop(reply.send(result)));
+    match tokio::time::timeout(COMMAND_TIMEOUT, answer).await {
+        Ok(answer) => {
+            answer.unwrap_or(Err(SnapshotError::Interrupted)).map_err(|error| refusal(ops, volume, &error))
+        }
+        Err(_) => {
+            let name = name_of(ops, volume);
+            Err(RefusalKind::Uncertain.with(format!(
+                "volume {name} has not answered within {} s; see `blkrepl why {name}`",
+                COMMAND_TIMEOUT.as_secs()
+            )))
+        }
+    }
+}
+
+fn name_of(ops: &Operations, volume: VolumeId) -> String {
+    ops.state().volumes.get(&volume).map_or_else(|| volume.to_string(), |record| record.name.clone())
+}
+
+/// The refusal for an error of the volume's thread. Its kind tells the caller whether another try may succeed.
+fn refusal(ops: &Operations, volume: VolumeId, error: &SnapshotError) -> Refusal {
+    let name = name_of(ops, volume);
+    let kind = match error {
+        SnapshotError::NoStore => {
+            let text =
+                format!("{} does not serve volume {name} now; see `blkrepl why {name}`", ops.config.name);
+            return RefusalKind::Unreachable.with(text);
+        }
+        SnapshotError::Lapsed => RefusalKind::Unreachable,
+        SnapshotError::Interrupted => RefusalKind::Uncertain,
+        SnapshotError::Busy => RefusalKind::NotInSync,
+        SnapshotError::Exists(_) => RefusalKind::Exists,
+        SnapshotError::BadName | SnapshotError::WrongOrder => RefusalKind::Invalid,
+        SnapshotError::NotFound | SnapshotError::Bookmark(_) => RefusalKind::NotFound,
+        SnapshotError::RollingBack(_) | SnapshotError::InUse => RefusalKind::InUse,
+        SnapshotError::TooMany => RefusalKind::Failed,
+    };
+    kind.with(format!("volume {name}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_attempt_that_holds_a_volume_ends_the_hold() {
+        let (holds, volume) = (Holds::default(), VolumeId(1));
+        lock(&holds.0).insert(volume, 2);
+        assert_eq!([1, 2, 2].map(|attempt| holds.end(volume, attempt)), [false, true, false]);
+    }
+}

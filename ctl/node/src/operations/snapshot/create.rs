@@ -1,0 +1,127 @@
+//! `snapshot create`: reserves snapshot space if need be, and tries to make the point until a failover has passed.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blkrepl_api::events::EventKind;
+use blkrepl_api::request::SnapshotCreate;
+use blkrepl_api::snapshots::text;
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::VolumeRecord;
+use blkrepl_host::random::random_id;
+use blkrepl_snapshots::{NewPoint, Origin, PointId};
+
+use super::cut::cut;
+use super::delete::remove;
+use super::find_volumes;
+use super::list::snapshots_of;
+use super::primary::{FAILOVER_TIMEOUT, RETRY_INTERVAL, may_pass};
+use crate::events::{NewEvent, wall_seconds};
+use crate::operations::Operations;
+use crate::operations::outcome::done;
+use crate::operations::volume::snapshot_space;
+
+/// The longest pause between two attempts. Each attempt may hold writes, so the pause grows.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// Makes a snapshot or bookmark. A request with an id may be repeated.
+pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> Result<Done, Refusal> {
+    let state = ops.state();
+    let volumes = find_volumes(&state, &request.volumes, &request.name)?;
+    let (mut lines, mut again) = (Vec::new(), false);
+    for volume in &volumes {
+        if volume.geometry.store().is_none() {
+            let step = snapshot_space::reserve(ops, volume, None).await?;
+            again |= step.again;
+            lines.push(step.text);
+        }
+    }
+    if again {
+        return Ok(done(&ops.cluster, volumes[0].id, lines.join("\n")).going());
+    }
+    // The records have their snapshot space now.
+    let state = ops.state();
+    let volumes = find_volumes(&state, &request.volumes, &request.name)?;
+    let id = request.id.map_or_else(|| random_id().map(PointId), Ok).map_err(Refusal::failed)?;
+    make(ops, &volumes, request, id).await?;
+    let kind = if request.bookmark { "bookmark" } else { "snapshot" };
+    let text = format!("made {kind} {}@{}", request.volumes.join(","), request.name);
+    // A schedule would push all other events out of the ring.
+    if request.origin != Origin::Schedule {
+        for volume in &volumes {
+            ops.events.record(Some(&volume.name), NewEvent::new(EventKind::SnapshotCreated, text.clone()));
+        }
+    }
+    lines.push(text);
+    Ok(done(&ops.cluster, volumes[0].id, lines.join("\n")))
+}
+
+/// Makes attempts until all volumes have the point. After a failure none has it, or the refusal says otherwise.
+async fn make(
+    ops: &Arc<Operations>,
+    volumes: &[&VolumeRecord],
+    request: &SnapshotCreate,
+    id: PointId,
+) -> Result<(), Refusal> {
+    let (give_up, mut pause) = (Instant::now() + FAILOVER_TIMEOUT, RETRY_INTERVAL);
+    loop {
+        match count_made(ops, volumes, &request.name, id).await? {
+            0 => {}
+            made if made == volumes.len() => return Ok(()),
+            // An interrupted request has left a part of the group. The rest would be of a later instant.
+            _ => remove(&ops.cluster, volumes, id, false).await?,
+        }
+        let point = NewPoint {
+            id,
+            name: request.name.clone(),
+            time: request.time.unwrap_or_else(wall_seconds),
+            origin: request.origin,
+            group: u16::try_from(volumes.len()).map_err(Refusal::invalid)?,
+            keeps_content: !request.bookmark,
+        };
+        let Err(refusal) = cut(&ops.cluster, volumes, &point).await else { return Ok(()) };
+        let goes_on = may_pass(&refusal) && Instant::now() < give_up;
+        // A single point is good whenever it was cut, unless its file systems had to be frozen then.
+        let may_stay = goes_on && volumes.len() == 1 && !request.freeze;
+        if !may_stay && let Err(why) = remove(&ops.cluster, volumes, id, false).await {
+            return Err(RefusalKind::Uncertain.with(format!(
+                "{}@{} may have been made, or a part of it: {why}. `blkrepl snapshot list` will show it",
+                request.volumes.join(","),
+                request.name
+            )));
+        }
+        if !goes_on {
+            return Err(refusal.reworded(|why| format!("no snapshot was made: {why}")));
+        }
+        // Two groups with common volumes can make each other's holds lapse, so they must not retry in step.
+        let spread = u32::from(id.0.to_le_bytes()[0]);
+        tokio::time::sleep(pause + pause * spread / 256).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// How many of the volumes have the point already. Fails if another point has its name or its id, and during a
+/// rollback.
+async fn count_made(
+    ops: &Arc<Operations>,
+    volumes: &[&VolumeRecord],
+    name: &str,
+    id: PointId,
+) -> Result<usize, Refusal> {
+    let mut made = 0;
+    for snapshots in snapshots_of(ops, volumes).await? {
+        if let Some(rollback) = &snapshots.rollback {
+            return Err(RefusalKind::InUse.with(text::rollback(&snapshots.volume, rollback)));
+        }
+        for point in snapshots.points.iter().filter(|point| point.id == id || point.name == name) {
+            if point.id != id || point.name != name || usize::from(point.group) != volumes.len() {
+                let taken = format!("{}@{}", snapshots.volume, point.name);
+                return Err(RefusalKind::Exists.with(format!(
+                    "{taken} exists; choose another name, or delete it first with `blkrepl snapshot delete {taken}`"
+                )));
+            }
+            made += 1;
+        }
+    }
+    Ok(made)
+}

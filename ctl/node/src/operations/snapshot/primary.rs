@@ -1,0 +1,93 @@
+//! Calls to the primaries of volumes, wherever they are now.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_cluster::VolumeRecord;
+use blkrepl_core::types::VolumeId;
+use blkrepl_host::task;
+
+use crate::cluster::Cluster;
+use crate::cluster::calls::Call;
+use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
+
+/// How long a step of an operation is repeated while a volume's primary changes or is busy. Three such steps fit into
+/// the time for which a client waits.
+pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause between two tries.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// True if another try may succeed without an operator's help.
+pub(super) fn may_pass(refusal: &Refusal) -> bool {
+    matches!(refusal.kind, RefusalKind::Unreachable | RefusalKind::Uncertain | RefusalKind::NotInSync)
+}
+
+/// Calls the primary of each volume at the same time, and repeats a call for up to `patience` while its failure [may
+/// pass](may_pass). The results are in the order of the volumes.
+pub(super) async fn call_each<C: Call + Clone + Sync>(
+    cluster: &Arc<Cluster>,
+    volumes: &[&VolumeRecord],
+    patience: Duration,
+    call_of: impl Fn(VolumeId) -> C,
+) -> Vec<Result<C::Answer, Refusal>> {
+    let mut tasks = Vec::new();
+    for volume in volumes {
+        let (cluster, id, made) = (Arc::clone(cluster), volume.id, call_of(volume.id));
+        tasks.push(task::spawn(async move { call(&cluster, id, patience, made).await }));
+    }
+    let mut results = Vec::new();
+    for task in tasks {
+        results.push(task.await.unwrap_or_else(|error| Err(Refusal::failed(error))));
+    }
+    results
+}
+
+/// As [`call_each`], for one volume.
+pub(super) async fn call<C: Call + Clone + Sync>(
+    cluster: &Cluster,
+    volume: VolumeId,
+    patience: Duration,
+    call: C,
+) -> Result<C::Answer, Refusal> {
+    let give_up = Instant::now() + patience;
+    loop {
+        let refusal = match call_once(cluster, volume, call.clone()).await {
+            Err(refusal) if may_pass(&refusal) && Instant::now() < give_up => refusal,
+            result => return result,
+        };
+        // Without a quorum no other primary comes.
+        if let Err(lost) = cluster.check_current().await {
+            return Err(refusal.reworded(|why| format!("{why}; {lost}")));
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn call_once<C: Call>(cluster: &Cluster, volume: VolumeId, call: C) -> Result<C::Answer, Refusal> {
+    let state = cluster.state();
+    let gone = || RefusalKind::NotFound.with("the volume was deleted meanwhile; see `blkrepl volume list`");
+    let record = state.volumes.get(&volume).ok_or_else(gone)?;
+    let name = &record.name;
+    if record.geometry.store().is_none() {
+        return Err(RefusalKind::NotFound.with(format!(
+            "volume {name} has no snapshot space any more, and so no snapshots; see `blkrepl events`"
+        )));
+    }
+    let primary = record.primary.ok_or_else(|| {
+        format!("volume {name} has no primary, which would know its snapshots; see `blkrepl promote {name}`")
+    })?;
+    // A frozen primary never answers, so stop waiting for it once it has a successor.
+    let answer = tokio::select! {
+        answer = cluster.call(primary.node, call, CALL_TIMEOUT) => answer,
+        true = cluster.wait_for(volume, CALL_TIMEOUT, |now| now.primary != Some(primary)) => {
+            return Err(RefusalKind::Uncertain.with(format!("the primary of volume {name} has changed")));
+        }
+    };
+    answer.map_err(|error| match error {
+        CallError::Refused(refusal) => refusal,
+        // At this feature level every node knows the call, so one that refuses it as unknown is starting or stopping.
+        CallError::Unanswered(why) | CallError::Unknown(why) => RefusalKind::Unreachable
+            .with(format!("the primary of volume {name} does not answer ({why}); see `blkrepl why {name}`")),
+    })
+}

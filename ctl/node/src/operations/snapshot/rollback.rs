@@ -1,0 +1,170 @@
+//! `snapshot rollback`: checks all volumes, says what is discarded, and has each primary record the rollback. From then
+//! on, whichever node is primary finishes it.
+
+use std::sync::Arc;
+
+use blkrepl_api::events::EventKind;
+use blkrepl_api::request::SnapshotRollback;
+use blkrepl_api::size::bytes;
+use blkrepl_api::snapshots::{PointKind, PointView, VolumeSnapshots, check_one_instant, text};
+use blkrepl_api::verify::date;
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::service::base_name;
+use blkrepl_cluster::{ClusterState, VolumeRecord};
+
+use super::find_volumes;
+use super::list::{snapshots_of, written_since};
+use super::primary::{FAILOVER_TIMEOUT, call_each};
+use crate::cluster::calls;
+use crate::cluster::calls::payload::SnapshotStep;
+use crate::events::NewEvent;
+use crate::operations::Operations;
+use crate::operations::outcome::done;
+
+/// Begins a rollback. May be repeated: a volume that is on its way to the snapshot goes on.
+pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) -> Result<Done, Refusal> {
+    let state = ops.state();
+    let volumes = find_volumes(&state, &request.volumes, &request.name)?;
+    let all = snapshots_of(ops, &volumes).await?;
+    let (mut targets, mut to_begin) = (Vec::new(), Vec::new());
+    for (&volume, snapshots) in volumes.iter().zip(&all) {
+        match &snapshots.rollback {
+            Some(other) if other.name != request.name || other.is_stuck => {
+                return Err(RefusalKind::InUse.with(text::rollback(&volume.name, other)));
+            }
+            Some(_) => {}
+            None => to_begin.push(volume),
+        }
+        targets.push((volume.name.as_str(), snapshots.snapshot(&request.name)?));
+    }
+    check_one_instant(&targets)?;
+    let target = targets[0].1;
+    for volume in &to_begin {
+        check_no_service(&state, &volume.name)?;
+    }
+    ops.cluster.check_quorum().await?;
+    on_all(ops, &to_begin, SnapshotStep::CheckUnused).await?;
+    let mut lines = Vec::new();
+    for (at, snapshots) in all.iter().enumerate() {
+        lines.push(match &snapshots.rollback {
+            Some(under_way) => text::rollback(&snapshots.volume, under_way),
+            None => {
+                let written = written_since(ops, volumes[at], target.id).await?;
+                plan(snapshots, targets[at].1, written, request.dry_run)
+            }
+        });
+    }
+    if usize::from(target.group) > volumes.len() {
+        lines.push(format!(
+            "the snapshot was made of {} volumes at one instant, and those that are not named stay as they are",
+            target.group
+        ));
+    }
+    if request.dry_run {
+        let size = (!to_begin.is_empty()).then_some(target.size);
+        return Ok(Done { size, ..done(&ops.cluster, volumes[0].id, lines.join("\n")) });
+    }
+    if let Err(refusal) = on_all(ops, &to_begin, SnapshotStep::Rollback(target.id)).await {
+        let advice =
+            "Other volumes may have begun their rollback: repeat the command before you use any of them";
+        return Err(refusal.reworded(|why| if volumes.len() > 1 { format!("{why}. {advice}") } else { why }));
+    }
+    for (snapshots, line) in all.iter().zip(&lines).filter(|(snapshots, _)| snapshots.rollback.is_none()) {
+        ops.events.record(Some(&snapshots.volume), NewEvent::new(EventKind::RollbackStarted, line.clone()));
+    }
+    Ok(done(&ops.cluster, volumes[0].id, lines.join("\n")))
+}
+
+async fn on_all(ops: &Operations, volumes: &[&VolumeRecord], step: SnapshotStep) -> Result<(), Refusal> {
+    let call_of = |volume| calls::SnapshotChange { volume, step: step.clone() };
+    let results = call_each(&ops.cluster, volumes, FAILOVER_TIMEOUT, call_of).await;
+    Refusal::of_all(&Vec::from_iter(results.into_iter().filter_map(Result::err))).map_or(Ok(()), Err)
+}
+
+/// Fails if a service uses the volume, or may start to at any moment.
+fn check_no_service(state: &ClusterState, volume: &str) -> Result<(), Refusal> {
+    for (name, service) in &state.services.by_name {
+        let is_wanted = service.enabled || service.runs().next().is_some();
+        if is_wanted && service.spec.volumes.iter().any(|used| used.name == volume) {
+            let name = base_name(name);
+            return Err(RefusalKind::InUse.with(format!(
+                "service {name} uses volume {volume}; stop it first with `blkrepl service stop {name}`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// What a rollback of one volume costs, in words. `written` are the bytes written since the snapshot.
+fn plan(snapshots: &VolumeSnapshots, target: &PointView, written: u64, is_dry: bool) -> String {
+    let mut line = format!(
+        "volume {} {} to {} of {}, which discards the {} written since",
+        snapshots.volume,
+        if is_dry { "would return" } else { "returns" },
+        target.name,
+        date(target.time),
+        bytes(written)
+    );
+    let endangered = endangered(snapshots, target);
+    if !endangered.is_empty() {
+        line += &format!(
+            ". The snapshot space is too small to keep all other snapshots, so these may be evicted: {}",
+            endangered.join(", ")
+        );
+    }
+    line
+}
+
+/// The snapshots that a rollback to `target` may evict, oldest first.
+///
+/// The rollback overwrites each chunk that `target` keeps. The newest snapshot then needs a copy of those chunks that
+/// it does not keep yet.
+fn endangered<'a>(snapshots: &'a VolumeSnapshots, target: &PointView) -> Vec<&'a str> {
+    let kept = || snapshots.points.iter().filter(|point| point.kind == PointKind::Snapshot);
+    let copies = target.kept_bytes.saturating_sub(kept().next_back().map_or(0, |newest| newest.kept_bytes));
+    if copies == 0 {
+        return Vec::new();
+    }
+    let mut lacking = (snapshots.used_bytes + copies).saturating_sub(snapshots.room_bytes);
+    let mut names = Vec::new();
+    for point in kept().filter(|point| point.id != target.id) {
+        if lacking == 0 {
+            break;
+        }
+        names.push(point.name.as_str());
+        lacking = lacking.saturating_sub(point.own_bytes);
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_snapshots::{Origin, PointId};
+
+    use super::*;
+
+    #[test]
+    fn the_oldest_other_snapshots_are_named_if_the_copies_do_not_fit() {
+        let point = |(id, name, own_bytes, kept_bytes): (u128, &str, u64, u64)| PointView {
+            name: name.into(),
+            id: PointId(id),
+            time: 0,
+            kind: PointKind::Snapshot,
+            origin: Origin::Manual,
+            group: 1,
+            size: 4096,
+            own_bytes,
+            kept_bytes,
+            changed_bytes: None,
+            group_volumes: Vec::new(),
+        };
+        let points = [(1, "a", 10, 50), (2, "b", 30, 40), (3, "c", 0, 10)].map(point).to_vec();
+        let named = |target: usize, room_bytes| {
+            let all =
+                VolumeSnapshots { points: points.clone(), used_bytes: 50, room_bytes, ..Default::default() };
+            endangered(&all, &points[target]).join(",")
+        };
+        assert_eq!([80, 70, 69].map(|room| named(1, room)), ["", "a", "a,c"]);
+        assert_eq!(named(2, 50), "", "a rollback to the newest snapshot copies nothing");
+    }
+}

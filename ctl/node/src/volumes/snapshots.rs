@@ -1,0 +1,43 @@
+//! Turns the notices of a volume's thread about its snapshots into events.
+
+use blkrepl_api::events::EventKind;
+use blkrepl_api::size::bytes;
+use blkrepl_snapshots::Notice;
+
+use crate::events::NewEvent;
+
+/// The event for a notice about the volume `volume`.
+pub(super) fn event_of(volume: &str, notice: &Notice) -> NewEvent {
+    let (kind, text) = match notice {
+        Notice::Evicted(name) => (
+            EventKind::SnapshotEvicted,
+            format!(
+                "the snapshot space is full, so snapshot {name} has become a bookmark; `blkrepl volume set {volume} \
+                 --snapshot-space SIZE` makes more room"
+            ),
+        ),
+        Notice::Damaged(lost) => {
+            (EventKind::SnapshotsDamaged, format!("the snapshot space is damaged: {lost}"))
+        }
+        Notice::GivenUp => (
+            EventKind::SnapshotsLost,
+            "the snapshot space cannot be written, so it is given up with all snapshots and bookmarks".into(),
+        ),
+        Notice::RolledBack { name, unreadable_bytes: 0 } => {
+            (EventKind::RolledBack, format!("rolled back to {name}"))
+        }
+        Notice::RolledBack { name, unreadable_bytes } => (
+            EventKind::RollbackIncomplete,
+            format!(
+                "rolled back to {name}, except for {} of the snapshot that no replica could read. The volume keeps its \
+                 newer content there, so check it before you use it",
+                bytes(*unreadable_bytes)
+            ),
+        ),
+    };
+    let mut event = NewEvent::new(kind, text);
+    if let Notice::Evicted(name) | Notice::RolledBack { name, .. } = notice {
+        event.data.insert("snapshot".into(), name.as_str().into());
+    }
+    event
+}
