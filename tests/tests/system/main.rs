@@ -39,6 +39,7 @@ mod security;
 mod services;
 mod slow_create;
 mod slow_handover;
+mod snapshot_commands;
 mod snapshot_exports;
 mod snapshot_space;
 mod snapshot_stream;

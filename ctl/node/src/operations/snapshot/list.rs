@@ -18,7 +18,7 @@ use crate::operations::Operations;
 const GROUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The points of a volume, from its primary. Waits for a failover. A volume without snapshot space has none.
-pub(crate) async fn inventory(ops: &Arc<Operations>, volume: &VolumeRecord) -> Result<Inventory, Refusal> {
+pub(super) async fn inventory(ops: &Arc<Operations>, volume: &VolumeRecord) -> Result<Inventory, Refusal> {
     if volume.geometry.store().is_none() {
         return Ok(Inventory::default());
     }

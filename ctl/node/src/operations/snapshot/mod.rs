@@ -17,7 +17,7 @@ use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 pub(super) use self::answer::Holds;
 pub(crate) use self::create::create;
 pub(crate) use self::delete::delete;
-pub(crate) use self::list::{changed, inventory, list};
+pub(crate) use self::list::{changed, list};
 pub(crate) use self::rollback::rollback;
 use crate::cluster::lookup::{check_level, find_volume};
 
