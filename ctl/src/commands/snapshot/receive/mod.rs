@@ -78,7 +78,7 @@ impl SnapshotReceiveArgs {
         let (mut input, header) = Input::begin(file, self.spool.clone(), &interrupt).map_err(untouched)?;
         check_point_name(&header.name)?;
         let status = invocation.status()?;
-        if status.cluster.is_some() && status.feature_level < u32::from(Level::NEWEST) {
+        if status.cluster.is_some() && status.feature_level < u32::from(Level::SNAPSHOTS) {
             let text =
                 "snapshots need a newer feature level; upgrade every node first (docs/how-to/upgrading.md)";
             return Err(RefusalKind::Unsupported.with(text).into());
