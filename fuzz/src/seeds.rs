@@ -415,6 +415,9 @@ fn control_values() -> Vec<Seed> {
     let backing = Backing::Lvm { group: "vg0".into(), thin: Some("thin".into()) };
     let pool =
         ClusterOp::Pool(PoolOp::Add { name: "fast".into(), nodes: vec![control::member(1).node], backing });
+    let keep = "24x1h,7x1d".parse().expect("a retention");
+    let schedule = blkrepl_cluster::Schedule { volumes: vec![volume], keep, freeze: true, since: 1 };
+    let schedule = ClusterOp::Schedule(blkrepl_cluster::ScheduleOp::Set(schedule));
     let mut raised = control::founded();
     apply(&mut raised, LogIndex(90), control::command(90, raise.clone()));
     let (kind, node, text) = (history::EntryKind::Command, "n1".into(), "root: demote: done".into());
@@ -447,6 +450,7 @@ fn control_values() -> Vec<Seed> {
         ("rename", body(1, &whole(&rename))),
         ("named-health", body(5, &whole(&accept))),
         ("named-snapshot", body(6, &raised)),
+        ("named-schedule", body(5, &whole(&schedule))),
         ("applied", body(3, &applied)),
         ("refused-damaged", [&[0], &whole(&join)[1..]].concat()),
     ]

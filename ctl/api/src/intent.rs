@@ -7,6 +7,8 @@ use blkrepl_cluster::notify::Settings;
 use blkrepl_cluster::pools::{Backing, Site};
 use serde::{Deserialize, Serialize};
 
+use crate::schedules::ScheduleView;
+
 /// The reply to `intent`. It holds secrets, so only operators get it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -23,6 +25,8 @@ pub struct IntentView {
     pub places: BTreeMap<String, BTreeMap<String, String>>,
     /// The bytes of snapshot space, by the names of the volumes that have some.
     pub snapshot_space: BTreeMap<String, u64>,
+    /// The snapshot schedules.
+    pub schedules: Vec<ScheduleView>,
     /// Why the node has no quorum, so that its view may be out of date; `null` if it has one.
     pub no_quorum: Option<String>,
 }
@@ -54,6 +58,7 @@ impl IntentView {
                 .values()
                 .filter_map(|volume| Some((volume.name.clone(), volume.geometry.store()?.size)))
                 .collect(),
+            schedules: ScheduleView::all(state),
             notify: state.outbox.as_ref().map(|outbox| outbox.settings.clone()),
             stopped: services()
                 .filter(|(_, service)| !service.enabled)

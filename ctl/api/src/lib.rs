@@ -8,7 +8,7 @@
 //! request/, reply, refusal  what crosses the socket
 //! client                    sends a request and waits for the reply
 //! status                    the cluster, its nodes, volumes and replicas
-//! events, facts, notify, paths, security, services, settings, snapshots, storage, verify, why
+//! events, facts, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
 //!                           the types of one topic each, and their texts
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
@@ -40,6 +40,7 @@ pub mod refusal;
 pub mod render;
 mod reply;
 pub mod request;
+pub mod schedules;
 pub mod security;
 pub mod services;
 pub mod settings;

@@ -338,10 +338,15 @@ pub fn show(service: &ServiceView) -> String {
     if let Some(spec) = &service.spec {
         let owner =
             service.node.iter().zip(&service.node_address).map(|(node, at)| format!("{node} at {at}"));
+        let hooks = [("before", &spec.snapshot.before), ("after", &spec.snapshot.after)];
         let lists = [
             ("runs on", if spec.every_node { vec!["every node".into()] } else { owner.collect() }),
             ("has", spec.resources().collect()),
             ("start", spec.start.iter().map(ToString::to_string).collect()),
+            (
+                "snapshot",
+                hooks.iter().filter_map(|(key, hook)| Some(format!("{key}: {}", hook.as_ref()?))).collect(),
+            ),
             ("nodes", spec.nodes.clone()),
             ("after", spec.after.clone()),
             ("with", spec.with.clone()),

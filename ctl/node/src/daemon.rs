@@ -42,6 +42,7 @@ use crate::monitor::{http, lease, page, slow_disk};
 use crate::notify::{self, Notifier};
 use crate::operations::history::Historian;
 use crate::operations::node::join;
+use crate::operations::snapshot::scheduler;
 use crate::operations::volume::{reservation, restore, verify};
 use crate::operations::{Operations, health, reload};
 use crate::paths::{Paths, probe};
@@ -270,6 +271,7 @@ fn start_tasks(
     tasks.spawn(Arc::clone(volumes).follow_sites());
     tasks.spawn(Arc::clone(volumes).follow_capacity());
     tasks.spawn(reservation::sweep(Arc::clone(operations)));
+    tasks.spawn(scheduler::follow(Arc::clone(operations)));
     tasks.spawn(restore::follow(Arc::clone(operations)));
     tasks.spawn(Arc::clone(volumes).note_writes());
     tasks.spawn(attachments::sweep(Arc::clone(attachments)));

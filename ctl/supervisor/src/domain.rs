@@ -22,6 +22,10 @@ const RESUME_TIMEOUT_MS: u64 = 30_000;
 /// Interval for repeating the shutdown request. A guest misses the request while it boots, and Windows uses the first
 /// request only to wake its screen.
 const SHUTDOWN_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a thaw that has failed is repeated.
+const THAW_RETRIES_MAX: u32 = 3;
+/// The pause before each of these attempts.
+const THAW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pid of the domain's qemu process; `None` if the domain is not running.
 fn process(domain: &str) -> Option<u32> {
@@ -95,6 +99,34 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
         "domain {domain} is {state}"
     );
     Ok(())
+}
+
+/// Has the guest's agent freeze all file systems of the guest.
+pub(super) fn freeze(domain: &str) -> Result<()> {
+    let frozen = ask("virsh", &[CONNECT, "domfsfreeze", domain]).map(drop);
+    if frozen.is_err() {
+        // An agent that has answered too late may have frozen the guest all the same.
+        let _never_frozen = thaw(domain);
+    }
+    frozen.with_context(|| format!("cannot freeze domain {domain}; does qemu-guest-agent run in it?"))
+}
+
+/// Ends a [`freeze`]. Fails unless the first attempt succeeds: the freeze may then have ended by itself.
+pub(super) fn thaw(domain: &str) -> Result<()> {
+    let attempt = || ask("virsh", &[CONNECT, "domfsthaw", domain]).map(drop);
+    let first = attempt();
+    // libvirt may be busy with the guest, or may be restarting.
+    let mut is_thawed = first.is_ok();
+    for _ in 0..THAW_RETRIES_MAX {
+        if !is_thawed && process(domain).is_some() {
+            std::thread::sleep(THAW_INTERVAL);
+            is_thawed = attempt().is_ok();
+        }
+    }
+    first.with_context(|| match is_thawed {
+        true => format!("domain {domain} was thawed only at a later attempt"),
+        false => format!("domain {domain} may still be frozen; try `virsh domfsthaw {domain}`"),
+    })
 }
 
 /// Migrates the domain to the run `to` on `node`, as long as the cluster wants that.

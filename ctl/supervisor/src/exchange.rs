@@ -3,6 +3,8 @@
 //! Each has one writer and is replaced whole, so either process may die at any moment. They lie in memory, below /run:
 //! a full disk does not stop them, and a reboot removes them with the programs that they describe. A node of a newer
 //! release may meet a running supervisor, so fields are only added, with defaults.
+//!
+//! Beside them lie a socket on which the node asks for the freeze of a run, and a note of what is frozen.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -98,9 +100,41 @@ impl RunRecord {
     }
 }
 
+/// What a node asks of its supervisor for a snapshot, in this order. Each step gets a [`FreezeAnswer`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FreezeStep {
+    /// Run the first hook, and write out the file systems.
+    Prepare {
+        /// The run.
+        run: LogIndex,
+        /// The name of the snapshot.
+        snapshot: String,
+        /// The names of the snapshot's volumes.
+        volumes: Vec<String>,
+    },
+    /// Freeze.
+    Freeze,
+    /// Thaw, and run the second hook.
+    Thaw,
+}
+
+/// The answer to a [`FreezeStep`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FreezeAnswer {
+    /// Why the step has failed, or the freeze has ended early. The run is thawed, and no step may follow.
+    pub failure: Option<String>,
+    /// Why the second hook has failed.
+    pub after_failure: Option<String>,
+}
+
 /// The directory that holds `orders.json` and `records.json`.
 #[derive(Clone, Debug)]
 pub struct Exchange(PathBuf);
+
+fn frozen_name(run: LogIndex) -> String {
+    format!("frozen-{}.json", run.0)
+}
 
 impl Exchange {
     /// The exchange directory of a node. Several nodes on one machine have one each.
@@ -155,6 +189,24 @@ impl Exchange {
 
     pub(super) fn write_records(&self, records: &[RunRecord]) -> Result<()> {
         self.write(RECORDS, &records)
+    }
+
+    /// The socket on which the supervisor takes [`FreezeStep`]s. The supervisor of an earlier release has none.
+    pub fn freeze_socket(&self) -> PathBuf {
+        self.0.join("freeze")
+    }
+
+    /// Notes the mount points that a run is about to have frozen, so that the next supervisor can thaw them.
+    pub(super) fn note_frozen(&self, run: LogIndex, places: &[PathBuf]) -> Result<()> {
+        self.write(&frozen_name(run), &places)
+    }
+
+    pub(super) fn frozen(&self, run: LogIndex) -> Vec<PathBuf> {
+        self.read(&frozen_name(run)).ok().flatten().unwrap_or_default()
+    }
+
+    pub(super) fn forget_frozen(&self, run: LogIndex) {
+        let _none = fs::remove_file(self.0.join(frozen_name(run)));
     }
 
     fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {

@@ -45,6 +45,11 @@ pub(super) fn end(job: &Job) {
             took_ms = begun.elapsed().as_millis(),
             "ended by force: {reason}"
         );
+        // The abort ends a freeze. A file system that is unmounted while frozen would keep its device for ever.
+        let fenced = Instant::now();
+        while job.may_be_frozen() && fenced.elapsed() < EXIT_TIMEOUT {
+            std::thread::sleep(TICK);
+        }
         wait_empty(&job.cgroup, EXIT_TIMEOUT);
         domain::clear(job.spec());
         volumes::clear(job.spec());

@@ -47,6 +47,17 @@ struct JobState {
     fenced: bool,
     /// When the service was last seen paused.
     paused_at: Option<Instant>,
+    /// A [`Turn`] exists.
+    is_taken: bool,
+}
+
+/// The sole right to freeze a run, until it is dropped. A stop and a migration wait for it.
+pub(super) struct Turn(Arc<Job>);
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        lock(&self.0.shared).is_taken = false;
+    }
 }
 
 /// The timeout of an operation.
@@ -82,8 +93,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Job {
     pub(super) fn new(RunRecord { order, progress }: RunRecord, site: NodeSite, cgroup: Cgroup) -> Self {
-        let shared =
-            JobState { order: order.clone(), progress, aborted: None, fenced: false, paused_at: None };
+        let shared = JobState {
+            order: order.clone(),
+            progress,
+            aborted: None,
+            fenced: false,
+            paused_at: None,
+            is_taken: false,
+        };
         Self { first: order, site, cgroup, shared: Mutex::new(shared) }
     }
 
@@ -143,6 +160,16 @@ impl Job {
 
     pub(super) fn has_ended(&self) -> bool {
         lock(&self.shared).progress.last().is_some_and(Progress::is_end)
+    }
+
+    pub(super) fn take_turn(self: &Arc<Self>) -> Option<Turn> {
+        let was_taken = std::mem::replace(&mut lock(&self.shared).is_taken, true);
+        (!was_taken).then(|| Turn(Arc::clone(self)))
+    }
+
+    /// Whether the run may be frozen, or between the hooks of a snapshot.
+    pub(super) fn may_be_frozen(&self) -> bool {
+        lock(&self.shared).is_taken
     }
 
     pub(super) fn set_fenced(&self) {

@@ -1,4 +1,5 @@
-//! The system calls that need `unsafe`: the watchdog ioctls (linux/watchdog.h), and the calls on a packet socket.
+//! The system calls that need `unsafe`: the ioctls of the watchdog (linux/watchdog.h) and of a freeze (linux/fs.h),
+//! and the calls on a packet socket.
 
 use std::fs::File;
 use std::io;
@@ -14,6 +15,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 type WatchdogInfo = [u32; 10];
 const WDIOC_GETSUPPORT: Opcode = opcode::read::<WatchdogInfo>(b'W', 0);
 const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<u32>(b'W', 6);
+const FIFREEZE: Opcode = opcode::read_write::<i32>(b'X', 119);
+const FITHAW: Opcode = opcode::read_write::<i32>(b'X', 120);
 const WDIOF_MAGICCLOSE: u32 = 0x100;
 const WDIOF_ALARMONLY: u32 = 0x400;
 
@@ -36,6 +39,18 @@ pub(super) fn set_watchdog_timeout(device: &File, mut seconds: u32) -> io::Resul
     // SAFETY: the opcode reads and writes one `int`.
     unsafe { ioctl(device, Updater::<WDIOC_SETTIMEOUT, _>::new(&mut seconds)) }?;
     Ok(seconds)
+}
+
+/// Writes out the file system of `file`, and blocks all changes to it until [`thaw`], even if this process ends.
+pub(super) fn freeze(file: &File) -> io::Result<()> {
+    // SAFETY: the opcode is declared with one `int`, and ignores it.
+    Ok(unsafe { ioctl(file, Updater::<FIFREEZE, _>::new(&mut 0i32)) }?)
+}
+
+/// Ends a [`freeze`]. Fails if the file system is not frozen.
+pub(super) fn thaw(file: &File) -> io::Result<()> {
+    // SAFETY: the opcode is declared with one `int`, and ignores it.
+    Ok(unsafe { ioctl(file, Updater::<FITHAW, _>::new(&mut 0i32)) }?)
 }
 
 /// An `AF_PACKET` socket for the frames of one EtherType on one interface. The kernel adds and removes the Ethernet

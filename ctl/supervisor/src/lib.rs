@@ -8,6 +8,7 @@
 //! job        one run: what its threads share, and the only way to start a program for it
 //! runner     a thread that starts, watches and stops a run in order
 //! fence      a thread that ends a run by force
+//! freeze     threads that freeze a run for a snapshot, and thaw it
 //! volumes, relay, address, domain, steps, unit, ocf   the parts of a service
 //! step_name                                           what a step is called in the reason for a failure
 //! paths                                               where its programs find its volumes
@@ -24,6 +25,7 @@ mod cgroup;
 mod domain;
 pub mod exchange;
 mod fence;
+mod freeze;
 mod job;
 #[allow(unsafe_code, reason = "calls of the kernel that rustix has no safe form of")]
 mod kernel;
@@ -39,6 +41,7 @@ mod volumes;
 pub mod watchdog;
 
 use std::collections::BTreeMap;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +78,7 @@ pub fn run(dir: &Path) -> Result<()> {
     let saved = exchange.records()?;
     let cgroups = cgroup::leave_node();
     let mut supervisor = Supervisor {
+        freezes: freeze::listen(&exchange),
         exchange,
         orders,
         cgroups,
@@ -93,6 +97,8 @@ pub fn run(dir: &Path) -> Result<()> {
 struct Supervisor {
     exchange: Exchange,
     orders: Orders,
+    /// Where the node asks for a freeze.
+    freezes: Option<UnixListener>,
     /// Where the control groups of runs are, or why there are none.
     cgroups: Result<PathBuf>,
     runs: BTreeMap<LogIndex, Supervised>,
@@ -126,6 +132,7 @@ impl Supervisor {
     fn adopt(&mut self) {
         for record in self.saved.clone() {
             let job = self.add(record);
+            freeze::thaw_leftovers(&self.exchange, &job);
             if !job.has_ended() {
                 self.inherits = true;
                 let reason = "its supervisor died";
@@ -165,6 +172,10 @@ impl Supervisor {
         let new: Vec<_> =
             self.orders.runs.iter().filter(|o| !self.runs.contains_key(&o.run)).cloned().collect();
         new.into_iter().for_each(|order| self.begin(order));
+        while let Some(Ok((stream, _))) = self.freezes.as_ref().map(UnixListener::accept) {
+            let jobs = self.runs.values().map(|run| Arc::clone(&run.job)).collect();
+            freeze::serve(stream, self.exchange.clone(), jobs);
+        }
         let is_busy = self.runs.values().any(|run| !run.job.has_ended());
         let deadline =
             self.runs.values().filter(|run| !run.job.is_harmless()).map(Supervised::deadline).min();

@@ -17,6 +17,8 @@ use crate::{TICK, address, domain, ocf, unit};
 /// Minimum timeout for unmounting, in milliseconds. It overrides a shorter `stop_timeout`, which is meant for the
 /// service's programs.
 const UNMOUNT_TIMEOUT_MS_MIN: u64 = 30_000;
+/// Timeout for a thaw and the two hooks of a snapshot, in milliseconds.
+const THAW_TIMEOUT_MS: u64 = 90_000;
 
 pub(super) fn run(job: &Arc<Job>) {
     let due = Instant::now() + Duration::from_millis(job.order(|order| order.pause_ms));
@@ -57,6 +59,12 @@ fn idle(job: &Job, is_over: impl Fn() -> bool) -> bool {
         std::thread::sleep(TICK);
     }
     !job.is_ending()
+}
+
+/// Waits for the end of a snapshot's freeze and hooks. The order to stop or to migrate has cut the freeze short.
+fn wait_thawed(job: &Job) -> Result<()> {
+    job.wait(Timeout::firm(THAW_TIMEOUT_MS), || Ok((!job.may_be_frozen()).then_some(())))
+        .context("it is frozen for a snapshot")
 }
 
 struct Runner<'j> {
@@ -111,7 +119,8 @@ impl Runner<'_> {
             if let Some((run, node)) = job.order(|order| order.migrate_to.clone())
                 && tried.replace(run) != Some(run)
             {
-                match domain::migrate(job, run, &node) {
+                // A guest that migrates while it is frozen would never be thawed.
+                match wait_thawed(job).and_then(|()| domain::migrate(job, run, &node)) {
                     Ok(()) => return Ok(Progress::Migrated),
                     Err(error) => {
                         job.report(Progress::NotMigrated(run, format!("no live migration: {error:#}")))
@@ -119,8 +128,10 @@ impl Runner<'_> {
                 }
             }
             self.processes_run()?;
-            if checked.elapsed() >= Duration::from_millis(check.every_ms) {
+            if checked.elapsed() >= Duration::from_millis(check.every_ms) && !job.may_be_frozen() {
                 match parts_are_up(job).and_then(|()| probe(job)) {
+                    // A check that writes hangs during a freeze.
+                    Err(_) if job.may_be_frozen() => {}
                     Err(error) if !is_paused() => {
                         misses += 1;
                         if misses >= check.tries {
@@ -141,6 +152,7 @@ impl Runner<'_> {
     fn stop(mut self) -> Result<Option<String>> {
         let (job, timeout_ms) = (self.job, self.job.order(|order| order.spec.stop_timeout_ms));
         job.unless_aborted(|| Ok(()))?;
+        wait_thawed(job)?;
         let timeout = Timeout::firm(timeout_ms);
         let killed = self.steps.stop(job, timeout)?;
         let switched_off = domain::stop(job, timeout)?;

@@ -247,6 +247,21 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     Ok(())
 }
 
+/// The mounts in `table` of those of a service's volumes that are `named`, and of what is built on them.
+pub(super) fn mounts_of<'t>(
+    spec: &ServiceSpec,
+    named: &[String],
+    table: &'t [mounts::Mount],
+) -> Result<Vec<&'t mounts::Mount>> {
+    let mut found = Vec::new();
+    for used in spec.volumes.iter().filter(|used| spec.map && named.contains(&used.name)) {
+        let (tree, before) = (find(&used.name)?.map(|mapped| mapped.tree()), found.len());
+        found.extend(table.iter().filter(|mount| tree.as_ref().is_some_and(|tree| tree.shows(mount))));
+        ensure!(used.mount.is_none() || found.len() > before, "volume {} was unmounted", used.name);
+    }
+    Ok(found)
+}
+
 /// Duplicates the sockets of the run's keepers, which include the devices' connections.
 ///
 /// The kernel cannot disconnect a device while it is blocked in sending to a primary that does not read, such as a

@@ -18,6 +18,7 @@ use crate::state::history::Report;
 use crate::state::notices::NoticeOp;
 use crate::state::pools::PoolOp;
 pub use crate::state::requests::{Applied, RequestId};
+use crate::state::schedules::ScheduleOp;
 use crate::state::security::SecurityOp;
 use crate::state::services::op::ServiceOp;
 use crate::state::{Attachment, Duty, NodeAddrs, NodeKind, NodeRecord, StoreId};
@@ -371,6 +372,8 @@ pub enum ClusterOp {
         /// The members that have prepared it.
         prepared: Vec<Member>,
     },
+    /// A change of snapshot schedules.
+    Schedule(#[serde(with = "codec::later::variant")] ScheduleOp),
 }
 
 impl ClusterOp {
@@ -384,6 +387,8 @@ impl ClusterOp {
             {
                 Level::HEALTH
             }
+            Self::Schedule(_) => Level::SNAPSHOTS,
+            Self::Service(op) if op.has_snapshot_hooks() => Level::SNAPSHOTS,
             Self::Service(op) if op.needs_health_level() => Level::HEALTH,
             Self::Wrote { .. }
             | Self::InviteAgain { .. }
@@ -479,6 +484,7 @@ impl ClusterOp {
             | Self::SetStore { .. }
             | Self::Service(_)
             | Self::Pool(_)
+            | Self::Schedule(_)
             | Self::Notice(_)
             | Self::Health(_)
             | Self::History(_)

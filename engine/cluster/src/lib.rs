@@ -5,7 +5,7 @@
 //! - [`service`]: which node runs which service; [`notify`]: notifications for operators;
 //! - [`health`]: what the death of a node would stop, and the record of findings;
 //! - [`history`]: what has happened in the cluster;
-//! - [`Retention`]: which snapshots or backups are kept;
+//! - [`Schedule`]: when snapshots are taken; [`Retention`]: which snapshots or backups are kept;
 //! - [`pools`]: the storage of the nodes, and where replicas lie;
 //! - [`security`]: the keys of the nodes and clients that are admitted;
 //! - [`codec`]: the envelope of everything on disk and on the wire; [`level`]: the features that all nodes understand.
@@ -43,6 +43,7 @@ pub use lease::{LeaseGrant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
 pub use refused::Refused;
 pub use retention::Retention;
+pub use state::schedules::{SCHEDULED_MAX, Schedule, ScheduleOp};
 pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,
     StoreId, Tenure, VolumeRecord, pools, security,

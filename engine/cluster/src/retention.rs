@@ -141,10 +141,16 @@ impl Retention {
         self.rules[0].1.to_string()
     }
 
-    /// The number of the shortest period in which `time` lies. Later periods have higher numbers.
+    /// The beginning of the shortest period in which `time` lies.
     #[must_use]
-    pub fn period_of(&self, time: u64) -> u64 {
-        self.rules[0].1.number(time)
+    pub fn period_start(&self, time: u64) -> u64 {
+        let period = self.rules[0].1;
+        let (mut first, mut last) = (time.saturating_sub(period.seconds()), time);
+        while first < last {
+            let middle = first.midpoint(last);
+            if period.number(middle) < period.number(time) { first = middle + 1 } else { last = middle }
+        }
+        first
     }
 }
 
@@ -302,6 +308,22 @@ mod tests {
             assert_eq!(kept(&read(text), &times(hours), MONDAY + now * HOUR), times(expected), "{text}");
         }
         assert_eq!(read("1x1d").keeps(&[5, 5, 5], 5), [true, false, true]);
+    }
+
+    #[test]
+    fn a_period_begins_with_the_calendar() {
+        // Friday, 16 February 2024, 10:17:05.
+        let time = MONDAY + 46 * DAY + 10 * HOUR + 1025;
+        for (text, start) in [
+            ("1x1s", time),
+            ("1x1d,1x15min", time - 125),
+            ("1x1d", MONDAY + 46 * DAY),
+            ("1x1w", MONDAY + 42 * DAY),
+            ("1x1mo", MONDAY + 31 * DAY),
+            ("1x1y", MONDAY),
+        ] {
+            assert_eq!([time, start].map(|time| read(text).period_start(time)), [start; 2], "{text}");
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub(crate) mod history;
 pub(crate) mod notices;
 pub mod pools;
 pub(crate) mod requests;
+pub(crate) mod schedules;
 pub mod security;
 pub(crate) mod services;
 
@@ -34,6 +35,7 @@ use history::History;
 use notices::Outbox;
 use pools::Pools;
 use requests::{Applied, RequestId};
+use schedules::Schedule;
 use security::Security;
 use services::record::Services;
 
@@ -436,6 +438,9 @@ pub struct ClusterState {
     /// Services.
     #[serde(default, with = "codec::later")]
     pub services: Services,
+    /// Snapshot schedules.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<Schedule>,
     /// Notifications; `None` while they are off.
     #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
     pub outbox: Option<Outbox>,
@@ -473,6 +478,7 @@ impl Default for ClusterState {
             written: BTreeMap::new(),
             pools: Pools::default(),
             services: Services::default(),
+            schedules: Vec::new(),
             outbox: None,
             security: None,
             findings: Findings::default(),
@@ -654,6 +660,7 @@ impl ClusterState {
         }
         self.security.as_ref().map_or(Ok(()), |security| security.check(self))?;
         self.history.check()?;
+        self.check_schedules()?;
         self.pools.check()?;
         let mut homes = BTreeSet::new();
         if let Some(twin) = self.volumes.values().find(|volume| !homes.insert(volume.file_stem())) {

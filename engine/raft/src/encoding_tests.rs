@@ -160,6 +160,20 @@ proptest! {
     }
 }
 
+#[test]
+fn a_schedule_comes_back_in_its_command_and_in_the_state() {
+    use blkrepl_cluster::{Schedule, ScheduleOp};
+    let schedule =
+        Schedule { volumes: vec![VOL], keep: "24x1h,3x1mo".parse().unwrap(), freeze: true, since: 9 };
+    let mut c = Cluster::pair();
+    c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
+    for op in [ScheduleOp::Remove(vec![VOL]), ScheduleOp::Set(schedule)].map(ClusterOp::Schedule) {
+        assert_eq!(decode::<ClusterOp>(&encode(&op).unwrap()), Ok(op.clone()));
+        c.must(op);
+    }
+    assert_eq!(decode::<ClusterState>(&encode(&c.state).unwrap()), Ok(c.state));
+}
+
 /// The commands about volumes.
 fn volume_op() -> BoxedStrategy<ClusterOp> {
     let geometry = (1u64..1 << 20, 16u32..=26)

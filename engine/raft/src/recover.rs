@@ -209,6 +209,7 @@ fn rewrite(
             None => report.dropped.push((id, name)),
         }
     }
+    state.forget_gone_schedules();
     for client in state.security.iter_mut().flat_map(|security| security.clients.values_mut()) {
         client.volumes.retain(|volume, _| state.volumes.contains_key(volume));
     }

@@ -90,6 +90,7 @@ const OF_SNAPSHOTS: &[Step] = &[
     Prepare(|fleet| fleet.ask("n1", &["snapshot", "create", "vol0@tuesday"])?.ok().map(drop)),
     Run("n1", &["snapshot send", "snapshot receive", "volume create trial"]),
     Run("n2", &["snapshot rollback", "snapshot delete"]),
+    Run("n1", &["snapshot schedule"]),
 ];
 
 const OF_NODES: &[Step] = &[

@@ -34,6 +34,7 @@ mod resize;
 mod restored;
 mod runner;
 mod scale;
+mod schedules;
 mod second_path;
 mod security;
 mod services;

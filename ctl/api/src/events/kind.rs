@@ -107,6 +107,9 @@ event_kinds! {
     NodeUndrained = "node_undrained", Good;
     Secured = "secured", Good;
     AuthorityReplaced = "authority_replaced", Good;
+    // Snapshot schedules.
+    ScheduleChanged = "schedule_changed", Good;
+    ScheduleFailed = "schedule_failed", Warn;
     // Client hosts.
     Attached = "attached", Good;
     Detached = "detached", Good;

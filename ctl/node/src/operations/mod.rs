@@ -56,6 +56,7 @@ pub(crate) struct Operations {
     attachments: Arc<Attachments>,
     notifier: Arc<Notifier>,
     foresight: status::foresight::Foresight,
+    freezes: snapshot::freeze::Freezes,
     /// Counters of the NBD clients' connections and errors; `None` on a witness.
     clients: Option<Arc<Misbehaviour>>,
 }
@@ -83,6 +84,7 @@ impl Operations {
             attachments: Arc::clone(attachments),
             notifier: Arc::clone(notifier),
             foresight: status::foresight::Foresight::default(),
+            freezes: snapshot::freeze::Freezes::default(),
             clients,
         })
     }

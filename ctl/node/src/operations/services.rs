@@ -100,6 +100,9 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
         if spec.needs_health_level() {
             check_level(state, Level::HEALTH, "run OCF agents, or a service on every node")?;
         }
+        if !spec.snapshot.is_unused() {
+            check_level(state, Level::SNAPSHOTS, "run commands around a snapshot")?;
+        }
         spec.volumes.iter().try_for_each(|used| find_volume(state, &used.name).map(drop))?;
         spec.nodes.iter().try_for_each(|node| find_node(state, node).map(drop))?;
         for node in state.nodes.values() {

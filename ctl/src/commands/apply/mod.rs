@@ -14,6 +14,7 @@ mod plan;
 mod pools;
 mod report;
 mod risks;
+mod schedules;
 mod services;
 mod step;
 #[cfg(test)]
@@ -46,8 +47,8 @@ pub(crate) struct ApplyArgs {
     /// The cluster file, or - for standard input.
     #[arg(value_parser = path())]
     file: PathBuf,
-    /// Delete the pools, volumes, replicas, services, clients, notification settings and accepted risks that the file
-    /// does not name.
+    /// Delete the pools, volumes, replicas, services, schedules, clients, notification settings and accepted risks that
+    /// the file does not name.
     #[arg(long)]
     delete: bool,
     /// Write the certificate and key of each new client to DIR/CLIENT.

@@ -113,6 +113,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) -> Result<(), Refusal> {
 /// True if the cluster takes the new description without a stop.
 fn changes_while_running(old: &ServiceSpec, new: &ServiceSpec, times_change: bool) -> bool {
     let mut same = ServiceSpec { nodes: new.nodes.clone(), restarts: new.restarts, ..old.clone() };
+    same.snapshot.clone_from(&new.snapshot);
     if times_change {
         (same.start_timeout_ms, same.stop_timeout_ms) = (new.start_timeout_ms, new.stop_timeout_ms);
     }

@@ -84,6 +84,36 @@ fn an_empty_cluster_gets_everything_in_order_and_an_export_changes_nothing() {
 }
 
 #[test]
+fn schedules_are_made_changed_regrouped_and_removed() {
+    let volumes = "[volume.a]\nsize = '1G'\n[volume.b]\nsize = '1G'\n";
+    let file = |schedules: &str| format!("{volumes}{schedules}");
+    let both = file("[schedule.a]\nwith = 'b'\nkeep = ['7x1d', '24 x 1h']");
+    let present = cluster(&both);
+    assert_eq!(steps(&cluster(volumes), &both, false), "snapshot_schedule");
+    let exported = print::text(&print::sections(&present.setup));
+    assert!(exported.ends_with("[schedule.a]\nwith = [\"b\"]\nkeep = \"24x1h,7x1d\"\n"), "{exported}");
+    for (text, deletes, expected) in [
+        (exported, true, ""),
+        (file(""), false, ""),
+        (file(""), true, "snapshot_unschedule"),
+        (file("[schedule.b]\nwith = 'a'\nkeep = '3x1d'"), false, "snapshot_schedule"),
+        (file("[schedule.b]\nkeep = '3x1d'"), false, "snapshot_unschedule, snapshot_schedule"),
+    ] {
+        assert_eq!(steps(&present, &text, deletes), expected, "{text}");
+    }
+    for (text, why) in [
+        ("[schedule.a]\nwith = 'b'", "add `keep`"),
+        ("[schedule.a]\nkeep = 7", "COUNTxPERIOD"),
+        ("[schedule.a]\nkeep = '300x1h'", "may keep 240"),
+        ("[schedule.c]\nkeep = '1x1h'", "no [volume.c]"),
+        ("[schedule.a]\nkeep = '1x1h'\nfreeze = true", "needs a service"),
+        ("[schedule.a]\nkeep = '1x1h'\nwith = 'b'\n[schedule.b]\nkeep = '1x1d'", "named twice"),
+    ] {
+        assert!(refusal(&present, &file(text), false).contains(why), "{text}");
+    }
+}
+
+#[test]
 fn nothing_is_deleted_without_the_flag() {
     let present = cluster(EVERYTHING);
     let volume = "[volume.db]\nsize = '1.5G'\nreplicas = 'n1'\ndurability = 'always'";

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::security::Access;
 use blkrepl_api::{Durability, SettingsChange, SettingsView, SharingWord};
+use blkrepl_cluster::Retention;
 use blkrepl_cluster::health::FindingKind;
 use blkrepl_cluster::notify::{Secret, Settings};
 use blkrepl_cluster::pools::Backing;
@@ -30,6 +31,8 @@ pub(crate) struct Setup {
     pub(crate) pools: BTreeMap<String, BTreeMap<String, Backing>>,
     pub(crate) volumes: BTreeMap<String, Volume>,
     pub(crate) services: BTreeMap<String, Service>,
+    /// By the name of the first volume.
+    pub(crate) schedules: BTreeMap<String, Schedule>,
     pub(crate) clients: BTreeMap<String, Client>,
     pub(crate) notify: Option<Settings>,
     /// `[accept]`: each risk with the name of its volume, service or node.
@@ -62,6 +65,16 @@ pub(crate) struct Volume {
 pub(crate) struct Service {
     pub(crate) spec: ServiceSpec,
     pub(crate) stopped: bool,
+}
+
+/// `[schedule.VOLUME]`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Schedule {
+    /// The other volumes, which are cut at the same instant.
+    pub(crate) with: Vec<String>,
+    /// `None` only in a file with a mistake.
+    pub(crate) keep: Option<Retention>,
+    pub(crate) freeze: bool,
 }
 
 /// `[client.NAME]`.

@@ -7,7 +7,7 @@ use blkrepl_api::security::ClientView;
 use blkrepl_api::{Refusal, RefusalKind, SharingWord, StatusView, VolumeView, request};
 use blkrepl_cluster::health::FindingKind;
 
-use super::{Client, Service, Setup, Volume};
+use super::{Client, Schedule, Service, Setup, Volume};
 use crate::run::Invocation;
 
 /// The cluster as the asked node knows it.
@@ -48,8 +48,17 @@ impl Present {
         let accepted = risks
             .filter_map(|risk| Some((FindingKind::from_word(&risk.kind)?, risk.subject.clone())))
             .collect();
+        let schedules = intent.schedules.iter().filter_map(|view| {
+            let (first, with) = view.volumes.split_first()?;
+            Some((
+                first.clone(),
+                Schedule { with: with.to_vec(), keep: Some(view.keep.clone()), freeze: view.freeze },
+            ))
+        });
+        let schedules = schedules.collect();
         let IntentView { pools, notify, no_quorum, .. } = intent;
-        let setup = Setup { pools, volumes, services, clients: clients.collect(), notify, accepted };
+        let setup =
+            Setup { pools, volumes, services, schedules, clients: clients.collect(), notify, accepted };
         Ok(Self { setup, status, no_quorum })
     }
 }

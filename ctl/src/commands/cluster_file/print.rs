@@ -12,7 +12,7 @@ use blkrepl_cluster::notify::Settings;
 use blkrepl_cluster::pools::Backing;
 use toml::{Table, Value};
 
-use super::{Client, Service, Setup, Volume};
+use super::{Client, Schedule, Service, Setup, Volume};
 use crate::commands::service::print::to_toml;
 
 /// One table of the file.
@@ -46,11 +46,19 @@ pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
     let pools = setup.pools.iter().map(|(name, one)| named("pool", name, pool(one)));
     let volumes = setup.volumes.iter().map(|(name, one)| named("volume", name, volume(one)));
     let services = setup.services.iter().map(|(name, one)| named("service", name, service(one)));
+    let schedules = setup.schedules.iter().map(|(name, one)| named("schedule", name, schedule(one)));
     let clients = setup.clients.iter().map(|(name, one)| named("client", name, client(one)));
     let notify = setup.notify.iter().map(|one| Section { kind: "notify", name: None, body: notify(one) });
     let accepted = Section { kind: "accept", name: None, body: accepted(&setup.accepted) };
     let accepted = (!setup.accepted.is_empty()).then_some(accepted);
-    pools.chain(volumes).chain(services).chain(clients).chain(notify).chain(accepted).collect()
+    pools
+        .chain(volumes)
+        .chain(services)
+        .chain(schedules)
+        .chain(clients)
+        .chain(notify)
+        .chain(accepted)
+        .collect()
 }
 
 /// The whole file.
@@ -137,6 +145,12 @@ pub(crate) fn exact_size(bytes: u64) -> String {
 
 fn service(service: &Service) -> String {
     format!("{}{}", if service.stopped { "stopped = true\n" } else { "" }, to_toml(&service.spec))
+}
+
+fn schedule(Schedule { with, keep, freeze }: &Schedule) -> String {
+    let with = (!with.is_empty()).then(|| ("with", Value::from(with.clone())));
+    let keep = keep.as_ref().map(|keep| ("keep", Value::from(keep.to_string())));
+    lines([with, keep, freeze.then(|| ("freeze", Value::from(true)))].into_iter().flatten())
 }
 
 fn client(client: &Client) -> String {

@@ -25,7 +25,7 @@ use toml::{Spanned, Table, Value};
 use super::places::Places;
 use super::present::parse_date;
 use super::print::volume_keys;
-use super::{Client, Service, Setup, Volume};
+use super::{Client, Schedule, Service, Setup, Volume};
 use crate::commands::service;
 
 /// Longest file, in bytes. The largest cluster that the limits allow needs less.
@@ -71,12 +71,13 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<(Setup, Places), Refusal
             "accept" => setup.accepted = by_keys(&mut places, &[kind], part, accept).unwrap_or_default(),
             "volume" => setup.volumes = named(&mut places, kind, part, volume),
             "service" => setup.services = named(&mut places, kind, part, service),
+            "schedule" => setup.schedules = named(&mut places, kind, part, schedule),
             "client" => setup.clients = named(&mut places, kind, part, client),
             "notify" => setup.notify = notify(&mut places, part),
             _ => places.wrong(
                 &[kind],
-                "a cluster file has [pool.NAME], [volume.NAME], [service.NAME], [client.NAME], [notify] and \
-                 [accept]",
+                "a cluster file has [pool.NAME], [volume.NAME], [service.NAME], [schedule.VOLUME], [client.NAME], \
+                 [notify] and [accept]",
             ),
         }
     }
@@ -267,6 +268,24 @@ fn service(places: &mut Places, path: &[&str], mut part: Part<'_>) -> Option<Ser
     let stopped = keys.remove("stopped").map_or(Some(false), |value| typed(places, path, value));
     let spec = service::file::checked(typed(places, path, part)?);
     Some(Service { spec: spec.inspect_err(|why| places.wrong_in(path, why)).ok()?, stopped: stopped? })
+}
+
+fn schedule(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Schedule> {
+    if part.get_ref().get("keep").is_none() {
+        places.wrong(path, "add `keep`, such as keep = \"24x1h,7x1d\"");
+    }
+    by_keys(places, path, part, |schedule: &mut Schedule, key, value| {
+        match key {
+            "with" => schedule.with = names(value)?,
+            "keep" => {
+                let rules = names(value).map_or_else(|_| text(value), |rules| rules.join(","));
+                blkrepl_cluster::Schedule::check_keep(schedule.keep.insert(rules.parse()?))?;
+            }
+            "freeze" => schedule.freeze = value.as_bool().context("write true or false")?,
+            _ => bail!(unknown(["with", "keep", "freeze"])),
+        }
+        Ok(())
+    })
 }
 
 fn client(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Client> {

@@ -5,7 +5,9 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
 use blkrepl_api::time::parse_time;
-use blkrepl_cluster::service::{HealthCheck, Probe, ServiceAddress, ServiceSpec, Step, VolumeUse};
+use blkrepl_cluster::service::{
+    HealthCheck, Probe, ServiceAddress, ServiceSpec, SnapshotHooks, Step, VolumeUse,
+};
 use blkrepl_host::config::text::{decode, from_toml};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -39,6 +41,17 @@ pub(crate) struct RawService {
     after: Option<OneOrMany<String>>,
     with: Option<OneOrMany<String>>,
     every_node: Option<bool>,
+    #[serde(default)]
+    snapshot: RawHooks,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "a table such as { before = \"COMMAND\", after = \"COMMAND\" }")]
+struct RawHooks {
+    before: Option<String>,
+    after: Option<String>,
+    timeout: Option<Millis>,
+    mounts: Option<OneOrMany<String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -101,6 +114,11 @@ pub(super) fn parse_millis(text: &str) -> anyhow::Result<u64> {
     parse_time(text)
         .and_then(|time| time.as_millis().try_into().ok())
         .context("give a time such as 90s or 10m")
+}
+
+/// A command around a snapshot, which may be written like a step. An empty text is no command.
+pub(super) fn hook(text: &str) -> Option<String> {
+    Some(text.trim_start_matches("exec:").to_owned()).filter(|command| !command.trim().is_empty())
 }
 
 fn millis(given: Option<Millis>, default: u64) -> u64 {
@@ -168,6 +186,12 @@ pub(crate) fn checked(raw: RawService) -> anyhow::Result<ServiceSpec> {
         after: list(raw.after),
         with: list(raw.with),
         every_node: raw.every_node.unwrap_or(default.every_node),
+        snapshot: SnapshotHooks {
+            before: raw.snapshot.before.as_deref().and_then(hook),
+            after: raw.snapshot.after.as_deref().and_then(hook),
+            timeout_ms: millis(raw.snapshot.timeout, default.snapshot.timeout_ms),
+            mounts: list(raw.snapshot.mounts),
+        },
     };
     spec.validate()?;
     Ok(spec)
@@ -223,6 +247,9 @@ mod tests {
             ("volume = 'a'\ncheck = { tcp = '5432' }", "HOST:PORT"),
             ("volume = 'a'\ncheck = { exec = 'a', unit = 'b' }", "takes one of"),
             ("volume = 'a'\ncheck.every = -1", "is no time"),
+            ("volume = 'a'\nsnapshot.timeout = '1m'", "100ms and 30s"),
+            ("volume = 'a'\nsnapshot.mounts = '/'", "below /"),
+            ("start = 'nginx'\nsnapshot.before = 'sync'", "needs a `volume`"),
             ("volume = \u{201c}a\u{201d}", "quotation mark"),
         ] {
             let why = parse(text.as_bytes()).unwrap_err();

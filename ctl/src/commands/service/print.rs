@@ -32,6 +32,7 @@ fn keys(spec: &ServiceSpec) -> Vec<(&'static str, Option<Value>)> {
         after,
         with,
         every_node,
+        snapshot,
     } = spec;
     let mut keys = match &volumes[..] {
         [one] => volume("volume", one).to_vec(),
@@ -64,6 +65,10 @@ fn keys(spec: &ServiceSpec) -> Vec<(&'static str, Option<Value>)> {
         ("after", list(after)),
         ("with", list(with)),
         ("every_node", Some((*every_node).into())),
+        ("snapshot.before", text(&snapshot.before)),
+        ("snapshot.after", text(&snapshot.after)),
+        ("snapshot.timeout", time(snapshot.timeout_ms)),
+        ("snapshot.mounts", list(&snapshot.mounts)),
     ]);
     keys
 }
@@ -103,6 +108,7 @@ mod tests {
             "volumes = ['a', { name = 'b', mount = '/b' }]\ncheck.exec = 'true'",
             "volume = 'vm'\nmap = false\nsocket_owner = 'qemu'\ndomain = 'vm'\nmigrate = 'qemu+ssh://{node}/system'",
             "every_node = true\nstart = ['ocf:heartbeat:Dummy', '''ocf:a:b c d=\"it's so\" e=''']",
+            "volume = 'a'\nsnapshot = { before = 'exec:a', after = 'b', timeout = 5, mounts = '/srv' }",
             "start = 'nginx'\ncheck.unit = 'nginx.service'",
             "start = 'nginx'\ncheck.http = 'http://localhost/'",
         ] {

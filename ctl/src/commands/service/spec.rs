@@ -42,6 +42,12 @@ pub(super) struct SpecFlags {
     /// A shell command that exits with 0 while the service is healthy.
     #[arg(long, value_name = "COMMAND")]
     check: Option<String>,
+    /// A shell command that runs before a snapshot with --freeze. If it fails, no snapshot is made.
+    #[arg(long, value_name = "COMMAND")]
+    before_snapshot: Option<String>,
+    /// A shell command that runs after a snapshot with --freeze, also if that has failed.
+    #[arg(long, value_name = "COMMAND")]
+    after_snapshot: Option<String>,
     /// How often the service is restarted on one node within an hour, before it moves to another node [default: 3].
     #[arg(long, value_name = "COUNT")]
     restarts: Option<u32>,
@@ -108,6 +114,8 @@ impl SpecFlags {
         spec.every_node |= self.every_node;
         spec.domain = self.domain.clone().or(spec.domain);
         spec.check.probe = self.check.clone().map(Probe::Exec).or(spec.check.probe);
+        spec.snapshot.before = self.before_snapshot.as_deref().map_or(spec.snapshot.before, file::hook);
+        spec.snapshot.after = self.after_snapshot.as_deref().map_or(spec.snapshot.after, file::hook);
         spec.restarts = self.restarts.unwrap_or(spec.restarts);
         spec.start_timeout_ms = self.start_timeout.unwrap_or(spec.start_timeout_ms);
         spec.stop_timeout_ms = self.stop_timeout.unwrap_or(spec.stop_timeout_ms);

@@ -10,7 +10,7 @@ use crate::run::Invocation;
 
 /// Replace the whole description of a service.
 ///
-/// While the service runs, only `nodes`, `restarts` and the timeouts can change.
+/// While the service runs, only `nodes`, `restarts`, `snapshot` and the timeouts can change.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Apply a description that you have edited", "blkrepl service update web --file web.toml"),

@@ -34,6 +34,10 @@ pub(crate) struct SnapshotCreateArgs {
     /// Make a bookmark. It keeps no content, and serves as the start of an incremental backup.
     #[arg(long)]
     bookmark: bool,
+    /// Freeze the file systems or the guest of the volumes' service meanwhile, between the service's commands
+    /// `snapshot.before` and `snapshot.after`.
+    #[arg(long)]
+    freeze: bool,
 }
 
 /// A new point, with or without a name.
@@ -88,6 +92,7 @@ impl SnapshotCreateArgs {
             volumes: self.point.volumes.clone(),
             name: name.clone(),
             bookmark: self.bookmark,
+            freeze: self.freeze,
             id: Some(id),
             ..Default::default()
         };

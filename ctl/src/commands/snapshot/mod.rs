@@ -5,6 +5,7 @@ mod delete;
 mod list;
 mod receive;
 mod rollback;
+mod schedule;
 mod send;
 mod show;
 
@@ -27,6 +28,7 @@ pub(crate) enum SnapshotCommand {
     Rollback(rollback::SnapshotRollbackArgs),
     Send(send::SnapshotSendArgs),
     Receive(receive::SnapshotReceiveArgs),
+    Schedule(schedule::SnapshotScheduleArgs),
 }
 
 impl SnapshotCommand {
@@ -39,6 +41,7 @@ impl SnapshotCommand {
             Self::Rollback(args) => args.run(invocation),
             Self::Send(args) => args.run(invocation),
             Self::Receive(args) => args.run(invocation),
+            Self::Schedule(args) => args.run(invocation),
         }
     }
 }

@@ -17,6 +17,7 @@ mod notices;
 mod pools;
 #[cfg(test)]
 mod refusal_tests;
+mod schedules;
 mod security;
 mod services;
 #[cfg(test)]
@@ -51,6 +52,7 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
         Ok(epoch) => Applied::Done { index, epoch },
         Err(reason) => Applied::Refused(reason.0),
     };
+    state.forget_gone_schedules();
     pools::follow(state);
     if let Some(before) = before {
         before.compare(state);
@@ -157,6 +159,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Share { volume, shared } => clients::share(state, volume, shared),
         ClusterOp::RaiseLevel(level) => level::raise(state, index, level),
         ClusterOp::Service(op) => services::apply(state, index, op),
+        ClusterOp::Schedule(op) => schedules::apply(state, op).map(|()| None),
         ClusterOp::Notice(op) => notices::apply(state, index, op).map(|()| None),
         ClusterOp::Health(op) => findings::apply(state, op).map(|()| None),
         ClusterOp::History(report) => history::add(state, report),

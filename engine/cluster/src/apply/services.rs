@@ -20,6 +20,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
     if state.level < Level::SERVICES || state.level < Level::HEALTH && op.needs_health_level() {
         return Err(NOT_YET.into());
     }
+    if state.level < Level::SNAPSHOTS && op.has_snapshot_hooks() {
+        return Err(NOT_YET.into());
+    }
     match op {
         ServiceOp::Create { name, spec, enabled } => create(state, name, *spec, enabled)?,
         ServiceOp::Update { name, spec } => update(state, &name, *spec)?,
@@ -159,12 +162,14 @@ fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(),
     let (enabled, paused) = (service.enabled, service.paused);
     // A run must be stopped with the description that started it, so only a few fields may change meanwhile.
     let mut same = ServiceSpec { nodes: spec.nodes.clone(), restarts: spec.restarts, ..service.spec.clone() };
+    same.snapshot.clone_from(&spec.snapshot);
     if times_change {
         (same.start_timeout_ms, same.stop_timeout_ms) = (spec.start_timeout_ms, spec.stop_timeout_ms);
     }
     if runs && same != spec {
         return Err(Refused(format!(
-            "only `nodes`, `restarts` and the time-outs change while {name} runs; `blkrepl service stop {name}` first"
+            "only `nodes`, `restarts`, `snapshot` and the time-outs change while {name} runs; `blkrepl service stop \
+             {name}` first"
         )));
     }
     check_spec(state, name, &spec)?;

@@ -78,6 +78,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Revoke { .. }
         | ClusterOp::Wrote { .. }
         | ClusterOp::Admit { .. }
+        | ClusterOp::Schedule(_)
         | ClusterOp::Pool(_)
         | ClusterOp::Security(_)
         | ClusterOp::SetDuty { .. }

@@ -29,6 +29,7 @@ use blkrepl_core::types::Nanos;
 
 use crate::lease::LeaseSnapshot;
 pub use crate::state::services::every_node::base_name;
+pub use crate::state::services::hooks::SnapshotHooks;
 pub use crate::state::services::ocf::OcfAgent;
 pub use crate::state::services::op::{Progress, ServiceOp};
 pub(super) use crate::state::services::record::short_line;

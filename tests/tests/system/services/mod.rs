@@ -2,6 +2,7 @@
 
 mod agents;
 mod database;
+mod freezing;
 mod whole_cluster;
 
 use std::fs;

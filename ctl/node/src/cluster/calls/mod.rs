@@ -25,6 +25,7 @@ use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
 use blkrepl_disks::size::AdoptedSize;
 use blkrepl_snapshots::{Inventory, PointId};
+use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 
 use super::reports::OwnReplicas;
 use payload::{
@@ -358,6 +359,13 @@ calls! {
     HowStored { volume: VolumeId } -> Stored {
         call: [NodeCall::Stored(volume)],
         answer: |stored| [NodeAnswer::Stored(stored)],
+        refusal: Plain,
+    }
+
+    /// Have your supervisor take one step of the freeze with this random id.
+    Freeze { id: u128, step: FreezeStep } -> FreezeAnswer {
+        call: [NodeCall::Freeze(id, step)],
+        answer: |answer| [NodeAnswer::Frozen(answer)],
         refusal: Plain,
     }
 

@@ -124,6 +124,20 @@ fn calls_about_snapshots_keep_their_lines() {
 }
 
 #[test]
+fn the_steps_of_a_freeze_keep_their_lines() {
+    let prepare =
+        FreezeStep::Prepare { run: LogIndex(5), snapshot: "mon".into(), volumes: vec!["db".into()] };
+    for (step, word) in [
+        (prepare, r#"{"Prepare":{"run":5,"snapshot":"mon","volumes":["db"]}}"#),
+        (FreezeStep::Freeze, r#""Freeze""#),
+        (FreezeStep::Thaw, r#""Thaw""#),
+    ] {
+        let answer = r#"{"Frozen":{"failure":null,"after_failure":"no"}}"#;
+        check(Freeze { id: 7, step }, &format!(r#"{{"Freeze":[7,{word}]}}"#), answer);
+    }
+}
+
+#[test]
 fn calls_about_a_node_keep_their_lines() {
     check(Replicas {}, r#""Replicas""#, r#"{"Replicas":$OWN}"#);
     check(ReplicasOf { of: NODE }, r#"{"ReplicasOf":2}"#, r#"{"Replicas":$OWN}"#);

@@ -16,6 +16,7 @@ use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
 use blkrepl_disks::size::AdoptedSize;
 use blkrepl_snapshots::{Inventory, PointId};
+use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 use serde::{Deserialize, Serialize};
 
 use super::payload::{
@@ -47,6 +48,7 @@ pub(crate) enum NodeCall {
     Verify(VolumeId, VerifyCall),
     Snapshot(VolumeId, SnapshotCall),
     Stored(VolumeId),
+    Freeze(u128, FreezeStep),
     AcceptPool(Backing),
     Measure(LogIndex),
     ZeroFirst(Box<NewVolume>),
@@ -79,6 +81,7 @@ pub(crate) enum NodeAnswer {
     Verify(Result<VerifyAnswer, Refusal>),
     Snapshot(Result<SnapshotAnswer, Refusal>),
     Stored(Stored),
+    Frozen(FreezeAnswer),
     Room(Room),
     Storage(Vec<StorageView>),
     Zeroed(Option<u64>),

@@ -14,6 +14,7 @@ use blkrepl_snapshots::{NewPoint, Origin, PointId};
 use super::cut::cut;
 use super::delete::remove;
 use super::find_volumes;
+use super::freeze::{frozen, parts};
 use super::list::snapshots_of;
 use super::primary::{FAILOVER_TIMEOUT, RETRY_INTERVAL, may_pass};
 use crate::events::{NewEvent, wall_seconds};
@@ -28,6 +29,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> Result<Done, Refusal> {
     let state = ops.state();
     let volumes = find_volumes(&state, &request.volumes, &request.name)?;
+    if request.freeze {
+        // Refuse before any space is reserved.
+        parts(&state, &volumes, &request.name)?;
+    }
     let (mut lines, mut again) = (Vec::new(), false);
     for volume in &volumes {
         if volume.geometry.store().is_none() {
@@ -43,7 +48,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> R
     let state = ops.state();
     let volumes = find_volumes(&state, &request.volumes, &request.name)?;
     let id = request.id.map_or_else(|| random_id().map(PointId), Ok).map_err(Refusal::failed)?;
-    make(ops, &volumes, request, id).await?;
+    let hook_failure = make(ops, &volumes, request, id).await?;
     let kind = if request.bookmark { "bookmark" } else { "snapshot" };
     let text = format!("made {kind} {}@{}", request.volumes.join(","), request.name);
     // A schedule would push all other events out of the ring.
@@ -52,22 +57,26 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> R
             ops.events.record(Some(&volume.name), NewEvent::new(EventKind::SnapshotCreated, text.clone()));
         }
     }
+    if let Some(failure) = hook_failure {
+        return Err(failure.reworded(|why| format!("{text}, but then a hook failed: {why}")));
+    }
     lines.push(text);
     Ok(done(&ops.cluster, volumes[0].id, lines.join("\n")))
 }
 
 /// Makes attempts until all volumes have the point. After a failure none has it, or the refusal says otherwise.
+/// Returns the failure of a hook that ran after the point was made.
 async fn make(
     ops: &Arc<Operations>,
     volumes: &[&VolumeRecord],
     request: &SnapshotCreate,
     id: PointId,
-) -> Result<(), Refusal> {
+) -> Result<Option<Refusal>, Refusal> {
     let (give_up, mut pause) = (Instant::now() + FAILOVER_TIMEOUT, RETRY_INTERVAL);
     loop {
         match count_made(ops, volumes, &request.name, id).await? {
             0 => {}
-            made if made == volumes.len() => return Ok(()),
+            made if made == volumes.len() => return Ok(None),
             // An interrupted request has left a part of the group. The rest would be of a later instant.
             _ => remove(&ops.cluster, volumes, id, false).await?,
         }
@@ -79,7 +88,13 @@ async fn make(
             group: u16::try_from(volumes.len()).map_err(Refusal::invalid)?,
             keeps_content: !request.bookmark,
         };
-        let Err(refusal) = cut(&ops.cluster, volumes, &point).await else { return Ok(()) };
+        let cut = cut(&ops.cluster, volumes, &point);
+        let made = if request.freeze {
+            frozen(ops, volumes, &request.name, cut).await
+        } else {
+            cut.await.map(|()| None)
+        };
+        let Err(refusal) = made else { return made };
         let goes_on = may_pass(&refusal) && Instant::now() < give_up;
         // A single point is good whenever it was cut, unless its file systems had to be frozen then.
         let may_stay = goes_on && volumes.len() == 1 && !request.freeze;

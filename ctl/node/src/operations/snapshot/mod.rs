@@ -1,14 +1,17 @@
 //! Operations on snapshots and bookmarks, one file for each command. Only a volume's primary knows its points, so each
 //! operation calls the primary: `primary` makes those calls, and `answer` carries them out. `cut` makes a point in
-//! several volumes at one instant.
+//! several volumes at one instant, and `freeze` freezes their services for it. `scheduler` carries out the schedules.
 
 mod answer;
 mod create;
 mod cut;
 mod delete;
+pub(super) mod freeze;
 mod list;
 mod primary;
 mod rollback;
+pub(crate) mod schedule;
+pub(crate) mod scheduler;
 
 use blkrepl_api::Refusal;
 use blkrepl_api::snapshots::{check_point_name, check_volumes};

@@ -1,9 +1,11 @@
 //! What the cluster state holds about services.
 //!
-//! `spec`: what an operator describes, with `ocf` for the steps that are resource agents; `record`: runs and failures;
-//! `every_node`: the services that run on every node; `op`: the commands that change them.
+//! `spec`: what an operator describes, with `ocf` for the steps that are resource agents, and `hooks` for what happens
+//! around a snapshot; `record`: runs and failures; `every_node`: the services that run on every node; `op`: the
+//! commands that change them.
 
 pub(crate) mod every_node;
+pub(crate) mod hooks;
 pub(crate) mod ocf;
 pub(crate) mod op;
 pub(crate) mod record;

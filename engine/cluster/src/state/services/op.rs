@@ -52,6 +52,12 @@ pub enum ServiceOp {
 }
 
 impl ServiceOp {
+    /// True if the command has a part that needs [`Level::SNAPSHOTS`](crate::level::Level::SNAPSHOTS).
+    #[must_use]
+    pub fn has_snapshot_hooks(&self) -> bool {
+        matches!(self, Self::Create { spec, .. } | Self::Update { spec, .. } if !spec.snapshot.is_unused())
+    }
+
     /// True if only a cluster at [`Level::HEALTH`](crate::level::Level::HEALTH) can read and apply the command.
     #[must_use]
     pub fn needs_health_level(&self) -> bool {

@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::hooks::SnapshotHooks;
 use super::ocf::OcfAgent;
 use crate::codec;
 use crate::refused::Refused;
@@ -61,6 +62,9 @@ pub struct ServiceSpec {
     /// The service runs on all its nodes at once.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub every_node: bool,
+    /// What happens around a snapshot with `--freeze`.
+    #[serde(skip_serializing_if = "SnapshotHooks::is_unused")]
+    pub snapshot: SnapshotHooks,
 }
 
 impl Default for ServiceSpec {
@@ -83,6 +87,7 @@ impl Default for ServiceSpec {
             after: Vec::new(),
             with: Vec::new(),
             every_node: false,
+            snapshot: SnapshotHooks::default(),
         }
     }
 }
@@ -282,6 +287,7 @@ impl ServiceSpec {
             // A migration needs a volume. If the target's run has already ended, only the missing disk keeps the guest
             // from starting on that node.
             (self.migrate.is_some() && self.volumes.is_empty(), "`migrate` needs a `volume`"),
+            (!self.snapshot.is_unused() && self.volumes.is_empty(), "`snapshot` needs a `volume`"),
             (self.check.tries == 0, "`check.tries` is at least 1"),
         ];
         if let Some((_, why)) = conflicts.iter().find(|(holds, _)| *holds) {
@@ -313,6 +319,7 @@ impl ServiceSpec {
             }
         }
         self.volumes.iter().try_for_each(VolumeUse::validate)?;
+        self.snapshot.validate()?;
         self.check.probe.iter().try_for_each(Probe::validate)?;
         let mut seen = BTreeSet::new();
         let twice = self.resources().find(|resource| !seen.insert(resource.clone()));

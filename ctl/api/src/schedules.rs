@@ -1,0 +1,47 @@
+//! Snapshot schedules, as `snapshot schedule` shows them.
+
+use blkrepl_cluster::{ClusterState, Retention};
+use serde::{Deserialize, Serialize};
+
+use crate::table::table;
+
+/// One schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleView {
+    /// Names of its volumes.
+    pub volumes: Vec<String>,
+    /// Which snapshots are kept.
+    pub keep: Retention,
+    /// The volumes' services are frozen for each snapshot.
+    pub freeze: bool,
+    /// When the schedule was made or last changed, in seconds since 1970.
+    pub since: u64,
+}
+
+impl ScheduleView {
+    /// All schedules, sorted by their volumes.
+    pub fn all(state: &ClusterState) -> Vec<Self> {
+        let views = state.schedules.iter().map(|schedule| Self {
+            volumes: state.scheduled_names(schedule),
+            keep: schedule.keep.clone(),
+            freeze: schedule.freeze,
+            since: schedule.since,
+        });
+        let mut all: Vec<_> = views.collect();
+        all.sort_by(|a, b| a.volumes.cmp(&b.volumes));
+        all
+    }
+}
+
+/// The schedules as a table.
+pub fn list(schedules: &[ScheduleView]) -> String {
+    if schedules.is_empty() {
+        return "There is no schedule; `blkrepl snapshot schedule VOLUME --keep 24x1h,7x1d` makes one.\n"
+            .into();
+    }
+    let row = |one: &ScheduleView| {
+        let freeze = if one.freeze { "yes" } else { "no" };
+        vec![one.volumes.join(","), one.keep.interval_text(), one.keep.to_string(), freeze.into()]
+    };
+    table(&["VOLUMES", "EVERY", "KEEP", "FREEZE"], &schedules.iter().map(row).collect::<Vec<_>>())
+}

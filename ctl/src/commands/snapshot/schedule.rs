@@ -1,0 +1,48 @@
+//! `blkrepl snapshot schedule`.
+
+use blkrepl_api::snapshots::parse_volumes;
+use blkrepl_api::{request, schedules};
+use blkrepl_cluster::Retention;
+use clap::Args;
+
+use crate::help::examples;
+use crate::run::Invocation;
+
+/// Have the cluster take snapshots regularly, and delete the old ones.
+///
+/// The cluster takes one snapshot in each of the shortest periods of --keep. It deletes only snapshots that a schedule
+/// has taken. A volume has one schedule; a new one replaces it. Without --keep or --off, the command lists schedules.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    ("Keep 24 hourly and 7 daily snapshots of two volumes", "blkrepl snapshot schedule vol0,data --keep 24x1h,7x1d"),
+    ("List all schedules", "blkrepl snapshot schedule"),
+    ("Remove the schedule, and keep its snapshots", "blkrepl snapshot schedule vol0,data --off"),
+]))]
+pub(crate) struct SnapshotScheduleArgs {
+    /// The volumes, separated by commas. They are cut at one instant.
+    #[arg(value_name = "VOLUMES")]
+    volumes: Option<String>,
+    /// How many snapshots to keep for which periods, such as 24x1h,7x1d,4x1w,12x1mo.
+    #[arg(long, value_name = "RULES", requires = "volumes")]
+    keep: Option<Retention>,
+    /// Freeze the volumes' service for each snapshot, as `snapshot create --freeze` does.
+    #[arg(long, requires = "keep", conflicts_with = "off")]
+    freeze: bool,
+    /// Take the volumes out of their schedule. Their snapshots stay.
+    #[arg(long, requires = "volumes", conflicts_with = "keep")]
+    off: bool,
+}
+
+impl SnapshotScheduleArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        let volumes = self.volumes.as_deref().map(parse_volumes).transpose()?.unwrap_or_default();
+        if let Some(keep) = self.keep.clone() {
+            return invocation.change(&request::SnapshotSchedule { volumes, keep, freeze: self.freeze });
+        }
+        if self.off {
+            return invocation.change(&request::SnapshotUnschedule { volumes });
+        }
+        let all = invocation.ask(&request::SnapshotSchedules { volumes })?;
+        invocation.print(&all, || schedules::list(&all))
+    }
+}
