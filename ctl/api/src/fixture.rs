@@ -2,11 +2,14 @@
 
 #![allow(missing_docs, clippy::unwrap_used, clippy::new_without_default, reason = "only tests use it")]
 
+use blkrepl_cluster::state::backups::{BackupRecord, BackupRun};
 use blkrepl_core::types::VolumeSettings;
 use blkrepl_core::types::{ReplicaState, Role};
+use blkrepl_snapshots::{Inventory, ListedPoint, Origin, Point, PointId, PointKind};
 use serde_json::{Map, Value, json};
 
 use crate::events::EventRecord;
+use crate::protection::{BackupStatus, PointsSummary, SnapshotStatus};
 use crate::verify::{FlawedBytes, LastResult, RunState, Summary};
 use crate::{Durability, ReplicaView, ResyncView, SharingWord, StatusView, VolumeView};
 
@@ -65,10 +68,42 @@ pub fn flawed() -> Summary {
     Summary { state: RunState::Finished, done_bytes: 4096, found, last: Some(LastResult { time: 1, found }) }
 }
 
+/// The points p0, p1 and so on of a volume of 1 GiB, made 100 s apart, in a room of 100 MiB.
+pub fn inventory(kinds: &[PointKind], used_bytes: u64) -> Inventory {
+    let point = |(n, &kind): (u64, &PointKind)| {
+        let (id, name, origin) = (PointId(n.into()), format!("p{n}"), Origin::Manual);
+        let point = Point { id, name, time: n * 100, origin, group: 1, kind, size: 1 << 30 };
+        ListedPoint { point, own_bytes: 0, kept_bytes: 0, changed_bytes: None }
+    };
+    let points = (0..).zip(kinds).map(point).collect();
+    Inventory { points, used_bytes, room_bytes: 100 << 20, ..Inventory::default() }
+}
+
+/// The status of an [`inventory`] in a space of 112 MiB, 400 s after its first point.
+pub fn snapshots(inventory: &Inventory) -> SnapshotStatus {
+    SnapshotStatus::of(112 << 20, Some(PointsSummary::of(inventory, 400)), false, false)
+}
+
+/// A daily backup that has succeeded `age_s` ago. With a `failure`, a later one has failed just now.
+pub fn backup(age_s: u64, failure: Option<&str>) -> BackupStatus {
+    let run = |time| BackupRun { time, place: "/mnt/backup".into() };
+    let failed = failure.map(|why| (run(age_s), why.into()));
+    BackupStatus::of(&BackupRecord { last: Some(run(0)), failed, interval_s: Some(86_400) }, age_s)
+}
+
+/// Gives a volume two snapshots that fill 12% of their room, and a backup that is 3 h 5 min old.
+pub fn protect(volume: &mut VolumeView) {
+    volume.snapshots = Some(snapshots(&inventory(&[PointKind::Snapshot; 2], 12 << 20)));
+    volume.backup = Some(backup(11_100, None));
+}
+
 /// A degraded volume with a resync under way.
 pub fn sample() -> VolumeView {
     VolumeView {
         verify: None,
+        snapshots: None,
+        schedule: None,
+        backup: None,
         name: "vol0".into(),
         id: "0".repeat(32),
         size: 1 << 30,

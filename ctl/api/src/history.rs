@@ -63,6 +63,12 @@ fn kind_and_key(kind: EntryKind) -> (EventKind, Option<&'static str>) {
         EntryKind::ServiceStarted => (EventKind::ServiceStarted, Some("service")),
         EntryKind::ServiceStopped => (EventKind::ServiceStopped, Some("service")),
         EntryKind::ServiceFailed => (EventKind::ServiceFailed, Some("service")),
+        EntryKind::SnapshotSpaceChanged => (EventKind::SnapshotSpaceChanged, None),
+        EntryKind::SnapshotsLost => (EventKind::SnapshotsLost, None),
+        EntryKind::SnapshotEvicted => (EventKind::SnapshotEvicted, None),
+        EntryKind::SnapshotsDamaged => (EventKind::SnapshotsDamaged, None),
+        EntryKind::RolledBack => (EventKind::RolledBack, None),
+        EntryKind::RollbackIncomplete => (EventKind::RollbackIncomplete, None),
         EntryKind::FindingBegun(finding) => match finding.severity() {
             Severity::Bad => (EventKind::Critical, None),
             Severity::Warn => (EventKind::Warning, None),

@@ -10,6 +10,7 @@
 //! status                    the cluster, its nodes, volumes and replicas
 //! events, facts, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
 //!                           the types of one topic each, and their texts
+//! protection                a volume's snapshots and its last backup, as part of a status
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
 //! health/                   judges a status: the findings that every view shows
@@ -36,6 +37,7 @@ pub mod notify;
 pub mod overview;
 mod path_table;
 pub mod paths;
+pub mod protection;
 pub mod refusal;
 pub mod render;
 mod reply;

@@ -75,6 +75,10 @@ fn request() -> impl Strategy<Value = Request> {
         }),
         any::<(String, String)>()
             .prop_map(|(volume, client)| Request::Detach(request::Detach { volume, client })),
+        any::<(String, u64, Option<String>, Option<u64>)>().prop_map(|(volume, time, failure, due)| {
+            let (place, due_within) = (volume.clone(), due.map(std::time::Duration::from_secs));
+            Request::BackupRecord(request::BackupRecord { volume, time, place, failure, due_within })
+        }),
         any::<u64>().prop_map(|ms| Request::SetLease(request::SetLease { ms })),
     ]
 }
@@ -249,6 +253,7 @@ prop_compose! {
         VolumeView {
             name, id, size, block_size, durability, settings, sharing, attached, epoch, reign, lineage, primary,
             demoted, serving, degraded, in_sync, note, replicas, allow, verify: None, restore_after_s: None,
+            snapshots: None, schedule: None, backup: None,
         }
     }
 }

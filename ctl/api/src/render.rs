@@ -194,6 +194,9 @@ pub fn volume(v: &VolumeView) -> String {
     if let Some(verify) = &v.verify {
         out.push_str(&format!("  {}\n", verify.line(v.size)));
     }
+    out.extend(v.snapshots.as_ref().map(|snapshots| format!("  {}\n", snapshots.line())));
+    out.extend(v.schedule.as_ref().map(|schedule| format!("  {}\n", schedule.line())));
+    out.extend(v.backup.as_ref().map(|backup| format!("  {}\n", backup.line())));
     if !v.allow.is_empty() {
         out.push_str(&format!("  clients: {}\n", crate::security::grants(&v.allow)));
     }
@@ -298,6 +301,20 @@ volume vol0  1 GiB  serving  primary n2  epoch 5  primary term 4  degraded
   settings: resync-latency 10 ms, resync-window 4 MiB, intent-regions all, peer-timeout 1000 ms, disk-timeout 30000 ms
 ";
         assert_eq!(volume(&sample()), expected);
+    }
+
+    #[test]
+    fn snapshots_and_the_last_backup_have_a_line_and_a_key_only_where_they_exist() {
+        let mut view = sample();
+        let keys = |view: &VolumeView| {
+            ["snapshots", "backup"].map(|key| serde_json::to_value(view).unwrap().get(key).is_some())
+        };
+        assert_eq!(keys(&view), [false; 2]);
+        crate::fixture::protect(&mut view);
+        assert_eq!(keys(&view), [true; 2]);
+        let lines = "  snapshots: 2, the newest is p1, made 5 min ago; space: 12 MiB of 100 MiB used\n  \
+                     last backup: 3 h 5 min ago, to /mnt/backup\n";
+        assert_eq!(volume(&view).replace(lines, "+"), volume(&sample()).replace("  settings", "+  settings"));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use blkrepl_core::types::{Durability, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::findings::HealthView;
+use crate::protection::{BackupStatus, ScheduleStatus, SnapshotStatus};
 use crate::settings::{SettingsView, SharingWord};
 use crate::storage::{PlaceView, StorageView};
 use crate::{security, services, verify};
@@ -183,6 +184,15 @@ pub struct VolumeView {
     /// The summary of the volume's verifications; `null` if no verification was ever started.
     #[serde(default)]
     pub verify: Option<verify::Summary>,
+    /// Its snapshots; absent if it has no snapshot space.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<SnapshotStatus>,
+    /// Its snapshot schedule; absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<ScheduleStatus>,
+    /// Its last backup; absent if none is on record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
     /// Replicas by node id.
     pub replicas: Vec<ReplicaView>,
 }

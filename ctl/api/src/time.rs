@@ -24,6 +24,16 @@ pub fn seconds(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, Refus
     move |text| count(text, Duration::from_secs(1), "seconds", &range)
 }
 
+/// Seconds as `45 s`, `12 min`, `3 h 5 min`, `4 days`.
+pub fn span(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..3600 => format!("{} min", seconds / 60),
+        3600..172_800 => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
 /// Units are read in lower case, so that `2M` is two minutes and not two months.
 fn with_unit(text: &str) -> Option<Duration> {
     humantime::parse_duration(&text.trim().to_lowercase()).ok()

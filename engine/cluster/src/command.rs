@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::level::Level;
+use crate::state::backups::BackupOp;
 use crate::state::findings::HealthOp;
 use crate::state::history::Report;
 use crate::state::notices::NoticeOp;
@@ -374,6 +375,8 @@ pub enum ClusterOp {
     },
     /// A change of snapshot schedules.
     Schedule(#[serde(with = "codec::later::variant")] ScheduleOp),
+    /// A change of the record of backups.
+    Backup(#[serde(with = "codec::later::variant")] BackupOp),
 }
 
 impl ClusterOp {
@@ -405,7 +408,8 @@ impl ClusterOp {
             Self::Propose(Proposal { kind: ProposalKind::Drop(_), .. }) => Level::REPLACING,
             Self::Service(_) | Self::Notice(_) => Level::SERVICES,
             Self::Security(_) => Level::SECURITY,
-            Self::Health(_) => Level::HEALTH,
+            Self::Health(op) => op.level(),
+            Self::Backup(_) => Level::SNAPSHOTS,
             Self::History(_) => Level::HEALTH,
             Self::Pool(_) => Level::HEALTH,
             Self::SetStore { .. } | Self::Propose(Proposal { kind: ProposalKind::DropStore(_), .. }) => {
@@ -486,6 +490,7 @@ impl ClusterOp {
             | Self::Pool(_)
             | Self::Schedule(_)
             | Self::Notice(_)
+            | Self::Backup(_)
             | Self::Health(_)
             | Self::History(_)
             | Self::Security(_)

@@ -7,6 +7,7 @@
 //! level has them.
 
 mod addrs;
+pub mod backups;
 pub(crate) mod findings;
 pub(crate) mod history;
 pub(crate) mod notices;
@@ -30,6 +31,7 @@ use crate::codec;
 use crate::level::Level;
 use crate::refused::Refused;
 pub use crate::store_id::StoreId;
+use backups::BackupRecord;
 use findings::Findings;
 use history::History;
 use notices::Outbox;
@@ -435,6 +437,9 @@ pub struct ClusterState {
     /// Pools, and the sites of replicas.
     #[serde(default, with = "codec::later", skip_serializing_if = "Pools::is_unused")]
     pub pools: Pools,
+    /// The last backup of each volume that is backed up.
+    #[serde(default, with = "codec::later", skip_serializing_if = "BTreeMap::is_empty")]
+    pub backups: BTreeMap<VolumeId, BackupRecord>,
     /// Services.
     #[serde(default, with = "codec::later")]
     pub services: Services,
@@ -477,6 +482,7 @@ impl Default for ClusterState {
             volumes: BTreeMap::new(),
             written: BTreeMap::new(),
             pools: Pools::default(),
+            backups: BTreeMap::new(),
             services: Services::default(),
             schedules: Vec::new(),
             outbox: None,

@@ -132,6 +132,17 @@ fn node_op() -> BoxedStrategy<ClusterOp> {
             let sites = [(NodeId(1), pool), (NodeId(2), Site::Disk(name.clone()))].into();
             ClusterOp::Pool(PoolOp::Reserve { volume, home: name, sites })
         }),
+        (volume(), any::<(u64, Option<u64>)>(), ".{0,9}", option::of(".{0,9}")).prop_map(
+            |(volume, (time, interval_s), place, failure)| {
+                use blkrepl_cluster::state::backups::{BackupOp, BackupRun};
+                ClusterOp::Backup(BackupOp::Record {
+                    volume,
+                    run: BackupRun { time, place },
+                    failure,
+                    interval_s,
+                })
+            }
+        ),
         time().prop_map(|lease| ClusterOp::SetLease { lease }),
         (0..=u32::from(Level::NEWEST))
             .prop_map(|level| ClusterOp::RaiseLevel(Level::try_from(level).unwrap())),

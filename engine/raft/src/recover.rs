@@ -214,6 +214,7 @@ fn rewrite(
         client.volumes.retain(|volume, _| state.volumes.contains_key(volume));
     }
     state.pools.keep_only(me, |volume| state.volumes.contains_key(volume));
+    state.backups.retain(|volume, _| state.volumes.contains_key(volume));
     let nodes = BTreeMap::from([(me.0, RaftNode { store, addr })]);
     let membership = Membership::new(vec![[me.0].into()], nodes);
     machine.membership = StoredMembership::new(Some(next), membership);

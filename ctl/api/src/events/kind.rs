@@ -139,6 +139,7 @@ event_kinds! {
     Failover = "failover", Warn;
     Degraded = "degraded", Warn;
     InSync = "in_sync", Good;
+    SnapshotSpaceChanged = "snapshot_space_changed", Good;
     LevelRaised = "level_raised", Good;
     Recovered = "recovered", Warn;
     Critical = "critical", Bad;

@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 
 use blkrepl_cluster::forecast::is_quorum;
+use blkrepl_cluster::health::OpenFinding;
 
 use super::words::listed;
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
@@ -15,9 +16,26 @@ use crate::{Duty, NodeView, ReplicaState, ReplicaView, SLOW_FLUSH_MS, StatusView
 
 /// Judges a cluster. `if_it_dies` is the forecast for the death of each node; `None` if there is none.
 pub fn judge(status: &StatusView, if_it_dies: Option<Losses>, accepted: Vec<Risk>) -> HealthView {
+    judge_with_record(status, if_it_dies, accepted, &[])
+}
+
+/// As [`judge`]. While no primary says what a volume's snapshot space holds, the findings that are `recorded` about it
+/// last, so that they do not end and begin again with a change of primary. Each comes with its volume's present name.
+pub fn judge_with_record(
+    status: &StatusView,
+    if_it_dies: Option<Losses>,
+    accepted: Vec<Risk>,
+    recorded: &[(&str, &OpenFinding)],
+) -> HealthView {
     let none = Losses::new();
     let mut judge = Judge { status, losses: if_it_dies.as_ref().unwrap_or(&none), found: Vec::new() };
     judge.cluster();
+    for (name, open) in recorded.iter().filter(|(_, open)| open.key.kind.needs_inventory()) {
+        let snapshots = status.volumes.iter().find(|v| v.name == *name).and_then(|v| v.snapshots.as_ref());
+        if snapshots.is_some_and(|snapshots| snapshots.points.is_none()) {
+            judge.add(open.key.kind, name, open.text.clone(), open.advice.as_str());
+        }
+    }
     let mut findings = judge.found;
     findings.iter_mut().for_each(|finding| finding.accepted = accepted.contains(&finding.risk()));
     findings
@@ -169,10 +187,15 @@ impl Judge<'_> {
                 format!("`blkrepl volume add-replica {name} --on NODE` adds one"),
             );
         }
+        for (kind, text, advice) in super::protection::of(volume) {
+            self.add(kind, name, text, advice);
+        }
+        // A rollback has a finding of its own, and its primary keeps the copies in sync.
+        let rolls_back = volume.snapshots.as_ref().is_some_and(|snapshots| snapshots.rollback().is_some());
         if volume.demoted {
             let advice = format!("`blkrepl promote {name}` on a node in sync serves it again");
             self.add(K::Demoted, name, format!("volume {name} was demoted by an operator"), advice);
-        } else if !volume.serving {
+        } else if !volume.serving && !rolls_back {
             let note = volume.note.as_deref().unwrap_or("it has no primary");
             self.add(K::NotServed, name, format!("volume {name} is not served: {note}"), why);
         } else if volume.replicas.len() > 1 {

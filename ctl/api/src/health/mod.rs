@@ -1,10 +1,12 @@
 //! The cluster's health: findings, and what to do about them (docs/how-to/health.md). Pure.
 //!
 //! - `judge` is the only place that decides what is a finding. Every view shows its result;
+//! - `protection`: its rules for snapshots and backups;
 //! - `words`: that result as text;
 //! - `samples`: a status with each kind of finding, for the tests of the views.
 
 mod judge;
+mod protection;
 #[cfg(any(test, feature = "fixture"))]
 pub mod samples;
 #[cfg(test)]
@@ -17,7 +19,7 @@ pub use blkrepl_cluster::health::{About, FindingKind, Loss, Losses, Nature, Seve
 
 use crate::StatusView;
 pub use crate::findings::{Finding, HealthView, Risk};
-pub use judge::judge;
+pub use judge::{judge, judge_with_record};
 pub use words::{level_word, listed, report, what_stops};
 
 impl StatusView {

@@ -2,10 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "only tests use it")]
 
+use blkrepl_snapshots::{PointKind, Rollback};
 use serde_json::json;
 
 use super::{FindingKind as K, Loss, Losses, judge};
-use crate::fixture::{cluster, flawed, resync};
+use crate::fixture::{backup, cluster, flawed, inventory, resync, snapshots};
+use crate::protection::ScheduleStatus;
 use crate::services::ServiceState;
 use crate::{Duty, ReplicaState, StatusView};
 
@@ -66,6 +68,21 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
                 json!({"pool": "fast", "kind": "lvm_thin", "path": "vg0/thin", "room": room, "error": error});
             nodes[0].storage.push(serde_json::from_value(pool).unwrap());
         }
+        K::RollingBack | K::RollbackStuck => {
+            let (mut all, is_stuck) = (inventory(&[PointKind::Snapshot], 0), kind == K::RollbackStuck);
+            all.rollback = Some(Rollback { name: "p0".into(), done_bytes: 1, total_bytes: 2, is_stuck });
+            (volume.serving, volume.snapshots) = (false, Some(snapshots(&all)));
+        }
+        K::SnapshotEvicted => volume.snapshots = Some(snapshots(&inventory(&[PointKind::Evicted], 0))),
+        K::SnapshotSpaceLow => {
+            volume.snapshots = Some(snapshots(&inventory(&[PointKind::Snapshot; 2], 85 << 20)))
+        }
+        K::ScheduleOverdue => {
+            volume.schedule =
+                Some(ScheduleStatus { keep: "24x1h".into(), every: "1h".into(), is_overdue: true })
+        }
+        K::BackupFailed => volume.backup = Some(backup(86_400, Some("the disk is full"))),
+        K::BackupOverdue => volume.backup = Some(backup(2 * 86_400, None)),
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
         K::Demoted => (volume.serving, volume.demoted) = (false, true),
         K::Drained => nodes[1].duty = Some(Duty::Drained),

@@ -99,3 +99,35 @@ fn maintenance_mode_is_one_warning_in_place_of_one_for_each_service() {
     assert_eq!(health.phrases(), ["maintenance mode is on, so no service is restarted or moved"]);
     assert_eq!(health.level, Severity::Warn);
 }
+
+#[test]
+fn low_snapshot_space_names_the_next_snapshot_to_go_and_a_size_that_the_command_takes() {
+    let mut status = samples::with(Some(FindingKind::SnapshotSpaceLow));
+    assert!(
+        status.judged().findings[0].text.contains("85% of their room of 100 MiB; when it is full, v00@p0 is")
+    );
+    for (space_bytes, size) in [(8 << 20, "16MiB"), (700 << 20, "2GiB"), (50 << 30, "100GiB")] {
+        status.volumes[0].snapshots.as_mut().unwrap().space_bytes = space_bytes;
+        let advice = judge(&status, None, Vec::new()).findings.remove(0).advice;
+        assert!(advice.starts_with(&format!("`blkrepl volume set v00 --snapshot-space {size}`")), "{advice}");
+        assert!(crate::size::parse_size(size).unwrap() >= 2 * space_bytes);
+    }
+}
+
+#[test]
+fn a_finding_about_snapshots_lasts_while_they_are_unknown_and_no_longer() {
+    use blkrepl_cluster::health::{FindingKey, OpenFinding, Subject};
+    for &kind in FindingKind::ALL.iter().filter(|kind| kind.about() == About::Volume) {
+        let key = FindingKey { kind, subject: Subject::Volume(blkrepl_core::types::VolumeId(0)) };
+        let open = OpenFinding::new(key, "v00".into(), "it is bad", "mend it");
+        let lasts = |status: &StatusView| {
+            judge_with_record(status, None, Vec::new(), &[("v00", &open)]).findings.iter().any(|f| f.is(kind))
+        };
+        let mut status = samples::with(None);
+        assert!(!lasts(&status), "{kind:?} without snapshot space");
+        crate::fixture::protect(&mut status.volumes[0]);
+        assert!(!lasts(&status), "{kind:?} with sound snapshots");
+        status.volumes[0].snapshots.as_mut().unwrap().points = None;
+        assert_eq!(lasts(&status), kind.needs_inventory(), "{kind:?}");
+    }
+}

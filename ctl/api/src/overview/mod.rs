@@ -19,7 +19,7 @@ use crate::storage::StorageView;
 use crate::{Duty, NodeKind, NodeView, SLOW_FLUSH_MS, StatusView, word};
 pub use load::Load;
 use load::Loads;
-pub use volume::{ReplicaSummary, VolumeSummary};
+pub use volume::{ProtectionSummary, ReplicaSummary, VolumeSummary};
 
 /// The status summary of the whole cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -208,6 +208,21 @@ mod tests {
         let mut status = cluster(2);
         status.volumes[1].verify = Some(flawed());
         assert_eq!(judged(&status), (Severity::Warn, "copies differ: v01".into()));
+    }
+
+    #[test]
+    fn a_failed_backup_marks_the_backup_of_its_volume_and_not_the_snapshots() {
+        let mut status = cluster(2);
+        status.volumes.iter_mut().for_each(crate::fixture::protect);
+        assert_eq!(judged(&status).0, Severity::Good);
+        status.volumes[1].backup = Some(crate::fixture::backup(60, Some("the disk is full")));
+        let levels = |v: &VolumeSummary| [&v.snapshots, &v.backup].map(|part| part.as_ref().unwrap().level);
+        let volumes = Overview::of(&status, &Loads::new()).volumes;
+        assert_eq!(
+            (volumes[0].state, levels(&volumes[0])),
+            ("backup failed", [Severity::Good, Severity::Warn])
+        );
+        assert_eq!(levels(&volumes[1]), [Severity::Good; 2]);
     }
 
     #[test]

@@ -9,6 +9,10 @@ use crate::size::bytes;
 use crate::storage::PlaceView;
 use crate::{ReplicaState, ReplicaView, StatusView, VolumeView};
 
+const OF_SNAPSHOTS: [FindingKind; 3] =
+    [FindingKind::ScheduleOverdue, FindingKind::SnapshotEvicted, FindingKind::SnapshotSpaceLow];
+const OF_BACKUPS: [FindingKind; 2] = [FindingKind::BackupFailed, FindingKind::BackupOverdue];
+
 /// A volume's row in the overview.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct VolumeSummary {
@@ -28,8 +32,25 @@ pub struct VolumeSummary {
     pub note: Option<String>,
     /// Its replicas.
     pub copies: Vec<ReplicaSummary>,
+    /// Its snapshots, if it has snapshot space.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<ProtectionSummary>,
+    /// Its last backup, if one is on record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<ProtectionSummary>,
     /// Its client load, if known.
     pub load: Option<Load>,
+}
+
+/// The snapshots or the last backup of a volume, in words.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ProtectionSummary {
+    /// The severity of the worst finding about them.
+    pub level: Severity,
+    /// A few words for a table.
+    pub cell: String,
+    /// The line that `status` has.
+    pub line: String,
 }
 
 /// A replica's entry in the overview of its volume.
@@ -77,7 +98,15 @@ impl VolumeSummary {
         };
         let VolumeView { id, name, size, primary, note, .. } = view;
         let (id, name, primary, note) = (id.clone(), name.clone(), primary.clone(), note.clone());
-        Self { id, name, size: *size, level, state, primary, note, copies, load }
+        let protection = |cell, line, kinds: &[FindingKind]| {
+            let own = health.open().filter(|finding| finding.is_about(About::Volume, &view.name));
+            let meant = own.filter(|finding| kinds.iter().any(|kind| finding.is(*kind)));
+            let level = meant.map(|finding| finding.severity).fold(Severity::Good, Severity::max);
+            ProtectionSummary { level, cell, line }
+        };
+        let snapshots = view.snapshots.as_ref().map(|all| protection(all.cell(), all.line(), &OF_SNAPSHOTS));
+        let backup = view.backup.as_ref().map(|last| protection(last.cell(), last.line(), &OF_BACKUPS));
+        Self { id, name, size: *size, level, state, primary, note, copies, snapshots, backup, load }
     }
 }
 

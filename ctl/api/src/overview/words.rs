@@ -1,5 +1,7 @@
 //! Compact formatting of numbers for the overview.
 
+pub use crate::time::span;
+
 /// `7`, `0.5`, `1234`, `12.3k`, `1.2M`.
 pub fn count(n: f32) -> String {
     match n {
@@ -18,16 +20,6 @@ pub fn latency(us: f32) -> String {
         ..9950.0 => format!("{:.1} ms", us / 1e3),
         ..999_500.0 => format!("{:.0} ms", us / 1e3),
         _ => format!("{:.1} s", us / 1e6),
-    }
-}
-
-/// Seconds as `45 s`, `12 min`, `3 h 5 min`, `4 days`.
-pub fn span(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..3600 => format!("{} min", seconds / 60),
-        3600..172_800 => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
-        _ => format!("{} days", seconds / 86_400),
     }
 }
 

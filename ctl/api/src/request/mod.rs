@@ -3,6 +3,7 @@
 //! A request is a struct, and one row in the table below. If a command's flags are the request's fields, the struct
 //! also derives `Args`, and the comments on its fields are the command's help.
 
+mod backup;
 mod cluster;
 mod health;
 mod node;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use self::AnsweredBy::{AnyNode, FullNode};
 use self::Policy::{Change, Inspect, Look};
 use self::Secrets::{InHistory, InServices, InStatus, Nowhere};
+pub use self::backup::*;
 pub use self::cluster::*;
 pub use self::health::*;
 pub use self::node::*;
@@ -142,6 +144,8 @@ requests! {
     Doctor {} -> Survey, Inspect, FullNode;
     HealthAccept { risk, subject } -> Done, Change, FullNode;
     HealthUnaccept { risk, subject } -> Done, Change, FullNode;
+    BackupRecord { volume, time, place, failure, due_within } -> Done, Change, FullNode;
+    BackupForget { volume } -> Done, Change, FullNode;
     Service { name, action } -> Done, Change, FullNode;
     Maintenance { on } -> Done, Change, FullNode;
     NotifySet { settings: _ } -> Done, Change, FullNode;

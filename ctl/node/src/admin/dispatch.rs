@@ -12,6 +12,7 @@ use blkrepl_raft::only_votes;
 
 use super::server::{AdminApi, ReplyFuture, to_reply};
 use crate::cluster::Cluster;
+use crate::operations::backup_record;
 use crate::operations::history::Historian;
 use crate::operations::node::{drain, join, remove};
 use crate::operations::security::{self, certificates, rotate};
@@ -70,6 +71,8 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::HealthUnaccept(r) => {
             reply(r, health::accept(cluster, &r.risk, r.subject.as_deref(), false).await)
         }
+        Request::BackupRecord(r) => reply(r, backup_record::record(cluster, r).await),
+        Request::BackupForget(r) => reply(r, backup_record::forget(cluster, &r.volume).await),
         Request::Service(r) => reply(r, services::change(ops, &r.name, r.action.clone()).await),
         Request::Maintenance(r) => reply(r, maintenance::set(ops, r.on).await),
         Request::NotifySet(r) => reply(r, notify::set(cluster, r.settings.clone()).await),

@@ -104,7 +104,13 @@ pub(crate) fn own(node: u64, serving: bool, peers: Vec<PeerStatus>) -> OwnReplic
         failure: None,
     };
     OwnReplicas {
-        replicas: vec![OwnReplica { volume: VOLUME, status: Some(status), failure: None, traffic: None }],
+        replicas: vec![OwnReplica {
+            volume: VOLUME,
+            status: Some(status),
+            failure: None,
+            traffic: None,
+            points: None,
+        }],
         ..OwnReplicas::default()
     }
 }

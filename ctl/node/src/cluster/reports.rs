@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use blkrepl_api::Traffic;
 use blkrepl_api::paths::RouteView;
+use blkrepl_api::protection::PointsSummary;
 use blkrepl_api::security::NodeTlsView;
 use blkrepl_api::verify::{Summary, Version};
 use blkrepl_core::tally::Histogram;
@@ -23,12 +24,15 @@ pub(crate) struct OwnReplica {
     /// Counters of the clients' requests; `None` if the replica does not run, or its node runs an earlier release.
     #[serde(default)]
     pub traffic: Option<Traffic>,
+    /// What the snapshot space holds; only from a primary that has read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub points: Option<PointsSummary>,
 }
 
 impl OwnReplica {
     /// The report of a replica that does not run.
     pub(crate) fn idle(volume: VolumeId, failure: Option<String>) -> Self {
-        Self { volume, status: None, failure, traffic: None }
+        Self { volume, status: None, failure, traffic: None, points: None }
     }
 
     /// The report of a replica that runs, or has run.
@@ -49,7 +53,7 @@ impl OwnReplica {
             write_us: writes.sum_ns / 1000,
             flush_us: flushes.sum_ns / 1000,
         };
-        Self { volume, status: Some(status), failure, traffic: Some(traffic) }
+        Self { volume, status: Some(status), failure, traffic: Some(traffic), points: None }
     }
 }
 

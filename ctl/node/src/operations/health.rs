@@ -54,7 +54,10 @@ pub(crate) async fn record(ops: Arc<Operations>) {
 fn for_the_record(state: &ClusterState, finding: &Finding) -> Option<OpenFinding> {
     let name = finding.subject.clone().unwrap_or_default();
     let key = state.finding_key(finding.known_kind()?, &name, finding.node.as_deref())?;
-    Some(OpenFinding::new(key, name, &finding.text, &finding.advice))
+    // A finding that was taken from the record keeps the name that its texts have, so that they follow a rename later.
+    let kept =
+        state.findings.get(&key).filter(|open| key.kind.needs_inventory() && open.text == finding.text);
+    Some(kept.cloned().unwrap_or_else(|| OpenFinding::new(key, name, &finding.text, &finding.advice)))
 }
 
 /// Accepts a risk, or takes the acceptance back.
@@ -93,6 +96,7 @@ pub(crate) async fn accept(
     let risk = state.finding_key(kind, name, None);
     let risk = risk.ok_or_else(|| services::not_found(name, state.services.by_name.keys()))?;
     check_level(&state, Level::HEALTH, "accept risks")?;
+    check_level(&state, kind.level(), "make snapshots")?;
     cluster.submit(ClusterOp::Health(HealthOp::Accept { risk, accepted })).await?;
     let risk = format!("{word} {name}");
     let risk = risk.trim_end();

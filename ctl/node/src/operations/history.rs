@@ -99,6 +99,11 @@ fn entry(event: EventRecord) -> Option<Entry> {
         EventKind::Command => EntryKind::Command,
         EventKind::Stopping => EntryKind::Stopping,
         EventKind::RestoreWaits => EntryKind::RestoreWaits,
+        // These happen only to a volume with snapshot space, so every node knows the kinds.
+        EventKind::SnapshotEvicted => EntryKind::SnapshotEvicted,
+        EventKind::SnapshotsDamaged => EntryKind::SnapshotsDamaged,
+        EventKind::RolledBack => EntryKind::RolledBack,
+        EventKind::RollbackIncomplete => EntryKind::RollbackIncomplete,
         _ => return None,
     };
     let name = event
@@ -106,6 +111,6 @@ fn entry(event: EventRecord) -> Option<Entry> {
         .get("user")
         .and_then(|user| user.as_str())
         .map(str::to_owned)
-        .or(event.volume.filter(|_| kind == EntryKind::RestoreWaits));
+        .or(event.volume.filter(|_| !matches!(kind, EntryKind::Command | EntryKind::Stopping)));
     Some(Entry { time_ms: event.time_ms, kind, node: event.node, name, text: event.text }.trimmed())
 }

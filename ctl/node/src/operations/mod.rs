@@ -5,6 +5,7 @@
 //! starts at the primary; a new volume's first files are created on its first member), it calls that node. Every check
 //! here only gives a better answer sooner: the control plane and the core check again and have the last word.
 
+pub(crate) mod backup_record;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod health;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blkrepl_api::health::{Risk, judge};
+use blkrepl_api::health::{Risk, judge_with_record};
 use blkrepl_api::services::ServiceState;
 use blkrepl_api::{MissingView, Refusal, StatusView};
 use blkrepl_cluster::ClusterState;
@@ -26,6 +26,7 @@ use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::reports::OwnReplicas;
 use crate::cluster::rpc::{STATUS_CALL_TIMEOUT, answered};
+use crate::events::wall_seconds;
 use foresight::Sight;
 use merge::Gathered;
 
@@ -97,7 +98,8 @@ fn merged(ops: &Operations, mut answers: BTreeMap<NodeId, OwnReplicas>) -> (Stat
     let voters = ops.cluster.control.voters();
     let said: Vec<_> = answers.iter().map(|(node, own)| (*node, None, own.has_lease, own)).collect();
     let sight = Sight::new(Arc::clone(&state), voters.clone(), &said);
-    (Gathered { state: &state, me: ops.cluster.me(), my_name, leader, voters, answers }.view(), sight)
+    let (me, now) = (ops.cluster.me(), wall_seconds());
+    (Gathered { state: &state, me, my_name, leader, voters, answers, now }.view(), sight)
 }
 
 /// Builds a status from the other nodes' answers. The nodes that answered relay the question to any silent primary.
@@ -136,7 +138,10 @@ async fn complete(
         view.missing = missing_founders(&ops.cluster).await;
     }
     let losses = ops.foresight.losses(&sight).await;
-    view.health = Some(judge(&view, losses, accepted_risks(&sight.state)));
+    let state = &sight.state;
+    let open = state.findings.open.iter();
+    let recorded: Vec<_> = open.filter_map(|open| Some((state.name_of(&open.key.subject)?, open))).collect();
+    view.health = Some(judge_with_record(&view, losses, accepted_risks(state), &recorded));
     (view, sight.state)
 }
 

@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
+use blkrepl_api::protection::PointsSummary;
 use blkrepl_cluster::{ClusterState, LeaseSnapshot, Level, VolumeRecord};
 use blkrepl_core::replica::Lease;
 use blkrepl_core::types::{
@@ -42,7 +43,7 @@ use tokio::task::AbortHandle;
 
 use crate::cluster::Cluster;
 use crate::cluster::reports::OwnReplica;
-use crate::events::{EventLog, NewEvent, describe};
+use crate::events::{EventLog, NewEvent, describe, wall_seconds};
 use crate::lock;
 use crate::peers::redial::Redial;
 use crate::peers::tls::Trust;
@@ -226,7 +227,11 @@ impl Volumes {
                     let why = status.failure.clone().unwrap_or_else(|| "see the log".to_string());
                     format!("its thread ended: {why}; restart the node")
                 });
-                OwnReplica::running(volume, (*status).clone(), failure, r.handle.meters())
+                let points = r.handle.inventory().map(|all| PointsSummary::of(&all, wall_seconds()));
+                OwnReplica {
+                    points,
+                    ..OwnReplica::running(volume, (*status).clone(), failure, r.handle.meters())
+                }
             }
         };
         self.lock().iter().map(report).collect()

@@ -92,8 +92,13 @@ impl Verdict {
         // Whoever asks about one volume wants it served, so its demotion is a warning.
         let least = if v.demoted { Severity::Warn } else { Severity::Good };
         let state = PluginState::of(health.open().map(|finding| finding.severity).fold(least, Severity::max));
-        let is_idle =
-            |finding: &Finding| finding.is(FindingKind::NotServed) || finding.is(FindingKind::Demoted);
+        let idle = [
+            FindingKind::NotServed,
+            FindingKind::Demoted,
+            FindingKind::RollingBack,
+            FindingKind::RollbackStuck,
+        ];
+        let is_idle = |finding: &Finding| idle.iter().any(|kind| finding.is(*kind));
         let mut phrases = match health.open().find(|finding| is_idle(finding)) {
             Some(finding) => vec![finding.text.clone()],
             None => {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use blkrepl_api::client::ask;
 use blkrepl_api::events::EventRecord;
 use blkrepl_api::facts::Survey;
-use blkrepl_api::{Refusal, RefusalKind, Reply, Secrets, StatusView, health, render, request, why};
+use blkrepl_api::{
+    Refusal, RefusalKind, Reply, Secrets, StatusView, health, render, request, snapshots, why,
+};
 use blkrepl_host::config::{self, CONFIG_DEFAULT};
 use blkrepl_node::{clean_event, without_secrets};
 use serde::Serialize;
@@ -83,6 +85,10 @@ fn of_node(bundle: &mut Bundle, socket: &Path, status: &StatusView) {
     }
     let history = ask(socket, &request::History { after: 0 }, ANSWER_TIMEOUT);
     bundle.try_add("history.txt", history.map(|history| lines(history.events)));
+    if status.volumes.iter().any(|volume| volume.snapshots.is_some()) {
+        let points = ask(socket, &request::SnapshotList { volume: None }, ANSWER_TIMEOUT);
+        bundle.try_add("snapshots.txt", points.map(|points| snapshots::text::list(&points)));
+    }
     let volumes = status.volumes.iter().map(|volume| volume.name.as_str()).collect();
     each(bundle, "why", volumes, |volume| {
         Ok(why::render(&ask(socket, &request::Why { volume: volume.into(), node: None }, ANSWER_TIMEOUT)?))

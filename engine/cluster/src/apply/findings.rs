@@ -1,14 +1,13 @@
 //! The commands about health: the record of findings, and the accepted risks.
 
 use crate::command::NOT_YET;
-use crate::level::Level;
 use crate::notify::findings::{Ending, begin, end};
 use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::findings::{FindingKey, HealthOp, Nature};
 
 pub(super) fn apply(state: &mut ClusterState, op: HealthOp) -> Result<(), Refused> {
-    if state.level < Level::HEALTH {
+    if state.level < op.level() {
         return Err(NOT_YET.into());
     }
     let fits = |key: &FindingKey| key.subject.about() == key.kind.about();

@@ -6,6 +6,7 @@
 //! [`volumes`], and the node rules in [`nodes`] and [`joining`]. The rules about clients, which change no config and no
 //! epoch, are in [`clients`]. [`level`] initialises the state of a new feature level.
 
+mod backups;
 mod clients;
 mod findings;
 mod history;
@@ -54,6 +55,7 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     };
     state.forget_gone_schedules();
     pools::follow(state);
+    backups::follow(state);
     if let Some(before) = before {
         before.compare(state);
     }
@@ -161,6 +163,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Service(op) => services::apply(state, index, op),
         ClusterOp::Schedule(op) => schedules::apply(state, op).map(|()| None),
         ClusterOp::Notice(op) => notices::apply(state, index, op).map(|()| None),
+        ClusterOp::Backup(op) => backups::apply(state, op).map(|()| None),
         ClusterOp::Health(op) => findings::apply(state, op).map(|()| None),
         ClusterOp::History(report) => history::add(state, report),
         ClusterOp::Security(op) => security::apply(state, op).map(|()| None),

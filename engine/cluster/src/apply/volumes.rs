@@ -84,6 +84,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::SetDuty { .. }
         | ClusterOp::Service(_)
         | ClusterOp::Notice(_)
+        | ClusterOp::Backup(_)
         | ClusterOp::Health(_)
         | ClusterOp::History(_)
         | ClusterOp::RaiseLevel(_) => unreachable!("not a command about a volume's config"),

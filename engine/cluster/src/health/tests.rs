@@ -23,7 +23,7 @@ fn notify(c: &mut Cluster) {
 /// A pair whose `hosts` run services, with the service db running on n1.
 fn with_service(hosts: &[u64]) -> Cluster {
     let mut c = Cluster::pair();
-    c.must(ClusterOp::RaiseLevel(Level::HEALTH));
+    c.must(ClusterOp::RaiseLevel(Level::NEWEST));
     let spec = ServiceSpec { start: vec![Step::Exec("true".into())], restarts: 0, ..ServiceSpec::default() };
     c.must(ClusterOp::Service(ServiceOp::Create { name: "db".into(), spec: Box::new(spec), enabled: true }));
     for node in hosts {
@@ -199,6 +199,22 @@ fn only_a_risk_is_accepted_and_it_is_forgotten_with_its_subject() {
     c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch() });
     assert!(c.state.findings.is_empty());
     assert_eq!(notices(&c)[5..], [(NoticeKind::Resolved, Some(FindingKind::NotServed))]);
+}
+
+#[test]
+fn a_kind_that_an_earlier_release_cannot_read_waits_for_its_level() {
+    let mut c = Cluster::pair();
+    c.must(ClusterOp::RaiseLevel(Level::HEALTH));
+    let low = finding(&c, FindingKind::SnapshotSpaceLow);
+    for op in [
+        HealthOp::Accept { risk: low.key.clone(), accepted: false },
+        HealthOp::Record { begun: Vec::new(), ended: vec![low.key.clone()] },
+        HealthOp::Record { begun: vec![finding(&c, FindingKind::OneCopy), low], ended: Vec::new() },
+    ] {
+        assert_eq!(op.level(), Level::SNAPSHOTS);
+        assert_eq!(c.refused(ClusterOp::Health(op)), NOT_YET);
+    }
+    assert_eq!(FindingKind::ALL.iter().filter(|kind| kind.level() == Level::HEALTH).count(), 27);
 }
 
 #[test]

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blkrepl_core::types::{NodeId, VolumeId};
+use blkrepl_core::types::{NodeId, ProposalKind, VolumeId};
 
 use super::{Entry, EntryKind};
-use crate::command::Command;
+use crate::command::{ClusterOp, Command};
 use crate::level::Level;
-use crate::notify::change_of_volume;
+use crate::notify::{change_of_volume, store_dropped};
 use crate::service::{Failures, Run, Service};
 use crate::state::findings::{FindingKind, OpenFinding, Severity, Subject};
 use crate::state::{ClusterState, Duty, NodeRecord, VolumeRecord};
@@ -28,6 +28,8 @@ pub(crate) struct Before {
     origin: String,
     /// Why the primary changes, if the command is an unplanned change of primary.
     cause: Option<&'static str>,
+    /// The command is that of a primary which gives up its store.
+    drops_store: bool,
     level: Level,
     nodes: BTreeMap<NodeId, NodeRecord>,
     duties: BTreeMap<NodeId, Duty>,
@@ -56,6 +58,7 @@ impl Before {
             time_ms,
             origin: state.node_label(command.request.node),
             cause: change_of_volume(&command.op).and_then(|(_, cause)| cause),
+            drops_store: matches!(&command.op, ClusterOp::Propose(p) if matches!(p.kind, ProposalKind::DropStore(_))),
             level: state.level,
             nodes: state.nodes.clone(),
             duties: state.duties.clone(),
@@ -181,9 +184,10 @@ impl Before {
         if now.epoch == before.epoch {
             return changes;
         }
-        if now.geometry != before.geometry {
+        if now.geometry.size() != before.geometry.size() {
             changes.push((EntryKind::Resized, None, format!("has {} bytes now", now.geometry.size())));
         }
+        changes.extend(self.of_store(before, now));
         changes.extend(self.of_primary(state, before, now));
         let count = format!("replicas in sync: {} of {}", now.in_sync.len(), now.replicas.len());
         for node in before.replicas.iter().map(|r| r.node).filter(|node| now.replica(*node).is_none()) {
@@ -201,6 +205,19 @@ impl Before {
             changes.push((kind, Some(node), format!("{} {what}; {count}", name(node))));
         }
         changes
+    }
+
+    fn of_store(&self, before: &VolumeRecord, now: &VolumeRecord) -> Option<Change> {
+        let changed = EntryKind::SnapshotSpaceChanged;
+        let (kind, text) = match (before.geometry.store(), now.geometry.store()) {
+            (old, new) if old == new => return None,
+            (_, Some(new)) => (changed, format!("has {} MiB of snapshot space now", new.size >> 20)),
+            (_, None) if self.drops_store => (EntryKind::SnapshotsLost, store_dropped(&self.origin)),
+            (_, None) => {
+                (changed, "has no snapshot space any more; its snapshots and bookmarks are gone".into())
+            }
+        };
+        Some((kind, None, text))
     }
 
     fn of_primary(&self, state: &ClusterState, before: &VolumeRecord, now: &VolumeRecord) -> Option<Change> {

@@ -1,6 +1,6 @@
 //! Tests of the entries that commands cause, and of the limits of the history.
 
-use blkrepl_core::types::{LogIndex, NodeId, ProposalKind};
+use blkrepl_core::types::{LogIndex, NodeId, ProposalKind, Store};
 
 use super::*;
 use crate::codec;
@@ -8,6 +8,7 @@ use crate::command::{ClusterOp, NOT_YET};
 use crate::fixture::{Cluster, VOL, member};
 use crate::health::{FindingKey, FindingKind, HealthOp, OpenFinding, Subject};
 use crate::level::Level;
+use crate::notify::NoticeOp;
 use crate::service::{Progress, ServiceOp, ServiceSpec, Step};
 use crate::state::{ClusterState, Duty};
 
@@ -156,4 +157,31 @@ fn the_oldest_entries_go_at_either_limit() {
         assert!(bytes.len() < 2 * BYTES_MAX + 100 * ENTRIES_MAX, "{} bytes", bytes.len());
         assert!(codec::decode::<ClusterState>(&bytes) == Ok(state));
     }
+}
+
+#[test]
+fn the_life_of_a_store_is_told_and_only_its_loss_is_notified() {
+    let mut c = Cluster { time_ms: Some(1000), ..Cluster::pair() };
+    c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
+    c.must(ClusterOp::Notice(NoticeOp::Set(serde_json::from_str(r#"{"mail": ["root"]}"#).unwrap())));
+    for store in [Some((1, 8)), Some((1, 16)), None, Some((2, 8))] {
+        let store = store.map(|(id, mib): (u64, u64)| Store { id, size: mib << 20 });
+        let prepared = c.vol().in_sync.clone();
+        c.must(ClusterOp::SetStore { volume: VOL, expected_epoch: c.epoch(), store, prepared });
+    }
+    c.propose_ok(member(1, 1), ProposalKind::DropStore(2));
+    let lost = "has lost all snapshots and bookmarks, because n1 cannot make or write its snapshot space";
+    let told = told(&c);
+    assert_eq!(
+        told[..4],
+        [
+            "SnapshotSpaceChanged n1 vol0: has 8 MiB of snapshot space now",
+            "SnapshotSpaceChanged n1 vol0: has 16 MiB of snapshot space now",
+            "SnapshotSpaceChanged n1 vol0: has no snapshot space any more; its snapshots and bookmarks are gone",
+            "SnapshotSpaceChanged n1 vol0: has 8 MiB of snapshot space now",
+        ]
+    );
+    assert!(told.len() == 5 && told[4].starts_with(&format!("SnapshotsLost n1 vol0: {lost}")), "{told:?}");
+    let notices: Vec<_> = c.state.outbox.as_ref().unwrap().notices.values().collect();
+    assert!(notices.len() == 1 && notices[0].text.starts_with(&format!("volume vol0 {lost}")), "{notices:?}");
 }

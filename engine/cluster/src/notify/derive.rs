@@ -55,6 +55,14 @@ pub fn change_of_volume(op: &ClusterOp) -> Option<(VolumeId, Option<&'static str
     Some((*volume, cause))
 }
 
+/// What follows a volume's name when its primary on `node` has given up the store.
+pub(crate) fn store_dropped(node: &str) -> String {
+    format!(
+        "has lost all snapshots and bookmarks, because {node} cannot make or write its snapshot space; the volume \
+         itself is unharmed, and its next backup is a full one; `blkrepl events --local` on {node} tells more"
+    )
+}
+
 impl Before {
     /// Captures the state before `op` is applied. `None` if `op` can cause neither a notice nor a finding.
     pub(crate) fn of(state: &ClusterState, op: &ClusterOp) -> Option<Self> {
@@ -133,6 +141,10 @@ fn of_volume(state: &ClusterState, before: &VolumeRecord, cause: Option<&str>) -
             format!("failed over from {from} to {to}")
         };
         changes.push(Change::Event(NoticeKind::Failover, format!("{what}: {cause}")));
+    }
+    // Of the commands that come here, only a primary's proposal takes the store away.
+    if let (Some(_), None, Some(primary)) = (before.geometry.store(), now.geometry.store(), before.primary) {
+        changes.push(Change::Event(NoticeKind::DiskFailing, store_dropped(&state.node_label(primary.node))));
     }
     let count = format!("replicas in sync: {} of {}", now.in_sync.len(), now.replicas.len());
     // If every epoch so far has added a member, this is the initial sync of a new volume, which gets no notice.

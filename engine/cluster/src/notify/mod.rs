@@ -15,5 +15,5 @@ mod tests;
 pub use crate::state::notices::{
     INTERVAL_DEFAULT, Notice, NoticeKind, NoticeOp, NotifyChannel, Outbox, Queue, Secret, Settings, url_parts,
 };
-pub(super) use derive::Before;
 pub use derive::change_of_volume;
+pub(super) use derive::{Before, store_dropped};

@@ -53,6 +53,12 @@ pub enum EntryKind {
     ServiceFailed,
     FindingBegun(FindingKind),
     FindingEnded(FindingKind),
+    SnapshotSpaceChanged,
+    SnapshotsLost,
+    SnapshotEvicted,
+    SnapshotsDamaged,
+    RolledBack,
+    RollbackIncomplete,
 }
 
 /// One entry. It holds names and no ids, because it outlives the nodes, volumes and services that it names.

@@ -5,6 +5,7 @@
 
 mod of_health;
 mod of_node;
+mod of_protection;
 mod of_storage;
 mod of_volumes;
 mod sheet;

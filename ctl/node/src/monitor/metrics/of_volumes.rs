@@ -17,6 +17,7 @@ use blkrepl_reactor::{Meters, boot_time};
 use super::sheet::{Sheet, seconds};
 use crate::cluster::Cluster;
 use crate::cluster::reports::{OwnReplica, OwnReplicas};
+use crate::events::wall_seconds;
 use crate::operations::status::merge::Gathered;
 use crate::volumes::Volumes;
 
@@ -48,11 +49,13 @@ pub(super) fn fill(
 ) {
     let (me, my_name) = (cluster.me(), cluster.config.name.as_str());
     let answers = BTreeMap::from([(me.node, own)]);
-    let gathered = Gathered { state, me, my_name, leader: None, voters: BTreeSet::new(), answers };
+    let (voters, now) = (BTreeSet::new(), wall_seconds());
+    let gathered = Gathered { state, me, my_name, leader: None, voters, answers, now };
     let mut running = Vec::new();
     for record in state.volumes.values() {
         let (volume, view) = (("volume", record.name.as_str()), gathered.volume(record));
         whole(sheet, volume, &view);
+        super::of_protection::fill(sheet, &view);
         let Some(here) = view.replicas.iter().find(|replica| replica.node == my_name) else { continue };
         for state in
             [ReplicaState::InSync, ReplicaState::Resyncing, ReplicaState::Disconnected, ReplicaState::Failed]

@@ -6,12 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blkrepl_api::protection::{BackupStatus, SnapshotStatus};
 use blkrepl_api::security::{self, TlsView};
 use blkrepl_api::services::ServiceView;
+use blkrepl_api::snapshots::text;
 use blkrepl_api::storage::{PlaceView, StorageView};
 use blkrepl_api::{
     GrowthView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SharingWord, StatusView, VolumeView,
 };
+use blkrepl_cluster::health::{FindingKey, FindingKind, Subject};
 use blkrepl_cluster::{ClusterState, NodeRecord, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, Role};
 use blkrepl_disks::pool::SitedReplica;
@@ -32,6 +35,8 @@ pub(crate) struct Gathered<'a> {
     pub voters: BTreeSet<NodeId>,
     /// Answers by node; a node that did not answer is missing.
     pub answers: BTreeMap<NodeId, OwnReplicas>,
+    /// The time, in seconds since 1970.
+    pub now: u64,
 }
 
 impl Gathered<'_> {
@@ -116,6 +121,8 @@ impl Gathered<'_> {
             .map(|m| self.state.node_label(m.node))
             .collect();
         let verified = self.answers.values().flat_map(|a| &a.verified).filter(|(id, ..)| *id == v.id);
+        let snapshots = self.snapshots(v, primary);
+        let rollback = snapshots.as_ref().and_then(SnapshotStatus::rollback);
         VolumeView {
             name: v.name.clone(),
             id: v.id.to_string(),
@@ -132,13 +139,27 @@ impl Gathered<'_> {
             lineage: v.lineage.to_string(),
             primary: v.primary.map(|m| self.state.node_label(m.node)),
             demoted: v.demoted,
-            serving: primary.is_some_and(|p| p.serving),
+            serving: primary.is_some_and(|p| p.serving) && rollback.is_none(),
             degraded: in_sync.len() < v.replicas.len(),
             in_sync,
-            note: self.note(v, primary),
+            note: rollback
+                .map(|rollback| text::rollback(&v.name, rollback))
+                .or_else(|| self.note(v, primary)),
             verify: verified.max_by_key(|(_, version, _)| version).map(|(.., summary)| *summary),
+            snapshots,
+            schedule: None,
+            backup: self.state.backups.get(&v.id).map(|record| BackupStatus::of(record, self.now)),
             replicas: v.replicas.iter().map(|r| self.replica(v, r.node, primary)).collect(),
         }
+    }
+
+    /// The volume's snapshot space, if it has one, with what its primary has reported of it.
+    fn snapshots(&self, v: &VolumeRecord, primary: Option<&ReplicaStatus>) -> Option<SnapshotStatus> {
+        let store = v.geometry.store()?;
+        let own = primary.and(v.primary).and_then(|primary| self.answers.get(&primary.node)?.of(v.id));
+        let low = FindingKey { kind: FindingKind::SnapshotSpaceLow, subject: Subject::Volume(v.id) };
+        let was_low = self.state.findings.get(&low).is_some();
+        Some(SnapshotStatus::of(store.size, own.and_then(|own| own.points.clone()), was_low, false))
     }
 
     /// True if `member` is its node's current incarnation, as far as is known here. A member that has restarted is no
@@ -296,7 +317,8 @@ mod tests {
     fn view(state: &ClusterState, me: u64, answers: Vec<(u64, OwnReplicas)>) -> StatusView {
         let answers = answers.into_iter().map(|(n, a)| (NodeId(n), a)).collect();
         let voters = state.nodes.keys().copied().collect();
-        Gathered { state, me: member(me), my_name: "me", leader: Some(NodeId(3)), voters, answers }.view()
+        Gathered { state, me: member(me), my_name: "me", leader: Some(NodeId(3)), voters, answers, now: 0 }
+            .view()
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use blkrepl_api::Refusal;
 use blkrepl_api::size::bytes;
+use blkrepl_api::snapshots::text;
 use blkrepl_api::why::{CandidateView, OutcomeView, PromoteWord, ServiceOutcome, WhyView};
 use blkrepl_cluster::failover::eligible_restarted;
 use blkrepl_cluster::forecast::{Forecast, Scene};
@@ -47,14 +48,19 @@ impl Case {
     pub(super) fn explain(&self, volume: VolumeId, only: Option<NodeId>) -> Option<WhyView> {
         let state = &self.scene.state;
         let volume = state.volumes.get(&volume)?;
-        let served = self.primary_status(volume).is_some_and(|status| status.serving);
+        let primary = self.primary_status(volume);
+        let own = primary.and(volume.primary).and_then(|primary| self.own(volume, primary.node));
+        let rollback =
+            own.and_then(|own| own.points.as_ref()?.rollback.as_ref()).filter(|_| self.has_quorum());
+        let served = primary.is_some_and(|status| status.serving) && rollback.is_none();
         let nodes = state.nodes.keys().copied().filter(|node| only.is_none_or(|only| only == *node));
         Some(WhyView {
             volume: volume.name.clone(),
             asked: self.name(self.asked),
             served,
             primary: volume.primary.map(|primary| self.name(primary.node)),
-            reason: self.reason(volume, served),
+            reason: rollback
+                .map_or_else(|| self.reason(volume, served), |to| text::rollback(&volume.name, to)),
             quorum: self.has_quorum(),
             nodes: nodes.map(|node| self.candidate(volume, node)).collect(),
         })

@@ -1,7 +1,9 @@
 //! Paints the live view. Words and signs say everything; colours only repeat it.
 
 use blkrepl_api::overview::words::{count, latency, span, time_of_day};
-use blkrepl_api::overview::{NodeSummary, ReplicaSummary, ServiceSummary, Severity, VolumeSummary};
+use blkrepl_api::overview::{
+    NodeSummary, ProtectionSummary, ReplicaSummary, ServiceSummary, Severity, VolumeSummary,
+};
 use blkrepl_api::size::bytes;
 use ratatui::Frame;
 use ratatui::buffer::Buffer;
@@ -38,7 +40,7 @@ const MACHINES: [Column; 7] = [
     Column::figure("COPIES", 4),
     Column::text("", 0),
 ];
-const VOLUMES: [Column; 9] = [
+const VOLUMES: [Column; 11] = [
     Column::text("VOLUME", 0),
     Column::text("STATE", 0),
     Column::figure("SIZE", 6),
@@ -47,6 +49,8 @@ const VOLUMES: [Column; 9] = [
     Column::figure("READ", 4),
     Column::figure("WRITE", 2),
     Column::figure("FLUSH", 3),
+    Column::text("SNAPSHOTS", 3).if_used(),
+    Column::text("BACKUP", 2).if_used(),
     Column::text("COPIES (* primary)", 0),
 ];
 const SERVICES: [Column; 4] =
@@ -265,8 +269,18 @@ fn volume_row(volume: &VolumeSummary) -> Vec<Line<'static>> {
         figure(read.map(latency)),
         figure(write.map(latency)),
         figure(flush.map(latency)),
+        protection(volume.snapshots.as_ref()),
+        protection(volume.backup.as_ref()),
         last.into(),
     ]
+}
+
+fn protection(summary: Option<&ProtectionSummary>) -> Line<'static> {
+    match summary {
+        None => Line::default(),
+        Some(ProtectionSummary { level: Severity::Good, cell, .. }) => cell.clone().into(),
+        Some(ProtectionSummary { level, cell, .. }) => cell.clone().fg(colour(*level)).into(),
+    }
 }
 
 fn copy(copy: &ReplicaSummary) -> [Span<'static>; 2] {

@@ -12,15 +12,21 @@ pub(super) struct Column {
     is_figure: bool,
     /// Columns with a higher value are dropped first; 0: never dropped.
     spare: u8,
+    /// The column is left out if all its cells are empty.
+    is_optional: bool,
 }
 
 impl Column {
     pub(super) const fn text(title: &'static str, spare: u8) -> Self {
-        Self { title, is_figure: false, spare }
+        Self { title, is_figure: false, spare, is_optional: false }
     }
 
     pub(super) const fn figure(title: &'static str, spare: u8) -> Self {
-        Self { title, is_figure: true, spare }
+        Self { title, is_figure: true, spare, is_optional: false }
+    }
+
+    pub(super) const fn if_used(self) -> Self {
+        Self { is_optional: true, ..self }
     }
 }
 
@@ -29,6 +35,9 @@ pub(super) fn lines(columns: &[Column], rows: Vec<Vec<Line<'static>>>, width: us
     let last = columns.len().saturating_sub(1);
     let natural = |(at, column): (usize, &Column)| {
         let widest = rows.iter().filter_map(|row| row.get(at)).map(Line::width).max().unwrap_or(0);
+        if widest == 0 && column.is_optional {
+            return None;
+        }
         let widest = widest.max(column.title.len());
         // Numeric columns get a minimum width, so that the layout does not shift whenever their values change.
         Some(match (at == last, column.is_figure) {

@@ -80,6 +80,20 @@ fn each_kind_of_finding_is_in_the_head() {
 }
 
 #[test]
+fn snapshots_and_backups_have_columns_only_if_a_volume_has_them() {
+    let mut status = cluster(2);
+    let plain = screen(&mut App::new(reading(&status)), (160, 24));
+    assert!(!plain.contains("SNAPSHOTS") && !plain.contains("BACKUP"), "{plain}");
+    blkrepl_api::fixture::protect(&mut status.volumes[0]);
+    let mut app = App::new(reading(&status));
+    for width in [100, 160] {
+        assert_shows(&mut app, (width, 24), &["SNAPSHOTS    BACKUP", "2, 12% full  3 h 5 min ago  *n1"]);
+    }
+    press(&mut app, &[Enter]);
+    assert_shows(&mut app, (160, 24), &["the newest is p1, made 5 min ago", "to /mnt/backup"]);
+}
+
+#[test]
 fn fifty_volumes_scroll_with_trouble_first_and_the_selection_keeps_its_volume() {
     let mut status = cluster(50);
     let mut app = App::new(reading(&status));

@@ -6,6 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::level::Level;
+
 /// How much attention something needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -69,8 +71,10 @@ finding_kinds! {
     NotFormed = "not_formed", Bad, Cluster, Leaderless, "not formed";
     NoQuorum = "no_quorum", Bad, Cluster, Leaderless, "no quorum";
     NotServed = "not_served", Bad, Volume, Fact, "not served";
+    RollbackStuck = "rollback_stuck", Bad, Volume, Fact, "rollback stuck";
     ServiceGivenUp = "service_given_up", Bad, Service, Fact, "service given up";
     ServiceDown = "service_down", Bad, Service, Fact, "service down";
+    RollingBack = "rolling_back", Warn, Volume, Fact, "rolling back";
     NoLeader = "no_leader", Warn, Cluster, Leaderless, "no leader";
     NodeDown = "node_down", Warn, Node, Fact, "node unreachable";
     Maintenance = "maintenance", Warn, Cluster, Fact, "maintenance mode";
@@ -87,6 +91,11 @@ finding_kinds! {
     FirstSync = "first_sync", Warn, Volume, Fact, "first sync";
     NoTakeover = "no_takeover", Warn, Volume, Fact, "no takeover";
     NoStandby = "no_standby", Warn, Service, Risk, "no standby";
+    BackupFailed = "backup_failed", Warn, Volume, Fact, "backup failed";
+    BackupOverdue = "backup_overdue", Warn, Volume, Fact, "backup overdue";
+    ScheduleOverdue = "schedule_overdue", Warn, Volume, Fact, "snapshot overdue";
+    SnapshotEvicted = "snapshot_evicted", Warn, Volume, Risk, "snapshot evicted";
+    SnapshotSpaceLow = "snapshot_space_low", Warn, Volume, Risk, "snapshot space low";
     PoolUnusable = "pool_unusable", Warn, Node, Fact, "pool unusable";
     Overfill = "overfill", Warn, Node, Risk, "may overfill";
     SlowStore = "slow_store", Warn, Node, Risk, "slow control store";
@@ -124,6 +133,26 @@ impl FindingKind {
     #[must_use]
     pub fn nature(self) -> Nature {
         self.row().3
+    }
+
+    /// True if only the primary's list of snapshots tells whether a finding of this kind exists.
+    #[must_use]
+    pub fn needs_inventory(self) -> bool {
+        matches!(
+            self,
+            Self::RollbackStuck
+                | Self::RollingBack
+                | Self::ScheduleOverdue
+                | Self::SnapshotEvicted
+                | Self::SnapshotSpaceLow
+        )
+    }
+
+    /// The feature level from which the cluster state may name this kind.
+    #[must_use]
+    pub fn level(self) -> Level {
+        let is_later = self.needs_inventory() || matches!(self, Self::BackupFailed | Self::BackupOverdue);
+        if is_later { Level::SNAPSHOTS } else { Level::HEALTH }
     }
 
     /// A few words that stand before a list of names, as in "degraded: db, wal".

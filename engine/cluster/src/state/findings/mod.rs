@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
 use super::services::record::short_line;
+use crate::level::Level;
 pub use kind::{About, FindingKind, Nature, Severity};
 
 /// Maximum number of findings on record. Further findings are recorded when others have ended.
@@ -65,6 +66,19 @@ pub enum HealthOp {
     Record { begun: Vec<OpenFinding>, ended: Vec<FindingKey> },
     /// Accept a risk, or take the acceptance back.
     Accept { risk: FindingKey, accepted: bool },
+}
+
+impl HealthOp {
+    /// The lowest feature level at which every node knows the kinds that the command names.
+    pub(crate) fn level(&self) -> Level {
+        match self {
+            Self::Accept { risk, .. } => risk.kind.level(),
+            Self::Record { begun, ended } => {
+                let keys = begun.iter().map(|finding| &finding.key).chain(ended);
+                keys.map(|key| key.kind.level()).fold(Level::HEALTH, Level::max)
+            }
+        }
+    }
 }
 
 impl OpenFinding {

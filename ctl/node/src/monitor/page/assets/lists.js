@@ -36,7 +36,9 @@ function row(volume, isChosen, above) {
     html("td", { class: "how" }, state(volume)),
     html("td", { class: "copies" },
       html("div", {}, volume.copies.map(copy)),
-      note && html("p", { class: kind }, why)),
+      note && html("p", { class: kind }, why),
+      [volume.snapshots, volume.backup].filter(Boolean).map(({ level, line }) =>
+        html("p", { class: `protection ${level}` }, level !== "good" && sign(level), line))),
     figure("requests/s", count(load && load.reads + load.writes + load.flushes)),
     figure("throughput", rate(load && load.read_bytes + load.written_bytes)),
     figure("read", latency(load?.read_us)),

@@ -1,0 +1,93 @@
+//! The rules for the findings about a volume's snapshots and backups.
+
+use super::FindingKind as K;
+use crate::VolumeView;
+use crate::protection::{BackupStatus, PointsSummary};
+use crate::size::bytes;
+use crate::time::span;
+
+/// The kind of a finding about the volume, its text, and its advice.
+type Found = (K, String, String);
+
+/// The findings about one volume.
+pub(super) fn of(volume: &VolumeView) -> Vec<Found> {
+    let (name, mut found) = (&volume.name, Vec::new());
+    if let Some(status) = &volume.snapshots
+        && let Some(points) = &status.points
+    {
+        let enlarge = format!("`blkrepl volume set {name} --snapshot-space {}`", doubled(status.space_bytes));
+        found.extend(rollback(name, points));
+        found.extend(evicted(name, points, &enlarge));
+        found.extend(low(name, points, &enlarge).filter(|_| status.is_low));
+    }
+    if let Some(schedule) = volume.schedule.as_ref().filter(|schedule| schedule.is_overdue) {
+        let every = &schedule.every;
+        let text = format!("the schedule of volume {name} has missed a snapshot; one is due every {every}");
+        found.push((K::ScheduleOverdue, text, "`blkrepl events --local` on the leader tells why".into()));
+    }
+    if let Some(status) = &volume.backup {
+        found.extend(backup(name, status));
+    }
+    found
+}
+
+/// Twice the size, as a command takes it.
+fn doubled(space_bytes: u64) -> String {
+    let mib = space_bytes.div_ceil(1 << 20) * 2;
+    if mib < 1024 { format!("{mib}MiB") } else { format!("{}GiB", mib.div_ceil(1024)) }
+}
+
+fn rollback(name: &str, points: &PointsSummary) -> Option<Found> {
+    let rollback = points.rollback.as_ref()?;
+    let what = format!("volume {name} is not served: its rollback to {}", rollback.name);
+    Some(if rollback.is_stuck {
+        let text = format!("{what} cannot end, because its snapshot space is damaged");
+        let advice = format!(
+            "it holds a mix of old and new content; `blkrepl volume set {name} --snapshot-space none` gives up its \
+             snapshots and lets clients in; then restore it from a backup"
+        );
+        (K::RollbackStuck, text, advice)
+    } else {
+        let advice = format!("wait until it has ended; `blkrepl volume show {name}` tells how far it is");
+        (K::RollingBack, format!("{what} is under way"), advice)
+    })
+}
+
+fn low(name: &str, points: &PointsSummary, enlarge: &str) -> Option<Found> {
+    let (next, room) = (points.next_evicted.as_ref()?, bytes(points.room_bytes));
+    let text = format!(
+        "the snapshots of volume {name} use {}% of their room of {room}; when it is full, {name}@{next} is evicted",
+        points.percent()
+    );
+    Some((K::SnapshotSpaceLow, text, format!("{enlarge} enlarges the space; or keep fewer snapshots")))
+}
+
+fn evicted(name: &str, points: &PointsSummary, enlarge: &str) -> Option<Found> {
+    let last = format!("{name}@{}", points.last_evicted.as_ref()?);
+    let (which, each) = match points.evicted {
+        0 | 1 => (format!("snapshot {last} has lost its"), ""),
+        count => {
+            (format!("{count} snapshots up to {last} have lost their"), ", and the same for the others,")
+        }
+    };
+    let text = format!("{which} content, because the snapshot space was full or damaged");
+    let advice =
+        format!("{enlarge} enlarges the space; `blkrepl snapshot delete {last}`{each} ends this warning");
+    Some((K::SnapshotEvicted, text, advice))
+}
+
+fn backup(name: &str, status: &BackupStatus) -> impl Iterator<Item = Found> {
+    let forget = format!("if {name} needs no more backups, `blkrepl backup forget {name}`");
+    let failed = status.failed.as_ref().zip(status.failure.as_ref()).map(|(run, why)| {
+        let text = format!("the last backup of volume {name}, to {}, has failed: {why}", run.place);
+        (K::BackupFailed, text, format!("mend the cause, and run the backup again; {forget}"))
+    });
+    let late = status.last.as_ref().zip(status.interval_s).filter(|_| status.is_overdue);
+    let overdue = late.map(|(last, interval)| {
+        let (age, interval) = (span(last.age_s), span(interval));
+        let text =
+            format!("the last good backup of volume {name} is {age} old, and one is due every {interval}");
+        (K::BackupOverdue, text, format!("check the timer that backs it up to {}; {forget}", last.place))
+    });
+    failed.into_iter().chain(overdue)
+}

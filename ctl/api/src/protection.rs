@@ -1,0 +1,302 @@
+//! A volume's snapshots and its last backup, as the status shows them: a few figures each, and their lines of text.
+
+use blkrepl_cluster::state::backups::{BackupRecord, BackupRun};
+use blkrepl_snapshots::{Inventory, Origin, Point, PointKind, Rollback};
+use serde::{Deserialize, Serialize};
+
+use crate::size::bytes;
+use crate::time::span;
+
+/// Snapshot space counts as low from this percentage of its room on.
+const LOW_PERCENT_MIN: u64 = 80;
+/// Snapshot space that is low stays so down to this percentage, so that the finding does not flap.
+const STILL_LOW_PERCENT_MIN: u64 = 70;
+
+/// The snapshot space of a volume, and what it holds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotStatus {
+    /// The size of the snapshot space.
+    pub space_bytes: u64,
+    /// The space is so full that the oldest snapshot may soon be evicted.
+    pub is_low: bool,
+    /// What it holds; `null` while no primary says so.
+    pub points: Option<PointsSummary>,
+}
+
+/// What a primary reports of its snapshots and bookmarks. Its size does not depend on their number.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PointsSummary {
+    /// The number of snapshots.
+    pub snapshots: usize,
+    /// The number of bookmarks, with the evicted snapshots.
+    pub bookmarks: usize,
+    /// The number of bookmarks that were snapshots until the space was full or damaged.
+    pub evicted: usize,
+    /// The bytes that points take.
+    pub used_bytes: u64,
+    /// The bytes that points may take before the oldest snapshot is evicted.
+    pub room_bytes: u64,
+    /// Further writes can make the present snapshots need more than the room.
+    pub may_fill: bool,
+    /// The newest snapshot.
+    pub newest: Option<DatedPoint>,
+    /// The name of the snapshot that is evicted next.
+    pub next_evicted: Option<String>,
+    /// The name of the newest snapshot that was evicted.
+    pub last_evicted: Option<String>,
+    /// When a schedule last made a point, in seconds since 1970.
+    pub last_scheduled: Option<u64>,
+    /// The rollback that is under way.
+    pub rollback: Option<Rollback>,
+}
+
+/// A snapshot and its age.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatedPoint {
+    /// Its name.
+    pub name: String,
+    /// When it was made, in seconds since 1970.
+    pub time: u64,
+    /// The seconds since then.
+    pub age_s: u64,
+}
+
+/// The schedule that takes a volume's snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleStatus {
+    /// Its retention, such as `24x1h,7x1d`.
+    pub keep: String,
+    /// The time from one snapshot to the next, such as `1h`.
+    pub every: String,
+    /// The next snapshot should have been made by now. False while the snapshots are not known.
+    pub is_overdue: bool,
+}
+
+/// What the cluster has on record about the backups of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStatus {
+    /// The last backup that has succeeded.
+    pub last: Option<DatedBackup>,
+    /// The last backup, if it has failed.
+    pub failed: Option<DatedBackup>,
+    /// Why it has failed.
+    pub failure: Option<String>,
+    /// The seconds from one backup to the next, if known.
+    pub interval_s: Option<u64>,
+    /// The next backup should have ended by now.
+    pub is_overdue: bool,
+}
+
+/// One run of a backup, and its age.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatedBackup {
+    /// Where it was written.
+    pub place: String,
+    /// The instant that it holds, or at which it has failed, in seconds since 1970.
+    pub time: u64,
+    /// The seconds since then.
+    pub age_s: u64,
+}
+
+impl PointsSummary {
+    /// Sums up an inventory. `now` is in seconds since 1970.
+    pub fn of(inventory: &Inventory, now: u64) -> Self {
+        let all = || inventory.points.iter().map(|listed| &listed.point);
+        let of_kind = |kind| all().filter(move |point| point.kind == kind);
+        let snapshots = || of_kind(PointKind::Snapshot);
+        let is_target = |point: &Point| inventory.rollback.as_ref().is_some_and(|to| to.name == point.name);
+        let dated = |point: &Point| DatedPoint {
+            name: point.name.clone(),
+            time: point.time,
+            age_s: now.saturating_sub(point.time),
+        };
+        // No snapshot needs more than a whole copy of the volume.
+        let left = |listed: &blkrepl_snapshots::ListedPoint| match listed.point.kind {
+            PointKind::Snapshot => listed.point.size.saturating_sub(listed.kept_bytes),
+            PointKind::Bookmark | PointKind::Evicted => 0,
+        };
+        let most = inventory.points.iter().map(left).fold(inventory.used_bytes, u64::saturating_add);
+        Self {
+            snapshots: snapshots().count(),
+            bookmarks: all().count() - snapshots().count(),
+            evicted: of_kind(PointKind::Evicted).count(),
+            used_bytes: inventory.used_bytes,
+            room_bytes: inventory.room_bytes,
+            may_fill: most > inventory.room_bytes,
+            newest: snapshots().next_back().map(dated),
+            next_evicted: snapshots().find(|point| !is_target(point)).map(|point| point.name.clone()),
+            last_evicted: of_kind(PointKind::Evicted).next_back().map(|point| point.name.clone()),
+            last_scheduled: all()
+                .filter(|point| point.origin == Origin::Schedule)
+                .map(|point| point.time)
+                .max(),
+            rollback: inventory.rollback.clone(),
+        }
+    }
+
+    /// How much of the room is used.
+    pub fn percent(&self) -> u64 {
+        (self.used_bytes.saturating_mul(100) / self.room_bytes.max(1)).min(100)
+    }
+}
+
+impl SnapshotStatus {
+    /// The status of a snapshot space. `was_low`: the cluster has on record that it is low. `is_scheduled`: further
+    /// snapshots will come by themselves.
+    pub fn of(space_bytes: u64, points: Option<PointsSummary>, was_low: bool, is_scheduled: bool) -> Self {
+        let least = if was_low { STILL_LOW_PERCENT_MIN } else { LOW_PERCENT_MIN };
+        let is_low = points.as_ref().map_or(was_low, |points| {
+            points.next_evicted.is_some() && (points.may_fill || is_scheduled) && points.percent() >= least
+        });
+        Self { space_bytes, is_low, points }
+    }
+
+    /// The rollback that is under way.
+    pub fn rollback(&self) -> Option<&Rollback> {
+        self.points.as_ref()?.rollback.as_ref()
+    }
+
+    /// One line, such as "snapshots: 3, the newest is mon, made 5 min ago; space: 12 MiB of 90 MiB used".
+    pub fn line(&self) -> String {
+        let Some(points) = &self.points else {
+            return format!("snapshots: not known without a primary; space: {}", bytes(self.space_bytes));
+        };
+        let mut line = match &points.newest {
+            Some(DatedPoint { name, age_s, .. }) => {
+                format!("snapshots: {}, the newest is {name}, made {} ago", points.snapshots, span(*age_s))
+            }
+            None => "snapshots: none".into(),
+        };
+        if points.bookmarks > 0 {
+            line += &format!("; bookmarks: {}", points.bookmarks);
+        }
+        if points.evicted > 0 {
+            line += &format!(" ({} evicted)", points.evicted);
+        }
+        format!("{line}; space: {} of {} used", bytes(points.used_bytes), bytes(points.room_bytes))
+    }
+
+    /// The same for a table, such as "3, 13% full".
+    pub fn cell(&self) -> String {
+        let known = |points: &PointsSummary| format!("{}, {}% full", points.snapshots, points.percent());
+        self.points.as_ref().map_or_else(|| "?".into(), known)
+    }
+}
+
+impl ScheduleStatus {
+    /// One line, such as "schedule: every 1h, keeps 24x1h,7x1d".
+    pub fn line(&self) -> String {
+        let late = if self.is_overdue { "; the next snapshot is overdue" } else { "" };
+        format!("schedule: every {}, keeps {}{late}", self.every, self.keep)
+    }
+}
+
+impl BackupStatus {
+    /// The status of a record. `now` is in seconds since 1970.
+    pub fn of(record: &BackupRecord, now: u64) -> Self {
+        let dated = |run: &BackupRun| DatedBackup {
+            place: run.place.clone(),
+            time: run.time,
+            age_s: now.saturating_sub(run.time),
+        };
+        Self {
+            last: record.last.as_ref().map(dated),
+            failed: record.failed.as_ref().map(|(run, _)| dated(run)),
+            failure: record.failed.as_ref().map(|(_, why)| why.clone()),
+            interval_s: record.interval_s,
+            is_overdue: record.overdue_at().is_some_and(|at| now > at),
+        }
+    }
+
+    /// One line, such as "last backup: 3 h 5 min ago, to /mnt/backup".
+    pub fn line(&self) -> String {
+        let told = |run: &DatedBackup| format!("{} ago, to {}", span(run.age_s), run.place);
+        let mut line = format!("last backup: {}", self.last.as_ref().map_or_else(|| "none".into(), told));
+        if self.is_overdue {
+            line += "; the next is overdue";
+        }
+        if let Some(failed) = &self.failed {
+            line += &format!("; one failed {} ago", span(failed.age_s));
+        }
+        line
+    }
+
+    /// The same for a table, such as "3 h 5 min ago".
+    pub fn cell(&self) -> String {
+        match &self.last {
+            Some(last) if self.failed.is_none() => format!("{} ago", span(last.age_s)),
+            _ => "failed".into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::inventory;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn the_summary_counts_each_kind_and_names_the_ends() {
+        use PointKind::{Bookmark, Evicted, Snapshot};
+        let mut all = inventory(&[Evicted, Evicted, Snapshot, Snapshot, Snapshot, Bookmark], 12 * MIB);
+        all.points[3].point.origin = Origin::Schedule;
+        let points = PointsSummary::of(&all, 700);
+        assert_eq!(
+            (points.next_evicted.as_deref(), points.last_evicted.as_deref()),
+            (Some("p2"), Some("p1"))
+        );
+        assert_eq!(points.last_scheduled, Some(300));
+        let status = SnapshotStatus::of(111 * MIB, Some(points), false, false);
+        assert_eq!(
+            status.line(),
+            "snapshots: 3, the newest is p4, made 5 min ago; bookmarks: 3 (2 evicted); space: 12 MiB of 100 MiB used"
+        );
+        assert_eq!(status.cell(), "3, 12% full");
+        all.rollback = Some(Rollback { name: "p2".into(), done_bytes: 0, total_bytes: 1, is_stuck: false });
+        assert_eq!(
+            PointsSummary::of(&all, 0).next_evicted.as_deref(),
+            Some("p3"),
+            "a rollback keeps its target"
+        );
+        let full = PointsSummary::of(&inventory(&[Snapshot; blkrepl_snapshots::POINTS_MAX], MIB), 0);
+        assert!(serde_json::to_string(&full).unwrap().len() < 400);
+    }
+
+    #[test]
+    fn space_is_low_only_if_a_snapshot_can_be_evicted_and_stays_low_for_a_while() {
+        let is_low = |all: &Inventory, was_low, is_scheduled| {
+            SnapshotStatus::of(0, Some(PointsSummary::of(all, 0)), was_low, is_scheduled).is_low
+        };
+        for (mib, begins, stays) in
+            [(69, false, false), (70, false, true), (79, false, true), (80, true, true)]
+        {
+            let all = inventory(&[PointKind::Snapshot], mib * MIB);
+            assert_eq!([false, true].map(|was_low| is_low(&all, was_low, false)), [begins, stays], "{mib}");
+        }
+        assert!(!is_low(&inventory(&[PointKind::Bookmark], 99 * MIB), true, true));
+        // The room holds the whole volume, so only a further snapshot can fill it.
+        let mut whole = inventory(&[PointKind::Snapshot], 90 * MIB);
+        (whole.points[0].point.size, whole.points[0].kept_bytes) = (95 * MIB, 90 * MIB);
+        assert_eq!([false, true].map(|is_scheduled| is_low(&whole, false, is_scheduled)), [false, true]);
+        assert_eq!(
+            [false, true].map(|was_low| SnapshotStatus::of(0, None, was_low, false).is_low),
+            [false, true]
+        );
+    }
+
+    #[test]
+    fn a_backup_may_be_late_by_half_its_interval() {
+        let run = |time| BackupRun { time, place: "/mnt".into() };
+        let mut record = BackupRecord { last: Some(run(0)), failed: None, interval_s: Some(7200) };
+        let told = |record: &BackupRecord, now| {
+            let status = BackupStatus::of(record, now);
+            format!("{} | {}", status.cell(), status.line())
+        };
+        assert_eq!(told(&record, 10_800), "3 h 0 min ago | last backup: 3 h 0 min ago, to /mnt");
+        assert!(told(&record, 10_801).ends_with("to /mnt; the next is overdue"));
+        (record.last, record.failed) = (None, Some((run(5), "full".into())));
+        assert_eq!(told(&record, 50), "failed | last backup: none; one failed 45 s ago");
+    }
+}
