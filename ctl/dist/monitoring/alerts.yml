@@ -10,6 +10,7 @@ groups:
         expr: |
           max by (job, cluster, volume) (blkrepl_volume_serving) == 0
           unless min by (job, cluster, volume) (blkrepl_volume_demoted) == 1
+          unless max by (job, cluster, volume) (blkrepl_rollback_remaining_bytes)
         for: 30s
         labels:
           severity: critical
@@ -79,7 +80,7 @@ groups:
         for: 2m
         annotations:
           summary: "Finding {{ $labels.kind }} about {{ or $labels.subject \"the cluster\" }}."
-          description: "Something is not served, or one more failure may stop it. Next: blkrepl health"
+          description: "Something is not served, or is less safe than it should be. Next: blkrepl health"
 
       - alert: BlkreplReplicaUnhealthy
         expr: blkrepl_replica_healthy == 0

@@ -19,7 +19,7 @@ use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, scenario};
 
 use super::prometheus::Prometheus;
-use super::{LIMIT, SIZE, calm, dashboard, get, metrics, must, start_with_http, use_volume};
+use super::{LIMIT, SIZE, calm, dashboard, get, metrics, must, record_backup, start_with_http, use_volume};
 
 const NAME: &str = "monitoring_alerts";
 
@@ -234,6 +234,8 @@ fn a_service_waits_and_a_certificate_ends(
     // Now there is some of everything, but for a stranger.
     let control = cluster.status_of("n1")?.nodes[0]["control"].as_str().context("no address")?.to_owned();
     TcpStream::connect(control)?.write_all(&[b'x'; 64])?;
+    must(cluster, "n1", "snapshot create vol0")?;
+    record_backup(cluster, serde_json::json!({"time": 1}))?;
     use_volume(cluster)?;
     dashboard::every_query_gives_series(&watch.prometheus)?;
     metrics::lint(cluster, &get(nodes[0], "/metrics")?)?;

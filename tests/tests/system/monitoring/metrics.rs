@@ -33,7 +33,7 @@ fn sum(text: &str, name: &str, labels: &str) -> Option<f64> {
 }
 
 /// Waits for a scrape in which all of these have their values.
-fn expect(node: SocketAddr, wanted: &[(&str, &str, Option<u32>)]) -> Result<String> {
+pub(super) fn expect(node: SocketAddr, wanted: &[(&str, &str, Option<u32>)]) -> Result<String> {
     wait_for("the metrics", LIMIT, || {
         let text = get(node, "/metrics")?;
         for (name, labels, value) in wanted {

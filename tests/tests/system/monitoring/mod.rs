@@ -6,6 +6,7 @@ mod dashboard;
 mod metrics;
 mod prometheus;
 mod rules;
+mod snapshots;
 
 use std::fs;
 use std::io::{Read, Write};
@@ -14,9 +15,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::claims::free_ports;
+use blkrepl_tests::status::ask;
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions};
+use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(120);
 const SIZE: u64 = 4 << 20;
@@ -57,6 +60,14 @@ fn get(address: SocketAddr, target: &str) -> Result<String> {
 /// Runs a command that may be repeated until it succeeds.
 fn must(cluster: &Cluster, node: &str, line: &str) -> Result<()> {
     wait_for(line, LIMIT, || cluster.cli(node, &line.split(' ').collect::<Vec<_>>())?.ok().map(drop))
+}
+
+/// Tells n1 of a backup of vol0, as a program other than `blkrepl backup` would.
+fn record_backup(cluster: &Cluster, mut request: Value) -> Result<()> {
+    for (key, value) in [("op", "backup_record"), ("volume", "vol0"), ("place", "/mnt/backup")] {
+        request[key] = value.into();
+    }
+    wait_for("the record of a backup", LIMIT, || ask::<Value>(&cluster.node("n1")?.admin, &request).map(drop))
 }
 
 /// Writes eight blocks of vol0, flushes them, and reads two.
