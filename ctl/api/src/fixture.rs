@@ -9,7 +9,7 @@ use blkrepl_snapshots::{Inventory, ListedPoint, Origin, Point, PointId, PointKin
 use serde_json::{Map, Value, json};
 
 use crate::events::EventRecord;
-use crate::protection::{BackupStatus, PointsSummary, SnapshotStatus};
+use crate::protection::{BackupStatus, PointsSummary, ScheduleStatus, SnapshotStatus};
 use crate::verify::{FlawedBytes, LastResult, RunState, Summary};
 use crate::{Durability, ReplicaView, ResyncView, SharingWord, StatusView, VolumeView};
 
@@ -81,7 +81,12 @@ pub fn inventory(kinds: &[PointKind], used_bytes: u64) -> Inventory {
 
 /// The status of an [`inventory`] in a space of 112 MiB, 400 s after its first point.
 pub fn snapshots(inventory: &Inventory) -> SnapshotStatus {
-    SnapshotStatus::of(112 << 20, Some(PointsSummary::of(inventory, 400)), false, false)
+    SnapshotStatus::of(112 << 20, Some(PointsSummary::of(inventory, 400)), false, None)
+}
+
+/// An hourly schedule that is on time.
+pub fn schedule() -> ScheduleStatus {
+    ScheduleStatus { keep: "24x1h".into(), every: "1h".into(), is_overdue: false, evicted_age_s: None }
 }
 
 /// A daily backup that has succeeded `age_s` ago. With a `failure`, a later one has failed just now.

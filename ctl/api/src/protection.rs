@@ -1,6 +1,8 @@
 //! A volume's snapshots and its last backup, as the status shows them: a few figures each, and their lines of text.
 
+use blkrepl_cluster::history::EntryKind;
 use blkrepl_cluster::state::backups::{BackupRecord, BackupRun};
+use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_snapshots::{Inventory, Origin, Point, PointKind, Rollback};
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +13,8 @@ use crate::time::span;
 const LOW_PERCENT_MIN: u64 = 80;
 /// Snapshot space that is low stays so down to this percentage, so that the finding does not flap.
 const STILL_LOW_PERCENT_MIN: u64 = 70;
+/// An eviction under a schedule counts as recent for this long, or for two of the schedule's periods.
+const RECENT_SECONDS_MIN: u64 = 86_400;
 
 /// The snapshot space of a volume, and what it holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +74,9 @@ pub struct ScheduleStatus {
     pub every: String,
     /// The next snapshot should have been made by now. False while the snapshots are not known.
     pub is_overdue: bool,
+    /// The seconds since a recent eviction, if neither the space nor the schedule was changed since. A schedule deletes
+    /// its evicted snapshots, so the points do not tell of them for long.
+    pub evicted_age_s: Option<u64>,
 }
 
 /// What the cluster has on record about the backups of a volume.
@@ -141,12 +148,23 @@ impl PointsSummary {
 }
 
 impl SnapshotStatus {
-    /// The status of a snapshot space. `was_low`: the cluster has on record that it is low. `is_scheduled`: further
-    /// snapshots will come by themselves.
-    pub fn of(space_bytes: u64, points: Option<PointsSummary>, was_low: bool, is_scheduled: bool) -> Self {
-        let least = if was_low { STILL_LOW_PERCENT_MIN } else { LOW_PERCENT_MIN };
+    /// The status of a snapshot space. `was_low`: the cluster has on record that it is low.
+    pub fn of(
+        space_bytes: u64,
+        points: Option<PointsSummary>,
+        was_low: bool,
+        schedule: Option<&ScheduleStatus>,
+    ) -> Self {
+        let least = match (was_low, schedule.and_then(|schedule| schedule.evicted_age_s)) {
+            (false, _) => LOW_PERCENT_MIN,
+            (true, None) => STILL_LOW_PERCENT_MIN,
+            // What an eviction has freed, the schedule fills again.
+            (true, Some(_)) => 0,
+        };
         let is_low = points.as_ref().map_or(was_low, |points| {
-            points.next_evicted.is_some() && (points.may_fill || is_scheduled) && points.percent() >= least
+            points.next_evicted.is_some()
+                && (points.may_fill || schedule.is_some())
+                && points.percent() >= least
         });
         Self { space_bytes, is_low, points }
     }
@@ -184,6 +202,34 @@ impl SnapshotStatus {
 }
 
 impl ScheduleStatus {
+    /// The status of a volume's schedule, if it has one. `now` is in seconds since 1970.
+    pub fn of(
+        state: &ClusterState,
+        volume: &VolumeRecord,
+        points: Option<&PointsSummary>,
+        now: u64,
+    ) -> Option<Self> {
+        let schedule = state.schedule_of(volume.id)?;
+        let is_known = points.is_some() || volume.geometry.store().is_none();
+        let entries = state.history.after(0).map(|(_, entry)| entry);
+        let last = entries
+            .filter(|entry| {
+                matches!(entry.kind, EntryKind::SnapshotEvicted | EntryKind::SnapshotSpaceChanged)
+            })
+            .filter(|entry| entry.name.as_ref() == Some(&volume.name))
+            .last();
+        let evicted =
+            last.filter(|entry| entry.kind == EntryKind::SnapshotEvicted).map(|entry| entry.time_ms / 1000);
+        let age = evicted.filter(|time| *time >= schedule.since).map(|time| now.saturating_sub(time));
+        Some(Self {
+            keep: schedule.keep.to_string(),
+            every: schedule.keep.interval_text(),
+            is_overdue: is_known
+                && now > schedule.overdue_at(points.and_then(|points| points.last_scheduled)),
+            evicted_age_s: age.filter(|age| *age < RECENT_SECONDS_MIN.max(2 * schedule.keep.interval())),
+        })
+    }
+
     /// One line, such as "schedule: every 1h, keeps 24x1h,7x1d".
     pub fn line(&self) -> String {
         let late = if self.is_overdue { "; the next snapshot is overdue" } else { "" };
@@ -232,6 +278,11 @@ impl BackupStatus {
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_cluster::Schedule;
+    use blkrepl_cluster::fixture::{Cluster, VOL};
+    use blkrepl_cluster::history::Entry;
+    use blkrepl_core::types::Store;
+
     use super::*;
     use crate::fixture::inventory;
 
@@ -248,7 +299,7 @@ mod tests {
             (Some("p2"), Some("p1"))
         );
         assert_eq!(points.last_scheduled, Some(300));
-        let status = SnapshotStatus::of(111 * MIB, Some(points), false, false);
+        let status = SnapshotStatus::of(111 * MIB, Some(points), false, None);
         assert_eq!(
             status.line(),
             "snapshots: 3, the newest is p4, made 5 min ago; bookmarks: 3 (2 evicted); space: 12 MiB of 100 MiB used"
@@ -266,8 +317,9 @@ mod tests {
 
     #[test]
     fn space_is_low_only_if_a_snapshot_can_be_evicted_and_stays_low_for_a_while() {
-        let is_low = |all: &Inventory, was_low, is_scheduled| {
-            SnapshotStatus::of(0, Some(PointsSummary::of(all, 0)), was_low, is_scheduled).is_low
+        let is_low = |all: &Inventory, was_low, is_scheduled: bool| {
+            let schedule = is_scheduled.then(crate::fixture::schedule);
+            SnapshotStatus::of(0, Some(PointsSummary::of(all, 0)), was_low, schedule.as_ref()).is_low
         };
         for (mib, begins, stays) in
             [(69, false, false), (70, false, true), (79, false, true), (80, true, true)]
@@ -281,9 +333,38 @@ mod tests {
         (whole.points[0].point.size, whole.points[0].kept_bytes) = (95 * MIB, 90 * MIB);
         assert_eq!([false, true].map(|is_scheduled| is_low(&whole, false, is_scheduled)), [false, true]);
         assert_eq!(
-            [false, true].map(|was_low| SnapshotStatus::of(0, None, was_low, false).is_low),
+            [false, true].map(|was_low| SnapshotStatus::of(0, None, was_low, None).is_low),
             [false, true]
         );
+    }
+
+    #[test]
+    fn a_schedule_is_overdue_only_for_certain_and_remembers_an_eviction_until_something_is_changed() {
+        let mut state = Cluster::pair().state;
+        let mut volume = state.volumes[&VOL].clone();
+        assert_eq!(ScheduleStatus::of(&state, &volume, None, 0), None);
+        let keep = "24x1h".parse().unwrap();
+        state.schedules.push(Schedule { volumes: vec![VOL], keep, freeze: false, since: 100 });
+        assert!(ScheduleStatus::of(&state, &volume, None, 9000).unwrap().is_overdue, "it has no space");
+        volume.geometry = volume.geometry.with_store(Some(Store { id: 1, size: 8 * MIB }));
+        let points = PointsSummary { last_scheduled: Some(1000), ..PointsSummary::default() };
+        let of = |state: &ClusterState, points, now| ScheduleStatus::of(state, &volume, points, now).unwrap();
+        assert_eq!([4900, 4901].map(|now| of(&state, Some(&points), now).is_overdue), [false, true]);
+        assert!(!of(&state, None, 9000).is_overdue, "its snapshots are not known");
+        for (kind, name, time, age) in [
+            (EntryKind::SnapshotEvicted, "vol0", 99, None),
+            (EntryKind::SnapshotEvicted, "vol0", 200, Some(800)),
+            (EntryKind::SnapshotSpaceChanged, "other", 300, Some(800)),
+            (EntryKind::SnapshotSpaceChanged, "vol0", 300, None),
+            (EntryKind::SnapshotEvicted, "vol0", 400, Some(600)),
+        ] {
+            let (node, name, text) = (String::new(), Some(name.into()), String::new());
+            state.history.push(Entry { time_ms: time * 1000, kind, node, name, text });
+            assert_eq!(of(&state, None, 1000).evicted_age_s, age, "{kind:?} at {time}");
+        }
+        assert_eq!(of(&state, None, 400 + 86_400).evicted_age_s, None);
+        let freed = Some(PointsSummary::of(&inventory(&[PointKind::Snapshot], MIB), 0));
+        assert!(SnapshotStatus::of(0, freed, true, Some(&of(&state, None, 1000))).is_low);
     }
 
     #[test]

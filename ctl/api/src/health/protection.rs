@@ -17,13 +17,14 @@ pub(super) fn of(volume: &VolumeView) -> Vec<Found> {
     {
         let enlarge = format!("`blkrepl volume set {name} --snapshot-space {}`", doubled(status.space_bytes));
         found.extend(rollback(name, points));
-        found.extend(evicted(name, points, &enlarge));
+        let lately = volume.schedule.as_ref().and_then(|schedule| schedule.evicted_age_s);
+        found.extend(
+            evicted(name, points, &enlarge).or_else(|| Some(evicted_lately(name, lately?, &enlarge))),
+        );
         found.extend(low(name, points, &enlarge).filter(|_| status.is_low));
     }
     if let Some(schedule) = volume.schedule.as_ref().filter(|schedule| schedule.is_overdue) {
-        let every = &schedule.every;
-        let text = format!("the schedule of volume {name} has missed a snapshot; one is due every {every}");
-        found.push((K::ScheduleOverdue, text, "`blkrepl events --local` on the leader tells why".into()));
+        found.push(overdue(name, &schedule.every, volume.snapshots.is_some()));
     }
     if let Some(status) = &volume.backup {
         found.extend(backup(name, status));
@@ -74,6 +75,35 @@ fn evicted(name: &str, points: &PointsSummary, enlarge: &str) -> Option<Found> {
     let advice =
         format!("{enlarge} enlarges the space; `blkrepl snapshot delete {last}`{each} ends this warning");
     Some((K::SnapshotEvicted, text, advice))
+}
+
+fn evicted_lately(name: &str, age_s: u64, enlarge: &str) -> Found {
+    let text = format!(
+        "a snapshot of volume {name} was evicted {} ago, because the snapshot space was full",
+        span(age_s)
+    );
+    (
+        K::SnapshotEvicted,
+        text,
+        format!("{enlarge} enlarges the space; or let the schedule keep fewer snapshots"),
+    )
+}
+
+fn overdue(name: &str, every: &str, has_space: bool) -> Found {
+    let (text, advice) = if has_space {
+        let text = format!("volume {name} has no scheduled snapshot from the last {every}");
+        (text, "`blkrepl events --local` on the leader tells why".to_owned())
+    } else {
+        let text = format!(
+            "the schedule of volume {name} makes no snapshots, because the volume has no snapshot space"
+        );
+        (text, format!("`blkrepl snapshot create {name}` reserves it again"))
+    };
+    (
+        K::ScheduleOverdue,
+        text,
+        format!("{advice}; `blkrepl snapshot schedule {name} --off` ends the schedule"),
+    )
 }
 
 fn backup(name: &str, status: &BackupStatus) -> impl Iterator<Item = Found> {

@@ -6,7 +6,7 @@ use blkrepl_snapshots::{PointKind, Rollback};
 use serde_json::json;
 
 use super::{FindingKind as K, Loss, Losses, judge};
-use crate::fixture::{backup, cluster, flawed, inventory, resync, snapshots};
+use crate::fixture::{backup, cluster, flawed, inventory, resync, schedule, snapshots};
 use crate::protection::ScheduleStatus;
 use crate::services::ServiceState;
 use crate::{Duty, ReplicaState, StatusView};
@@ -77,10 +77,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::SnapshotSpaceLow => {
             volume.snapshots = Some(snapshots(&inventory(&[PointKind::Snapshot; 2], 85 << 20)))
         }
-        K::ScheduleOverdue => {
-            volume.schedule =
-                Some(ScheduleStatus { keep: "24x1h".into(), every: "1h".into(), is_overdue: true })
-        }
+        K::ScheduleOverdue => volume.schedule = Some(ScheduleStatus { is_overdue: true, ..schedule() }),
         K::BackupFailed => volume.backup = Some(backup(86_400, Some("the disk is full"))),
         K::BackupOverdue => volume.backup = Some(backup(2 * 86_400, None)),
         K::SlowStore => nodes[2].control_flush_ms = Some(100),

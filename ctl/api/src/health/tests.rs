@@ -131,3 +131,13 @@ fn a_finding_about_snapshots_lasts_while_they_are_unknown_and_no_longer() {
         assert_eq!(lasts(&status), kind.needs_inventory(), "{kind:?}");
     }
 }
+
+#[test]
+fn an_eviction_is_a_finding_even_after_the_schedule_has_deleted_the_snapshot() {
+    let mut status = samples::with(None);
+    crate::fixture::protect(&mut status.volumes[0]);
+    for (age_s, found) in [(None, &[][..]), (Some(600), &["snapshot evicted: v00"][..])] {
+        status.volumes[0].schedule.insert(crate::fixture::schedule()).evicted_age_s = age_s;
+        assert_eq!(judge(&status, None, Vec::new()).phrases(), found);
+    }
+}

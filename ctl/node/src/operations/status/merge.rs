@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blkrepl_api::protection::{BackupStatus, SnapshotStatus};
+use blkrepl_api::protection::{BackupStatus, ScheduleStatus, SnapshotStatus};
 use blkrepl_api::security::{self, TlsView};
 use blkrepl_api::services::ServiceView;
 use blkrepl_api::snapshots::text;
@@ -121,7 +121,7 @@ impl Gathered<'_> {
             .map(|m| self.state.node_label(m.node))
             .collect();
         let verified = self.answers.values().flat_map(|a| &a.verified).filter(|(id, ..)| *id == v.id);
-        let snapshots = self.snapshots(v, primary);
+        let (snapshots, schedule) = self.snapshots(v, primary);
         let rollback = snapshots.as_ref().and_then(SnapshotStatus::rollback);
         VolumeView {
             name: v.name.clone(),
@@ -147,19 +147,25 @@ impl Gathered<'_> {
                 .or_else(|| self.note(v, primary)),
             verify: verified.max_by_key(|(_, version, _)| version).map(|(.., summary)| *summary),
             snapshots,
-            schedule: None,
+            schedule,
             backup: self.state.backups.get(&v.id).map(|record| BackupStatus::of(record, self.now)),
             replicas: v.replicas.iter().map(|r| self.replica(v, r.node, primary)).collect(),
         }
     }
 
-    /// The volume's snapshot space, if it has one, with what its primary has reported of it.
-    fn snapshots(&self, v: &VolumeRecord, primary: Option<&ReplicaStatus>) -> Option<SnapshotStatus> {
-        let store = v.geometry.store()?;
+    /// The volume's snapshot space, with what its primary has reported of it, and the volume's schedule.
+    fn snapshots(
+        &self,
+        v: &VolumeRecord,
+        primary: Option<&ReplicaStatus>,
+    ) -> (Option<SnapshotStatus>, Option<ScheduleStatus>) {
+        let store = v.geometry.store();
         let own = primary.and(v.primary).and_then(|primary| self.answers.get(&primary.node)?.of(v.id));
+        let points = store.and(own).and_then(|own| own.points.clone());
+        let schedule = ScheduleStatus::of(self.state, v, points.as_ref(), self.now);
         let low = FindingKey { kind: FindingKind::SnapshotSpaceLow, subject: Subject::Volume(v.id) };
         let was_low = self.state.findings.get(&low).is_some();
-        Some(SnapshotStatus::of(store.size, own.and_then(|own| own.points.clone()), was_low, false))
+        (store.map(|store| SnapshotStatus::of(store.size, points, was_low, schedule.as_ref())), schedule)
     }
 
     /// True if `member` is its node's current incarnation, as far as is known here. A member that has restarted is no
