@@ -9,7 +9,7 @@ use blkrepl_host::child::{self, NO_TIMEOUT};
 use clap::ValueEnum;
 
 use super::device::Device;
-use super::tool;
+use crate::run::tool;
 
 /// The label of a file system until it is filled. XFS allows 12 characters.
 pub(super) const UNFINISHED: &str = "blkrepl-fill";

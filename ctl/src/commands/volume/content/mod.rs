@@ -7,7 +7,6 @@
 //! device        the volume as a block device, for the time of the command
 //! file_system   makes and mounts the file system
 //! copy          copies the directory
-//! tool          runs the programs that do the work
 //! ```
 //!
 //! A command that was cut short can be repeated, because the volume itself shows how far it came. It holds only zeroes,
@@ -18,7 +17,6 @@ mod copy;
 mod device;
 mod file_system;
 mod source;
-mod tool;
 
 use std::path::PathBuf;
 
