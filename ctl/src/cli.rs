@@ -49,6 +49,8 @@ enum Command {
     Pool(commands::pool::PoolCommand),
     #[command(subcommand)]
     Snapshot(commands::snapshot::SnapshotCommand),
+    Backup(commands::backup::BackupArgs),
+    Restore(commands::backup::restore::RestoreArgs),
     #[command(flatten)]
     Role(commands::volume::RoleCommand),
     Map(commands::map::MapCommand),
@@ -98,6 +100,8 @@ impl Command {
             Self::Volume(command) => command.run(invocation),
             Self::Pool(command) => command.run(invocation),
             Self::Snapshot(command) => command.run(invocation),
+            Self::Backup(command) => command.run(invocation),
+            Self::Restore(command) => command.run(invocation),
             Self::Role(command) => command.run(invocation),
             Self::Map(command) => command.run(),
             Self::Unmap(command) => command.run(invocation),
@@ -197,6 +201,9 @@ mod tests {
             &["blkrepl", "volume", "verify", "v", "--all"],
             &["blkrepl", "volume", "verify", "v", "--from", "n1"],
             &["blkrepl", "volume", "verify", "v", "--repair", "--status"],
+            &["blkrepl", "backup", "v"],
+            &["blkrepl", "backup", "--to", "d"],
+            &["blkrepl", "restore", "--from", "d", "--as", "v", "--at", "soon"],
             &["blkrepl", "bench"],
             &["blkrepl", "bench", "not-an-address"],
             &["blkrepl", "bench", "nbd://h/v", "--block-size", "1GiB"],

@@ -9,6 +9,7 @@
 //! command of the top level a group in `help::GROUPS`. CONTRIBUTING.md describes what a new request needs.
 
 pub(crate) mod apply;
+pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod check;
 pub(crate) mod client;

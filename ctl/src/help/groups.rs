@@ -19,7 +19,7 @@ pub const GROUPS: &[HelpGroup] = &[
         commands: &["volume", "pool", "move", "promote", "demote", "detach"],
     },
     HelpGroup { heading: "Use volumes", commands: &["map", "unmap", "mapped", "service", "maintenance"] },
-    HelpGroup { heading: "Keep earlier content", commands: &["snapshot"] },
+    HelpGroup { heading: "Keep earlier content", commands: &["snapshot", "backup", "restore"] },
     HelpGroup { heading: "Watch the cluster", commands: &["status", "health", "events", "check", "notify"] },
     HelpGroup {
         heading: "Find and fix problems",

@@ -53,7 +53,11 @@ fn section(tree: &Command, path: &str, command: &Command) -> String {
             let link = link(&format!("{path} {}", verb.get_name()));
             text += &format!("| {link} | {} |\n", cell(&sentences(verb.get_about())));
         }
-        return text + "\n";
+        text += "\n";
+        // Only a command such as `backup` has more to show than its verbs.
+        if command.get_positionals().next().is_none() {
+            return text;
+        }
     }
     let usage = command.clone().render_usage().to_string();
     text += &format!("```text\n{}\n```\n\n", usage.trim_start_matches("Usage:").trim());

@@ -36,6 +36,7 @@ const ONLY_PARSED: &[(&[&str], &str)] = &[
         &["notify set --mail", "notify set --webhook", "notify test"],
         "they would send messages to other hosts",
     ),
+    (&["backup", "restore"], "they need qemu-utils; tests/tests/system/backup has their like"),
     (&["demo"], "it takes longer than all other examples; tests/tests/system/readme.rs runs it"),
 ];
 

@@ -1,0 +1,30 @@
+//! `blkrepl backup list`.
+
+use std::path::PathBuf;
+
+use blkrepl_host::args::path;
+use clap::Args;
+
+use super::chain::Directory;
+use super::view::DirectoryView;
+use crate::help::examples;
+use crate::run::Invocation;
+
+/// List the backups in a directory. This needs no cluster.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[("List the backups of vol0", "blkrepl backup list /mnt/backup/vol0")]))]
+pub(crate) struct BackupListArgs {
+    /// The directory of the backups.
+    #[arg(value_parser = path())]
+    dir: PathBuf,
+}
+
+impl BackupListArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        let directory = Directory::for_listing(&self.dir)?;
+        let view = DirectoryView::of(&directory, |image| {
+            directory.check_lengths(image).err().map(|why| why.to_string())
+        });
+        invocation.print(&view, || view.text())
+    }
+}

@@ -1,0 +1,130 @@
+//! The snapshots and bookmarks that backups leave in a volume. Their names tell to which directory they belong.
+
+use std::os::unix::ffi::OsStrExt;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use blkrepl_api::snapshots::{Origin, PointId, PointKind, PointView};
+use blkrepl_api::{Refusal, RefusalKind, request};
+use blkrepl_host::console;
+use blkrepl_host::progress::ProgressLine;
+use blkrepl_host::random::random_id;
+use blkrepl_host::signals::Interrupt;
+
+use super::chain::Directory;
+use super::when;
+use crate::run::Invocation;
+use crate::transfer::{go_on, points_of};
+
+/// How long a request is repeated while the cluster has a failover, or the asked node restarts.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The most points of other directories that a volume keeps. A directory that is given up leaves its bookmark behind.
+const OTHERS_MAX: usize = 31;
+/// A snapshot of another directory that is older than this, in seconds, was left by a backup that was killed.
+const ABANDONED_AGE_MIN: u64 = 7 * 86_400;
+
+/// Repeats a request that may be repeated, as long as its failure may pass by itself.
+pub(super) fn patiently<T>(
+    interrupt: &Interrupt,
+    ask: impl Fn() -> Result<T, Refusal>,
+) -> Result<T, Refusal> {
+    use RefusalKind::{NoQuorum, NotInSync, Uncertain, Unreachable};
+    let (give_up, mut progress) = (Instant::now() + FAILOVER_TIMEOUT, ProgressLine::default());
+    loop {
+        match ask() {
+            Err(Refusal { kind: NoQuorum | NotInSync | Uncertain | Unreachable, text })
+                if Instant::now() < give_up && !interrupt.is_set() =>
+            {
+                progress.tell(&format!("waiting: {text}"));
+            }
+            answer => return answer,
+        }
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+}
+
+/// The points of one directory in some volumes.
+pub(super) struct Points<'a> {
+    invocation: &'a Invocation,
+    interrupt: &'a Interrupt,
+    volumes: &'a [String],
+    prefix: String,
+}
+
+impl<'a> Points<'a> {
+    pub(super) fn of(
+        invocation: &'a Invocation,
+        directory: &Directory,
+        volumes: &'a [String],
+        interrupt: &'a Interrupt,
+    ) -> Self {
+        // With the path in it, the copy of a directory does not remove the bookmark of the original.
+        let identity = [directory.manifest().id.as_bytes(), directory.path().as_os_str().as_bytes()].concat();
+        let prefix = format!("backup-{}-", &blake3::hash(&identity).to_hex()[..8]);
+        Self { invocation, interrupt, volumes, prefix }
+    }
+
+    /// Takes a snapshot of all volumes at one instant, and returns its name.
+    pub(super) fn snapshot(&self, freeze: bool) -> Result<String> {
+        let id = PointId(random_id()?);
+        let request = request::SnapshotCreate {
+            volumes: self.volumes.to_vec(),
+            name: format!("{}{:08x}", self.prefix, id.0 >> 96),
+            freeze,
+            origin: Origin::Backup,
+            id: Some(id),
+            ..Default::default()
+        };
+        let mut progress = ProgressLine::default();
+        loop {
+            go_on(self.interrupt)?;
+            let done = patiently(self.interrupt, || self.invocation.ask(&request))?;
+            if !done.again {
+                // The last line only names the snapshot. Those before it tell of snapshot space that was reserved.
+                done.text.rsplit_once('\n').into_iter().for_each(|(reserved, _)| console::err(reserved));
+                return Ok(request.name);
+            }
+            progress.tell(&done.text);
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+    }
+
+    /// Leaves each volume one bookmark of this directory: that of the newest backup which it has. All else goes, also
+    /// what earlier runs have left.
+    pub(super) fn tidy(&self, directory: &Directory) -> Result<(), Refusal> {
+        self.volumes
+            .iter()
+            .try_for_each(|volume| patiently(self.interrupt, || self.tidy_volume(directory, volume)))
+    }
+
+    fn tidy_volume(&self, directory: &Directory, volume: &str) -> Result<(), Refusal> {
+        let points = points_of(self.invocation, volume)?.points;
+        let newest_first = points.iter().rev().filter(|point| point.origin == Origin::Backup);
+        let (own, others): (Vec<&PointView>, Vec<_>) =
+            newest_first.partition(|point| point.name.starts_with(&self.prefix));
+        let is_backed_up = |id| directory.manifest().images.iter().any(|image| image.kept && image.id == id);
+        let base = own.iter().map(|point| point.id).find(|id| is_backed_up(*id));
+        for point in own {
+            if Some(point.id) != base || point.kind == PointKind::Snapshot {
+                self.delete(volume, point, Some(point.id) == base)?;
+            }
+        }
+        for (newer, point) in others.into_iter().enumerate() {
+            let is_abandoned = point.kind == PointKind::Snapshot
+                && when::now().saturating_sub(point.time) > ABANDONED_AGE_MIN;
+            if newer >= OTHERS_MAX || is_abandoned {
+                self.delete(volume, point, newer < OTHERS_MAX)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn delete(&self, volume: &str, point: &PointView, keep_bookmark: bool) -> Result<(), Refusal> {
+        let (volumes, name) = (vec![volume.to_owned()], point.name.clone());
+        match self.invocation.ask(&request::SnapshotDelete { volumes, name, keep_bookmark, dry_run: false }) {
+            Err(refusal) if refusal.kind != RefusalKind::NotFound => Err(refusal),
+            _ => Ok(()),
+        }
+    }
+}

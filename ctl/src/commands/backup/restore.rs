@@ -1,0 +1,208 @@
+//! `blkrepl restore`.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+use blkrepl_api::overview::words::span;
+use blkrepl_api::size::bytes;
+use blkrepl_api::snapshots::{PointId, parse_volumes};
+use blkrepl_api::{Durability, NodePath, Refusal, RefusalKind, SharingWord, request};
+use blkrepl_host::args::path;
+use blkrepl_host::console;
+use blkrepl_host::signals::Interrupt;
+use clap::{Args, ValueHint};
+use serde::Serialize;
+
+use super::chain::read::read_whole;
+use super::chain::{Backup, Directory, Image, Manifest, qemu};
+use super::take::Names;
+use super::view::ImageView;
+use super::when::{self, Until};
+use crate::help::examples;
+use crate::run::Invocation;
+use crate::transfer::{NewVolume, Progress, VolumeWriter};
+
+/// Create volumes from a backup, in this cluster or in a new one.
+///
+/// No existing volume is changed. A new volume gets its name only when its content is whole and has the hash of the
+/// backup. The command needs `qemu-img` and `qemu-nbd`.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    ("Restore the newest backup as the volume 'copy'", "blkrepl restore --from /mnt/backup/vol0 --as copy"),
+    (
+        "Restore two volumes from the last backup of a day",
+        "blkrepl restore --from /mnt/backup/shop --volume vol0,data --at yesterday --as vol0-old,data-old",
+    ),
+]))]
+pub(crate) struct RestoreArgs {
+    /// The directory of the backups.
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    from: PathBuf,
+    /// The volumes to restore, separated by commas, as the backup names them. They come from one backup [default: all
+    /// volumes of the directory, in the order of `backup list`].
+    #[arg(long, value_name = "VOLUMES", value_parser = parse_volumes)]
+    volume: Option<Names>,
+    /// Take the newest backup up to this time, such as yesterday, 2026-03-01, '2026-03-01 02:00' or '2h ago'. A day
+    /// counts to its end. Times are in UTC, unless they end with an offset such as +01:00 [default: the newest backup].
+    #[arg(long, value_name = "TIME")]
+    at: Option<Until>,
+    /// Names of the new volumes, separated by commas: one for each restored volume.
+    #[arg(long = "as", value_name = "NAMES", value_parser = parse_volumes, value_hint = ValueHint::Other)]
+    names: Names,
+    /// The nodes that hold a replica, separated by commas. The first node becomes primary [default: all data nodes].
+    #[arg(long, value_delimiter = ',')]
+    replicas: Vec<String>,
+    /// The pool for the replicas [default: each node's only pool; without a pool, a file in the node's directory].
+    #[arg(long)]
+    pool: Option<String>,
+    /// The file or disk for the replica of a node, in place of a pool. May be repeated.
+    #[arg(long, value_name = "NODE:PATH")]
+    disk: Vec<NodePath>,
+    /// Print which backup would be restored, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The result, as `--json` prints it.
+#[derive(Serialize)]
+struct Restored {
+    id: PointId,
+    time: u64,
+    volumes: Vec<RestoredVolume>,
+    text: String,
+}
+
+#[derive(Serialize)]
+struct RestoredVolume {
+    #[serde(flatten)]
+    image: ImageView,
+    #[serde(rename = "as")]
+    name: String,
+}
+
+impl RestoreArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
+        if self.names.len() > 1 && !self.disk.is_empty() {
+            return Err(Refusal::invalid(
+                "--disk is for one volume; restore each by itself, with the same --at",
+            )
+            .into());
+        }
+        qemu::check_installed()?;
+        let interrupt = &Interrupt::install().context("cannot handle signals")?;
+        let directory = Directory::for_reading(&self.from, interrupt)?;
+        let volumes = self.volumes(directory.manifest())?;
+        let backup = self.backup(directory.manifest(), &volumes)?;
+        let images = Vec::from_iter(volumes.iter().filter_map(|volume| backup.image_of(volume)));
+        let (id, time) = (backup.id(), backup.time());
+        let which =
+            format!("the backup of {} ({} ago)", when::shown(time), span(when::now().saturating_sub(time)));
+        let existing = invocation.status()?.volumes;
+        if let Some(taken) = existing.iter().find(|volume| self.names.contains(&volume.name)) {
+            let text = format!("a volume named '{}' exists; choose another name with --as", taken.name);
+            return Err(RefusalKind::Exists.with(text).into());
+        }
+        let (mut planned, mut volumes, mut lines) = (Vec::new(), Vec::new(), String::new());
+        for (image, name) in images.into_iter().zip(&self.names) {
+            directory.check_headers(image, interrupt).with_context(|| {
+                format!("{which} cannot be restored; `blkrepl backup check` shows which backups can")
+            })?;
+            planned.push((NewVolume::plan(invocation, self.request(name, image), id, interrupt)?, image));
+            lines += &format!("\n{} as {name}, {}", image.volume, bytes(image.size));
+            volumes.push(RestoredVolume { image: ImageView::of(image, None), name: name.clone() });
+        }
+        if !self.dry_run {
+            console::err(format_args!("restoring {which}"));
+            fill(planned, &directory, interrupt)?;
+        }
+        let verb = if self.dry_run { "would restore" } else { "restored" };
+        let restored = Restored { id, time, volumes, text: format!("{verb} {which}{lines}") };
+        invocation.print(&restored, || restored.text.clone())
+    }
+
+    /// The volumes to restore, in the order of the new names.
+    fn volumes(&self, manifest: &Manifest) -> Result<Vec<String>, Refusal> {
+        let (dir, mut known) = (self.from.display(), Vec::new());
+        for image in manifest.backups().iter().rev().flat_map(|backup| backup.0) {
+            if !known.contains(&image.volume) {
+                known.push(image.volume.clone());
+            }
+        }
+        if known.is_empty() {
+            return Err(RefusalKind::NotFound.with(format!("{dir} holds no backup")));
+        }
+        let listed = known.join(",");
+        // Under their old names, volumes may be given in any order.
+        let has_old_names = self.names.iter().all(|name| known.contains(name));
+        let volumes = self.volume.as_ref().unwrap_or(if has_old_names { &self.names } else { &known });
+        if let Some(unknown) = volumes.iter().find(|volume| !known.contains(volume)) {
+            return Err(
+                RefusalKind::NotFound.with(format!("{dir} has no backup of {unknown}, only of {listed}"))
+            );
+        }
+        if volumes.len() != self.names.len() {
+            return Err(Refusal::invalid(format!(
+                "--as needs one name for each of {}; choose other volumes with --volume",
+                volumes.join(",")
+            )));
+        }
+        Ok(volumes.clone())
+    }
+
+    /// The newest backup of all `volumes` that `--at` allows.
+    fn backup<'m>(&self, manifest: &'m Manifest, volumes: &[String]) -> Result<Backup<'m>, Refusal> {
+        let mut backups = manifest.backups();
+        backups.retain(|backup| backup.covers(volumes));
+        let (dir, volumes) = (self.from.display(), volumes.join(","));
+        let (Some(oldest), Some(newest)) = (backups.first(), backups.last()) else {
+            return Err(RefusalKind::NotFound.with(format!(
+                "no backup in {dir} has {volumes} at one instant; restore each by itself with --volume"
+            )));
+        };
+        let Some(Until(until)) = self.at else { return Ok(*newest) };
+        let allowed = backups.iter().copied().filter(|backup| backup.time() <= until);
+        allowed.max_by_key(|backup| backup.time()).ok_or_else(|| {
+            RefusalKind::NotFound.with(format!(
+                "{dir} has no backup of {volumes} up to {}; the oldest is of {}",
+                when::shown(until),
+                when::shown(oldest.time())
+            ))
+        })
+    }
+
+    fn request(&self, name: &str, image: &Image) -> request::VolumeCreate {
+        request::VolumeCreate {
+            volume: name.into(),
+            size: image.size,
+            replicas: self.replicas.iter().map(|node| node.trim().into()).collect(),
+            durability: Durability::default(),
+            sharing: SharingWord::default(),
+            overwrite: Vec::new(),
+            pool: self.pool.clone(),
+            disks: self.disk.clone(),
+            copies: None,
+        }
+    }
+}
+
+/// Fills each volume while those before it are still unfinished. So none gets its name unless all are whole.
+fn fill(
+    mut planned: Vec<(NewVolume<'_>, &Image)>,
+    directory: &Directory,
+    interrupt: &Interrupt,
+) -> Result<()> {
+    if planned.is_empty() {
+        return Ok(());
+    }
+    let (volume, image) = planned.remove(0);
+    let content = |writer: &mut VolumeWriter<'_>| {
+        let mut progress = Progress::new(format!("restoring {}", image.volume), image.size);
+        read_whole(directory, image, interrupt, |run| {
+            progress.count(&run);
+            writer.write(run)
+        })?;
+        writer.flush()?;
+        fill(planned, directory, interrupt)
+    };
+    volume.fill(content, |_| Ok(())).map(drop)
+}
