@@ -5,6 +5,7 @@ mod adopt;
 mod allocation;
 mod apply;
 mod attachments;
+mod backup;
 mod bad_disk;
 mod block_devices;
 mod checks;

@@ -1,0 +1,204 @@
+//! `blkrepl backup` and `blkrepl restore`, with the machine's qemu-img and qemu-nbd.
+
+mod chain;
+mod life;
+mod manual;
+mod mishaps;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::bits::Random;
+use blkrepl_tests::client::Request;
+use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT, scratch_dir};
+use blkrepl_tests::proc::{Finished, Proc, missing, run};
+use blkrepl_tests::report::skipped;
+use blkrepl_tests::verify::connect_any;
+use blkrepl_tests::wait::{wait_for, wait_until};
+use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
+use serde_json::Value;
+
+const BLOCK: usize = 4096;
+const MIB: usize = 1 << 20;
+
+/// Runs `body` with a cluster, and with a directory whose name would confuse a careless call of qemu-img.
+fn with_backups(name: &str, options: ClusterOptions, body: impl FnOnce(&mut Cluster, &Path) -> Result<()>) {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd", "setpriv"]) {
+        return skipped(name, &reason);
+    }
+    with_cluster(name, ClusterOptions { neighbours: false, ..options }, |cluster| {
+        let scratch = scratch_dir()?;
+        let top = scratch.path().join("nbd:a, b");
+        fs::create_dir(&top)?;
+        body(cluster, &top)
+    });
+}
+
+/// A volume, and what it should hold.
+struct Model {
+    name: &'static str,
+    content: Vec<u8>,
+    random: Random,
+}
+
+impl Model {
+    fn blank(name: &'static str, size: usize, seed: u64) -> Self {
+        Self { name, content: vec![0; size], random: Random::new(seed) }
+    }
+
+    /// Writes random data to some ranges, and trims others. Repeats all that if the primary changes meanwhile.
+    fn change(
+        &mut self,
+        cluster: &Cluster,
+        written: &[(usize, usize)],
+        trimmed: &[(usize, usize)],
+    ) -> Result<()> {
+        let mut requests = Vec::new();
+        for &(at, len) in trimmed {
+            self.content[at..at + len].fill(0);
+            requests.push(Request::Trim { offset: at as u64, len: len as u32 });
+        }
+        for &(at, len) in written {
+            let data = self.random.bytes(len);
+            self.content[at..at + len].copy_from_slice(&data);
+            requests.push(Request::Write { offset: at as u64, data, fua: false });
+        }
+        wait_for("the writes", SYNC_LIMIT, || {
+            let mut link = connect_any(&cluster.targets_of(self.name)?, FAILOVER_LIMIT)?;
+            requests.iter().try_for_each(|request| link.call(request).map(drop))?;
+            link.flush()
+        })
+    }
+
+    /// Writes one block anywhere.
+    fn touch(&mut self, cluster: &Cluster) -> Result<()> {
+        let block = self.random.below((self.content.len() / BLOCK) as u64) as usize;
+        self.change(cluster, &[(block * BLOCK, BLOCK)], &[])
+    }
+}
+
+/// The program, asking `node`. The word DIR in `line` stands for `dir`.
+fn command(cluster: &Cluster, node: &str, dir: &Path, line: &str) -> Result<Command> {
+    let mut command = offline(dir, line)?;
+    command.env("BLKREPL_ADMIN", cluster.node(node)?.admin);
+    Ok(command)
+}
+
+/// The program, without a node that it could ask.
+fn offline(dir: &Path, line: &str) -> Result<Command> {
+    let mut command = Command::new(blkrepl()?);
+    command.args(line.split(' ').map(|word| if word == "DIR" { dir.as_os_str() } else { word.as_ref() }));
+    command.env("BLKREPL_ADMIN", dir.join("no-node.sock"));
+    Ok(command)
+}
+
+fn finish(command: Result<Command>) -> Result<Finished> {
+    run(&mut command?, SYNC_LIMIT)
+}
+
+/// The result of a command that has to succeed.
+fn json(command: Result<Command>) -> Result<Value> {
+    let mut command = command?;
+    Ok(serde_json::from_str(&run(command.arg("--json"), SYNC_LIMIT)?.ok()?.stdout)?)
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// The name of the file of a backup's first volume.
+fn file_of(backup: &Value) -> &str {
+    text(&backup["volumes"][0]["file"])
+}
+
+/// A value of `--at` that names this backup.
+fn time_of(backup: &Value) -> &str {
+    file_of(backup).split(['@', '.']).nth(1).unwrap_or_default()
+}
+
+fn listed(dir: &Path) -> Result<Vec<Value>> {
+    Ok(items(&json(offline(dir, "backup list DIR"))?["backups"]).to_vec())
+}
+
+/// Fails unless the directory holds the files of its backups, and no others.
+fn check_no_remains(dir: &Path) -> Result<()> {
+    let backups = listed(dir)?;
+    let files = backups.iter().flat_map(|backup| items(&backup["volumes"])).map(|image| text(&image["file"]));
+    let mut expected = Vec::from_iter(files.chain(["lock", "manifest.json"]).map(|name| dir.join(name)));
+    let mut found = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    expected.sort();
+    found.sort();
+    ensure!(found == expected, "the directory has {found:?}, not {expected:?}");
+    Ok(())
+}
+
+/// The kinds of a volume's points, oldest first.
+fn points(cluster: &Cluster, volume: &str) -> Result<Vec<String>> {
+    let line = format!("snapshot list {volume}");
+    let view = wait_for("the points", FAILOVER_LIMIT, || json(command(cluster, "n3", cluster.dir(), &line)))?;
+    Ok(items(&view["volumes"][0]["points"]).iter().map(|point| text(&point["kind"]).to_owned()).collect())
+}
+
+/// Fails unless qemu-img alone reads this content from a file.
+fn check_file(dir: &Path, file: &str, content: &[u8]) -> Result<()> {
+    let raw = dir.with_extension("raw");
+    let mut convert = Command::new("qemu-img");
+    run(convert.args(["convert", "-O", "raw"]).arg(dir.join(file)).arg(&raw), SYNC_LIMIT)?.ok()?;
+    ensure!(fs::read(&raw)? == content, "qemu-img reads other content from {file}");
+    Ok(())
+}
+
+fn check_volume(cluster: &Cluster, volume: &str, content: &[u8]) -> Result<()> {
+    let found = wait_for("the content", SYNC_LIMIT, || {
+        let mut link = connect_any(&cluster.targets_of(volume)?, FAILOVER_LIMIT)?;
+        link.read(0, u32::try_from(link.size())?)
+    })?;
+    ensure!(found == content, "volume {volume} has other content");
+    Ok(())
+}
+
+/// A command that stands still at a known step, because a program that it calls waits.
+struct Held {
+    process: Proc,
+    gate: PathBuf,
+}
+
+impl Held {
+    /// Before the first qemu-nbd starts: the snapshot of a backup exists, or the volume of a restore.
+    fn before_copying(command: Result<Command>, top: &Path) -> Result<Self> {
+        Self::start(command?, top, "qemu-nbd", "hold; exec qemu-nbd \"$@\"")
+    }
+
+    /// After the first merge has changed the pruned file.
+    fn while_merging(command: Result<Command>, top: &Path) -> Result<Self> {
+        Self::start(command?, top, "qemu-img", "qemu-img \"$@\" || exit; [ \"$1\" != commit ] || hold")
+    }
+
+    fn start(mut command: Command, top: &Path, program: &str, script: &str) -> Result<Self> {
+        // Beside `top`, because a directory in PATH can have no colon.
+        let gate = tempfile::tempdir_in(top.parent().context("no parent")?)?.keep();
+        let hold = r#"hold() { : >"${0%/*}/reached"; until [ -e "${0%/*}/open" ]; do sleep 0.05; done; }"#;
+        fs::write(gate.join(program), format!("#!/bin/sh\nPATH=${{PATH#*:}}\n{hold}\n{script}\n"))?;
+        fs::set_permissions(gate.join(program), fs::Permissions::from_mode(0o755))?;
+        command.env("PATH", format!("{}:{}", gate.display(), std::env::var("PATH")?)).env("TMPDIR", &gate);
+        let process = Proc::spawn("blkrepl", &mut command, &gate.join("log"))?;
+        wait_until(program, SYNC_LIMIT, || gate.join("reached").exists())
+            .with_context(|| process.output())?;
+        Ok(Self { process, gate })
+    }
+
+    /// Lets the command go on, and waits for its success.
+    fn release(mut self) -> Result<()> {
+        fs::write(self.gate.join("open"), "")?;
+        ensure!(self.process.wait(SYNC_LIMIT)?.success(), "{}", self.process.output());
+        Ok(())
+    }
+}
