@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use blkrepl_api::size::bytes;
 use blkrepl_core::meta::{Area, Layout};
 use blkrepl_core::types::{Geometry, ReplicaSlot};
-use blkrepl_host::config::NodeConfig;
+use blkrepl_host::config::{ConfiguredPaths, NodeConfig};
 use blkrepl_host::users;
 use blkrepl_storage::VolumePaths;
 use rustix::fs::OFlags;
@@ -22,6 +22,7 @@ use crate::error::FilesError;
 use crate::paths::is_block_device;
 pub use crate::paths::is_same;
 pub use crate::place::Neighbour;
+use crate::place::store::is_store;
 use crate::place::{Place, given};
 use crate::signature::signatures;
 use crate::{drbd, file_users};
@@ -167,7 +168,8 @@ pub fn placed(config: &NodeConfig) -> Vec<(String, VolumePaths)> {
 }
 
 /// The name of the volume whose replica is on `device`. The replicas' metadata decides. If a volume's metadata cannot
-/// be read, for example because its file system is not mounted yet, the configured path decides.
+/// be read, for example because its file system is not mounted yet, the configured path decides. A disk with
+/// snapshot space counts as the replica's, too.
 ///
 /// # Errors
 /// The disk holds no replica.
@@ -179,7 +181,12 @@ pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, FilesErro
     // Never match a disk that holds the root file system by its path alone: device names can change at a reboot.
     let may_be_one = !blkrepl_storage::is_below_root(device);
     let by_config = || volumes.iter().filter(|_| may_be_one).find(may_be).map(|(name, _)| name.clone());
-    blkrepl_storage::volume_on(device, &volumes).or_else(by_config).ok_or_else(|| {
+    let by_store = || {
+        let names =
+            |(_, paths): &(&String, &ConfiguredPaths)| paths.store.iter().any(|store| is_same(store, device));
+        config.volumes.iter().find(names).filter(|_| is_store(device)).map(|(name, _)| name.clone())
+    };
+    blkrepl_storage::volume_on(device, &volumes).or_else(by_config).or_else(by_store).ok_or_else(|| {
         FilesError::Unfit(format!(
             "{} holds no replica of a volume in {}",
             device.display(),

@@ -288,6 +288,7 @@ impl SitedReplica {
     pub fn clear(&self, config: &NodeConfig) -> Result<String, FilesError> {
         let place = self.place(config);
         if files::goes_to_drbd(&place, self.volume) {
+            self.lvm().map_or(Ok(()), |_| self.remove_store())?;
             return Ok("`blkrepl volume release` gives its disk to DRBD".into());
         }
         let removed = self.remove_storage();

@@ -78,8 +78,16 @@ fn look(config: Option<&NodeConfig>, running: Option<&RunningFacts>, tell: &watc
 }
 
 fn replicas(config: &NodeConfig, running: &RunningFacts) -> Vec<(String, VolumePaths)> {
-    let paths = |home: &str, id: VolumeId| Place::of(config, home, id).paths().clone();
-    running.replicas.iter().map(|(name, home, id)| (name.clone(), paths(home, *id))).collect()
+    let files = |(name, home, id): &(String, String, VolumeId)| {
+        let place = Place::of(config, home, *id);
+        // The snapshot space may lie on a disk of its own.
+        let store =
+            VolumePaths { data: place.store_path(), meta: blkrepl_storage::store_meta_path(place.paths()) };
+        let store = Some(store).filter(|store| store.data.exists() && store.meta.exists());
+        let name = name.clone();
+        [place.paths().clone()].into_iter().chain(store).map(move |paths| (name.clone(), paths))
+    };
+    running.replicas.iter().flat_map(files).collect()
 }
 
 /// Finds the replicas of a stopped node by their metadata files.
