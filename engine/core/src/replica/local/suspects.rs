@@ -71,19 +71,19 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::meta::{Area, Layout};
+    use crate::meta::{Area, Layout, PagedBitmap};
     use crate::types::{Geometry, VolumeId};
 
     const SLOTS: u8 = 3;
     const REGIONS: u64 = 6;
 
-    fn map(named: impl IntoIterator<Item = u64>) -> PagedBitmap {
+    fn map(named: impl IntoIterator<Item = u64>) -> SplitBitmap {
         let geometry = Geometry::new(REGIONS << 20, 4096, 1 << 20).unwrap();
         let mut map = PagedBitmap::new_clear(Area::Intent, REGIONS, VolumeId(1), &Layout::new(&geometry));
         named.into_iter().for_each(|region| {
             map.set(region);
         });
-        map
+        SplitBitmap::new(map)
     }
 
     proptest! {

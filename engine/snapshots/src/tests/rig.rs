@@ -1,0 +1,384 @@
+//! A copier on a model of the core. A test chooses which requests end, and what a failover or a power loss keeps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use blkrepl_core::replica::{
+    ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, ReplyData, Served,
+};
+use blkrepl_core::types::{Extent, Nanos, Reign, STORE_OFFSET, Store};
+use blkrepl_core::wire::{BufId, Payload, Run};
+
+use crate::layout::{BLOCK, Layout};
+use crate::waiting::is_write;
+use crate::{
+    Answer, Command, Copier, Engine, Inventory, Memory, NewPoint, Notice, Origin, Output, PointId,
+    SnapshotError, Ticket,
+};
+
+/// The blocks of a chunk.
+pub(super) const CHUNK: u64 = 4;
+pub(super) const CLIENT: ConnId = ConnId(1);
+
+#[derive(Default)]
+pub(super) struct Buffers(BTreeMap<BufId, Vec<u8>>, u32);
+
+impl Memory for Buffers {
+    fn put(&mut self, bytes: &[u8]) -> Payload {
+        self.1 += 1;
+        self.0.insert(BufId(self.1), bytes.to_vec());
+        Payload { buf: BufId(self.1), len: bytes.len() as u32, crc: 0 }
+    }
+
+    fn get(&self, buf: BufId, skip: usize, len: usize) -> Vec<u8> {
+        self.0[&buf][skip..skip + len].to_vec()
+    }
+
+    fn release(&mut self, buf: BufId) {
+        assert!(self.0.remove(&buf).is_some(), "{buf:?} is released twice");
+    }
+}
+
+/// The model of the core.
+#[derive(Default)]
+pub(super) struct Disk {
+    /// The versions of each block that a power loss may leave, oldest first. An empty version is a hole.
+    pub(super) blocks: BTreeMap<u64, Vec<Vec<u8>>>,
+    pub(super) queue: Vec<ClientRequest>,
+    pub(super) size: u64,
+    pub(super) store: Option<Store>,
+    /// Reads and writes of these blocks fail.
+    pub(super) bad: BTreeSet<u64>,
+    pub(super) gives_up: bool,
+    reign: u64,
+    changes: BTreeSet<u64>,
+}
+
+pub(super) fn blocks_of(request: &ClientRequest) -> std::ops::Range<u64> {
+    request.offset / BLOCK..(request.offset + request.len).div_ceil(BLOCK)
+}
+
+pub(super) fn is_live_write(request: &ClientRequest) -> bool {
+    is_write(request) && request.offset < STORE_OFFSET
+}
+
+pub(super) fn is_catalog_write(request: &ClientRequest) -> bool {
+    is_write(request) && (Layout::catalog(0)..Layout::catalog(2)).contains(&request.offset)
+}
+
+/// The first block of the table.
+pub(super) fn table() -> u64 {
+    Layout::catalog(2) / BLOCK
+}
+
+impl Engine for Disk {
+    fn served(&self) -> Option<Served> {
+        Some(Served { reign: Reign(self.reign), store: self.store, size: self.size })
+    }
+
+    fn handle_client(&mut self, _: Nanos, input: ClientInput) {
+        if let ClientInput::Request(request) = input {
+            self.changes.extend(blocks_of(&request).filter(|_| is_live_write(&request)));
+            self.queue.push(request);
+        }
+    }
+
+    fn is_writing(&self) -> bool {
+        self.queue.iter().any(is_live_write)
+    }
+
+    fn may_cut(&self) -> bool {
+        true
+    }
+
+    fn changes(&self, from: u64, max: usize) -> Vec<Run> {
+        self.changes.range(from..).take(max).map(|block| Run { start: *block, count: 1 }).collect()
+    }
+
+    fn repairs(&self) -> u64 {
+        0
+    }
+
+    fn replace_changes(&mut self, _: Nanos, runs: &[Run]) {
+        self.changes = runs.iter().flat_map(|run| run.start..run.start + run.count).collect();
+    }
+
+    fn give_up_store(&mut self, _: Nanos) {
+        self.gives_up = true;
+    }
+}
+
+impl Disk {
+    fn block(&self, block: u64) -> &[u8] {
+        self.blocks.get(&block).and_then(|versions| versions.last()).map_or(&[], Vec::as_slice)
+    }
+
+    fn land(&mut self, request: &ClientRequest, buffers: &Buffers, is_stable: bool) {
+        for (at, block) in blocks_of(request).enumerate() {
+            let content = match request.op {
+                ClientOp::Write(payload) => buffers.get(payload.buf, at * BLOCK as usize, BLOCK as usize),
+                _ => Vec::new(),
+            };
+            let versions = self.blocks.entry(block).or_insert_with(|| vec![Vec::new()]);
+            versions.retain(|_| !is_stable);
+            versions.push(content);
+        }
+    }
+
+    fn execute(&mut self, request: &ClientRequest, buffers: &mut Buffers) -> Result<ReplyData, ClientError> {
+        if blocks_of(request).any(|block| self.bad.contains(&block)) {
+            return Err(ClientError::Io);
+        }
+        match request.op {
+            ClientOp::Write(_) | ClientOp::Zero => self.land(request, buffers, request.fua),
+            ClientOp::Flush => {
+                self.blocks.values_mut().for_each(|versions| _ = versions.drain(..versions.len() - 1))
+            }
+            ClientOp::Read => {
+                let mut bytes = Vec::new();
+                for (count, block) in (1..).zip(blocks_of(request)) {
+                    bytes.extend_from_slice(self.block(block));
+                    bytes.resize(count * BLOCK as usize, 0);
+                }
+                let (buf, skip) = (buffers.put(&bytes).buf, (request.offset % BLOCK) as u32);
+                return Ok(ReplyData::Read { buf, skip, len: request.len as u32, zero: false });
+            }
+            ClientOp::Extents { .. } => {
+                let holes: Vec<bool> = blocks_of(request).map(|block| self.block(block).is_empty()).collect();
+                let extent =
+                    |same: &[bool]| Extent { len: same.len() as u64 * BLOCK, hole: same[0], dirty: false };
+                return Ok(ReplyData::Extents(holes.chunk_by(|a, b| a == b).map(extent).collect()));
+            }
+        }
+        Ok(ReplyData::None)
+    }
+}
+
+/// What a client was answered. Of each block that it has read, only the first byte is kept.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Got {
+    Done,
+    Blocks(Vec<u8>),
+    Extents(Vec<Extent>),
+}
+
+#[derive(Default)]
+pub(super) struct Rig {
+    pub(super) disk: Disk,
+    copier: Copier,
+    buffers: Buffers,
+    now: Nanos,
+    next: u64,
+    pub(super) replies: BTreeMap<Cookie, Result<Got, ClientError>>,
+    pub(super) answers: BTreeMap<Ticket, Result<Answer, SnapshotError>>,
+    pub(super) notices: Vec<Notice>,
+    /// How often the connections to the live volume were closed.
+    pub(super) closings: u32,
+}
+
+pub(super) fn point(id: u128) -> NewPoint {
+    NewPoint {
+        id: PointId(id),
+        name: format!("p{id}"),
+        time: 0,
+        origin: Origin::Manual,
+        group: 1,
+        keeps_content: true,
+    }
+}
+
+impl Rig {
+    /// A volume of `chunks` chunks, with a store of `store_mib` MiB: 32 slots for 2 MiB, and 64 for each further one.
+    pub(super) fn new(chunks: u64, store_mib: u64) -> Self {
+        let store = Some(Store { id: 7, size: store_mib << 20 });
+        let mut rig =
+            Self { disk: Disk { size: chunks * CHUNK * BLOCK, store, ..Disk::default() }, ..Self::default() };
+        rig.run();
+        rig
+    }
+
+    fn note(&mut self, cookie: Cookie, result: Result<ReplyData, ClientError>) {
+        let got = result.map(|data| match data {
+            ReplyData::None => Got::Done,
+            ReplyData::Extents(extents) => Got::Extents(extents),
+            ReplyData::Read { buf, skip, len, .. } => {
+                let bytes = self.buffers.get(buf, skip as usize, len as usize);
+                self.buffers.release(buf);
+                Got::Blocks(bytes.into_iter().step_by(BLOCK as usize).collect())
+            }
+        });
+        assert!(self.replies.insert(cookie, got).is_none(), "{cookie:?} is answered twice");
+    }
+
+    pub(super) fn pump(&mut self) {
+        loop {
+            self.copier.pump(self.now, &mut self.disk, &mut self.buffers);
+            while let Some(output) = self.copier.poll_output() {
+                match output {
+                    Output::Reply { cookie, result, .. } => self.note(cookie, result),
+                    Output::Answer(ticket, answer) => assert!(self.answers.insert(ticket, answer).is_none()),
+                    Output::Notice(notice) => self.notices.push(notice),
+                    Output::CloseReader(conn) => self.close(conn),
+                    Output::CloseLive => {
+                        self.closings += 1;
+                        self.close(CLIENT);
+                    }
+                }
+            }
+            if self.copier.poll_deadline().is_none_or(|at| at > self.now) {
+                return;
+            }
+        }
+    }
+
+    /// Ends the request at this place of the queue, unless it has to wait for an earlier write, as in the core.
+    pub(super) fn finish(&mut self, at: usize) -> bool {
+        let request = self.disk.queue[at];
+        let overlaps = |other: &ClientRequest| {
+            other.offset < request.offset + request.len && request.offset < other.offset + other.len
+        };
+        if self.disk.queue[..at].iter().any(|other| is_write(other) && overlaps(other)) {
+            return false;
+        }
+        self.disk.queue.remove(at);
+        let result = self.disk.execute(&request, &mut self.buffers);
+        if let ClientOp::Write(payload) = request.op {
+            self.buffers.release(payload.buf);
+        }
+        if Copier::owns(request.conn) {
+            self.copier.handle_reply(request.conn, request.cookie, result.clone(), &self.buffers);
+            if let Ok(ReplyData::Read { buf, .. }) = result {
+                self.buffers.release(buf);
+            }
+        } else {
+            self.note(request.cookie, result);
+        }
+        self.pump();
+        true
+    }
+
+    /// Ends all requests but those that `stays` picks, and those behind them.
+    pub(super) fn run_but(&mut self, stays: impl Fn(&ClientRequest) -> bool) {
+        self.pump();
+        while (0..self.disk.queue.len()).any(|at| !stays(&self.disk.queue[at]) && self.finish(at)) {}
+    }
+
+    pub(super) fn run(&mut self) {
+        self.run_but(|_| false);
+    }
+
+    pub(super) fn wait(&mut self, time: Duration) {
+        self.now = self.now.after(time);
+        self.pump();
+    }
+
+    pub(super) fn request(&mut self, conn: ConnId, op: ClientOp, blocks: std::ops::Range<u64>) -> Cookie {
+        self.next += 1;
+        let (cookie, offset, len) =
+            (Cookie(self.next), blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
+        let input = ClientInput::Request(ClientRequest { conn, cookie, op, offset, len, fua: false });
+        self.copier.handle_client(self.now, input, &mut self.disk, &mut self.buffers);
+        cookie
+    }
+
+    /// Begins to fill blocks with a value; 0 zeroes them.
+    pub(super) fn begin_write(&mut self, blocks: std::ops::Range<u64>, value: u8) -> Cookie {
+        let bytes = vec![value; ((blocks.end - blocks.start) * BLOCK) as usize];
+        let op = if value == 0 { ClientOp::Zero } else { ClientOp::Write(self.buffers.put(&bytes)) };
+        self.request(CLIENT, op, blocks)
+    }
+
+    pub(super) fn write(&mut self, blocks: std::ops::Range<u64>, value: u8) {
+        let cookie = self.begin_write(blocks, value);
+        self.run();
+        assert_eq!(self.replies.get(&cookie), Some(&Ok(Got::Done)), "a write fails or hangs");
+    }
+
+    pub(super) fn close(&mut self, conn: ConnId) {
+        self.copier.handle_client(self.now, ClientInput::Closed(conn), &mut self.disk, &mut self.buffers);
+    }
+
+    pub(super) fn begin(&mut self, command: Command) -> Ticket {
+        self.next += 1;
+        self.copier.handle_command(self.now, Ticket(self.next), command, &mut self.disk, &mut self.buffers);
+        self.pump();
+        Ticket(self.next)
+    }
+
+    pub(super) fn command(&mut self, command: Command) -> Result<Answer, SnapshotError> {
+        let ticket = self.begin(command);
+        self.run();
+        self.answers.remove(&ticket).expect("a command is answered")
+    }
+
+    pub(super) fn create(&mut self, id: u128) {
+        assert_eq!(self.command(Command::Create(point(id))), Ok(Answer::Done));
+    }
+
+    pub(super) fn inventory(&mut self) -> Arc<Inventory> {
+        let Ok(Answer::Inventory(inventory)) = self.command(Command::List) else { panic!("no inventory") };
+        inventory
+    }
+
+    pub(super) fn changed(&mut self, since: u128, until: Option<u128>) -> Vec<u64> {
+        let command = Command::Changes { since: PointId(since), until: until.map(PointId) };
+        let Ok(Answer::Changes(set)) = self.command(command) else { panic!("no changes") };
+        set.runs(0).flat_map(|run| run.start..run.start + run.count).collect()
+    }
+
+    pub(super) fn begin_reading(&mut self, id: u128, op: ClientOp, blocks: std::ops::Range<u64>) -> Cookie {
+        let conn = ConnId(100 + id as u64);
+        self.copier.open_reader(conn, PointId(id));
+        let cookie = self.request(conn, op, blocks);
+        self.pump();
+        cookie
+    }
+
+    /// The first byte of each of these blocks of a snapshot.
+    pub(super) fn read(&mut self, id: u128, blocks: std::ops::Range<u64>) -> Result<Vec<u8>, ClientError> {
+        let cookie = self.begin_reading(id, ClientOp::Read, blocks);
+        self.run();
+        self.replies[&cookie]
+            .clone()
+            .map(|got| if let Got::Blocks(blocks) = got { blocks } else { panic!("{got:?}") })
+    }
+
+    /// The first byte of each block of the volume.
+    pub(super) fn live(&self) -> Vec<u8> {
+        (0..self.disk.size / BLOCK)
+            .map(|block| self.disk.block(block).first().copied().unwrap_or(0))
+            .collect()
+    }
+
+    /// Begins a new reign. The unanswered writes that `lands` picks are on the new primary, but not stable.
+    pub(super) fn fail_over(&mut self, mut lands: impl FnMut(&ClientRequest) -> bool) {
+        for request in std::mem::take(&mut self.disk.queue) {
+            if is_write(&request) && lands(&request) {
+                self.disk.land(&request, &self.buffers, false);
+            }
+            if let ClientOp::Write(payload) = request.op {
+                self.buffers.release(payload.buf);
+            }
+        }
+        self.disk.reign += 1;
+        self.pump();
+    }
+
+    /// A power loss, after which a block has the version that `keeps` picks from so many.
+    pub(super) fn lose_power(&mut self, mut keeps: impl FnMut(u64, usize) -> usize) {
+        self.fail_over(|_| false);
+        for (block, versions) in &mut self.disk.blocks {
+            *versions = vec![versions.swap_remove(keeps(*block, versions.len()))];
+        }
+    }
+
+    /// A power loss that keeps all writes to the volume, and no write to the store that is not stable.
+    pub(super) fn lose_power_in_the_store(&mut self) {
+        self.lose_power(|block, versions| if block * BLOCK < STORE_OFFSET { versions - 1 } else { 0 });
+    }
+
+    pub(super) fn leaks(&self) -> usize {
+        self.buffers.0.len()
+    }
+}
