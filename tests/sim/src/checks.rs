@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::replica::ClientError;
-use blkrepl_core::types::{ConfiguredReplica, Geometry, Member, NodeId, Reign};
+use blkrepl_core::types::{ConfiguredReplica, Geometry, Member, NodeId, Reign, STORE_START};
 use blkrepl_core::wire::PeerMsg;
 
 use crate::content::{ROT, SECTORS};
@@ -79,7 +79,12 @@ impl World {
         self.answered_reign = reign.0;
         let kind = self.history.op(op).kind;
         match values {
-            Ok(_) => {
+            Ok(values) => {
+                self.check_rolled_back(id);
+                let mut read = (self.history.op(op).first..).zip(values);
+                if let Some(text) = read.find_map(|(sector, value)| self.history.undone(sector, *value)) {
+                    return self.broke(Invariant::RollbackWhole, format!("{id} answers a read: {text}"));
+                }
                 let durable = self.members().len() == 1
                     || self.shape.settings.durability == blkrepl_core::types::Durability::Always;
                 self.history.released(op, durable);
@@ -215,6 +220,7 @@ impl World {
             self.forced(&new);
         }
         self.check_change(&old, &new);
+        self.follow_stores(&old, &new);
         self.copies_changed();
         let sectors = self.history_sectors();
         self.check_members(0, sectors, "committed");
@@ -244,6 +250,7 @@ impl World {
             _ if forced => "commit forced",
             _ if new.replicas.len() > old.replicas.len() => "commit replica added",
             _ if new.replicas.len() < old.replicas.len() => "commit replica removed",
+            _ if new.geometry.store() != old.geometry.store() => "commit store",
             _ if new.geometry != old.geometry => "commit resize",
             (Some(a), Some(b)) if a == b && new.in_sync.len() > old.in_sync.len() => "commit join",
             (Some(a), Some(b)) if a == b && new.in_sync.len() < old.in_sync.len() => "commit remove",
@@ -317,19 +324,28 @@ impl World {
     /// The first block in which two replicas differ and no map says so.
     fn difference(&self, a: NodeId, b: NodeId, bitmap_for: Option<&ConfiguredReplica>) -> Option<String> {
         let (one, two) = (self.node_ref(a), self.node_ref(b));
-        let per_region = self.shape.geometry.blocks_per_region() * SECTORS;
-        let mut dirty = None;
+        let (mut dirty, mut store_dirty) = (None, None);
+        // A store that was given up may hold anything.
+        let is_named =
+            one.disk.store().zip(self.geometry().store()).is_some_and(|(own, named)| own.id == named.id);
+        let store = one.disk.store_differences(&two.disk).take_while(|_| is_named);
         // Nothing is written to new space before both of them know of it.
-        for sector in 0..one.disk.sectors().min(two.disk.sectors()) {
+        for sector in (0..one.disk.sectors().min(two.disk.sectors())).chain(store) {
             let (x, y) = (one.disk.seen(sector), two.disk.seen(sector));
             if x == y || (x | y) & ROT != 0 {
                 continue;
             }
-            if one.intends_sector(sector, per_region) || two.intends_sector(sector, per_region) {
-                continue;
-            }
-            if let Some(replica) = bitmap_for
-                && dirty.get_or_insert_with(|| one.disk.dirty(replica)).get(sector / SECTORS)
+            let block = sector / SECTORS;
+            let is_dirty = |replica| match block.checked_sub(STORE_START) {
+                None => dirty.get_or_insert_with(|| one.disk.dirty(replica)).get(block),
+                Some(block) => {
+                    let bitmap = store_dirty.get_or_insert_with(|| one.disk.store_dirty(replica));
+                    bitmap.as_ref().is_some_and(|bitmap| bitmap.get(block))
+                }
+            };
+            if one.disk.intends_block(block)
+                || two.disk.intends_block(block)
+                || bitmap_for.is_some_and(is_dirty)
             {
                 continue;
             }
@@ -346,10 +362,11 @@ impl World {
     pub(crate) fn check_end(&mut self) {
         for id in self.ids().skip(1) {
             let (one, two) = (self.node_ref(NodeId(1)), self.node_ref(id));
-            let differs = (0..self.history_sectors()).find(|s| {
-                let (x, y) = (one.disk.seen(*s), two.disk.seen(*s));
-                x != y && (x | y) & ROT == 0
-            });
+            let differs =
+                (0..self.history_sectors()).chain(one.disk.store_differences(&two.disk)).find(|s| {
+                    let (x, y) = (one.disk.seen(*s), two.disk.seen(*s));
+                    x != y && (x | y) & ROT == 0
+                });
             if let Some(sector) = differs {
                 let text = format!(
                     "in the end sector {sector} is {} on node 1 and {} on {id}",
@@ -361,6 +378,11 @@ impl World {
         }
         for id in self.ids() {
             let n = self.node_ref(id);
+            if n.disk.store() != self.geometry().store() {
+                let text =
+                    format!("in the end {id} has {:?}, not {:?}", n.disk.store(), self.geometry().store());
+                return self.broke(Invariant::ReplicasEqual, text);
+            }
             if !n.bufs.is_empty() || !n.pending.is_empty() {
                 let text = format!("{id} keeps buffers {:?} and disk requests {:?}", n.bufs, n.pending);
                 return self.broke(Invariant::NothingLeaks, text);

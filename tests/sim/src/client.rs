@@ -132,7 +132,7 @@ impl World {
             n.clients.iter().filter(|(_, whose)| **whose == client).map(|(conn, _)| *conn).collect();
         for conn in older.into_iter().filter(|_| !mutated(Mutation::R24)) {
             self.node(id).clients.remove(&conn);
-            self.input(id, |r, now| r.handle_client(now, ClientInput::Closed(conn)));
+            self.client_input(id, ClientInput::Closed(conn));
         }
         let n = self.node(id);
         if !n.is_up() {
@@ -276,7 +276,7 @@ impl World {
             fua,
         };
         self.trace.mix(&[3, id.0, op as u64]);
-        self.input(id, |r, now| r.handle_client(now, ClientInput::Request(request)));
+        self.client_input(id, ClientInput::Request(request));
     }
 
     /// The node lets an answer go.

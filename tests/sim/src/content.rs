@@ -18,6 +18,8 @@ pub(crate) const BLOCK: u64 = SECTOR * SECTORS;
 pub(crate) const ROT: u64 = 1 << 63;
 /// What a device holds before anything was written to it, and what is not there at all: no client wrote it.
 pub(crate) const ANYTHING: u64 = 1 << 62;
+/// A sector that a copier has made up, such as a page of its catalog. The lower bits say which.
+pub(crate) const PAGE: u64 = 1 << 61;
 /// Bits of a tag that are the sector's number.
 const SECTOR_BITS: u32 = 14;
 

@@ -7,18 +7,27 @@
 //!
 //! Never decides when something happens; the world does.
 
-use std::collections::BTreeSet;
+mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 
 use blkrepl_core::meta::{
-    Area, DataIdentity, Image, Layout, META_PAGE_LEN, PagedBitmap, SUPERBLOCK_LEN, SUPERBLOCKS_END,
-    Superblock, SuperblockCopy,
+    Area, DataIdentity, Image, Layout, META_PAGE_LEN, PagedBitmap, STORE_META_START, SUPERBLOCK_LEN,
+    SUPERBLOCKS_END, Superblock, SuperblockCopy,
 };
 use blkrepl_core::replica::DiskResult;
-use blkrepl_core::types::{BlockRange, ConfiguredReplica, Epoch, Geometry, ReplicaSlot, VolumeId};
+use blkrepl_core::types::{
+    BlockRange, ConfiguredReplica, Epoch, Geometry, ReplicaSlot, STORE_START, VolumeId,
+};
 
+use self::store::StoreObject;
+pub(crate) use self::store::{STORE_SECTOR, uses_store};
 use crate::clock::Time;
 use crate::content::{ANYTHING, ROT, SECTORS, at};
 use crate::rng::Rng;
+
+const IS_THERE: &str = "the core uses only what its disk has";
 
 /// What is wrong with a disk at present.
 #[derive(Clone, Debug, Default)]
@@ -28,13 +37,15 @@ pub(crate) struct Defects {
     /// Requests issued before this hang until then.
     pub(crate) hang_until: Time,
     pub(crate) full_until: Time,
+    /// Until then the store can be neither made nor written.
+    pub(crate) store_broken_until: Time,
     pub(crate) write_errors: u32,
     pub(crate) flush_errors: u32,
     pub(crate) lost_writes: u32,
     pub(crate) misdirected: u32,
 }
 
-/// One sector of the data object.
+/// One sector of the data object or of the store.
 #[derive(Clone, Copy, Debug, Default)]
 struct Sector {
     /// What a read gives.
@@ -56,13 +67,14 @@ pub(crate) struct Disk {
     layout: Layout,
     volume: VolumeId,
     sectors: Vec<Sector>,
+    store: Option<StoreObject>,
     version: u64,
     /// Empty if there are no files.
     meta: Vec<u8>,
     /// Sectors that cannot be read.
     pub(crate) bad: BTreeSet<u64>,
     /// Per block: when a request on it failed last.
-    refused: Vec<Time>,
+    refused: BTreeMap<u64, Time>,
     pub(crate) identity: DataIdentity,
     pub(crate) defects: Defects,
     /// Regions that the intent map on the disk names.
@@ -77,10 +89,11 @@ impl Disk {
             layout: Layout::new(&geometry),
             volume,
             sectors: vec![Sector::default(); at(geometry.blocks() * SECTORS)],
+            store: None,
             version: 0,
             meta: Vec::new(),
             bad: BTreeSet::new(),
-            refused: vec![0; at(geometry.blocks())],
+            refused: BTreeMap::new(),
             identity,
             defects: Defects::default(),
             intent: u64::MAX,
@@ -97,7 +110,7 @@ impl Disk {
         self.layout = superblock.layout();
         self.meta = vec![0; at(self.layout.file_len())];
         self.sectors = vec![Sector::default(); at(self.geometry.blocks() * SECTORS)];
-        self.refused.resize(at(self.geometry.blocks()), 0);
+        self.store = None;
         self.bad.clear();
         let mut image = Image::fresh(Superblock { identity: self.identity, ..superblock }, others, true);
         for (offset, bytes) in image.encode_all() {
@@ -120,9 +133,7 @@ impl Disk {
         let zero = self.identity.0[0] % 2 == 1;
         let tag = if zero { 0 } else { ANYTHING };
         let new = Sector { seen: tag, stable: tag, ..Sector::default() };
-        let blocks = to.blocks().max(self.refused.len() as u64);
-        self.sectors.resize(at(blocks * SECTORS), new);
-        self.refused.resize(at(blocks), 0);
+        self.sectors.resize(self.sectors.len().max(at(to.blocks() * SECTORS)), new);
         DiskResult::Extended { identity: self.identity, zero }
     }
 
@@ -137,14 +148,28 @@ impl Disk {
         self.geometry.blocks() * SECTORS
     }
 
+    fn sector(&self, sector: u64) -> Option<&Sector> {
+        match sector.checked_sub(STORE_SECTOR) {
+            None => self.sectors.get(at(sector)),
+            Some(sector) => self.store.as_ref()?.sectors.get(at(sector)),
+        }
+    }
+
+    fn sector_mut(&mut self, sector: u64) -> Option<&mut Sector> {
+        match sector.checked_sub(STORE_SECTOR) {
+            None => self.sectors.get_mut(at(sector)),
+            Some(sector) => self.store.as_mut()?.sectors.get_mut(at(sector)),
+        }
+    }
+
     /// What a sector reads as.
     pub(crate) fn seen(&self, sector: u64) -> u64 {
-        self.sectors.get(at(sector)).map_or(ANYTHING, |s| s.seen)
+        self.sector(sector).map_or(ANYTHING, |s| s.seen)
     }
 
     /// What a power cut would leave of it for certain.
     pub(crate) fn stable(&self, sector: u64) -> u64 {
-        self.sectors.get(at(sector)).map_or(ANYTHING, |s| s.stable)
+        self.sector(sector).map_or(ANYTHING, |s| s.stable)
     }
 
     pub(crate) fn is_readable(&self, blocks: BlockRange) -> bool {
@@ -153,27 +178,27 @@ impl Disk {
 
     /// A request failed on these blocks.
     pub(crate) fn refuses(&mut self, blocks: BlockRange, now: Time) {
-        self.refused[at(blocks.start.0)..at(blocks.end())].fill(now);
+        self.refused.extend(blocks.iter().map(|block| (block.0, now)));
     }
 
     /// True if a request on the block has failed since then.
     pub(crate) fn has_refused(&self, block: u64, since: Time) -> bool {
-        self.refused[at(block)] >= since
+        self.refused.get(&block).is_some_and(|at| *at >= since)
     }
 
     pub(crate) fn read(&self, blocks: BlockRange) -> Vec<u64> {
-        let span = Self::span(blocks);
-        self.sectors[at(span.start)..at(span.end)].iter().map(|s| s.seen).collect()
+        Self::span(blocks).map(|sector| self.sector(sector).expect(IS_THERE).seen).collect()
     }
 
     fn put(&mut self, sector: u64, tag: u64, durable: bool) {
         self.version += 1;
-        let s = &mut self.sectors[at(sector)];
+        let version = self.version;
+        let s = self.sector_mut(sector).expect(IS_THERE);
         s.seen = tag;
-        s.version = self.version;
+        s.version = version;
         if durable {
             s.stable = tag;
-            s.stable_version = self.version;
+            s.stable_version = version;
         }
         self.bad.remove(&sector);
     }
@@ -205,7 +230,7 @@ impl Disk {
     /// The disk says that it wrote, and did not.
     pub(crate) fn lose_write(&mut self, blocks: BlockRange, durable: bool) {
         for sector in Self::span(blocks) {
-            let old = self.sectors[at(sector)].seen;
+            let old = self.seen(sector);
             self.put(sector, old | ROT, durable);
         }
     }
@@ -221,22 +246,26 @@ impl Disk {
 
     /// Data decays on the disk.
     pub(crate) fn rot(&mut self, sector: u64) {
-        let s = &mut self.sectors[at(sector)];
+        let s = self.sector_mut(sector).expect(IS_THERE);
         s.seen |= ROT;
         s.stable |= ROT;
     }
 
     /// What a flush that is issued now is to make stable.
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let dirty = self.sectors.iter().enumerate().filter(|(_, s)| s.version != s.stable_version);
-        dirty.map(|(n, s)| (n as u64, s.seen, s.version)).collect()
+        let store = self.store.as_ref().map_or(&[][..], |object| &object.sectors);
+        let mut snapshot = Vec::new();
+        for (first, sectors) in [(0, self.sectors.as_slice()), (STORE_SECTOR, store)] {
+            let dirty = sectors.iter().enumerate().filter(|(_, s)| s.version != s.stable_version);
+            snapshot.extend(dirty.map(|(n, s)| (first + n as u64, s.seen, s.version)));
+        }
+        snapshot
     }
 
     /// The flush has completed.
     pub(crate) fn flushed(&mut self, snapshot: &Snapshot) {
         for (sector, tag, version) in snapshot {
-            let s = &mut self.sectors[at(*sector)];
-            if s.stable_version < *version {
+            if let Some(s) = self.sector_mut(*sector).filter(|s| s.stable_version < *version) {
                 s.stable = *tag;
                 s.stable_version = *version;
             }
@@ -246,7 +275,7 @@ impl Disk {
     /// The power goes: of what was not stable, some is gone.
     pub(crate) fn lose_cache(&mut self, rng: &mut Rng) {
         let keep = [0, 500, 1000, rng.below(1001)][at(rng.below(4))];
-        for s in &mut self.sectors {
+        for s in self.sectors.iter_mut().chain(self.store.iter_mut().flat_map(|object| &mut object.sectors)) {
             if s.version != s.stable_version {
                 if rng.chance(keep) {
                     s.stable = s.seen;
@@ -262,10 +291,18 @@ impl Disk {
 
     /// A metadata write has completed: it is durable.
     pub(crate) fn write_meta(&mut self, offset: u64, bytes: &[u8]) {
-        let end = at(offset) + bytes.len();
-        self.meta.resize(end.max(self.meta.len()), 0);
-        self.meta[at(offset)..end].copy_from_slice(bytes);
+        self.meta_mut(offset, bytes.len()).copy_from_slice(bytes);
         self.has_written_meta(offset);
+    }
+
+    /// So many bytes of one of the two metadata files, which grows to hold them.
+    fn meta_mut(&mut self, offset: u64, len: usize) -> &mut [u8] {
+        let (file, from) = match offset.checked_sub(STORE_META_START) {
+            None => (&mut self.meta, at(offset)),
+            Some(offset) => (&mut self.store.as_mut().expect(IS_THERE).meta, at(offset)),
+        };
+        file.resize(file.len().max(from + len), 0);
+        &mut file[from..from + len]
     }
 
     fn has_written_meta(&mut self, offset: u64) {
@@ -274,7 +311,10 @@ impl Disk {
             if let Some(grown) = known.filter(|superblock| superblock.geometry != self.geometry) {
                 (self.geometry, self.layout) = (grown.geometry, grown.layout());
                 self.reread_intent();
+                self.reread_store_intent();
             }
+        } else if offset >= STORE_META_START {
+            self.reread_store_intent();
         } else if self.layout.is_intent(offset) {
             self.reread_intent();
         }
@@ -283,10 +323,10 @@ impl Disk {
     /// Some pages of a metadata write land.
     pub(crate) fn write_some_meta(&mut self, offset: u64, bytes: &[u8], rng: &mut Rng) {
         let keep = rng.below(1001);
-        self.meta.resize(self.meta.len().max(at(offset) + bytes.len()), 0);
+        let place = self.meta_mut(offset, bytes.len());
         for (n, page) in bytes.chunks(META_PAGE_LEN).enumerate() {
             if rng.chance(keep) {
-                self.meta[at(offset) + n * META_PAGE_LEN..][..page.len()].copy_from_slice(page);
+                place[n * META_PAGE_LEN..][..page.len()].copy_from_slice(page);
             }
         }
         self.has_written_meta(offset);
@@ -306,46 +346,57 @@ impl Disk {
         self.meta.len() as u64
     }
 
-    fn read_meta(meta: &[u8], offset: u64, out: &mut [u8]) {
-        let from = at(offset).min(meta.len());
-        let there = (meta.len() - from).min(out.len());
-        out[..there].copy_from_slice(&meta[from..from + there]);
-        out[there..].fill(0);
+    fn reader(meta: &[u8]) -> impl FnMut(u64, &mut [u8]) -> Result<(), Infallible> {
+        move |offset, out| {
+            let from = at(offset).min(meta.len());
+            let there = (meta.len() - from).min(out.len());
+            out[..there].copy_from_slice(&meta[from..from + there]);
+            out[there..].fill(0);
+            Ok(())
+        }
     }
 
     fn reread_intent(&mut self) {
-        let bits = self.bitmap(Area::Intent, self.geometry.regions());
-        assert!(bits.len() <= 64, "a volume of the simulator has at most 64 regions");
-        self.intent = (0..bits.len()).filter(|r| bits.get(*r)).fold(0, |set, r| set | 1 << r);
+        self.intent = Self::regions(&self.bitmap(Area::Intent, self.geometry.regions()));
+    }
+
+    fn regions(bits: &PagedBitmap) -> u64 {
+        assert!(bits.len() <= 64, "a volume or store of the simulator has at most 64 regions");
+        (0..bits.len()).filter(|r| bits.get(*r)).fold(0, |set, r| set | 1 << r)
     }
 
     fn bitmap(&self, area: Area, bits: u64) -> PagedBitmap {
-        let mut read = |offset: u64, out: &mut [u8]| -> Result<(), std::convert::Infallible> {
-            Self::read_meta(&self.meta, offset, out);
-            Ok(())
-        };
+        let mut read = Self::reader(&self.meta);
         let Ok((bitmap, _)) = PagedBitmap::decode(area, bits, self.volume, &self.layout, &mut read);
         bitmap
     }
 
-    /// Regions that the intent map on the disk names, as bits.
-    pub(crate) fn intent(&self) -> u64 {
-        if self.has_files() { self.intent } else { u64::MAX }
+    /// True if the intent map on the disk names the region of a block.
+    pub(crate) fn intends_block(&self, block: u64) -> bool {
+        let (intent, block) = match block.checked_sub(STORE_START) {
+            None => (self.intent, block),
+            Some(block) => (self.store.as_ref().map_or(0, |object| object.intent), block),
+        };
+        !self.has_files() || intent >> (block / self.geometry.blocks_per_region()) & 1 == 1
     }
 
-    /// True of blocks that are made ready for a larger volume.
+    /// True of blocks that are made ready for a larger volume, or for a new or larger store.
     pub(crate) fn is_beyond(&self, blocks: BlockRange) -> bool {
         blocks.start.0 >= self.geometry.blocks()
+            && !self.store_sectors().contains(&(blocks.start.0 * SECTORS))
     }
 
     /// True if the intent map on the disk covers all of the blocks.
     pub(crate) fn intends(&self, blocks: BlockRange) -> bool {
-        self.geometry.regions_of(blocks).all(|r| self.intent() >> r.0 & 1 == 1)
+        blocks.iter().all(|block| self.intends_block(block.0))
     }
 
     /// The on-disk dirty bitmap for a replica, as seen by a reader that knows since when the replica has its slot.
     pub(crate) fn dirty(&self, replica: &ConfiguredReplica) -> PagedBitmap {
-        let mut bitmap = self.bitmap(Area::Dirty(replica.slot), self.geometry.blocks());
+        Self::for_replica(self.bitmap(Area::Dirty(replica.slot), self.geometry.blocks()), replica)
+    }
+
+    fn for_replica(mut bitmap: PagedBitmap, replica: &ConfiguredReplica) -> PagedBitmap {
         if bitmap.since() < replica.since {
             bitmap.begin_anew(replica.since);
         }
@@ -354,11 +405,7 @@ impl Disk {
 
     /// The metadata as the next run of the process finds it.
     pub(crate) fn image(&self, others: &[ReplicaSlot]) -> Result<Image, String> {
-        let mut read = |offset: u64, out: &mut [u8]| -> Result<(), std::convert::Infallible> {
-            Self::read_meta(&self.meta, offset, out);
-            Ok(())
-        };
-        Image::read_written(&mut read, others, |_| true).map_err(|e| e.to_string())
+        Image::read_written(&mut Self::reader(&self.meta), others, |_| true).map_err(|e| e.to_string())
     }
 
     /// Both copies of the superblock, as far as they can be read.

@@ -2,7 +2,7 @@
 //! inputs with the time read after they were reaped [R27], every output carried out at once, and what that
 //! causes fed back before anything else happens.
 
-use blkrepl_core::meta::Superblock;
+use blkrepl_core::meta::{StoreMark, Superblock};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::replica::{
     Boot, ClientInput, DiskOp, Event as CoreEvent, Lease, Output, PeerInput, Replica,
@@ -12,6 +12,7 @@ use blkrepl_core::types::{
     Reign, ReplicaReport, ReplicaSlot,
 };
 use blkrepl_core::wire::{BaseContent, SessionId};
+use blkrepl_snapshots::Copier;
 
 use crate::clock::{MS, S, US};
 use crate::node::{Mail, Phase};
@@ -26,17 +27,33 @@ impl World {
     /// Gives the core one input, then carries out all that follows.
     pub(crate) fn input(&mut self, id: NodeId, give: impl FnOnce(&mut Replica, Nanos)) {
         let local = self.reads_time(id);
+        let rested = self.is_idle(id);
         let Some(replica) = self.node(id).replica.as_mut() else { return };
-        let rested = replica.is_idle();
         give(replica, local);
-        if rested && !replica.is_idle() {
+        self.after_input(id, rested);
+    }
+
+    /// The same for an input of a client, which goes through the copier.
+    pub(crate) fn client_input(&mut self, id: NodeId, input: ClientInput) {
+        let local = self.reads_time(id);
+        let rested = self.is_idle(id);
+        self.give_client(id, local, input);
+        self.after_input(id, rested);
+    }
+
+    fn is_idle(&self, id: NodeId) -> bool {
+        self.node_ref(id).replica.as_ref().is_some_and(Replica::is_idle)
+    }
+
+    fn after_input(&mut self, id: NodeId, rested: bool) {
+        if rested && !self.is_idle(id) {
             self.stats.saw("rest ended");
         }
         self.settle(id);
     }
 
     /// The time that goes with an input, read after the input was reaped [R27].
-    fn reads_time(&mut self, id: NodeId) -> Nanos {
+    pub(crate) fn reads_time(&mut self, id: NodeId) -> Nanos {
         let now = self.now;
         let n = self.node(id);
         let local = n.clock.local(now);
@@ -44,8 +61,14 @@ impl World {
         if mutated(Mutation::R27) { before } else { local }
     }
 
-    /// Carries out everything that the core puts out, until nothing is left.
+    /// Carries out what follows from an input.
     pub(crate) fn settle(&mut self, id: NodeId) {
+        self.perform_all(id);
+        self.wake_copier(id);
+    }
+
+    /// Carries out everything that the core puts out, until nothing is left.
+    pub(crate) fn perform_all(&mut self, id: NodeId) {
         while self.violation.is_none()
             && let Some(output) = self.node(id).replica.as_mut().and_then(Replica::poll_output)
         {
@@ -58,6 +81,9 @@ impl World {
         match output {
             Output::Disk(request) => self.disk_starts(id, request),
             Output::Send(session, msg) => self.send(id, session, &msg),
+            Output::Reply { conn, cookie, result } if Copier::owns(conn) => {
+                self.answer_copier(id, conn, cookie, result)
+            }
             Output::Reply { conn, cookie, result } => self.answer_leaves(id, conn, cookie, result),
             Output::Release(buf) => self.node(id).release(buf),
             Output::Propose(proposal) => {
@@ -73,6 +99,9 @@ impl World {
                     let text = format!("{id} proposes {:?}, which nobody asked for", proposal.kind);
                     self.broke(Invariant::NoFailback, text);
                 }
+                if matches!(proposal.kind, ProposalKind::DropStore(_)) {
+                    self.check_drop_store(id);
+                }
                 self.control.propose(self.now, id, proposal);
             }
             Output::CloseSession(session, reason) => {
@@ -81,24 +110,27 @@ impl World {
             }
             Output::CloseClients(reason) => {
                 self.note(id, format_args!("closes its clients: {reason}"));
-                let clients = std::mem::take(&mut self.node(id).clients);
-                for (conn, client) in clients {
-                    let late = self.rng.skewed(5 * US, MS);
-                    self.tell_closed(id, conn, client, late);
-                    let local = self.reads_time(id);
-                    if let Some(r) = self.node(id).replica.as_mut() {
-                        r.handle_client(local, ClientInput::Closed(conn));
-                    }
-                }
+                self.close_clients(id);
+                self.close_readers(id);
             }
             Output::Event(event) => self.core_event(id, &event),
-            Output::Verified(_) => unreachable!("no operator of the simulator verifies"),
+            Output::Verified(verified) => self.verified(id, &verified),
             Output::Stopped => {
                 self.note(id, format_args!("has stopped"));
                 self.node(id).phase = Phase::Stopped;
                 let wait = self.rng.skewed(MS, 20 * MS);
                 self.at_node(wait, id, NodeEvent::Exit);
             }
+        }
+    }
+
+    /// Closes every connection to the live volume.
+    pub(crate) fn close_clients(&mut self, id: NodeId) {
+        for (conn, client) in std::mem::take(&mut self.node(id).clients) {
+            let late = self.rng.skewed(5 * US, MS);
+            self.tell_closed(id, conn, client, late);
+            let local = self.reads_time(id);
+            self.give_client(id, local, ClientInput::Closed(conn));
         }
     }
 
@@ -255,6 +287,7 @@ impl World {
                     image.superblock.member = None;
                     image.superblock.clean = None;
                 }
+                n.disk.read_store(&mut image);
                 let (me, os_boot, failed) = (n.me(), n.os_boot, n.failed_before.clone());
                 n.replica =
                     Some(Replica::new(Boot { me, os_boot, image, data_replaced, failed, now: local }));
@@ -291,8 +324,9 @@ impl World {
             volume: VOLUME,
             node: id,
             slot: n.slot,
-            geometry,
+            geometry: geometry.with_store(None),
             grown_from: None,
+            store_mark: StoreMark::default(),
             seq: 0,
             epoch,
             reign,
@@ -371,6 +405,10 @@ impl World {
                 DiskOp::Extend { to, .. } if fate == 0 => {
                     n.disk.extend(to);
                 }
+                DiskOp::ProvideStore { from, to } if fate == 0 => {
+                    _ = n.disk.provide_store(from.is_none(), to)
+                }
+                DiskOp::RemoveStore if fate == 0 => _ = n.disk.remove_store(),
                 _ => {}
             }
         }
@@ -417,6 +455,7 @@ fn proposal_name(kind: &ProposalKind) -> &'static str {
         K::HandOver(_) => "proposal hand-over",
         K::Bump => "proposal bump",
         K::Drop(_) => "proposal drop",
+        K::DropStore(_) => "proposal drop store",
     }
 }
 

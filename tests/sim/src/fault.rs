@@ -116,6 +116,14 @@ kinds! {
     Replace = "replace",
     /// An operator makes the volume larger.
     Resize = "resize",
+    /// The store of a replica is lost while its node is down; the data stays.
+    StoreLoss = "store_loss",
+    /// Every write to the store of a replica fails for a while.
+    StoreError = "store_error",
+    /// Sectors of a store cannot be read until they are written.
+    StoreReadError = "store_read_error",
+    /// A sector of a store changes on the disk.
+    StoreRot = "store_rot",
 }
 
 /// A set of kinds.
@@ -140,6 +148,12 @@ impl FaultSet {
     #[must_use]
     pub fn without(self, kind: FaultKind) -> Self {
         Self(self.0 & !(1 << kind as u8))
+    }
+
+    /// All of this set but the kinds that need a store.
+    pub(crate) fn without_store(self) -> Self {
+        use FaultKind as K;
+        Self(self.0 & !Self::of(&[K::StoreLoss, K::StoreError, K::StoreReadError, K::StoreRot]).0)
     }
 
     /// True if it is in the set.
@@ -172,6 +186,7 @@ fn strikes(kind: FaultKind) -> (u64, u64) {
         K::Crash | K::PowerLoss | K::Pause | K::Move | K::Promote | K::Election => (1, 8),
         K::DoubledCommand | K::LostCommand | K::StaleView | K::SlowControl => (1, 6),
         K::MetaRot | K::DataRot | K::ReadError | K::LostWrite | K::MisdirectedWrite => (1, 5),
+        K::StoreReadError | K::StoreRot => (1, 5),
         K::PowerLossAll | K::PowerLossTwo => (1, 4),
         K::Partition | K::Isolate | K::ControlCut => (1, 5),
         _ => (1, 3),

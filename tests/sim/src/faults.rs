@@ -70,6 +70,9 @@ impl World {
             | K::LostWrite
             | K::MisdirectedWrite => self.strike_disk(kind, id, rng),
             K::ReadError | K::DataRot | K::MetaRot | K::SuperblockRot => self.damage_disk(kind, id, rng),
+            K::StoreLoss | K::StoreError | K::StoreReadError | K::StoreRot => {
+                self.strike_store(kind, id, rng)
+            }
             K::Crash
             | K::CleanStop
             | K::Pause

@@ -10,10 +10,11 @@
 //! again may do so only until that repetition is answered [R24].
 //!
 //! The promise ends at an *era*: a moment after which any value not older than the last flushed write may
-//! be what is left (loss of power everywhere), or any value at all (a forced promotion).
+//! be what is left (loss of power everywhere), or any value at all (a forced promotion). A rollback begins such an era,
+//! too; once it has ended, the only old value that a sector may hold is that of the snapshot.
 
 use crate::clock::{NEVER, Time};
-use crate::content::{ROT, at, named, tag};
+use crate::content::{ANYTHING, PAGE, ROT, at, named, tag};
 
 /// What an operation does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +70,8 @@ pub(crate) struct History {
     zeroes: Vec<Vec<usize>>,
     /// What was acknowledged when a flush was asked for.
     flushing: Vec<(usize, Vec<Time>)>,
+    /// When the last rollback began, and the content that it has brought back.
+    rollback: Option<(Time, Vec<u64>)>,
     pub(crate) excused_reads: u64,
 }
 
@@ -81,6 +84,7 @@ impl History {
             flushed: vec![0; at(sectors)],
             zeroes: vec![Vec::new(); at(sectors)],
             flushing: Vec::new(),
+            rollback: None,
             excused_reads: 0,
         }
     }
@@ -173,14 +177,41 @@ impl History {
                 self.describe(value),
                 self.floor[at(sector)]
             )),
-            Some(_) => None,
+            Some(_) => self.undone(sector, value),
         }
+    }
+
+    /// A rollback that began at `began` has ended, and left this content.
+    pub(crate) fn rolled_back(&mut self, began: Time, content: Vec<u64>) {
+        self.rollback = Some((began, content));
+    }
+
+    /// Why `value` cannot be in the sector after the last rollback, if so.
+    pub(crate) fn undone(&self, sector: u64, value: u64) -> Option<String> {
+        let (began, content) = self.rollback.as_ref()?;
+        let restored = *content.get(at(sector))?;
+        let is_later = |op: &usize| self.ops.get(*op).is_some_and(|op| op.asked >= *began);
+        let is_new = match named(value) {
+            Some((op, _)) => is_later(&op),
+            None => self.zeroes[at(sector)].last().is_some_and(is_later),
+        };
+        (value != restored && (value | restored) & ROT == 0 && !is_new).then(|| {
+            let (value, restored) = (self.describe(value), self.describe(restored));
+            format!("sector {sector} holds {value}, though a rollback has brought back {restored}")
+        })
     }
 
     /// Names a value for people.
     pub(crate) fn describe(&self, value: u64) -> String {
         if value & ROT != 0 {
             return format!("rot over {}", self.describe(value & !ROT));
+        }
+        if value & (PAGE | ANYTHING) != 0 {
+            return format!(
+                "{} {:#x}",
+                if value & PAGE != 0 { "the copier's page" } else { "garbage" },
+                value & !PAGE
+            );
         }
         match named(value) {
             None => "zeroes".into(),
@@ -261,6 +292,7 @@ impl History {
     pub(crate) fn promise_ends(&mut self, now: Time, forced: bool) {
         if forced {
             self.flushed.fill(0);
+            self.rollback = None;
         }
         self.floor.clone_from(&self.flushed);
         for (_, then) in &mut self.flushing {

@@ -38,6 +38,7 @@ mod restore;
 mod rng;
 mod runner;
 mod services;
+mod snapshots;
 mod stages;
 mod storage;
 mod trace;

@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use blkrepl_cluster::{ClusterState, LeaseSnapshot};
 use blkrepl_core::meta::Superblock;
-use blkrepl_core::replica::{ConnId, DiskOpId, DiskRequest, Replica};
+use blkrepl_core::replica::{ConnId, DiskOp, DiskOpId, DiskRequest, Replica};
 use blkrepl_core::types::{
     Health, Incarnation, Member, Nanos, NodeId, Proposal, ProposalOutcome, ReplicaReport, ReplicaSlot,
 };
 use blkrepl_core::wire::{BufId, Payload, SessionId};
 
 use crate::clock::{Clock, Time};
-use crate::content::{BLOCK, Tags, at, crc};
-use crate::disk::{Disk, Snapshot};
+use crate::content::{BLOCK, Tags, crc};
+use crate::disk::{Disk, Snapshot, uses_store};
+use crate::snapshots::Driver;
 use crate::world::Life;
 
 /// What became of the replica in the present run of the process.
@@ -84,6 +85,7 @@ pub(crate) struct Node {
     pub(crate) incarnation: Incarnation,
     pub(crate) phase: Phase,
     pub(crate) replica: Option<Replica>,
+    pub(crate) driver: Driver,
     pub(crate) disk: Disk,
     /// An earlier state of it.
     pub(crate) copy: Option<Disk>,
@@ -140,6 +142,7 @@ impl Node {
             incarnation: Incarnation { boot: 0, nonce: id.0 },
             phase: Phase::Down,
             replica: None,
+            driver: Driver::default(),
             superblocks: disk.superblocks(),
             disk,
             copy: None,
@@ -241,6 +244,15 @@ impl Node {
         Some(self.pending.remove(n))
     }
 
+    /// True if a request makes or removes a store, and has to wait for older requests on the store that is there.
+    pub(crate) fn waits_for_store(&self, id: DiskOpId) -> bool {
+        let replaces = |p: &Pending| {
+            p.request.id == id
+                && matches!(p.request.op, DiskOp::ProvideStore { from: None, .. } | DiskOp::RemoveStore)
+        };
+        self.pending.iter().any(replaces) && self.pending.iter().any(|p| uses_store(&p.request.op))
+    }
+
     /// The session to a peer.
     pub(crate) fn session_to(&self, peer: NodeId) -> Option<SessionId> {
         self.sessions.iter().find(|(_, s)| s.peer == peer).map(|(id, _)| *id)
@@ -250,6 +262,7 @@ impl Node {
     pub(crate) fn forget(&mut self) {
         self.phase = Phase::Down;
         self.replica = None;
+        self.driver = Driver::default();
         self.pending.clear();
         self.bufs.clear();
         self.state = None;
@@ -263,10 +276,5 @@ impl Node {
         self.reported = None;
         self.paused_until = 0;
         self.asked_to_give_up = false;
-    }
-
-    /// Regions whose intent is durable here, as bits.
-    pub(crate) fn intends_sector(&self, sector: u64, sectors_per_region: u64) -> bool {
-        self.disk.intent() >> at(sector / sectors_per_region) & 1 == 1
     }
 }

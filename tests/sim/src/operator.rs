@@ -8,6 +8,7 @@ use blkrepl_core::types::{Health, LineageId, NodeId};
 
 use crate::node::Phase;
 use crate::replace::Replacing;
+use crate::snapshots::Driver;
 use crate::world::{NodeEvent, VOLUME, World};
 
 /// How long a replica that is to be made anew waits until it is no member.
@@ -225,6 +226,7 @@ impl World {
         let failure = n.replica.take().and_then(|r| r.status().failure);
         n.failed_before = n.failed_before.take().or(failure);
         n.replicas_made += 1;
+        n.driver = Driver::default();
         n.bufs.clear();
         n.sessions.clear();
         n.dialing.clear();

@@ -35,6 +35,8 @@ pub struct Options {
     pub lulls: bool,
     /// Disks are copied while their nodes run, and set back to such copies.
     pub restores: bool,
+    /// The volume gets a store, and an operator takes, reads, deletes and rolls back snapshots.
+    pub snapshots: bool,
     /// Keep a readable trace.
     pub trace: bool,
 }
@@ -52,6 +54,7 @@ impl Default for Options {
             services: false,
             lulls: false,
             restores: false,
+            snapshots: false,
             trace: false,
         }
     }
@@ -91,6 +94,9 @@ impl fmt::Display for Scenario {
         if o.restores {
             f.write_str(" restores=true")?;
         }
+        if o.snapshots {
+            f.write_str(" snapshots=true")?;
+        }
         for (name, set, unsaid) in [("faults", o.faults, FaultSet::ALL), ("always", o.always, FaultSet::NONE)]
         {
             if set != unsaid {
@@ -126,6 +132,7 @@ impl FromStr for Scenario {
                 "blocks" => options.blocks = Some(number()?),
                 "services" => options.services = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "restores" => options.restores = value.parse().map_err(|e| format!("{word}: {e}"))?,
+                "snapshots" => options.snapshots = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "lulls" => options.lulls = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "faults" => options.faults = set(value)?,
                 "always" => options.always = set(value)?,
@@ -162,7 +169,7 @@ mod tests {
         for text in [
             "seed=5",
             "seed=7 ops=200 nodes=2 blocks=1024 faults=crash,move skip=3,4 strikes=9",
-            "seed=1 services=true lulls=true restores=true faults=",
+            "seed=1 services=true lulls=true restores=true snapshots=true faults=",
         ] {
             let scenario: Scenario = text.parse().unwrap();
             assert_eq!(scenario.to_string(), text);

@@ -36,6 +36,14 @@ pub enum Invariant {
     OneDiskWrite,
     /// [R16]: the superblock is durable before a reign is used.
     SuperblockFirst,
+    /// A snapshot is a state that the volume had between the command and its answer, and never changes.
+    SnapshotContent,
+    /// A point stays until it is deleted, evicted or lost for a cause; a deleted point never returns.
+    PointsStay,
+    /// The changes between two points cover every block that differs.
+    ChangesCover,
+    /// A rollback ends with the content of its snapshot, and half of one is never served.
+    RollbackWhole,
     /// Buffers and disk requests are all given back.
     NothingLeaks,
     /// Every request is answered or its connection closed.
@@ -63,6 +71,10 @@ impl fmt::Display for Invariant {
             Self::ProgramsHaveRun => "R28 (no program outlives its run)",
             Self::OneDiskWrite => "R7 (one disk write per block)",
             Self::SuperblockFirst => "R16 (superblock first)",
+            Self::SnapshotContent => "a snapshot keeps its content",
+            Self::PointsStay => "points stay until they are deleted",
+            Self::ChangesCover => "changes cover what differs",
+            Self::RollbackWhole => "a rollback is whole",
             Self::NothingLeaks => "leak",
             Self::Answered => "answered or closed",
             Self::FramesRefused => "damaged frames are refused",

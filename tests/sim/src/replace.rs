@@ -102,7 +102,7 @@ impl World {
         self.submit_anywhere("add replica", op);
     }
 
-    fn submit_anywhere(&mut self, what: &'static str, op: ClusterOp) {
+    pub(crate) fn submit_anywhere(&mut self, what: &'static str, op: ClusterOp) {
         let able = self.ids().find(|id| {
             let n = self.node_ref(*id);
             n.is_up() && n.paused_until <= self.now

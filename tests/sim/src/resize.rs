@@ -51,7 +51,7 @@ impl World {
         self.schedule(wait, Event::Resize(blocks, by));
     }
 
-    fn answers(&self, id: NodeId) -> bool {
+    pub(crate) fn answers(&self, id: NodeId) -> bool {
         let n = self.node_ref(id);
         n.is_running() && n.replica.is_some() && n.paused_until <= self.now
     }

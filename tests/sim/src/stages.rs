@@ -57,6 +57,7 @@ impl World {
         self.stage = Stage::Faults { until };
         let mut rng = self.rng.fork();
         let (allowed, always) = (self.options.faults, self.options.always);
+        let allowed = if self.options.snapshots { allowed } else { allowed.without_store() };
         self.strikes = schedule(&mut rng, allowed, always, self.now + 10 * MS, until);
         self.struck = vec![false; self.strikes.len()];
         for (number, strike) in (0u32..).zip(self.strikes.clone()) {
@@ -66,6 +67,9 @@ impl World {
         if self.options.restores {
             self.note_writes();
             self.restore();
+        }
+        if self.options.snapshots {
+            self.use_snapshots();
         }
         self.tick_services();
     }
@@ -135,7 +139,8 @@ impl World {
     fn ends(&mut self, at: u64, by: u64) {
         self.bring_back();
         let quiet = self.clients.iter().all(crate::client::Client::is_done)
-            && self.ids().all(|id| self.node_ref(id).pending.is_empty());
+            && self.ids().all(|id| self.node_ref(id).pending.is_empty())
+            && self.snapshots_are_done();
         if self.now >= at && quiet && self.all_in_sync() {
             self.check_end();
             self.stage = Stage::Over;
@@ -156,6 +161,9 @@ impl World {
             let n = self.node_ref(id);
             let status = n.replica.as_ref().map(|r| r.status());
             out += &format!("{id} {} {:?} lease {:?}: {status:?}; ", n.incarnation, n.phase, n.lease_until);
+            if self.options.snapshots {
+                out += &format!("its copier has {:?}; ", n.driver);
+            }
         }
         out
     }

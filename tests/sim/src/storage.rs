@@ -3,12 +3,12 @@
 use blkrepl_core::replica::{
     Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Stretch,
 };
-use blkrepl_core::types::{BlockIndex, BlockRange, NodeId};
+use blkrepl_core::types::{BlockIndex, BlockRange, NodeId, STORE_START};
 use blkrepl_core::wire::Payload;
 
 use crate::clock::{Time, US};
 use crate::content::{ROT, SECTOR, SECTORS, Tags, at, crc, hashes};
-use crate::disk::Disk;
+use crate::disk::{Disk, uses_store};
 use crate::node::Pending;
 use crate::outcome::Invariant;
 use crate::world::{NodeEvent, World};
@@ -84,6 +84,9 @@ impl World {
     }
 
     pub(crate) fn disk_done(&mut self, id: NodeId, op: DiskOpId) {
+        if self.node_ref(id).waits_for_store(op) {
+            return self.at_node(100 * US, id, NodeEvent::Disk(op));
+        }
         let Some(pending) = self.node(id).take_pending(op) else { return };
         self.trace.mix(&[8, id.0, op.0]);
         let result = self.carry_out(id, &pending);
@@ -94,7 +97,8 @@ impl World {
         let failed = result.is_err();
         if failed {
             self.note(id, format_args!("disk: {:?} fails: {result:?}", pending.request.op));
-            let now = self.now;
+            let (now, op) = (self.now, &pending.request.op);
+            self.node(id).driver.store_failed |= uses_store(op) || matches!(op, DiskOp::ProvideStore { .. });
             let disk = &mut self.node(id).disk;
             for blocks in refused(disk, &pending.request.op) {
                 disk.refuses(blocks, now);
@@ -116,7 +120,8 @@ impl World {
                 let tags = Tags::new(n.disk.read(*blocks));
                 let all_zero = tags.iter().all(|t| *t == 0);
                 let hashes = if *digest == Digest::Hashes { hashes(&tags) } else { Vec::new() };
-                let payload = n.new_buf(tags);
+                self.disk_gives(*blocks, &tags);
+                let payload = self.node(id).new_buf(tags);
                 let payload = if *digest == Digest::None { Payload { crc: 0, ..payload } } else { payload };
                 Ok(DiskResult::Read { payload, all_zero, hashes })
             }
@@ -147,6 +152,18 @@ impl World {
                     return Err(DiskErrorKind::NoSpace);
                 }
                 Ok(disk.extend(*to))
+            }
+            DiskOp::ProvideStore { from, to } => {
+                let now = self.now;
+                let disk = &mut self.node(id).disk;
+                if disk.defects.full_until > now || disk.defects.store_broken_until > now {
+                    return Err(DiskErrorKind::NoSpace);
+                }
+                Ok(disk.provide_store(from.is_none(), *to))
+            }
+            DiskOp::RemoveStore => {
+                self.node(id).disk.remove_store();
+                Ok(DiskResult::Done)
             }
             DiskOp::Flush => self.flush(id, pending),
             DiskOp::MetaWrite { offset, bytes } => {
@@ -204,6 +221,10 @@ impl World {
         if disk.defects.full_until > now && rng.chance(700) {
             disk.write_some(blocks, tags, durable, &mut rng);
             return Err(DiskErrorKind::NoSpace);
+        }
+        if disk.defects.store_broken_until > now && blocks.start.0 >= STORE_START {
+            disk.write_some(blocks, tags, durable, &mut rng);
+            return Err(DiskErrorKind::Io);
         }
         if disk.defects.write_errors > 0 {
             disk.defects.write_errors -= 1;

@@ -10,6 +10,7 @@ use blkrepl_core::replica::{ClientInput, ConnId, DiskOpId};
 use blkrepl_core::types::{
     Durability, Geometry, Incarnation, NodeId, REGION_SIZE_DEFAULT, VolumeId, VolumeSettings,
 };
+use blkrepl_snapshots::PointId;
 
 use crate::client::{Client, ClientEvent};
 use crate::clock::{Clock, DRIFT_PPM_MAX, MS, NEVER, S, Time, US};
@@ -27,6 +28,7 @@ use crate::options::{BLOCKS_MAX, Options};
 use crate::outcome::{Invariant, Outcome, Stats, Violation};
 use crate::rng::Rng;
 use crate::services::Services;
+use crate::snapshots::Snapshots;
 use crate::trace::Trace;
 
 /// The one volume.
@@ -60,6 +62,10 @@ pub(crate) enum Event {
     NoteWrites,
     /// An operator copies a disk, or puts a copy back.
     Restore,
+    /// The operator of snapshots takes a turn.
+    Snapshots,
+    /// That operator ends the hold for a point in several volumes.
+    Cut(NodeId, PointId),
 }
 
 /// A run of a node's process, and of the replica in it, which may be made anew while the process goes on.
@@ -73,6 +79,8 @@ pub(crate) struct Life {
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
     Tick,
+    /// The copier works.
+    Pump,
     Disk(DiskOpId),
     Open,
     Mail,
@@ -190,6 +198,7 @@ pub(crate) struct World {
     pub(crate) history: History,
     pub(crate) operator: Operator,
     pub(crate) services: Option<Services>,
+    pub(crate) snapshots: Snapshots,
     pub(crate) strikes: Vec<Strike>,
     pub(crate) struck: Vec<bool>,
     pub(crate) stats: Stats,
@@ -264,6 +273,7 @@ impl World {
             history: History::new(sectors),
             operator: Operator::default(),
             services: options.services.then(|| Services::new(seed)),
+            snapshots: Snapshots::new(seed),
             strikes: Vec::new(),
             struck: Vec::new(),
             stats: Stats::default(),
@@ -395,6 +405,8 @@ impl World {
             Event::Resize(blocks, by) => self.resize(blocks, by),
             Event::NoteWrites => self.note_writes(),
             Event::Restore => self.restore(),
+            Event::Snapshots => self.use_snapshots(),
+            Event::Cut(id, point) => self.cut(id, point),
             Event::Check => self.check(),
             Event::Services => self.tick_services(),
         }
@@ -403,6 +415,7 @@ impl World {
     fn handle_node(&mut self, id: NodeId, event: NodeEvent) {
         match event {
             NodeEvent::Tick => self.tick(id),
+            NodeEvent::Pump => self.pump_copier(id),
             NodeEvent::Disk(op) => self.disk_done(id, op),
             NodeEvent::Open => self.open(id),
             NodeEvent::Mail => self.read_mail(id),
@@ -411,7 +424,7 @@ impl World {
             NodeEvent::Request(conn, op) => self.request_arrives(id, conn, op),
             NodeEvent::ClientGone(conn) => {
                 if !mutated(Mutation::R24) && self.node(id).clients.remove(&conn).is_some() {
-                    self.input(id, |r, now| r.handle_client(now, ClientInput::Closed(conn)));
+                    self.client_input(id, ClientInput::Closed(conn));
                 }
             }
             NodeEvent::Recreate(by) => self.recreate(id, by),

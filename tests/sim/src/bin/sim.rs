@@ -50,6 +50,9 @@ struct Cli {
     /// Disks are copied while their nodes run, and set back to such copies.
     #[arg(long)]
     restores: bool,
+    /// An operator takes, reads, deletes and rolls back snapshots.
+    #[arg(long)]
+    snapshots: bool,
     /// Threads; one per processor unless told otherwise.
     #[arg(long)]
     jobs: Option<usize>,
@@ -89,6 +92,7 @@ fn main() -> anyhow::Result<ExitCode> {
         services: cli.services,
         lulls: cli.lulls,
         restores: cli.restores,
+        snapshots: cli.snapshots,
         ..Options::default()
     };
     if let Some(names) = &cli.faults {

@@ -213,3 +213,16 @@ fn any_order(h: &History, done: &mut Vec<usize>, value: u64) -> bool {
     }
     false
 }
+
+#[test]
+fn after_a_rollback_a_sector_holds_the_snapshot_or_something_newer() {
+    let mut h = History::new(8);
+    let (kept, undone) = (write(&mut h, 10, 20), write(&mut h, 30, 40));
+    h.promise_ends(50, true);
+    h.rolled_back(50, vec![tag(kept, 0)]);
+    assert_eq!(h.outdated(0, tag(kept, 0)), None);
+    assert!(h.outdated(0, tag(undone, 0)).is_some() && h.outdated(0, 0).is_some());
+    let later = write(&mut h, 60, 70);
+    assert_eq!(h.outdated(0, tag(later, 0)), None);
+    assert!(h.outdated(0, tag(kept, 0)).is_some());
+}
