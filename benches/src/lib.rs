@@ -11,6 +11,7 @@ pub mod cores;
 pub mod fair;
 pub mod floor;
 pub mod scale;
+pub mod snapshots;
 pub mod vm_compare;
 
 use std::process::ExitCode;

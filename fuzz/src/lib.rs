@@ -20,6 +20,7 @@ mod nbd;
 mod node_config;
 pub mod seeds;
 mod service_file;
+mod store;
 mod stream;
 mod tls;
 mod wire;
@@ -30,6 +31,7 @@ pub use meta::{metadata_pages, superblock_pair};
 pub use nbd::{nbd_negotiation, nbd_requests};
 pub use node_config::config;
 pub use service_file::service_file;
+pub use store::snapshot_store;
 pub use stream::snapshot_stream;
 pub use tls::{enrolment, http_request, tls_handshake, tls_records};
 pub use wire::{hello, peer_frame};
@@ -53,7 +55,7 @@ impl Verdict {
 pub type Target = fn(&[u8]) -> Verdict;
 
 /// Every target with its name, which is that of its program and of its corpus directory.
-pub const TARGETS: [(&str, Target); 15] = [
+pub const TARGETS: [(&str, Target); 16] = [
     ("nbd_negotiation", nbd_negotiation),
     ("nbd_requests", nbd_requests),
     ("peer_frame", peer_frame),
@@ -63,6 +65,7 @@ pub const TARGETS: [(&str, Target); 15] = [
     ("control_codec", control_codec),
     ("config", config),
     ("service_file", service_file),
+    ("snapshot_store", snapshot_store),
     ("snapshot_stream", snapshot_stream),
     ("drbd_superblock", drbd_superblock),
     ("http_request", http_request),

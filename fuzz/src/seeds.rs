@@ -52,6 +52,7 @@ pub fn of(target: &str) -> Vec<Seed> {
         "control_codec" => control_values(),
         "config" => configs(),
         "service_file" => service_files(),
+        "snapshot_store" => crate::store::seeds(),
         "snapshot_stream" => crate::stream::seeds(),
         "drbd_superblock" => drbd_superblocks(),
         "tls_handshake" => tls::handshake_seeds(),

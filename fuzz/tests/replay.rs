@@ -130,6 +130,11 @@ fn service_file() {
 }
 
 #[test]
+fn snapshot_store() {
+    run("snapshot_store");
+}
+
+#[test]
 fn snapshot_stream() {
     run("snapshot_stream");
 }

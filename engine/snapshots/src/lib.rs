@@ -6,7 +6,7 @@
 //! docs/internals/snapshots.md has the format, and the rules that tags such as [P3] refer to.
 //!
 //! ```text
-//! copier -> session -> load -> rollback -> points -> read, keep, sets -> store -> tasks -> state
+//! copier -> session -> load -> rollback -> points, read, keep, sets -> store -> tasks -> state
 //!        -> waiting, table, catalog -> interface, layout -> change_set
 //! ```
 //!

@@ -4,8 +4,9 @@ use std::fmt;
 
 /// Lowest protocol version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
-/// Highest protocol version that this build speaks.
-pub const PROTOCOL_VERSION_MAX: u16 = 1;
+/// Highest protocol version that this build speaks. Version 2 adds only what a volume with a store sends, and a volume
+/// gets a store only when every node speaks that version.
+pub const PROTOCOL_VERSION_MAX: u16 = 2;
 
 /// Protocol versions `min ..= max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
