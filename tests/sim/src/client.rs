@@ -82,12 +82,12 @@ impl Client {
 }
 
 /// One request about to be made.
-struct Wish {
-    kind: OpKind,
-    first: u64,
-    count: u64,
-    fua: bool,
-    again: Option<usize>,
+pub(crate) struct Wish {
+    pub(crate) kind: OpKind,
+    pub(crate) first: u64,
+    pub(crate) count: u64,
+    pub(crate) fua: bool,
+    pub(crate) again: Option<usize>,
 }
 
 impl World {
@@ -218,7 +218,7 @@ impl World {
         Some(Wish { kind, first, count, fua, again: None })
     }
 
-    fn ask(&mut self, client: usize, wish: &Wish) {
+    pub(crate) fn ask(&mut self, client: usize, wish: &Wish) {
         let Some(Connection { node, life, conn, .. }) = self.clients[client].connection else { return };
         let who = u8::try_from(client).expect("few clients");
         let op = self.history.ask(who, wish.kind, (wish.first, wish.count), wish.fua, self.now, wish.again);

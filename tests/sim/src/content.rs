@@ -45,6 +45,11 @@ pub(crate) fn named(tag: u64) -> Option<(usize, u64)> {
     Some((at((tag >> SECTOR_BITS) - 1), tag & ((1 << SECTOR_BITS) - 1)))
 }
 
+/// True if two tags differ, and a disk has falsified neither.
+pub(crate) fn differ(a: u64, b: u64) -> bool {
+    a != b && (a | b) & ROT == 0
+}
+
 fn mix(seed: u64, tags: &[u64]) -> u64 {
     tags.iter().fold(seed, |h, tag| {
         let h = (h ^ tag).wrapping_mul(0x9e37_79b9_7f4a_7c15);

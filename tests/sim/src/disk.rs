@@ -68,6 +68,8 @@ pub(crate) struct Disk {
     volume: VolumeId,
     sectors: Vec<Sector>,
     store: Option<StoreObject>,
+    /// The sectors that may not be stable.
+    cached: BTreeSet<u64>,
     version: u64,
     /// Empty if there are no files.
     meta: Vec<u8>,
@@ -90,6 +92,7 @@ impl Disk {
             volume,
             sectors: vec![Sector::default(); at(geometry.blocks() * SECTORS)],
             store: None,
+            cached: BTreeSet::new(),
             version: 0,
             meta: Vec::new(),
             bad: BTreeSet::new(),
@@ -199,6 +202,8 @@ impl Disk {
         if durable {
             s.stable = tag;
             s.stable_version = version;
+        } else {
+            self.cached.insert(sector);
         }
         self.bad.remove(&sector);
     }
@@ -252,13 +257,12 @@ impl Disk {
     }
 
     /// What a flush that is issued now is to make stable.
-    pub(crate) fn snapshot(&self) -> Snapshot {
-        let store = self.store.as_ref().map_or(&[][..], |object| &object.sectors);
-        let mut snapshot = Vec::new();
-        for (first, sectors) in [(0, self.sectors.as_slice()), (STORE_SECTOR, store)] {
-            let dirty = sectors.iter().enumerate().filter(|(_, s)| s.version != s.stable_version);
-            snapshot.extend(dirty.map(|(n, s)| (first + n as u64, s.seen, s.version)));
-        }
+    pub(crate) fn snapshot(&mut self) -> Snapshot {
+        let dirty = |n: &u64| {
+            self.sector(*n).filter(|s| s.version != s.stable_version).map(|s| (*n, s.seen, s.version))
+        };
+        let snapshot: Snapshot = self.cached.iter().filter_map(dirty).collect();
+        self.cached = snapshot.iter().map(|(sector, ..)| *sector).collect();
         snapshot
     }
 

@@ -14,7 +14,7 @@
 //! too; once it has ended, the only old value that a sector may hold is that of the snapshot.
 
 use crate::clock::{NEVER, Time};
-use crate::content::{ANYTHING, PAGE, ROT, at, named, tag};
+use crate::content::{ANYTHING, PAGE, ROT, at, differ, named, tag};
 
 /// What an operation does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,7 +195,7 @@ impl History {
             Some((op, _)) => is_later(&op),
             None => self.zeroes[at(sector)].last().is_some_and(is_later),
         };
-        (value != restored && (value | restored) & ROT == 0 && !is_new).then(|| {
+        (differ(value, restored) && !is_new).then(|| {
             let (value, restored) = (self.describe(value), self.describe(restored));
             format!("sector {sector} holds {value}, though a rollback has brought back {restored}")
         })

@@ -47,5 +47,5 @@ mod world;
 pub use fault::{FaultKind, FaultSet};
 pub use minimise::minimise;
 pub use options::{OPS_DEFAULT, Options, Scenario};
-pub use outcome::{COVERAGE_KNOWN, Invariant, Outcome, Stats, Violation};
+pub use outcome::{COVERAGE_KNOWN, COVERAGE_SNAPSHOTS, Invariant, Outcome, Stats, Violation};
 pub use runner::{run, run_lockstep};

@@ -140,6 +140,35 @@ pub const COVERAGE_KNOWN: &[&str] = &[
     "volume grown",
 ];
 
+/// What a long series of seeds with snapshots is to show, besides.
+pub const COVERAGE_SNAPSHOTS: &[&str] = &[
+    "changes told",
+    "changes told across a repair",
+    "changes told as everything",
+    "command interrupted",
+    "command timed out",
+    "commit store",
+    "damaged store found",
+    "error answered to the copier",
+    "hold lapsed",
+    "hole of a snapshot read",
+    "point deleted",
+    "point made",
+    "point of a group made",
+    "promoted without its store",
+    "proposal drop store",
+    "read of a snapshot refused",
+    "rollback resumed",
+    "rollback stuck",
+    "rolled back",
+    "snapshot evicted",
+    "snapshot read",
+    "store enlarged",
+    "store given up",
+    "store reserved",
+    "writes held",
+];
+
 /// Figures of a run, or of many together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {

@@ -102,7 +102,7 @@ impl World {
         self.stage = Stage::Healing { by: self.now + IN_SYNC_BY };
     }
 
-    fn all_in_sync(&self) -> bool {
+    pub(crate) fn all_in_sync(&self) -> bool {
         let Some(v) = self.volume() else { return false };
         self.ids().all(|id| v.in_sync.contains(&self.node_ref(id).me()))
             && self.ids().any(|id| self.serves_now(id))

@@ -7,7 +7,7 @@ use blkrepl_core::types::{BlockIndex, BlockRange, NodeId, STORE_START};
 use blkrepl_core::wire::Payload;
 
 use crate::clock::{Time, US};
-use crate::content::{ROT, SECTOR, SECTORS, Tags, at, crc, hashes};
+use crate::content::{ROT, SECTOR, SECTORS, Tags, at, crc, differ, hashes};
 use crate::disk::{Disk, uses_store};
 use crate::node::Pending;
 use crate::outcome::Invariant;
@@ -61,7 +61,7 @@ impl World {
             }
             let disk = &self.node_ref(id).disk;
             let makes_room = matches!(request.op, DiskOp::Zero { .. }) && disk.is_beyond(blocks);
-            if !makes_room && !disk.intends(blocks) {
+            if !makes_room && !disk.intends(blocks) && !self.is_repair(id, &request.op) {
                 let text = format!("{id} writes {blocks:?}, which its intent map does not durably name");
                 return self.broke(Invariant::IntentFirst, text);
             }
@@ -81,6 +81,16 @@ impl World {
         let op = request.id;
         n.pending.push(Pending { request, tags, snapshot });
         self.at_node(latency, id, NodeEvent::Disk(op));
+    }
+
+    /// True of a write that changes only what a disk has falsified, in a run whose operator verifies. The repairs of a
+    /// verification set no intent bit, so that a failover cannot reverse them.
+    fn is_repair(&self, id: NodeId, op: &DiskOp) -> bool {
+        let n = self.node_ref(id);
+        let held = written(op).map(|blocks| n.disk.read(blocks)).unwrap_or_default();
+        let tags =
+            if let DiskOp::Write { buf, .. } = op { n.tags(*buf) } else { Tags::new(vec![0; held.len()]) };
+        self.snapshots.has_verified() && !held.iter().zip(tags.iter()).any(|(old, new)| differ(*old, *new))
     }
 
     pub(crate) fn disk_done(&mut self, id: NodeId, op: DiskOpId) {
@@ -104,7 +114,14 @@ impl World {
                 disk.refuses(blocks, now);
             }
         }
+        let must_go_on = failed && self.is_alone_with_broken_store(id, &pending.request.op);
         self.input(id, |r, now| r.handle_disk(now, DiskDone { id: op, result }));
+        if must_go_on && self.node_ref(id).has_failed() {
+            self.broke(
+                Invariant::Answered,
+                format!("{id} is the only member, and fails because of its store"),
+            );
+        }
         if failed {
             self.report(id);
         }

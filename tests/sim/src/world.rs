@@ -346,28 +346,32 @@ impl World {
     /// Runs to the end, or to the first violation.
     pub(crate) fn run(&mut self) {
         while self.violation.is_none() && self.stage != Stage::Over {
-            let (control, world) = (self.control.deadline(), self.queue.next_at());
-            if control <= world {
-                assert!(control < NEVER, "nothing is left to happen");
-                self.now = control;
-                self.control.advance(control);
-                self.trace.mix(&[1, control]);
-            } else if let Some((at, event)) = self.queue.pop() {
-                self.at_once = if at == self.now { self.at_once + 1 } else { 0 };
-                if self.at_once > AT_ONCE_MAX {
-                    let text = format!("{AT_ONCE_MAX} events at one time, the last one {event:?}");
-                    self.broke(Invariant::Liveness, text);
-                    break;
-                }
-                self.now = at;
-                self.stats.events += 1;
-                self.handle(event);
-            }
-            self.hear_control();
-            self.hear_services();
+            self.step();
         }
         self.stats.simulated = self.now;
         self.stats.excused_reads = self.history.excused_reads;
+    }
+
+    /// Lets the next thing happen.
+    pub(crate) fn step(&mut self) {
+        let (control, world) = (self.control.deadline(), self.queue.next_at());
+        if control <= world {
+            assert!(control < NEVER, "nothing is left to happen");
+            self.now = control;
+            self.control.advance(control);
+            self.trace.mix(&[1, control]);
+        } else if let Some((at, event)) = self.queue.pop() {
+            self.at_once = if at == self.now { self.at_once + 1 } else { 0 };
+            if self.at_once > AT_ONCE_MAX {
+                let text = format!("{AT_ONCE_MAX} events at one time, the last one {event:?}");
+                return self.broke(Invariant::Liveness, text);
+            }
+            self.now = at;
+            self.stats.events += 1;
+            self.handle(event);
+        }
+        self.hear_control();
+        self.hear_services();
     }
 
     /// The end of the run.

@@ -11,8 +11,8 @@ use std::time::Instant;
 
 use anyhow::{Context, bail};
 use blkrepl_sim::{
-    COVERAGE_KNOWN, FaultKind, FaultSet, OPS_DEFAULT, Options, Outcome, Scenario, Stats, minimise, run,
-    run_lockstep,
+    COVERAGE_KNOWN, COVERAGE_SNAPSHOTS, FaultKind, FaultSet, OPS_DEFAULT, Options, Outcome, Scenario, Stats,
+    minimise, run, run_lockstep,
 };
 use clap::Parser;
 
@@ -228,7 +228,7 @@ fn many(runs: Runs, first: u64, count: u64, jobs: usize, options: &Options) -> E
         }
     });
     let (stats, failed) = totals.into_inner().expect("no thread panicked");
-    print_stats(count, started.elapsed().as_secs_f64(), &stats);
+    print_stats(count, started.elapsed().as_secs_f64(), &stats, options);
     for seed in failed.keys().take(10) {
         let scenario = Scenario { seed: *seed, options: options.clone() };
         println!("replay: cargo run --bin sim -- --scenario \"{scenario}\"");
@@ -237,7 +237,7 @@ fn many(runs: Runs, first: u64, count: u64, jobs: usize, options: &Options) -> E
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn print_stats(runs: u64, seconds: f64, stats: &Stats) {
+fn print_stats(runs: u64, seconds: f64, stats: &Stats, options: &Options) {
     let hours = std::time::Duration::from_nanos(stats.simulated).as_secs_f64() / 3600.0;
     println!("{runs} runs in {seconds:.1} s: {hours:.2} simulated hours, {} events", stats.events);
     println!(
@@ -257,6 +257,7 @@ fn print_stats(runs: u64, seconds: f64, stats: &Stats) {
     for (name, n) in &stats.coverage {
         println!("  {name:<32} {n:>9}");
     }
-    let never: Vec<_> = COVERAGE_KNOWN.iter().filter(|name| !stats.coverage.contains_key(**name)).collect();
+    let known = COVERAGE_KNOWN.iter().chain(COVERAGE_SNAPSHOTS.iter().filter(|_| options.snapshots));
+    let never: Vec<_> = known.filter(|name| !stats.coverage.contains_key(**name)).collect();
     println!("never seen: {never:?}");
 }

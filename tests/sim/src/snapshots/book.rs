@@ -6,7 +6,7 @@
 use blkrepl_snapshots::{ChangeSet, Command, Inventory, PointId, PointKind};
 
 use crate::clock::{NEVER, Time};
-use crate::content::{ROT, SECTORS, at};
+use crate::content::{ROT, SECTORS, at, differ};
 
 /// The tags of all sectors of the volume at one instant. Space that is added later holds zeroes.
 pub(super) type State = Vec<u64>;
@@ -34,11 +34,6 @@ pub(super) struct Known {
 /// Every point of a run.
 #[derive(Debug, Default)]
 pub(super) struct Book(Vec<Known>);
-
-/// True if two tags differ, and a disk has falsified neither.
-pub(super) fn differ(a: u64, b: u64) -> bool {
-    a != b && (a | b) & ROT == 0
-}
 
 fn tag_at(state: &[u64], sector: u64) -> u64 {
     state.get(at(sector)).copied().unwrap_or(0)

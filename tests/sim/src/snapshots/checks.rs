@@ -5,14 +5,14 @@
 //! excuses wrong content.
 
 use blkrepl_cluster::VolumeRecord;
-use blkrepl_core::replica::{ClientError, ReplyData, Verified};
+use blkrepl_core::replica::{ClientError, DiskOp, ReplyData, Verified};
 use blkrepl_core::types::{BlockRange, NodeId, STORE_START};
-use blkrepl_snapshots::{Answer, ChangeSet, Command, Notice, PointId, PointKind, SnapshotError};
+use blkrepl_snapshots::{Answer, ChangeSet, Command, NewPoint, Notice, PointId, PointKind, SnapshotError};
 
-use super::book::{ABSENT, BOOKMARK, EVICTED, SNAPSHOT, State, differ, named, uncovered};
+use super::book::{ABSENT, BOOKMARK, EVICTED, SNAPSHOT, State, named, uncovered};
 use super::drive::{Asked, Reader};
 use crate::clock::Time;
-use crate::content::{BLOCK, ROT, SECTOR, SECTORS, at};
+use crate::content::{BLOCK, ROT, SECTOR, SECTORS, at, differ};
 use crate::outcome::Invariant;
 use crate::world::{Event, World};
 
@@ -79,12 +79,11 @@ impl World {
             (Command::Hold(new), Ok(_)) => {
                 // The other volumes of a group are cut later, so this one must not change any more [P12].
                 self.snapshots.book.point(new.id).states = vec![self.state(id)];
+                self.check_hold(id);
                 let wait = self.group_wait();
                 self.schedule(wait, Event::Cut(id, new.id));
             }
-            (Command::Create(blkrepl_snapshots::NewPoint { id: point, .. }) | Command::Cut(point), Ok(_))
-                if is_current =>
-            {
+            (Command::Create(NewPoint { id: point, .. }) | Command::Cut(point), Ok(_)) if is_current => {
                 self.stats.saw(if matches!(asked.command, Command::Cut(_)) {
                     "point of a group made"
                 } else {
@@ -105,6 +104,25 @@ impl World {
             (_, Err(SnapshotError::Lapsed)) => self.stats.saw("hold lapsed"),
             _ => {}
         }
+    }
+
+    /// Writes are held for a cut, so all members have to hold the same [P1, P10].
+    fn check_hold(&mut self, id: NodeId) {
+        let Some(v) = self.volume().filter(|_| self.store_served(id).is_some()) else { return };
+        let state = self.state(id);
+        let others = v.in_sync.iter().filter(|m| self.node_ref(m.node).holds_all_of(**m));
+        let mut sectors = others.flat_map(|m| (0..).zip(&state).map(|(sector, tag)| (m.node, sector, *tag)));
+        let found = sectors.find(|(node, sector, tag)| {
+            let disk = &self.node_ref(*node).disk;
+            *sector < disk.sectors() && differ(disk.seen(*sector), *tag)
+        });
+        if let Some((other, sector, _)) = found {
+            self.broke(
+                Invariant::SnapshotContent,
+                format!("{id} would cut while {other} differs in sector {sector}"),
+            );
+        }
+        self.stats.saw("writes held");
     }
 
     fn check_changes(&mut self, asked: &Asked, since: PointId, until: Option<PointId>, changes: &ChangeSet) {
@@ -237,6 +255,15 @@ impl World {
         self.snapshots.book.allow(SNAPSHOT, EVICTED);
         self.snapshots.book.allow(ANY, ABSENT);
         self.snapshots.rolling_back = None;
+    }
+
+    /// True if this request, which has failed, was to write the store of a primary that serves as the only member.
+    pub(crate) fn is_alone_with_broken_store(&self, id: NodeId, op: &DiskOp) -> bool {
+        let n = self.node_ref(id);
+        let is_alone =
+            n.replica.as_ref().and_then(|r| r.config()).is_some_and(|config| config.in_sync == [n.me()]);
+        let writes_store = matches!(op, DiskOp::Write { blocks, .. } if blocks.start.0 >= STORE_START);
+        writes_store && is_alone && n.serves()
     }
 
     /// A primary proposes to give its store up.

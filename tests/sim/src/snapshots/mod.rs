@@ -69,4 +69,9 @@ impl Snapshots {
             is_read_out: false,
         }
     }
+
+    /// True once the operator has begun a verification.
+    pub(crate) fn has_verified(&self) -> bool {
+        self.verified_at > 0
+    }
 }

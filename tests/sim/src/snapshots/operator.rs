@@ -1,8 +1,6 @@
 //! An operator uses snapshots at any moment, and does not wait for one answer before the next command. When the faults
 //! and the clients have stopped, the operator reads every snapshot and every change set once more.
 
-use std::sync::Arc;
-
 use blkrepl_core::replica::{ClientOp, VerifyMode};
 use blkrepl_core::types::NodeId;
 use blkrepl_snapshots::{Command, Inventory, NewPoint, Origin, Point, PointId, PointKind};
@@ -34,13 +32,13 @@ impl World {
             self.stats.saw("rollback stuck");
             self.give_up_space();
         } else if is_striking {
-            self.choose_command(id, inventory.unwrap_or_default());
+            self.choose_command(id, &inventory.unwrap_or_default());
         } else if let (Stage::Ending { .. }, Some(inventory)) = (self.stage, inventory) {
             self.read_out(id, &inventory);
         }
     }
 
-    fn choose_command(&mut self, id: NodeId, inventory: Arc<Inventory>) {
+    fn choose_command(&mut self, id: NodeId, inventory: &Inventory) {
         let points: Vec<&Point> = inventory.points.iter().map(|listed| &listed.point).collect();
         let snapshots: Vec<&Point> =
             points.iter().copied().filter(|p| p.kind == PointKind::Snapshot).collect();
@@ -110,7 +108,7 @@ impl World {
     }
 
     /// `blkrepl volume verify --repair`, of the volume and its store.
-    fn verify(&mut self, id: NodeId) {
+    pub(super) fn verify(&mut self, id: NodeId) {
         let Some(geometry) = self.node_ref(id).replica.as_ref().map(|replica| replica.geometry()) else {
             return;
         };
@@ -122,7 +120,7 @@ impl World {
         }
     }
 
-    fn read_out(&mut self, id: NodeId, inventory: &Inventory) {
+    pub(super) fn read_out(&mut self, id: NodeId, inventory: &Inventory) {
         if inventory.rollback.is_some() || std::mem::replace(&mut self.snapshots.is_read_out, true) {
             return;
         }

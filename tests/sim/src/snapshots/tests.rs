@@ -1,1 +1,236 @@
-//! Scenarios.
+//! Schedules that seeds meet too rarely, step by step in the simulated cluster. Its checks judge each step.
+
+use blkrepl_core::types::NodeId;
+use blkrepl_snapshots::{Command, NewPoint, Origin, PointId};
+
+use super::checks::DIRECTORY_BLOCKS;
+use crate::client::{Client, Wish};
+use crate::clock::{MS, NEVER, S};
+use crate::content::{ROT, SECTORS};
+use crate::disk::STORE_SECTOR;
+use crate::fault::FaultSet;
+use crate::history::OpKind;
+use crate::operator::Force;
+use crate::options::{BLOCKS_MAX, Options};
+use crate::runner::run;
+use crate::world::{Stage, World};
+
+const FIRST: NodeId = NodeId(1);
+const SECOND: NodeId = NodeId(2);
+
+impl World {
+    /// Replicas in sync with a store, and clients that write only when they are told to. A node that is down or has
+    /// failed is started again. A resync goes block by block.
+    fn with_store(nodes: u8) -> Self {
+        let (data_nodes, blocks) = (Some(nodes), Some(BLOCKS_MAX));
+        let mut world =
+            Self::new(1, &Options { data_nodes, blocks, faults: FaultSet::NONE, ..Options::default() });
+        (world.shape.settings.intent_regions_max, world.shape.settings.resync_window_bytes) = (256, 4096);
+        world.until("the volume is served", |w| w.stage != Stage::Founding);
+        world.stage = Stage::Ending { at: NEVER, by: NEVER };
+        world.until("the replicas are in sync", Self::all_in_sync);
+        world.want_space();
+        while world.snapshots.wanted.is_some() {
+            world.reserve_space();
+            world.pass(100 * MS);
+        }
+        world.primary();
+        world
+    }
+
+    fn until(&mut self, what: &str, is_reached: impl Fn(&Self) -> bool) {
+        let by = self.now + 60 * S;
+        while !is_reached(self) {
+            self.step();
+            assert_eq!(self.violation, None);
+            assert!(self.now < by, "never: {what}");
+        }
+    }
+
+    fn pass(&mut self, time: u64) {
+        let end = self.now + time;
+        self.until("time passes", |w| w.now >= end);
+    }
+
+    /// Waits for a primary that has read its store.
+    fn primary(&mut self) -> NodeId {
+        let find = |w: &Self| {
+            w.ids().find(|id| w.reigns(*id) && w.node_ref(*id).driver.copier.inventory().is_some())
+        };
+        self.until("a primary has read its store", |w| find(w).is_some());
+        find(self).unwrap()
+    }
+
+    fn begin_write(&mut self, block: u64) {
+        let is_connected = |w: &Self| {
+            w.clients[0].connection.is_some_and(|c| w.node_ref(c.node).clients.contains_key(&c.conn))
+        };
+        self.until("the client is connected", is_connected);
+        self.ask(
+            0,
+            &Wish { kind: OpKind::Write, first: block * SECTORS, count: SECTORS, fua: false, again: None },
+        );
+    }
+
+    fn write(&mut self, blocks: impl IntoIterator<Item = u64>) {
+        for block in blocks {
+            self.begin_write(block);
+            self.until("the write is answered", |w| w.clients[0].is_done());
+        }
+    }
+
+    /// Has the primary carry a command out.
+    fn have(&mut self, command: Command) {
+        let id = self.primary();
+        self.command(id, command);
+        self.until("the command is answered", |w| w.node_ref(id).driver.commands.is_empty());
+    }
+
+    fn new_snapshot(&mut self) -> NewPoint {
+        let id = self.snapshots.book.add(self.geometry().store().unwrap().id, true, self.now);
+        NewPoint {
+            id,
+            name: id.0.to_string(),
+            time: 0,
+            origin: Origin::Manual,
+            group: 1,
+            keeps_content: true,
+        }
+    }
+
+    /// Takes a snapshot, and waits until the intent maps are clear and the change map is saved.
+    fn snapshot(&mut self) -> PointId {
+        let new = self.new_snapshot();
+        self.have(Command::Create(new.clone()));
+        self.pass(3 * S);
+        new.id
+    }
+
+    /// Reads every snapshot and every change set, and returns the number of points.
+    fn read_all(&mut self) -> usize {
+        let id = self.primary();
+        let inventory = self.node_ref(id).driver.copier.inventory().unwrap();
+        self.snapshots.is_read_out = false;
+        self.read_out(id, &inventory);
+        self.until("everything is read", Self::snapshots_are_done);
+        inventory.points.len()
+    }
+
+    fn has_seen(&self, what: &str) -> bool {
+        self.stats.coverage.contains_key(what)
+    }
+
+    /// The node is cut off for good.
+    fn lose(&mut self, id: NodeId) {
+        self.isolate(id, self.now + 1000 * S);
+        self.crash(id, false);
+    }
+}
+
+#[test]
+fn p9_the_changes_have_a_write_whose_mark_was_lost_in_a_crash_of_all_members() {
+    let mut world = World::with_store(2);
+    world.snapshot();
+    world.write([100]);
+    world.crash(FIRST, false);
+    world.crash(SECOND, false);
+    assert_eq!(world.read_all(), 1);
+    assert!(world.has_seen("changes told"));
+}
+
+#[test]
+fn p10_no_point_is_cut_before_an_unanswered_write_is_on_all_members_or_on_none() {
+    let mut world = World::with_store(3);
+    world.write((0..BLOCKS_MAX).step_by(16));
+    // The last block is compared last. Its write reaches only one secondary, and is not repeated.
+    world.link(FIRST, SECOND).blocked_until = world.now + 10 * S;
+    world.begin_write(BLOCKS_MAX - 1);
+    world.until("the write has landed", |w| w.node_ref(NodeId(3)).disk.seen(BLOCKS_MAX * SECTORS - 1) != 0);
+    world.lose(FIRST);
+    world.clients[0] = Client::new(3, &mut world.rng);
+    let primary = world.primary();
+    assert!(world.node_ref(primary).replica.as_ref().unwrap().status().comparing);
+    let new = world.new_snapshot();
+    world.have(Command::Hold(new));
+    assert!(world.has_seen("writes held"));
+}
+
+#[test]
+fn p15_a_forced_promotion_in_the_middle_of_a_resync_leaves_no_snapshot() {
+    let mut world = World::with_store(2);
+    world.snapshot();
+    let back = world.now + 20 * S;
+    world.isolate(SECOND, back);
+    world.write((0..64).step_by(4));
+    assert!(world.now < back);
+    // The resync brings the new blocks first, and the copies of the old blocks last.
+    world.until("the resync has begun", |w| w.node_ref(SECOND).disk.seen(0) != 0);
+    world.lose(FIRST);
+    world.pass(3 * S);
+    assert!(world.ask_promote(SECOND, Force::AlsoInconsistent));
+    assert_eq!(world.read_all(), 0);
+}
+
+#[test]
+fn p16_the_changes_have_a_block_that_a_verification_has_repaired() {
+    let mut world = World::with_store(2);
+    world.snapshot();
+    world.node(SECOND).disk.rot(5 * SECTORS);
+    world.verify(FIRST);
+    world.until("the block is repaired", |w| !w.snapshots.repairs.is_empty());
+    assert_eq!(world.node_ref(SECOND).disk.seen(5 * SECTORS) & ROT, 0);
+    world.snapshot();
+    assert_eq!(world.read_all(), 2);
+    assert!(world.has_seen("changes told across a repair"));
+}
+
+#[test]
+fn the_only_member_gives_a_broken_store_up_and_the_write_succeeds() {
+    let mut world = World::with_store(2);
+    world.write([0]);
+    world.snapshot();
+    world.lose(SECOND);
+    world.write([100]);
+    world.node(FIRST).disk.defects.store_broken_until = NEVER;
+    let unknown = world.stats.unknown;
+    world.write([0]);
+    assert_eq!((world.geometry().store(), world.stats.unknown), (None, unknown));
+}
+
+#[test]
+fn a_lost_store_is_resynced_and_serves_its_snapshots_after_a_failover() {
+    let mut world = World::with_store(2);
+    world.write([0]);
+    world.snapshot();
+    world.write([0]);
+    world.crash(SECOND, true);
+    world.node(SECOND).disk.remove_store();
+    world.until("the replicas are in sync", World::all_in_sync);
+    assert!(
+        (0..4 * SECTORS).any(|n| world
+            .node_ref(SECOND)
+            .disk
+            .seen(STORE_SECTOR + DIRECTORY_BLOCKS * SECTORS + n)
+            != 0)
+    );
+    world.pass(S);
+    world.lose(FIRST);
+    assert_eq!(world.read_all(), 1);
+    assert!(world.has_seen("snapshot read"));
+}
+
+#[test]
+fn without_faults_the_operator_does_everything_and_no_client_sees_an_error() {
+    let mut stats = crate::Stats::default();
+    for seed in 1..=5 {
+        let outcome = run(seed, &Options { snapshots: true, faults: FaultSet::NONE, ..Options::default() });
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        stats.add(&outcome.stats);
+    }
+    for what in
+        ["point made", "point deleted", "snapshot read", "snapshot evicted", "changes told", "rolled back"]
+    {
+        assert!(stats.coverage.contains_key(what), "{what}: {stats:?}");
+    }
+    assert!(!stats.coverage.contains_key("error answered"));
+}
