@@ -7,7 +7,7 @@ use blkrepl_core::types::{Fingerprint, Growth, Incarnation, Member, Reign, Store
 use blkrepl_disks::drbd::DiskOwner;
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::store::StoreRoom;
-use blkrepl_snapshots::{Inventory, NewPoint, PointId};
+use blkrepl_snapshots::{NewPoint, PointId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::reports::OwnReplicas;
@@ -108,8 +108,6 @@ pub(crate) struct Growing {
 pub(crate) enum SpaceStep {
     /// Check the place of the store, and measure its room; change nothing.
     Look,
-    /// Only report the points, if the replica is primary.
-    List,
     /// Start preparing this store, whatever became of an earlier try.
     Begin(Store),
     /// Continue preparing this store, unless that has failed, or another size is being prepared.
@@ -131,8 +129,6 @@ pub(crate) struct SpaceReport {
     pub pending: Option<u64>,
     /// The replica's progress; `None` if the replica does not run.
     pub growth: Option<StoreGrowth>,
-    /// The points, after the step `List`, once the primary has read its store.
-    pub inventory: Option<Inventory>,
 }
 
 /// The state of a volume's verifications, which nodes keep and exchange.

@@ -207,10 +207,10 @@ fn calls_about_a_volume_keep_their_lines() {
 fn calls_of_a_reservation_keep_their_lines() {
     let report = concat!(
         r#"{"Space":{"member":$MEMBER,"obstacle":null,"room":{"path":"/s","most":3,"spare":2,"modest":1,"#,
-        r#""advice":"free some","remark":null},"pending":9,"growth":null,"inventory":null}}"#
+        r#""advice":"free some","remark":null},"pending":9,"growth":null}}"#
     );
     let store = r#"{"id":1,"size":9}"#;
-    let steps = [r#""Look""#, r#""List""#, r#"{"Begin":$S}"#, r#"{"GoOn":$S}"#, r#"{"Cancel":9}"#];
+    let steps = [r#""Look""#, r#"{"Begin":$S}"#, r#"{"GoOn":$S}"#, r#"{"Cancel":9}"#];
     for step in steps.map(|step| step.replace("$S", store)) {
         let sent = r#"{"Reserve":{"volume":$VOLUME,"known":5,"step":$STEP}}"#.replace("$STEP", &step);
         check(Reserve { volume: value("$VOLUME"), known: value("5"), step: value(&step) }, &sent, report);

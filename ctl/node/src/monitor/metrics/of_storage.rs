@@ -35,7 +35,12 @@ pub(super) fn fill(sheet: &mut Sheet, state: &ClusterState, capacity: &Capacity)
         if let (Some(volume), Some(taken)) = (state.volumes.get(volume), place.taken_bytes) {
             let pool = place.pool.as_deref().unwrap_or_default();
             let labels = &[("volume", volume.name.as_str()), ("pool", pool), ("path", &escaped(&place.path))];
-            sheet.gauge("replica_taken_bytes", labels, taken as f64, "Bytes that this node's replica takes.");
+            sheet.gauge(
+                "replica_taken_bytes",
+                labels,
+                taken as f64,
+                "Bytes that this node's replica takes, with its snapshot space.",
+            );
         }
     }
 }

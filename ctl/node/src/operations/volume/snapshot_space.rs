@@ -242,9 +242,8 @@ async fn inventory(ops: &Operations, volume: VolumeId) -> Option<Inventory> {
     while Instant::now() < end {
         let state = ops.state();
         let primary = state.volumes.get(&volume).filter(|record| size_of(record) > 0)?.primary?;
-        let call = calls::Reserve { volume, known: state.applied, step: SpaceStep::List };
-        let report = ops.cluster.call(primary.node, call, CALL_TIMEOUT).await;
-        if let Some(inventory) = report.ok().and_then(|report| report.inventory) {
+        let answer = ops.cluster.call(primary.node, calls::SnapshotInventory { volume }, CALL_TIMEOUT).await;
+        if let Ok(inventory) = answer {
             return Some(inventory);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -272,8 +271,12 @@ async fn give_up(ops: &Arc<Operations>, name: &str, dry_run: bool) -> Result<Don
         return Ok(done(&ops.cluster, id, format!("volume {name} has no snapshot space")));
     }
     ops.cluster.check_quorum().await?;
-    let loss =
+    let mut loss =
         format!("its {} of snapshot space{}", bytes(size), loss(name, inventory(ops, id).await.as_ref())?);
+    if state.schedule_of(id).is_some() {
+        loss +=
+            ". Its schedule reserves new space for the next snapshot; see `blkrepl snapshot schedule --help`";
+    }
     if dry_run {
         let text = format!("volume {name} would lose {loss}");
         return Ok(Done { size: Some(size), ..done(&ops.cluster, id, text) });

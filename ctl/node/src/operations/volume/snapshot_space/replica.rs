@@ -87,7 +87,7 @@ impl Handler<calls::Reserve> for Operations {
             state.volumes.get(&volume).ok_or_else(|| format!("{} knows no such volume", self.config.name))?;
         let (committed, pending) = (record.geometry.store(), self.preparations.get(volume));
         let handle = self.volumes.handle(volume).filter(|handle| !handle.is_stopped());
-        let (mut obstacle, mut room, mut inventory) = (None, None, None);
+        let (mut obstacle, mut room) = (None, None);
         match (step, &handle) {
             (SpaceStep::Look, _) => {
                 let place =
@@ -104,7 +104,6 @@ impl Handler<calls::Reserve> for Operations {
                 }
             }
             (_, None) => {}
-            (SpaceStep::List, Some(handle)) => inventory = handle.inventory().as_deref().cloned(),
             // Another command has committed its store, or has taken the preparation over.
             (SpaceStep::Begin(store) | SpaceStep::GoOn(store), _)
                 if committed.is_some_and(|has| has.id != store.id || has.size >= store.size) => {}
@@ -125,7 +124,7 @@ impl Handler<calls::Reserve> for Operations {
         }
         let pending = self.preparations.get(volume).map(|store| store.size);
         let growth = handle.map(|handle| handle.status().store_growth.clone());
-        Ok(Box::new(SpaceReport { member: self.cluster.me(), obstacle, room, pending, growth, inventory }))
+        Ok(Box::new(SpaceReport { member: self.cluster.me(), obstacle, room, pending, growth }))
     }
 }
 
