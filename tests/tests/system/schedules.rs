@@ -76,6 +76,11 @@ fn a_schedule_goes_on_under_another_leader_and_prunes_only_its_own() {
         ensure!(ask(cluster, other, "snapshot list vol0")?.contains("vol0@by-hand"));
         cluster.restart(&leader)?;
 
+        cluster.wait_volumes_in_sync(other, &["vol0", "wal"], LIMIT)?;
+        let last = wait_kept(cluster, other, 2, "")?;
+        ask(cluster, other, "volume set wal --snapshot-space none --yes")?;
+        wait_kept(cluster, other, 2, &last)?;
+
         let (exported, file) = (ask(cluster, other, "export")?, cluster.dir().join("cluster.toml"));
         ensure!(exported.contains("[schedule.vol0]\nwith = [\"wal\"]\nkeep = \"2x1s\"\n"), "{exported}");
         ask(cluster, other, "snapshot schedule vol0,wal,ill --off")?;

@@ -97,13 +97,6 @@ async fn turn(ops: &Arc<Operations>, schedule: &Schedule, name: &str) -> Result<
     let state = ops.state();
     let volumes: Vec<&VolumeRecord> =
         schedule.volumes.iter().filter_map(|id| state.volumes.get(id)).collect();
-    // Reserve nothing here: an operator, or a broken disk, has given the space up.
-    if let Some(VolumeRecord { name, .. }) = volumes.iter().find(|one| one.geometry.store().is_none()) {
-        return Err(format!(
-            "volume {name} has no snapshot space; `blkrepl snapshot create {name}` reserves it again"
-        )
-        .into());
-    }
     let points = points_of(ops, &volumes).await?;
     // That may have waited for a failover.
     if !is_in_force(ops, schedule) || name_at(&schedule.keep, wall_ms() / 1000) != name {
@@ -156,7 +149,13 @@ async fn take(
         origin: Origin::Schedule,
         ..SnapshotCreate::default()
     };
-    match create(ops, &request).await {
+    let mut created = create(ops, &request).await;
+    // A volume that has lost its snapshot space gets some again, which takes several steps.
+    while created.as_ref().is_ok_and(|done| done.again) && is_in_force(ops, schedule) {
+        sleep(POLL_INTERVAL).await;
+        created = create(ops, &request).await;
+    }
+    match created {
         // Look again: an earlier leader was quicker, or has left a part of the group.
         Err(refusal) if refusal.kind == RefusalKind::Exists => {
             let points = points_of(ops, volumes).await?;
