@@ -263,7 +263,7 @@ impl World {
         let is_alone =
             n.replica.as_ref().and_then(|r| r.config()).is_some_and(|config| config.in_sync == [n.me()]);
         let writes_store = matches!(op, DiskOp::Write { blocks, .. } if blocks.start.0 >= STORE_START);
-        writes_store && is_alone && n.serves()
+        writes_store && is_alone && n.serves() && !n.driver.awaits_join
     }
 
     /// A primary proposes to give its store up.
@@ -342,6 +342,8 @@ impl World {
         if store(old) != store(new) {
             (snapshots.rolling_back, snapshots.has_gaps) = (None, false);
             snapshots.lost_stores.clear();
+            // The id of a store that was given up is never used again.
+            snapshots.wanted.take_if(|(wanted, _)| Some(wanted.id) == store(old));
         }
         if new.lineage != old.lineage {
             // The points of the promoted replica count, also those that were deleted while it was away.

@@ -2,13 +2,14 @@
 
 use blkrepl_core::types::NodeId;
 use blkrepl_snapshots::{Command, NewPoint, Origin, PointId};
+use blkrepl_tests::depth;
 
 use super::checks::DIRECTORY_BLOCKS;
 use crate::client::{Client, Wish};
 use crate::clock::{MS, NEVER, S};
 use crate::content::{ROT, SECTORS};
 use crate::disk::STORE_SECTOR;
-use crate::fault::FaultSet;
+use crate::fault::{FaultKind, FaultSet};
 use crate::history::OpKind;
 use crate::operator::Force;
 use crate::options::{BLOCKS_MAX, Options};
@@ -233,4 +234,13 @@ fn without_faults_the_operator_does_everything_and_no_client_sees_an_error() {
         assert!(stats.coverage.contains_key(what), "{what}: {stats:?}");
     }
     assert!(!stats.coverage.contains_key("error answered"));
+}
+
+#[test]
+fn snapshots_outlive_crashes_and_power_losses() {
+    let always = FaultSet::of(&[FaultKind::Crash, FaultKind::PowerLossAll, FaultKind::StoreRot]);
+    for seed in depth::seed()..depth::seed() + depth::rounds(5) {
+        let outcome = run(seed, &Options { snapshots: true, always, ..Options::default() });
+        assert_eq!(outcome.violation, None, "seed {seed}");
+    }
 }

@@ -50,6 +50,7 @@ fn some_seeds_of_each_simulator_are_clean() -> Result<()> {
     seeds(SIM, "", 100)?;
     seeds(SIM, "--services --ops 50", 5)?;
     seeds(SIM, "--restores", 20)?;
+    seeds(SIM, "--snapshots", 10)?;
     seeds(SIM, "--lockstep", 10)?;
     seeds(SIM_CONTROL, "", 10)
 }
@@ -70,6 +71,15 @@ fn large_volumes() -> Result<()> {
 #[ignore = "many seeds: tests/run"]
 fn restored_disks() -> Result<()> {
     many_seeds(SIM, "--restores", 300)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn snapshots() -> Result<()> {
+    many_seeds(SIM, "--snapshots", 160)?;
+    many_seeds(SIM, "--snapshots --restores --ops 300", 40)?;
+    many_seeds(SIM, "--snapshots --blocks 1024 --ops 300", 10)?;
+    many_seeds(SIM, "--snapshots --lockstep --ops 300", 10)
 }
 
 #[test]
@@ -97,6 +107,7 @@ fn whole_clusters_with_real_raft() -> Result<()> {
 #[ignore = "many seeds: tests/run"]
 fn a_seed_is_the_same_run_in_another_process() -> Result<()> {
     same_twice(SIM, &format!("--first {} --hashes 50", depth::seed()), 50)?;
+    same_twice(SIM, &format!("--snapshots --ops 300 --first {} --hashes 5", depth::seed()), 5)?;
     same_traces(SIM_CONTROL, "")?;
     same_traces(SIM, "--lockstep")
 }
