@@ -208,7 +208,10 @@ impl Vm {
         let done = self.run(&format!("{given}\n{COMMON}\n{script}"), limit);
         let done = done.with_context(|| self.consoles())?;
         // The script is too long to be repeated in a message.
-        let said = || format!("exit code {}\n{}\n{}", done.code(), done.stdout, done.stderr);
+        // Its last complaint comes first, because a summary of failures keeps only the first lines.
+        let complaints = done.stderr.split("== the state of the machine").next().unwrap_or_default();
+        let last = complaints.lines().next_back().unwrap_or_default();
+        let said = || format!("exit code {}: {last}\n{}\n{}", done.code(), done.stdout, done.stderr);
         ensure!(done.code() == 0, "{}\n{}", said(), self.consoles());
         Ok(done.stdout)
     }

@@ -16,6 +16,7 @@ tell() {
     set +x
     [ "$1" -ne 0 ] || return 0
     {
+        echo "== the state of the machine"
         tail -n 20 /root/*.log
         dmesg | tail -n 30
         ps -N --pid 2 --ppid 2 -o pid,stat,wchan:20,args
