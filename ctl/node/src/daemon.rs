@@ -165,6 +165,7 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
     leaving.send_replace(true);
     if failure.is_none() {
         services::hand_over(cluster).await;
+        attachments::end_left(attachments).await;
     }
     let late = volumes.stop(STOP_TIMEOUT).await;
     if let Some(nbd) = sockets.nbd {

@@ -447,6 +447,21 @@ fn an_attachment_ends_by_itself_three_seconds_after_its_client() {
     });
 }
 
+/// The restarted primary would wait a minute for the client, and refuse to delete the volume meanwhile.
+#[test]
+fn a_node_that_stops_ends_the_attachment_of_a_client_that_has_just_gone() -> Result<()> {
+    let mut cluster = Cluster::start(ClusterOptions::plain(1 << 20, 1).in_memory())?;
+    let node = cluster.wait_primary(LIMIT)?;
+    blkrepl_tests::verify::connect_any(&cluster.targets()?, LIMIT)?.write(0, &[1; 4096])?;
+    std::thread::sleep(Duration::from_secs(1));
+    cluster.stop_node(&node)?;
+    cluster.restart(&node)?;
+    cluster.wait_primary(LIMIT)?;
+    let shown = cluster.cli(&node, &["volume", "show", cluster.volume()])?.ok()?.text();
+    ensure!(shown.contains("no client host is attached"), "{shown}");
+    Ok(())
+}
+
 /// Limits that are not the defaults, each of which shows.
 const LIMITS: &str = "[nbd]\nconnections_max = 3\nconnections_per_client_max = 2\nhandshake_timeout_s = 4\n\
                       idle_timeout_s = 12\n";

@@ -683,9 +683,9 @@ async fn change(attachments: &Attachments, op: ClusterOp) -> Result<(), Refusal>
 }
 
 /// Reconciles the recorded attachment of a volume served here with its connections. Ends the attachment of a client
-/// that has been gone for a while (another client that arrives sooner ends it itself), and attaches the one writer that
+/// that has been gone for `delay` (another client that arrives sooner ends it itself), and attaches the one writer that
 /// was left when the volume stopped being shared.
-async fn settle(attachments: &Attachments, volume: VolumeId) {
+async fn settle(attachments: &Attachments, volume: VolumeId, delay: Duration) {
     let gate = attachments.of(volume, |connected| Arc::clone(&connected.gate));
     let _turn = gate.lock().await;
     let (state, me) = (attachments.cluster.state(), attachments.cluster.me());
@@ -704,7 +704,7 @@ async fn settle(attachments: &Attachments, volume: VolumeId) {
         }
         return;
     };
-    let Some(before) = Instant::now().checked_sub(DETACH_DELAY) else { return };
+    let Some(before) = Instant::now().checked_sub(delay) else { return };
     if !attachments.of(volume, |connected| connected.is_over(&attachment.client, before)) {
         return;
     }
@@ -726,13 +726,22 @@ pub(crate) async fn sweep(attachments: Arc<Attachments>) {
             _ = ticks.tick() => {}
             () = attachments.unrecorded.notified() => {}
         }
-        let state = attachments.cluster.state();
-        for record in
-            state.volumes.values().filter(|v| !v.shared && v.primary == Some(attachments.cluster.me()))
-        {
-            settle(&attachments, record.id).await;
-        }
+        settle_all(&attachments, DETACH_DELAY).await;
     }
+}
+
+async fn settle_all(attachments: &Attachments, delay: Duration) {
+    let (state, me) = (attachments.cluster.state(), attachments.cluster.me());
+    for record in state.volumes.values().filter(|v| !v.shared && v.primary == Some(me)) {
+        settle(attachments, record.id, delay).await;
+    }
+}
+
+/// Before this node stops: ends the attachments whose clients have just gone. The next primary could not tell that
+/// they have, and would keep other hosts out, and the volume from being deleted, for a minute.
+pub(crate) async fn end_left(attachments: &Attachments) {
+    let _without_a_quorum =
+        tokio::time::timeout(HOLDER_TIMEOUT, settle_all(attachments, Duration::ZERO)).await;
 }
 
 #[cfg(test)]

@@ -101,6 +101,7 @@ first_boot() {
     mkfs.ext4 -q -L client /dev/blkrepl/fs
     systemctl stop blkrepl-map@fs
     [ "$(lvs --noheadings -o data_percent vg2/thin | cut -d. -f1)" -lt 50 ] || die "mkfs has filled the thin pool"
+    within 180 says 'no client host is attached' blkrepl volume show fs
     lvchange -q --setautoactivation n "$(lv vg1 db)"
     # The machine lacks the unit that does this at shut-down, and LVM's event daemon would not stop.
     vgchange -q --monitor n
