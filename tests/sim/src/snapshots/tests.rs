@@ -1,5 +1,8 @@
 //! Schedules that seeds meet too rarely, step by step in the simulated cluster. Its checks judge each step.
 
+use std::time::Duration;
+
+use blkrepl_core::replica::DiskOp;
 use blkrepl_core::types::NodeId;
 use blkrepl_snapshots::{Command, NewPoint, Origin, PointId};
 use blkrepl_tests::depth;
@@ -11,22 +14,24 @@ use crate::content::{ROT, SECTORS};
 use crate::disk::STORE_SECTOR;
 use crate::fault::{FaultKind, FaultSet};
 use crate::history::OpKind;
+use crate::node::Pending;
 use crate::operator::Force;
 use crate::options::{BLOCKS_MAX, Options};
 use crate::runner::run;
-use crate::world::{Stage, World};
+use crate::world::{NodeEvent, Stage, World};
 
 const FIRST: NodeId = NodeId(1);
 const SECOND: NodeId = NodeId(2);
 
 impl World {
     /// Replicas in sync with a store, and clients that write only when they are told to. A node that is down or has
-    /// failed is started again. A resync goes block by block.
+    /// failed is started again. A resync goes chunk by chunk.
     fn with_store(nodes: u8) -> Self {
         let (data_nodes, blocks) = (Some(nodes), Some(BLOCKS_MAX));
         let mut world =
             Self::new(1, &Options { data_nodes, blocks, faults: FaultSet::NONE, ..Options::default() });
         (world.shape.settings.intent_regions_max, world.shape.settings.resync_window_bytes) = (256, 4096);
+        world.shape.settings.peer_timeout = Duration::from_secs(1);
         world.until("the volume is served", |w| w.stage != Stage::Founding);
         world.stage = Stage::Ending { at: NEVER, by: NEVER };
         world.until("the replicas are in sync", Self::all_in_sync);
@@ -142,18 +147,30 @@ fn p9_the_changes_have_a_write_whose_mark_was_lost_in_a_crash_of_all_members() {
 #[test]
 fn p10_no_point_is_cut_before_an_unanswered_write_is_on_all_members_or_on_none() {
     let mut world = World::with_store(3);
-    world.write((0..BLOCKS_MAX).step_by(16));
-    // The last block is compared last. Its write reaches only one secondary, and is not repeated.
+    // The write reaches only one secondary, and its client does not repeat it.
     world.link(FIRST, SECOND).blocked_until = world.now + 10 * S;
-    world.begin_write(BLOCKS_MAX - 1);
-    world.until("the write has landed", |w| w.node_ref(NodeId(3)).disk.seen(BLOCKS_MAX * SECTORS - 1) != 0);
-    world.lose(FIRST);
+    world.begin_write(0);
+    world.until("the write has landed", |w| w.node_ref(NodeId(3)).disk.seen(0) != 0);
+    world.crash(FIRST, false);
     world.clients[0] = Client::new(3, &mut world.rng);
-    let primary = world.primary();
-    assert!(world.node_ref(primary).replica.as_ref().unwrap().status().comparing);
+    let comparing = |w: &World| {
+        let is_comparison =
+            |p: &&Pending| matches!(p.request.op, DiskOp::Read { blocks, .. } if blocks.start.0 == 0);
+        let id = [SECOND, NodeId(3)].into_iter().find(|id| w.reigns(*id))?;
+        Some((id, w.node_ref(id).pending.iter().find(is_comparison)?.request.id))
+    };
+    world.until("the new primary compares the block", |w| comparing(w).is_some());
+    // That read takes until the copier has been asked for a cut.
+    let (primary, op) = comparing(&world).unwrap();
+    let slow = world.node(primary).take_pending(op).unwrap();
+    assert_eq!(world.primary(), primary);
     let new = world.new_snapshot();
-    world.have(Command::Hold(new));
-    assert!(world.has_seen("writes held"));
+    world.command(primary, Command::Hold(new));
+    world.pass(10 * MS);
+    assert!(!world.has_seen("writes held"));
+    world.node(primary).pending.push(slow);
+    world.at_node(MS, primary, NodeEvent::Disk(op));
+    world.until("the writes are held", |w| w.has_seen("writes held"));
 }
 
 #[test]
