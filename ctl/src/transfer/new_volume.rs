@@ -20,9 +20,9 @@ use crate::run::Invocation;
 const UNFINISHED: &str = ".unfinished-";
 /// This many bytes of a name, [`UNFINISHED`] and eight digits make the longest name that a volume can have.
 const STEM_LEN_MAX: usize = 44;
-/// How long the asked node may take to learn what the cluster has committed.
+/// How long the asked node may take to learn of a new name, or that a writer has left.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Creates a volume, and waits until it is served.
 pub(crate) fn create_volume(invocation: &Invocation, request: &request::VolumeCreate) -> Result<Done> {
@@ -111,11 +111,11 @@ impl<'a> NewVolume<'a> {
             Found::Unfinished => format!("volume {name} was unfinished, and is whole now"),
         };
         if self.found != Found::Unfinished {
-            self.rename(name, working)?;
+            let empty = |why| format!("{why}. Volume {name} exists, but is still empty; repeat the command");
+            self.rename(name, working).map_err(|error| retold(&error, empty))?;
         }
         if let Err(error) = self.write(content) {
-            let delete = request::VolumeDelete { volume: working.clone(), lost: false, dry_run: false };
-            if !self.exists() && self.invocation.finish(&delete.into(), ANSWER_TIMEOUT, None).is_ok() {
+            if !self.exists() && self.delete().is_ok() {
                 return Err(retold(&error, |why| format!("{why}. Volume {name} was not created")));
             }
             return Err(self.unfinished(&error));
@@ -134,6 +134,20 @@ impl<'a> NewVolume<'a> {
         content(&mut writer)?;
         writer.flush()?;
         go_on(self.interrupt)
+    }
+
+    /// Deletes the volume as soon as the attachment of this command's writer has ended.
+    fn delete(&self) -> Result<Done, Refusal> {
+        let delete = request::VolumeDelete { volume: self.working_name.clone(), lost: false, dry_run: false };
+        let begun = Instant::now();
+        loop {
+            match self.invocation.ask(&delete) {
+                Err(refusal) if refusal.kind == RefusalKind::InUse && begun.elapsed() < CATCH_UP_TIMEOUT => {
+                    std::thread::sleep(POLL_INTERVAL);
+                }
+                answer => return answer,
+            }
+        }
     }
 
     /// Renames the volume, and waits until the asked node knows the new name.

@@ -18,10 +18,11 @@ use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT};
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::netns::{self, Bridge};
 use blkrepl_tests::proc::{self, Finished, refused};
+use blkrepl_tests::status;
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 /// The only node of the second cluster.
@@ -187,6 +188,11 @@ impl<'f> Site<'f> {
 fn a_chain_arrives_whole_and_nothing_else_arrives() {
     with_fleet("snapshot_stream_chain", |fleet| {
         let mut site = Site::start(fleet, 16 * MIB)?;
+        for node in ["n1", FAR] {
+            // A busy machine must not cause a failover here.
+            let socket = site.fleet.home(node).join("admin.sock");
+            status::ask::<Value>(&socket, &json!({"op": "set_lease", "ms": 10_000}))?;
+        }
         site.write(MIB + 512, 3 * MIB)?;
         site.write(16 * MIB - 4096, 4096)?;
         site.ok("n1", "snapshot create db@mon")?;
