@@ -7,6 +7,7 @@ mod verbs;
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::cluster::{COMMAND_LIMIT, Cluster, ClusterOptions, FAILOVER_LIMIT};
@@ -49,9 +50,13 @@ fn points(cluster: &Cluster, node: &str, volume: &str) -> Result<Vec<String>> {
     Ok(listed["points"].as_array().context("no points")?.iter().map(line).collect())
 }
 
-/// Sends one request to a node's admin socket, and returns the result of a request that has succeeded.
 fn request(cluster: &Cluster, node: &str, request: &Value) -> Result<Value> {
-    let mut stream = UnixStream::connect(cluster.node(node)?.admin)?;
+    request_at(&cluster.node(node)?.admin, request)
+}
+
+/// Sends one request to an admin socket, and returns the result of a request that has succeeded.
+fn request_at(socket: &Path, request: &Value) -> Result<Value> {
+    let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(COMMAND_LIMIT))?;
     writeln!(stream, "{request}")?;
     let mut line = String::new();

@@ -5,8 +5,9 @@ use blkrepl_tests::cluster::FAILOVER_LIMIT;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::wait::wait_for;
 use rustix::process::Signal;
+use serde_json::json;
 
-use super::{MIB, check, write};
+use super::{MIB, check, request_at, write};
 
 /// The volume `db` as it should be, and each of its snapshots.
 struct Expected {
@@ -42,6 +43,9 @@ fn snapshots_outlive_failover_resync_resize_a_replaced_node_and_a_crash_of_all()
         fleet.serve("db1")?;
         fleet.join("db2", "db1", &[])?;
         fleet.join("wit3", "db1", &["--witness"])?;
+        // A healthy primary must stay while the test reads and writes, also on a busy machine.
+        let (admin, lease) = (fleet.home("db1").join("admin.sock"), json!({"op": "set_lease", "ms": 4000}));
+        wait_for("a long lease", FAILOVER_LIMIT, || request_at(&admin, &lease))?;
         let create = ["volume", "create", "db", "--size", "2MiB", "--replicas", "db1,db2"];
         wait_for("a volume", FAILOVER_LIMIT, || fleet.ask("db1", &create)?.ok())?;
         move_to(fleet, "db1")?;

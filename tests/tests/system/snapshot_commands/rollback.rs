@@ -82,6 +82,7 @@ fn a_device_is_in_the_way_and_notices_later(cluster: &Cluster, content: &[u8]) -
 /// Halts a rollback by freezing the secondary, and then kills the primary. Returns its name.
 fn its_primary_is_killed(cluster: &mut Cluster) -> Result<String> {
     cluster.set_peer_timeout(Duration::from_secs(300))?;
+    cluster.wait_in_sync(SYNC_LIMIT)?;
     let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
     let begin = json!({"op": "snapshot_rollback", "volumes": ["vol0"], "name": "old"});
     wait_for("a rollback that has not ended before the freeze", SYNC_LIMIT, || {
@@ -111,6 +112,9 @@ fn its_primary_is_killed(cluster: &mut Cluster) -> Result<String> {
     })?;
     cluster.kill(&primary)?;
     cluster.signal(&secondary, Signal::CONT)?;
+    // The next primary would wait just as long for the dead one.
+    let shorten = "volume set vol0 --peer-timeout 2s";
+    wait_for("a short peer timeout", FAILOVER_LIMIT, || says(cluster, "n3", shorten, &[]))?;
     ensure!(repeated.wait(SYNC_LIMIT)?.success(), "{}", repeated.output());
     Ok(primary)
 }
