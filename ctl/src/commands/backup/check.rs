@@ -51,7 +51,7 @@ impl BackupCheckArgs {
             .print(&view, || format!("{}{} of {all} backups are intact", view.text(), all - damaged))?;
         ensure!(
             damaged == 0,
-            "{damaged} of {all} backups cannot be restored. Check the disk below {}, and then make a backup with --full",
+            "{damaged} of {all} backups cannot be restored. Check the disk below {}, and make a backup with --full",
             view.directory
         );
         Ok(())

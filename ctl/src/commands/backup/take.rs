@@ -127,6 +127,7 @@ impl Job<'_> {
             return skip(format!("no backup is due: {} has one of {}", self.to.display(), when::shown(time)));
         }
         let points = Points::of(invocation, &directory, self.volumes, interrupt);
+        points.tidy(&directory).map_err(|refusal| failed(refusal.into()))?;
         let taken = self.take(invocation, &mut directory, &points, &volumes, interrupt);
         if taken.is_err()
             && let Err(error) = delete_unneeded(&mut directory)
@@ -181,7 +182,6 @@ impl Job<'_> {
         volumes: &[&VolumeView],
         interrupt: &Interrupt,
     ) -> Result<Taken> {
-        points.tidy(directory)?;
         // This makes room on a full disk, if --keep has become shorter. If it fails, the backup is still worth trying.
         let pruned = self.prune(directory, interrupt).unwrap_or_default();
         // The time names the backup, so two must not share a second.

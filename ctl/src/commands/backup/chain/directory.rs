@@ -29,8 +29,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Opens the directory for this process alone. Makes it if need be, but not its parent: that may be a file system
-    /// which is not mounted.
+    /// Opens the directory for this process alone. Makes it if need be, but not its parent, whose absence suggests a
+    /// typing error or a file system that is not mounted.
     pub(crate) fn for_writing(path: &Path, interrupt: &Interrupt) -> Result<Self> {
         let shown = path.display();
         match DirBuilder::new().mode(0o700).create(path) {
