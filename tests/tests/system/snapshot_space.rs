@@ -119,6 +119,12 @@ fn reserving(fleet: &mut Fleet) -> Result<()> {
     refused(fleet, "volume set db --snapshot-space 8MiB", &["n2:", "may hold data", "`store`"])?;
     ensure!(fs::read(&two)? == b"precious" && !one.exists());
     fs::remove_file(&two)?;
+    // n2 has the room, but fails while it prepares. Both nodes free what they took.
+    let in_the_way = fleet.home("n2/db.meta-store");
+    fs::create_dir(&in_the_way)?;
+    refused(fleet, "volume set db --snapshot-space 8MiB", &["n2:", "its log says more"])?;
+    fs::remove_dir(&in_the_way)?;
+    no_store_in(&[&fleet.home("n1"), &fleet.home("n2")])?;
     says(fleet, "volume set db --snapshot-space 8MiB --dry-run", &["would have 8 MiB"])?;
     ensure!(!one.exists());
     write(fleet, 1)?;
