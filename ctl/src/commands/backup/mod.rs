@@ -32,6 +32,7 @@ use crate::run::Invocation;
 /// The volumes may be in use. The command takes a snapshot, and writes it as a qcow2 file that rests on the previous
 /// backup. `qemu-img` opens these files without blkrepl. The command needs `qemu-img` and `qemu-nbd`.
 #[derive(Debug, Args)]
+#[command(override_usage = "blkrepl backup [OPTIONS] <VOLUMES> --to <DIR>\n       blkrepl backup <COMMAND>")]
 #[command(subcommand_negates_reqs = true, after_help = examples(&[
     ("Back up vol0", "blkrepl backup vol0 --to /mnt/backup/vol0"),
     (
