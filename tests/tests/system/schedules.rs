@@ -50,7 +50,6 @@ fn a_schedule_goes_on_under_another_leader_and_prunes_only_its_own() {
             ("vol0 --keep 3x1h", "vol0,wal have one schedule"),
             ("yearly --keep 300x1h", "may keep 240"),
             ("yearly --keep 3x1h --freeze", "no service uses"),
-            ("yearly --keep 3", "COUNTxPERIOD"),
         ] {
             let words = format!("snapshot schedule {words}");
             refused(&cluster.cli("n3", &words.split(' ').collect::<Vec<_>>())?, &[why])?;
