@@ -125,7 +125,7 @@ fn between_hooks(hosts: &Hosts<'_>) -> Result<()> {
     create(cluster, "near,far@good")?.ok()?;
     noted(cluster, "+good -good")?;
     let image = cluster.dir().join("good.img").display().to_string();
-    let uri = format!("nbd+unix:///near@good?socket={}", cluster.node("n1")?.unix()?);
+    let uri = cluster.node("n1")?.unix()?.replacen("///vol0", "///near@good", 1);
     proc::run_ok("nbdcopy", &[&uri, &image], COMMAND_LIMIT)?;
     ensure!(is_clean(Path::new(&image))?, "the snapshot's journal needs recovery");
     let name = proc::run_ok("debugfs", &["-R", "cat name", &image], COMMAND_LIMIT)?.stdout;
