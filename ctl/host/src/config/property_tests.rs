@@ -198,7 +198,7 @@ fn bad_values(key: &str) -> &'static [&'static str] {
         "kind" => &["'arbiter'", "'Data'", "1", "''"],
         "control" | "peer" | "nbd_tcp" => &["'localhost'", "'1.2.3.4'", "'1.2.3.4:0'", "'::1:70000'", "5"],
         "nbd_unix" | "admin" => &["1", "[]", "false"],
-        "dir" | "data" | "meta" | "nbd" => &["1", "[]", "1979-05-27"],
+        "dir" | "data" | "meta" | "store" | "nbd" => &["1", "[]", "1979-05-27"],
         "idle_timeout_s" => &["9", "604801", "-1", "'60'", "60.5"],
         _ if key.ends_with("_max") || key.ends_with("_s") => &["0", "-1", "65537", "'1'", "1.5"],
         _ if key.ends_with("_ms") => &["9", "0", "-1", "600001", "'100'", "1e3"],
