@@ -46,7 +46,9 @@ fn snapshots_outlive_failover_resync_resize_a_replaced_node_and_a_crash_of_all()
         // A healthy primary must stay while the test reads and writes, also on a busy machine.
         let (admin, lease) = (fleet.home("db1").join("admin.sock"), json!({"op": "set_lease", "ms": 4000}));
         wait_for("a long lease", FAILOVER_LIMIT, || request_at(&admin, &lease))?;
-        let create = ["volume", "create", "db", "--size", "2MiB", "--replicas", "db1,db2"];
+        // The one client counts as another host on each node.
+        let create =
+            ["volume", "create", "db", "--size", "2MiB", "--replicas", "db1,db2", "--sharing", "shared"];
         wait_for("a volume", FAILOVER_LIMIT, || fleet.ask("db1", &create)?.ok())?;
         move_to(fleet, "db1")?;
         let mut db = Expected { live: vec![0; 2 * MIB], snapshots: Vec::new() };
