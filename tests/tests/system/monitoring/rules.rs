@@ -102,6 +102,14 @@ fn each_alert_is_silent_until_its_time_and_fires_from_then_on() -> Result<()> {
             "promql_expr_test": expected,
         })
     });
+    let during = |series| json!({"series": series, "values": "0+0x60"});
+    let rollback = json!({
+        "name": "a volume that is being rolled back is no alarm",
+        "interval": format!("{STEP}s"),
+        "input_series": (["blkrepl_volume_serving", "blkrepl_rollback_remaining_bytes"].map(during)),
+        "promql_expr_test": [firing(60, &[])],
+    });
+    let tests = [&tests[..], &[rollback]].concat();
     let scratch = scratch_dir()?;
     let file = scratch.path().join("tests.yml");
     let all = json!({"rule_files": [rules], "evaluation_interval": format!("{STEP}s"), "tests": tests});

@@ -314,7 +314,9 @@ pub(crate) fn witness_may_be_ahead(state: &ClusterState, answers: impl Fn(NodeId
 #[cfg(test)]
 mod tests {
     use blkrepl_api::Traffic;
-    use blkrepl_core::types::{Incarnation, ResyncProgress};
+    use blkrepl_api::protection::PointsSummary;
+    use blkrepl_core::types::{Incarnation, ResyncProgress, Store};
+    use blkrepl_snapshots::Rollback;
 
     use super::*;
     use crate::cluster::fixture::{VOLUME, cluster, member, own};
@@ -349,6 +351,29 @@ mod tests {
             assert_eq!(r.resync.unwrap().eta_s, Some(2));
             assert_eq!((v.replicas[0].role, v.replicas[0].dirty_bytes), (Role::Primary, Some(0)));
         }
+    }
+
+    #[test]
+    fn only_the_primary_tells_of_snapshots_and_a_volume_in_a_rollback_is_not_served() {
+        let mut state = cluster(&[1, 2]);
+        let rollback = Rollback { name: "mon".into(), done_bytes: 1024, total_bytes: 4096, is_stuck: false };
+        let reporting = |node, serving| {
+            let mut all = own(node, serving, vec![]);
+            all.replicas[0].points =
+                Some(PointsSummary { rollback: Some(rollback.clone()), ..Default::default() });
+            vec![(node, all)]
+        };
+        let v = &view(&state, 1, reporting(1, true)).volumes[0];
+        assert!(v.serving && v.snapshots.is_none(), "the space was given up since the report");
+        let record = state.volumes.get_mut(&VOLUME).unwrap();
+        record.geometry = record.geometry.with_store(Some(Store { id: 1, size: 8 << 20 }));
+        let v = &view(&state, 2, reporting(2, false)).volumes[0];
+        assert_eq!(v.snapshots, Some(SnapshotStatus { space_bytes: 8 << 20, is_low: false, points: None }));
+        let v = &view(&state, 1, reporting(1, true)).volumes[0];
+        assert!(
+            !v.serving && v.note.as_ref().unwrap().ends_with("rolled back to mon: 1 KiB of 4 KiB"),
+            "{v:?}"
+        );
     }
 
     #[test]
