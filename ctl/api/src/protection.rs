@@ -177,7 +177,7 @@ impl SnapshotStatus {
     /// One line, such as "snapshots: 3, the newest is mon, made 5 min ago; space: 12 MiB of 90 MiB used".
     pub fn line(&self) -> String {
         let Some(points) = &self.points else {
-            return format!("snapshots: not known without a primary; space: {}", bytes(self.space_bytes));
+            return format!("snapshots: not reported by a primary; space: {}", bytes(self.space_bytes));
         };
         let mut line = match &points.newest {
             Some(DatedPoint { name, age_s, .. }) => {
@@ -262,7 +262,7 @@ impl BackupStatus {
             line += "; the next is overdue";
         }
         if let Some(failed) = &self.failed {
-            line += &format!("; one failed {} ago", span(failed.age_s));
+            line += &format!("; an attempt failed {} ago", span(failed.age_s));
         }
         line
     }
@@ -378,6 +378,6 @@ mod tests {
         assert_eq!(told(&record, 10_800), "3 h 0 min ago | last backup: 3 h 0 min ago, to /mnt");
         assert!(told(&record, 10_801).ends_with("to /mnt; the next is overdue"));
         (record.last, record.failed) = (None, Some((run(5), "full".into())));
-        assert_eq!(told(&record, 50), "failed | last backup: none; one failed 45 s ago");
+        assert_eq!(told(&record, 50), "failed | last backup: none; an attempt failed 45 s ago");
     }
 }

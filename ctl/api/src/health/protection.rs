@@ -90,20 +90,13 @@ fn evicted_lately(name: &str, age_s: u64, enlarge: &str) -> Found {
 }
 
 fn overdue(name: &str, every: &str, has_space: bool) -> Found {
-    let (text, advice) = if has_space {
-        let text = format!("volume {name} has no scheduled snapshot from the last {every}");
-        (text, "`blkrepl events --local` on the leader tells why".to_owned())
-    } else {
-        let text = format!(
-            "the schedule of volume {name} makes no snapshots, because the volume has no snapshot space"
-        );
-        (text, format!("`blkrepl snapshot create {name}` reserves it again"))
-    };
-    (
-        K::ScheduleOverdue,
-        text,
-        format!("{advice}; `blkrepl snapshot schedule {name} --off` ends the schedule"),
-    )
+    let cause = if has_space { "" } else { ", and no snapshot space" };
+    let text = format!("volume {name} has no scheduled snapshot from the last {every}{cause}");
+    let advice = format!(
+        "the schedule tries again; `blkrepl events --local` on the leader tells why it fails, and `blkrepl snapshot \
+         schedule {name} --off` ends it"
+    );
+    (K::ScheduleOverdue, text, advice)
 }
 
 fn backup(name: &str, status: &BackupStatus) -> impl Iterator<Item = Found> {

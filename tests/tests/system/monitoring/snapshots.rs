@@ -106,7 +106,7 @@ fn findings_about_snapshots_and_backups_begin_and_end_in_every_view() {
 
         // Without a primary nobody knows what the space holds, and the finding lasts.
         must(cluster, "n1", "demote vol0")?;
-        says(cluster, "status", &["snapshots: not known", "snapshot space low: vol0"])?;
+        says(cluster, "status", &["snapshots: not reported", "snapshot space low: vol0"])?;
         must(cluster, "n2", "promote vol0")?;
 
         must(cluster, "n1", "snapshot create vol0@second")?;
