@@ -19,11 +19,15 @@ pub(crate) struct Aim {
     /// Services run, and the mutation has to make one of them run twice.
     pub(crate) services: bool,
     restores: bool,
+    snapshots: bool,
 }
 
 impl Aim {
     /// Runs as CI has them.
-    const ANY: Self = Self { always: &[], faults: &[], nodes: None, services: false, restores: false };
+    const ANY: Self =
+        Self { always: &[], faults: &[], nodes: None, services: false, restores: false, snapshots: false };
+    /// An operator uses snapshots while processes and machines die.
+    const SNAPSHOTS: Self = Self { snapshots: true, ..Self::at(&[K::Crash, K::PowerLossAll, K::StoreRot]) };
 
     const fn at(always: &'static [FaultKind]) -> Self {
         Self { always, ..Self::ANY }
@@ -41,6 +45,7 @@ impl Aim {
             ops,
             services: self.services,
             restores: self.restores,
+            snapshots: self.snapshots,
             always: FaultSet::of(self.always),
             faults,
             data_nodes: self.nodes,
@@ -58,7 +63,7 @@ pub(crate) enum By {
     Control,
     /// The model check of the data path, because the schedule is too rare for seeds: why.
     Model(&'static str),
-    /// Nothing else, because the rule lives outside of what the simulator runs, or seeds rarely reach it: where.
+    /// Nothing else, because the rule lives outside of what the simulator runs, or seeds rarely reach it: where, or why.
     Test(&'static str),
 }
 
@@ -179,38 +184,38 @@ table! {
         "raft::node::tests::copies::r30_a_copy_of_a_running_leader_is_refused_and_the_leader_stays"];
     R31: Test("it needs a candidate from before a change of voters that is half done"), [
         "raft::node::outgoing::tests::r31_only_a_candidate_that_needs_the_new_voters_may_lack_entries"];
-    P1: Test("the copier alone, on a disk that crashes"), [
+    P1: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p1_a_cut_waits_for_the_writes_that_have_started"];
-    P2: Test("the copier alone, on a disk that crashes"), [
+    P2: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p2_a_point_outlives_a_power_loss_with_the_writes_before_it"];
-    P3: Test("the copier alone, on a disk that crashes"), [
+    P3: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p3_a_write_starts_only_when_the_copy_and_its_entry_are_stable"];
-    P4: Test("the copier alone, on a disk that crashes"), [
+    P4: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p4_a_snapshot_is_kept_until_the_catalog_has_dropped_it"];
-    P5: Test("the copier alone, on a disk that crashes"), [
+    P5: Test("power has to fail after a failover, before the next flush"), [
         "snapshots::tests::rules::p5_a_new_copier_makes_stable_what_it_has_read"];
-    P6: Test("the copier alone, on a disk that crashes"), [
+    P6: Test("a primary has to end between a copy for a new point and its catalog"), [
         "snapshots::tests::rules::p6_the_entries_of_an_unfinished_point_serve_no_later_point"];
-    P7: Test("the copier alone, on a disk that crashes"), [
+    P7: Test("a write has to overtake a read of its chunk"), [
         "snapshots::tests::rules::p7_a_reader_is_not_misled_by_a_write_that_overtakes_it",
         "snapshots::tests::rules::p7_a_reader_gets_nothing_from_a_slot_that_may_have_been_reused"];
-    P8: Test("the copier alone, on a disk that crashes"), [
+    P8: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p8_a_rollback_is_finished_by_the_next_primary_before_any_client_is_served"];
-    P9: Test("a schedule of the simulator"), [
+    P9: Seeds(Aim::SNAPSHOTS), [
         "sim::snapshots::tests::p9_the_changes_have_a_write_whose_mark_was_lost_in_a_crash_of_all_members"];
-    P10: Test("a schedule of the simulator"), [
+    P10: Test("a cut has to come before the members are equal"), [
         "sim::snapshots::tests::p10_no_point_is_cut_before_an_unanswered_write_is_on_all_members_or_on_none"];
-    P11: Test("the copier alone, on a disk that crashes"), [
+    P11: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p11_the_change_map_keeps_the_writes_that_follow_the_cut"];
-    P12: Test("the copier alone, on a disk that crashes"), [
+    P12: Test("a write has to come between a lapse and its cut"), [
         "snapshots::tests::rules::p12_no_point_is_cut_after_its_hold_has_lapsed"];
-    P13: Test("the copier alone, on a disk that crashes"), [
+    P13: Test("a write has to wait for a copy while its client comes back"), [
         "snapshots::tests::rules::p13_waiting_writes_keep_their_order_and_end_with_their_connection"];
-    P14: Test("the copier alone, on a disk that crashes"), [
+    P14: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p14_damage_in_the_store_is_never_served"];
-    P15: Test("a schedule of the simulator"), [
+    P15: Test("a replica has to be forced in the middle of a resync"), [
         "sim::snapshots::tests::p15_a_forced_promotion_in_the_middle_of_a_resync_leaves_no_snapshot"];
-    P16: Test("a schedule of the simulator"), [
+    P16: Seeds(Aim::SNAPSHOTS), [
         "sim::snapshots::tests::p16_the_changes_have_a_block_that_a_verification_has_repaired"];
     AckBeforeSecondary: Seeds(Aim::ANY), [
         "scenarios::a_new_volume_gets_its_second_replica_without_copying_zeroes"];
