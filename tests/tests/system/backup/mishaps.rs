@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
-use blkrepl_tests::mount::{self, SmallDisk};
-use blkrepl_tests::proc::{Proc, refused};
+use blkrepl_tests::faults::Tmpfs;
+use blkrepl_tests::proc::{Proc, is_root, refused};
 use blkrepl_tests::report::skipped_part;
 use blkrepl_tests::wait::{wait_for, wait_until};
 use blkrepl_tests::{Cluster, ClusterOptions};
@@ -74,10 +74,10 @@ fn a_run_that_is_cut_short_leaves_the_chain_whole() {
         cluster.wait_in_sync(SYNC_LIMIT)?;
 
         restores_are_cut_short(cluster, dir, top, &content)?;
-        match mount::unavailable() {
-            Some(reason) => skipped_part("backup_mishaps", &reason),
-            None => the_disk_fills(cluster, top, &mut model)?,
+        if is_root() {
+            return the_disk_fills(cluster, top, &mut model);
         }
+        skipped_part("backup_mishaps", "a disk that fills needs root");
         Ok(())
     });
 }
@@ -107,9 +107,13 @@ fn restores_are_cut_short(cluster: &Cluster, dir: &Path, top: &Path, content: &[
 }
 
 fn the_disk_fills(cluster: &Cluster, top: &Path, model: &mut Model) -> Result<()> {
-    let disk = SmallDisk::mount(&top.join("small.img"), 6 * MIB as u64, &top.join("small"))?;
+    let disk = Tmpfs::mount(&top.join("small"))?;
     let dir = &disk.path().join("vol0");
     json(command(cluster, "n1", dir, BACKUP))?;
+    let spare = disk.path().join("spare");
+    std::fs::write(&spare, vec![1; 2 * MIB])?;
+    disk.fill()?;
+    std::fs::remove_file(spare)?;
     model.change(cluster, &[(2 * MIB, 6 * MIB)], &[])?;
     refused(&finish(command(cluster, "n1", dir, BACKUP))?, &["No space left", "free some space"])?;
     ensure!(points(cluster, "vol0")? == ["bookmark"; 2], "the full disk has left a snapshot");
