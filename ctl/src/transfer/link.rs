@@ -20,15 +20,13 @@ use blkrepl_nbd::{
 use blkrepl_reactor::ClientSession;
 use blkrepl_tls::Purpose;
 
-use super::{go_on, points_of};
+use super::{POLL_INTERVAL, go_on, points_of};
 use crate::run::Invocation;
 
 /// How long the volume may be without a primary that admits this client.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the search for the primary stays silent.
 const SEARCH_DELAY: Duration = Duration::from_secs(3);
-/// Pause between two rounds of that search, and between two looks for a signal.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A primary that is silent for `io_timeout` counts as gone.
 const OPTIONS: ClientOptions =
     ClientOptions { connect_timeout: Duration::from_secs(5), io_timeout: Duration::from_secs(30) };

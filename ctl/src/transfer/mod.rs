@@ -14,6 +14,8 @@ mod progress;
 mod reader;
 mod writer;
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Result, ensure};
 use blkrepl_api::snapshots::VolumeSnapshots;
 use blkrepl_api::{Refusal, RefusalKind, request};
@@ -26,6 +28,25 @@ pub(crate) use self::progress::Progress;
 pub(crate) use self::reader::PointReader;
 pub(crate) use self::writer::VolumeWriter;
 use crate::run::Invocation;
+
+/// How long to wait for a client to leave. An attachment stays on record for 4 s, and for 9 s if its client was killed.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Pause between two looks at the cluster, or for a signal.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits until no host is attached to a volume. `interrupt` ends the wait early.
+pub(crate) fn wait_unused(invocation: &Invocation, volume: &str, interrupt: &Interrupt) -> Result<()> {
+    let begun = Instant::now();
+    while let Some(host) = invocation.volume(volume)?.attached {
+        go_on(interrupt)?;
+        ensure!(
+            begun.elapsed() < LEAVE_TIMEOUT,
+            RefusalKind::InUse.with(format!("{host} uses volume {volume}"))
+        );
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
 
 /// The points of one volume.
 pub(crate) fn points_of(invocation: &Invocation, volume: &str) -> Result<VolumeSnapshots, Refusal> {

@@ -14,15 +14,14 @@ use blkrepl_host::config::check_name;
 use blkrepl_host::signals::Interrupt;
 
 use super::link::{Link, Role};
-use super::{VolumeWriter, go_on, points_of, retold};
+use super::{POLL_INTERVAL, VolumeWriter, go_on, points_of, retold, wait_unused};
 use crate::run::Invocation;
 
 const UNFINISHED: &str = ".unfinished-";
 /// This many bytes of a name, [`UNFINISHED`] and eight digits make the longest name that a volume can have.
 const STEM_LEN_MAX: usize = 44;
-/// How long the asked node may take to learn of a new name, or that a writer has left.
+/// How long the asked node may take to learn of a new name.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Creates a volume, and waits until it is served.
 pub(crate) fn create_volume(invocation: &Invocation, request: &request::VolumeCreate) -> Result<Done> {
@@ -137,21 +136,15 @@ impl<'a> NewVolume<'a> {
     }
 
     /// Deletes the volume as soon as the attachment of this command's writer has ended.
-    fn delete(&self) -> Result<Done, Refusal> {
-        let delete = request::VolumeDelete { volume: self.working_name.clone(), lost: false, dry_run: false };
-        let begun = Instant::now();
-        loop {
-            match self.invocation.ask(&delete) {
-                Err(refusal) if refusal.kind == RefusalKind::InUse && begun.elapsed() < CATCH_UP_TIMEOUT => {
-                    std::thread::sleep(POLL_INTERVAL);
-                }
-                answer => return answer,
-            }
-        }
+    fn delete(&self) -> Result<Done> {
+        let volume = self.working_name.clone();
+        wait_unused(self.invocation, &volume, &Interrupt::default())?;
+        Ok(self.invocation.ask(&request::VolumeDelete { volume, lost: false, dry_run: false })?)
     }
 
     /// Renames the volume, and waits until the asked node knows the new name.
     fn rename(&self, from: &str, to: &str) -> Result<Done> {
+        wait_unused(self.invocation, from, &Interrupt::default())?;
         let done = self.invocation.ask(&request::VolumeRename { volume: from.into(), to: to.into() })?;
         let begun = Instant::now();
         while self.invocation.volume(to).is_err() && begun.elapsed() < CATCH_UP_TIMEOUT {

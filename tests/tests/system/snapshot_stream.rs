@@ -2,7 +2,7 @@
 //!
 //! Where network namespaces are available, each node has one, so a command reaches another node's replica with TLS.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -111,8 +111,8 @@ impl<'f> Site<'f> {
     }
 
     fn piped(&self, node: &str, line: &str) -> Result<Piped> {
-        let log = self.file("piped.log");
-        let stderr = File::create(&log)?;
+        let (stderr, log) =
+            tempfile::Builder::new().suffix(".log").tempfile_in(self.fleet.home(node))?.keep()?;
         let spawn = |shell: &mut Command| {
             Ok(shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(stderr).spawn()?)
         };
@@ -204,12 +204,12 @@ fn a_chain_arrives_whole_and_nothing_else_arrives() {
         site.ok("n1", "snapshot send db@tue --since mon --to tue")?;
         ensure!(fs::metadata(site.file("tue"))?.len() < 3 * MIB as u64 / 2, "the increment is too large");
         wrong_wishes_are_refused(&site)?;
-        spoiled_streams_are_refused(&site, "mon", "Volume copy was not created")?;
+        spoiled_streams_are_refused(&site, "mon", "other", "was not created")?;
         ensure!(site.volumes(FAR)?.is_empty());
         refused(&site.run(FAR, "snapshot receive copy --from tue")?, &["receive mon first"])?;
 
         site.ok("n2", "snapshot send db@mon | far snapshot receive copy")?;
-        spoiled_streams_are_refused(&site, "tue", "Nothing was changed")?;
+        spoiled_streams_are_refused(&site, "tue", "copy", "Nothing was changed")?;
         site.holds(FAR, "copy", &monday)?;
         site.has_points(FAR, "copy", &["mon"])?;
 
@@ -238,18 +238,22 @@ fn a_chain_arrives_whole_and_nothing_else_arrives() {
             let is_same = ["id", "time", "size"].iter().all(|field| sent[field] == received[field]);
             ensure!(is_same && received["origin"] == "received", "{sent} became {received}");
         }
-        a_killed_increment_is_repeated(&mut site)?;
 
-        site.ok("n2", "volume create trial --from db@mon --replicas n1")?;
-        site.holds("n1", "trial", &monday)?;
-        ensure!(site.volumes("n1")? == ["db", "trial"] && site.fleet.home("n1").join("trial.data").exists());
-        let taken = |volume: &str| fs::metadata(site.fleet.home("n1").join(volume)).map(|file| file.blocks());
+        // A command that is killed right after the creation leaves a volume like this.
         site.ok("n1", "volume create empty --size 16MiB --replicas n1")?;
-        ensure!(taken("trial.data")? < taken("empty.data")? + 8 * MIB as u64 / 512, "the holes were filled");
-        refused(&site.run("n1", "volume create trial --from db@mon")?, &["exists"])?;
-        // A command that is killed right after the creation leaves such a volume.
-        site.ok("n1", "volume create empty --from db@mon")?;
-        site.holds("n1", "empty", &monday)
+        let data = |volume: &str| site.fleet.home("n1").join(format!("{volume}.data"));
+        let (trial, blank) = (data("trial"), fs::metadata(data("empty"))?.blocks());
+        let copies = ["trial", "empty"]
+            .map(|volume| site.piped("n2", &format!("volume create {volume} --from db@mon --replicas n1")));
+        a_killed_increment_is_repeated(&mut site)?;
+        for copy in copies {
+            copy?.ends_with(0)?;
+        }
+        site.holds("n1", "trial", &monday)?;
+        site.holds("n1", "empty", &monday)?;
+        ensure!(site.volumes("n1")? == ["db", "empty", "trial"]);
+        ensure!(fs::metadata(trial)?.blocks() < blank + 8 * MIB as u64 / 512, "the holes were filled");
+        refused(&site.run("n1", "volume create trial --from db@mon")?, &["exists"])
     });
 }
 
@@ -270,17 +274,19 @@ fn wrong_wishes_are_refused(site: &Site<'_>) -> Result<()> {
     Ok(())
 }
 
-fn spoiled_streams_are_refused(site: &Site<'_>, name: &str, outcome: &str) -> Result<()> {
+/// Gives a cut stream to `volume`, and a damaged one to `copy`.
+fn spoiled_streams_are_refused(site: &Site<'_>, name: &str, volume: &str, outcome: &str) -> Result<()> {
     let mut stream = fs::read(site.file(name))?;
-    let mut cut = site.piped(FAR, "snapshot receive copy")?;
+    let mut cut = site.piped(FAR, &format!("snapshot receive {volume}"))?;
     cut.feed(&stream[..stream.len() - 1])?;
     drop(cut.0.stdin.take());
-    let said = cut.ends_with(1)?;
-    ensure!(said.contains("cut off") && said.contains(outcome), "{said}");
     let late = stream.len() - 200;
     stream[late] ^= 1;
     fs::write(site.file("flipped"), stream)?;
-    refused(&site.run(FAR, "snapshot receive copy --from flipped")?, &["damaged", outcome])
+    refused(&site.run(FAR, "snapshot receive copy --from flipped")?, &["damaged", outcome])?;
+    let said = cut.ends_with(1)?;
+    ensure!(said.contains("cut off") && said.contains(outcome), "{said}");
+    Ok(())
 }
 
 fn a_killed_increment_is_repeated(site: &mut Site<'_>) -> Result<()> {

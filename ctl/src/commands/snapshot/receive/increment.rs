@@ -4,8 +4,6 @@
 //! *mark*: the bookmark `NAME.unfinished`. It shows the operator that the volume holds a mixture, and tells a repeated
 //! command that the changes within the stream's ranges are its own.
 
-use std::time::{Duration, Instant};
-
 use anyhow::Result;
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::size::bytes;
@@ -18,12 +16,9 @@ use blkrepl_stream::{BLOCK_LEN, Base};
 use super::input::Input;
 use super::unchanged::{self, is_unchanged};
 use super::{Target, untouched};
-use crate::transfer::{VolumeWriter, go_on, points_of, retold};
+use crate::transfer::{VolumeWriter, points_of, retold, wait_unused};
 
 const MARK_SUFFIX: &str = ".unfinished";
-/// How long to wait for a client to leave. The attachment of a killed command lasts for 5 s.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) fn apply(target: &Target<'_>, base: &Base, mut input: Input<'_>) -> Result<Done> {
     let Target { invocation, interrupt, volume, header } = *target;
@@ -89,7 +84,7 @@ fn survey(target: &Target<'_>, base: &Base) -> Result<(VolumeSnapshots, PointVie
     let needs = |why: String| {
         format!("{why}. This stream holds only the changes from {since} to {name}; receive {since} first")
     };
-    let mut view = invocation.volume(volume).map_err(|refusal| refusal.reworded(needs))?;
+    let view = invocation.volume(volume).map_err(|refusal| refusal.reworded(needs))?;
     let points = points_of(invocation, volume)?;
     let Some(base) = points.points.iter().find(|point| point.id == base.id).cloned() else {
         let newest = points.points.iter().rfind(|point| !is_mark(point) && !unchanged::is_probe(point));
@@ -117,17 +112,7 @@ fn survey(target: &Target<'_>, base: &Base) -> Result<(VolumeSnapshots, PointVie
             format!("any host may write to {volume}; run `blkrepl volume set {volume} --sharing exclusive`");
         return Err(RefusalKind::InUse.with(text).into());
     }
-    let begun = Instant::now();
-    while let Some(host) = &view.attached {
-        if begun.elapsed() > LEAVE_TIMEOUT {
-            let text =
-                format!("{host} uses {volume}; a volume that receives an increment must not be in use");
-            return Err(RefusalKind::InUse.with(text).into());
-        }
-        go_on(target.interrupt)?;
-        std::thread::sleep(POLL_INTERVAL);
-        view = invocation.volume(volume)?;
-    }
+    wait_unused(invocation, volume, target.interrupt).map_err(untouched)?;
     Ok((points, base))
 }
 
