@@ -7,22 +7,21 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_nbd::Request;
-use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::cluster::scratch_dir;
 use blkrepl_tests::depth;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::mount::{self, Mount, SmallDisk};
 use blkrepl_tests::postgres::{self, Postgres};
 use blkrepl_tests::proc::{self, Proc, run, run_ok};
-use blkrepl_tests::report::{measured, skipped, step};
+use blkrepl_tests::report::{human, measured, skipped, step};
 use blkrepl_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use super::{LIMIT, WITNESS, found, move_to, must, reader, served};
+use super::{LIMIT, WITNESS, command, found, move_to, must, reader, served};
 
 const NAME: &str = "snapshots_of_postgresql";
 const VOLUMES: [&str; 2] = ["db", "wal"];
@@ -52,6 +51,7 @@ struct Scene<'a> {
     load: Option<Load>,
     taken: Vec<Taken>,
     named: u64,
+    began: Instant,
 }
 
 /// Starts the server whose volumes are mounted in `root`.
@@ -84,6 +84,10 @@ fn hash(address: &str) -> Result<blake3::Hash> {
 }
 
 impl Scene<'_> {
+    fn step(&self, what: &str) {
+        step(NAME, &format!("after {}: {what}", human(self.began.elapsed())));
+    }
+
     fn mount(&self, prepare: impl Fn(&Mount) -> Result<()>) -> Result<Vec<Mount>> {
         let mount = |volume: &&str| {
             let mut disk = Mount::attach(&self.dir, &served(self.fleet, volume)?)?;
@@ -96,11 +100,14 @@ impl Scene<'_> {
 
     fn create_database(&mut self) -> Result<()> {
         let (disks, root) = (self.mount(Mount::format)?, self.dir.join("live"));
-        let log = root.join("db/pg/pg_wal");
-        Postgres::init(&root.join("db/pg"))?;
-        run_ok("mv", &[&log, &root.join("wal")], LIMIT)?;
+        // Both initdb and a recovery would flush each of a thousand files through nbdfuse.
+        let new = self.dir.join("pg");
+        Postgres::init(&new)?;
+        fs::write(new.join("postgresql.auto.conf"), "recovery_init_sync_method = syncfs\n")?;
+        run_ok("mv", &[&new.join("pg_wal"), &root.join("wal")], LIMIT)?;
         // The link is relative, so that a copy of the tables finds the copy of the log.
-        std::os::unix::fs::symlink("../../wal/pg_wal", log)?;
+        std::os::unix::fs::symlink("../../wal/pg_wal", new.join("pg_wal"))?;
+        run_ok("mv", &[&new, &root.join("db")], LIMIT)?;
         run_ok("sync", &[Path::new("-f"), &root.join("db"), &root.join("wal")], LIMIT)?;
         let server = start_server(&root)?;
         run(server.client("pgbench").args(["-i", "-q", "postgres"]), LIMIT)?.ok()?;
@@ -136,7 +143,7 @@ impl Scene<'_> {
         let wanted = transactions(server)? + TRANSACTIONS;
         let mut now = Ok(0);
         let waited = wait_until("further transactions", LIMIT, || {
-            std::thread::sleep(std::time::Duration::from_millis(200));
+            std::thread::sleep(Duration::from_millis(200));
             now = transactions(server);
             !now.as_ref().is_ok_and(|now| *now < wanted)
         });
@@ -174,13 +181,11 @@ impl Scene<'_> {
 
     /// Causes a fault under load, while a snapshot is asked for. That snapshot counts if its command reports success.
     fn fault(&mut self, what: &str, fault: impl FnOnce(&mut Fleet) -> Result<()>) -> Result<()> {
-        step(NAME, what);
+        self.step(what);
         let (name, committed) = self.work()?;
-        let mut command = Command::new(blkrepl()?);
-        command.arg("--admin").arg(self.fleet.home(WITNESS).join("admin.sock"));
-        command.args(["snapshot", "create", &format!("db,wal@{name}")]);
-        let mut racing = Proc::spawn("snapshot create", &mut command, &self.dir.join("racing.log"))?;
-        std::thread::sleep(std::time::Duration::from_millis(self.named * depth::seed() % 8 * 10));
+        let mut create = command(self.fleet, &format!("snapshot create db,wal@{name}"))?;
+        let mut racing = Proc::spawn("snapshot create", &mut create, &self.dir.join("racing.log"))?;
+        std::thread::sleep(Duration::from_millis(self.named * depth::seed() % 8 * 10));
         fault(self.fleet).with_context(|| what.to_owned())?;
         self.restart_database().with_context(|| format!("the database after: {what}"))?;
         self.check_hashes(self.taken.len().saturating_sub(1)).with_context(|| format!("after: {what}"))?;
@@ -234,7 +239,7 @@ impl Scene<'_> {
         let ([first, second], new) = (self.nodes.clone(), format!("db{}", 4 + round));
         self.snapshot()?;
         self.fault("a primary is killed", |fleet| fleet.end(&first, Signal::KILL))?;
-        step(NAME, "its node returns, and is resynced");
+        self.step("its node returns, and is resynced");
         self.fleet.serve(&first)?;
         self.snapshot()?;
         self.fleet.wait_whole(WITNESS)?;
@@ -243,7 +248,7 @@ impl Scene<'_> {
         })?;
         self.fleet.wait_whole(WITNESS)?;
         self.fault("the machine of both primaries is lost", |fleet| fleet.destroy(&first))?;
-        step(NAME, "another machine replaces it");
+        self.step("another machine replaces it");
         self.fleet.join(&new, WITNESS, &[])?;
         must(self.fleet, &format!("node replace {first} --by {new} --lost"))?;
         self.fleet.wait_whole(WITNESS)?;
@@ -254,6 +259,7 @@ impl Scene<'_> {
             [WITNESS, &second, &new].into_iter().try_for_each(|node| fleet.serve(node))
         })?;
         self.end_database();
+        self.step("all snapshots are checked");
 
         // Every snapshot is read from both replicas. One of them has got the older snapshots through a resync only.
         for node in [&second, &new] {
@@ -295,8 +301,15 @@ fn postgresql_starts_from_every_snapshot_of_two_volumes_whatever_happens_between
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
         found(fleet, &[("db", "128MiB", "128MiB"), ("wal", "128MiB", "96MiB")])?;
         let nodes = ["db1", "db2"].map(str::to_owned);
-        let mut scene =
-            Scene { fleet, dir: dir.path().into(), nodes, load: None, taken: Vec::new(), named: 0 };
+        let mut scene = Scene {
+            fleet,
+            dir: dir.path().into(),
+            nodes,
+            load: None,
+            taken: Vec::new(),
+            named: 0,
+            began: Instant::now(),
+        };
         for round in 0..depth::rounds(1) {
             scene.prepare_round()?;
             if round == 0 { scene.create_database() } else { scene.restart_database() }?;

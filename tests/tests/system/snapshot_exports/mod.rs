@@ -3,24 +3,33 @@
 mod database;
 mod tools;
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_nbd::{ClientNegotiation, ClientOptions, NbdClient, NbdUri};
+use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::fleet::Fleet;
-use blkrepl_tests::proc::Finished;
+use blkrepl_tests::proc::{Finished, run};
 use blkrepl_tests::status;
 use blkrepl_tests::wait::wait_for;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_secs(180);
 const OPTIONS: ClientOptions = ClientOptions { connect_timeout: LIMIT, io_timeout: LIMIT };
 /// The node that takes the commands. It holds no data, so it outlives the faults of the others.
 const WITNESS: &str = "wit3";
 
+/// The command `blkrepl LINE`.
+fn command(fleet: &Fleet, line: &str) -> Result<Command> {
+    let mut command = Command::new(blkrepl()?);
+    command.arg("--admin").arg(fleet.home(WITNESS).join("admin.sock")).args(line.split(' '));
+    Ok(command)
+}
+
 /// Runs a command that must succeed.
 fn must(fleet: &Fleet, line: &str) -> Result<Finished> {
-    fleet.ask(WITNESS, &line.split(' ').collect::<Vec<_>>())?.ok()
+    run(&mut command(fleet, line)?, LIMIT)?.ok()
 }
 
 /// Sets up the data nodes db1 and db2 and the witness, with volumes that are given by name, size and snapshot space.
@@ -38,6 +47,8 @@ fn found(fleet: &mut Fleet, volumes: &[(&str, &str, &str)]) -> Result<()> {
         // Each node counts as a machine of its own, and the one client here reaches them all.
         must(fleet, &format!("volume create {volume} --size {size} --sharing shared"))?;
         fleet.wait_whole(WITNESS)?;
+        // On a busy machine, a resync would yield to the clients for minutes.
+        must(fleet, &format!("volume set {volume} --resync-latency 2s"))?;
         must(fleet, &format!("volume set {volume} --snapshot-space {space}"))?;
         move_to(fleet, volume, "db1")?;
     }
