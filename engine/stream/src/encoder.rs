@@ -2,9 +2,9 @@
 
 use zstd::bulk::Compressor;
 
-use crate::StreamError;
 use crate::header::Header;
 use crate::record::{Cursor, Kind, RecordHead, Run};
+use crate::{Flaw, StreamError};
 
 /// zstd's default level.
 const LEVEL: i32 = 3;
@@ -64,7 +64,7 @@ impl Encoder {
     ) -> Result<(), StreamError> {
         let payload_len = u32::try_from(payload.len()).unwrap_or(u32::MAX);
         let head = RecordHead { kind, offset, len, payload_len, payload_crc: crc32fast::hash(payload) };
-        self.cursor.pass(&head).map_err(StreamError::Unfit)?;
+        self.cursor.pass(&head).map_err(Flaw::unfit)?;
         for part in [&head.encode()[..], payload] {
             self.hasher.update(part);
             out.extend_from_slice(part);

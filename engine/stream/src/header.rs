@@ -4,7 +4,7 @@ use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_snapshots::PointId;
 
 use crate::record::BLOCK_LEN;
-use crate::{StreamError, field, is_sealed, seal};
+use crate::{Flaw, StreamError, field, is_sealed, seal};
 
 /// Length of the header in bytes.
 pub const HEADER_LEN: usize = 192;
@@ -48,22 +48,22 @@ fn name_at(bytes: &[u8], at: usize) -> String {
 }
 
 impl Header {
-    fn check(&self) -> Result<(), &'static str> {
+    fn check(&self) -> Result<(), Flaw> {
         if !is_name(&self.name) || self.base.as_ref().is_some_and(|base| !is_name(&base.name)) {
-            Err("a name is not valid")
+            Err(Flaw("a name is not valid"))
         } else if self.size == 0 || self.size > VOLUME_SIZE_MAX || !self.size.is_multiple_of(BLOCK_LEN) {
-            Err("no volume has that size")
+            Err(Flaw("no volume has that size"))
         } else if self.time > TIME_MAX {
-            Err("the time is out of range")
+            Err(Flaw("the time is out of range"))
         } else if self.base.as_ref().is_some_and(|base| base.id == self.id) {
-            Err("the snapshot is its own base")
+            Err(Flaw("the snapshot is its own base"))
         } else {
             Ok(())
         }
     }
 
     pub(crate) fn encode(&self) -> Result<[u8; HEADER_LEN], StreamError> {
-        self.check().map_err(StreamError::Unfit)?;
+        self.check().map_err(Flaw::unfit)?;
         let mut bytes = [0; HEADER_LEN];
         let mut put = |at: usize, field: &[u8]| bytes[at..at + field.len()].copy_from_slice(field);
         put(0, &MAGIC);
@@ -82,12 +82,11 @@ impl Header {
 
     /// Decodes [`HEADER_LEN`] bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, StreamError> {
-        let damaged = |what| StreamError::Damaged { at: 0, what };
         if !bytes.starts_with(&MAGIC) {
             return Err(StreamError::Foreign);
         }
         if !is_sealed(bytes) {
-            return Err(damaged("the checksum of the header is wrong"));
+            return Err(Flaw("the checksum of the header is wrong").at(0));
         }
         let version = u32::from_le_bytes(field(bytes, 8));
         if version != VERSION {
@@ -101,7 +100,7 @@ impl Header {
             name: name_at(bytes, 44),
             base: (base.id.0 != 0 || !base.name.is_empty()).then_some(base),
         };
-        header.check().map_err(damaged)?;
+        header.check().map_err(|flaw| flaw.at(0))?;
         Ok(header)
     }
 }

@@ -55,6 +55,21 @@ pub enum StreamError {
     Unfit(&'static str),
 }
 
+/// A rule of the format that a header or a record breaks.
+struct Flaw(&'static str);
+
+impl Flaw {
+    /// The error of the parser, for the part that begins at this byte.
+    fn at(self, at: u64) -> StreamError {
+        StreamError::Damaged { at, what: self.0 }
+    }
+
+    /// The error of the encoder.
+    fn unfit(self) -> StreamError {
+        StreamError::Unfit(self.0)
+    }
+}
+
 /// The `N` bytes at `at` of a header or of a record's head.
 fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     std::array::from_fn(|i| bytes[at + i])

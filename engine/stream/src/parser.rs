@@ -121,8 +121,8 @@ impl Parser {
                 Item::Run(self.unpack(&head, part).ok_or_else(|| damaged("a record cannot be decompressed"))?)
             }
             Expected::Head | Expected::Nothing | Expected::Failed(_) => {
-                let head = RecordHead::decode(&part).map_err(damaged)?;
-                self.cursor.pass(&head).map_err(damaged)?;
+                let head = RecordHead::decode(&part).map_err(|flaw| flaw.at(at))?;
+                self.cursor.pass(&head).map_err(|flaw| flaw.at(at))?;
                 let hash = (head.kind == Kind::End).then(|| self.hasher.finalize());
                 self.hasher.update(&part);
                 self.expected = Expected::Payload(head, hash);

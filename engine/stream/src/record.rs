@@ -1,7 +1,7 @@
 //! The records of a stream: their content, their heads, and the order in which they may come.
 
 use crate::header::Header;
-use crate::{field, is_sealed, seal};
+use crate::{Flaw, field, is_sealed, seal};
 
 /// Every run begins and ends at a multiple of this many bytes.
 pub const BLOCK_LEN: u64 = 4096;
@@ -85,9 +85,9 @@ impl RecordHead {
     }
 
     /// Decodes [`RECORD_HEAD_LEN`] bytes.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Flaw> {
         if !is_sealed(bytes) {
-            return Err("the checksum of a record's head is wrong");
+            return Err(Flaw("the checksum of a record's head is wrong"));
         }
         let number = u32::from_le_bytes(field(bytes, 0));
         let kinds = [Kind::Plain, Kind::Compressed, Kind::Zeroes, Kind::End];
@@ -95,7 +95,7 @@ impl RecordHead {
             kind: kinds
                 .into_iter()
                 .find(|kind| *kind as u32 == number)
-                .ok_or("a record is of no known kind")?,
+                .ok_or(Flaw("a record is of no known kind"))?,
             offset: u64::from_le_bytes(field(bytes, 4)),
             len: u64::from_le_bytes(field(bytes, 12)),
             payload_len: u32::from_le_bytes(field(bytes, 20)),
@@ -118,7 +118,7 @@ impl Cursor {
     }
 
     /// Moves past a record, if that record may come next.
-    pub(crate) fn pass(&mut self, head: &RecordHead) -> Result<(), &'static str> {
+    pub(crate) fn pass(&mut self, head: &RecordHead) -> Result<(), Flaw> {
         let (payload_len, holds_data) = (u64::from(head.payload_len), head.len <= DATA_LEN_MAX as u64);
         let fits = match head.kind {
             Kind::Plain => holds_data && payload_len == head.len && head.len > 0,
@@ -127,18 +127,18 @@ impl Cursor {
             Kind::End => payload_len == blake3::OUT_LEN as u64 && head.offset == self.size,
         };
         if !fits {
-            return Err("the lengths of a record do not fit its kind");
+            return Err(Flaw("the lengths of a record do not fit its kind"));
         }
         let end = head.offset.checked_add(head.len).filter(|end| *end <= self.size);
-        let end = end.ok_or("a record lies beyond the end of the volume")?;
+        let end = end.ok_or(Flaw("a record lies beyond the end of the volume"))?;
         if !(head.offset | head.len).is_multiple_of(BLOCK_LEN) {
-            return Err("a record does not consist of whole blocks");
+            return Err(Flaw("a record does not consist of whole blocks"));
         }
         if head.offset < self.next {
-            return Err("the records are out of order");
+            return Err(Flaw("the records are out of order"));
         }
         if self.is_full && head.offset > self.next {
-            return Err("a part of the volume is missing");
+            return Err(Flaw("a part of the volume is missing"));
         }
         self.next = end;
         Ok(())
