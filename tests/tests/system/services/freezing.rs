@@ -174,7 +174,11 @@ fn a_file_system_is_frozen_between_the_hooks_and_never_stays_frozen() {
     {
         return skipped(NAME, &reason);
     }
+    // Outlives the hosts. If nbdfuse were the last to leave the namespace after a failure, it would unmount the ext4,
+    // and wait for its own answers for ever.
+    let mut namespaces = Vec::new();
     with_calm_hosts(NAME, |hosts| {
+        namespaces.push(File::open(format!("/proc/{}/ns/mnt", hosts.cluster.process("n1")?))?);
         hosts.cluster.create_volume("near", 16 << 20, &["n1"])?;
         hosts.cluster.create_volume("far", 1 << 20, &["n2"])?;
         hosts.create("db", SERVICE)?.ok()?;
