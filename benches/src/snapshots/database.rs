@@ -46,7 +46,8 @@ pub(super) fn measure(bed: &Bed, seconds: u64) -> Result<()> {
     let after = pgbench(&server, seconds / 2)?;
     let ratio = 2.0 * with / (before + after);
     println!(
-        "pgbench: {before:.0} tps before, {with:.0} for {seconds} s after a snapshot, {after:.0} without again: {ratio:.2}"
+        "pgbench: {before:.0} tps before, {with:.0} for {seconds} s after a snapshot, \
+         {after:.0} without again: {ratio:.2}"
     );
     server.stop()?;
     disk.detach()

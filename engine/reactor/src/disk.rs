@@ -59,7 +59,8 @@ struct StoreObjects {
     object: Object,
     meta: Object,
     identity: DataIdentity,
-    /// A write to the object may not be stable yet. The copier's writes are, so a flush seldom has to include the store.
+    /// A write to the object may not be stable yet. The copier's writes are, so a flush seldom has to include the
+    /// store.
     is_unflushed: bool,
 }
 

@@ -1,7 +1,8 @@
 //! The copier as a driver sees it.
 //!
 //! The driver's side of the contract:
-//! - Every input of a client goes to [`Copier::handle_client`] instead of the core. Without a store it goes straight on.
+//! - Every input of a client goes to [`Copier::handle_client`] instead of the core. Without a store it goes straight
+//!   on.
 //! - A reply of the core on a connection that the copier [owns](Copier::owns) goes to [`Copier::handle_reply`].
 //! - Before it waits, the driver calls [`Copier::pump`], and carries out the outputs of the core and of the copier.
 

@@ -22,6 +22,8 @@ mod schedules;
 mod security;
 mod services;
 #[cfg(test)]
+mod store_tests;
+#[cfg(test)]
 mod tests;
 mod volumes;
 mod written;

@@ -545,8 +545,8 @@ fn set_store(
         if let Some(replica) = v.replicas.iter().find(|r| r.slot == CHANGE_SLOT) {
             let (name, node) = (&v.name, state.node_label(replica.node));
             return Err(Refused(format!(
-                "snapshots need the replica slot that {node} has in volume {name}; remove that replica, and add it again if \
-                 the volume then has fewer than 7"
+                "snapshots need the replica slot that {node} has in volume {name}; remove that replica, and add it \
+                 again if the volume then has fewer than 7"
             )));
         }
         if let Some(member) = v.in_sync.iter().find(|m| !prepared.contains(m)) {

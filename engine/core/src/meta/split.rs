@@ -199,3 +199,54 @@ impl SplitBitmap {
         runs.collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const BLOCKS: u64 = 100;
+    const STORE_BLOCKS: u64 = 256;
+
+    /// A number near the beginning of either part, or beyond its end.
+    fn bit() -> impl Strategy<Value = u64> {
+        (any::<bool>(), 0..300u64).prop_map(|(in_store, at)| u64::from(in_store) * STORE_START + at)
+    }
+
+    proptest! {
+        #[test]
+        fn behaves_like_a_set_without_the_gap(
+            steps in prop::collection::vec((bit(), bit(), any::<bool>()), 0..12),
+            from in bit(),
+        ) {
+            let geometry = Geometry::new(BLOCKS * 4096, 4096, 1 << 20).unwrap();
+            let area = Area::Dirty(crate::types::ReplicaSlot(1));
+            let shape = StoreShape::new(VolumeId(1), &geometry, Store { id: 1, size: STORE_BLOCKS * 4096 });
+            let live = PagedBitmap::new_clear(area, BLOCKS, VolumeId(1), &Layout::new(&geometry));
+            let mut bitmap = SplitBitmap::new(live);
+            bitmap.put_store(&shape, PagedBitmap::prepared(area, shape.salt, &shape.layout, Epoch(0), true));
+            let mut model = BTreeSet::new();
+            for (a, b, sets) in steps {
+                let range = a.min(b)..a.max(b);
+                if sets {
+                    bitmap.set_range(range.start, range.end - range.start);
+                    let all = (0..BLOCKS).chain(STORE_START..STORE_START + STORE_BLOCKS);
+                    model.extend(all.filter(|bit| range.contains(bit)));
+                } else {
+                    bitmap.clear_range(range.start, range.end - range.start);
+                    model.retain(|bit| !range.contains(bit));
+                }
+            }
+            prop_assert!(bitmap.runs().flat_map(|run| run.start..run.start + run.count).eq(model.iter().copied()));
+            prop_assert_eq!((bitmap.count(), bitmap.get(from)), (model.len() as u64, model.contains(&from)));
+            prop_assert_eq!(bitmap.next_set(from), model.range(from..).next().copied());
+            prop_assert_eq!(bitmap.next_clear(from), (from..bitmap.end()).find(|bit| !model.contains(bit)));
+            let coarse = bitmap.coarse_runs(4);
+            let covered = |bit| coarse.iter().any(|run| (run.start..run.start + run.count).contains(bit));
+            prop_assert!(coarse.len() <= 4 && model.iter().all(covered));
+        }
+    }
+}

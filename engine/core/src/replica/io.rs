@@ -217,7 +217,8 @@ pub enum DiskOp {
     /// Write whole 4 KiB groups at a 4 KiB offset of the metadata file, to stable storage. The write may extend the
     /// file.
     MetaWrite {
-        /// Byte offset in the metadata file; from [`STORE_META_START`](crate::meta::STORE_META_START) on, in the store's.
+        /// Byte offset in the metadata file; from [`STORE_META_START`](crate::meta::STORE_META_START) on, in the
+        /// store's.
         offset: u64,
         /// The bytes to write.
         bytes: Vec<u8>,

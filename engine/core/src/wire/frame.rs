@@ -598,7 +598,7 @@ mod tests {
             h.body_len += 16;
         });
         assert!(matches!(longer, Err(WireError::Field { field: "item count", .. })));
-        assert!(checked(&msg, |h| h.selector = 2).is_err());
+        assert!(checked(&msg, |h| h.selector = 3).is_err());
         assert!(checked(&msg, |h| h.selector = 24).is_err());
     }
 

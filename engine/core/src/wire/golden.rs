@@ -173,5 +173,5 @@ fn the_document_lists_every_kind_and_limit() {
     ] {
         assert!(text.contains(&limit), "docs/internals/protocol.md does not say: {limit}");
     }
-    assert_eq!((VOLUME_BLOCKS_MAX, REGIONS_MAX, INLINE_BYTES_MAX), (1 << 34, 1 << 30, 2 << 20));
+    assert_eq!((VOLUME_BLOCKS_MAX, REGIONS_MAX, INLINE_BYTES_MAX), (1 << 35, 1 << 31, 2 << 20));
 }

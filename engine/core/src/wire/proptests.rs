@@ -54,8 +54,11 @@ fn runs() -> impl Strategy<Value = Vec<Run>> {
 }
 
 fn geometry() -> impl Strategy<Value = Geometry> {
-    (1..=VOLUME_BLOCKS_MAX, 16u32..=26)
-        .prop_map(|(blocks, region)| Geometry::new(blocks * 4096, 4096, 1 << region).unwrap())
+    let store =
+        (any::<u64>(), 1u64..=1 << 26).prop_map(|(id, mib)| crate::types::Store { id, size: mib << 20 });
+    (1..=crate::types::STORE_START, 16u32..=26, proptest::option::of(store)).prop_map(
+        |(blocks, region, store)| Geometry::new(blocks * 4096, 4096, 1 << region).unwrap().with_store(store),
+    )
 }
 
 fn settings() -> impl Strategy<Value = VolumeSettings> {
@@ -170,6 +173,7 @@ fn message_of(kind: FrameKind) -> BoxedStrategy<(PeerMsg, Vec<u8>)> {
             let which = prop_oneof![
                 Just(RunsKind::Intent),
                 Just(RunsKind::Foreign),
+                Just(RunsKind::Changes),
                 (0u8..8).prop_map(|slot| RunsKind::Dirty(ReplicaSlot(slot)))
             ];
             (fence, which, runs(), any::<bool>())

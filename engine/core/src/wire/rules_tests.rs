@@ -248,7 +248,7 @@ proptest! {
 
 #[test]
 fn every_selector_means_one_kind_of_runs_or_none() {
-    let kinds = [RunsKind::Intent, RunsKind::Foreign]
+    let kinds = [RunsKind::Intent, RunsKind::Foreign, RunsKind::Changes]
         .into_iter()
         .chain((0..8).map(|s| RunsKind::Dirty(ReplicaSlot(s))));
     let known: Vec<(u8, RunsKind)> = kinds.map(|kind| (selector_of(kind), kind)).collect();

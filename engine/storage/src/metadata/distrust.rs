@@ -29,7 +29,8 @@ pub fn mark_for_comparison(volume: &mut OpenVolume) -> io::Result<()> {
     if !mutated(Mutation::ForeignWriteStaysClean) {
         (image.superblock.clean, image.superblock.os_boot) = (None, 0);
     }
-    // The snapshots read from the data object what no write has changed, and the other program has copied nothing [P15].
+    // The snapshots read from the data object what no write has changed, and the other program has copied
+    // nothing [P15].
     if !mutated(Mutation::P15) {
         image.forget_store();
     }

@@ -63,7 +63,8 @@ pub(crate) enum By {
     Control,
     /// The model check of the data path, because the schedule is too rare for seeds: why.
     Model(&'static str),
-    /// Nothing else, because the rule lives outside of what the simulator runs, or seeds rarely reach it: where, or why.
+    /// Nothing else, because the rule lives outside of what the simulator runs, or seeds rarely reach it: where,
+    /// or why.
     Test(&'static str),
 }
 

@@ -266,14 +266,30 @@ fn a_copy_in_the_place_of_the_other_is_misdirected() {
 #[test]
 fn a_newer_version_is_refused_even_beside_a_copy_of_ours() {
     let mut newer = sample().encode(A);
-    newer[AT_VERSION] = 2;
+    newer[AT_VERSION] = 3;
     let newer = resealed(newer);
     let error = read_pair(&newer, &sample().encode(B)).unwrap_err();
-    assert_eq!(error, SuperblockError::Version { found: 2 });
+    assert_eq!(error, SuperblockError::Version { found: 3 });
     // A corrupted version byte is reported as a checksum error, not as another version.
     let mut damaged = sample().encode(A);
     damaged[AT_VERSION] = 2;
     assert_eq!(Superblock::decode(&damaged, A), Err(SuperblockError::Checksum(A)));
+}
+
+#[test]
+fn only_a_volume_with_a_store_has_version_2() {
+    let mut superblock = sample();
+    let mark = StoreMark { epoch: Epoch(11), identity: DataIdentity([3; 32]) };
+    superblock.set_store(Some((Store { id: 9, size: 5 << 20 }, mark)));
+    let mut bytes = superblock.encode(A);
+    assert_eq!([8, 408, 416, 424, 432, 463, 464].map(|at| bytes[at]), [2, 9, 0, 11, 3, 3, 0]);
+    bytes[416] = 1;
+    assert_eq!(
+        Superblock::decode(&resealed(bytes), A),
+        Err(SuperblockError::Field { copy: A, field: "snapshot space" })
+    );
+    superblock.set_store(None);
+    assert_eq!(superblock.encode(A), sample().encode(A));
 }
 
 #[test]
