@@ -12,6 +12,8 @@
 
 use blkrepl_core::replica::ClientError;
 use blkrepl_core::types::Extent;
+use blkrepl_snapshots::PointId;
+use blkrepl_tls::Channel;
 
 /// The codec of one client connection that is past its negotiation.
 pub trait ClientProtocol: Send {
@@ -182,4 +184,33 @@ impl FrontOp {
     pub(super) fn wants_data(self) -> bool {
         matches!(self, Self::Read | Self::BlockStatus)
     }
+}
+
+/// Identifies a client connection. The caller that hands the connection to the volume chooses the key, and never reuses
+/// it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClientKey(pub u64);
+
+/// A callback that learns how a client connection ended. Called on the volume's thread: must not wait.
+pub type ClientGuard = Box<dyn FnOnce(CloseReason) + Send>;
+
+/// A client connection that has completed its negotiation, ready to be handed to a volume.
+pub struct NegotiatedClient {
+    /// Identifies the connection in [`VolumeHandle::end_clients`](crate::VolumeHandle::end_clients).
+    pub key: ClientKey,
+    /// The TCP or Unix socket. The next byte to be read from it starts a request of `protocol`.
+    pub socket: Channel,
+    /// The codec that parses the connection's requests and encodes its replies.
+    pub protocol: Box<dyn ClientProtocol>,
+    /// The client session that the connection belongs to, if any.
+    pub session: Option<ClientSession>,
+    /// The client's address, for logs.
+    pub name: String,
+    /// The client's name, if the client may only read. All connections with this name share one limit on buffer memory.
+    pub reader: Option<String>,
+    /// The snapshot that the connection reads, instead of the live volume.
+    pub snapshot: Option<PointId>,
+    /// Called with the reason when the connection is over, that is, when the volume takes no more requests from it.
+    /// Dropped without a call if the volume refuses the connection, or stops before it has taken the connection.
+    pub guard: ClientGuard,
 }

@@ -34,11 +34,11 @@ use rustix::event::{PollFd, PollFlags};
 
 use crate::buffers::Account;
 use crate::client::{
-    ClientFrame, ClientProtocol, ClientReply, ClientSession, CloseReason, FrontOp, FrontRequest, Permission,
+    ClientFrame, ClientGuard, ClientKey, ClientProtocol, ClientReply, ClientSession, CloseReason, FrontOp,
+    FrontRequest, NegotiatedClient, Permission,
 };
 use crate::error::ConnectionError;
 use crate::fair;
-use crate::handle::{ClientGuard, ClientKey, NegotiatedClient};
 use crate::outgoing::OutgoingMessage;
 use crate::ring::{Io, RingToken, Span};
 use crate::sessions::ClientSessions;

@@ -20,12 +20,12 @@ use blkrepl_core::types::{
     BlockRange, ConfigView, Incarnation, LogIndex, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome,
     ReplicaReport, ReplicaStatus, Store,
 };
-use blkrepl_snapshots::{Answer, Command, Inventory, Notice, PointId, SnapshotError};
+use blkrepl_snapshots::{Answer, Command, Inventory, Notice, SnapshotError};
 use blkrepl_storage::VolumeFiles;
 use blkrepl_tls::Channel;
 use rustix::event::EventfdFlags;
 
-use crate::client::{ClientProtocol, ClientSession, CloseReason};
+use crate::client::{ClientKey, CloseReason, NegotiatedClient};
 use crate::clock::boot_time;
 use crate::core::Core;
 use crate::error::ReactorError;
@@ -100,35 +100,6 @@ pub(super) type VerifyReply = Box<dyn FnOnce(Result<Verified, CommandError>) + S
 
 /// A callback that gets the answer to [`VolumeHandle::snapshots`]. Must not block the volume's thread.
 pub(super) type SnapshotReply = Box<dyn FnOnce(Result<Answer, SnapshotError>) + Send>;
-
-/// Identifies a client connection. The caller that hands the connection to the volume chooses the key, and never reuses
-/// it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClientKey(pub u64);
-
-/// A callback that learns how a client connection ended. Called on the volume's thread: must not wait.
-pub type ClientGuard = Box<dyn FnOnce(CloseReason) + Send>;
-
-/// A client connection that has completed its negotiation, ready to be handed to a volume.
-pub struct NegotiatedClient {
-    /// Identifies the connection in [`VolumeHandle::end_clients`].
-    pub key: ClientKey,
-    /// The TCP or Unix socket. The next byte to be read from it starts a request of `protocol`.
-    pub socket: Channel,
-    /// The codec that parses the connection's requests and encodes its replies.
-    pub protocol: Box<dyn ClientProtocol>,
-    /// The client session that the connection belongs to, if any.
-    pub session: Option<ClientSession>,
-    /// The client's address, for logs.
-    pub name: String,
-    /// The client's name, if the client may only read. All connections with this name share one limit on buffer memory.
-    pub reader: Option<String>,
-    /// The snapshot that the connection reads, instead of the live volume.
-    pub snapshot: Option<PointId>,
-    /// Called with the reason when the connection is over, that is, when the volume takes no more requests from it.
-    /// Dropped without a call if the volume refuses the connection, or stops before it has taken the connection.
-    pub guard: ClientGuard,
-}
 
 /// What other threads ask of a volume.
 pub(super) enum VolumeCommand {

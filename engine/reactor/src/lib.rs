@@ -52,13 +52,14 @@ mod tests;
 
 pub use self::core::Core;
 pub use client::{
-    ClientFrame, ClientProtocol, ClientReply, ClientSession, CloseReason, FrontOp, FrontRequest, Permission,
+    ClientFrame, ClientGuard, ClientKey, ClientProtocol, ClientReply, ClientSession, CloseReason, FrontOp,
+    FrontRequest, NegotiatedClient, Permission,
 };
 pub use clock::boot_time;
 pub use error::ReactorError;
 pub use handle::{
-    CONNECTIONS_WAITING_MAX, ClientGuard, ClientKey, CommandReply, ForceReply, NegotiatedClient,
-    ReactorOptions, UNREAD_TIMEOUT, VolumeHandle, VolumeHooks, spawn,
+    CONNECTIONS_WAITING_MAX, CommandReply, ForceReply, ReactorOptions, UNREAD_TIMEOUT, VolumeHandle,
+    VolumeHooks, spawn,
 };
 pub use holes::{makes_holes, stretches_of};
 pub use meters::Meters;

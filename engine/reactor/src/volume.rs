@@ -30,16 +30,13 @@ use blkrepl_snapshots::{Copier, Ticket};
 use blkrepl_storage::VolumeFiles;
 use blkrepl_tls::Channel;
 
-use crate::client::CloseReason;
+use crate::client::{ClientKey, CloseReason, NegotiatedClient};
 use crate::clients::{Clients, Parsed};
 use crate::clock::boot_time;
 use crate::core::Core;
 use crate::disk::Disk;
 use crate::error::ReactorError;
-use crate::handle::{
-    ClientKey, NegotiatedClient, ReactorOptions, Shared, SnapshotReply, VerifyReply, VolumeCommand,
-    VolumeHooks,
-};
+use crate::handle::{ReactorOptions, Shared, SnapshotReply, VerifyReply, VolumeCommand, VolumeHooks};
 use crate::meters::Stopwatch;
 use crate::peers::{PeerSessions, content_of};
 use crate::ring::{Hold, Io, RingCompletion, RingToken};
