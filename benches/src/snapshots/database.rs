@@ -37,13 +37,13 @@ pub(super) fn measure(bed: &Bed, seconds: u64) -> Result<()> {
     let server = Postgres::start(&root.join("pg"), &scratch.path().join("run"))?;
     run(server.client("pgbench").args(["--initialize", "--quiet", SCALE, "postgres"]), LOAD_LIMIT)?.ok()?;
 
-    let before = pgbench(&server, seconds / 2)?;
+    let before = pgbench(&server, seconds / 10)?;
     bed.type_in("snapshot create VOL@pgbench")?;
     let with = pgbench(&server, seconds)?;
     let listed = bed.cluster.cli(&bed.primary, &["snapshot", "list", "--json"])?.ok()?.text();
     ensure!(!listed.contains("evicted"), "the snapshot was evicted; use a larger --size");
     bed.type_in("volume set VOL --snapshot-space none")?;
-    let after = pgbench(&server, seconds / 2)?;
+    let after = pgbench(&server, seconds / 10)?;
     let ratio = 2.0 * with / (before + after);
     println!(
         "pgbench: {before:.0} tps before, {with:.0} for {seconds} s after a snapshot, \

@@ -26,8 +26,8 @@ pub struct Options {
     /// Seconds of one measurement.
     #[arg(long, default_value = "1", value_parser = crate::seconds)]
     seconds: Duration,
-    /// Seconds of pgbench after a snapshot. Half as many come before, and again after the space is given up. 0 skips
-    /// pgbench, which needs root, nbdfuse and PostgreSQL.
+    /// Seconds of pgbench after a snapshot. A tenth as many come before, and again after the space is given up.
+    /// 0 skips pgbench, which needs root, nbdfuse and PostgreSQL.
     #[arg(long, default_value_t = 600)]
     pgbench: u64,
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use blkrepl_nbd::NbdUri;
 use blkrepl_nbd::bench::{self, BenchOptions, Pattern, Spread};
 use blkrepl_tests::cluster::{COMMAND_LIMIT, scratch_dir};
@@ -64,12 +64,13 @@ fn warm(bed: &Bed) -> Result<()> {
 
 /// The longest wait of a lone writer, in ms, while `command` runs once.
 fn longest_wait(bed: &Bed, command: &str) -> Result<f64> {
-    let (uri, time) = (&bed.uri, Duration::from_millis(700));
+    let (uri, time) = (&bed.uri, Duration::from_secs(1));
     let options = BenchOptions { area: Some(4096), time, ..writes(Pattern::Random, 4096, 1) };
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| bench::run(uri, &options));
-        std::thread::sleep(time / 5);
+        std::thread::sleep(time / 10);
         bed.type_in(command)?;
+        ensure!(!writer.is_finished(), "`{command}` has outlasted the writer, who may have missed its pause");
         Ok(writer.join().ok().context("the writer has panicked")??.latency.max_ns as f64 / 1e6)
     })
 }
