@@ -89,6 +89,6 @@ fn a_schedule_goes_on_under_another_leader_and_prunes_only_its_own() {
         ask(cluster, other, &format!("apply {}", file.display()))?;
         ensure!(ask(cluster, other, "export")? == exported);
         ask(cluster, other, "snapshot schedule vol0,wal,ill --off")?;
-        wait_for("a promotion", LIMIT, || ask(cluster, other, "promote ill")).map(drop)
+        wait_for("a promotion", LIMIT, || ask(cluster, "n1", "promote ill")).map(drop)
     });
 }
