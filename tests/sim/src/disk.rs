@@ -21,8 +21,8 @@ use blkrepl_core::types::{
     BlockRange, ConfiguredReplica, Epoch, Geometry, ReplicaSlot, STORE_START, VolumeId,
 };
 
-use self::store::StoreObject;
-pub(crate) use self::store::{STORE_SECTOR, uses_store};
+pub(crate) use self::store::uses_store;
+use self::store::{STORE_SECTOR, StoreObject};
 use crate::clock::Time;
 use crate::content::{ANYTHING, ROT, SECTORS, at};
 use crate::rng::Rng;

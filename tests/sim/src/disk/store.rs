@@ -10,7 +10,7 @@ use super::{Disk, Sector};
 use crate::content::{ANYTHING, SECTOR, SECTORS, at};
 
 /// The number of a store's first sector.
-pub(crate) const STORE_SECTOR: u64 = STORE_START * SECTORS;
+pub(super) const STORE_SECTOR: u64 = STORE_START * SECTORS;
 
 /// The file or device that holds a store, and the store's metadata file.
 #[derive(Clone, Debug)]

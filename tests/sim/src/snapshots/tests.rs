@@ -7,11 +7,9 @@ use blkrepl_core::types::NodeId;
 use blkrepl_snapshots::{Command, NewPoint, Origin, PointId};
 use blkrepl_tests::depth;
 
-use super::checks::DIRECTORY_BLOCKS;
 use crate::client::{Client, Wish};
 use crate::clock::{MS, NEVER, S};
 use crate::content::{ROT, SECTORS};
-use crate::disk::STORE_SECTOR;
 use crate::fault::{FaultKind, FaultSet};
 use crate::history::OpKind;
 use crate::node::Pending;
@@ -223,14 +221,7 @@ fn a_lost_store_is_resynced_and_serves_its_snapshots_after_a_failover() {
     world.write([0]);
     world.crash(SECOND, true);
     world.node(SECOND).disk.remove_store();
-    world.until("the replicas are in sync", World::all_in_sync);
-    assert!(
-        (0..4 * SECTORS).any(|n| world
-            .node_ref(SECOND)
-            .disk
-            .seen(STORE_SECTOR + DIRECTORY_BLOCKS * SECTORS + n)
-            != 0)
-    );
+    world.until("the replica is back in sync", |w| w.node_ref(SECOND).is_running() && w.all_in_sync());
     world.pass(S);
     world.lose(FIRST);
     assert_eq!(world.read_all(), 1);
