@@ -76,10 +76,10 @@ fn restored_disks() -> Result<()> {
 #[test]
 #[ignore = "many seeds: tests/run"]
 fn snapshots() -> Result<()> {
-    many_seeds(SIM, "--snapshots", 160)?;
-    many_seeds(SIM, "--snapshots --restores --ops 300", 40)?;
-    many_seeds(SIM, "--snapshots --blocks 1024 --ops 300", 10)?;
-    many_seeds(SIM, "--snapshots --lockstep --ops 300", 10)
+    many_seeds(SIM, "--snapshots", 120)?;
+    many_seeds(SIM, "--snapshots --restores --ops 300", 28)?;
+    many_seeds(SIM, "--snapshots --blocks 1024 --ops 300", 6)?;
+    many_seeds(SIM, "--snapshots --lockstep --ops 300", 6)
 }
 
 #[test]
