@@ -298,6 +298,8 @@ fn a_run_goes_on_after_a_stop_and_a_failover_but_a_repair_keeps_its_source() {
             ensure!(run["state"] == "stopped", "{run}");
             Ok(())
         })?;
+        // The repair may stop before n2 has learned that n1 has restarted.
+        settle(cluster)?;
         refused(&cluster.cli("n2", &["volume", "verify", cluster.volume(), "--repair"])?, &["--from n1"])?;
         let run = verify(cluster, "n2", &["--repair", "--from", "n1"], 0)?;
         check_ranges(&run, true, &[(1, 1, "n2"), (3, 1, "n2"), (LAST, 1, "n2")])?;
