@@ -17,8 +17,8 @@ mod writer;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use blkrepl_api::snapshots::VolumeSnapshots;
-use blkrepl_api::{Refusal, RefusalKind, request};
+use blkrepl_api::snapshots::{PointId, PointView, VolumeSnapshots};
+use blkrepl_api::{Refusal, RefusalKind, VolumeView, request};
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
 pub(crate) use blkrepl_stream::Run;
@@ -53,6 +53,17 @@ pub(crate) fn points_of(invocation: &Invocation, volume: &str) -> Result<VolumeS
     let listed = invocation.ask(&request::SnapshotList { volume: Some(volume.into()) })?.volumes;
     let none = || VolumeSnapshots { volume: volume.into(), ..VolumeSnapshots::default() };
     Ok(listed.into_iter().next().unwrap_or_else(none))
+}
+
+/// The id under which a point of `volume` travels in a stream. The members of a group share an id but not their
+/// content, so the volume's id is mixed into theirs. A received point is in no group, and is sent on with its
+/// own id.
+pub(crate) fn stream_id(volume: &VolumeView, point: &PointView) -> PointId {
+    if point.group <= 1 {
+        return point.id;
+    }
+    let hash = blake3::hash(&[&point.id.0.to_le_bytes(), volume.id.as_bytes()].concat());
+    PointId(u128::from_le_bytes(hash.as_bytes().as_chunks().0[0]))
 }
 
 /// Fails once the user wants the command to end.

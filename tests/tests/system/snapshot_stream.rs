@@ -253,8 +253,22 @@ fn a_chain_arrives_whole_and_nothing_else_arrives() {
         site.holds("n1", "empty", &monday)?;
         ensure!(site.volumes("n1")? == ["db", "empty", "trial"]);
         ensure!(fs::metadata(trial)?.blocks() < blank + 8 * MIB as u64 / 512, "the holes were filled");
-        refused(&site.run("n1", "volume create trial --from db@mon")?, &["exists"])
+        refused(&site.run("n1", "volume create trial --from db@mon")?, &["exists"])?;
+        the_members_of_a_group_are_told_apart(&site)
     });
+}
+
+fn the_members_of_a_group_are_told_apart(site: &Site<'_>) -> Result<()> {
+    site.ok("n1", "snapshot create trial,empty@a")?;
+    site.ok("n1", "snapshot create trial,empty@b")?;
+    site.ok("n1", "snapshot send trial@a | far snapshot receive member")?;
+    site.ok("n1", "snapshot send empty@b --since a --to stranger")?;
+    refused(&site.run(FAR, "snapshot receive member --from stranger")?, &["only has its name"])?;
+    site.ok("n1", "snapshot send trial@b --since a | far snapshot receive member")?;
+    site.ok(FAR, "snapshot send member@b --since a --to back")?;
+    let back = site.ok("n1", "snapshot receive trial --from back")?;
+    ensure!(back.stdout.contains("already"), "{}", back.text());
+    Ok(())
 }
 
 fn wrong_wishes_are_refused(site: &Site<'_>) -> Result<()> {

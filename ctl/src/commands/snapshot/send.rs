@@ -20,7 +20,7 @@ use tempfile::TempPath;
 
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::{PointReader, Progress, points_of};
+use crate::transfer::{PointReader, Progress, points_of, stream_id};
 
 /// The stream is written in pieces of at least this many bytes.
 const WRITE_LEN_MIN: usize = 256 << 10;
@@ -61,6 +61,7 @@ impl SnapshotSendArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
         let volume = self.point.only_volume()?;
         let points = points_of(invocation, volume)?;
+        let view = invocation.volume(volume)?;
         let point = points.snapshot(&self.point.name)?;
         let since = self.since.as_deref().map(|since| older(&points, since, point)).transpose()?;
         let mut output = Output::open(self.to.as_deref().filter(|to| *to != Path::new("-")))?;
@@ -70,9 +71,14 @@ impl SnapshotSendArgs {
             None => Interrupt::default(),
         };
         let reader = PointReader::open(invocation, volume, point, since, &interrupt)?;
-        let base = since.map(|since| Base { id: since.id, name: since.name.clone() });
-        let header =
-            Header { id: point.id, name: point.name.clone(), time: point.time, size: point.size, base };
+        let base = since.map(|since| Base { id: stream_id(&view, since), name: since.name.clone() });
+        let header = Header {
+            id: stream_id(&view, point),
+            name: point.name.clone(),
+            time: point.time,
+            size: point.size,
+            base,
+        };
         let (mut buffer, mut progress) =
             (Vec::new(), Progress::new(format!("sending {}", self.point), point.size));
         let mut encoder = Encoder::new(&header, &mut buffer)?;
@@ -99,7 +105,7 @@ impl SnapshotSendArgs {
         }
         let data_bytes = progress.data_bytes();
         invocation.print(
-            &Sent { volume, name: &point.name, id: point.id, since, data_bytes, stream_bytes },
+            &Sent { volume, name: &point.name, id: header.id, since, data_bytes, stream_bytes },
             String::new,
         )
     }

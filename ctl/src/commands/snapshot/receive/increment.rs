@@ -16,7 +16,7 @@ use blkrepl_stream::{BLOCK_LEN, Base};
 use super::input::Input;
 use super::unchanged::{self, is_unchanged};
 use super::{Target, untouched};
-use crate::transfer::{VolumeWriter, points_of, retold, wait_unused};
+use crate::transfer::{VolumeWriter, points_of, retold, stream_id, wait_unused};
 
 const MARK_SUFFIX: &str = ".unfinished";
 
@@ -86,7 +86,7 @@ fn survey(target: &Target<'_>, base: &Base) -> Result<(VolumeSnapshots, PointVie
     };
     let view = invocation.volume(volume).map_err(|refusal| refusal.reworded(needs))?;
     let points = points_of(invocation, volume)?;
-    let Some(base) = points.points.iter().find(|point| point.id == base.id).cloned() else {
+    let Some(base) = points.points.iter().find(|point| stream_id(&view, point) == base.id).cloned() else {
         let newest = points.points.iter().rfind(|point| !is_mark(point) && !unchanged::is_probe(point));
         let why = match (points.point(since), newest) {
             (Ok(_), _) => format!("{volume}@{since} is not the sender's {since}, but only has its name"),

@@ -28,13 +28,13 @@ use self::input::Input;
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::{NewVolume, points_of, retold};
+use crate::transfer::{NewVolume, points_of, retold, stream_id};
 
 /// Read a stream of `snapshot send` into a volume.
 ///
-/// A full stream creates the volume. An increment needs a volume that is not in use, has the increment's base, and has
-/// not changed since. Afterwards the volume has the snapshot under the sender's name. A cut or damaged stream changes
-/// nothing, and an interrupted command can be repeated.
+/// A full stream creates the volume, with the flags of `volume create`. An increment needs a volume that is not in use,
+/// has the increment's base, and has not changed since. Afterwards the volume has the snapshot under the sender's name.
+/// A cut or damaged stream changes nothing, and an interrupted command can be repeated.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Create the volume 'standby' from a full stream", "blkrepl snapshot receive standby --from monday.stream"),
@@ -49,7 +49,7 @@ pub(crate) struct SnapshotReceiveArgs {
     /// Where an increment from a pipe is kept while it is checked [default: $TMPDIR, or /var/tmp].
     #[arg(long, value_name = "DIR", value_parser = path(), value_hint = ValueHint::DirPath)]
     spool: Option<PathBuf>,
-    #[command(flatten, next_help_heading = "If the volume is created")]
+    #[command(flatten)]
     placement: PlacementArgs,
 }
 
@@ -123,7 +123,8 @@ impl Target<'_> {
     /// The name under which the volume has the stream's snapshot, if it does.
     fn has_already(&self) -> Result<Option<String>> {
         let points = points_of(self.invocation, self.volume)?.points;
-        Ok(points.into_iter().find(|point| point.id == self.header.id).map(|point| point.name))
+        let view = self.invocation.volume(self.volume)?;
+        Ok(points.into_iter().find(|point| stream_id(&view, point) == self.header.id).map(|point| point.name))
     }
 
     /// Makes the stream's snapshot of what the volume holds now.
