@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use blkrepl_host::args::path;
+use blkrepl_host::console;
 use blkrepl_host::errors::chain;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
@@ -37,6 +38,9 @@ impl BackupCheckArgs {
         for image in &directory.manifest().images {
             let checked = checker.check(&directory, image, &interrupt);
             go_on(&interrupt)?;
+            if let Err(error) = directory.note_check(image, checked.is_ok()) {
+                console::err(format_args!("the next backup will not know this result: {}", chain(&error)));
+            }
             problems.extend(checked.err().map(|error| (&image.file, chain(&error))));
         }
         let view = DirectoryView::of(&directory, |image| problems.get(&image.file).cloned());
@@ -51,7 +55,7 @@ impl BackupCheckArgs {
             .print(&view, || format!("{}{} of {all} backups are intact", view.text(), all - damaged))?;
         ensure!(
             damaged == 0,
-            "{damaged} of {all} backups cannot be restored. Check the disk below {}, and make a backup with --full",
+            "{damaged} of {all} backups cannot be restored. Check the disk below {}, and make a new backup",
             view.directory
         );
         Ok(())

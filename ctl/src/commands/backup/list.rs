@@ -23,7 +23,7 @@ impl BackupListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let directory = Directory::for_listing(&self.dir)?;
         let view = DirectoryView::of(&directory, |image| {
-            directory.check_lengths(image).err().map(|why| why.to_string())
+            directory.check_known(image).err().map(|why| why.to_string())
         });
         invocation.print(&view, || view.text())
     }

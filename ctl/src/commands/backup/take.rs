@@ -292,10 +292,12 @@ fn find_base<'a>(
             Some(_) if image.size > snapshot.size || clusters(image.size) != clusters(snapshot.size) => {
                 format!("{name} had {} in {previous}", bytes(image.size))
             }
-            Some(point) => match directory.check_headers(image, interrupt) {
-                Ok(()) => return (Some((image, point)), why),
-                Err(flaw) => format!("{previous} is not whole: {flaw:#}"),
-            },
+            Some(point) => {
+                match directory.check_known(image).and_then(|()| directory.check_headers(image, interrupt)) {
+                    Ok(()) => return (Some((image, point)), why),
+                    Err(flaw) => format!("{previous} is not whole: {flaw:#}"),
+                }
+            }
         };
         why.get_or_insert(obstacle);
     }

@@ -140,5 +140,16 @@ fn damage_is_found(cluster: &Cluster, dir: &Path, newest: &Value, wal: &Model) -
         db["base"].is_string() && log["base"].is_null() && text(&log["why"]).contains("missing"),
         "{next}"
     );
+    check_file(dir, text(&log["file"]), &wal.content)?;
+
+    // Only a check finds a flipped byte, and the next backup heeds it.
+    let path = dir.join(text(&log["file"]));
+    let mut content = fs::read(&path)?;
+    let data = content.chunks(BLOCK).position(is_of_wal).context("the image has no data")? * BLOCK;
+    content[data] ^= 1;
+    fs::write(&path, content)?;
+    ensure!(finish(offline(dir, "backup check DIR"))?.code() == 1);
+    let log = json(command(cluster, "n1", dir, BOTH))?["volumes"][1].take();
+    ensure!(log["base"].is_null() && text(&log["why"]).contains("has found"), "{log}");
     check_file(dir, text(&log["file"]), &wal.content)
 }

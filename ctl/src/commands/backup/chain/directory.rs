@@ -118,7 +118,7 @@ impl Directory {
 
     /// Removes the file of an image, finished or not.
     pub(super) fn remove(&self, image: &Image) -> Result<()> {
-        for name in [&partial(&image.file), &image.file] {
+        for name in [&partial(&image.file), &damaged(&image.file), &image.file] {
             match fs::remove_file(self.path.join(name)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 removed => removed.with_context(|| format!("cannot remove {}", self.shown(name)))?,
@@ -137,6 +137,27 @@ impl Directory {
                 Err(error) => bail!("{file} cannot be examined: {error}"),
             }
         })
+    }
+
+    /// Notes the result of a check for later commands. An empty file marks damage, because a check may not change the
+    /// manifest.
+    pub(crate) fn note_check(&self, image: &Image, is_intact: bool) -> Result<()> {
+        let mark = damaged(&image.file);
+        if !is_intact {
+            self.create(&mark)?;
+        } else if self.path.join(&mark).exists() {
+            fs::remove_file(self.path.join(&mark))
+                .with_context(|| format!("cannot remove {}", self.shown(&mark)))?;
+        }
+        Ok(())
+    }
+
+    /// As [`Self::check_lengths`]. Also fails if the last check has found `image` damaged.
+    pub(crate) fn check_known(&self, image: &Image) -> Result<()> {
+        self.check_lengths(image)?;
+        let is_marked = self.path.join(damaged(&image.file)).exists();
+        ensure!(!is_marked, "`blkrepl backup check` has found {} damaged", image.file);
+        Ok(())
     }
 
     /// As [`Self::check_lengths`]. Also fails unless the headers of the files agree with the manifest.
@@ -159,6 +180,11 @@ impl Directory {
 /// The name of a file while it is written.
 pub(super) fn partial(name: &str) -> String {
     format!("{name}.partial")
+}
+
+/// The name of the file that marks an image as damaged.
+fn damaged(name: &str) -> String {
+    format!("{name}.damaged")
 }
 
 fn create(path: &Path) -> Result<File> {

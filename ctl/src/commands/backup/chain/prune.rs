@@ -50,10 +50,10 @@ fn expired(directory: &Directory, volumes: &[String], keep: &Retention, now: u64
         let kept = backups.iter().zip(keeps).filter_map(|(backup, is_kept)| is_kept.then_some(backup));
         kept.chain(backups.last()).map(|backup| backup.id()).collect()
     };
-    // A backup that lacks a volume or a file must not take the place of a whole one.
+    // A backup that lacks a volume or is damaged must not take the place of a whole one.
     let mut whole = all.clone();
     whole.retain(|backup| {
-        backup.covers(volumes) && backup.0.iter().all(|image| directory.check_lengths(image).is_ok())
+        backup.covers(volumes) && backup.0.iter().all(|image| directory.check_known(image).is_ok())
     });
     let kept = [kept_of(&all), kept_of(&whole)].concat();
     all.iter().map(|backup| (backup.id(), backup.time())).filter(|(id, _)| !kept.contains(id)).collect()
@@ -88,6 +88,7 @@ fn merge(directory: &mut Directory, file: &str, interrupt: &Interrupt) -> Result
     }
     console::err(format_args!("merging {file} into {}", top.file));
     qemu::commit(directory.path(), &top.file, interrupt)?;
+    directory.note_check(&base, true)?;
     let file_bytes = directory.rename(file, &top.file)?;
     directory.change(|manifest| manifest.note_merged(&base, file_bytes))
 }
