@@ -59,13 +59,14 @@ fn a_schedule_goes_on_under_another_leader_and_prunes_only_its_own() {
             Some(scheduled(cluster, "n3", "yearly")?).filter(|all| !all.is_empty()).context("there is none")
         })?;
 
-        cluster.wait_volumes_in_sync("n3", &["vol0", "wal", "yearly"], LIMIT)?;
         let leader = wait_for("a leader that reports the demoted volume", LIMIT, || {
             let leader = cluster.status_of("n3")?.more["leader"].as_str().context("no leader")?.to_owned();
             let is_told = |event: &Value| event["kind"] == "schedule_failed" && event["volume"] == "ill";
             ensure!(cluster.events(&leader)?.iter().any(is_told), "no event");
             Ok(leader)
         })?;
+        ask(cluster, "n1", "promote ill")?;
+        cluster.wait_volumes_in_sync("n3", &["vol0", "wal", "yearly", "ill"], LIMIT)?;
         cluster.kill(&leader)?;
         let other = if leader == "n3" { "n1" } else { "n3" };
         let last = wait_kept(cluster, other, 2, "")?;
@@ -89,6 +90,6 @@ fn a_schedule_goes_on_under_another_leader_and_prunes_only_its_own() {
         ask(cluster, other, &format!("apply {}", file.display()))?;
         ensure!(ask(cluster, other, "export")? == exported);
         ask(cluster, other, "snapshot schedule vol0,wal,ill --off")?;
-        wait_for("a promotion", LIMIT, || ask(cluster, "n1", "promote ill")).map(drop)
+        cluster.wait_volumes_in_sync(other, &["vol0", "wal", "yearly", "ill"], LIMIT)
     });
 }
