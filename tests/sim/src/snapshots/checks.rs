@@ -283,6 +283,8 @@ impl World {
             self.rollback_is_on_record(id, named(&rollback.name));
         }
         let Some(store) = self.store_served(id) else { return };
+        // Whatever this primary has lost, its present store is the volume's now.
+        self.snapshots.lost_stores.remove(&id);
         let reign = self.volume().map_or(0, |v| v.reign.0);
         let (driver, book) = (&mut self.nodes[at(id.0 - 1)].driver, &mut self.snapshots.book);
         // The last copier may have ended between an eviction and its notice.
