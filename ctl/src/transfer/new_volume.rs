@@ -22,6 +22,8 @@ const UNFINISHED: &str = ".unfinished-";
 const STEM_LEN_MAX: usize = 44;
 /// How long the asked node may take to learn of a new name.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an attachment may stay on record after a failover.
+const FAILOVER_LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Creates a volume, and waits until it is served.
 pub(crate) fn create_volume(invocation: &Invocation, request: &request::VolumeCreate) -> Result<Done> {
@@ -119,7 +121,8 @@ impl<'a> NewVolume<'a> {
             }
             return Err(self.unfinished(&error));
         }
-        let named = complete(working).and_then(|()| self.rename(working, name));
+        let named =
+            complete(working).and_then(|()| self.outwait_writer()).and_then(|()| self.rename(working, name));
         Ok(Done { text, ..named.map_err(|error| self.unfinished(&error))? })
     }
 
@@ -133,6 +136,19 @@ impl<'a> NewVolume<'a> {
         content(&mut writer)?;
         writer.flush()?;
         go_on(self.interrupt)
+    }
+
+    /// If the primary has died just after the writer left, the new primary keeps the writer's attachment for a minute.
+    fn outwait_writer(&self) -> Result<()> {
+        let begun = Instant::now();
+        while wait_unused(self.invocation, &self.working_name, &Interrupt::default()).is_err() {
+            go_on(self.interrupt)?;
+            if begun.elapsed() > FAILOVER_LEAVE_TIMEOUT || self.invocation.volume(&self.working_name).is_err()
+            {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the volume as soon as the attachment of this command's writer has ended.
@@ -178,6 +194,9 @@ impl<'a> NewVolume<'a> {
 
     fn unfinished(&self, error: &anyhow::Error) -> anyhow::Error {
         let (name, working) = (&self.request.volume, &self.working_name);
+        if self.invocation.volume(name).is_ok() && self.invocation.volume(working).is_err() {
+            return retold(error, |why| format!("{why}. Another command has made volume {name} meanwhile"));
+        }
         retold(error, |why| {
             format!(
                 "{why}. Volume {name} is not finished, and has the name {working}. Repeat the command to finish it, or \
