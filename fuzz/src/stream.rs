@@ -82,7 +82,7 @@ pub(crate) fn seeds() -> Vec<Seed> {
     let full =
         Header { id: PointId(1), name: "mon".into(), time: 1_800_000_000, size: 8 * BLOCK_LEN, base: None };
     let base = Some(Base { id: full.id, name: full.name.clone() });
-    let increment = Header { id: PointId(2), name: "tue".into(), base, ..full.clone() };
+    let increment = Header { id: PointId(2), name: "tue".into(), base, ..full };
     let zeroes = |block, blocks| Run::Zeroes { offset: block * BLOCK_LEN, len: blocks * BLOCK_LEN };
     let mut noise = vec![0; BLOCK_LEN as usize];
     blake3::Hasher::new().finalize_xof().fill(&mut noise);

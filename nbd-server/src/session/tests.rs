@@ -417,7 +417,8 @@ fn extent(len: u64, hole: bool, dirty: bool) -> Extent {
 fn dirty_bitmaps_follow_the_other_contexts_and_share_the_room_of_one_reply() {
     let mut every_other = ChangeSet::default();
     (0..5000).for_each(|n| every_other.insert(blkrepl_core::wire::Run { start: 2 * n, count: 1 }));
-    let mut changes = vec![Arc::new(every_other); crate::BITMAPS_MAX];
+    let every_other = Arc::new(every_other);
+    let mut changes = vec![every_other; crate::BITMAPS_MAX];
     changes[1] = Arc::default();
     let extents: Vec<Extent> = (0..EXTENTS_MAX).map(|n| extent(4096, n % 2 == 0, false)).collect();
     for replies in [Replies::Structured, Replies::Extended] {

@@ -573,7 +573,8 @@ fn what_was_sent_fails_too_when_there_was_no_primary_for_long_enough() {
 
 #[test]
 fn requests_to_a_snapshot_fail_when_it_is_gone_or_its_name_is_taken_by_another() {
-    let losses: [(fn(&mut NodeState), &str); 2] =
+    type Loss = fn(&mut NodeState);
+    let losses: [(Loss, &str); 2] =
         [(|says| says.lacks = true, "no such export"), (|says| says.lineage += 1, "another snapshot")];
     for (lose, words) in losses {
         let cluster = Cluster::new(2);

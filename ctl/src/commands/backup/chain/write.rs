@@ -66,7 +66,10 @@ impl ImageWriter {
     }
 
     fn add(&mut self, range: Range<u64>, content: Option<Vec<u8>>) -> Result<()> {
-        ensure!((range.start | range.end) % BLOCK_BYTES as u64 == 0, "the node has sent a part of a block");
+        ensure!(
+            (range.start | range.end).is_multiple_of(BLOCK_BYTES as u64),
+            "the node has sent a part of a block"
+        );
         self.batch_bytes += range.end - range.start;
         self.batch.push((range, content));
         let is_full = self.batch_bytes >= BATCH_BYTES_MAX || self.batch.len() >= BATCH_PIECES_MAX;
