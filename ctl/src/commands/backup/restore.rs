@@ -24,7 +24,7 @@ use crate::transfer::{NewVolume, Progress, VolumeWriter};
 
 /// Create volumes from a backup, in this cluster or in a new one.
 ///
-/// No existing volume is changed. A new volume gets its name only when its content is whole and has the hash of the
+/// No volume with data is changed. A new volume gets its name only when its content is whole and has the hash of the
 /// backup. The command needs `qemu-img` and `qemu-nbd`.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
@@ -97,11 +97,6 @@ impl RestoreArgs {
         let (id, time) = (backup.id(), backup.time());
         let which =
             format!("the backup of {} ({} ago)", when::shown(time), span(when::now().saturating_sub(time)));
-        let existing = invocation.status()?.volumes;
-        if let Some(taken) = existing.iter().find(|volume| self.names.contains(&volume.name)) {
-            let text = format!("a volume named '{}' exists; choose another name with --as", taken.name);
-            return Err(RefusalKind::Exists.with(text).into());
-        }
         let (mut planned, mut volumes, mut lines) = (Vec::new(), Vec::new(), String::new());
         for (image, name) in images.into_iter().zip(&self.names) {
             directory.check_headers(image, interrupt).with_context(|| {
