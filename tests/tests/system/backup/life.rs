@@ -93,6 +93,7 @@ fn a_group_is_backed_up_pruned_checked_and_restored() {
         check_volume(cluster, "wal2", &taken[1].2)?;
 
         damage_is_found(cluster, dir, newest, &wal)?;
+        pruning_spares_the_last_intact_backup(cluster, &top.join("rotten"), &mut wal)?;
 
         // The bookmark of the other directory is lost.
         let view = json(command(cluster, "n1", dir, "snapshot list vol0"))?;
@@ -143,13 +144,29 @@ fn damage_is_found(cluster: &Cluster, dir: &Path, newest: &Value, wal: &Model) -
     check_file(dir, text(&log["file"]), &wal.content)?;
 
     // Only a check finds a flipped byte, and the next backup heeds it.
-    let path = dir.join(text(&log["file"]));
-    let mut content = fs::read(&path)?;
-    let data = content.chunks(BLOCK).position(is_of_wal).context("the image has no data")? * BLOCK;
-    content[data] ^= 1;
-    fs::write(&path, content)?;
+    flip(&dir.join(text(&log["file"])), wal)?;
     ensure!(finish(offline(dir, "backup check DIR"))?.code() == 1);
     let log = json(command(cluster, "n1", dir, BOTH))?["volumes"][1].take();
     ensure!(log["base"].is_null() && text(&log["why"]).contains("has found"), "{log}");
     check_file(dir, text(&log["file"]), &wal.content)
+}
+
+/// Flips a bit of the volume's data in a file.
+fn flip(path: &Path, volume: &Model) -> Result<()> {
+    let mut content = fs::read(path)?;
+    let is_data = |block: &&mut [u8]| {
+        **block != [0; BLOCK] && volume.content.chunks(BLOCK).any(|known| known == *block)
+    };
+    content.chunks_mut(BLOCK).find(is_data).context("the file has no data")?[0] ^= 1;
+    Ok(fs::write(path, content)?)
+}
+
+fn pruning_spares_the_last_intact_backup(cluster: &Cluster, dir: &Path, wal: &mut Model) -> Result<()> {
+    json(command(cluster, "n1", dir, "backup wal --to DIR"))?;
+    wal.change(cluster, &[(0, BLOCK)], &[])?;
+    flip(&dir.join(file_of(&json(command(cluster, "n1", dir, "backup wal --to DIR"))?)), wal)?;
+    let next = json(command(cluster, "n1", dir, "backup wal --to DIR --keep 1x1s"))?;
+    ensure!(text(&next["volumes"][0]["why"]).contains("has found"), "{next}");
+    check_file(dir, file_of(&next), &wal.content)?;
+    check_no_remains(dir)
 }

@@ -156,7 +156,7 @@ impl Directory {
     pub(crate) fn check_known(&self, image: &Image) -> Result<()> {
         self.check_lengths(image)?;
         let is_marked = self.path.join(damaged(&image.file)).exists();
-        ensure!(!is_marked, "`blkrepl backup check` has found {} damaged", image.file);
+        ensure!(!is_marked, "a check has found {} damaged", image.file);
         Ok(())
     }
 

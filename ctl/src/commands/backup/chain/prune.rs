@@ -13,6 +13,7 @@ use blkrepl_host::signals::Interrupt;
 use super::directory::Directory;
 use super::manifest::{Backup, Image};
 use super::qemu;
+use super::read::Checker;
 use crate::transfer::go_on;
 
 /// Prunes the backups that hold no other volumes than `volumes`. Returns the times of those that it has removed.
@@ -23,6 +24,9 @@ pub(crate) fn prune(
     now: u64,
     interrupt: &Interrupt,
 ) -> Result<Vec<u64>> {
+    if let Some(keep) = keep {
+        check_heirs(directory, &expired(directory, volumes, keep, now), interrupt)?;
+    }
     let expired = keep.map(|keep| expired(directory, volumes, keep, now)).unwrap_or_default();
     if !expired.is_empty() {
         directory.change(|manifest| {
@@ -57,6 +61,26 @@ fn expired(directory: &Directory, volumes: &[String], keep: &Retention, now: u64
     });
     let kept = [kept_of(&all), kept_of(&whole)].concat();
     all.iter().map(|backup| (backup.id(), backup.time())).filter(|(id, _)| !kept.contains(id)).collect()
+}
+
+/// Checks the increments into which the `expired` backups would be merged. A damaged one is marked, with all that rest
+/// on it, so that none of them takes the place of an intact backup.
+fn check_heirs(directory: &Directory, expired: &[(PointId, u64)], interrupt: &Interrupt) -> Result<()> {
+    let manifest = directory.manifest();
+    for base in manifest.images.iter().filter(|image| expired.iter().any(|(id, _)| *id == image.id)) {
+        for top in manifest.resting_on(base).into_iter().filter(|top| directory.check_known(top).is_ok()) {
+            let Err(flaw) = Checker::trusting(base).check(directory, top, interrupt) else { continue };
+            go_on(interrupt)?;
+            console::err(format_args!("{flaw:#}; the next backup will be a full image"));
+            let needs_top = |image: &&Image| manifest.chain(image).any(|below| below.file == top.file);
+            manifest
+                .images
+                .iter()
+                .filter(needs_top)
+                .try_for_each(|image| directory.note_check(image, false))?;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the files that no kept backup needs. They go before the manifest is written, which needs room.

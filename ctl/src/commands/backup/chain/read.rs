@@ -79,6 +79,11 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
+    /// A checker that takes `base` for intact, and so can check an increment on it alone.
+    pub(super) fn trusting(base: &Image) -> Self {
+        Self { found: BTreeMap::from([(base.file.clone(), base.hash)]) }
+    }
+
     /// Fails if the image cannot be restored.
     pub(crate) fn check(
         &mut self,
