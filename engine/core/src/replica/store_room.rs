@@ -206,7 +206,7 @@ impl Replica {
         // A replica that may still become primary waits, because a primary gives the store up instead of failing.
         let may_serve = self.local.config.as_ref().is_some_and(|c| c.member(self.local.me.node).is_some());
         if let Some(why) = self.room.failure.as_ref().filter(|_| self.local.lacks_store() && !may_serve) {
-            self.fail(format!("{why}; free space, or give the snapshot space up and restart the node"));
+            self.fail(format!("{why}; mend the cause, which the node's log names, and restart the node"));
         }
     }
 

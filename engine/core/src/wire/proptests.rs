@@ -56,9 +56,9 @@ fn runs() -> impl Strategy<Value = Vec<Run>> {
 fn geometry() -> impl Strategy<Value = Geometry> {
     let store =
         (any::<u64>(), 1u64..=1 << 26).prop_map(|(id, mib)| crate::types::Store { id, size: mib << 20 });
-    (1..=crate::types::STORE_START, 16u32..=26, proptest::option::of(store)).prop_map(
-        |(blocks, region, store)| Geometry::new(blocks * 4096, 4096, 1 << region).unwrap().with_store(store),
-    )
+    (1..=crate::types::STORE_START, 16u32..=26, option::of(store)).prop_map(|(blocks, region, store)| {
+        Geometry::new(blocks * 4096, 4096, 1 << region).unwrap().with_store(store)
+    })
 }
 
 fn settings() -> impl Strategy<Value = VolumeSettings> {
