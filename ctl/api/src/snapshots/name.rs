@@ -38,9 +38,13 @@ impl FromStr for PointName {
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
         let (volumes, name) = text
-            .split_once('@')
+            .rsplit_once('@')
             .ok_or_else(|| Refusal::invalid("name the snapshot with its volume, such as db@monday"))?;
-        let volumes = parse_volumes(volumes)?;
+        // `db@monday,wal@monday` means the same.
+        let volumes = parse_volumes(&volumes.replace(&format!("@{name},"), ","))?;
+        if volumes.iter().any(|volume| volume.contains('@')) {
+            return Err(Refusal::invalid("give one name for all volumes, such as db,wal@monday"));
+        }
         check_point_name(name)?;
         Ok(Self { volumes, name: name.to_owned() })
     }
@@ -109,6 +113,8 @@ mod tests {
     fn a_point_is_named_with_its_volumes() {
         let point: PointName = "db, wal@v1.2_rc-3".parse().unwrap();
         assert_eq!(point.to_string(), "db,wal@v1.2_rc-3");
+        assert_eq!("db@v1.2_rc-3,wal@v1.2_rc-3".parse(), Ok(point));
+        assert!("db@a,wal@b".parse::<PointName>().is_err());
         let long = format!("db@{}", "a".repeat(NAME_LEN_MAX + 1));
         for wrong in
             ["db", "db@", "@a", "db,@a", "db,db@a", "db@a@b", "db@..", "db@-a", "db@a/b", "db@a:b", &long]
