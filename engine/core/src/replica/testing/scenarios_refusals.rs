@@ -121,8 +121,8 @@ fn r12_a_bitmap_that_does_not_fit_the_volume_ends_the_session() {
         let [Output::CloseSession(closed, reason)] = &said[..] else { panic!("{said:?} to {run:?}") };
         assert_eq!((*closed, &**reason), (session, "a bitmap names blocks outside the volume"));
     }
-    // The valid run before the invalid run was applied. That is harmless: extra dirty bits only enlarge a resync.
-    assert!(world.replica(node(2)).local.store.dirty(ReplicaSlot(2)).unwrap().get(5));
+    // Not even the valid run before the invalid run was applied.
+    assert!(!world.replica(node(2)).local.store.dirty(ReplicaSlot(2)).unwrap().get(5));
 }
 
 #[test]
