@@ -64,6 +64,7 @@ pub(crate) type Snapshot = Vec<(u64, u64, u64)>;
 pub(crate) struct Disk {
     /// What the superblock says.
     geometry: Geometry,
+    store_identity: Option<DataIdentity>,
     layout: Layout,
     volume: VolumeId,
     sectors: Vec<Sector>,
@@ -88,6 +89,7 @@ impl Disk {
     pub(crate) fn blank(geometry: Geometry, volume: VolumeId, identity: DataIdentity) -> Self {
         Self {
             geometry,
+            store_identity: None,
             layout: Layout::new(&geometry),
             volume,
             sectors: vec![Sector::default(); at(geometry.blocks() * SECTORS)],
@@ -312,8 +314,12 @@ impl Disk {
     fn has_written_meta(&mut self, offset: u64) {
         if Self::is_superblock(offset) {
             let known = self.superblocks().into_iter().flatten().max_by_key(|superblock| superblock.seq);
-            if let Some(grown) = known.filter(|superblock| superblock.geometry != self.geometry) {
+            let is_news = |new: &Superblock| {
+                new.geometry != self.geometry || Some(new.store_mark.identity) != self.store_identity
+            };
+            if let Some(grown) = known.filter(is_news) {
                 (self.geometry, self.layout) = (grown.geometry, grown.layout());
+                self.store_identity = Some(grown.store_mark.identity);
                 self.reread_intent();
                 self.reread_store_intent();
             }

@@ -256,5 +256,5 @@ fn every_selector_means_one_kind_of_runs_or_none() {
         let kind = known.iter().find(|(known, _)| *known == selector).map(|(_, kind)| *kind);
         assert_eq!(runs_kind_of(selector), kind, "{selector}");
     }
-    assert_eq!(known.iter().map(|(selector, _)| selector).collect::<BTreeSet<_>>().len(), 10);
+    assert_eq!(known.iter().map(|(selector, _)| selector).collect::<BTreeSet<_>>().len(), 11);
 }

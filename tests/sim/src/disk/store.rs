@@ -67,8 +67,8 @@ impl Disk {
 
     /// The store that the superblock names, if the disk still has it.
     pub(crate) fn store(&self) -> Option<Store> {
-        let has = |named: &Store| self.store.as_ref().is_some_and(|object| object.store.id == named.id);
-        self.geometry.store().filter(has)
+        let object = self.store.as_ref().filter(|object| Some(object.identity) == self.store_identity)?;
+        self.geometry.store().filter(|named| object.store.id == named.id)
     }
 
     /// The sectors of that store.
