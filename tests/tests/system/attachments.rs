@@ -456,8 +456,12 @@ fn a_node_that_stops_ends_the_attachment_of_a_client_that_has_just_gone() -> Res
     std::thread::sleep(Duration::from_secs(1));
     cluster.stop_node(&node)?;
     cluster.restart(&node)?;
-    cluster.wait_primary(LIMIT)?;
-    let shown = cluster.cli(&node, &["volume", "show", cluster.volume()])?.ok()?.text();
+    // A connection would attach this host again.
+    let shown = wait_for("the volume to be served", LIMIT, || {
+        let shown = cluster.cli(&node, &["volume", "show", cluster.volume()])?.ok()?.text();
+        ensure!(shown.contains("  serving  "), "{shown}");
+        Ok(shown)
+    })?;
     ensure!(shown.contains("no client host is attached"), "{shown}");
     Ok(())
 }

@@ -38,7 +38,7 @@ impl BackupCheckArgs {
         for image in &directory.manifest().images {
             let checked = checker.check(&directory, image, &interrupt);
             go_on(&interrupt)?;
-            if let Err(error) = directory.note_check(image, checked.is_ok()) {
+            if let Err(error) = directory.note_check(image, checked.is_ok() || !image.kept) {
                 console::err(format_args!("the next backup will not know this result: {}", chain(&error)));
             }
             problems.extend(checked.err().map(|error| (&image.file, chain(&error))));

@@ -28,7 +28,10 @@ fn check(words: &[&str], dir: &Path) -> Result<usize> {
     ensure!(lacking.is_empty(), "the page {name} lacks {lacking:?}:\n{}", page.stdout);
     ensure!(page.stdout.contains("EXAMPLES"), "the page {name} has no examples");
     // The headings of groups stand between the commands, and are indented less.
-    let listed = help.lines().skip_while(|line| *line != "Commands:").take_while(|line| *line != "Options:");
+    let listed = help
+        .lines()
+        .skip_while(|line| *line != "Commands:")
+        .take_while(|line| !["Arguments:", "Options:"].contains(line));
     let listed = listed.filter(|line| line.starts_with("  "));
     let below = listed.filter_map(|line| line.split_whitespace().next()).filter(|word| *word != "help");
     Ok(1 + below.map(|word| check(&[words, &[word]].concat(), dir)).sum::<Result<usize>>()?)
