@@ -364,7 +364,7 @@ mod tests {
         let good = hello.answer(&local(2));
         let wrong_node = HelloReply { node: NodeId(3), ..good.clone() };
         assert!(matches!(wrong_node.check(&hello), Err(WireError::WrongNode { .. })));
-        let wrong_version = HelloReply { answer: HelloAnswer::Accepted(2), ..good };
+        let wrong_version = HelloReply { answer: HelloAnswer::Accepted(u16::MAX), ..good };
         assert!(matches!(wrong_version.check(&hello), Err(WireError::Version { .. })));
         let refused = HelloReply::refuse(&local(2), SessionRefusal::NotReady, "starting; try again");
         let refused = HelloReply::decode(&refused.encode()).unwrap();
