@@ -118,7 +118,7 @@ fn later_boot(vm: &mut Vm) -> Result<()> {
 
 /// A snapshot of a mounted file system is mapped by the unit, has a name, follows its primary, and is mounted as the
 /// manual says.
-fn map_snapshot(vm: &mut Vm) -> Result<()> {
+fn map_snapshot(vm: &Vm) -> Result<()> {
     let run =
         |script: &str| vm.ok(&format!("set -e; export BLKREPL_ADMIN=/disk/nodes/n1/admin.sock\n{script}"));
     run("systemctl start blkrepl-map@vol0")?;
