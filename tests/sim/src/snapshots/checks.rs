@@ -5,7 +5,7 @@
 //! excuses wrong content.
 
 use blkrepl_cluster::VolumeRecord;
-use blkrepl_core::replica::{ClientError, DiskOp, ReplyData, Verified};
+use blkrepl_core::replica::{ClientError, DiskOp, Flaw, ReplyData, Verified};
 use blkrepl_core::types::{BlockRange, NodeId, STORE_START};
 use blkrepl_snapshots::{Answer, ChangeSet, Command, NewPoint, Notice, PointId, PointKind, SnapshotError};
 
@@ -158,9 +158,10 @@ impl World {
         if self.store_served(id).is_none() {
             return;
         }
-        for found in
-            verified.findings.iter().filter(|found| found.repaired && found.blocks.start.0 < STORE_START)
-        {
+        // No backup can hold a block that the primary could not read.
+        let findings =
+            verified.findings.iter().filter(|found| found.node != id || found.flaw != Flaw::Unreadable);
+        for found in findings.filter(|found| found.repaired && found.blocks.start.0 < STORE_START) {
             self.snapshots.repairs.push((self.snapshots.verified_at, self.now, found.blocks));
         }
     }
