@@ -33,14 +33,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> R
         // Refuse before any space is reserved.
         parts(&state, &volumes, &request.name)?;
     }
-    let (mut lines, mut again) = (Vec::new(), false);
-    for volume in &volumes {
-        if volume.geometry.store().is_none() {
-            let step = snapshot_space::reserve(ops, volume, None).await?;
-            again |= step.again;
-            lines.push(step.text);
-        }
-    }
+    let (mut lines, again) = reserve_missing_space(ops, &volumes).await?;
     if again {
         return Ok(done(&ops.cluster, volumes[0].id, lines.join("\n")).going());
     }
@@ -62,6 +55,23 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> R
     }
     lines.push(text);
     Ok(done(&ops.cluster, volumes[0].id, lines.join("\n")))
+}
+
+/// Reserves snapshot space for the volumes that have none. Returns a line for each of them, and whether the request
+/// must be repeated because a reservation goes on.
+pub(super) async fn reserve_missing_space(
+    ops: &Arc<Operations>,
+    volumes: &[&VolumeRecord],
+) -> Result<(Vec<String>, bool), Refusal> {
+    let (mut lines, mut again) = (Vec::new(), false);
+    for volume in volumes {
+        if volume.geometry.store().is_none() {
+            let step = snapshot_space::reserve(ops, volume, None).await?;
+            again |= step.again;
+            lines.push(step.text);
+        }
+    }
+    Ok((lines, again))
 }
 
 /// Makes attempts until all volumes have the point. After a failure none has it, or the refusal says otherwise.

@@ -10,12 +10,12 @@ use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, SCHEDULED_MAX, Schedule, ScheduleOp, VolumeRecord};
 use blkrepl_snapshots::POINTS_MAX;
 
+use super::create::reserve_missing_space;
 use super::freeze::service_of;
 use crate::cluster::lookup::{check_level, find_volume};
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
-use crate::operations::volume::snapshot_space;
 
 // Beside the counts there are the newest snapshot, and the next one before the pruning.
 const _: () = assert!(SCHEDULED_MAX + 2 <= POINTS_MAX);
@@ -36,14 +36,7 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &SnapshotSchedule) -> Re
     if freeze {
         request.volumes.iter().try_for_each(|name| service_of(&state, name).map(drop))?;
     }
-    let (mut lines, mut again) = (Vec::new(), false);
-    for volume in &volumes {
-        if volume.geometry.store().is_none() {
-            let step = snapshot_space::reserve(ops, volume, None).await?;
-            again |= step.again;
-            lines.push(step.text);
-        }
-    }
+    let (mut lines, again) = reserve_missing_space(ops, &volumes).await?;
     if !again {
         let schedule = Schedule { volumes: ids, keep: keep.clone(), freeze, since: wall_ms() / 1000 };
         ops.cluster.submit(ClusterOp::Schedule(ScheduleOp::Set(schedule))).await?;
