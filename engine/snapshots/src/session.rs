@@ -171,10 +171,6 @@ impl Session {
     pub(crate) fn pump(&mut self, host: &mut Host<'_>, store: Store, volume_size: u64) {
         let turn = {
             let mut state = self.shared.borrow();
-            // The core takes a store that it could enlarge for sound again.
-            if state.is_broken && state.layout.store != store && state.catalog.rollback.is_none() {
-                host.engine.give_up_store(host.now);
-            }
             (state.layout.store, state.deadline) = (store, None);
             if state.loaded == Loaded::All && state.table.slots != state.layout.slots() {
                 let slots = state.layout.slots();

@@ -151,8 +151,15 @@ impl Replica {
         let named = self.local.named_store().filter(|named| covers(self.room.ready, *named));
         let Some(store) = named.filter(|_| self.local.lacks_store()) else { return };
         let is_new = self.local.geometry.store().is_none();
-        self.local.broken_store = None;
         self.local.store.take_store(store, &self.room.slots);
+        // The superblock in memory must have the store before its regions are marked: marks end where it ends.
+        let epoch = self.local.config.as_ref().map_or(Epoch(0), |config| config.epoch);
+        let mark = StoreMark { epoch, identity: self.room.identity };
+        self.local.change_sizes(|superblock| superblock.set_store(Some((store, mark))));
+        if is_new {
+            // A broken store that was only enlarged is still broken.
+            self.local.broken_store = None;
+        }
         if is_new && self.room.is_late {
             self.local
                 .store
@@ -164,9 +171,6 @@ impl Replica {
             let tickets = self.local.store.save_all();
             self.local.store.hold_superblock_until(tickets);
         }
-        let epoch = self.local.config.as_ref().map_or(Epoch(0), |config| config.epoch);
-        let mark = StoreMark { epoch, identity: self.room.identity };
-        self.local.change_sizes(|superblock| superblock.set_store(Some((store, mark))));
         self.local.geometry = self.local.geometry.with_store(Some(store));
         self.local.intents.resize(&self.local.store);
     }

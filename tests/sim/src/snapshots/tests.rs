@@ -229,6 +229,22 @@ fn a_lost_store_is_resynced_and_serves_its_snapshots_after_a_failover() {
 }
 
 #[test]
+fn a_store_that_the_only_member_makes_anew_replaces_that_of_a_replica_which_was_away() {
+    let mut world = World::with_store(2);
+    world.write([0]);
+    world.snapshot();
+    world.isolate(SECOND, world.now + 30 * S);
+    world.write([100]);
+    world.crash(FIRST, true);
+    world.node(FIRST).disk.remove_store();
+    world.write([0]);
+    world.until("the replica is back in sync", World::all_in_sync);
+    world.pass(S);
+    world.lose(FIRST);
+    assert_eq!(world.read_all(), 0, "the snapshot would have the newer block");
+}
+
+#[test]
 fn without_faults_the_operator_does_everything_and_no_client_sees_an_error() {
     let mut stats = crate::Stats::default();
     for seed in 1..=5 {
