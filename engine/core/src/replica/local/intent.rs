@@ -23,6 +23,9 @@ use crate::wire::{Run, WriteSeq};
 
 /// Most regions that are cleared in one step, so that clearing does not delay requests for long.
 const CLEARS_MAX: u64 = 16_384;
+/// The regions of a store whose bits are set together with that of the region before. The copier fills a store in
+/// ascending order, and a client's write waits for it.
+const STORE_REGIONS_AHEAD: u64 = 31;
 
 /// A region that is being written to, or whose bit is not durable yet.
 #[derive(Debug)]
@@ -135,6 +138,7 @@ impl IntentBook {
     /// Registers a write to `blocks`: sets the intent bits of its regions, and requests a metadata write for new bits.
     pub(crate) fn begin(&mut self, store: &mut MetaStore, blocks: BlockRange, now: Nanos) {
         self.recent.begun = now;
+        let misses_before = self.misses;
         for index in self.geometry.regions_of(blocks) {
             let busy = self.busy.entry(index).or_insert(Busy { ticket: None, in_flight: 0 });
             busy.in_flight += 1;
@@ -148,6 +152,22 @@ impl IntentBook {
                 busy.ticket = before.filter(|t| !store.redeemed(*t)).or(Some(own));
             }
             self.young.set(index.0);
+        }
+        if self.misses > misses_before {
+            self.set_ahead(store, blocks);
+        }
+    }
+
+    /// Sets the bits of the regions after `blocks`, if these lie in the store.
+    fn set_ahead(&mut self, store: &mut MetaStore, blocks: BlockRange) {
+        let Some(all) = self.geometry.store_blocks().filter(|all| all.overlaps(&blocks)) else { return };
+        let end = all.end().min(blocks.end() + STORE_REGIONS_AHEAD * self.geometry.blocks_per_region());
+        for index in self.geometry.regions_of(BlockRange::between(blocks.end(), end)) {
+            if !store.intent().get(index.0) {
+                store.intent_mut().set(index.0);
+                self.busy.insert(index, Busy { ticket: Some(store.save_intent(index.0)), in_flight: 0 });
+                self.young.set(index.0);
+            }
         }
     }
 
