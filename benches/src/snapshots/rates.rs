@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use blkrepl_nbd::NbdUri;
+use anyhow::{Context, Result};
 use blkrepl_nbd::bench::{self, BenchOptions, Pattern, Spread};
+use blkrepl_nbd::{ClientOptions, NbdClient, NbdUri, Request};
 use blkrepl_tests::cluster::{COMMAND_LIMIT, scratch_dir};
 use blkrepl_tests::proc::{self, Proc};
 use blkrepl_tests::wait::wait_until;
@@ -64,14 +64,20 @@ fn warm(bed: &Bed) -> Result<()> {
 
 /// The longest wait of a lone writer, in ms, while `command` runs once.
 fn longest_wait(bed: &Bed, command: &str) -> Result<f64> {
-    let (uri, time) = (&bed.uri, Duration::from_secs(1));
-    let options = BenchOptions { area: Some(4096), time, ..writes(Pattern::Random, 4096, 1) };
+    let mut client = NbdClient::connect(&bed.uri, ClientOptions::default())?;
+    let mut write = || {
+        let begun = Instant::now();
+        client.call(Request::Write { offset: 0, data: &[1; 4096], fua: false })?;
+        anyhow::Ok(begun.elapsed())
+    };
+    write()?; // attaches the client
     std::thread::scope(|scope| {
-        let writer = scope.spawn(|| bench::run(uri, &options));
-        std::thread::sleep(time / 10);
-        bed.type_in(command)?;
-        ensure!(!writer.is_finished(), "`{command}` has outlasted the writer, who may have missed its pause");
-        Ok(writer.join().ok().context("the writer has panicked")??.latency.max_ns as f64 / 1e6)
+        let (typed, mut longest) = (scope.spawn(|| bed.type_in(command)), Duration::ZERO);
+        while !typed.is_finished() {
+            longest = longest.max(write()?);
+        }
+        typed.join().ok().context("the command has panicked")??;
+        Ok(longest.as_secs_f64() * 1e3)
     })
 }
 

@@ -151,6 +151,9 @@ pub struct Inventory {
 pub enum Command {
     /// Answers with [`Answer::Inventory`], as soon as the store has been read.
     List,
+    /// Flushes the volume while the writes go on, until a flush is quick. This comes before a point, because the first
+    /// write after the cut needs a stable copy, and on most disks that waits until the whole cache is written.
+    Settle,
     /// Makes a point. It is answered when the point is stable on every member.
     Create(NewPoint),
     /// The first step of a point in several volumes: holds new writes, and is answered when all earlier writes have

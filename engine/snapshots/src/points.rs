@@ -20,6 +20,11 @@ pub(crate) const TURN_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long writes are held at most while earlier writes end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A flush that takes no longer has found the caches of the disks nearly empty.
+const QUICK_FLUSH_MAX: Duration = Duration::from_millis(5);
+/// The most flushes before a point. Under steady writing, no flush is quick.
+const FLUSHES_MAX: usize = 4;
+
 pub(crate) type Outcome = Result<Answer, SnapshotError>;
 
 /// Refuses a command that would change the points during a rollback.
@@ -74,6 +79,18 @@ impl Shared {
     pub(crate) async fn drain(&self) -> Result<(), SnapshotError> {
         let is_quiet = |state: &mut State| (state.view.is_quiet || mutated(Mutation::P1)).then_some(());
         self.until_or(self.now().after(DRAIN_TIMEOUT), is_quiet).await.ok_or(SnapshotError::Busy)
+    }
+
+    /// Flushes until little is left to flush.
+    pub(crate) async fn empty_caches(&self) -> Outcome {
+        for _ in 0..FLUSHES_MAX {
+            let begun = self.now();
+            self.flush().await;
+            if self.now().since(begun) <= QUICK_FLUSH_MAX {
+                break;
+            }
+        }
+        Ok(Answer::Done)
     }
 
     /// Makes a point. In a group, `ticket` is answered as soon as writes are held, and replaced by that of the cut.

@@ -277,6 +277,7 @@ async fn run(shared: Shared, ticket: Ticket, command: Command) {
             shared.with(|state| state.inventory = None);
             shared.until_or(shared.now().after(TURN_TIMEOUT), listed).await.ok_or(SnapshotError::Busy)
         }
+        Command::Settle => shared.empty_caches().await,
         Command::Create(new) => shared.in_turn(shared.create(new, false, &mut open)).await,
         Command::Hold(new) => {
             let id = new.id;

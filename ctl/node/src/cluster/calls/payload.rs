@@ -25,6 +25,8 @@ pub(crate) struct NodeStanding {
 /// What a primary is to do with the points of a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum SnapshotStep {
+    /// Empty the caches of the disks, before a point is made.
+    Settle,
     /// Make a point in this volume alone.
     Create(NewPoint),
     /// Hold the writes for a point of a group. `attempt` is random, and the same for all volumes.

@@ -56,6 +56,7 @@ impl Handler<calls::SnapshotChange> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::SnapshotChange) -> Result<(), Refusal> {
         let volume = call.volume;
         let asked = match call.step {
+            SnapshotStep::Settle => Command::Settle,
             SnapshotStep::Create(point) => Command::Create(point),
             SnapshotStep::Hold { point, attempt } => {
                 let id = point.id;

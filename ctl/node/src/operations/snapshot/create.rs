@@ -11,7 +11,7 @@ use blkrepl_cluster::VolumeRecord;
 use blkrepl_host::random::random_id;
 use blkrepl_snapshots::{NewPoint, Origin, PointId};
 
-use super::cut::cut;
+use super::cut::{cut, settle};
 use super::delete::remove;
 use super::find_volumes;
 use super::freeze::{frozen, parts};
@@ -90,6 +90,7 @@ async fn make(
             // An interrupted request has left a part of the group. The rest would be of a later instant.
             _ => remove(&ops.cluster, volumes, id, false).await?,
         }
+        settle(&ops.cluster, volumes).await;
         let point = NewPoint {
             id,
             name: request.name.clone(),

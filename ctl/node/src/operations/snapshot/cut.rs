@@ -12,6 +12,11 @@ use super::primary::{call_each, may_pass};
 use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::{Cluster, calls};
 
+/// Empties the caches of the volumes' disks, so that the first writes after a cut need not wait for that.
+pub(super) async fn settle(cluster: &Arc<Cluster>, volumes: &[&VolumeRecord]) {
+    let _only_saves_time = on_all(cluster, volumes, SnapshotStep::Settle).await;
+}
+
 /// Makes the point in all volumes at one instant. No volume is cut before the writes of all are held, and a cut fails
 /// if its hold has lapsed, so no snapshot has a write that followed one which another snapshot lacks [P12].
 ///
