@@ -210,6 +210,8 @@ pub struct NegotiatedClient {
     pub reader: Option<String>,
     /// The snapshot that the connection reads, instead of the live volume.
     pub snapshot: Option<PointId>,
+    /// A snapshot that the connection's writes must not evict. They fail for lack of space instead.
+    pub spares: Option<PointId>,
     /// Called with the reason when the connection is over, that is, when the volume takes no more requests from it.
     /// Dropped without a call if the volume refuses the connection, or stops before it has taken the connection.
     pub guard: ClientGuard,

@@ -383,9 +383,10 @@ impl<C: Core> Volume<C> {
             }
         }
         self.settle();
-        let snapshot = client.snapshot;
+        let (snapshot, spares) = (client.snapshot, client.spares);
         if let Some(conn) = self.clients.add(&mut self.io, client) {
             snapshot.into_iter().for_each(|id| self.copier.open_reader(conn, id));
+            spares.into_iter().for_each(|id| self.copier.spare(conn, id));
             self.pump_client(conn);
         }
     }

@@ -58,6 +58,13 @@ impl ChangeSet {
         }
     }
 
+    /// True if the set has this block.
+    #[must_use]
+    pub fn contains(&self, block: u64) -> bool {
+        let has = |page: &Page| page[(block % PAGE_BITS / 64) as usize] >> (block % 64) & 1 == 1;
+        block < self.all_below || self.pages.get(&(block / PAGE_BITS)).is_some_and(|page| has(page))
+    }
+
     /// The first block of the set at or after `from`.
     #[must_use]
     pub fn next_changed(&self, from: u64) -> Option<u64> {
@@ -118,6 +125,28 @@ impl ChangeSet {
             out.extend_from_slice(page.map(u64::to_le_bytes).as_flattened());
         }
         Some((base + PAGE_BITS, page.iter().map(|word| u64::from(word.count_ones())).sum()))
+    }
+
+    /// Encodes the pages that have blocks in `blocks`, until there are at least `len` bytes. Returns the bytes, and the
+    /// block from which a further call has to go on.
+    #[must_use]
+    pub fn encode_pages(&self, blocks: std::ops::Range<u64>, len: usize) -> (Vec<u8>, Option<u64>) {
+        let (mut bytes, mut from) = (Vec::new(), blocks.start);
+        while self.next_changed(from).is_some_and(|block| block < blocks.end) {
+            if bytes.len() >= len {
+                return (bytes, Some(from));
+            }
+            from = self.encode_page(from, &mut bytes).map_or(blocks.end, |(next, _)| next);
+        }
+        (bytes, None)
+    }
+
+    /// Adds the pages that [`Self::encode_pages`] has made. `None` as for [`Self::decode_page`].
+    pub fn decode_pages(&mut self, mut bytes: &[u8], blocks: u64) -> Option<()> {
+        while !bytes.is_empty() {
+            bytes = self.decode_page(bytes, blocks)?;
+        }
+        Some(())
     }
 
     /// Adds the page that `bytes` begin with, and returns the bytes after it. `None` if the page is malformed, or

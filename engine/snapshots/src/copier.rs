@@ -26,6 +26,8 @@ pub struct Copier {
     sessions_begun: u64,
     /// The connections that read a snapshot.
     readers: BTreeMap<ConnId, PointId>,
+    /// The connections whose writes must not evict a snapshot.
+    sparing: BTreeMap<ConnId, PointId>,
     /// The commands that have not been answered.
     open: BTreeSet<Ticket>,
     out: VecDeque<Output>,
@@ -41,6 +43,12 @@ impl Copier {
     /// Makes a new connection read the snapshot `id` instead of the live volume.
     pub fn open_reader(&mut self, conn: ConnId, id: PointId) {
         self.readers.insert(conn, id);
+    }
+
+    /// Makes the writes of a new connection fail with [`ClientError::NoSpace`] rather than evict the snapshot `id`.
+    /// No other connection may write meanwhile.
+    pub fn spare(&mut self, conn: ConnId, id: PointId) {
+        self.sparing.insert(conn, id);
     }
 
     /// True if the connection reads a snapshot.
@@ -63,12 +71,13 @@ impl Copier {
         match input {
             ClientInput::Closed(conn) => {
                 self.readers.remove(&conn);
+                self.sparing.remove(&conn);
                 session.inspect(|session| session.closed(&mut host, conn));
                 host.engine.handle_client(now, input);
             }
             ClientInput::Request(request) => match (self.readers.get(&request.conn), session) {
                 (None, None) => host.engine.handle_client(now, input),
-                (None, Some(session)) => session.request(&mut host, request),
+                (None, Some(session)) => session.request(&mut host, request, self.sparing.get(&request.conn).copied()),
                 (Some(snapshot), session) => {
                     host.discard(&request);
                     match session {

@@ -55,6 +55,8 @@ pub enum Origin {
     Backup,
     /// `blkrepl snapshot receive`.
     Received,
+    /// A mirror.
+    Mirror,
 }
 
 /// What a point keeps.
@@ -84,6 +86,11 @@ pub struct NewPoint {
     pub group: u16,
     /// True for a snapshot, false for a bookmark.
     pub keeps_content: bool,
+    /// Makes a bookmark *transient*: it keeps the content of the blocks that were written since this older point, but
+    /// only in free slots and without stable writes. It loses that content in a failover, when the store needs the
+    /// room, and when the next transient point is made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transient_since: Option<PointId>,
 }
 
 /// A named instant in the history of a volume.
@@ -116,6 +123,9 @@ pub struct ListedPoint {
     pub kept_bytes: u64,
     /// The bytes that were written between the previous point and this point; `None` if that is not known.
     pub changed_bytes: Option<u64>,
+    /// The point is [transient](NewPoint::transient_since), and still has its content.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_transient: bool,
 }
 
 /// A rollback that has begun and not ended. No client of the live volume is served meanwhile.
@@ -169,6 +179,22 @@ pub enum Command {
         id: PointId,
         /// Give up only the content, so that a bookmark remains.
         keep_bookmark: bool,
+    },
+    /// Like `Delete`, but does nothing unless the point is a mirror's. An operator may have renamed it meanwhile.
+    Discard {
+        /// The point.
+        id: PointId,
+        /// Give up only the content.
+        keep_bookmark: bool,
+    },
+    /// Gives a point another name and origin.
+    Rename {
+        /// The point.
+        id: PointId,
+        /// Its name from now on.
+        name: String,
+        /// Its origin from now on.
+        origin: Origin,
     },
     /// Returns the volume to a snapshot. It is answered when the rollback is on record; from then on, any primary
     /// finishes it. [`Inventory::rollback`] shows the progress. Other points stay, as far as there is room.
@@ -259,7 +285,7 @@ pub struct Ticket(pub u64);
 /// An action that the copier asks its driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Answer a reader of a snapshot, and then release the buffer in `result`, if there is one.
+    /// Answer a request that has not gone to the core, and then release the buffer in `result`, if there is one.
     Reply {
         /// The connection, which may be gone.
         conn: ConnId,

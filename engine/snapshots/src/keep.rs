@@ -1,15 +1,16 @@
 //! Keeps the old content of chunks that waiting writes are about to change.
 //!
 //! The chunks of all waiting writes are copied together, as one *batch*, so that they share the two stable writes that
-//! a copy takes: first the slots, then their entries. Only then do the writes start [P3].
+//! a copy takes: first the slots, then their entries. Only then do the writes start [P3]. A batch that serves only
+//! the transient point takes one plain write, and its entries stay in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use blkrepl_core::replica::ClientOp;
 
 use crate::catalog::{Catalog, Record};
-use crate::interface::{Notice, Output, PointKind};
-use crate::state::{Loaded, State, Work};
+use crate::interface::{Notice, Output, PointId, PointKind};
+use crate::state::{Action, Loaded, State, Work};
 use crate::table::Kind;
 use crate::tasks::Shared;
 use crate::waiting::is_write;
@@ -91,20 +92,24 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(4096).all(|block| *block == [0; 4096][..block.len()])
 }
 
+/// True of a snapshot that is neither the target of a rollback nor `spared`.
+fn may_evict(record: &Record, target: Option<u32>, spared: &[PointId]) -> bool {
+    record.point.kind == PointKind::Snapshot && Some(record.number) != target && !spared.contains(&record.point.id)
+}
+
 /// Makes the oldest snapshot a bookmark if `needed` slots do not fit, and returns its name.
-fn evict(state: &State, catalog: &mut Catalog, needed: u32) -> Option<String> {
+fn evict(state: &State, catalog: &mut Catalog, needed: u32, spared: &[PointId]) -> Option<String> {
     let target = catalog.rollback;
-    let may_go =
-        |record: &&mut Record| record.point.kind == PointKind::Snapshot && Some(record.number) != target;
-    let oldest =
-        catalog.records.iter_mut().find(may_go).filter(|_| state.table.used + needed > state.room())?;
+    let oldest = catalog.records.iter_mut().find(|record| may_evict(record, target, spared));
+    let oldest = oldest.filter(|_| state.table.used + needed > state.room())?;
     oldest.point.kind = PointKind::Evicted;
     Some(oldest.point.name.clone())
 }
 
 impl Shared {
-    /// The task that copies one batch.
-    pub(crate) async fn keep(self, batch: Batch) {
+    /// The task that copies one batch. It evicts none of the snapshots `spared`, even if the connection that spares
+    /// them ends meanwhile.
+    pub(crate) async fn keep(self, batch: Batch, spared: Vec<PointId>) {
         let (chunk_len, volume_size) = self.with(|state| (state.layout.chunk, state.view.volume_size));
         let mut blank = self.holes(&batch, chunk_len, volume_size).await;
         let to_read = batch.keys().copied().filter(|chunk| blank.binary_search(chunk).is_err());
@@ -124,23 +129,39 @@ impl Shared {
                 }
             }
         }
-        self.make_room(&mut old).await;
-        let slots = self.reserve(old.len()).await;
-        let kept = || slots.iter().copied().zip(&old);
-        self.write_slots(kept().filter(|(_, old)| old.1 == Kind::Content).map(|(slot, old)| (slot, old.2)))
-            .await;
-        // No write has changed the chunks since they were read, so the copies serve a snapshot cut meanwhile, too.
-        self.with(|state| {
-            for (slot, (chunk, kind, _)) in kept() {
-                state.table.fill(slot, state.table.entry_for(*chunk, *kind).unwrap_or_default());
-            }
-        });
-        self.write_entries(slots).await;
+        if self.make_room(&mut old, &spared).await {
+            self.store_old(&old).await;
+        } else {
+            self.with(|state| state.actions.push_back(Action::Refuse));
+        }
         self.with(|state| {
             state.copying.retain(|chunk| !batch.contains_key(chunk));
             state.blank.extend(blank);
             state.batches -= 1;
         });
+    }
+
+    /// Writes old chunks to free slots, and gives the slots their entries.
+    async fn store_old(&self, old: &[(u64, Kind, &[u8])]) {
+        let slots = self.reserve(old.len()).await;
+        let kept = || slots.iter().copied().zip(old);
+        let serves_snapshot = || self.with(|state| old.iter().any(|old| state.needs_stable_copy(old.0)));
+        let mut is_stable = serves_snapshot();
+        let contents = kept().filter(|(_, old)| old.1 == Kind::Content).map(|(slot, old)| (slot, old.2));
+        self.write_slots(contents, is_stable).await;
+        // No write has changed the chunks since they were read, so the copies serve a snapshot cut meanwhile, too.
+        if !is_stable && serves_snapshot() {
+            self.flush().await;
+            is_stable = true;
+        }
+        self.with(|state| {
+            for (slot, (chunk, kind, _)) in kept() {
+                state.table.fill(slot, state.table.entry_for(*chunk, *kind).unwrap_or_default());
+            }
+        });
+        if is_stable {
+            self.write_entries(slots).await;
+        }
     }
 
     /// The chunks that are to be zeroed and are holes already, in ascending order. They need not even be read.
@@ -176,23 +197,30 @@ impl Shared {
     }
 
     /// Evicts snapshots until there is room for `old`, and drops the chunks from it that no snapshot needs any more.
-    async fn make_room(&self, old: &mut Vec<(u64, Kind, &[u8])>) {
+    /// Returns false if only the eviction of a snapshot in `spared` would make room.
+    async fn make_room(&self, old: &mut Vec<(u64, Kind, &[u8])>, spared: &[PointId]) -> bool {
         loop {
             let (fits, fits_reserve, can_evict) = self.with(|state| {
                 old.retain(|(chunk, ..)| state.needs_copy(*chunk));
-                let used = state.table.used + old.len() as u32;
-                let may_go =
-                    state.catalog.snapshots().any(|record| Some(record.number) != state.catalog.rollback);
+                let (used, catalog) = (state.table.used + old.len() as u32, &state.catalog);
+                let may_go = catalog.snapshots().any(|record| may_evict(record, catalog.rollback, spared));
                 (old.is_empty() || used <= state.room(), used <= state.table.slots, may_go)
             });
-            if fits || fits_reserve && !can_evict {
-                return;
+            if fits {
+                return true;
+            }
+            if self.with(|state| state.drop_transient(|_| true)) {
+                continue;
             }
             if can_evict {
                 let needed = old.len() as u32;
-                if let Some(name) = self.commit(|state, catalog| evict(state, catalog, needed)).await {
+                if let Some(name) = self.commit(|state, catalog| evict(state, catalog, needed, spared)).await {
                     self.with(|state| state.output(Output::Notice(Notice::Evicted(name))));
                 }
+            } else if !spared.is_empty() {
+                return false;
+            } else if fits_reserve {
+                return true;
             } else if self.with(|state| state.new_snapshot.is_some()) {
                 self.until(|state| state.new_snapshot.is_none().then_some(())).await;
             } else {

@@ -8,11 +8,11 @@ use blkrepl_core::mutation::{Mutation, mutated};
 use crate::catalog::{Record, StoredSet};
 use crate::change_set::ChangeSet;
 use crate::interface::{
-    Answer, HOLD_TIMEOUT, NAME_LEN_MAX, NewPoint, Output, POINTS_MAX, Point, PointId, PointKind,
+    Answer, HOLD_TIMEOUT, NAME_LEN_MAX, NewPoint, Origin, Output, POINTS_MAX, Point, PointId, PointKind,
     SnapshotError, Ticket,
 };
 use crate::layout::BLOCK;
-use crate::state::{Action, Group, Loaded, State};
+use crate::state::{Action, Group, Loaded, State, Transient};
 use crate::tasks::Shared;
 
 /// How long a command waits for its turn, and then for the members to become equal.
@@ -137,10 +137,16 @@ impl Shared {
 
     /// Cuts a point at this instant, at which no write is under way, and records it while the writes go on.
     async fn record(&self, new: NewPoint) -> Outcome {
-        let NewPoint { id, name, time, origin, group, keeps_content } = new;
+        let NewPoint { id, name, time, origin, group, keeps_content, transient_since } = new;
+        let transient_since = transient_since.filter(|_| !keeps_content);
         let (number, view, earlier) = self.with(|state| {
             let number = state.take_number().ok_or(SnapshotError::TooMany)?;
             state.new_snapshot = keeps_content.then_some((number, state.view.volume_size));
+            if transient_since.is_some() {
+                let size = state.view.volume_size;
+                let blocks = Arc::new(ChangeSet::everything(size / BLOCK));
+                state.transient = Some(Transient { id, number, size, blocks });
+            }
             state.since_cut = Some(ChangeSet::default());
             state.blank.clear();
             state.follow_points();
@@ -168,6 +174,11 @@ impl Shared {
                 state.actions.push_back(Action::ReplaceChanges(later.runs(0).collect()));
             }
         });
+        if let Some(since) = transient_since
+            && let Ok(Answer::Changes(blocks)) = self.compare(since, Some(id)).await
+        {
+            self.with(|state| state.transient.iter_mut().for_each(|own| own.blocks = Arc::clone(&blocks)));
+        }
         Ok(Answer::Done)
     }
 
@@ -184,6 +195,9 @@ impl Shared {
             let next = records.get(at + 1).map_or(state.catalog.tail, |next| next.set);
             Ok((at, [records[at].set, next]))
         })?;
+        if self.with(|state| state.drop_transient(|own| own.id == id)) && keep_bookmark {
+            return Ok(Answer::Done);
+        }
         // The oldest point has no change set, so neither has the point that takes its place.
         let merged = if keep_bookmark { None } else { self.store_union(ChangeSet::default(), &sets).await };
         self.commit(|_, catalog| {
@@ -197,6 +211,36 @@ impl Shared {
         })
         .await;
         self.with(|state| state.new_set = None);
+        Ok(Answer::Done)
+    }
+
+    /// Deletes a point, or only its content, if a mirror has made it.
+    pub(crate) async fn discard(&self, id: PointId, keep_bookmark: bool) -> Outcome {
+        let is_meant = |record: &Record| record.point.id == id && record.point.origin == Origin::Mirror;
+        if self.with(|state| state.catalog.records.iter().any(is_meant)) {
+            return self.delete(id, keep_bookmark).await;
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Gives a point another name and origin.
+    pub(crate) async fn rename(&self, id: PointId, name: String, origin: Origin) -> Outcome {
+        let at = self.with(|state| {
+            no_rollback(state)?;
+            if !(1..=NAME_LEN_MAX).contains(&name.len()) {
+                return Err(SnapshotError::BadName);
+            }
+            if state.catalog.records.iter().any(|other| other.point.name == name && other.point.id != id) {
+                return Err(SnapshotError::Exists(name.clone()));
+            }
+            state.catalog.find(id).ok_or(SnapshotError::NotFound)
+        })?;
+        self.commit(|_, catalog| {
+            let point = &mut catalog.records[at].point;
+            (point.name, point.origin) = (name, origin);
+            Some(())
+        })
+        .await;
         Ok(Answer::Done)
     }
 

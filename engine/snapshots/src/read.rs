@@ -51,14 +51,23 @@ fn pieces(state: &State, number: u32, offset: u64, len: u64) -> Vec<Piece> {
     pieces
 }
 
+/// The number and the volume size of the point `id`, if it has the content that `request` asks for.
+fn holder(state: &State, id: PointId, request: &ClientRequest) -> Option<(u32, u64)> {
+    if let Some(transient) = state.transient.as_ref().filter(|transient| transient.id == id) {
+        let len = if request.op == ClientOp::Read { request.len } else { 0 };
+        let is_kept = state.layout.chunks(request.offset, len).all(|chunk| transient.keeps(chunk, state.layout.chunk));
+        return is_kept.then_some((transient.number, transient.size));
+    }
+    let record = state.catalog.snapshots().find(|record| record.point.id == id)?;
+    Some((record.number, record.point.size))
+}
+
 impl Shared {
     /// The task that answers one request of a reader of the snapshot `id`.
     pub(crate) async fn serve(self, id: PointId, request: ClientRequest) {
-        let find = |state: &mut State| {
-            state.catalog.snapshots().find(|record| record.point.id == id).map(|r| (r.number, r.point.size))
-        };
-        let found = self.until(|state| (state.loaded == Loaded::All).then(|| find(state))).await;
         let ClientRequest { conn, cookie, op, offset, len, .. } = request;
+        let find = |state: &mut State| holder(state, id, &request);
+        let found = self.until(|state| (state.loaded == Loaded::All).then(|| find(state))).await;
         let result = match (found, op) {
             (None, _) => Err(ClientError::Io),
             (_, ClientOp::Flush) => Ok(Reply::Done),

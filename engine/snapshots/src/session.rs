@@ -107,9 +107,12 @@ impl Session {
         self.shared.borrow().waiting.take_all()
     }
 
-    /// Passes a request for the live volume to the core, or has it wait.
-    pub(crate) fn request(&self, host: &mut Host<'_>, request: ClientRequest) {
+    /// Passes a request for the live volume to the core, or has it wait. It will not evict the snapshot `spared`.
+    pub(crate) fn request(&self, host: &mut Host<'_>, request: ClientRequest, spared: Option<PointId>) {
         let mut state = self.shared.borrow();
+        if let Some(spared) = spared {
+            state.sparing.insert(request.conn, spared);
+        }
         pass_or_wait(&mut state, host, request);
         if !state.waiting.is_empty() || state.holds > 0 {
             state.deadline = Some(host.now);
@@ -118,6 +121,7 @@ impl Session {
 
     pub(crate) fn closed(&self, host: &mut Host<'_>, conn: ConnId) {
         let mut state = self.shared.borrow();
+        state.sparing.remove(&conn);
         state.waiting.take_of(conn).iter().for_each(|request| host.discard(request));
         state.deadline = Some(host.now);
     }
@@ -207,7 +211,8 @@ impl Session {
                 state.blank.clear();
             }
             while let Some(batch) = next_batch(state, &mut self.streams) {
-                self.tasks.push(Box::pin(self.shared.clone().keep(batch)));
+                let spared = state.sparing.values().copied().collect();
+self.tasks.push(Box::pin(self.shared.clone().keep(batch, spared)));
                 has_moved = true;
             }
         }
@@ -251,6 +256,13 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
         }
         Action::ReplaceChanges(runs) => host.engine.replace_changes(host.now, &runs),
         Action::GiveUp => host.engine.give_up_store(host.now),
+        Action::Refuse => {
+            for request in state.sparing.keys().flat_map(|conn| state.waiting.take_of(*conn)) {
+                host.discard(&request);
+                let ClientRequest { conn, cookie, .. } = request;
+                host.out.push_back(Output::Reply { conn, cookie, result: Err(ClientError::NoSpace) });
+            }
+        }
         Action::Reply(conn, cookie, result) => {
             let result = result.map(|reply| match reply {
                 Reply::Bytes(bytes) => {
@@ -295,6 +307,8 @@ async fn run(shared: Shared, ticket: Ticket, command: Command) {
             Ok(Answer::Done)
         }),
         Command::Delete { id, keep_bookmark } => shared.in_turn(shared.delete(id, keep_bookmark)).await,
+        Command::Discard { id, keep_bookmark } => shared.in_turn(shared.discard(id, keep_bookmark)).await,
+        Command::Rename { id, name, origin } => shared.in_turn(shared.rename(id, name, origin)).await,
         Command::Changes { since, until } => shared.in_turn(shared.compare(since, until)).await,
         Command::Rollback(id) => {
             let begun = shared.in_turn(shared.begin_rollback(id)).await;

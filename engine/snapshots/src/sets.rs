@@ -82,7 +82,7 @@ impl Shared {
         let (slots, mut crc) = (self.reserve(count).await, crc32fast::Hasher::new());
         for (slots, bytes) in slots.chunks(SLOTS_PER_SLICE).zip(bytes.chunks(SLOTS_PER_SLICE * chunk_len)) {
             crc.update(bytes);
-            self.write_slots(slots.iter().copied().zip(bytes.chunks(chunk_len))).await;
+            self.write_slots(slots.iter().copied().zip(bytes.chunks(chunk_len)), true).await;
         }
         self.with(|state| {
             for (chunk, slot) in (0..).zip(&slots) {

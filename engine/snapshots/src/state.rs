@@ -44,6 +44,8 @@ pub(crate) enum Action {
     ReadChanges(Cookie, u64),
     ReplaceChanges(Vec<Run>),
     GiveUp,
+    /// Fail the waiting writes of the connections that spare a snapshot.
+    Refuse,
     Reply(ConnId, Cookie, Result<Reply, ClientError>),
     Output(Output),
 }
@@ -81,6 +83,23 @@ pub(crate) enum Group {
     Released,
 }
 
+/// The point that keeps content only for this session.
+#[derive(Debug)]
+pub(crate) struct Transient {
+    pub(crate) id: PointId,
+    pub(crate) number: u32,
+    pub(crate) size: u64,
+    /// The blocks that it keeps; all of them until it is recorded.
+    pub(crate) blocks: Arc<ChangeSet>,
+}
+
+impl Transient {
+    pub(crate) fn keeps(&self, chunk: u64, chunk_len: u64) -> bool {
+        let (start, end) = (chunk * chunk_len / BLOCK, (chunk + 1) * chunk_len / BLOCK);
+        (start..end.min(self.size / BLOCK)).any(|block| self.blocks.contains(block))
+    }
+}
+
 /// The state of a session.
 #[derive(Debug)]
 pub(crate) struct State {
@@ -102,6 +121,9 @@ pub(crate) struct State {
     pub(crate) next_number: u32,
     /// The number and the volume size of a snapshot that is cut, but not in the catalog yet.
     pub(crate) new_snapshot: Option<(u32, u64)>,
+    pub(crate) transient: Option<Transient>,
+    /// The connections whose writes fail rather than evict a snapshot, each with that snapshot.
+    pub(crate) sparing: BTreeMap<ConnId, PointId>,
     /// The number of a change set that is not in the catalog yet.
     pub(crate) new_set: Option<u32>,
     /// The number and the volume size of the newest snapshot.
@@ -144,6 +166,8 @@ impl State {
             table: Table::default(),
             next_number: 1,
             new_snapshot: None,
+            transient: None,
+            sparing: BTreeMap::new(),
             new_set: None,
             newest: None,
             since_cut: None,
@@ -172,8 +196,19 @@ impl State {
         let stored = self.catalog.records.iter().filter_map(|record| record.set).chain(self.catalog.tail);
         let sets: BTreeSet<u32> = stored.map(|set| set.number).chain(self.new_set).collect();
         self.newest = snapshots.last_key_value().map(|(number, size)| (*number, *size));
-        self.table
-            .set_live(Live { snapshots: snapshots.into_keys().collect(), sets: sets.into_iter().collect() });
+        let transient = self.transient.as_ref().map(|transient| transient.number);
+        let snapshots: BTreeSet<u32> = snapshots.into_keys().chain(transient).collect();
+        self.table.set_live(Live { snapshots: snapshots.into_iter().collect(), sets: sets.into_iter().collect() });
+    }
+
+    /// Gives up the content of the transient point, if `which` picks it. Returns whether it has.
+    pub(crate) fn drop_transient(&mut self, which: impl FnOnce(&mut Transient) -> bool) -> bool {
+        let is_dropped = self.transient.take_if(which).is_some();
+        if is_dropped {
+            self.follow_points();
+            self.inventory = None;
+        }
+        is_dropped
     }
 
     /// A number for a new point or change set; `None` after four billion of them.
@@ -187,8 +222,16 @@ impl State {
         self.table.slots - self.table.slots / 10
     }
 
-    /// True if a snapshot reads this chunk from the live volume. If any does, the newest does.
+    /// True if a snapshot or the transient point reads this chunk from the live volume.
     pub(crate) fn needs_copy(&self, chunk: u64) -> bool {
+        let reads_it = |transient: &Transient| {
+            transient.keeps(chunk, self.layout.chunk) && self.table.find(chunk, transient.number).is_none()
+        };
+        self.needs_stable_copy(chunk) || self.transient.as_ref().is_some_and(reads_it)
+    }
+
+    /// True if a snapshot reads this chunk from the live volume. If any does, the newest does.
+    pub(crate) fn needs_stable_copy(&self, chunk: u64) -> bool {
         let reads_it =
             |(number, size)| chunk * self.layout.chunk < size && self.table.find(chunk, number).is_none();
         self.newest.is_some_and(reads_it)
@@ -213,7 +256,7 @@ impl State {
         }
         let mut chunks = self.layout.chunks(request.offset, request.len);
         let is_free = |chunk| !self.copying.contains(&chunk) && !self.waits_for(request, chunk);
-        self.newest.is_none() && self.copying.is_empty() || self.loaded == Loaded::All && chunks.all(is_free)
+        self.newest.is_none() && self.transient.is_none() && self.copying.is_empty() || self.loaded == Loaded::All && chunks.all(is_free)
     }
 
     /// Notes a request that goes to the core.
@@ -241,6 +284,7 @@ impl State {
                 own_bytes: bytes(own),
                 kept_bytes: bytes(kept),
                 changed_bytes,
+                is_transient: self.transient.as_ref().is_some_and(|own| own.number == record.number),
             }
         });
         let (done_bytes, total_bytes) = self.rolled_back;

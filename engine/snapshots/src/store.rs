@@ -1,4 +1,5 @@
-//! The writes to the store: slots, the table and the catalog. Each is stable on every member when it returns.
+//! The writes to the store: slots, the table and the catalog. Each is stable on every member when it returns,
+//! unless it serves only the transient point.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +56,7 @@ impl Shared {
     }
 
     /// Writes the content of slots, which is padded with zeroes.
-    pub(crate) async fn write_slots<'a>(&self, contents: impl Iterator<Item = (u32, &'a [u8])>) {
+    pub(crate) async fn write_slots<'a>(&self, contents: impl Iterator<Item = (u32, &'a [u8])>, fua: bool) {
         let layout = self.with(|state| state.layout);
         let mut writes: Vec<(u64, Vec<u8>)> = Vec::new();
         for (slot, content) in contents {
@@ -71,7 +72,7 @@ impl Shared {
             bytes.resize(bytes.len().next_multiple_of(layout.chunk as usize), 0);
         }
         let asked =
-            writes.into_iter().map(|(offset, bytes)| self.ask(offset, Work::Write { bytes, fua: true }));
+            writes.into_iter().map(|(offset, bytes)| self.ask(offset, Work::Write { bytes, fua }));
         self.stored(asked.collect::<Vec<_>>()).await;
     }
 

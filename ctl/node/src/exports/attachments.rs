@@ -245,6 +245,7 @@ impl Admission for Ticket {
             name: peer,
             reader,
             snapshot,
+            spares: None,
             guard,
         });
     }

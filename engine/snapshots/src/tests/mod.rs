@@ -1,6 +1,7 @@
 //! Tests of the copier alone, on a core that is only a disk which crashes.
 
 mod formats;
+mod mirrors;
 mod random;
 mod rig;
 mod rules;

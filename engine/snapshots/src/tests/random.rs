@@ -37,6 +37,11 @@ fn check(rig: &mut Rig, seen: &mut BTreeMap<u128, Vec<u8>>) -> usize {
         }
         older = Some(point.id.0);
     }
+    let transient = inventory.points.iter().find(|listed| listed.is_transient).map(|listed| listed.point.id);
+    if let Some(id) = transient {
+        rig.command(Command::Delete { id, keep_bookmark: true }).unwrap();
+    }
+    let inventory = rig.inventory();
     let kept: u64 = inventory.points.iter().map(|listed| listed.own_bytes).sum();
     assert!(kept <= inventory.used_bytes && rig.leaks() == 0);
     rig.fail_over(|_| false);
@@ -47,7 +52,7 @@ fn check(rig: &mut Rig, seen: &mut BTreeMap<u128, Vec<u8>>) -> usize {
 #[test]
 fn snapshots_never_change_and_change_sets_lack_nothing() {
     let (mut snapshots, mut evictions, mut rollbacks) = (0, 0, 0);
-    for seed in 0..30 {
+    for seed in 0..45 {
         println!("seed {seed}");
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut below = move |limit: u64| rng.next_u64() % limit;
@@ -65,7 +70,8 @@ fn snapshots_never_change_and_change_sets_lack_nothing() {
                 }
                 30..36 => {
                     ids += 1;
-                    rig.begin(Command::Create(NewPoint { keeps_content: below(5) > 0, ..point(ids) }));
+                    let transient_since = (below(3) > 0).then_some(recent);
+rig.begin(Command::Create(NewPoint { keeps_content: below(5) > 1, transient_since, ..point(ids) }));
                 }
                 36..38 => _ = rig.begin(Command::Delete { id: recent, keep_bookmark: below(3) == 0 }),
                 38 => _ = rig.begin(Command::Rollback(recent)),

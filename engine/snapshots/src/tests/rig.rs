@@ -166,7 +166,7 @@ pub(super) enum Got {
 #[derive(Default)]
 pub(super) struct Rig {
     pub(super) disk: Disk,
-    copier: Copier,
+    pub(super) copier: Copier,
     buffers: Buffers,
     now: Nanos,
     next: u64,
@@ -185,6 +185,7 @@ pub(super) fn point(id: u128) -> NewPoint {
         origin: Origin::Manual,
         group: 1,
         keeps_content: true,
+        transient_since: None,
     }
 }
 

@@ -79,7 +79,7 @@ impl World {
         let point = self.snapshots.book.add(store.id, keeps_content, self.now);
         let (name, group) = (point.0.to_string(), 1 + u16::from(in_group));
         let new =
-            NewPoint { id: point, name, time: self.now / S, origin: Origin::Manual, group, keeps_content };
+            NewPoint { id: point, name, time: self.now / S, origin: Origin::Manual, group, keeps_content, transient_since: None };
         self.command(id, if in_group { Command::Hold(new) } else { Command::Create(new) });
     }
 

@@ -99,6 +99,7 @@ impl World {
             origin: Origin::Manual,
             group: 1,
             keeps_content: true,
+            transient_since: None,
         }
     }
 

@@ -98,6 +98,7 @@ async fn make(
             origin: request.origin,
             group: u16::try_from(volumes.len()).map_err(Refusal::invalid)?,
             keeps_content: !request.bookmark,
+            transient_since: None,
         };
         let cut = cut(&ops.cluster, volumes, &point);
         let made = if request.freeze {
