@@ -22,7 +22,7 @@ pub struct HealthView {
 pub struct Finding {
     /// The word of its [`FindingKind`]. A later release may have more kinds.
     pub kind: String,
-    /// The name of its node, volume or service; `null` for the whole cluster.
+    /// The name of its node, volume, service or mirror; `null` for the whole cluster.
     pub subject: Option<String>,
     /// The node, if the finding is about one replica of a volume.
     pub node: Option<String>,
@@ -56,7 +56,8 @@ impl Finding {
         self.kind == kind.word()
     }
 
-    /// True if the finding is about the node, volume or service with this name. That of a replica is about its volume.
+    /// True if the finding is about the node, volume, service or mirror with this name. That of a replica is about its
+    /// volume.
     pub fn is_about(&self, about: About, name: &str) -> bool {
         let is_meant = |own: About| own == about || (own, about) == (About::Replica, About::Volume);
         // A finding about the instance `NAME@NODE` is about the service NAME, too.

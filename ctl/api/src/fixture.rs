@@ -2,13 +2,15 @@
 
 #![allow(missing_docs, clippy::unwrap_used, clippy::new_without_default, reason = "only tests use it")]
 
+use blkrepl_cluster::mirrors::{self, Dials, FarSite, Mirror, MirrorSettings};
 use blkrepl_cluster::state::backups::{BackupRecord, BackupRun};
 use blkrepl_core::types::VolumeSettings;
-use blkrepl_core::types::{ReplicaState, Role};
+use blkrepl_core::types::{ReplicaState, Role, VolumeId};
 use blkrepl_snapshots::{Inventory, ListedPoint, Origin, Point, PointId, PointKind};
 use serde_json::{Map, Value, json};
 
 use crate::events::EventRecord;
+use crate::mirrors::{LinkView, MirrorRole, MirrorView, RecoveryView};
 use crate::protection::{BackupStatus, PointsSummary, ScheduleStatus, SnapshotStatus};
 use crate::verify::{FlawedBytes, LastResult, RunState, Summary};
 use crate::{Durability, ReplicaView, ResyncView, SharingWord, StatusView, VolumeView};
@@ -100,6 +102,44 @@ pub fn backup(age_s: u64, failure: Option<&str>) -> BackupStatus {
 pub fn protect(volume: &mut VolumeView) {
     volume.snapshots = Some(snapshots(&inventory(&[PointKind::Snapshot; 2], 12 << 20)));
     volume.backup = Some(backup(11_100, None));
+}
+
+/// The mirror shop of the volume v00, whose link is up. It promises 10 min, and its recovery point is `age_s` old.
+pub fn mirror(role: MirrorRole, age_s: Option<u64>) -> MirrorView {
+    let sends = matches!(role, MirrorRole::Source | MirrorRole::Leaving);
+    MirrorView {
+        name: "shop".into(),
+        volumes: vec!["v00".into()],
+        role,
+        far_role: Some(if sends { MirrorRole::Standby } else { MirrorRole::Source }),
+        far_nodes: vec!["b1".into(), "b2".into()],
+        dials: Vec::new(),
+        every_s: 60,
+        alert_after_s: 600,
+        rate: None,
+        is_paused: false,
+        recovery: age_s.map(|age_s| RecoveryView { time: 0, age_s, snapshot: None, is_given_up: false }),
+        unsent_bytes: Some(4096),
+        pass: None,
+        link: LinkView {
+            node: Some("n1".into()),
+            silent_s: Some(1),
+            sent_bytes: 8192,
+            received_bytes: 100,
+            passes: 3,
+            ..LinkView::default()
+        },
+        blocked: None,
+        trouble: None,
+    }
+}
+
+/// The record of a mirror of one volume, which no site has joined.
+pub fn mirror_record(volume: VolumeId, role: mirrors::Role) -> Mirror {
+    let settings =
+        MirrorSettings { version: 0, every_s: 60, alert_after_s: None, rate: None, is_paused: false };
+    let far = FarSite { nodes: Vec::new(), dials: Dials::Never, pairing: None };
+    Mirror::new(7, vec![volume], settings, far, role)
 }
 
 /// A degraded volume with a resync under way.

@@ -34,7 +34,7 @@ pub struct PointsSummary {
     pub snapshots: usize,
     /// The number of bookmarks, with the evicted snapshots.
     pub bookmarks: usize,
-    /// The number of bookmarks that were snapshots until the space was full or damaged.
+    /// The number of bookmarks that were snapshots until the space was full or damaged, without those of a mirror.
     pub evicted: usize,
     /// The bytes that points take.
     pub used_bytes: u64,
@@ -111,6 +111,9 @@ impl PointsSummary {
         let all = || inventory.points.iter().map(|listed| &listed.point);
         let of_kind = |kind| all().filter(move |point| point.kind == kind);
         let snapshots = || of_kind(PointKind::Snapshot);
+        // A mirror makes room for the snapshot that it needs, and deletes its other points itself.
+        let is_operators = |point: &&Point| point.origin != Origin::Mirror;
+        let evicted = || of_kind(PointKind::Evicted).filter(is_operators);
         let is_target = |point: &Point| inventory.rollback.as_ref().is_some_and(|to| to.name == point.name);
         let dated = |point: &Point| DatedPoint {
             name: point.name.clone(),
@@ -126,13 +129,16 @@ impl PointsSummary {
         Self {
             snapshots: snapshots().count(),
             bookmarks: all().count() - snapshots().count(),
-            evicted: of_kind(PointKind::Evicted).count(),
+            evicted: evicted().count(),
             used_bytes: inventory.used_bytes,
             room_bytes: inventory.room_bytes,
             may_fill: most > inventory.room_bytes,
             newest: snapshots().next_back().map(dated),
-            next_evicted: snapshots().find(|point| !is_target(point)).map(|point| point.name.clone()),
-            last_evicted: of_kind(PointKind::Evicted).next_back().map(|point| point.name.clone()),
+            next_evicted: snapshots()
+                .filter(is_operators)
+                .find(|point| !is_target(point))
+                .map(|point| point.name.clone()),
+            last_evicted: evicted().next_back().map(|point| point.name.clone()),
             last_scheduled: all()
                 .filter(|point| point.origin == Origin::Schedule)
                 .map(|point| point.time)

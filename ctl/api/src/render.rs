@@ -3,6 +3,7 @@
 //! Text for people, free to change. Pure: values in, text out.
 
 use crate::events::{EventRecord, format_wall};
+use crate::health::{mirror_line, mirror_of};
 use crate::overview::words::span;
 use crate::size::bytes;
 use crate::storage::{NodeStorage, Room};
@@ -29,6 +30,7 @@ pub fn status(view: &StatusView) -> String {
     for volume in &view.volumes {
         out.push('\n');
         out.push_str(&self::volume(volume));
+        out.extend(mirror_of(view, &volume.name).map(|mirror| format!("  {}\n", mirror_line(mirror))));
     }
     if view.volumes.is_empty() && view.cluster.is_some() {
         out.push_str("\nNo volumes. Make one with: blkrepl volume create NAME --size SIZE\n");
@@ -36,6 +38,10 @@ pub fn status(view: &StatusView) -> String {
     if !view.services.is_empty() {
         out.push('\n');
         out.push_str(&crate::services::list(&view.services));
+    }
+    if !view.mirrors.is_empty() {
+        out.push('\n');
+        out.push_str(&crate::mirrors::list(&view.mirrors));
     }
     out + &capacity(&view.nodes)
 }
@@ -276,6 +282,20 @@ mod tests {
             serde_json::json!({"cluster": null, "asked": "n1", "leader": null, "nodes": [], "volumes": []});
         let view = StatusView { missing: vec![missing], ..serde_json::from_value(json).unwrap() };
         assert!(status(&view).contains("missing: n3 at 10.0.0.3:7100: Connection refused\n"));
+    }
+
+    #[test]
+    fn a_mirror_is_in_the_first_line_under_its_volumes_and_in_a_table() {
+        let mut view = crate::fixture::cluster(2);
+        assert!(!status(&view).to_lowercase().contains("mirror"));
+        view.mirrors.push(crate::fixture::mirror(crate::mirrors::MirrorRole::Standby, Some(45)));
+        let text = status(&view);
+        assert!(text.contains(" in sync; mirror shop: standby, recovery point 45 s old\n"), "{text}");
+        assert!(
+            text.contains("  mirror shop: standby, so the volume admits no client\n\nvolume v01"),
+            "{text}"
+        );
+        assert!(text.ends_with(&crate::mirrors::list(&view.mirrors)), "{text}");
     }
 
     #[test]

@@ -17,6 +17,10 @@ pub struct WhyView {
     pub primary: Option<String>,
     /// Why the volume is served or not, and what to do.
     pub reason: String,
+    /// What the volume's mirror means for its clients; absent if it has none. A standby's volume is served, but admits
+    /// no client.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<String>,
     /// A majority of the voters runs.
     pub quorum: bool,
     /// All nodes, sorted by id, or only the node that the request named.
@@ -83,7 +87,8 @@ pub struct ServiceOutcome {
 /// Formats the answer for people.
 pub fn render(view: &WhyView) -> String {
     let is = if view.served { "is served" } else { "is NOT served" };
-    let mut out = format!("{} {is}: {}\n\nWho may take over:\n", view.volume, view.reason);
+    let mirror = view.mirror.as_ref().map(|mirror| format!("Mirror: {mirror}\n")).unwrap_or_default();
+    let mut out = format!("{} {is}: {}\n{mirror}\nWho may take over:\n", view.volume, view.reason);
     let width = view.nodes.iter().map(|node| node.node.len()).max().unwrap_or(0);
     for node in &view.nodes {
         let word = match node.promote {

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use blkrepl_cluster::forecast::is_quorum;
 use blkrepl_cluster::health::OpenFinding;
 
+use super::mirrors::{self, is_standby, mirror_of};
 use super::words::listed;
 use super::{Finding, FindingKind as K, HealthView, Losses, Risk, Severity};
 use crate::paths::{PathState, PathView};
@@ -88,6 +89,11 @@ impl Judge<'_> {
             match &service.instances {
                 Some(instances) => self.every_node(service, instances),
                 None => self.service(service),
+            }
+        }
+        for mirror in &status.mirrors {
+            for (kind, text, advice) in mirrors::of(mirror) {
+                self.add(kind, &mirror.name, text, advice);
             }
         }
         if status.maintenance.is_some() {
@@ -187,7 +193,9 @@ impl Judge<'_> {
                 format!("`blkrepl volume add-replica {name} --on NODE` adds one"),
             );
         }
-        for (kind, text, advice) in super::protection::of(volume) {
+        let has_recovery_point = mirror_of(self.status, name)
+            .is_some_and(|mirror| is_standby(mirror) && mirror.recovery.is_some());
+        for (kind, text, advice) in super::protection::of(volume, has_recovery_point) {
             self.add(kind, name, text, advice);
         }
         // A rollback has a finding of its own, and its primary keeps the copies in sync.
@@ -263,6 +271,8 @@ impl Judge<'_> {
         let trouble = match (service.state, demoted) {
             (ServiceState::Stopped, _) => None,
             (ServiceState::Stopping, _) if reason == Some("stopped by an operator") => None,
+            // The mirror has a finding of its own.
+            (ServiceState::Stopping, _) if mirrors::stops(self.status, service) => None,
             (ServiceState::Failed, _) => {
                 Some((K::ServiceGivenUp, "is given up: no node is left for it".into()))
             }

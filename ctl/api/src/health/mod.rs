@@ -2,10 +2,12 @@
 //!
 //! - `judge` is the only place that decides what is a finding. Every view shows its result;
 //! - `protection`: its rules for snapshots and backups;
+//! - `mirrors`: its rules for mirrors;
 //! - `words`: that result as text;
 //! - `samples`: a status with each kind of finding, for the tests of the views.
 
 mod judge;
+mod mirrors;
 mod protection;
 #[cfg(any(test, feature = "fixture"))]
 pub mod samples;
@@ -20,6 +22,8 @@ pub use blkrepl_cluster::health::{About, FindingKind, Loss, Losses, Nature, Seve
 use crate::StatusView;
 pub use crate::findings::{Finding, HealthView, Risk};
 pub use judge::{judge, judge_with_record};
+pub(crate) use mirrors::is_standby;
+pub use mirrors::{mirror_line, mirror_of};
 pub use words::{level_word, listed, report, what_stops};
 
 impl StatusView {

@@ -6,11 +6,12 @@ use crate::protection::{BackupStatus, PointsSummary};
 use crate::size::bytes;
 use crate::time::span;
 
-/// The kind of a finding about the volume, its text, and its advice.
-type Found = (K, String, String);
+/// The kind of a finding, its text, and its advice.
+pub(super) type Found = (K, String, String);
 
-/// The findings about one volume.
-pub(super) fn of(volume: &VolumeView) -> Vec<Found> {
+/// The findings about one volume. `has_recovery_point`: one of its snapshots is the recovery point of a mirror, which
+/// is never evicted.
+pub(super) fn of(volume: &VolumeView, has_recovery_point: bool) -> Vec<Found> {
     let (name, mut found) = (&volume.name, Vec::new());
     if let Some(status) = &volume.snapshots
         && let Some(points) = &status.points
@@ -21,7 +22,8 @@ pub(super) fn of(volume: &VolumeView) -> Vec<Found> {
         found.extend(
             evicted(name, points, &enlarge).or_else(|| Some(evicted_lately(name, lately?, &enlarge))),
         );
-        found.extend(low(name, points, &enlarge).filter(|_| status.is_low));
+        let may_evict = points.snapshots > usize::from(has_recovery_point);
+        found.extend(low(name, points, &enlarge).filter(|_| status.is_low && may_evict));
     }
     if let Some(schedule) = volume.schedule.as_ref().filter(|schedule| schedule.is_overdue) {
         found.push(overdue(name, &schedule.every, volume.snapshots.is_some()));

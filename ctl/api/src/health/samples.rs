@@ -6,7 +6,8 @@ use blkrepl_snapshots::{PointKind, Rollback};
 use serde_json::json;
 
 use super::{FindingKind as K, Loss, Losses, judge};
-use crate::fixture::{backup, cluster, flawed, inventory, resync, schedule, snapshots};
+use crate::fixture::{backup, cluster, flawed, inventory, mirror, resync, schedule, snapshots};
+use crate::mirrors::{MirrorRole, MirrorView};
 use crate::protection::ScheduleStatus;
 use crate::services::ServiceState;
 use crate::{Duty, ReplicaState, StatusView};
@@ -80,6 +81,17 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::ScheduleOverdue => volume.schedule = Some(ScheduleStatus { is_overdue: true, ..schedule() }),
         K::BackupFailed => volume.backup = Some(backup(86_400, Some("the disk is full"))),
         K::BackupOverdue => volume.backup = Some(backup(2 * 86_400, None)),
+        K::MirrorSplit => status.mirrors.push(mirror(MirrorRole::Superseded, Some(45))),
+        K::MirrorSwitching => status.mirrors.push(mirror(MirrorRole::Leaving, Some(45))),
+        K::MirrorBlocked => {
+            let blocked = Some("the pool is full".into());
+            status.mirrors.push(MirrorView { blocked, ..mirror(MirrorRole::Standby, Some(45)) });
+        }
+        K::MirrorBehind => status.mirrors.push(mirror(MirrorRole::Source, Some(900))),
+        K::MirrorIncomplete => status.mirrors.push(mirror(MirrorRole::Source, None)),
+        K::MirrorPaused => {
+            status.mirrors.push(MirrorView { is_paused: true, ..mirror(MirrorRole::Source, Some(45)) });
+        }
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
         K::Demoted => (volume.serving, volume.demoted) = (false, true),
         K::Drained => nodes[1].duty = Some(Duty::Drained),

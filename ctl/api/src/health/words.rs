@@ -77,6 +77,16 @@ impl StatusView {
             phrases.extend(self.volumes.is_empty().then(|| "there are no volumes yet".into()));
             phrases.extend(subject(&served, "volumes", ["is served and in sync", "are served and in sync"]));
             phrases.extend(health.survives_any_node().then(|| "any one node may fail".into()));
+            phrases.extend(match &self.mirrors[..] {
+                [] => None,
+                [one] => Some(format!(
+                    "mirror {}: {}, recovery point {}",
+                    one.name,
+                    one.role.words(),
+                    one.age_words()
+                )),
+                all => Some(format!("{} mirrors are on time", all.len())),
+            });
         }
         phrases.extend(health.phrases());
         phrases

@@ -5,6 +5,7 @@
 
 pub mod journal;
 pub mod load;
+mod mirror;
 mod volume;
 pub mod words;
 
@@ -19,6 +20,7 @@ use crate::storage::StorageView;
 use crate::{Duty, NodeKind, NodeView, SLOW_FLUSH_MS, StatusView, word};
 pub use load::Load;
 use load::Loads;
+pub use mirror::{Flow, MirrorSummary};
 pub use volume::{ProtectionSummary, ReplicaSummary, VolumeSummary};
 
 /// The status summary of the whole cluster.
@@ -38,6 +40,9 @@ pub struct Overview {
     pub volumes: Vec<VolumeSummary>,
     /// The services, highest severity first.
     pub services: Vec<ServiceSummary>,
+    /// The mirrors, highest severity first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mirrors: Vec<MirrorSummary>,
     /// Total load of all volumes whose load is known.
     pub load: Option<Load>,
 }
@@ -97,6 +102,9 @@ impl Overview {
         let mut services: Vec<_> =
             status.services.iter().map(|view| ServiceSummary::of(view, &health)).collect();
         services.sort_by_key(|service| Reverse(service.level));
+        let mut mirrors: Vec<_> =
+            status.mirrors.iter().map(|view| MirrorSummary::of(view, &health)).collect();
+        mirrors.sort_by_key(|mirror| Reverse(mirror.level));
         let machines: Vec<_> = status.nodes.iter().map(|node| NodeSummary::of(node, &volumes)).collect();
         let worst = health.open().next().filter(|finding| finding.severity >= Severity::Warn);
         Self {
@@ -108,6 +116,7 @@ impl Overview {
             machines,
             volumes,
             services,
+            mirrors,
         }
     }
 }

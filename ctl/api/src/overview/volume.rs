@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::words::span;
 use super::{Load, Severity};
-use crate::health::{About, Finding, FindingKind, HealthView};
+use crate::health::{About, Finding, FindingKind, HealthView, is_standby, mirror_of};
 use crate::size::bytes;
 use crate::storage::PlaceView;
 use crate::{ReplicaState, ReplicaView, StatusView, VolumeView};
@@ -24,7 +24,7 @@ pub struct VolumeSummary {
     pub size: u64,
     /// The severity of `state`.
     pub level: Severity,
-    /// `served`, or a word for its worst finding, such as `resync`, `degraded` or `not served`.
+    /// `served`, `standby`, or a word for its worst finding, such as `resync`, `degraded` or `not served`.
     pub state: &'static str,
     /// Name of the primary's node, even if the primary is not serving at the moment.
     pub primary: Option<String>,
@@ -90,6 +90,7 @@ impl VolumeSummary {
             && copies.iter().all(|copy| copy.level < Severity::Warn);
         let state = match worst.and_then(Finding::known_kind) {
             _ if view.demoted => "demoted",
+            None if mirror_of(status, &view.name).is_some_and(is_standby) => "standby",
             None => "served",
             Some(FindingKind::Degraded | FindingKind::FirstSync) if is_resync => "resync",
             Some(FindingKind::ReplicaFailed) => "degraded",

@@ -101,3 +101,18 @@ fn group(point: &PointView) -> String {
         _ => point.group_volumes.join(","),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::inventory;
+    use crate::snapshots::Origin;
+
+    #[test]
+    fn the_list_says_that_a_mirror_has_made_a_point() {
+        let mut all = inventory(&[PointKind::Snapshot], 0);
+        all.points[0].point.origin = Origin::Mirror;
+        let view = SnapshotsView { volumes: vec![VolumeSnapshots::of("db", 0, &all)], unknown: Vec::new() };
+        assert!(list(&view).contains("  mirror  "), "{}", list(&view));
+    }
+}

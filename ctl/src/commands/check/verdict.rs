@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use blkrepl_api::health::{About, Finding, FindingKind, HealthView, Severity};
+use blkrepl_api::health::{About, Finding, FindingKind, HealthView, Severity, mirror_line, mirror_of};
 use blkrepl_api::size::bytes;
 use blkrepl_api::{ReplicaState, StatusView, VolumeView, word};
 
@@ -79,7 +79,7 @@ impl Verdict {
         Self { state, text: phrases.join("; "), figures }
     }
 
-    /// Counts the findings of one volume, and those of the whole cluster, on which every volume depends.
+    /// Counts the findings of one volume and its mirror, and those of the whole cluster, on which every volume depends.
     pub(super) fn of_volume(view: &StatusView, name: &str) -> Self {
         let Some(v) = view.volumes.iter().find(|v| v.name == name) else {
             return Self::unknown(&format!("no volume is named '{name}'; see `blkrepl volume list`"));
@@ -88,7 +88,12 @@ impl Verdict {
         let primary = v.primary.as_deref().unwrap_or("-");
         let served = format!("{name} is served by {primary}; replicas in sync: {in_sync} of {count}");
         let mut health = view.judged().into_owned();
-        health.findings.retain(|finding| finding.subject.is_none() || finding.is_about(About::Volume, name));
+        let mirror = mirror_of(view, name);
+        health.findings.retain(|finding| {
+            finding.subject.is_none()
+                || finding.is_about(About::Volume, name)
+                || mirror.is_some_and(|mirror| finding.is_about(About::Mirror, &mirror.name))
+        });
         // Whoever asks about one volume wants it served, so its demotion is a warning.
         let least = if v.demoted { Severity::Warn } else { Severity::Good };
         let state = PluginState::of(health.open().map(|finding| finding.severity).fold(least, Severity::max));
@@ -107,7 +112,7 @@ impl Verdict {
                     let lacks = lacks.map(|lacks| format!(", lacks {}", bytes(lacks)));
                     format!("{} is {}{}", r.node, word(r.state), lacks.unwrap_or_default())
                 });
-                [served].into_iter().chain(behind).collect()
+                [served].into_iter().chain(behind).chain(mirror.map(mirror_line)).collect()
             }
         };
         phrases.extend(health.groups().filter(|group| !group.iter().any(is_idle)).map(HealthView::phrase));
@@ -171,6 +176,16 @@ mod tests {
         let whole = Verdict::of_cluster(&view);
         assert!(whole.state == PluginState::Ok && whole.text.ends_with("; demoted: v0"), "{whole:?}");
         assert_eq!(Verdict::of_volume(&view, "v0").state, PluginState::Warning);
+    }
+
+    #[test]
+    fn a_volume_counts_the_findings_of_its_own_mirror_only() {
+        let mut view = samples::with(Some(FindingKind::MirrorBehind));
+        let verdict = Verdict::of_volume(&view, "v00");
+        assert_eq!(verdict.state, PluginState::Warning);
+        assert!(verdict.text.contains("; mirror shop: source; mirror behind: shop"), "{verdict:?}");
+        view.mirrors[0].volumes = vec!["other".into()];
+        assert_eq!(Verdict::of_volume(&view, "v00").state, PluginState::Ok);
     }
 
     #[test]

@@ -85,6 +85,7 @@ fn health(survey: &Survey, found: &mut Findings) {
             Some((FindingKind::PoolUnusable, _)) => Subject::Disk,
             Some((_, About::Volume | About::Replica)) => Subject::Volumes,
             Some((_, About::Service)) => Subject::Services,
+            Some((_, About::Mirror)) => Subject::Mirrors,
             _ => Subject::Nodes,
         };
         match group {

@@ -25,6 +25,7 @@ pub(super) enum Subject {
     Witness,
     Volumes,
     Services,
+    Mirrors,
     Tls,
     Kernel,
     IoUring,

@@ -153,6 +153,8 @@ fn each_fault_between_nodes_is_found_once() {
         s.status.volumes[0].verify = Some(fixture::flawed());
     };
     assert_eq!(found(differ), [(Warning, Volumes)]);
+    let behind = samples::with(Some(health::FindingKind::MirrorBehind)).mirrors;
+    assert_eq!(found(|s| s.status.mirrors = behind), [(Warning, Mirrors)]);
     assert_eq!(found(|s| s.status.nodes[1..].iter_mut().for_each(|n| n.votes = false)), [(Warning, Witness)]);
     let lose = |s: &mut Survey, why| {
         let name = s.nodes.pop().unwrap().node;

@@ -28,5 +28,12 @@ pub(super) fn every_query_gives_series(prometheus: &Prometheus) -> Result<()> {
             })?;
         }
     }
+    // The collapsed row is about mirrors, of which this cluster has none. Prometheus must still accept its queries.
+    for panel in panels.iter().filter_map(|row| row["panels"].as_array()).flatten() {
+        for target in panel["targets"].as_array().context("a panel without a query")? {
+            let query = target["expr"].as_str().context("no expression")?;
+            prometheus.query(&query.replace("$__rate_interval", "15m").replace("$cluster", ".*"))?;
+        }
+    }
     Ok(())
 }

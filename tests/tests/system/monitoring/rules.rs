@@ -109,7 +109,13 @@ fn each_alert_is_silent_until_its_time_and_fires_from_then_on() -> Result<()> {
         "input_series": (["blkrepl_volume_serving", "blkrepl_rollback_remaining_bytes"].map(during)),
         "promql_expr_test": [firing(60, &[])],
     });
-    let tests = [&tests[..], &[rollback]].concat();
+    let behind = json!({
+        "name": "a mirror that is behind needs no alert of its own",
+        "interval": format!("{STEP}s"),
+        "input_series": [{"series": r#"blkrepl_finding{kind="mirror_behind",severity="warning"}"#, "values": "1+0x60"}],
+        "promql_expr_test": [firing(180, &["Finding"])],
+    });
+    let tests = [&tests[..], &[rollback, behind]].concat();
     let scratch = scratch_dir()?;
     let file = scratch.path().join("tests.yml");
     let all = json!({"rule_files": [rules], "evaluation_interval": format!("{STEP}s"), "tests": tests});

@@ -119,6 +119,17 @@ fn tells_no_secret(cluster: &Cluster, browser: &mut Browser, address: &str) -> R
         shown[0].as_str().is_some_and(|text| text.matches(MARKUP).count() == 2) && shown[1] == 0,
         "{shown}"
     );
+    // So may what the far site of a mirror says.
+    let now = json!({"machines": [], "mirrors": [{"name": "shop", "level": "warn", "state": "behind", "volumes": [],
+        "role": "source", "far_role": "standby", "far_nodes": [MARKUP], "flow": "cut", "recovery": "15 min old",
+        "activity": "link down", "detail": MARKUP}]});
+    let shown = "[one('#mirrors').textContent, all('main img').length]";
+    let shown =
+        browser.value(&format!("import('/page/mirrors.js').then(m => (m.showMirrors({now}), {shown}))"))?;
+    ensure!(
+        shown[0].as_str().is_some_and(|text| text.matches(MARKUP).count() == 2) && shown[1] == 0,
+        "{shown}"
+    );
     let refusal =
         browser.value("one('#events').innerHTML = '<b>'").err().context("markup can be made of text")?;
     ensure!(refusal.to_string().contains("TrustedHTML"), "{refusal}");

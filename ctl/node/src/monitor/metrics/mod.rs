@@ -4,6 +4,7 @@
 //! without a lease or quorum, too.
 
 mod of_health;
+mod of_mirrors;
 mod of_node;
 mod of_protection;
 mod of_storage;

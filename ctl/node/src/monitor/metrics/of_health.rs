@@ -39,11 +39,13 @@ pub(super) fn fill(sheet: &mut Sheet, state: &ClusterState, is_current: bool) {
 
 #[cfg(test)]
 mod tests {
+    use blkrepl_api::fixture::mirror_record;
     use blkrepl_cluster::health::{Nature, OpenFinding};
+    use blkrepl_cluster::mirrors::Role;
     use blkrepl_cluster::service::Service;
 
     use super::*;
-    use crate::cluster::fixture::cluster;
+    use crate::cluster::fixture::{VOLUME, cluster};
 
     fn text(state: &ClusterState, is_current: bool) -> String {
         let mut sheet = Sheet::default();
@@ -55,9 +57,12 @@ mod tests {
     fn each_finding_on_record_is_a_series_and_a_node_that_is_cut_off_shows_none_of_them() {
         let mut state = ClusterState { level: Level::HEALTH, ..cluster(&[1, 2]) };
         state.services.by_name.insert("db".into(), Service::default());
+        state.mirrors.insert("shop".into(), mirror_record(VOLUME, Role::Source));
         assert!(text(&state, true).ends_with("blkrepl_health{node=\"n1\"} 0.0\n"), "{}", text(&state, true));
         for &kind in FindingKind::ALL.iter().filter(|kind| kind.nature() != Nature::Leaderless) {
-            let key = ["vol0", "n2", "db"].iter().find_map(|name| state.finding_key(kind, name, Some("n2")));
+            let key = ["vol0", "n2", "db", "shop"]
+                .iter()
+                .find_map(|name| state.finding_key(kind, name, Some("n2")));
             state.findings.open = vec![OpenFinding::new(key.unwrap(), String::new(), "", "")];
             let (label, level) = (format!("kind=\"{}\"", kind.word()), kind.severity() as u8 - 1);
             let (current, cut_off) = (text(&state, true), text(&state, false));

@@ -51,6 +51,9 @@ pub(super) fn fill(
     let answers = BTreeMap::from([(me.node, own)]);
     let (voters, now) = (BTreeSet::new(), wall_seconds());
     let gathered = Gathered { state, me, my_name, leader: None, voters, answers, now };
+    if !state.mirrors.is_empty() {
+        gathered.view().mirrors.iter().for_each(|mirror| super::of_mirrors::fill(sheet, mirror));
+    }
     let mut running = Vec::new();
     for record in state.volumes.values() {
         let (volume, view) = (("volume", record.name.as_str()), gathered.volume(record));

@@ -61,9 +61,18 @@ impl Case {
             primary: volume.primary.map(|primary| self.name(primary.node)),
             reason: rollback
                 .map_or_else(|| self.reason(volume, served), |to| text::rollback(&volume.name, to)),
+            mirror: self.mirror(volume),
             quorum: self.has_quorum(),
             nodes: nodes.map(|node| self.candidate(volume, node)).collect(),
         })
+    }
+
+    /// What the volume's mirror means for it.
+    fn mirror(&self, volume: &VolumeRecord) -> Option<String> {
+        let state = &self.scene.state;
+        let (name, mirror) = state.mirror_of(volume.id)?;
+        let of_source = || format!("{}; see `blkrepl mirror show {name}`", mirror.role.sentence(name));
+        Some(state.mirror_bars(volume.id).unwrap_or_else(of_source))
     }
 
     fn name(&self, node: NodeId) -> String {
@@ -293,7 +302,8 @@ impl Case {
         let text = match run {
             None if !end.has_quorum => "does not run: it needs a quorum".into(),
             None => {
-                let why = idle.or_else(|| end.state.starts_on(name).err().map(|why| why.0));
+                let held = end.state.held_back_by(name).map(|(mirror, held)| held.role.sentence(mirror));
+                let why = held.or(idle).or_else(|| end.state.starts_on(name).err().map(|why| why.0));
                 let otherwise = || match end.state.barred_nodes(after).join(" and ") {
                     barred if barred.is_empty() => "no live node may run it".to_owned(),
                     barred => format!("it failed too often on {barred}, and no other live node may run it"),
@@ -307,5 +317,33 @@ impl Case {
             }
         };
         ServiceOutcome { name: name.into(), node: run.map(|run| self.name(run.node)), text }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_api::fixture::mirror_record;
+    use blkrepl_api::why::render;
+    use blkrepl_cluster::mirrors::Role;
+
+    use super::*;
+    use crate::cluster::fixture::{VOLUME, cluster};
+
+    #[test]
+    fn the_answer_says_what_a_mirror_means_for_the_volume() {
+        let told = |role: Option<Role>| {
+            let mut state = cluster(&[1, 2]);
+            state.mirrors.extend(role.map(|role| ("shop".into(), mirror_record(VOLUME, role))));
+            let case = Case::new(&state, state.nodes.keys().copied().collect(), NodeId(1), BTreeMap::new());
+            render(&case.explain(VOLUME, None).unwrap())
+        };
+        assert!(!told(None).contains("Mirror"));
+        for (role, line) in [
+            (Role::Source, "\nMirror: this site is the source of mirror shop"),
+            (Role::Standby { has_handed: false }, "\nMirror: volume vol0 admits no client"),
+            (Role::Superseded, "\nMirror: volume vol0 admits no new writer"),
+        ] {
+            assert!(told(Some(role)).contains(line), "{role:?}");
+        }
     }
 }

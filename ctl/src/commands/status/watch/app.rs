@@ -23,6 +23,7 @@ pub(super) enum Item {
     Machine(String),
     Volume(String),
     Service(String),
+    Mirror(String),
 }
 
 /// A dialog drawn over the lists.
@@ -87,8 +88,8 @@ pub(super) struct App {
     pub(super) dialog: Option<Dialog>,
     /// The first line shown of the dialog.
     pub(super) scroll: usize,
-    /// The scroll offsets of the lists of machines, volumes and services.
-    pub(super) tops: [usize; 3],
+    /// The scroll offsets of the lists of machines, volumes, services and mirrors.
+    pub(super) tops: [usize; 4],
     /// The output of the last command of each kind, indexed by [`JobKind`].
     pub(super) outputs: [Option<CommandOutput>; 2],
 }
@@ -107,7 +108,7 @@ impl App {
             is_touched: false,
             dialog: None,
             scroll: 0,
-            tops: [0; 3],
+            tops: [0; 4],
             outputs: [None, None],
         };
         app.take(first);
@@ -145,7 +146,8 @@ impl App {
         let machines = self.overview.machines.iter().map(|m| Item::Machine(m.name.clone()));
         let volumes = self.overview.volumes.iter().map(|v| Item::Volume(v.name.clone()));
         let services = self.overview.services.iter().map(|s| Item::Service(s.name.clone()));
-        machines.chain(volumes).chain(services).collect()
+        let mirrors = self.overview.mirrors.iter().map(|m| Item::Mirror(m.name.clone()));
+        machines.chain(volumes).chain(services).chain(mirrors).collect()
     }
 
     pub(super) fn press(&mut self, key: KeyEvent) -> Option<KeyAction> {

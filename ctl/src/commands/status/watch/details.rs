@@ -1,5 +1,7 @@
 //! The texts of the dialogs.
 
+use blkrepl_api::health::{mirror_line, mirror_of};
+use blkrepl_api::mirrors::MirrorView;
 use blkrepl_api::overview::Load;
 use blkrepl_api::overview::journal::JournalLine;
 use blkrepl_api::overview::words::{count, latency, time_of_day};
@@ -40,6 +42,9 @@ pub(super) fn of(dialog: &Dialog, app: &App) -> (String, String, &'static str) {
                 Item::Service(name) => {
                     (name, app.status.services.iter().find(|s| s.name == *name).map(services::show))
                 }
+                Item::Mirror(name) => {
+                    (name, app.status.mirrors.iter().find(|m| m.name == *name).map(MirrorView::text))
+                }
             };
             (name.clone(), text.unwrap_or_else(|| "It is there no longer.".into()), closes)
         }
@@ -73,6 +78,7 @@ fn confirmation(change: &Change, unfinished: Option<&CommandOutput>) -> String {
 
 fn volume(app: &App, name: &str) -> Option<String> {
     let mut text = render::volume(app.volume(name)?);
+    text.extend(mirror_of(&app.status, name).map(|mirror| format!("  {}\n", mirror_line(mirror))));
     if let Some(load) = app.overview.volumes.iter().find(|volume| volume.name == name)?.load {
         text += &format!("  load: {}\n", load_in_words(&load).join(", "));
     }

@@ -2,7 +2,8 @@
 
 use blkrepl_api::overview::words::{count, latency, span, time_of_day};
 use blkrepl_api::overview::{
-    NodeSummary, ProtectionSummary, ReplicaSummary, ServiceSummary, Severity, VolumeSummary,
+    Flow, MirrorSummary, NodeSummary, ProtectionSummary, ReplicaSummary, ServiceSummary, Severity,
+    VolumeSummary,
 };
 use blkrepl_api::size::bytes;
 use ratatui::Frame;
@@ -55,6 +56,15 @@ const VOLUMES: [Column; 11] = [
 ];
 const SERVICES: [Column; 4] =
     [Column::text("SERVICE", 0), Column::text("STATE", 0), Column::text("NODE", 1), Column::text("", 0)];
+const MIRRORS: [Column; 7] = [
+    Column::text("MIRROR", 0),
+    Column::text("STATE", 0),
+    Column::text("THIS SITE", 0),
+    Column::text("", 0),
+    Column::text("FAR SITE", 0),
+    Column::text("RECOVERY POINT", 0),
+    Column::text("", 0),
+];
 
 /// What the terminal can show.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +73,7 @@ pub(super) struct Theme {
     pub(super) unicode: bool,
 }
 
-/// The list of machines, of volumes or of services.
+/// The list of machines, of volumes, of services or of mirrors.
 struct List {
     title: &'static str,
     /// Titles, then rows.
@@ -181,7 +191,7 @@ fn foot(app: &App, width: usize) -> Vec<Line<'static>> {
         Some(Item::Volume(_)) => &[("w", "why"), ("m", "move")],
         Some(Item::Machine(_)) => &[("d", "drain"), ("u", "undrain")],
         Some(Item::Service(_)) => &[("m", "move")],
-        None => &[],
+        Some(Item::Mirror(_)) | None => &[],
     };
     let keys = [
         &[("?", "help"), ("q", "quit"), ("Enter", "details")],
@@ -202,7 +212,7 @@ fn foot(app: &App, width: usize) -> Vec<Line<'static>> {
     change.into_iter().chain([line]).collect()
 }
 
-fn lists(app: &App, width: usize) -> [List; 3] {
+fn lists(app: &App, width: usize) -> [List; 4] {
     let list = |title, columns, rows: Vec<(Item, Severity, Vec<Line<'static>>)>| {
         let selected = rows.iter().position(|(item, ..)| Some(item) == app.selected.as_ref());
         let (levels, cells): (Vec<_>, Vec<_>) =
@@ -227,10 +237,12 @@ fn lists(app: &App, width: usize) -> [List; 3] {
         let cells = vec![s.name.clone().into(), state.into(), node.into(), s.detail.clone().into()];
         (Item::Service(s.name.clone()), s.level, cells)
     };
+    let mirror = |m: &MirrorSummary| (Item::Mirror(m.name.clone()), m.level, mirror_row(m));
     [
         list("Machines", &MACHINES[..], app.overview.machines.iter().map(machine).collect()),
         list("Volumes", &VOLUMES[..], app.overview.volumes.iter().map(volume).collect()),
         list("Services", &SERVICES[..], app.overview.services.iter().map(service).collect()),
+        list("Mirrors", &MIRRORS[..], app.overview.mirrors.iter().map(mirror).collect()),
     ]
 }
 
@@ -275,6 +287,24 @@ fn volume_row(volume: &VolumeSummary) -> Vec<Line<'static>> {
     ]
 }
 
+fn mirror_row(mirror: &MirrorSummary) -> Vec<Line<'static>> {
+    let arrow = match mirror.flow {
+        Flow::Out => "--->",
+        Flow::In => "<---",
+        Flow::Cut => "-//-",
+    };
+    let gap = if mirror.detail.is_empty() { "" } else { "; " };
+    vec![
+        mirror.name.clone().into(),
+        mirror.state.fg(colour(mirror.level)).into(),
+        mirror.role.clone().into(),
+        arrow.fg(colour(mirror.level)).into(),
+        mirror.far_role.clone().into(),
+        mirror.recovery.clone().into(),
+        format!("{}{gap}{}", mirror.activity, mirror.detail).into(),
+    ]
+}
+
 fn protection(summary: Option<&ProtectionSummary>) -> Line<'static> {
     match summary {
         None => Line::default(),
@@ -297,10 +327,10 @@ fn copy(copy: &ReplicaSummary) -> [Span<'static>; 2] {
     [name, (text + "  ").fg(colour(copy.level))]
 }
 
-/// Divides `room` screen lines among the three lists. The selected list comes first, and some lines are left for events
+/// Divides `room` screen lines among the lists. The selected list comes first, and some lines are left for events
 /// if there is space.
-fn share(room: usize, lists: &[List; 3]) -> [usize; 3] {
-    let (mut heights, mut left) = ([0; 3], room);
+fn share(room: usize, lists: &[List; 4]) -> [usize; 4] {
+    let (mut heights, mut left) = ([0; 4], room);
     let mut give = |at: usize, rows: usize, spare: usize| {
         let rows = rows.min(lists[at].lines.len() - 1);
         // A list that shows any row needs two more lines, for its heading and its column titles.
@@ -311,11 +341,12 @@ fn share(room: usize, lists: &[List; 3]) -> [usize; 3] {
         }
     };
     let selected = lists.iter().position(|list| list.selected.is_some()).unwrap_or(1);
-    for (at, rows) in [(selected, 1), (1, 3), (0, 3), (2, 2)] {
+    for (at, rows) in [(selected, 1), (1, 3), (0, 3), (2, 2), (3, 2)] {
         give(at, rows, 0);
     }
     let events = (room / 5).max(3);
-    for (at, rows) in [(1, 8), (0, 5), (2, 5), (selected, usize::MAX), (1, usize::MAX), (0, 64), (2, 64)] {
+    let all = usize::MAX;
+    for (at, rows) in [(1, 8), (0, 5), (2, 5), (3, 5), (selected, all), (1, all), (0, 64), (2, 64), (3, 64)] {
         give(at, rows, events);
     }
     heights

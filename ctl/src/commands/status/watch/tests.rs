@@ -1,7 +1,8 @@
 //! The live view on ratatui's test backend: keys in, screens out.
 
 use blkrepl_api::StatusView;
-use blkrepl_api::fixture::{cluster, event, fail_over, resync};
+use blkrepl_api::fixture::{cluster, event, fail_over, mirror, resync};
+use blkrepl_api::mirrors::{MirrorRole, MirrorView};
 use blkrepl_api::overview::Load;
 use proptest::prelude::*;
 use ratatui::Terminal;
@@ -91,6 +92,24 @@ fn snapshots_and_backups_have_columns_only_if_a_volume_has_them() {
     }
     press(&mut app, &[Enter]);
     assert_shows(&mut app, (160, 24), &["the newest is p1, made 5 min ago", "to /mnt/backup"]);
+}
+
+#[test]
+fn a_mirror_shows_both_sites_and_which_way_the_data_goes() {
+    let mut status = cluster(1);
+    let mut app = App::new(reading(&status));
+    assert!(!screen(&mut app, (80, 24)).contains("Mirrors"));
+    status.mirrors = vec![mirror(MirrorRole::Source, Some(45))];
+    app.take(reading(&status));
+    assert_shows(&mut app, (80, 24), &["shop    on time  source     --->  standby   45 s old"]);
+    status.mirrors = vec![mirror(MirrorRole::Standby, Some(900))];
+    app.take(reading(&status));
+    assert_shows(&mut app, (80, 24), &["v00     standby", "! shop    behind  standby    <---  source"]);
+    status.mirrors[0].link.node = None;
+    app.take(reading(&status));
+    assert_shows(&mut app, (80, 24), &["-//-", "link down"]);
+    press(&mut app, &[End, Enter]);
+    assert_shows(&mut app, (120, 24), &["source (b1, b2)", "last heard 1 s ago"]);
 }
 
 #[test]
@@ -193,6 +212,7 @@ proptest! {
         let mut status = cluster(volumes);
         status.nodes[0].refused = Some(text.clone());
         status.volumes.iter_mut().for_each(|volume| volume.name += &text);
+        status.mirrors.push(MirrorView { trouble: Some(text.clone()), ..mirror(MirrorRole::Leaving, None) });
         let mut app = App::new(Reading { events: vec![event("failed", None, &text)], ..reading(&status) });
         for key in keys {
             press(&mut app, &[key]);

@@ -4,6 +4,7 @@ import { showCluster } from "./cluster.js";
 import { showCurves } from "./curves.js";
 import { byId, html, show } from "./dom.js";
 import { showEvents, showServices, showVolumes } from "./lists.js";
+import { showMirrors } from "./mirrors.js";
 import { clock, sign } from "./words.js";
 
 const [PAUSE_MS, TIMEOUT_MS, HISTORY_MS] = [2000, 6000, 3000];
@@ -79,6 +80,7 @@ function paint() {
   show(byId("clock"), `${isLost ? "lost" : "live"} \u00b7 ${clock(now.time_ms)}`);
   showVolumes(now.volumes, { ...view, chosen: chosen() });
   showServices(now.services);
+  showMirrors(now);
   showEvents(now.events, now.time_ms);
   showCluster(now);
   paintCurves();
