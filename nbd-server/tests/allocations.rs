@@ -197,7 +197,7 @@ fn connect(volume: &VolumeHandle) -> Client {
     let (theirs, guard) = (OwnedFd::from(there).into(), Box::new(|_| ()));
     volume.client_connected(NegotiatedClient {
         snapshot: None,
-spares: None,
+        spares: None,
         reader: None,
         key: ClientKey(1),
         socket: theirs,

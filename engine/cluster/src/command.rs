@@ -16,6 +16,7 @@ use crate::level::Level;
 use crate::state::backups::BackupOp;
 use crate::state::findings::HealthOp;
 use crate::state::history::Report;
+use crate::state::mirrors::MirrorOp;
 use crate::state::notices::NoticeOp;
 use crate::state::pools::PoolOp;
 pub use crate::state::requests::{Applied, RequestId};
@@ -377,6 +378,8 @@ pub enum ClusterOp {
     Schedule(#[serde(with = "codec::later::variant")] ScheduleOp),
     /// A change of the record of backups.
     Backup(#[serde(with = "codec::later::variant")] BackupOp),
+    /// A change of mirrors.
+    Mirror(#[serde(with = "codec::later::variant")] MirrorOp),
 }
 
 impl ClusterOp {
@@ -410,6 +413,7 @@ impl ClusterOp {
             Self::Security(_) => Level::SECURITY,
             Self::Health(op) => op.level(),
             Self::Backup(_) => Level::SNAPSHOTS,
+            Self::Mirror(_) => Level::MIRRORS,
             Self::History(_) => Level::HEALTH,
             Self::Pool(_) => Level::HEALTH,
             Self::SetStore { .. } | Self::Propose(Proposal { kind: ProposalKind::DropStore(_), .. }) => {
@@ -491,6 +495,7 @@ impl ClusterOp {
             | Self::Schedule(_)
             | Self::Notice(_)
             | Self::Backup(_)
+            | Self::Mirror(_)
             | Self::Health(_)
             | Self::History(_)
             | Self::Security(_)

@@ -47,8 +47,10 @@ impl Level {
     pub const HEALTH: Self = Self(6);
     /// Volumes have stores, in which they keep snapshots and bookmarks.
     pub const SNAPSHOTS: Self = Self(7);
+    /// Volumes are mirrored to another cluster.
+    pub const MIRRORS: Self = Self(8);
     /// The highest feature level that this release knows.
-    pub const NEWEST: Self = Self::SNAPSHOTS;
+    pub const NEWEST: Self = Self::MIRRORS;
 }
 
 impl From<Level> for u32 {

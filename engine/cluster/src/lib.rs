@@ -6,6 +6,7 @@
 //! - [`health`]: what the death of a node would stop, and the record of findings;
 //! - [`history`]: what has happened in the cluster;
 //! - [`Schedule`]: when snapshots are taken; [`Retention`]: which snapshots or backups are kept;
+//! - [`mirrors`]: this site's role in each mirror, and how far a standby has come;
 //! - [`pools`]: the storage of the nodes, and where replicas lie;
 //! - [`security`]: the keys of the nodes and clients that are admitted;
 //! - [`codec`]: the envelope of everything on disk and on the wire; [`level`]: the features that all nodes understand.
@@ -46,5 +47,5 @@ pub use retention::Retention;
 pub use state::schedules::{SCHEDULED_MAX, Schedule, ScheduleOp};
 pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,
-    StoreId, Tenure, VolumeRecord, pools, security,
+    StoreId, Tenure, VolumeRecord, mirrors, pools, security,
 };

@@ -10,6 +10,7 @@ mod addrs;
 pub mod backups;
 pub(crate) mod findings;
 pub(crate) mod history;
+pub mod mirrors;
 pub(crate) mod notices;
 pub mod pools;
 pub(crate) mod requests;
@@ -34,6 +35,7 @@ pub use crate::store_id::StoreId;
 use backups::BackupRecord;
 use findings::Findings;
 use history::History;
+use mirrors::Mirror;
 use notices::Outbox;
 use pools::Pools;
 use requests::{Applied, RequestId};
@@ -446,6 +448,9 @@ pub struct ClusterState {
     /// Snapshot schedules.
     #[serde(default, with = "codec::later", skip_serializing_if = "Vec::is_empty")]
     pub schedules: Vec<Schedule>,
+    /// Mirrors, by name.
+    #[serde(default, with = "codec::later", skip_serializing_if = "BTreeMap::is_empty")]
+    pub mirrors: BTreeMap<String, Mirror>,
     /// Notifications; `None` while they are off.
     #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
     pub outbox: Option<Outbox>,
@@ -485,6 +490,7 @@ impl Default for ClusterState {
             backups: BTreeMap::new(),
             services: Services::default(),
             schedules: Vec::new(),
+            mirrors: BTreeMap::new(),
             outbox: None,
             security: None,
             findings: Findings::default(),
@@ -667,6 +673,7 @@ impl ClusterState {
         self.security.as_ref().map_or(Ok(()), |security| security.check(self))?;
         self.history.check()?;
         self.check_schedules()?;
+        self.check_mirrors()?;
         self.pools.check()?;
         let mut homes = BTreeSet::new();
         if let Some(twin) = self.volumes.values().find(|volume| !homes.insert(volume.file_stem())) {

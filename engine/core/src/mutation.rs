@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R31] and [P1] to [P16], and some more that a careless change could introduce.
+//! of the rules [R1] to [R31] and [P1] to [P25], and some more that a careless change could introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
 //! `false`, so no production build holds a mutation. With the feature, a per-thread switch decides. The switch starts
@@ -141,6 +141,24 @@ mutations! {
     P15 = "p15",
     /// P16: a repair does not mark the change map (`mark_repair`).
     P16 = "p16",
+    /// P17: a standby records its position without a flush (`Intake::record`).
+    P17 = "p17",
+    /// P18: a loose pass moves the recovery point (`Session::send_pass`).
+    P18 = "p18",
+    /// P19: a source lets its bookmark go before the standby has named a newer one (`Session::send_pass`).
+    P19 = "p19",
+    /// P20: an old session goes on beside the new one (`Mirror::is_current`).
+    P20 = "p20",
+    /// P21: a promotion does not return to the recovery point (`steward::attend`).
+    P21 = "p21",
+    /// P22: a position outlives a change of the source's lineage (`plan`).
+    P22 = "p22",
+    /// P23: the standby's own changes since the common point are not undone (`Session::blocks_to_send`).
+    P23 = "p23",
+    /// P24: a source hands over after a pass that it cut before its writers had left (`Session::lead`).
+    P24 = "p24",
+    /// P25: a standby lets the old recovery point go before the new one is on record (`Session::arrive`).
+    P25 = "p25",
     /// A write is acknowledged before the secondaries have committed it (`part_progress`).
     AckBeforeSecondary = "ack-before-secondary",
     /// A member leaves the ack set when its removal is proposed, not when it commits (`refresh_acks`).

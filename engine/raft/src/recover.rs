@@ -210,6 +210,7 @@ fn rewrite(
         }
     }
     state.forget_gone_schedules();
+    state.forget_gone_mirrors();
     for client in state.security.iter_mut().flat_map(|security| security.clients.values_mut()) {
         client.volumes.retain(|volume, _| state.volumes.contains_key(volume));
     }

@@ -12,7 +12,8 @@ const HEAD_LEN: usize = 16;
 /// No catalog is longer, in bytes.
 pub(crate) const CATALOG_LEN_MAX: usize = 64 << 10;
 const KINDS: [PointKind; 3] = [PointKind::Snapshot, PointKind::Bookmark, PointKind::Evicted];
-const ORIGINS: [Origin; 5] = [Origin::Manual, Origin::Schedule, Origin::Backup, Origin::Received, Origin::Mirror];
+const ORIGINS: [Origin; 5] =
+    [Origin::Manual, Origin::Schedule, Origin::Backup, Origin::Received, Origin::Mirror];
 
 /// A change set in the store. The default is the empty set, which takes no slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -77,7 +77,9 @@ impl Copier {
             }
             ClientInput::Request(request) => match (self.readers.get(&request.conn), session) {
                 (None, None) => host.engine.handle_client(now, input),
-                (None, Some(session)) => session.request(&mut host, request, self.sparing.get(&request.conn).copied()),
+                (None, Some(session)) => {
+                    session.request(&mut host, request, self.sparing.get(&request.conn).copied())
+                }
                 (Some(snapshot), session) => {
                     host.discard(&request);
                     match session {

@@ -94,7 +94,9 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 
 /// True of a snapshot that is neither the target of a rollback nor `spared`.
 fn may_evict(record: &Record, target: Option<u32>, spared: &[PointId]) -> bool {
-    record.point.kind == PointKind::Snapshot && Some(record.number) != target && !spared.contains(&record.point.id)
+    record.point.kind == PointKind::Snapshot
+        && Some(record.number) != target
+        && !spared.contains(&record.point.id)
 }
 
 /// Makes the oldest snapshot a bookmark if `needed` slots do not fit, and returns its name.
@@ -214,7 +216,8 @@ impl Shared {
             }
             if can_evict {
                 let needed = old.len() as u32;
-                if let Some(name) = self.commit(|state, catalog| evict(state, catalog, needed, spared)).await {
+                if let Some(name) = self.commit(|state, catalog| evict(state, catalog, needed, spared)).await
+                {
                     self.with(|state| state.output(Output::Notice(Notice::Evicted(name))));
                 }
             } else if !spared.is_empty() {

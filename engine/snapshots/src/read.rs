@@ -55,7 +55,8 @@ fn pieces(state: &State, number: u32, offset: u64, len: u64) -> Vec<Piece> {
 fn holder(state: &State, id: PointId, request: &ClientRequest) -> Option<(u32, u64)> {
     if let Some(transient) = state.transient.as_ref().filter(|transient| transient.id == id) {
         let len = if request.op == ClientOp::Read { request.len } else { 0 };
-        let is_kept = state.layout.chunks(request.offset, len).all(|chunk| transient.keeps(chunk, state.layout.chunk));
+        let is_kept =
+            state.layout.chunks(request.offset, len).all(|chunk| transient.keeps(chunk, state.layout.chunk));
         return is_kept.then_some((transient.number, transient.size));
     }
     let record = state.catalog.snapshots().find(|record| record.point.id == id)?;

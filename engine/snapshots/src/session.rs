@@ -212,7 +212,7 @@ impl Session {
             }
             while let Some(batch) = next_batch(state, &mut self.streams) {
                 let spared = state.sparing.values().copied().collect();
-self.tasks.push(Box::pin(self.shared.clone().keep(batch, spared)));
+                self.tasks.push(Box::pin(self.shared.clone().keep(batch, spared)));
                 has_moved = true;
             }
         }

@@ -198,7 +198,8 @@ impl State {
         self.newest = snapshots.last_key_value().map(|(number, size)| (*number, *size));
         let transient = self.transient.as_ref().map(|transient| transient.number);
         let snapshots: BTreeSet<u32> = snapshots.into_keys().chain(transient).collect();
-        self.table.set_live(Live { snapshots: snapshots.into_iter().collect(), sets: sets.into_iter().collect() });
+        self.table
+            .set_live(Live { snapshots: snapshots.into_iter().collect(), sets: sets.into_iter().collect() });
     }
 
     /// Gives up the content of the transient point, if `which` picks it. Returns whether it has.
@@ -256,7 +257,8 @@ impl State {
         }
         let mut chunks = self.layout.chunks(request.offset, request.len);
         let is_free = |chunk| !self.copying.contains(&chunk) && !self.waits_for(request, chunk);
-        self.newest.is_none() && self.transient.is_none() && self.copying.is_empty() || self.loaded == Loaded::All && chunks.all(is_free)
+        self.newest.is_none() && self.transient.is_none() && self.copying.is_empty()
+            || self.loaded == Loaded::All && chunks.all(is_free)
     }
 
     /// Notes a request that goes to the core.

@@ -71,8 +71,7 @@ impl Shared {
             bytes.extend_from_slice(content);
             bytes.resize(bytes.len().next_multiple_of(layout.chunk as usize), 0);
         }
-        let asked =
-            writes.into_iter().map(|(offset, bytes)| self.ask(offset, Work::Write { bytes, fua }));
+        let asked = writes.into_iter().map(|(offset, bytes)| self.ask(offset, Work::Write { bytes, fua }));
         self.stored(asked.collect::<Vec<_>>()).await;
     }
 

@@ -190,8 +190,8 @@ impl Handshake {
         flow
     }
 
-    /// Finishes a server's completed handshake. Returns the connection's record layer, and the result of verifying the
-    /// client's certificate, which the caller must check.
+    /// Finishes a completed handshake. Returns the connection's record layer, and the result of verifying the other
+    /// end's certificate as a client's, which the caller must check.
     ///
     /// # Errors
     /// The handshake is not over.

@@ -35,7 +35,7 @@ pub use error::TlsError;
 pub use handshake::{Expect, HANDSHAKE_LEN_MAX, Handshake, Purpose, begins_handshake};
 pub use identity::{CA_CERT, CA_KEY, CLIENT_CERT, CLIENT_KEY, Identity, SERVER_CERT, SERVER_KEY};
 pub use records::{DecryptedRecord, KEY_BYTES_MAX, PLAIN_LEN_MAX, RECORD_LEN_MAX, Records};
-pub use stream::{TlsStream, accept, connect, connect_blocking};
+pub use stream::{TlsStream, accept, connect, connect_blocking, connect_to_any};
 
 /// Whether a socket's traffic is encrypted, and whether by the kernel or in userspace.
 #[derive(Debug, Default)]

@@ -6,10 +6,11 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use blkrepl_core::types::Fingerprint;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use crate::records::{self, HEADER_LEN};
-use crate::{Expect, Handshake, Identity, PLAIN_LEN_MAX, Proof, Purpose, Records, TlsError};
+use crate::{ANY_NODE, Expect, Handshake, Identity, PLAIN_LEN_MAX, Proof, Purpose, Records, TlsError};
 
 /// Most bytes that one write encrypts, and the size of the receive buffer if read-ahead is on.
 const BATCH_LEN: usize = 16 * PLAIN_LEN_MAX;
@@ -43,6 +44,21 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     let mut handshake = Handshake::client(identity, purpose, expect)?;
     shake(&mut socket, &mut handshake).await?;
     Ok(TlsStream::new(socket, handshake.connected(expect)?))
+}
+
+/// Runs a client's handshake with any server. The caller must check the server's key, which is returned, before it
+/// sends a secret or believes an answer, and must set a timeout.
+///
+/// # Errors
+/// The handshake failed.
+pub async fn connect_to_any<S: AsyncRead + AsyncWrite + Unpin>(
+    mut socket: S,
+    identity: &Identity,
+) -> Result<(TlsStream<S>, Fingerprint), TlsError> {
+    let mut handshake = Handshake::client(identity, Purpose::Plain, Expect::Host(ANY_NODE))?;
+    shake(&mut socket, &mut handshake).await?;
+    let (records, proof) = handshake.accepted()?;
+    Ok((TlsStream::new(socket, records), proof.key.ok_or(TlsError::NoCertificate)?))
 }
 
 /// Like [`connect`], but on a blocking socket.

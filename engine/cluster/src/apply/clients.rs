@@ -17,6 +17,7 @@ use blkrepl_core::types::{LogIndex, Member, VolumeId};
 
 use super::Effect;
 use crate::refused::Refused;
+use crate::state::mirrors::ROLLBACK_CLIENT;
 use crate::state::{Attachment, CLIENT_LEN_MAX, ClusterState, VolumeRecord};
 
 pub(super) fn attach(
@@ -28,9 +29,13 @@ pub(super) fn attach(
     tenure: Option<u64>,
     writes: bool,
 ) -> Effect {
+    let barred = state.mirror_bars(volume).filter(|_| client != ROLLBACK_CLIENT);
     let record = find(state, volume)?;
     check_primary(record, by)?;
     check_client(&client)?;
+    if let Some(why) = barred.filter(|_| record.holder() != Some(&client)) {
+        return Err(why.into());
+    }
     let outlived = tenure.and_then(|mine| record.outlived(&client, mine));
     if let Some(refusal) = record.refusal(&client).or(outlived) {
         return Err(refusal.into());

@@ -13,6 +13,7 @@ mod history;
 mod instances;
 mod joining;
 mod level;
+mod mirrors;
 mod nodes;
 mod notices;
 mod pools;
@@ -166,6 +167,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Schedule(op) => schedules::apply(state, op).map(|()| None),
         ClusterOp::Notice(op) => notices::apply(state, index, op).map(|()| None),
         ClusterOp::Backup(op) => backups::apply(state, op).map(|()| None),
+        ClusterOp::Mirror(op) => mirrors::apply(state, index, op).map(|()| None),
         ClusterOp::Health(op) => findings::apply(state, op).map(|()| None),
         ClusterOp::History(report) => history::add(state, report),
         ClusterOp::Security(op) => security::apply(state, op).map(|()| None),

@@ -14,6 +14,7 @@ use crate::refused::Refused;
 use crate::service::{
     PastRun, Phase, Progress, Run, SERVICES_MAX, Service, ServiceOp, ServiceSpec, base_name, short_line,
 };
+use crate::state::mirrors::Role;
 use crate::state::{ClusterState, Duty};
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) -> Effect {
@@ -471,6 +472,10 @@ pub(super) fn settle(state: &mut ClusterState) {
 fn must_end(state: &ClusterState, service: &Service, run: &Run) -> Option<String> {
     if !service.enabled {
         Some("stopped by an operator".into())
+    } else if let Some((name, mirror)) =
+        state.mirror_holding(service).filter(|(_, m)| m.role != Role::Superseded)
+    {
+        Some(mirror.role.sentence(name))
     } else if !state.services.hosts.contains(&run.node) {
         Some("its node was stopped".into())
     } else if service.only_on.is_some() && state.duties.get(&run.node) == Some(&Duty::Leaving) {

@@ -25,6 +25,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         ClusterOp::DeleteVolume { volume, expected_epoch } => {
             let record = expect(state, volume, expected_epoch)?;
             state.services.refusal(&record.name).map_or(Ok(()), Err)?;
+            state.check_not_mirrored(volume)?;
             if let Some(client) = record.holder().filter(|_| state.level >= Level::REPLACING) {
                 return Err(Refused(format!("volume {} is in use by {client}; end that first", record.name)));
             }
@@ -85,6 +86,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Service(_)
         | ClusterOp::Notice(_)
         | ClusterOp::Backup(_)
+        | ClusterOp::Mirror(_)
         | ClusterOp::Health(_)
         | ClusterOp::History(_)
         | ClusterOp::RaiseLevel(_) => unreachable!("not a command about a volume's config"),
@@ -532,6 +534,9 @@ fn set_store(
 ) -> Result<(), Refused> {
     if state.level < Level::SNAPSHOTS {
         return Err(NOT_YET.into());
+    }
+    if store.is_none() {
+        state.check_not_mirrored(v.id)?;
     }
     let geometry = v.geometry.with_store(store);
     geometry.check().map_err(|e| e.to_string())?;

@@ -10,6 +10,7 @@ use crate::level::Level;
 use crate::notify::{change_of_volume, store_dropped};
 use crate::service::{Failures, Run, Service};
 use crate::state::findings::{FindingKind, OpenFinding, Severity, Subject};
+use crate::state::mirrors::Role;
 use crate::state::{ClusterState, Duty, NodeRecord, VolumeRecord};
 
 /// Findings that get no entries, because the change of the state that is behind them has one.
@@ -35,6 +36,7 @@ pub(crate) struct Before {
     duties: BTreeMap<NodeId, Duty>,
     volumes: BTreeMap<VolumeId, VolumeRecord>,
     services: BTreeMap<String, ServiceBefore>,
+    mirrors: BTreeMap<String, Role>,
     findings: Vec<OpenFinding>,
 }
 
@@ -64,6 +66,7 @@ impl Before {
             duties: state.duties.clone(),
             volumes: state.volumes.clone(),
             findings: state.findings.open.clone(),
+            mirrors: state.mirrors.iter().map(|(name, mirror)| (name.clone(), mirror.role)).collect(),
             services: state.services.by_name.iter().map(|(name, s)| (name.clone(), service(s))).collect(),
         })
     }
@@ -91,6 +94,7 @@ impl Before {
         for (name, service) in &state.services.by_name {
             add(Some(name), self.of_service(state, name, service));
         }
+        add(None, self.of_mirrors(state));
         for name in self.services.keys().filter(|name| !state.services.by_name.contains_key(*name)) {
             add(Some(name), vec![(EntryKind::ServiceChanged, None, format!("service {name} is deleted"))]);
         }
@@ -205,6 +209,16 @@ impl Before {
             changes.push((kind, Some(node), format!("{} {what}; {count}", name(node))));
         }
         changes
+    }
+
+    fn of_mirrors(&self, state: &ClusterState) -> Vec<Change> {
+        let was = |name: &str| self.mirrors.get(name).map(std::mem::discriminant);
+        let changed =
+            state.mirrors.iter().filter(|(name, now)| was(name) != Some(std::mem::discriminant(&now.role)));
+        let gone = self.mirrors.keys().filter(|name| !state.mirrors.contains_key(*name));
+        let texts = changed.map(|(name, now)| now.role.sentence(name));
+        let texts = texts.chain(gone.map(|name| format!("mirror {name} is deleted")));
+        texts.map(|text| (EntryKind::MirrorChanged, None, text)).collect()
     }
 
     fn of_store(&self, before: &VolumeRecord, now: &VolumeRecord) -> Option<Change> {

@@ -32,8 +32,9 @@ pub use crate::state::services::every_node::base_name;
 pub use crate::state::services::hooks::SnapshotHooks;
 pub use crate::state::services::ocf::OcfAgent;
 pub use crate::state::services::op::{Progress, ServiceOp};
-pub(super) use crate::state::services::record::short_line;
-pub use crate::state::services::record::{Failures, HISTORY_MAX, PastRun, Phase, Run, Service, Services};
+pub use crate::state::services::record::{
+    Failures, HISTORY_MAX, PastRun, Phase, Run, Service, Services, short_line,
+};
 pub use crate::state::services::spec::{HealthCheck, Probe, ServiceAddress, ServiceSpec, Step, VolumeUse};
 pub use crate::state::services::{FENCE_TIME, GRACE, SERVICES_MAX};
 pub use placer::Placer;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use blkrepl_core::types::NodeId;
 
 use crate::refused::Refused;
+use crate::state::mirrors::Mirror;
 use crate::state::services::every_node::base_name;
 use crate::state::services::record::{Service, Services};
 use crate::state::{ClusterState, Duty, VolumeRecord};
@@ -75,6 +76,24 @@ impl ClusterState {
     /// The volumes that a service uses, leaving out any that do not exist.
     pub fn volumes_of(&self, service: &Service) -> impl Iterator<Item = &VolumeRecord> {
         service.spec.volumes.iter().filter_map(|used| self.volume_by_name(&used.name))
+    }
+
+    /// The mirror, with its name, that keeps a service or one in its `after` list from starting. Such a service is down
+    /// on purpose.
+    #[must_use]
+    pub fn held_back_by(&self, name: &str) -> Option<(&str, &Mirror)> {
+        if self.mirrors.is_empty() {
+            return None;
+        }
+        let held = self
+            .services
+            .by_name
+            .iter()
+            .filter_map(|(other, service)| Some((other, self.mirror_holding(service)?)));
+        let mut held = held.filter(|(other, _)| {
+            *other == name || self.services.downstream(other).keys().any(|n| *n == name)
+        });
+        held.next().map(|(_, mirror)| mirror)
     }
 
     /// True if `node` may run `service`, whether or not the node is alive.
@@ -164,6 +183,9 @@ impl ClusterState {
             return Err(Refused(format!("it is paused; `blkrepl service resume {name}` ends that")));
         }
         services.maintenance_refusal().map_or(Ok(()), Err)?;
+        if let Some((name, mirror)) = self.mirror_holding(service) {
+            return Err(Refused(mirror.role.sentence(name)));
+        }
         let mut nodes: Vec<_> =
             services.hosts.iter().copied().filter(|node| self.may_run(service, *node)).collect();
         if nodes.is_empty() && self.has_given_up(service) {

@@ -37,6 +37,7 @@ pub enum EntryKind {
     Created,
     Deleted,
     Renamed,
+    MirrorChanged,
     Resized,
     ReplicaAdded,
     ReplicaRemoved,

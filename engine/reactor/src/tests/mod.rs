@@ -518,7 +518,7 @@ pub(super) fn new_client(socket: OwnedFd, key: u64, guard: ClientGuard) -> Negot
     let (key, protocol) = (ClientKey(key), Box::new(Toy));
     NegotiatedClient {
         snapshot: None,
-spares: None,
+        spares: None,
         key,
         socket: socket.into(),
         protocol,

@@ -71,7 +71,11 @@ fn snapshots_never_change_and_change_sets_lack_nothing() {
                 30..36 => {
                     ids += 1;
                     let transient_since = (below(3) > 0).then_some(recent);
-rig.begin(Command::Create(NewPoint { keeps_content: below(5) > 1, transient_since, ..point(ids) }));
+                    rig.begin(Command::Create(NewPoint {
+                        keeps_content: below(5) > 1,
+                        transient_since,
+                        ..point(ids)
+                    }));
                 }
                 36..38 => _ = rig.begin(Command::Delete { id: recent, keep_bookmark: below(3) == 0 }),
                 38 => _ = rig.begin(Command::Rollback(recent)),

@@ -218,6 +218,15 @@ table! {
         "sim::snapshots::tests::p15_a_forced_promotion_in_the_middle_of_a_resync_leaves_no_snapshot"];
     P16: Seeds(Aim::SNAPSHOTS), [
         "sim::snapshots::tests::p16_the_changes_have_a_block_that_a_verification_has_repaired"];
+    P17: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P18: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P19: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P20: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P21: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P22: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P23: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P24: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P25: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     AckBeforeSecondary: Seeds(Aim::ANY), [
         "scenarios::a_new_volume_gets_its_second_replica_without_copying_zeroes"];
     RemoveBeforeCommit: Seeds(Aim::ANY), [

@@ -78,8 +78,15 @@ impl World {
         let (keeps_content, in_group) = (self.snapshots.rng.chance(750), self.snapshots.rng.chance(150));
         let point = self.snapshots.book.add(store.id, keeps_content, self.now);
         let (name, group) = (point.0.to_string(), 1 + u16::from(in_group));
-        let new =
-            NewPoint { id: point, name, time: self.now / S, origin: Origin::Manual, group, keeps_content, transient_since: None };
+        let new = NewPoint {
+            id: point,
+            name,
+            time: self.now / S,
+            origin: Origin::Manual,
+            group,
+            keeps_content,
+            transient_since: None,
+        };
         self.command(id, if in_group { Command::Hold(new) } else { Command::Create(new) });
     }
 

@@ -31,6 +31,7 @@ pub enum About {
     Volume,
     Replica,
     Service,
+    Mirror,
 }
 
 /// How the cluster treats the findings of a kind.
@@ -72,6 +73,7 @@ finding_kinds! {
     NoQuorum = "no_quorum", Bad, Cluster, Leaderless, "no quorum";
     NotServed = "not_served", Bad, Volume, Fact, "not served";
     RollbackStuck = "rollback_stuck", Bad, Volume, Fact, "rollback stuck";
+    MirrorSplit = "mirror_split", Bad, Mirror, Fact, "both sites promoted";
     ServiceGivenUp = "service_given_up", Bad, Service, Fact, "service given up";
     ServiceDown = "service_down", Bad, Service, Fact, "service down";
     RollingBack = "rolling_back", Warn, Volume, Fact, "rolling back";
@@ -91,6 +93,10 @@ finding_kinds! {
     FirstSync = "first_sync", Warn, Volume, Fact, "first sync";
     NoTakeover = "no_takeover", Warn, Volume, Fact, "no takeover";
     NoStandby = "no_standby", Warn, Service, Risk, "no standby";
+    MirrorSwitching = "mirror_switching", Warn, Mirror, Fact, "mirror changes direction";
+    MirrorBlocked = "mirror_blocked", Warn, Mirror, Fact, "mirror blocked";
+    MirrorBehind = "mirror_behind", Warn, Mirror, Fact, "mirror behind";
+    MirrorIncomplete = "mirror_incomplete", Warn, Mirror, Fact, "mirror incomplete";
     BackupFailed = "backup_failed", Warn, Volume, Fact, "backup failed";
     BackupOverdue = "backup_overdue", Warn, Volume, Fact, "backup overdue";
     ScheduleOverdue = "schedule_overdue", Warn, Volume, Fact, "snapshot overdue";
@@ -100,6 +106,7 @@ finding_kinds! {
     Overfill = "overfill", Warn, Node, Risk, "may overfill";
     SlowStore = "slow_store", Warn, Node, Risk, "slow control store";
     Demoted = "demoted", Busy, Volume, Fact, "demoted";
+    MirrorPaused = "mirror_paused", Busy, Mirror, Fact, "mirror paused";
     Drained = "drained", Busy, Node, Fact, "drained";
     ServicePaused = "service_paused", Busy, Service, Fact, "paused";
 }
@@ -151,6 +158,9 @@ impl FindingKind {
     /// The feature level from which the cluster state may name this kind.
     #[must_use]
     pub fn level(self) -> Level {
+        if self.about() == About::Mirror {
+            return Level::MIRRORS;
+        }
         let is_later = self.needs_inventory() || matches!(self, Self::BackupFailed | Self::BackupOverdue);
         if is_later { Level::SNAPSHOTS } else { Level::HEALTH }
     }

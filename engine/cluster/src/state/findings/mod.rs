@@ -34,6 +34,7 @@ pub enum Subject {
     Volume(VolumeId),
     Replica(VolumeId, NodeId),
     Service(String),
+    Mirror(String),
 }
 
 /// The identity of a finding.
@@ -113,6 +114,7 @@ impl Subject {
             Self::Volume(_) => About::Volume,
             Self::Replica(..) => About::Replica,
             Self::Service(_) => About::Service,
+            Self::Mirror(_) => About::Mirror,
         }
     }
 }
@@ -129,6 +131,7 @@ impl ClusterState {
                 Some(&self.volumes.get(volume).filter(|volume| volume.replica(*node).is_some())?.name)
             }
             Subject::Service(name) => Some(self.services.named(name)?.0),
+            Subject::Mirror(name) => Some(self.mirrors.get_key_value(name)?.0),
         }
     }
 
@@ -142,6 +145,7 @@ impl ClusterState {
             About::Volume => Subject::Volume(self.volume_by_name(name)?.id),
             About::Replica => Subject::Replica(self.volume_by_name(name)?.id, self.node_by_name(node?)?.id),
             About::Service => Subject::Service(name.into()),
+            About::Mirror => Subject::Mirror(name.into()),
         };
         self.name_of(&subject).is_some().then_some(FindingKey { kind, subject })
     }

@@ -253,6 +253,7 @@ impl Run {
 }
 
 /// Truncates a reason and replaces its control characters, for storing in the cluster state.
-pub(crate) fn short_line(reason: &str) -> String {
+#[must_use]
+pub fn short_line(reason: &str) -> String {
     reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].replace(char::is_control, " ")
 }

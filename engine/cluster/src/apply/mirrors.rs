@@ -1,0 +1,170 @@
+//! The commands about mirrors, as far as they concern more than the mirror's own record.
+
+use std::collections::BTreeSet;
+
+use blkrepl_core::types::LogIndex;
+
+use super::nodes::check_name;
+use super::services;
+use crate::command::NOT_YET;
+use crate::level::Level;
+use crate::refused::Refused;
+use crate::state::ClusterState;
+use crate::state::mirrors::{Change, MIRRORS_MAX, Mirror, MirrorOp, Role};
+
+pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: MirrorOp) -> Result<(), Refused> {
+    if state.level < Level::MIRRORS {
+        return Err(NOT_YET.into());
+    }
+    match op {
+        // Sessions count on from the log index, so that they lie above those of an earlier record with this id.
+        MirrorOp::Create { name, mirror } => create(state, name, Mirror { session: index.0, ..*mirror })?,
+        MirrorOp::Change { id, change: wanted } => change(state, id, *wanted)?,
+    }
+    services::settle(state);
+    Ok(())
+}
+
+fn create(state: &mut ClusterState, name: String, mirror: Mirror) -> Result<(), Refused> {
+    check_name("mirror", &name)?;
+    mirror.check()?;
+    if state.mirrors.contains_key(&name) || state.mirror_by_id(mirror.id).is_some() {
+        return Err(Refused(format!("a mirror named {name} exists; see `blkrepl mirror show {name}`")));
+    }
+    if state.mirrors.len() >= MIRRORS_MAX {
+        return Err(Refused(format!("the cluster has its maximum of {MIRRORS_MAX} mirrors")));
+    }
+    let known: BTreeSet<_> = mirror.volumes.iter().filter(|id| state.volumes.contains_key(id)).collect();
+    if known.len() < mirror.volumes.len() {
+        return Err("a mirror names each of its volumes once, and they must exist".into());
+    }
+    mirror.volumes.iter().try_for_each(|volume| state.check_not_mirrored(*volume))?;
+    if mirror.role != Role::Source {
+        check_unused(state, &mirror)?;
+    }
+    state.mirrors.insert(name, mirror);
+    Ok(())
+}
+
+fn check_unused(state: &ClusterState, mirror: &Mirror) -> Result<(), Refused> {
+    state.mirror_user(mirror).map_or(Ok(()), |user| Err(Refused(format!("{user}; end that first"))))
+}
+
+fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refused> {
+    let (name, mirror) = state.mirror_by_id(id).ok_or("the mirror was deleted")?;
+    if change == Change::Close {
+        check_unused(state, mirror)?;
+    }
+    // The far site runs these services. They must not start here, too, only because the mirror has gone.
+    let holds_back = change == Change::Delete && mirror.role != Role::Source;
+    let idle = state
+        .services_on(mirror)
+        .filter(|(_, service)| service.run.as_ref().is_none_or(|run| run.ending.is_some()));
+    let idle: Vec<String> = idle.filter(|_| holds_back).map(|(name, _)| name.clone()).collect();
+    let (next, name) = (mirror.changed(name, change)?, name.to_owned());
+    match next {
+        Some(next) => state.mirrors.insert(name, next),
+        None => state.mirrors.remove(&name),
+    };
+    for name in idle {
+        state
+            .services
+            .parts_mut(crate::service::base_name(&name))
+            .into_iter()
+            .for_each(|part| part.enabled = false);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_core::types::Fingerprint;
+
+    use super::*;
+    use crate::command::ClusterOp;
+    use crate::fixture::{Cluster, VOL};
+    use crate::state::mirrors::{Adjustment, Dials, FarNode, FarSite, MirrorSettings, Pairing, Step};
+
+    const ID: u128 = 7;
+
+    fn create(name: &str) -> ClusterOp {
+        let settings =
+            MirrorSettings { version: 0, every_s: 60, alert_after_s: None, rate: None, is_paused: false };
+        let pairing = Some(Pairing::Invited { hash: 5, expires: 100 });
+        let far = FarSite { nodes: Vec::new(), dials: Dials::Never, pairing };
+        let mirror = Box::new(Mirror::new(ID, vec![VOL], settings, far, Role::Source));
+        ClusterOp::Mirror(MirrorOp::Create { name: name.into(), mirror })
+    }
+
+    fn change(change: Change) -> ClusterOp {
+        ClusterOp::Mirror(MirrorOp::Change { id: ID, change: Box::new(change) })
+    }
+
+    fn mirrored() -> Cluster {
+        let mut c = Cluster::pair();
+        c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
+        assert_eq!(c.refused(create("shop")), NOT_YET);
+        c.must(ClusterOp::RaiseLevel(Level::MIRRORS));
+        c.must(create("shop"));
+        c
+    }
+
+    fn begin(c: &Cluster, key: u8, hash: Option<u128>, now: u64) -> ClusterOp {
+        let (session, key) = (c.state.mirrors["shop"].session + 1, Fingerprint([key; 32]));
+        let nodes = vec![FarNode { name: "far".into(), key, address: "10.0.0.1:7000".into() }];
+        change(Change::Begin { session, key, hash, now, nodes })
+    }
+
+    fn attach(c: &Cluster, client: &str) -> ClusterOp {
+        let by = c.vol().primary.unwrap();
+        ClusterOp::Attach { volume: VOL, client: client.into(), by, tenure: None, writes: true }
+    }
+
+    #[test]
+    fn a_token_admits_one_site_once_and_only_in_time() {
+        let mut c = mirrored();
+        for (hash, now) in [(None, 1), (Some(6), 1), (Some(5), 101)] {
+            assert!(c.refused(begin(&c, 1, hash, now)).contains("token"));
+        }
+        c.must(begin(&c, 1, Some(5), 100));
+        assert!(c.refused(begin(&c, 2, Some(5), 1)).contains("token"));
+        c.must(begin(&c, 1, None, 999));
+    }
+
+    #[test]
+    fn p20_a_new_session_ends_the_steps_of_the_old_one() {
+        let mut c = mirrored();
+        c.must(begin(&c, 1, Some(5), 1));
+        let old = c.state.mirrors["shop"].session;
+        c.must(begin(&c, 1, None, 1));
+        c.refused(change(Change::Step { session: old, step: Step::Supersede { era: 1 } }));
+        c.must(change(Change::Step { session: old + 1, step: Step::Supersede { era: 1 } }));
+        assert!(c.refused(attach(&c, "h1")).contains("the far site of mirror shop was promoted"));
+    }
+
+    #[test]
+    fn a_switch_keeps_the_writer_that_it_finds_and_closes_only_after_it() {
+        let mut c = mirrored();
+        c.must(attach(&c, "h1"));
+        c.must(change(Change::Leave));
+        c.must(attach(&c, "h1"));
+        assert!(c.refused(change(Change::Close)).contains("h1 uses volume"));
+        c.must(ClusterOp::Evict { volume: VOL, client: "h1".into() });
+        c.must(change(Change::Close));
+        assert!(c.refused(attach(&c, "h1")).contains("admits no new writer"));
+        assert!(c.refused(change(Change::Delete)).contains("is being switched"));
+        c.must(change(Change::Stay));
+        c.must(attach(&c, "h2"));
+    }
+
+    #[test]
+    fn a_volume_is_in_one_mirror_and_outlasts_it() {
+        let mut c = mirrored();
+        assert!(c.refused(create("other")).contains("exists"));
+        let delete = ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch() };
+        assert!(c.refused(delete.clone()).contains("belongs to mirror shop"));
+        c.refused(change(Change::Adjust(Adjustment { every_s: Some(0), ..Adjustment::default() })));
+        c.must(change(Change::Delete));
+        c.must(delete);
+    }
+}

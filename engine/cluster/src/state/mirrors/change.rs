@@ -1,0 +1,257 @@
+//! The commands that change a mirror's record, and with them the rules of its roles.
+//!
+//! ```text
+//!            switch               last pass               far site has handed, or promote --force
+//!  Source ----------> Leaving ----------------> Standby ----------------------------------------> Promoting
+//!    | ^                                           ^                                                  |
+//!    | '-------------------------------------------|--------------------------------------------------'
+//!    | far site was promoted         follow        |
+//!    '----------------> Superseded ---------> Yielding
+//! ```
+
+use blkrepl_core::mutation::{Mutation, mutated};
+use blkrepl_core::types::Fingerprint;
+use blkrepl_snapshots::PointId;
+use serde::{Deserialize, Serialize};
+
+use super::record::{
+    CommonPoint, Contact, Dials, FarNode, FarSite, Mirror, MirrorSettings, Pairing, Position, RecoveryPoint,
+    Role,
+};
+use crate::refused::Refused;
+
+/// A change of mirrors.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant explains its fields")]
+pub enum MirrorOp {
+    /// A new mirror.
+    Create { name: String, mirror: Box<Mirror> },
+    /// A change of the mirror with this id.
+    Change { id: u128, change: Box<Change> },
+}
+
+/// A change of one mirror. The first eight are an operator's.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant explains its fields")]
+pub enum Change {
+    /// Change some settings.
+    Adjust(Adjustment),
+    /// Record a new token, which replaces an unused one.
+    Invite { hash: u128, expires: u64, dials: Dials },
+    /// Use a new token of the far site.
+    Rejoin(FarSite),
+    /// Begin a switch.
+    Leave,
+    /// Give a switch up.
+    Stay,
+    /// Make this site the source, without the far site's consent.
+    Promote,
+    /// Give this site's content up, and become the standby.
+    Yield,
+    /// Forget the mirror; a standby returns to its recovery point first.
+    Delete,
+    /// The last writer has left.
+    Close,
+    /// A site that yields in this era has kept its content.
+    Follow { era: u64, recovery: RecoveryPoint },
+    /// The volumes have returned to the recovery point, for the promotion or the deletion in this era [P21].
+    RolledBack { era: u64 },
+    /// A session begins, and ends the one before. The far node has shown `key`, and the secret with `hash`.
+    Begin { session: u64, key: Fingerprint, hash: Option<u128>, now: u64, nodes: Vec<FarNode> },
+    /// A step of the session with this number. It is refused once another session has begun [P20].
+    Step { session: u64, step: Step },
+}
+
+/// The settings that an operator changes; `None` leaves one as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Adjustment {
+    /// [`MirrorSettings::every_s`].
+    pub every_s: Option<u64>,
+    /// [`MirrorSettings::alert_after_s`].
+    pub alert_after_s: Option<u64>,
+    /// [`MirrorSettings::rate`]; 0 lifts the limit.
+    pub rate: Option<u64>,
+    /// [`MirrorSettings::is_paused`].
+    pub is_paused: Option<bool>,
+    /// [`FarSite::dials`], which concerns this site alone.
+    pub dials: Option<Dials>,
+}
+
+/// What a session records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant explains its fields")]
+pub enum Step {
+    /// The far site has these nodes and settings.
+    Learn { nodes: Vec<FarNode>, settings: MirrorSettings },
+    /// The far site was heard. A source also notes the time of the far site's recovery point.
+    Hear { contact: Contact, far_time: Option<u64> },
+    /// The far site admits writers in this era, which is not below this site's.
+    Supersede { era: u64 },
+    /// A standby follows the source of this era.
+    Adopt { era: u64 },
+    /// A standby has come so far.
+    Advance(Position),
+    /// A pass has ended exact, and all volumes have the new recovery point [P25].
+    Arrive { position: Position, recovery: RecoveryPoint, common: CommonPoint },
+    /// A volume lacks the snapshot of the recovery point.
+    LoseRecovery,
+    /// The standby has the last state of a closed source, which now becomes a standby itself [P24].
+    Hand { recovery: RecoveryPoint, common: CommonPoint },
+    /// The far site has handed over, for this era.
+    TakeOver { era: u64 },
+}
+
+const STANDBY: Role = Role::Standby { has_handed: false };
+
+fn outdated() -> Refused {
+    Refused::overtaken("the mirror's role has changed")
+}
+
+impl Mirror {
+    /// True if the session with this number may write to the volumes [P20].
+    #[must_use]
+    pub fn admits_session(&self, session: u64) -> bool {
+        self.role == STANDBY && self.is_current(session)
+    }
+
+    /// True if no other session has begun since that with this number, and no operator has ended it.
+    #[must_use]
+    pub fn is_current(&self, session: u64) -> bool {
+        session == self.session || mutated(Mutation::P20)
+    }
+
+    /// True while the promotion or the deletion of this era waits for a rollback to `point` [P21].
+    #[must_use]
+    pub fn awaits_rollback(&self, era: u64, point: PointId) -> bool {
+        matches!(self.role, Role::Promoting | Role::Dissolving)
+            && self.era == era
+            && self.recovery.is_some_and(|recovery| recovery.point == point)
+    }
+
+    /// The record after a change; `None` if the mirror is gone.
+    ///
+    /// # Errors
+    /// The role does not allow the change, or a value is out of bounds.
+    pub fn changed(&self, name: &str, change: Change) -> Result<Option<Self>, Refused> {
+        let mut next = self.clone();
+        match (change, self.role) {
+            (Change::Adjust(adjustment), _) => next.adjust(adjustment),
+            (Change::Invite { hash, expires, dials }, _) => {
+                (next.far.pairing, next.far.dials) = (Some(Pairing::Invited { hash, expires }), dials);
+            }
+            (Change::Rejoin(far), _) => next.far = far,
+            (Change::Leave, Role::Source) => next.role = Role::Leaving { is_closed: false },
+            (Change::Stay, Role::Leaving { .. }) => next.take_role(Role::Source, self.era),
+            (Change::Promote, Role::Standby { .. }) if self.recovery.is_some() => {
+                next.take_role(Role::Promoting, self.era.saturating_add(1));
+            }
+            (Change::Promote, Role::Superseded) => next.take_role(Role::Source, self.era.saturating_add(1)),
+            (Change::Yield, Role::Superseded) => next.role = Role::Yielding { is_closed: false },
+            (Change::Delete, Role::Source | Role::Superseded | Role::Yielding { .. }) => return Ok(None),
+            (Change::Delete, Role::Standby { .. } | Role::Promoting) => {
+                next.take_role(Role::Dissolving, self.era)
+            }
+            (Change::Leave, Role::Leaving { .. })
+            | (Change::Stay, Role::Source)
+            | (Change::Promote, Role::Promoting)
+            | (Change::Yield, Role::Yielding { .. })
+            | (Change::Delete, Role::Dissolving) => {}
+            (Change::Leave | Change::Stay | Change::Promote | Change::Yield | Change::Delete, _) => {
+                return Err(Refused(format!(
+                    "{}; see `blkrepl mirror show {name}`",
+                    self.role.sentence(name)
+                )));
+            }
+            (Change::Close, Role::Leaving { .. }) => next.role = Role::Leaving { is_closed: true },
+            (Change::Close, Role::Yielding { .. }) => next.role = Role::Yielding { is_closed: true },
+            (Change::Follow { era, recovery }, Role::Yielding { is_closed: true }) if era == self.era => {
+                (next.role, next.recovery, next.far_time) = (STANDBY, Some(recovery), None);
+            }
+            (Change::RolledBack { era }, Role::Promoting) if era == self.era => {
+                (next.role, next.recovery) = (Role::Source, None);
+            }
+            (Change::RolledBack { era }, Role::Dissolving) if era == self.era => return Ok(None),
+            (Change::Close | Change::Follow { .. } | Change::RolledBack { .. }, _) => return Err(outdated()),
+            (Change::Begin { .. }, Role::Dissolving) => return Err(Refused(self.role.sentence(name))),
+            (Change::Begin { session, key, hash, now, nodes }, _) => {
+                next.admit(key, hash, now)?;
+                if session <= self.session {
+                    return Err(Refused::overtaken("another session has begun"));
+                }
+                (next.session, next.far.nodes) = (session, nodes);
+            }
+            (Change::Step { session, step }, _) if self.is_current(session) => next.take_step(step)?,
+            (Change::Step { .. }, _) => return Err(Refused::overtaken("another session has begun")),
+        }
+        next.check().map(|()| Some(next))
+    }
+
+    fn adjust(&mut self, Adjustment { every_s, alert_after_s, rate, is_paused, dials }: Adjustment) {
+        let old = self.settings;
+        let new = MirrorSettings {
+            version: old.version,
+            every_s: every_s.unwrap_or(old.every_s),
+            alert_after_s: alert_after_s.or(old.alert_after_s),
+            rate: rate.or(old.rate).filter(|rate| *rate > 0),
+            is_paused: is_paused.unwrap_or(old.is_paused),
+        };
+        self.settings = MirrorSettings { version: old.version.saturating_add((new != old).into()), ..new };
+        if let Some(dials) = dials {
+            self.far.dials = dials;
+        }
+    }
+
+    /// Takes a role by an operator's word. That ends the session, and voids the position [P21].
+    fn take_role(&mut self, role: Role, era: u64) {
+        (self.role, self.era, self.position) = (role, era, None);
+        self.session = self.session.saturating_add(1);
+    }
+
+    /// Admits a far node by its key, or by a token, which that uses up.
+    fn admit(&mut self, key: Fingerprint, hash: Option<u128>, now: u64) -> Result<(), Refused> {
+        let is_invited = self.far.has_invited(hash, now);
+        if !is_invited && !self.far.knows(key) {
+            return Err(
+                "the token has expired, or was used or replaced; `blkrepl mirror token` makes another".into(),
+            );
+        }
+        self.far.pairing.take_if(|pairing| is_invited || matches!(pairing, Pairing::Joining { .. }));
+        Ok(())
+    }
+
+    fn take_step(&mut self, step: Step) -> Result<(), Refused> {
+        match (step, self.role) {
+            (Step::Learn { nodes, settings }, _) => {
+                (self.far.nodes, self.settings) = (nodes, self.settings.max(settings))
+            }
+            (Step::Hear { contact, far_time }, _) => {
+                (self.contact, self.far_time) = (Some(contact), far_time)
+            }
+            (Step::Supersede { era }, Role::Source | Role::Leaving { .. } | Role::Superseded)
+                if era >= self.era =>
+            {
+                (self.role, self.era, self.far_time) = (Role::Superseded, era, None);
+            }
+            // No client has written yet, so there is nothing to give up.
+            (Step::Supersede { era }, Role::Promoting) | (Step::Adopt { era }, Role::Standby { .. })
+                if era >= self.era =>
+            {
+                (self.role, self.era, self.position) = (STANDBY, era, None);
+            }
+            (Step::Advance(position), STANDBY) => (self.position, self.is_blank) = (Some(position), false),
+            (Step::Arrive { position, recovery, common }, STANDBY) => {
+                (self.position, self.recovery, self.common) = (Some(position), Some(recovery), Some(common));
+            }
+            (Step::LoseRecovery, STANDBY) => self.recovery = None,
+            (Step::Hand { recovery, common }, Role::Leaving { is_closed: true }) => {
+                (self.role, self.era) = (Role::Standby { has_handed: true }, self.era.saturating_add(1));
+                (self.recovery, self.common, self.far_time) = (Some(recovery), Some(common), None);
+            }
+            (Step::TakeOver { era }, STANDBY) if era > self.era && self.recovery.is_some() => {
+                (self.role, self.era, self.position) = (Role::Promoting, era, None);
+            }
+            _ => return Err(outdated()),
+        }
+        Ok(())
+    }
+}

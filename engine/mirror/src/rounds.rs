@@ -1,0 +1,231 @@
+//! One connection between the sites: the greeting, and then *rounds*. In each round both sites tell their standings,
+//! and each derives its part from the same two.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use blkrepl_cluster::mirrors::{Change, Contact, Mirror, Pairing, Role, Step};
+use blkrepl_core::types::Fingerprint;
+
+use crate::message::{Knock, Message, Release, Standing};
+use crate::session::{Session, receive, unexpected};
+use crate::site::{Link, Site};
+use crate::token::hash_of;
+use crate::trouble::{Result, Trouble, TroubleKind};
+
+/// The pause between two rounds in which nothing is to do, and the same while a role changes.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+const HURRIED_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a source counts its unsent bytes, and how often a site records its contact; in seconds.
+const COUNT_INTERVAL: u64 = 5;
+const CONTACT_INTERVAL: u64 = 60;
+/// How long a source lets a blocked standby be, in seconds. Each attempt sends some blocks in vain.
+const BLOCKED_INTERVAL: u64 = 20;
+
+const STANDBY: Role = Role::Standby { has_handed: false };
+
+/// Runs the session of a connection that the far node with `key` has opened with `knock`, until it ends. `begun` gets
+/// the number of the session.
+pub async fn accept(
+    site: &impl Site,
+    link: &mut impl Link,
+    key: Fingerprint,
+    knock: &Knock,
+    begun: impl FnOnce(u64),
+) -> Trouble {
+    let welcomed = async {
+        let protocol = Release::ours().agree(&knock.release)?;
+        link.send(Message::Welcome { protocol }).await
+    };
+    let welcomed = welcomed.await;
+    converse(site, link, key, welcomed, begun).await
+}
+
+/// As [`accept`], for a connection on which this node has just knocked.
+pub async fn dial(
+    site: &impl Site,
+    link: &mut impl Link,
+    key: Fingerprint,
+    begun: impl FnOnce(u64),
+) -> Trouble {
+    let ours = Release::ours();
+    let welcomed = match receive(link).await {
+        Ok(Message::Welcome { protocol }) if (ours.oldest..=ours.newest).contains(&protocol) => Ok(()),
+        Ok(_) => Err(unexpected("its welcome")),
+        Err(trouble) if trouble.kind == TroubleKind::Link => Err(TroubleKind::Link.with(format!(
+            "the far node does not answer ({trouble}); a release without mirrors behaves like that"
+        ))),
+        Err(trouble) => Err(trouble),
+    };
+    converse(site, link, key, welcomed, begun).await
+}
+
+async fn converse(
+    site: &impl Site,
+    link: &mut impl Link,
+    key: Fingerprint,
+    welcomed: Result<()>,
+    begun: impl FnOnce(u64),
+) -> Trouble {
+    let greeted = async {
+        welcomed?;
+        greet(site, link, key).await
+    }
+    .await;
+    let number = match greeted {
+        Ok(number) => number,
+        Err(trouble) => return part(link, trouble).await,
+    };
+    begun(number);
+    let far_time = site.record().ok().and_then(|record| record.far_time);
+    let mut session = Session { site, link, number, far_time };
+    let Err(trouble) = session.rounds().await;
+    let trouble = part(session.link, trouble).await;
+    if session.record().is_ok() {
+        site.report(|report| {
+            report.pass = None;
+            report.trouble = Some(trouble.clone()).filter(Trouble::is_own).or(report.trouble.take());
+        });
+        let _only_for_the_operator = session.note_contact().await;
+    }
+    trouble
+}
+
+/// Tells the far site why the session ends.
+async fn part(link: &mut impl Link, trouble: Trouble) -> Trouble {
+    if !matches!(trouble.kind, TroubleKind::Link | TroubleKind::Far) {
+        let _may_be_gone = link.send(Message::Refusal(trouble.clone().cleaned())).await;
+    }
+    trouble
+}
+
+/// Exchanges the greetings, and begins the session. A node with an unknown key learns nothing before it has shown the
+/// secret of a token.
+async fn greet(site: &impl Site, link: &mut impl Link, key: Fingerprint) -> Result<u64> {
+    let record = site.record()?;
+    let secret = if let Some(Pairing::Joining { secret }) = record.far.pairing { Some(secret) } else { None };
+    let hello = Message::Hello { secret, nodes: site.nodes(), volumes: record.volumes.len() };
+    let stranger = || {
+        TroubleKind::Refused.with(
+            "the other node's key is not known, and it has no valid token; `blkrepl mirror token` at the source makes \
+             one",
+        )
+    };
+    let is_known = record.far.knows(key);
+    if is_known {
+        link.send(hello.clone()).await?;
+    } else if !matches!(record.far.pairing, Some(Pairing::Invited { .. })) {
+        return Err(stranger());
+    }
+    let Message::Hello { secret, nodes, volumes } = receive(link).await? else {
+        return Err(unexpected("its greeting"));
+    };
+    let (hash, now) = (secret.map(hash_of), site.now());
+    if !is_known && !record.far.has_invited(hash, now) {
+        return Err(stranger());
+    }
+    if volumes != record.volumes.len() {
+        return Err(TroubleKind::Refused
+            .with("the sites have different numbers of volumes; delete the mirror at both"));
+    }
+    let session = site.record()?.session.saturating_add(1);
+    site.commit(Change::Begin { session, key, hash, now, nodes }).await?;
+    if !is_known {
+        link.send(hello).await?;
+    }
+    Ok(session)
+}
+
+/// True of a site that admits writers, or is about to.
+fn claims(role: Role) -> bool {
+    matches!(role, Role::Source | Role::Leaving { .. } | Role::Promoting)
+}
+
+/// True if passes go from the site `source` to the site `standby`.
+fn sends_to(source: &Standing, standby: &Standing) -> bool {
+    matches!(source.role, Role::Source | Role::Leaving { .. })
+        && standby.role == STANDBY
+        && source.era == standby.era
+}
+
+/// The change of role that follows from the far site's standing, if any.
+fn reaction(own: &Mirror, far: &Standing) -> Option<Step> {
+    let era = far.era;
+    match own.role {
+        role if claims(role) && claims(far.role) && era >= own.era => Some(Step::Supersede { era }),
+        Role::Superseded if claims(far.role) && era > own.era => Some(Step::Supersede { era }),
+        Role::Standby { has_handed } if claims(far.role) && far.role != Role::Promoting => {
+            (era > own.era || era == own.era && has_handed).then_some(Step::Adopt { era })
+        }
+        STANDBY if far.role == (Role::Standby { has_handed: true }) && era > own.era => {
+            let has_last = own.recovery.zip(far.common).is_some_and(|(own, common)| own.point == common.far);
+            has_last.then_some(Step::TakeOver { era })
+        }
+        _ => None,
+    }
+}
+
+impl<S: Site, L: Link> Session<'_, S, L> {
+    async fn rounds(&mut self) -> Result<Infallible> {
+        let begun = self.site.now();
+        let (mut unsent, mut counted) = (None, 0_u64);
+        loop {
+            let record = self.record()?;
+            let (own, far) = self.exchange(&record, unsent).await?;
+            let now = self.site.now();
+            let is_hurried = [own.role, far.role]
+                .iter()
+                .any(|role| ![Role::Source, Role::Superseded, STANDBY].contains(role));
+            if sends_to(&far, &own) {
+                self.follow(&far).await?;
+                continue;
+            }
+            if sends_to(&own, &far) {
+                let is_blocked =
+                    far.trouble.as_ref().is_some_and(|trouble| trouble.kind == TroubleKind::Blocked);
+                if self.lead(&record, is_blocked && now.abs_diff(begun) < BLOCKED_INTERVAL).await? {
+                    (unsent, counted) = (None, 0);
+                    continue;
+                }
+                if let Some(common) = far.common.filter(|_| now.abs_diff(counted) >= COUNT_INTERVAL) {
+                    (unsent, counted) = (self.site.written_since(common.far).await.ok(), now);
+                }
+            } else if let Some(step) = reaction(&record, &far) {
+                self.commit(step).await?;
+                continue;
+            }
+            self.site.sleep(if is_hurried { HURRIED_INTERVAL } else { ROUND_INTERVAL }).await;
+        }
+    }
+
+    /// Tells this site's standing, and takes in that of the far site.
+    async fn exchange(&mut self, record: &Mirror, unsent: Option<u64>) -> Result<(Standing, Standing)> {
+        let own = Standing {
+            role: record.role,
+            era: record.era,
+            settings: record.settings,
+            nodes: self.site.nodes(),
+            common: record.common,
+            recovery_time: record.recovery.filter(|point| !point.is_given_up).map(|point| point.time),
+            unsent,
+            trouble: self.site.report(|report| report.trouble.clone()).map(Trouble::cleaned),
+        };
+        self.link.send(Message::Standing(Box::new(own.clone()))).await?;
+        let Message::Standing(far) = self.receive().await? else { return Err(unexpected("its standing")) };
+        let time = self.site.now();
+        self.site.report(|report| {
+            report.heard = Some(Contact { time, unsent: unsent.or(far.unsent) });
+            (report.far_role, report.far_trouble) =
+                (Some(far.role), far.trouble.clone().map(Trouble::cleaned));
+        });
+        if far.nodes != record.far.nodes || far.settings > record.settings {
+            self.commit(Step::Learn { nodes: far.nodes.clone(), settings: far.settings }).await?;
+        }
+        self.far_time = far.recovery_time.filter(|_| sends_to(&own, &far));
+        let is_old = record.contact.is_none_or(|contact| contact.time.abs_diff(time) >= CONTACT_INTERVAL);
+        if is_old || self.far_time != record.far_time {
+            self.note_contact().await?;
+        }
+        Ok((own, *far))
+    }
+}

@@ -1,0 +1,326 @@
+//! One run: clients, an operator and faults at random, and then a calm in which the standby has to catch up.
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Waker};
+
+use blkrepl_cluster::mirrors::{Adjustment, Change, Dials, FarSite, Mirror, MirrorSettings, Pairing, Role};
+use blkrepl_core::types::VolumeId;
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+use super::link::{End, Wire};
+use super::node::{Node, nodes_of};
+use super::volume::Volume;
+use super::world::{Cluster, World};
+use crate::{Knock, Release, accept, attend, dial, hash_of};
+
+const STORMY_STEPS: usize = 6000;
+/// The calm has rounds of so many steps, before each of which the operator mends the roles.
+const CALM_ROUND_STEPS: usize = 1500;
+const CALM_ROUNDS_MAX: usize = 8;
+const STANDBY: Role = Role::Standby { has_handed: false };
+
+struct Task {
+    site: usize,
+    is_session: bool,
+    /// The task is not run before this step, like a node that is frozen or cut off.
+    frozen_until: usize,
+    future: Pin<Box<dyn Future<Output = ()>>>,
+}
+
+struct Run {
+    world: Rc<RefCell<World>>,
+    tasks: Vec<Task>,
+    wire: Rc<RefCell<Wire>>,
+    step: usize,
+    /// Replicas are promoted by force, and stores are lost.
+    damages: bool,
+}
+
+fn cluster(volumes: usize, role: Role, far: FarSite) -> Cluster {
+    let settings =
+        MirrorSettings { version: 0, every_s: 3, alert_after_s: None, rate: None, is_paused: false };
+    let record = Mirror::new(1, (0..volumes as u128).map(VolumeId).collect(), settings, far, role);
+    let mut volume = Volume::default();
+    volume.fail_over(1);
+    volume.grow(5);
+    let log = vec![Some(Mirror { is_blank: role == STANDBY, ..record })];
+    Cluster { log, volumes: vec![volume; volumes], ..Cluster::default() }
+}
+
+/// Runs a seed, and returns the world as it was at the end, or at the first violation.
+pub(super) fn run(seed: u64) -> World {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let (volumes, failing, damages) =
+        (1 + rng.next_u32() as usize % 2, rng.next_u64() % 6, rng.next_u32() % 2 == 0);
+    let invited = Some(Pairing::Invited { hash: hash_of(9), expires: u64::MAX });
+    let sites = [
+        cluster(volumes, Role::Source, FarSite { nodes: Vec::new(), dials: Dials::Never, pairing: invited }),
+        cluster(
+            volumes,
+            STANDBY,
+            FarSite {
+                nodes: nodes_of(0),
+                dials: Dials::Nodes,
+                pairing: Some(Pairing::Joining { secret: 9 }),
+            },
+        ),
+    ];
+    let world = Rc::new(RefCell::new(World::new(rng, sites)));
+    world.borrow_mut().failing = failing;
+    let mut run = Run { world, tasks: Vec::new(), wire: Rc::default(), step: 0, damages };
+    while run.step < STORMY_STEPS && run.is_clean() {
+        run.disturb();
+        run.advance();
+    }
+    run.calm();
+    let Run { world, tasks, .. } = run;
+    drop(tasks);
+    Rc::into_inner(world).unwrap().into_inner()
+}
+
+impl Run {
+    fn is_clean(&self) -> bool {
+        self.world.borrow().violation.is_none()
+    }
+
+    fn below(&self, limit: usize) -> usize {
+        self.world.borrow_mut().below(limit)
+    }
+
+    fn spawn(&mut self, site: usize, is_session: bool, future: impl Future<Output = ()> + 'static) {
+        self.tasks.push(Task { site, is_session, frozen_until: 0, future: Box::pin(future) });
+    }
+
+    fn connect(&mut self) {
+        let dialling = self.below(2);
+        self.wire = Rc::default();
+        for site in 0..2 {
+            let (node, mut end) = (Node::new(&self.world, site), End { wire: Rc::clone(&self.wire), site });
+            let (key, world) = (nodes_of(1 - site)[0].key, Rc::clone(&self.world));
+            self.spawn(site, true, async move {
+                let trouble = if site == dialling {
+                    dial(&node, &mut end, key, drop).await
+                } else {
+                    accept(&node, &mut end, key, &Knock { mirror: 1, release: Release::ours() }, drop).await
+                };
+                let mut world = world.borrow_mut();
+                world.require(!trouble.text.contains("breaks the protocol"), &trouble.text);
+                world.note(site, format_args!("ends a session: {trouble}"));
+            });
+        }
+    }
+
+    /// Starts what the nodes would start, and runs one task for one step.
+    fn advance(&mut self) {
+        self.step += 1;
+        let (step, site) = (self.step, self.below(2));
+        let runs = |tasks: &[Task], is_session, site| {
+            tasks
+                .iter()
+                .any(|task| (task.is_session, task.site) == (is_session, site) && task.frozen_until <= step)
+        };
+        if !runs(&self.tasks, true, site) && self.below(10) == 0 {
+            self.connect();
+        }
+        let is_steady = matches!(self.world.borrow().sites[site].role(), Some(Role::Source | STANDBY));
+        if !is_steady && !runs(&self.tasks, false, site) && self.below(10) == 0 {
+            let node = Node::new(&self.world, site);
+            self.spawn(site, false, async move { drop(attend(&node).await) });
+        }
+        let passed = self.below(150);
+        self.world.borrow_mut().now += passed as u64;
+        let at = self.below(self.tasks.len().max(1));
+        if let Some(task) = self.tasks.get_mut(at).filter(|task| task.frozen_until <= step)
+            && task.future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
+        {
+            self.tasks.remove(at);
+        }
+        self.world.borrow_mut().check();
+    }
+
+    fn disturb(&mut self) {
+        let (site, task) = (self.below(2), self.below(self.tasks.len().max(1)));
+        match self.below(6000) {
+            0..500 => self.use_volumes(site),
+            500..560 => self.operate(site),
+            560..568 => self.wire.borrow_mut().cut(self.below(4)),
+            568..572 if task < self.tasks.len() => drop(self.tasks.remove(task)),
+            572..584 if task < self.tasks.len() => {
+                self.tasks[task].frozen_until = self.step + self.below(500)
+            }
+            584..600 => self.strike(site),
+            _ => {}
+        }
+    }
+
+    /// A client comes, writes, or leaves.
+    fn use_volumes(&self, site: usize) {
+        let world = &mut *self.world.borrow_mut();
+        let (choice, volume, block, value) =
+            (world.below(20), world.below(2), world.below(100), world.below(1000));
+        let cluster = &mut world.sites[site];
+        let volume = volume % cluster.volumes.len();
+        match choice {
+            _ if !cluster.is_used => cluster.is_used = cluster.role() == Some(Role::Source),
+            0..2 => {
+                cluster.volumes.iter_mut().for_each(Volume::flush);
+                cluster.is_used = false;
+            }
+            _ => {
+                let volume = &mut cluster.volumes[volume];
+                volume.write(block % volume.live.len(), value.saturating_sub(150) as u32);
+            }
+        }
+    }
+
+    fn operate(&self, site: usize) {
+        let world = &mut *self.world.borrow_mut();
+        let pause =
+            |is_paused| Change::Adjust(Adjustment { is_paused: Some(is_paused), ..Adjustment::default() });
+        let change = match world.below(40) {
+            0..5 => Change::Leave,
+            5..7 => Change::Stay,
+            7..9 if world.sites[site].recovery().is_some()
+                || world.sites[site].role() == Some(Role::Superseded) =>
+            {
+                Change::Promote
+            }
+            9..25 => Change::Yield,
+            25 => pause(true),
+            26..38 => pause(false),
+            _ => {
+                let volume = world.below(world.sites[site].volumes.len());
+                let volume = &mut world.sites[site].volumes[volume];
+                return volume.grow(8.min(volume.live.len() + 1));
+            }
+        };
+        let _may_be_refused = world.commit(site, change);
+    }
+
+    /// A fault within a site.
+    fn strike(&mut self, site: usize) {
+        let world = &mut *self.world.borrow_mut();
+        let (kind, at) =
+            (world.below(if self.damages { 16 } else { 9 }), world.below(world.sites[site].volumes.len()));
+        let (lineage, mut keeps) = (world.rng.next_u32().into(), world.rng.next_u64());
+        let cluster = &mut world.sites[site];
+        let (applied, volume) = (cluster.log.len(), &mut cluster.volumes[at]);
+        let (what, damages) = match kind {
+            0..3 => ("a failover", {
+                volume.fail_over(applied);
+                false
+            }),
+            3..5 => ("a full store", {
+                volume.drop_transient();
+                false
+            }),
+            5..9 => {
+                self.tasks.retain(|task| task.site != site);
+                for volume in &mut cluster.volumes {
+                    volume.fail_over(applied);
+                    volume.lose_cache(|| {
+                        keeps = keeps.rotate_left(1);
+                        keeps & 1 == 1
+                    });
+                    volume.changed.insert(0); // an intent region [P9]
+                }
+                ("a power loss", false)
+            }
+            15 => ("a lost store", {
+                volume.points.clear();
+                true
+            }),
+            _ => match cluster.stale.remove(&at) {
+                None => ("a replica is out of sync", {
+                    cluster.stale.insert(at, volume.clone());
+                    false
+                }),
+                Some(mut stale) => {
+                    (stale.lineage, stale.reign) = (lineage, volume.reign);
+                    stale.grow(volume.live.len());
+                    stale.fail_over(applied);
+                    *volume = stale;
+                    ("a replica is promoted by force", true)
+                }
+            },
+        };
+        cluster.is_damaged |= damages;
+        world.was_damaged |= damages;
+        world.note(site, format_args!("volume {at}: {what}"));
+    }
+
+    /// The operator gives the mirror one source again.
+    fn mend_roles(&self) {
+        let world = &mut *self.world.borrow_mut();
+        for site in 0..2 {
+            let resume = Change::Adjust(Adjustment { is_paused: Some(false), ..Adjustment::default() });
+            world.commit(site, resume).unwrap();
+            world.sites[site].is_used = false;
+            let far = &world.sites[1 - site];
+            let is_stuck = far.role() == Some(Role::Promoting) && far.recovery().is_none();
+            let far_leads = !is_stuck
+                && matches!(far.role(), Some(Role::Source | Role::Leaving { .. } | Role::Promoting));
+            let change = match world.sites[site].role() {
+                Some(Role::Superseded) if far_leads => Change::Yield,
+                Some(Role::Superseded) => Change::Promote,
+                Some(Role::Standby { .. }) if !far_leads && world.sites[site].recovery().is_some() => {
+                    Change::Promote
+                }
+                _ => continue,
+            };
+            world.commit(site, change).unwrap();
+        }
+    }
+
+    /// The standby, if it has the content of the source.
+    fn caught_up(&self) -> Option<usize> {
+        let sites = &self.world.borrow().sites;
+        (0..2).find(|site| {
+            let (standby, source) = (&sites[*site], &sites[1 - site]);
+            (standby.role(), source.role()) == (Some(STANDBY), Some(Role::Source))
+                && standby.recovery() == Some(source.content())
+        })
+    }
+
+    fn run_for(&mut self, steps: usize, is_done: impl Fn(&Self) -> bool) {
+        let end = self.step + steps;
+        while self.step < end && self.is_clean() && (!self.step.is_multiple_of(50) || !is_done(self)) {
+            self.advance();
+        }
+    }
+
+    fn calm(&mut self) {
+        self.world.borrow_mut().failing = 0;
+        self.tasks.iter_mut().for_each(|task| task.frozen_until = 0);
+        for _ in 0..CALM_ROUNDS_MAX {
+            self.run_for(CALM_ROUND_STEPS, |run| run.caught_up().is_some());
+            if let Some(standby) = self.caught_up().filter(|_| self.is_clean()) {
+                self.world.borrow_mut().cover("caught up");
+                return self.delete(standby);
+            }
+            self.mend_roles();
+        }
+        // Without a whole state at either site, only deleting the mirror opens the volumes.
+        let world = &mut *self.world.borrow_mut();
+        let is_lost = world
+            .sites
+            .iter()
+            .all(|site| site.role().is_some_and(Role::is_standby) && site.recovery().is_none());
+        world.require(is_lost && world.was_damaged, "the standby does not catch up");
+    }
+
+    /// Deletes the mirror at the standby, perhaps in the middle of a pass.
+    fn delete(&mut self, standby: usize) {
+        (0..20).for_each(|_| self.use_volumes(1 - standby));
+        let steps = self.below(200);
+        self.run_for(steps, |_| false);
+        self.world.borrow_mut().commit(standby, Change::Delete).unwrap();
+        let is_gone = |run: &Self| run.world.borrow().sites[standby].record().is_none();
+        self.run_for(CALM_ROUND_STEPS, is_gone);
+        let is_gone = is_gone(self);
+        self.world.borrow_mut().require(is_gone, "the mirror is not deleted");
+    }
+}

@@ -1,0 +1,225 @@
+//! The two sites, and the checks of what they commit.
+
+use std::collections::BTreeMap;
+
+use blkrepl_cluster::mirrors::{Change, Mirror, Role, Start, Step};
+use blkrepl_snapshots::PointId;
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::RngCore;
+
+use super::volume::{Volume, trimmed};
+use crate::{Report, Result, TroubleKind};
+
+/// The content of all volumes of a site.
+pub(super) type Content = Vec<Vec<u32>>;
+
+#[derive(Default)]
+pub(super) struct Cluster {
+    /// The record after each committed change; `None` once the mirror is deleted.
+    pub(super) log: Vec<Option<Mirror>>,
+    pub(super) volumes: Vec<Volume>,
+    /// A replica of each volume that is out of date.
+    pub(super) stale: BTreeMap<usize, Volume>,
+    /// A client is attached.
+    pub(super) is_used: bool,
+    pub(super) report: Report,
+    /// Since the role last changed, a replica was promoted by force or a store was lost.
+    pub(super) is_damaged: bool,
+}
+
+pub(super) struct World {
+    pub(super) rng: Xoshiro256PlusPlus,
+    /// Milliseconds.
+    pub(super) now: u64,
+    pub(super) sites: [Cluster; 2],
+    /// How many of a thousand calls fail.
+    pub(super) failing: u64,
+    /// The content at each cut, and its time in seconds.
+    pub(super) cuts: BTreeMap<PointId, (Content, u64)>,
+    /// The content of the site that has last handed over, unless that was damaged.
+    handed: Option<Content>,
+    /// An operator has promoted a site by force, and no site has followed since.
+    is_forced: bool,
+    /// The sites have had a common point, and nothing has happened that may take it away.
+    pub(super) has_common: bool,
+    pub(super) was_damaged: bool,
+    pub(super) violation: Option<String>,
+    pub(super) trace: Vec<String>,
+    pub(super) coverage: BTreeMap<&'static str, u64>,
+}
+
+impl Cluster {
+    pub(super) fn record(&self) -> Option<&Mirror> {
+        self.log.last()?.as_ref()
+    }
+
+    pub(super) fn role(&self) -> Option<Role> {
+        self.record().map(|record| record.role)
+    }
+
+    pub(super) fn content(&self) -> Content {
+        self.volumes.iter().map(|volume| trimmed(&volume.live)).collect()
+    }
+
+    /// The content of a snapshot that all volumes have.
+    pub(super) fn snapshot(&self, id: PointId) -> Option<Content> {
+        self.volumes.iter().map(|volume| Some(trimmed(volume.find(id)?.content.as_ref()?))).collect()
+    }
+
+    pub(super) fn recovery(&self) -> Option<Content> {
+        self.snapshot(self.record()?.recovery?.point)
+    }
+}
+
+impl World {
+    pub(super) fn new(rng: Xoshiro256PlusPlus, sites: [Cluster; 2]) -> Self {
+        let (cuts, handed, violation, trace, coverage) = Default::default();
+        let (now, failing, is_forced, has_common, was_damaged) = (1_000_000, 0, false, false, false);
+        Self {
+            rng,
+            now,
+            sites,
+            failing,
+            cuts,
+            handed,
+            is_forced,
+            has_common,
+            was_damaged,
+            violation,
+            trace,
+            coverage,
+        }
+    }
+
+    pub(super) fn below(&mut self, limit: usize) -> usize {
+        (self.rng.next_u64() % limit as u64) as usize
+    }
+
+    pub(super) fn chance(&mut self, permille: u64) -> bool {
+        self.rng.next_u64() % 1000 < permille
+    }
+
+    pub(super) fn note(&mut self, site: usize, what: impl std::fmt::Display) {
+        self.trace.push(format!("{:9} {} {what}", self.now, ["A", "B"][site]));
+    }
+
+    pub(super) fn cover(&mut self, what: &'static str) {
+        *self.coverage.entry(what).or_default() += 1;
+    }
+
+    pub(super) fn require(&mut self, holds: bool, what: &str) {
+        if !holds {
+            self.violation.get_or_insert_with(|| what.to_owned());
+        }
+    }
+
+    /// Commits a change at a site, as the cluster would.
+    pub(super) fn commit(&mut self, site: usize, change: Change) -> Result<()> {
+        let refused = |why: &dyn std::fmt::Display| TroubleKind::Site.with(why);
+        let before = self.sites[site].record().ok_or_else(|| refused(&"deleted"))?.clone();
+        if change == Change::Close && self.sites[site].is_used {
+            return Err(refused(&"in use"));
+        }
+        let after = before.changed("shop", change.clone()).map_err(|why| refused(&why))?;
+        match &change {
+            Change::Step { step: Step::Hear { .. }, .. } => {}
+            Change::Begin { session, .. } => self.note(site, format_args!("begins session {session}")),
+            change => self.note(site, format_args!("{change:?}")),
+        }
+        self.check_change(site, &before, &change);
+        let cluster = &mut self.sites[site];
+        cluster.is_damaged &= after.as_ref().is_some_and(|after| after.role == before.role);
+        cluster.log.push(after);
+        Ok(())
+    }
+
+    fn check_change(&mut self, site: usize, before: &Mirror, change: &Change) {
+        let (own, is_damaged) = (self.sites[site].content(), self.sites[site].is_damaged);
+        match change {
+            Change::Promote if before.role != Role::Promoting => {
+                (self.is_forced, self.handed) = (true, None);
+                self.cover("forced promotion");
+            }
+            Change::Follow { recovery, .. } => {
+                self.require(
+                    is_damaged || self.cuts[&recovery.point].0 == own,
+                    "what is given up is not kept",
+                );
+                self.cover("follow");
+            }
+            Change::RolledBack { .. } => {
+                let promised = before.recovery.map(|recovery| self.cuts[&recovery.point].0.clone());
+                let is_whole =
+                    promised.is_none_or(|content| content == own) || self.was_damaged && is_damaged;
+                let was_lost = before.role == Role::Dissolving && self.was_damaged;
+                self.require(
+                    is_whole || was_lost,
+                    "the volumes are opened without the content of the recovery point",
+                );
+                if before.role == Role::Dissolving {
+                    self.cover("deletion");
+                }
+            }
+            Change::Step { step, .. } => self.check_step(site, before, step),
+            _ => {}
+        }
+    }
+
+    fn check_step(&mut self, site: usize, before: &Mirror, step: &Step) {
+        match step {
+            Step::Arrive { recovery, common, .. } => {
+                let ((own, _), (far, time)) = (&self.cuts[&recovery.point], &self.cuts[&common.far]);
+                let (is_equal, is_as_young) = (own == far, recovery.time <= *time);
+                self.require(is_equal, "the recovery point is a state that the source never had");
+                self.require(is_as_young, "the recovery point is older than it says");
+                self.has_common = true;
+                self.cover("exact pass");
+            }
+            Step::Advance(position) => {
+                let is_unknown = position.start == Start::Unknown;
+                self.require(
+                    !is_unknown || !self.has_common || self.was_damaged,
+                    "the common point was lost",
+                );
+                let goes_on = |pass| before.position.as_ref().is_some_and(|old| old.pass == Some(pass));
+                self.cover(match (position.start, position.pass) {
+                    (_, None) => "loose pass",
+                    (_, Some(pass)) if goes_on(pass) && pass.cursor.block > 0 => "pass resumed",
+                    (Start::Common { .. }, _) => "pass from a common point",
+                    (Start::Unknown, _) => "pass that compares everything",
+                    _ => "position",
+                });
+            }
+            Step::Hand { recovery, common } => {
+                let is_equal = self.cuts[&recovery.point].0 == self.cuts[&common.far].0;
+                self.require(is_equal, "a switch loses writes");
+                self.handed = Some(self.sites[site].content()).filter(|_| !self.sites[site].is_damaged);
+            }
+            Step::TakeOver { .. } => {
+                let taken = before.recovery.map(|recovery| &self.cuts[&recovery.point].0);
+                let is_equal = self.handed.as_ref().is_none_or(|handed| taken == Some(handed));
+                self.require(is_equal, "the far site takes over an older state");
+                self.cover("switch");
+            }
+            _ => {}
+        }
+    }
+
+    /// What must hold at every moment.
+    pub(super) fn check(&mut self) {
+        let writers = self.sites.iter().filter(|site| site.role().is_some_and(Role::keeps_writers)).count();
+        self.require(writers < 2 || self.is_forced, "both sites admit writers, and nobody has forced that");
+        for site in 0..2 {
+            let cluster = &self.sites[site];
+            let named = cluster.record().and_then(|record| record.recovery);
+            let has = |point| {
+                cluster.volumes.iter().all(|v| v.find(point).is_some_and(|held| held.content.is_some()))
+            };
+            let is_kept = named.is_none_or(|recovery| has(recovery.point)) || self.was_damaged;
+            let is_tidy =
+                cluster.volumes.iter().all(|v| v.points.iter().filter(|point| point.is_mirrors).count() < 20);
+            self.require(is_kept, "the snapshot of the recovery point is gone");
+            self.require(is_tidy, "points pile up");
+        }
+    }
+}

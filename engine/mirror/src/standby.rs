@@ -1,0 +1,128 @@
+//! A pass, as the standby follows it: says what it holds, takes the blocks in, and records the end.
+
+use blkrepl_cluster::mirrors::{CommonPoint, Cursor, Pass, Position, RecoveryPoint, Role, Start, Step};
+use blkrepl_core::mutation::{Mutation, mutated};
+use blkrepl_core::types::VOLUME_SIZE_MAX;
+use blkrepl_snapshots::PointId;
+
+use crate::intake::Intake;
+use crate::message::{BLOCK_LEN, Holding, Message, Standing};
+use crate::session::{Session, unexpected};
+use crate::site::{Cut, Keeps, Link, Points, Site};
+use crate::trouble::{Result, Trouble, TroubleKind};
+
+/// About the most bytes of changes in one message.
+const PAGES_LEN: usize = 64 << 10;
+
+/// Checks what the source has said of a pass, and returns the pass.
+fn checked(position: &Position, sizes: &[u64], holding: &Holding, volumes: usize) -> Result<Pass> {
+    let is_size = |size: &u64| size.is_multiple_of(BLOCK_LEN) && *size <= VOLUME_SIZE_MAX;
+    let fits =
+        sizes.len() == volumes && position.source_lineages.len() == volumes && sizes.iter().all(is_size);
+    let held = holding.position.as_ref().filter(|held| held.start == position.start);
+    let is_offered = match position.start {
+        Start::Base(_) => held.is_some(),
+        Start::Common { source, standby } => {
+            holding.commons.contains(&CommonPoint { own: standby, far: source })
+        }
+        Start::Blank | Start::Unknown => true,
+    };
+    let goes_on =
+        |pass: &Pass| pass.cursor == Cursor::default() || held.is_some_and(|held| held.pass == Some(*pass));
+    let pass = position.pass.filter(|pass| fits && is_offered && goes_on(pass));
+    pass.ok_or_else(|| Trouble::violation("its pass does not fit what this site holds"))
+}
+
+impl<S: Site, L: Link> Session<'_, S, L> {
+    /// The standby's part of a round.
+    pub(crate) async fn follow(&mut self, far: &Standing) -> Result<()> {
+        match self.receive().await? {
+            Message::Rest => Ok(()),
+            Message::Ask => self.take_pass(far).await,
+            _ => Err(unexpected("the beginning of a pass")),
+        }
+    }
+
+    async fn take_pass(&mut self, far: &Standing) -> Result<()> {
+        let points = self.site.points().await?;
+        let holding = self.holding(&points, far).await?;
+        self.link.send(Message::Holding(Box::new(holding.clone()))).await?;
+        let Message::Pass { position, sizes } = self.receive().await? else {
+            return Err(unexpected("its pass"));
+        };
+        let pass = checked(&position, &sizes, &holding, points.0.len())?;
+        let position = Position { standby_lineages: points.lineages(), ..*position };
+        for (volume, (own, size)) in points.0.iter().zip(&sizes).enumerate() {
+            if own.size < *size {
+                self.site.grow(volume, *size).await?;
+            }
+        }
+        if let Start::Common { standby, .. } = position.start {
+            self.tell_changes(standby, pass.cursor.volume, &sizes).await?;
+        }
+        let intake = Intake::new(self, position.clone(), pass, &sizes, far.role == Role::Source);
+        let is_exact = intake.take(&points).await?;
+
+        let position = Position { start: Start::Base(pass.point), pass: None, ..position };
+        let recovery = if is_exact {
+            Some(self.arrive(position, pass).await?)
+        } else {
+            self.commit(Step::Advance(position)).await?;
+            None
+        };
+        self.count_pass();
+        self.link.send(Message::Done { recovery }).await
+    }
+
+    /// What this standby has. Deletes the points that neither site can need.
+    async fn holding(&self, points: &Points, far: &Standing) -> Result<Holding> {
+        self.note_contact().await?;
+        let record = self.record()?;
+        let recovery = record.recovery.map(|recovery| recovery.point);
+        if recovery.is_some_and(|point| !points.has_content(point)) {
+            self.commit(Step::LoseRecovery).await?;
+        }
+        let commons = record.common.into_iter().chain(far.common.map(CommonPoint::flipped));
+        let commons: Vec<CommonPoint> = commons.filter(|common| points.has(common.own)).collect();
+        let kept: Vec<PointId> = commons.iter().map(|common| common.own).collect();
+        self.tidy(points, &kept, recovery).await?;
+        let is_valid = |position: &Position| {
+            position.standby_lineages == points.lineages()
+                && !matches!(position.start, Start::Common { standby, .. } if !kept.contains(&standby))
+        };
+        Ok(Holding { position: record.position.filter(is_valid), commons, is_blank: record.is_blank })
+    }
+
+    /// Tells which blocks this site has changed since its point `since`, in the volumes from `first` on [P23].
+    async fn tell_changes(&mut self, since: PointId, first: usize, sizes: &[u64]) -> Result<()> {
+        for (volume, size) in sizes.iter().enumerate().skip(first) {
+            let (changes, mut from) = (self.site.changes(volume, since, None).await?, Some(0));
+            while let Some(start) = from {
+                let (pages, next) = changes.encode_pages(start..size / BLOCK_LEN, PAGES_LEN);
+                self.link.send(Message::Changes { volume, pages }).await?;
+                from = next;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the content of the volumes the new recovery point, and only then lets the old one go [P25].
+    ///
+    /// The snapshot gets an id of its own. An old session that cuts late thus makes a point which nothing names.
+    async fn arrive(&self, position: Position, pass: Pass) -> Result<PointId> {
+        if mutated(Mutation::P25) {
+            self.tidy(&self.site.points().await?, &[], None).await?;
+        }
+        let point = self.site.new_id()?;
+        self.site.cut(Cut { id: point, time: pass.time, keeps: Keeps::Content }).await?;
+        let points = self.same_points(&position.standby_lineages).await?;
+        if !points.has_content(point) {
+            return Err(TroubleKind::Site.with("the new recovery point is gone already"));
+        }
+        let recovery = RecoveryPoint { point, time: pass.time, is_given_up: false };
+        self.commit(Step::Arrive { position, recovery, common: CommonPoint { own: point, far: pass.point } })
+            .await?;
+        self.tidy(&points, &[], Some(point)).await?;
+        Ok(point)
+    }
+}
