@@ -51,6 +51,8 @@ enum Command {
     Snapshot(commands::snapshot::SnapshotCommand),
     Backup(commands::backup::BackupArgs),
     Restore(commands::backup::restore::RestoreArgs),
+    #[command(subcommand)]
+    Mirror(commands::mirror::MirrorCommand),
     #[command(flatten)]
     Role(commands::volume::RoleCommand),
     Map(commands::map::MapCommand),
@@ -102,6 +104,7 @@ impl Command {
             Self::Snapshot(command) => command.run(invocation),
             Self::Backup(command) => command.run(invocation),
             Self::Restore(command) => command.run(invocation),
+            Self::Mirror(command) => command.run(invocation),
             Self::Role(command) => command.run(invocation),
             Self::Map(command) => command.run(),
             Self::Unmap(command) => command.run(invocation),

@@ -64,6 +64,7 @@ fn kind_and_key(kind: EntryKind) -> (EventKind, Option<&'static str>) {
         EntryKind::ServiceStopped => (EventKind::ServiceStopped, Some("service")),
         EntryKind::ServiceFailed => (EventKind::ServiceFailed, Some("service")),
         EntryKind::SnapshotSpaceChanged => (EventKind::SnapshotSpaceChanged, None),
+        EntryKind::MirrorChanged => (EventKind::MirrorChanged, None),
         EntryKind::SnapshotsLost => (EventKind::SnapshotsLost, None),
         EntryKind::SnapshotEvicted => (EventKind::SnapshotEvicted, None),
         EntryKind::SnapshotsDamaged => (EventKind::SnapshotsDamaged, None),

@@ -8,7 +8,7 @@
 //! request/, reply, refusal  what crosses the socket
 //! client                    sends a request and waits for the reply
 //! status                    the cluster, its nodes, volumes and replicas
-//! events, facts, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
+//! events, facts, mirrors, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
 //!                           the types of one topic each, and their texts
 //! protection                a volume's snapshots and its last backup, as part of a status
 //! intent                    what operators have asked for, beyond what the status shows
@@ -33,6 +33,7 @@ pub mod fixture;
 pub mod health;
 pub mod history;
 pub mod intent;
+pub mod mirrors;
 pub mod notify;
 pub mod overview;
 mod path_table;

@@ -274,7 +274,7 @@ prop_compose! {
     ) -> StatusView {
         let tls = security::TlsView { on, next_authority: digest.clone(), authority, digest, checks_local_users: on };
         StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing,
-            health: None, maintenance: None }
+            health: None, maintenance: None, mirrors: Vec::new() }
     }
 }
 

@@ -184,6 +184,9 @@ impl ServiceView {
         };
         let (state, reason) = match run {
             None if !service.enabled => (ServiceState::Stopped, None),
+            None if let Some((mirror, held)) = cluster.held_back_by(name) => {
+                (ServiceState::Stopped, Some(held.role.sentence(mirror)))
+            }
             None if cluster.has_given_up(service) => (ServiceState::Failed, waits()),
             None => (ServiceState::Waiting, waits()),
             Some(run) if run.ending.is_some() => (ServiceState::Stopping, run.ending.clone()),

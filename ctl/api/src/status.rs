@@ -7,6 +7,7 @@ use blkrepl_core::types::{Durability, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::findings::HealthView;
+use crate::mirrors::MirrorView;
 use crate::protection::{BackupStatus, ScheduleStatus, SnapshotStatus};
 use crate::settings::{SettingsView, SharingWord};
 use crate::storage::{PlaceView, StorageView};
@@ -37,6 +38,9 @@ pub struct StatusView {
     /// Services, by name.
     #[serde(default)]
     pub services: Vec<services::ServiceView>,
+    /// Mirrors, by name; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mirrors: Vec<MirrorView>,
     /// When maintenance mode was turned on, in seconds since 1970; `null` while it is off.
     #[serde(default)]
     pub maintenance: Option<u64>,

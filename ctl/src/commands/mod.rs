@@ -31,6 +31,7 @@ pub(crate) mod maintenance;
 pub(crate) mod man;
 pub(crate) mod map;
 pub(crate) mod mapped;
+pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod notify;
 pub(crate) mod pool;

@@ -20,6 +20,7 @@ pub const GROUPS: &[HelpGroup] = &[
     },
     HelpGroup { heading: "Use volumes", commands: &["map", "unmap", "mapped", "service", "maintenance"] },
     HelpGroup { heading: "Keep earlier content", commands: &["snapshot", "backup", "restore"] },
+    HelpGroup { heading: "Keep a second site", commands: &["mirror"] },
     HelpGroup { heading: "Watch the cluster", commands: &["status", "health", "events", "check", "notify"] },
     HelpGroup {
         heading: "Find and fix problems",

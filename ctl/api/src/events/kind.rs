@@ -107,6 +107,11 @@ event_kinds! {
     NodeUndrained = "node_undrained", Good;
     Secured = "secured", Good;
     AuthorityReplaced = "authority_replaced", Good;
+    // Mirrors.
+    MirrorChanged = "mirror_changed", Busy;
+    MirrorLinkUp = "mirror_link_up", Good;
+    MirrorLinkDown = "mirror_link_down", Warn;
+
     // Snapshot schedules.
     ScheduleChanged = "schedule_changed", Good;
     ScheduleFailed = "schedule_failed", Warn;

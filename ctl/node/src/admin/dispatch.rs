@@ -14,6 +14,7 @@ use super::server::{AdminApi, ReplyFuture, to_reply};
 use crate::cluster::Cluster;
 use crate::operations::backup_record;
 use crate::operations::history::Historian;
+use crate::operations::mirror::{roles, setup};
 use crate::operations::node::{drain, join, remove};
 use crate::operations::security::{self, certificates, rotate};
 use crate::operations::status::{patient_status, status};
@@ -117,6 +118,14 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::SnapshotSchedule(r) => reply(r, snapshot::schedule::set(ops, r).await),
         Request::SnapshotUnschedule(r) => reply(r, snapshot::schedule::remove(ops, &r.volumes).await),
         Request::SnapshotSchedules(r) => reply(r, snapshot::schedule::list(&cluster.state(), &r.volumes)),
+        Request::MirrorCreate(r) => reply(r, setup::create(ops, r).await),
+        Request::MirrorToken(r) => reply(r, setup::token(ops, r).await),
+        Request::MirrorJoin(r) => reply(r, setup::join(ops, r).await),
+        Request::MirrorSet(r) => reply(r, setup::set(ops, r).await),
+        Request::MirrorSwitch(r) => reply(r, roles::switch(ops, r).await),
+        Request::MirrorPromote(r) => reply(r, roles::promote(ops, r).await),
+        Request::MirrorFollow(r) => reply(r, roles::follow(ops, r).await),
+        Request::MirrorDelete(r) => reply(r, roles::delete(ops, r).await),
         Request::VolumeRename(r) => reply(r, rename::rename(ops, &r.volume, &r.to).await),
         Request::VolumeRecreate(r) => reply(r, replicas::recreate(ops, r).await),
         Request::Promote(r) => reply(r, promote::promote(ops, r).await.map(with_services)),

@@ -7,9 +7,11 @@ use blkrepl_api::paths::RouteView;
 use blkrepl_api::protection::PointsSummary;
 use blkrepl_api::security::NodeTlsView;
 use blkrepl_api::verify::{Summary, Version};
+use blkrepl_cluster::mirrors::Role;
 use blkrepl_core::tally::Histogram;
 use blkrepl_core::types::{NodeId, ReplicaStatus, VolumeId};
 use blkrepl_disks::pool::capacity::Capacity;
+use blkrepl_mirror::Report;
 use blkrepl_reactor::Meters;
 use serde::{Deserialize, Serialize};
 
@@ -91,6 +93,25 @@ pub(crate) struct OwnReplicas {
     /// Whether the node has a lease; `None` from a node of an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_lease: Option<bool>,
+    /// What the node knows of the links of mirrors, by their names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<String, LinkReport>,
+}
+
+/// What a node knows of the link of a mirror. It is lost when the node stops.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LinkReport {
+    /// The number of the session that runs on the node.
+    pub session: Option<u64>,
+    /// The congestion control of that session's connection.
+    pub congestion: Option<String>,
+    /// When the node's last session or attempt has failed, in milliseconds since 1970, and why.
+    pub failure: Option<(u64, String)>,
+    /// From the leader: the role that does not end, and why.
+    pub stuck: Option<(Role, String)>,
+    pub sent_bytes: u64,
+    pub received_bytes: u64,
+    pub report: Report,
 }
 
 impl OwnReplicas {

@@ -23,6 +23,7 @@
 
 mod connected;
 pub(crate) mod rollback;
+pub(crate) mod standby;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,6 +33,7 @@ use std::time::Duration;
 
 use blkrepl_api::Refusal;
 use blkrepl_api::events::EventKind;
+use blkrepl_cluster::mirrors::Role;
 use blkrepl_cluster::security::{Access, Owner};
 use blkrepl_cluster::{Applied, Attachment, ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_core::types::{Member, VolumeId};
@@ -48,7 +50,7 @@ use crate::cluster::Cluster;
 use crate::events::{EventLog, NewEvent};
 use crate::exports::client_host::applicant_name;
 use crate::volumes::Volumes;
-use connected::{ClientConnection, Connected};
+use connected::{ClientConnection, Connected, Serves};
 
 /// How long a new client waits for the previous client's last connection to end before it is refused. The previous
 /// client may have hung up a moment ago.
@@ -197,6 +199,8 @@ struct Ticket {
     write_request: Option<Arc<WriteRequest>>,
     /// The snapshot that the connection reads; `None` for the live volume.
     snapshot: Option<PointId>,
+    /// The snapshot that the connection's writes must not evict.
+    spares: Option<PointId>,
     /// The dirty bitmaps of that snapshot which the client has chosen.
     changes: Vec<Arc<ChangeSet>>,
     /// How the connection ends, as far as is known.
@@ -231,7 +235,7 @@ impl Admission for Ticket {
         let Attached { socket, protocol, session, peer } = client;
         let connection = self.grant.read_only.as_ref().and_then(|_| attachments.connection(volume, key));
         let reader = connection.map(|connection| connection.client);
-        let snapshot = self.snapshot;
+        let (snapshot, spares) = (self.snapshot, self.spares);
         let mut ticket = self;
         let guard = Box::new(move |end| {
             ticket.end = end;
@@ -245,7 +249,7 @@ impl Admission for Ticket {
             name: peer,
             reader,
             snapshot,
-            spares: None,
+            spares,
             guard,
         });
     }
@@ -342,9 +346,16 @@ pub(crate) async fn admit(
     volume: VolumeId,
     applicant: Applicant,
 ) -> Result<Box<dyn Admission>, ExportRefusal> {
+    if let Some(session) = applicant.session.filter(|session| session.id == standby::MIRROR_SESSION) {
+        return Ok(Box::new(standby::admit(attachments, volume, applicant, session.generation).await?));
+    }
     let state = attachments.cluster.state();
+    let is_standby = state.mirror_of(volume).is_some_and(|(_, mirror)| mirror.role.is_standby());
+    if let Some(why) = state.mirror_bars(volume).filter(|_| is_standby) {
+        return Err(ExportRefusal::Policy(why));
+    }
     if let Some(why) = is_reader(&state, volume, applicant) {
-        return Ok(Box::new(admit_reader(attachments, volume, applicant, why)?));
+        return Ok(Box::new(admit_reader(attachments, volume, applicant, Serves::Live, why)?));
     }
     let give_up = Instant::now() + HOLDER_TIMEOUT;
     loop {
@@ -355,7 +366,7 @@ pub(crate) async fn admit(
                 tokio::time::sleep(HOLDER_INTERVAL).await;
             }
             Err(Turned::Held(WaitReply { why, reader: Some(client), .. })) => {
-                return Ok(Box::new(let_read(attachments, volume, applicant, client, why)?));
+                return Ok(Box::new(let_read(attachments, volume, applicant, Serves::Live, client, why)?));
             }
             Err(Turned::Held(held)) => return Err(ExportRefusal::Policy(held.why)),
         }
@@ -373,7 +384,8 @@ pub(crate) fn admit_to_snapshot(
     snapshot: PointId,
     changes: Vec<Arc<ChangeSet>>,
 ) -> Result<Box<dyn Admission>, ExportRefusal> {
-    let mut ticket = admit_reader(attachments, volume, applicant, "it is a snapshot".into())?;
+    let mut ticket =
+        admit_reader(attachments, volume, applicant, Serves::Snapshot, "it is a snapshot".into())?;
     (ticket.snapshot, ticket.changes) = (Some(snapshot), changes);
     Ok(Box::new(ticket))
 }
@@ -383,6 +395,7 @@ fn admit_reader(
     attachments: &Arc<Attachments>,
     volume: VolumeId,
     applicant: Applicant,
+    serves: Serves,
     why: String,
 ) -> Result<Ticket, ExportRefusal> {
     let state = attachments.cluster.state();
@@ -393,7 +406,7 @@ fn admit_reader(
     if let Some(why) = attachments.of(volume, |connected| connected.pause(record, &client, Instant::now())) {
         return Err(ExportRefusal::Policy(why));
     }
-    let_read(attachments, volume, applicant, client, why)
+    let_read(attachments, volume, applicant, serves, client, why)
 }
 
 /// Admits a client read-only, and tells it why.
@@ -401,6 +414,7 @@ fn let_read(
     attachments: &Arc<Attachments>,
     volume: VolumeId,
     applicant: Applicant,
+    serves: Serves,
     client: String,
     why: String,
 ) -> Result<Ticket, ExportRefusal> {
@@ -411,7 +425,7 @@ fn let_read(
     let needs = applicant.key.map(|key| (key, Access::ReadOnly));
     let key = attachments.register(
         volume,
-        ClientConnection { needs, only_reads: true, ..ClientConnection::new(client, session, false) },
+        ClientConnection { needs, serves, only_reads: true, ..ClientConnection::new(client, session, false) },
     );
     let key = key.ok_or_else(|| ExportRefusal::Unknown("the volume is gone".into()))?;
     let grant = Grant { read_only: Some(why), ..Grant::default() };
@@ -434,6 +448,7 @@ impl Ticket {
             grant,
             write_request,
             snapshot: None,
+            spares: None,
             changes: Vec::new(),
             end: CloseReason::Client,
         }
@@ -478,6 +493,10 @@ fn judge(
         if let Some(why) = named.and_then(|mine| record.outlived(&client, mine)) {
             return Err(Turned::Away(ExportRefusal::Tenure(why)));
         }
+        let returns = tenure.is_some() || connected.holds(&client);
+        if let Some(why) = mirror_bars(state, record, &client, returns) {
+            return Err(Turned::Held(WaitReply { why, reader: can_wait.then_some(client), at_once: true }));
+        }
         let now = Instant::now();
         if let Some(why) = connected.refusal(record, &client, now) {
             let may_read = can_wait && connected.pause(record, &client, now).is_none();
@@ -491,6 +510,15 @@ fn judge(
         let holds = !can_wait || comes_back || is_known_writer(state, record, &client, applicant);
         Ok((client, tenure, holds))
     })
+}
+
+/// Why the volume's mirror does not let `client` write. `returns`: the client is connected, or its device was. A
+/// superseded site asks for that, because an attachment may be on record from before the disaster.
+fn mirror_bars(state: &ClusterState, record: &VolumeRecord, client: &str, returns: bool) -> Option<String> {
+    let role = state.mirror_of(record.id)?.1.role;
+    let stays =
+        record.holder() == Some(client) && role.keeps_writers() && (returns || role != Role::Superseded);
+    state.mirror_bars(record.id).filter(|_| !stays)
 }
 
 /// True if the client was the last to write to the volume, or has a client certificate. Such a client is attached at
@@ -600,7 +628,7 @@ async fn try_claim(attachments: &Attachments, volume: VolumeId, key: ClientKey) 
         )));
     }
     let refusal = attachments.of(volume, |connected| connected.refusal(record, &client, Instant::now()));
-    refusal.map_or(Ok(()), |why| Err(held(why)))?;
+    refusal.or_else(|| mirror_bars(&state, record, &client, true)).map_or(Ok(()), |why| Err(held(why)))?;
     settle_on(attachments, record, &client, None, true).await?;
     let may = attachments.of(volume, |connected| {
         // Read the state with the lock held, so that any later change of the state finds this connection as a writer.

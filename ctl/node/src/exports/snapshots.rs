@@ -41,7 +41,10 @@ pub(super) fn open(
         }
     };
     let points = VolumeSnapshots::of(&volume.name, 0, &inventory);
-    let snapshot = points.snapshot(name).map_err(|refusal| ExportRefusal::Unknown(refusal.text))?;
+    // A mirror reads the changed blocks of its transient point.
+    let is_transient = inventory.points.iter().any(|listed| listed.is_transient && listed.point.name == name);
+    let snapshot = if is_transient { points.point(name) } else { points.snapshot(name) };
+    let snapshot = snapshot.map_err(|refusal| ExportRefusal::Unknown(refusal.text))?;
     let older = points.points.iter().take_while(|point| point.id != snapshot.id);
     let info =
         SnapshotInfo { id: snapshot.id, older: older.map(|point| (point.name.clone(), point.id)).collect() };

@@ -90,7 +90,7 @@ pub(crate) async fn accept(
         }
         (About::Node, Some(name)) => drop(find_node(&state, name)?),
         (About::Volume | About::Replica, Some(name)) => drop(find_volume(&state, name)?),
-        (About::Service, Some(_)) => {}
+        (About::Service | About::Mirror, Some(_)) => {}
     }
     let name = subject.unwrap_or_default();
     let risk = state.finding_key(kind, name, None);

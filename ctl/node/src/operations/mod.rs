@@ -13,6 +13,7 @@ pub(crate) mod history;
 pub(crate) mod lease;
 pub(crate) mod log;
 pub(crate) mod maintenance;
+pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod notify;
 mod outcome;
@@ -54,6 +55,8 @@ pub(crate) struct Operations {
     reservations: volume::reservation::Reservations,
     preparations: volume::snapshot_space::Preparations,
     holds: snapshot::Holds,
+    links: mirror::Links,
+    paged_changes: mirror::PagedChanges,
     attachments: Arc<Attachments>,
     notifier: Arc<Notifier>,
     foresight: status::foresight::Foresight,
@@ -82,6 +85,8 @@ impl Operations {
             reservations: volume::reservation::Reservations::default(),
             preparations: volume::snapshot_space::Preparations::default(),
             holds: snapshot::Holds::default(),
+            links: mirror::Links::default(),
+            paged_changes: mirror::PagedChanges::default(),
             attachments: Arc::clone(attachments),
             notifier: Arc::clone(notifier),
             foresight: status::foresight::Foresight::default(),
@@ -110,6 +115,7 @@ impl Operations {
             refusals: self.trust.refusals.counts(),
             routes: self.cluster.paths.views(),
             has_lease: Some(self.cluster.has_lease()),
+            links: self.links.reports(&self.state()),
             verified: self.verifications.summaries(),
         }
     }

@@ -7,6 +7,7 @@
 
 pub(crate) mod foresight;
 pub(crate) mod merge;
+mod mirrors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

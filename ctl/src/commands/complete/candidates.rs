@@ -98,6 +98,7 @@ fn takes(path: &str, arg: &Arg) -> Option<Takes> {
         (_, "VOLUME|DEVICE") => Names::Mapped,
         (_, "NODE" | "NODES" | "REPLICAS") => Names::Nodes,
         (_, "POOL") => Names::Pools,
+        (_, "MIRROR") => Names::Mirrors,
         (_, "SERVICE") => Names::Services,
         (_, "NAME") if path.starts_with("service ") => Names::Services,
         (_, "CLIENT") if arg.get_value_hint() == ValueHint::Hostname => Names::Attached,

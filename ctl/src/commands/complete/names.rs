@@ -19,6 +19,7 @@ pub(super) enum Names {
     Nodes,
     Pools,
     Services,
+    Mirrors,
     /// Clients that have a certificate.
     Clients,
     /// Client hosts that a volume is attached to.
@@ -49,6 +50,7 @@ impl Names {
             Self::Nodes => (Request::Status(request::Status {}), "/nodes", "name"),
             Self::Attached => (Request::Status(request::Status {}), "/volumes", "attached"),
             Self::Services => (Request::Status(request::Status {}), "/services", "name"),
+            Self::Mirrors => (Request::Status(request::Status {}), "/mirrors", "name"),
             Self::Clients => (Request::Clients(request::Clients {}), "", "name"),
             Self::Pools => {
                 let nodes =

@@ -6,7 +6,7 @@ mod create;
 mod delete;
 mod demote;
 mod detach;
-mod from_snapshot;
+pub(crate) mod from_snapshot;
 mod list;
 mod move_to;
 mod on;

@@ -19,7 +19,7 @@ use blkrepl_api::request::Verify;
 use blkrepl_api::storage::{Room, StorageView};
 use blkrepl_cluster::pools::Backing;
 use blkrepl_cluster::{NodeAddrs, StoreId};
-use blkrepl_core::types::{LogIndex, Member, NodeId, VolumeId};
+use blkrepl_core::types::{LineageId, LogIndex, Member, NodeId, VolumeId};
 use blkrepl_disks::drbd::{Parting, Side};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
@@ -355,6 +355,20 @@ calls! {
         refusal: InSnapshot,
     }
 
+    /// To the primary: once your state has reached the log index `known`, report the lineage, the size and the points.
+    MirrorPoints { volume: VolumeId, known: LogIndex } -> (LineageId, u64, Inventory) {
+        call: [NodeCall::Snapshot(volume, SnapshotCall::Points(known))],
+        answer: |(lineage, size, points)| [NodeAnswer::Snapshot(Ok(SnapshotAnswer::Points(lineage, size, points)))],
+        refusal: InSnapshot,
+    }
+    /// To the primary: encode the changes between two points in base64, from the block `from` on, and name the block at
+    /// which the next call has to go on. `asker` is random, and the same in all these calls.
+    MirrorChanges { volume: VolumeId, asker: u128, since: PointId, until: Option<PointId>, from: u64 }
+        -> (String, Option<u64>) {
+        call: [NodeCall::Snapshot(volume, SnapshotCall::Pages { asker, since, until, from })],
+        answer: |(pages, next)| [NodeAnswer::Snapshot(Ok(SnapshotAnswer::Pages(pages, next)))],
+        refusal: InSnapshot,
+    }
     /// Report whether your replica is on a device, and when it was last written.
     HowStored { volume: VolumeId } -> Stored {
         call: [NodeCall::Stored(volume)],

@@ -7,7 +7,7 @@ use blkrepl_core::types::{Fingerprint, Growth, Incarnation, Member, Reign, Store
 use blkrepl_disks::drbd::DiskOwner;
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::store::StoreRoom;
-use blkrepl_snapshots::{NewPoint, PointId};
+use blkrepl_snapshots::{NewPoint, Origin, PointId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::reports::OwnReplicas;
@@ -37,6 +37,12 @@ pub(crate) enum SnapshotStep {
     Release { id: PointId, attempt: u128 },
     /// Delete a point, or only its content.
     Delete { id: PointId, keep_bookmark: bool },
+    /// The same, unless the point is no longer a mirror's.
+    Discard { id: PointId, keep_bookmark: bool },
+    /// Give a point another name and origin.
+    Rename { id: PointId, name: String, origin: Origin },
+    /// Record a rollback to a mirror's recovery point, for the promotion or deletion in this era.
+    Recover { id: PointId, era: u64 },
     /// Fail if a client stands in the way of a rollback.
     CheckUnused,
     /// Record a rollback to this snapshot.

@@ -10,7 +10,7 @@ use blkrepl_api::storage::{Room, StorageView};
 use blkrepl_api::{Refusal, RefusalBody};
 use blkrepl_cluster::pools::Backing;
 use blkrepl_cluster::{NodeAddrs, StoreId};
-use blkrepl_core::types::{LogIndex, Member, NodeId, VolumeId};
+use blkrepl_core::types::{LineageId, LogIndex, Member, NodeId, VolumeId};
 use blkrepl_disks::drbd::{Parting, Side};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
@@ -168,12 +168,16 @@ pub(crate) enum SnapshotCall {
     Inventory,
     Changes(PointId),
     Change(SnapshotStep),
+    Points(LogIndex),
+    Pages { asker: u128, since: PointId, until: Option<PointId>, from: u64 },
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum SnapshotAnswer {
     Inventory(Inventory),
     Bytes(u64),
+    Points(LineageId, u64, Inventory),
+    Pages(String, Option<u64>),
     Done,
 }
 

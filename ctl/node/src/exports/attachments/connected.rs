@@ -79,6 +79,16 @@ pub(super) struct ClientConnection {
     pub(super) revoked: bool,
     /// The key of the client's certificate, and the access that this key must be allowed.
     pub(super) needs: Option<(Fingerprint, Access)>,
+    pub(super) serves: Serves,
+}
+
+/// What a connection serves.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Serves {
+    Live,
+    Snapshot,
+    /// The live volume of a standby, to the mirror's session with this number.
+    Mirror(u64),
 }
 
 impl ClientConnection {
@@ -93,13 +103,23 @@ impl ClientConnection {
             outdated: false,
             revoked: false,
             needs: None,
+            serves: Serves::Live,
         }
     }
 
-    /// True if the connection has no certificate, or its certificate still allows the access that it was admitted for.
+    /// True if the connection has no certificate, or its certificate still allows the access that it was admitted for,
+    /// and if the volume's role in a mirror allows the connection.
     pub(super) fn is_allowed(&self, state: &ClusterState, volume: VolumeId) -> bool {
         let access = |key| state.security.as_ref()?.access(key, volume);
-        self.needs.is_none_or(|(key, needed)| access(key) >= Some(needed))
+        let mirror = state.mirror_of(volume).map(|(_, mirror)| mirror);
+        let fits_role = match self.serves {
+            Serves::Live => {
+                mirror.is_none_or(|m| !m.role.is_standby() && (!self.writes || m.role.keeps_writers()))
+            }
+            Serves::Snapshot => true,
+            Serves::Mirror(session) => mirror.is_some_and(|mirror| mirror.admits_session(session)),
+        };
+        fits_role && self.needs.is_none_or(|(key, needed)| access(key) >= Some(needed))
     }
 
     /// True if a writing client session must reconnect to learn the volume's current tenure. Otherwise its device would

@@ -5,13 +5,11 @@ use std::sync::Arc;
 
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::VolumeRecord;
+use blkrepl_cluster::mirrors::ROLLBACK_CLIENT;
 use blkrepl_core::types::VolumeId;
 use tokio::time::Instant;
 
 use super::{Attachments, HOLDER_INTERVAL, HOLDER_TIMEOUT, attach_op, change, detach};
-
-/// The name under which a rollback is attached. The name of a client host has no blank.
-const ROLLBACK: &str = "a rollback";
 
 /// Fails if a client host may write to a volume that is served here, or may come back to write.
 pub(crate) async fn check_unused(attachments: &Attachments, volume: VolumeId) -> Result<(), Refusal> {
@@ -37,14 +35,15 @@ pub(crate) async fn in_new_tenure(
     let gate = attachments.of(volume, |connected| Arc::clone(&connected.gate));
     let _turn = gate.lock().await;
     let uncertain = |refusal: Refusal| RefusalKind::Uncertain.with(refusal.text);
+    attachments.follow(&attachments.cluster.state());
     let record = unused(attachments, volume)?;
     if let Some(left) = &record.attached {
         detach(attachments, &record, left).await.map_err(uncertain)?;
     }
-    let attach = attach_op(&record, ROLLBACK, attachments.cluster.me(), None, true);
+    let attach = attach_op(&record, ROLLBACK_CLIENT, attachments.cluster.me(), None, true);
     let attached = change(attachments, attach).await;
     // From here on the attachment stands in nobody's way, whether or not it was made and whether or not it ends below.
-    attachments.of(volume, |connected| connected.never_came(ROLLBACK, Instant::now()));
+    attachments.of(volume, |connected| connected.never_came(ROLLBACK_CLIENT, Instant::now()));
     attached.map_err(uncertain)?;
     if let Some(own) = &unused(attachments, volume)?.attached {
         detach(attachments, &record, own).await.map_err(uncertain)?;
@@ -58,7 +57,7 @@ fn unused(attachments: &Attachments, volume: VolumeId) -> Result<VolumeRecord, R
     let record = state.volumes.get(&volume).filter(|v| v.primary == Some(attachments.cluster.me()));
     let record = record.ok_or_else(|| RefusalKind::Unreachable.with("the volume's primary has changed"))?;
     let user = attachments.of(volume, |connected| {
-        let stays = |holder: &&str| *holder != ROLLBACK && !connected.is_over(holder, Instant::now());
+        let stays = |holder: &&str| *holder != ROLLBACK_CLIENT && !connected.is_over(holder, Instant::now());
         record.holder().filter(stays).or(connected.users().next()).map(str::to_owned)
     });
     let name = &record.name;

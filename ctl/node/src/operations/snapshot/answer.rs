@@ -5,11 +5,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_cluster::mirrors::RecoveryPoint;
 use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, VolumeId};
 use blkrepl_host::task;
-use blkrepl_snapshots::{Answer, Command, Inventory, PointId, SnapshotError};
+use blkrepl_snapshots::{Answer, Command, Inventory, Origin, PointId, SnapshotError};
 use tokio::sync::oneshot;
 
+use super::standby::mirror_point_name;
 use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::calls::{self, Handler};
 use crate::exports::attachments::rollback;
@@ -73,16 +75,51 @@ impl Handler<calls::SnapshotChange> for Operations {
             SnapshotStep::Cut { .. } => return Err(refusal(self, volume, &SnapshotError::Lapsed)),
             SnapshotStep::Release { id, attempt } if self.holds.end(volume, attempt) => Command::Release(id),
             SnapshotStep::Release { .. } => return Ok(()),
-            SnapshotStep::Delete { id, keep_bookmark } => Command::Delete { id, keep_bookmark },
+            SnapshotStep::Delete { id, keep_bookmark } => {
+                match recovery_of(self, volume).filter(|at| at.point == id) {
+                    // A snapshot that is also the recovery point of a mirror goes back to the mirror.
+                    Some(at) => {
+                        Command::Rename { id, name: mirror_point_name(id, at.time), origin: Origin::Mirror }
+                    }
+                    None => Command::Delete { id, keep_bookmark },
+                }
+            }
+            SnapshotStep::Discard { id, keep_bookmark } => Command::Discard { id, keep_bookmark },
+            SnapshotStep::Rename { id, name, origin } => Command::Rename { id, name, origin },
             SnapshotStep::CheckUnused => return rollback::check_unused(&self.attachments, volume).await,
-            SnapshotStep::Rollback(id) => return begin_rollback(self, volume, id).await,
+            SnapshotStep::Rollback(id) => return begin_rollback(self, volume, id, None).await,
+            SnapshotStep::Recover { id, era } => return begin_rollback(self, volume, id, Some(era)).await,
         };
         command(self, volume, asked).await.map(drop)
     }
 }
 
-async fn begin_rollback(ops: &Operations, volume: VolumeId, id: PointId) -> Result<(), Refusal> {
-    let begin = async { command(ops, volume, Command::Rollback(id)).await.map(drop) };
+fn recovery_of(ops: &Operations, volume: VolumeId) -> Option<RecoveryPoint> {
+    ops.state().mirror_of(volume)?.1.recovery
+}
+
+/// Records a rollback for an operator or, with `era`, for a mirror's promotion. The new tenure is committed first, so
+/// the mirror's role is known as it is now, and no client is admitted in between.
+async fn begin_rollback(
+    ops: &Operations,
+    volume: VolumeId,
+    id: PointId,
+    era: Option<u64>,
+) -> Result<(), Refusal> {
+    let check = || {
+        let state = ops.state();
+        let is_due = |era| state.mirror_of(volume).is_some_and(|(_, mirror)| mirror.awaits_rollback(era, id));
+        match era {
+            None => state.mirror_bars(volume).map_or(Ok(()), |why| Err(RefusalKind::InUse.with(why))),
+            Some(era) if is_due(era) => Ok(()),
+            Some(_) => Err(Refusal::failed("the mirror's role has changed")),
+        }
+    };
+    check()?;
+    let begin = async {
+        check()?;
+        command(ops, volume, Command::Rollback(id)).await.map(drop)
+    };
     // A rollback that is under way admits no client, and has its tenure.
     if list(ops, volume).await?.rollback.is_some() {
         return begin.await;
@@ -90,14 +127,14 @@ async fn begin_rollback(ops: &Operations, volume: VolumeId, id: PointId) -> Resu
     rollback::in_new_tenure(&ops.attachments, volume, begin).await
 }
 
-async fn list(ops: &Operations, volume: VolumeId) -> Result<Arc<Inventory>, Refusal> {
+pub(crate) async fn list(ops: &Operations, volume: VolumeId) -> Result<Arc<Inventory>, Refusal> {
     match command(ops, volume, Command::List).await? {
         Answer::Inventory(inventory) => Ok(inventory),
         _ => Err("the volume has not answered with its snapshots".into()),
     }
 }
 
-async fn command(ops: &Operations, volume: VolumeId, command: Command) -> Result<Answer, Refusal> {
+pub(crate) async fn command(ops: &Operations, volume: VolumeId, command: Command) -> Result<Answer, Refusal> {
     let Some(handle) = ops.volumes.handle(volume).filter(|handle| handle.status().serving) else {
         return Err(refusal(ops, volume, &SnapshotError::NoStore));
     };

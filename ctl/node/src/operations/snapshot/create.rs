@@ -17,6 +17,7 @@ use super::find_volumes;
 use super::freeze::{frozen, parts};
 use super::list::snapshots_of;
 use super::primary::{FAILOVER_TIMEOUT, RETRY_INTERVAL, may_pass};
+use super::standby::keep_recovery;
 use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
 use crate::operations::outcome::done;
@@ -29,6 +30,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> Result<Done, Refusal> {
     let state = ops.state();
     let volumes = find_volumes(&state, &request.volumes, &request.name)?;
+    if request.origin == Origin::Mirror {
+        return Err(Refusal::invalid("only a mirror makes points of the origin `mirror`"));
+    }
+    let mut mirrors = volumes.iter().filter_map(|volume| state.mirror_of(volume.id));
+    if let Some((name, _)) = mirrors.find(|(_, mirror)| mirror.role.is_standby()) {
+        return keep_recovery(ops, name, &volumes, request).await;
+    }
     if request.freeze {
         // Refuse before any space is reserved.
         parts(&state, &volumes, &request.name)?;
@@ -41,7 +49,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> R
     let state = ops.state();
     let volumes = find_volumes(&state, &request.volumes, &request.name)?;
     let id = request.id.map_or_else(|| random_id().map(PointId), Ok).map_err(Refusal::failed)?;
-    let hook_failure = make(ops, &volumes, request, id).await?;
+    let hook_failure = make(ops, &volumes, request, id, None).await?;
     let kind = if request.bookmark { "bookmark" } else { "snapshot" };
     let text = format!("made {kind} {}@{}", request.volumes.join(","), request.name);
     // A schedule would push all other events out of the ring.
@@ -59,7 +67,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> R
 
 /// Reserves snapshot space for the volumes that have none. Returns a line for each of them, and whether the request
 /// must be repeated because a reservation goes on.
-pub(super) async fn reserve_missing_space(
+pub(crate) async fn reserve_missing_space(
     ops: &Arc<Operations>,
     volumes: &[&VolumeRecord],
 ) -> Result<(Vec<String>, bool), Refusal> {
@@ -76,11 +84,12 @@ pub(super) async fn reserve_missing_space(
 
 /// Makes attempts until all volumes have the point. After a failure none has it, or the refusal says otherwise.
 /// Returns the failure of a hook that ran after the point was made.
-async fn make(
+pub(crate) async fn make(
     ops: &Arc<Operations>,
     volumes: &[&VolumeRecord],
     request: &SnapshotCreate,
     id: PointId,
+    transient_since: Option<PointId>,
 ) -> Result<Option<Refusal>, Refusal> {
     let (give_up, mut pause) = (Instant::now() + FAILOVER_TIMEOUT, RETRY_INTERVAL);
     loop {
@@ -98,7 +107,7 @@ async fn make(
             origin: request.origin,
             group: u16::try_from(volumes.len()).map_err(Refusal::invalid)?,
             keeps_content: !request.bookmark,
-            transient_since: None,
+            transient_since,
         };
         let cut = cut(&ops.cluster, volumes, &point);
         let made = if request.freeze {

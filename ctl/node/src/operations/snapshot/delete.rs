@@ -35,6 +35,12 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &SnapshotDelete) -> R
     }
     check_one_instant(&points)?;
     let point = points.first().map_or_else(|| all[0].point(name), |&(_, point)| Ok(point))?;
+    if point.origin == Origin::Mirror {
+        let taken = having.iter().try_for_each(|volume| state.check_not_mirrored(volume.id));
+        taken.map_err(|why| {
+            RefusalKind::InUse.with(format!("the mirror needs {name}, and deletes it by itself: {why}"))
+        })?;
+    }
     let label = format!("{}@{name}", Vec::from_iter(points.iter().map(|(volume, _)| *volume)).join(","));
     let freed = bytes(points.iter().map(|(_, point)| point.own_bytes).sum());
     if dry_run {

@@ -18,7 +18,7 @@ use crate::operations::Operations;
 const GROUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The points of a volume, from its primary. Waits for a failover. A volume without snapshot space has none.
-pub(super) async fn inventory(ops: &Arc<Operations>, volume: &VolumeRecord) -> Result<Inventory, Refusal> {
+pub(crate) async fn inventory(ops: &Arc<Operations>, volume: &VolumeRecord) -> Result<Inventory, Refusal> {
     if volume.geometry.store().is_none() {
         return Ok(Inventory::default());
     }
@@ -69,9 +69,9 @@ pub(crate) async fn list(ops: &Arc<Operations>, only: Option<&str>) -> Result<Sn
     Ok(view)
 }
 
-async fn gather(ops: &Operations, volumes: &[&VolumeRecord], patience: Duration) -> SnapshotsView {
+async fn gather(ops: &Operations, volumes: &[&VolumeRecord], timeout: Duration) -> SnapshotsView {
     let answers =
-        call_each(&ops.cluster, volumes, patience, |volume| calls::SnapshotInventory { volume }).await;
+        call_each(&ops.cluster, volumes, timeout, |volume| calls::SnapshotInventory { volume }).await;
     let mut view = SnapshotsView::default();
     for (volume, answer) in volumes.iter().zip(answers) {
         match answer {
@@ -93,7 +93,7 @@ pub(crate) async fn changed(
     Ok(ChangedView { bytes: written_since(ops, volume, since).await? })
 }
 
-pub(super) async fn written_since(
+pub(crate) async fn written_since(
     ops: &Operations,
     volume: &VolumeRecord,
     since: PointId,

@@ -9,32 +9,34 @@ use blkrepl_core::types::VolumeId;
 use blkrepl_host::task;
 
 use crate::cluster::Cluster;
-use crate::cluster::calls::Call;
+use crate::cluster::calls::payload::SnapshotStep;
+use crate::cluster::calls::{self, Call};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
+use crate::operations::Operations;
 
 /// How long a step of an operation is repeated while a volume's primary changes or is busy. Three such steps fit into
 /// the time for which a client waits.
-pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause between two tries.
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// True if another try may succeed without an operator's help.
 pub(super) fn may_pass(refusal: &Refusal) -> bool {
     matches!(refusal.kind, RefusalKind::Unreachable | RefusalKind::Uncertain | RefusalKind::NotInSync)
 }
 
-/// Calls the primary of each volume at the same time, and repeats a call for up to `patience` while its failure [may
+/// Calls the primary of each volume at the same time, and repeats a call for up to `timeout` while its failure [may
 /// pass](may_pass). The results are in the order of the volumes.
 pub(super) async fn call_each<C: Call + Clone + Sync>(
     cluster: &Arc<Cluster>,
     volumes: &[&VolumeRecord],
-    patience: Duration,
+    timeout: Duration,
     call_of: impl Fn(VolumeId) -> C,
 ) -> Vec<Result<C::Answer, Refusal>> {
     let mut tasks = Vec::new();
     for volume in volumes {
         let (cluster, id, made) = (Arc::clone(cluster), volume.id, call_of(volume.id));
-        tasks.push(task::spawn(async move { call(&cluster, id, patience, made).await }));
+        tasks.push(task::spawn(async move { call(&cluster, id, timeout, made).await }));
     }
     let mut results = Vec::new();
     for task in tasks {
@@ -43,14 +45,25 @@ pub(super) async fn call_each<C: Call + Clone + Sync>(
     results
 }
 
+/// Takes a step in all volumes, and waits for a failover.
+pub(crate) async fn on_all(
+    ops: &Operations,
+    volumes: &[&VolumeRecord],
+    step: SnapshotStep,
+) -> Result<(), Refusal> {
+    let call_of = |volume| calls::SnapshotChange { volume, step: step.clone() };
+    let results = call_each(&ops.cluster, volumes, FAILOVER_TIMEOUT, call_of).await;
+    Refusal::of_all(&Vec::from_iter(results.into_iter().filter_map(Result::err))).map_or(Ok(()), Err)
+}
+
 /// As [`call_each`], for one volume.
-pub(super) async fn call<C: Call + Clone + Sync>(
+pub(crate) async fn call<C: Call + Clone + Sync>(
     cluster: &Cluster,
     volume: VolumeId,
-    patience: Duration,
+    timeout: Duration,
     call: C,
 ) -> Result<C::Answer, Refusal> {
-    let give_up = Instant::now() + patience;
+    let give_up = Instant::now() + timeout;
     loop {
         let refusal = match call_once(cluster, volume, call.clone()).await {
             Err(refusal) if may_pass(&refusal) && Instant::now() < give_up => refusal,

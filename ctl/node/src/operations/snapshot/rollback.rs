@@ -9,13 +9,12 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointKind, PointView, VolumeSnapshots, check_one_instant, text};
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::service::base_name;
-use blkrepl_cluster::{ClusterState, VolumeRecord};
 
 use super::find_volumes;
 use super::list::{snapshots_of, written_since};
-use super::primary::{FAILOVER_TIMEOUT, call_each};
-use crate::cluster::calls;
+use super::primary::on_all;
 use crate::cluster::calls::payload::SnapshotStep;
 use crate::events::NewEvent;
 use crate::operations::Operations;
@@ -25,6 +24,9 @@ use crate::operations::outcome::done;
 pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) -> Result<Done, Refusal> {
     let state = ops.state();
     let volumes = find_volumes(&state, &request.volumes, &request.name)?;
+    if let Some(why) = volumes.iter().find_map(|volume| state.mirror_bars(volume.id)) {
+        return Err(RefusalKind::InUse.with(why));
+    }
     let all = snapshots_of(ops, &volumes).await?;
     let (mut targets, mut to_begin) = (Vec::new(), Vec::new());
     for (&volume, snapshots) in volumes.iter().zip(&all) {
@@ -73,12 +75,6 @@ pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) 
         ops.events.record(Some(&snapshots.volume), NewEvent::new(EventKind::RollbackStarted, line.clone()));
     }
     Ok(done(&ops.cluster, volumes[0].id, lines.join("\n")))
-}
-
-async fn on_all(ops: &Operations, volumes: &[&VolumeRecord], step: SnapshotStep) -> Result<(), Refusal> {
-    let call_of = |volume| calls::SnapshotChange { volume, step: step.clone() };
-    let results = call_each(&ops.cluster, volumes, FAILOVER_TIMEOUT, call_of).await;
-    Refusal::of_all(&Vec::from_iter(results.into_iter().filter_map(Result::err))).map_or(Ok(()), Err)
 }
 
 /// Fails if a service uses the volume, or may start to at any moment.

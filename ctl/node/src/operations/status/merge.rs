@@ -19,6 +19,7 @@ use blkrepl_cluster::{ClusterState, NodeRecord, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, PeerStatus, ReplicaState, ReplicaStatus, Role};
 use blkrepl_disks::pool::SitedReplica;
 
+use super::mirrors;
 use crate::cluster::reports::OwnReplicas;
 
 /// The input of one `status` reply: the cluster state and the nodes' reports.
@@ -57,6 +58,7 @@ impl Gathered<'_> {
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),
             volumes,
             services: ServiceView::all(self.state),
+            mirrors: mirrors::all(self.state, &self.answers, self.now),
             maintenance: self.state.services.maintenance,
             missing: Vec::new(),
             health: None,

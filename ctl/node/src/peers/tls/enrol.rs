@@ -15,6 +15,7 @@ use blkrepl_cluster::security::Owner;
 use blkrepl_cluster::{NodeAddrs, StoreId};
 use blkrepl_core::types::{Fingerprint, NodeId};
 use blkrepl_host::task;
+use blkrepl_mirror::Knock;
 use blkrepl_raft::join::Token;
 use blkrepl_raft::{names, removed};
 use blkrepl_tls::{Expect, Identity, Key, Purpose, TlsStream};
@@ -60,6 +61,8 @@ pub enum EnrolRequest {
     Members,
     /// Like `Members`, from the vote-only node with this id. The answer says so if that node was removed.
     MembersFor(NodeId),
+    /// Opens a session of a mirror, from a node of another cluster. The protocol of mirrors answers.
+    Mirror(Knock),
 }
 
 /// The answer to an [`EnrolRequest`]. It holds the authority's key, so it has no `Debug`.
@@ -94,6 +97,19 @@ pub(crate) struct EnrollingNode {
     key: Fingerprint,
     from: SocketAddr,
     question: EnrolRequest,
+}
+
+/// A TLS connection from a node of another cluster, which has knocked for a mirror.
+pub(crate) struct FarCaller {
+    pub stream: TlsStream<TcpStream>,
+    /// The key that the node has shown.
+    pub key: Fingerprint,
+    pub knock: Knock,
+}
+
+/// Says on a new connection to another cluster which mirror it is for.
+pub(crate) async fn knock(stream: &mut TlsStream<TcpStream>, knock: Knock) -> std::io::Result<()> {
+    write_line(stream, &EnrolRequest::Mirror(knock)).await
 }
 
 /// Peeks at the stream: true if a line of JSON comes next, rather than a frame of the control plane.
@@ -133,15 +149,21 @@ pub(super) async fn hear(
 }
 
 /// Answers applicants until the task is dropped. `admit` lets a node with a token into the cluster, and returns a note
-/// for its operator.
+/// for its operator. The connections for mirrors are passed on to `callers`.
 pub(crate) async fn serve<F: Future<Output = Result<String, Refusal>> + Send>(
     cluster: Arc<Cluster>,
     trust: Arc<Trust>,
     mut applicants: mpsc::Receiver<EnrollingNode>,
+    callers: mpsc::Sender<FarCaller>,
     admit: impl FnOnce(Newcomer) -> F + Clone + Send + 'static,
 ) {
     let mut answering = JoinSet::new();
     while let Some(EnrollingNode { mut stream, key, from, question }) = applicants.recv().await {
+        if let EnrolRequest::Mirror(knock) = question {
+            // If the queue is full, the far site dials again.
+            let _crowded = callers.try_send(FarCaller { stream: stream.into_inner(), key, knock });
+            continue;
+        }
         while answering.try_join_next().is_some() {}
         if answering.len() >= APPLICANTS_MAX {
             answering.join_next().await;
@@ -176,6 +198,7 @@ async fn answer<F: Future<Output = Result<String, Refusal>>>(
             return Err(RefusalKind::NotFound.with(removed(id)));
         }
         EnrolRequest::Members | EnrolRequest::MembersFor(_) => String::new(),
+        EnrolRequest::Mirror(_) => return Err(Refusal::invalid("this is no question about members")),
     };
     let is_member = |members: &Members| matches!(members.security.owner(key), Some(Owner::Node(_)));
     let Some(members) = trust.members().filter(is_member) else {
@@ -263,6 +286,11 @@ impl Trust {
     pub(crate) async fn key(&self) -> anyhow::Result<Key> {
         let files = self.files.clone();
         task::spawn_blocking(move || files.key()).await?
+    }
+
+    /// An identity that shows this node's key without a certificate, for another cluster.
+    pub(crate) fn bare_identity(&self) -> anyhow::Result<Identity> {
+        Ok(Identity::bare(&self.held().context("this node has no key")?.key)?)
     }
 
     /// Asks the nodes that `is_asked` selects for their list of members, in parallel. Each node is tried at its

@@ -1,0 +1,249 @@
+//! Mirrors, as the status shows them, and their texts.
+
+use blkrepl_cluster::mirrors::Role;
+use blkrepl_snapshots::PointId;
+use serde::{Deserialize, Serialize};
+
+use crate::size::bytes;
+use crate::status::word;
+use crate::table::table;
+use crate::time::span;
+use crate::verify::date;
+
+/// One mirror, as this site sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorView {
+    /// Its name.
+    pub name: String,
+    /// The names of its volumes at this site.
+    pub volumes: Vec<String>,
+    /// This site's role.
+    pub role: MirrorRole,
+    /// The far site's role at the last contact; `null` if no running node has had one.
+    pub far_role: Option<MirrorRole>,
+    /// The names of the far site's nodes that carry the link; empty until a site has joined.
+    pub far_nodes: Vec<String>,
+    /// The addresses at which this site dials the far site; empty if the far site dials.
+    pub dials: Vec<String>,
+    /// The seconds from one pass to the next.
+    pub every_s: u64,
+    /// The age of the recovery point above which the mirror is behind, in seconds.
+    pub alert_after_s: u64,
+    /// The most bytes per second; `null`: no limit.
+    pub rate: Option<u64>,
+    /// An operator has paused the mirror.
+    pub is_paused: bool,
+    /// The last whole state at the standby, whichever site that is; `null` while there is none.
+    pub recovery: Option<RecoveryView>,
+    /// The bytes that the source had changed since then, at the last contact; `null` if that is not known.
+    pub unsent_bytes: Option<u64>,
+    /// The pass that is under way.
+    pub pass: Option<PassView>,
+    /// The connection between the sites.
+    pub link: LinkView,
+    /// Why the standby has no room for the pass.
+    pub blocked: Option<String>,
+    /// Why the last pass or change of role has failed, or what the change of role waits for.
+    pub trouble: Option<String>,
+}
+
+/// What a site does with the volumes of a mirror.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MirrorRole {
+    /// It admits writers, and sends their changes.
+    Source,
+    /// It receives, and admits no client.
+    Standby,
+    /// A source in a switch: it stops its services, and sends the rest.
+    Leaving,
+    /// It has ended its part of a switch, and waits for the far site to take over.
+    HandedOver,
+    /// It returns to its recovery point, and then is the source.
+    Promoting,
+    /// It was the source, and has learned that the far site was promoted.
+    Superseded,
+    /// A superseded site that stops its services, and then is the standby.
+    Yielding,
+    /// It returns to its recovery point, and then forgets the mirror.
+    Deleting,
+}
+
+/// A state that all volumes of a mirror had at one instant.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryView {
+    /// That instant, in seconds since 1970.
+    pub time: u64,
+    /// The seconds since then.
+    pub age_s: u64,
+    /// The id of its snapshot; `null` at the source.
+    pub snapshot: Option<PointId>,
+    /// It is the state that this site gave up when it began to follow, and none of the present source.
+    pub is_given_up: bool,
+}
+
+/// How far a pass has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PassView {
+    /// The bytes of the volumes that are sent, or found to be equal.
+    pub done_bytes: u64,
+    /// The bytes that were left when the present connection took the pass up.
+    pub total_bytes: u64,
+}
+
+/// The connection between the sites of a mirror.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkView {
+    /// The node of this site that has the connection; `null` while there is none.
+    pub node: Option<String>,
+    /// The seconds since the far site was last heard; `null` if it never was.
+    pub silent_s: Option<u64>,
+    /// Why there is no connection, if that is known.
+    pub failure: Option<String>,
+    /// TCP's congestion control on the connection, such as `bbr`.
+    pub congestion: Option<String>,
+    /// The bytes that this site's running nodes have sent since they started, without TLS's and TCP's own.
+    pub sent_bytes: u64,
+    /// The same of the bytes that they have received.
+    pub received_bytes: u64,
+    /// The passes that have ended since then.
+    pub passes: u64,
+}
+
+/// The reply to `mirror token`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorInvited {
+    /// The mirror's name.
+    pub mirror: String,
+    /// The token, for `blkrepl mirror join`.
+    pub token: String,
+    /// Seconds until the token expires.
+    pub expires_s: u64,
+}
+
+impl From<Role> for MirrorRole {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Source => Self::Source,
+            Role::Leaving { .. } => Self::Leaving,
+            Role::Superseded => Self::Superseded,
+            Role::Yielding { .. } => Self::Yielding,
+            Role::Standby { has_handed: false } => Self::Standby,
+            Role::Standby { has_handed: true } => Self::HandedOver,
+            Role::Promoting => Self::Promoting,
+            Role::Dissolving => Self::Deleting,
+        }
+    }
+}
+
+impl MirrorRole {
+    /// The role in a text, such as `handed over`.
+    pub fn words(self) -> String {
+        word(self).replace('_', " ")
+    }
+
+    /// True of a role that ends by itself.
+    pub fn is_passing(self) -> bool {
+        !matches!(self, Self::Source | Self::Standby | Self::Superseded)
+    }
+}
+
+impl PassView {
+    /// Such as "120 MiB of 2 GiB".
+    pub fn words(&self) -> String {
+        format!("{} of {}", bytes(self.done_bytes), bytes(self.total_bytes))
+    }
+}
+
+impl MirrorView {
+    /// The age in seconds of the newest state of the source that the standby has whole.
+    pub fn age_s(&self) -> Option<u64> {
+        self.recovery.as_ref().filter(|recovery| !recovery.is_given_up).map(|recovery| recovery.age_s)
+    }
+
+    /// True if that state is older than promised.
+    pub fn is_behind(&self) -> bool {
+        self.age_s().is_some_and(|age| age > self.alert_after_s)
+    }
+
+    /// The recovery point in a few words, such as "45 s old".
+    pub fn age_words(&self) -> String {
+        self.age_s().map_or_else(|| "none yet".into(), |age| format!("{} old", span(age)))
+    }
+
+    /// What the mirror does now, in a few words.
+    pub fn activity(&self) -> String {
+        match (&self.link.node, self.pass) {
+            _ if self.far_nodes.is_empty() => "no site has joined".into(),
+            (None, _) => "link down".into(),
+            _ if self.blocked.is_some() => "blocked".into(),
+            (_, Some(pass)) => format!("pass at {}", pass.words()),
+            _ if self.is_paused => "paused".into(),
+            _ if self.role == MirrorRole::Superseded || self.far_role == Some(MirrorRole::Superseded) => {
+                "split".into()
+            }
+            _ => "idle".into(),
+        }
+    }
+
+    /// The link in words.
+    pub fn link_words(&self) -> String {
+        let LinkView { node, silent_s, failure, congestion, .. } = &self.link;
+        if let Some(node) = node {
+            let is_slow = congestion.as_ref().is_some_and(|name| !name.starts_with("bbr"));
+            return format!(
+                "up, through {node}{}",
+                if is_slow { "; without BBR, so a lossy link is slow" } else { "" }
+            );
+        }
+        let heard =
+            silent_s.map_or_else(|| "never heard".into(), |age| format!("last heard {} ago", span(age)));
+        let waits = self.dials.is_empty().then_some("it dials this site");
+        let why = failure.as_deref().or(waits).map(|why| format!(": {why}")).unwrap_or_default();
+        format!("down; the far site was {heard}{why}")
+    }
+
+    /// The mirror in several lines, for `mirror show`.
+    pub fn text(&self) -> String {
+        let far_role = self.far_role.map_or_else(|| "role not known".into(), MirrorRole::words);
+        let recovery = self.recovery.as_ref().map_or_else(
+            || "none yet".into(),
+            |at| match at.is_given_up {
+                true => format!("only what this site gave up at {}", date(at.time)),
+                false => format!("{}, {} old", date(at.time), span(at.age_s)),
+            },
+        );
+        let rate = self.rate.map(|rate| format!(", at most {} a second", bytes(rate))).unwrap_or_default();
+        let paused = if self.is_paused { "paused; otherwise " } else { "" };
+        let (every, late) = (span(self.every_s), span(self.alert_after_s));
+        let rows = [
+            ("volumes", Some(self.volumes.join(", "))),
+            ("this site", Some(self.role.words())),
+            (
+                "far site",
+                (!self.far_nodes.is_empty()).then(|| format!("{far_role} ({})", self.far_nodes.join(", "))),
+            ),
+            ("recovery point", Some(recovery)),
+            ("not sent", self.unsent_bytes.map(bytes)),
+            ("passes", Some(format!("{paused}every {every}{rate}; behind after {late}"))),
+            ("now", Some(self.activity())),
+            ("link", Some(self.link_words())),
+            ("dials", (!self.dials.is_empty()).then(|| self.dials.join(", "))),
+            ("trouble", self.blocked.clone().or_else(|| self.trouble.clone())),
+        ];
+        let lines = rows.into_iter().filter_map(|(name, text)| Some(format!("  {name:16}{}\n", text?)));
+        format!("mirror {}\n{}", self.name, lines.collect::<String>())
+    }
+}
+
+/// The mirrors as a table.
+pub fn list(mirrors: &[MirrorView]) -> String {
+    if mirrors.is_empty() {
+        return "There is no mirror; `blkrepl mirror create NAME --volumes VOLUMES` makes one.\n".into();
+    }
+    let row = |one: &MirrorView| {
+        vec![one.name.clone(), one.volumes.join(","), one.role.words(), one.age_words(), one.activity()]
+    };
+    let head = ["MIRROR", "VOLUMES", "THIS SITE", "RECOVERY POINT", "NOW"];
+    table(&head, &mirrors.iter().map(row).collect::<Vec<_>>())
+}

@@ -1,0 +1,178 @@
+//! `mirror create`, `token`, `join`, `set`, `pause` and `resume`.
+
+use std::sync::Arc;
+
+use blkrepl_api::mirrors::MirrorInvited;
+use blkrepl_api::request::{MirrorCreate, MirrorJoin, MirrorSet, MirrorToken};
+use blkrepl_api::snapshots::check_volumes;
+use blkrepl_api::time::span;
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::mirrors::{Adjustment, Change, Dials, FarSite, Mirror, MirrorOp, MirrorSettings, Role};
+use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
+use blkrepl_host::config::check_name;
+use blkrepl_host::random::random_id;
+use blkrepl_mirror::{Release, Token, TokenVolume, hash_of};
+
+use super::{commit, find, submit, volumes_of};
+use crate::cluster::calls::payload::SnapshotStep;
+use crate::cluster::lookup::{check_level, find_volume};
+use crate::events::wall_seconds;
+use crate::operations::Operations;
+use crate::operations::snapshot::{on_all, reserve_missing_space};
+
+/// Fails unless this cluster can have mirrors.
+fn check_able(state: &ClusterState) -> Result<(), Refusal> {
+    check_level(state, Level::MIRRORS, "mirror volumes")?;
+    if !state.security.as_ref().is_some_and(|security| security.required) {
+        return Err("a mirror needs a cluster with TLS; type `blkrepl secure` first".into());
+    }
+    Ok(())
+}
+
+/// The volumes for a new mirror with this name.
+fn free_volumes<'a>(
+    state: &'a ClusterState,
+    name: &str,
+    names: &[String],
+) -> Result<Vec<&'a VolumeRecord>, Refusal> {
+    check_name(name).map_err(Refusal::invalid)?;
+    check_free(state, name)?;
+    check_volumes(names)?;
+    let volumes: Vec<_> = names.iter().map(|name| find_volume(state, name)).collect::<Result<_, _>>()?;
+    let taken = volumes.iter().try_for_each(|volume| state.check_not_mirrored(volume.id));
+    taken.map_err(|why| RefusalKind::InUse.with(why.0)).map(|()| volumes)
+}
+
+fn check_free(state: &ClusterState, name: &str) -> Result<(), Refusal> {
+    if state.mirrors.contains_key(name) {
+        return Err(RefusalKind::Exists
+            .with(format!("a mirror named {name} exists; see `blkrepl mirror show {name}`")));
+    }
+    Ok(())
+}
+
+/// Gives the volumes snapshot space, and then makes the mirror.
+async fn make(
+    ops: &Arc<Operations>,
+    name: &str,
+    volumes: &[&VolumeRecord],
+    mirror: Mirror,
+    text: String,
+) -> Result<Done, Refusal> {
+    ops.cluster.check_quorum().await?;
+    let (mut lines, again) = reserve_missing_space(ops, volumes).await?;
+    if !again {
+        submit(&ops.cluster, MirrorOp::Create { name: name.into(), mirror: Box::new(mirror) }).await?;
+        lines.push(text);
+    }
+    Ok(Done { again, ..Done::of_cluster(lines.join("\n")) })
+}
+
+pub(crate) async fn create(ops: &Arc<Operations>, request: &MirrorCreate) -> Result<Done, Refusal> {
+    let (state, name) = (ops.state(), &request.mirror);
+    check_able(&state)?;
+    let MirrorCreate { every_s, alert_after_s, rate, .. } = *request;
+    let rate = rate.filter(|rate| *rate > 0);
+    let settings = MirrorSettings { version: 0, every_s, alert_after_s, rate, is_paused: false };
+    settings.check().map_err(Refusal::invalid)?;
+    let text = format!("mirror {name} sends {} every {}", request.volumes.join(","), span(every_s));
+    // The command may be repeated until a site has joined, because its token may have been lost.
+    let is_unjoined =
+        |old: &&Mirror| old.far.nodes.is_empty() && state.mirrored_names(old) == request.volumes;
+    if let Some(old) = state.mirrors.get(name).filter(is_unjoined) {
+        let (every_s, rate) = (Some(every_s), rate.or(Some(0)));
+        let adjustment = Adjustment { every_s, alert_after_s, rate, ..Adjustment::default() };
+        return commit(&ops.cluster, old.id, Change::Adjust(adjustment))
+            .await
+            .map(|()| Done::of_cluster(text));
+    }
+    let volumes = free_volumes(&state, name, &request.volumes)?;
+    let (id, ids) = (random_id().map_err(Refusal::failed)?, volumes.iter().map(|volume| volume.id).collect());
+    let far = FarSite { nodes: Vec::new(), dials: Dials::Never, pairing: None };
+    make(ops, name, &volumes, Mirror::new(id, ids, settings, far, Role::Source), text).await
+}
+
+pub(crate) async fn token(ops: &Operations, request: &MirrorToken) -> Result<MirrorInvited, Refusal> {
+    let (state, name) = (ops.state(), &request.mirror);
+    let mirror = find(&state, name)?;
+    let (dials, far_dials) = match (&request.dial[..], &request.addresses[..]) {
+        ([], []) => (Dials::Never, Dials::Nodes),
+        ([], addresses) => (Dials::Never, Dials::At(addresses.to_vec())),
+        (addresses, []) => (Dials::At(addresses.to_vec()), Dials::Never),
+        _ => return Err(Refusal::invalid("only one site dials; give either --address or --dial")),
+    };
+    let volume =
+        |volume: &VolumeRecord| TokenVolume { name: volume.name.clone(), size: volume.geometry.size() };
+    let token = Token {
+        release: Release::ours(),
+        id: mirror.id,
+        name: name.clone(),
+        volumes: volumes_of(&state, mirror).into_iter().map(volume).collect(),
+        settings: mirror.settings,
+        is_source: mirror.role == Role::Source,
+        nodes: state.link_nodes(mirror),
+        dials: far_dials,
+        secret: random_id().map_err(Refusal::failed)?,
+    };
+    token.far_site().check().map_err(Refusal::invalid)?;
+    let (hash, expires) = (hash_of(token.secret), wall_seconds().saturating_add(request.valid_s));
+    commit(&ops.cluster, mirror.id, Change::Invite { hash, expires, dials }).await?;
+    Ok(MirrorInvited { mirror: name.clone(), token: token.to_string(), expires_s: request.valid_s })
+}
+
+pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<Done, Refusal> {
+    let (state, token) = (ops.state(), request.token.parse::<Token>().map_err(Refusal::invalid)?);
+    let name = &token.name;
+    check_able(&state)?;
+    if token.nodes.iter().any(|node| state.security.as_ref().is_some_and(|own| own.owner(node.key).is_some()))
+    {
+        return Err(Refusal::invalid("this cluster has made the token; type the command at the other site"));
+    }
+    if let Some((name, mirror)) = state.mirror_by_id(token.id) {
+        if !request.dry_run {
+            commit(&ops.cluster, mirror.id, Change::Rejoin(token.far_site())).await?;
+        }
+        let text =
+            format!("this site has mirror {name} already, and takes the far site's keys from the token");
+        return Ok(Done { volume: state.mirrored_names(mirror).pop(), ..Done::of_cluster(text) });
+    }
+    if !token.is_source {
+        return Err(Refusal::invalid(format!(
+            "the site that has made the token is not the source of mirror {name}, so it has nothing to send; promote \
+             that site first"
+        )));
+    }
+    check_free(&state, name)?;
+    if request.dry_run {
+        return Ok(Done::of_cluster(format!("this site would be the standby of mirror {name}")));
+    }
+    let volumes = free_volumes(&state, name, &request.volumes)?;
+    if volumes.len() != token.volumes.len() {
+        return Err(Refusal::invalid(format!(
+            "mirror {name} has {} volumes; name as many",
+            token.volumes.len()
+        )));
+    }
+    let (ids, role) = (volumes.iter().map(|volume| volume.id).collect(), Role::Standby { has_handed: false });
+    let mirror = Mirror::new(token.id, ids, token.settings, token.far_site(), role);
+    if volumes.iter().all(|volume| volume.geometry.store().is_some()) {
+        on_all(ops, &volumes, SnapshotStep::CheckUnused).await?;
+    }
+    let text = format!("this site is the standby of mirror {name}, with {}", request.volumes.join(","));
+    make(ops, name, &volumes, Mirror { is_blank: !request.reuse, ..mirror }, text).await
+}
+
+pub(crate) async fn set(ops: &Operations, request: &MirrorSet) -> Result<Done, Refusal> {
+    let (state, name) = (ops.state(), &request.mirror);
+    let mirror = find(&state, name)?;
+    let MirrorSet { every_s, alert_after_s, rate, paused, .. } = *request;
+    let dials = request.dial.clone().map(|at| if at.is_empty() { Dials::Never } else { Dials::At(at) });
+    let change = Change::Adjust(Adjustment { every_s, alert_after_s, rate, is_paused: paused, dials });
+    mirror.changed(name, change.clone()).map_err(Refusal::invalid)?;
+    commit(&ops.cluster, mirror.id, change).await?;
+    Ok(Done::of_cluster(match paused {
+        Some(true) => format!("mirror {name} is paused; changes are tracked, and the recovery point ages"),
+        Some(false) => format!("mirror {name} goes on"),
+        None => format!("mirror {name} has its new settings"),
+    }))
+}

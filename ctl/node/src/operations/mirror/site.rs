@@ -1,0 +1,314 @@
+//! This cluster, as the protocol of a mirror sees it.
+//!
+//! A session has a thread of its own, on which it may block. What it asks of the cluster runs as a task on the node's
+//! thread, like any other operation.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use blkrepl_api::request::SnapshotCreate;
+use blkrepl_api::size::bytes;
+use blkrepl_api::snapshots::text;
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::VolumeRecord;
+use blkrepl_cluster::mirrors::{Change, FarNode, Mirror};
+use blkrepl_core::types::VolumeId;
+use blkrepl_host::random::random_id;
+use blkrepl_host::task;
+use blkrepl_mirror::{
+    Access, BLOCK_LEN, Cut, HeldPoint, Keeps, Points, Report, Result, Site, Trouble, TroubleKind,
+    VolumePoints,
+};
+use blkrepl_snapshots::{ChangeSet, ListedPoint, Origin, PointId, PointKind};
+
+use super::volume::{NbdVolume, Primary};
+use crate::cluster::calls;
+use crate::cluster::calls::payload::SnapshotStep;
+use crate::cluster::rpc::CALL_TIMEOUT;
+use crate::events::wall_seconds;
+use crate::operations::Operations;
+use crate::operations::snapshot::primary::{FAILOVER_TIMEOUT, RETRY_INTERVAL, call};
+use crate::operations::snapshot::{
+    inventory, make, mirror_point_name, on_all, reserve_missing_space, written_since,
+};
+use crate::operations::volume::{resize, snapshot_space};
+
+/// One mirror of this node's cluster.
+pub(super) struct NodeSite {
+    ops: Arc<Operations>,
+    id: u128,
+    /// The volumes, which the record no longer names once the mirror is deleted.
+    volumes: Vec<VolumeId>,
+}
+
+/// The name of the snapshot that keeps what a site gives up in an era.
+pub(super) fn given_up_name(era: u64) -> String {
+    format!("before-follow-{era}")
+}
+
+fn trouble(why: impl std::fmt::Display) -> Trouble {
+    TroubleKind::Site.with(why)
+}
+
+/// Repeats a step until it has no more to do.
+async fn finish<F: Future<Output = std::result::Result<Done, Refusal>>>(step: impl Fn() -> F) -> Outcome<()> {
+    while step().await?.again {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+type Outcome<T> = std::result::Result<T, Refusal>;
+
+/// Gives the volumes snapshot space where they have lost it.
+async fn with_space(ops: &Arc<Operations>, volumes: &[VolumeRecord]) -> Outcome<()> {
+    loop {
+        let state = ops.state();
+        let now: Vec<_> = volumes.iter().filter_map(|volume| state.volumes.get(&volume.id)).collect();
+        if !reserve_missing_space(ops, &now).await?.1 {
+            return Ok(());
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn held(listed: &ListedPoint) -> HeldPoint {
+    let point = &listed.point;
+    let has_content = point.kind == PointKind::Snapshot || listed.is_transient;
+    HeldPoint { id: point.id, size: point.size, has_content, is_mirrors: point.origin == Origin::Mirror }
+}
+
+impl NodeSite {
+    pub(super) fn new(ops: &Arc<Operations>, id: u128) -> Self {
+        let volumes =
+            ops.state().mirror_by_id(id).map(|(_, mirror)| mirror.volumes.clone()).unwrap_or_default();
+        Self { ops: Arc::clone(ops), id, volumes }
+    }
+
+    /// Runs `work` with the records of the volumes, on the node's thread.
+    async fn run<T: Send + 'static, F: Future<Output = Outcome<T>> + Send + 'static>(
+        &self,
+        work: impl FnOnce(Arc<Operations>, Vec<VolumeRecord>) -> F,
+    ) -> Result<T> {
+        let state = self.ops.state();
+        let volumes: Option<Vec<_>> = self.volumes.iter().map(|id| state.volumes.get(id).cloned()).collect();
+        let volumes = volumes.ok_or_else(|| trouble("a volume was deleted"))?;
+        let done = task::spawn(work(Arc::clone(&self.ops), volumes)).await;
+        done.map_err(|_| TroubleKind::Ended.with("the node stops"))?.map_err(trouble)
+    }
+
+    /// The bytes written since the oldest point that this site keeps for the far site, and the time of that point.
+    pub(super) async fn written_since_oldest(&self) -> Option<(u64, u64)> {
+        let first = self.run(|ops, volumes| async move { inventory(&ops, &volumes[0]).await }).await.ok()?;
+        let oldest = &first.points.iter().find(|listed| listed.point.origin == Origin::Mirror)?.point;
+        Some((self.written_since(oldest.id).await.ok()?, oldest.time))
+    }
+
+    /// Deletes all points that a mirror has made in these volumes.
+    pub(super) async fn discard_all(ops: &Arc<Operations>, volumes: &[&VolumeRecord]) -> Outcome<()> {
+        for volume in volumes {
+            for listed in inventory(ops, volume).await?.points.iter().filter(|listed| held(listed).is_mirrors)
+            {
+                on_all(ops, &[volume], SnapshotStep::Discard { id: listed.point.id, keep_bookmark: false })
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Site for NodeSite {
+    type Volume = NbdVolume;
+
+    fn record(&self) -> Result<Mirror> {
+        if self.ops.cluster.is_stopping() {
+            return Err(TroubleKind::Ended.with(format!("{} stops", self.ops.config.name)));
+        }
+        let record = self.ops.state().mirror_by_id(self.id).map(|(_, mirror)| mirror.clone());
+        let gone = || {
+            TroubleKind::Refused.with("it has no such mirror; if it was deleted there, delete it here, too")
+        };
+        record.ok_or_else(gone)
+    }
+
+    fn nodes(&self) -> Vec<FarNode> {
+        let state = self.ops.state();
+        state.mirror_by_id(self.id).map(|(_, mirror)| state.link_nodes(mirror)).unwrap_or_default()
+    }
+
+    fn now(&self) -> u64 {
+        wall_seconds()
+    }
+
+    fn new_id(&self) -> Result<PointId> {
+        random_id().map(PointId).map_err(trouble)
+    }
+
+    fn report<R>(&self, change: impl FnOnce(&mut Report) -> R) -> R {
+        self.ops.links.of(self.id, |link| change(&mut link.report))
+    }
+
+    async fn sleep(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
+
+    async fn commit(&self, change: Change) -> Result<()> {
+        let id = self.id;
+        let committed = self.run(|ops, _| async move { super::commit(&ops.cluster, id, change).await }).await;
+        committed.map_err(|why| match blkrepl_cluster::Refused::is_overtaken(&why.text) {
+            true => TroubleKind::Ended.with(why),
+            false => why,
+        })
+    }
+
+    async fn points(&self) -> Result<Points> {
+        self.run(|ops, volumes| async move {
+            let (known, mut all) = (ops.state().applied, Vec::new());
+            with_space(&ops, &volumes).await?;
+            for VolumeRecord { id: volume, .. } in volumes {
+                let (lineage, size, inventory) =
+                    call(&ops.cluster, volume, FAILOVER_TIMEOUT, calls::MirrorPoints { volume, known })
+                        .await?;
+                all.push(VolumePoints { lineage, size, points: inventory.points.iter().map(held).collect() });
+            }
+            Ok(Points(all))
+        })
+        .await
+    }
+
+    async fn cut(&self, Cut { id, time, keeps }: Cut) -> Result<()> {
+        let (name, origin) = match keeps {
+            Keeps::GivenUp(era) => (given_up_name(era), Origin::Manual),
+            _ => (mirror_point_name(id, time), Origin::Mirror),
+        };
+        let since = if let Keeps::ChangesSince(since) = keeps { Some(since) } else { None };
+        let bookmark = matches!(keeps, Keeps::Nothing | Keeps::ChangesSince(_));
+        self.run(|ops, volumes| async move {
+            let names = volumes.iter().map(|volume| volume.name.clone()).collect();
+            let request = SnapshotCreate {
+                volumes: names,
+                name,
+                bookmark,
+                origin,
+                time: Some(time),
+                ..SnapshotCreate::default()
+            };
+            make(&ops, &Vec::from_iter(&volumes), &request, id, since).await.map(drop)
+        })
+        .await
+    }
+
+    async fn discard(&self, id: PointId, keep_bookmark: bool) -> Result<()> {
+        let step = SnapshotStep::Discard { id, keep_bookmark };
+        self.run(|ops, volumes| async move { on_all(&ops, &Vec::from_iter(&volumes), step).await }).await
+    }
+
+    async fn changes(&self, volume: usize, since: PointId, until: Option<PointId>) -> Result<ChangeSet> {
+        let (volume, asker) = (self.volumes[volume], self.new_id()?.0);
+        let (mut set, mut next) = (ChangeSet::default(), Some(0));
+        while let Some(from) = next {
+            let asked = calls::MirrorChanges { volume, asker, since, until, from };
+            let (pages, after) = self
+                .run(|ops, _| async move { call(&ops.cluster, volume, FAILOVER_TIMEOUT, asked).await })
+                .await?;
+            let blocks = blkrepl_core::types::VOLUME_SIZE_MAX / BLOCK_LEN;
+            let added = BASE64_STANDARD.decode(pages).ok().and_then(|pages| set.decode_pages(&pages, blocks));
+            added.ok_or_else(|| trouble("the primary's list of changes cannot be read"))?;
+            next = after;
+        }
+        Ok(set)
+    }
+
+    async fn written_since(&self, since: PointId) -> Result<u64> {
+        self.run(|ops, volumes| async move {
+            let mut sum = 0;
+            for volume in &volumes {
+                sum += written_since(&ops, volume, since).await?;
+            }
+            Ok(sum)
+        })
+        .await
+    }
+
+    async fn open(&self, volume: usize, access: Access) -> Result<NbdVolume> {
+        let primary = self.run(|ops, volumes| async move {
+            let volume = &volumes[volume];
+            let Access::Point(id) = access else { return Primary::of(&ops, volume, volume.name.clone()) };
+            let points = inventory(&ops, volume).await?.points;
+            let point =
+                points.iter().find(|listed| listed.point.id == id).ok_or("the point of the pass is gone")?;
+            Primary::of(&ops, volume, format!("{}@{}", volume.name, point.point.name))
+        });
+        NbdVolume::open(&primary.await?, access)
+    }
+
+    async fn grow(&self, volume: usize, size: u64) -> Result<()> {
+        self.run(
+            |ops, volumes| async move { finish(|| resize::resize(&ops, &volumes[volume].name, size)).await },
+        )
+        .await
+    }
+
+    async fn enlarge(&self, volume: usize) -> Result<()> {
+        self.run(|ops, volumes| async move {
+            let volume = &volumes[volume];
+            let old = volume.geometry.store().map_or(0, |store| store.size);
+            // With so much, the recovery point can keep the whole volume.
+            let most = volume.geometry.size() + volume.geometry.size() / 4 + (16 << 20);
+            let mut refusal = Refusal::failed(format!("its snapshot space has {} already", bytes(old)));
+            for size in [2 * old, old + old / 4].map(|size| size.min(most).next_multiple_of(1 << 20)) {
+                let step = || async {
+                    let now = ops.state().volumes.get(&volume.id).cloned().ok_or("the volume was deleted")?;
+                    snapshot_space::reserve(&ops, &now, Some(size)).await
+                };
+                if size > old {
+                    let Err(why) = finish(step).await else { return Ok(()) };
+                    refusal = why.reworded(|why| format!("its snapshot space cannot grow: {why}"));
+                }
+            }
+            Err(refusal)
+        })
+        .await
+    }
+
+    async fn is_unused(&self) -> Result<bool> {
+        let record = self.record()?;
+        if self.ops.state().mirror_user(&record).is_some() {
+            return Ok(false);
+        }
+        // The cluster state does not know the writers of a shared volume.
+        self.run(|ops, volumes| async move {
+            for volume in volumes.iter().filter(|volume| volume.shared) {
+                let primary =
+                    volume.primary.ok_or_else(|| format!("volume {} has no primary", volume.name))?;
+                let writers = ops
+                    .cluster
+                    .call(primary.node, calls::Writers { volume: volume.id }, CALL_TIMEOUT)
+                    .await?;
+                if let Some(writer) = writers.first() {
+                    return Err(RefusalKind::InUse.with(format!("{writer} uses volume {}", volume.name)));
+                }
+            }
+            Ok(true)
+        })
+        .await
+    }
+
+    async fn roll_back(&self, era: u64, id: PointId) -> Result<()> {
+        self.run(|ops, volumes| async move {
+            on_all(&ops, &Vec::from_iter(&volumes), SnapshotStep::Recover { id, era }).await?;
+            for volume in &volumes {
+                while let Some(rollback) = inventory(&ops, volume).await?.rollback {
+                    if rollback.is_stuck {
+                        return Err(text::rollback(&volume.name, &rollback).into());
+                    }
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+}

@@ -1,0 +1,88 @@
+//! The mirrors in the status: the cluster state, merged with what each node reports of the link.
+
+use std::collections::BTreeMap;
+
+use blkrepl_api::mirrors::{LinkView, MirrorView, PassView, RecoveryView};
+use blkrepl_cluster::ClusterState;
+use blkrepl_cluster::mirrors::{Mirror, Role};
+use blkrepl_core::types::NodeId;
+use blkrepl_mirror::{Report, TroubleKind};
+
+use crate::cluster::reports::{LinkReport, OwnReplicas};
+
+/// All mirrors. `now` is in seconds since 1970.
+pub(super) fn all(
+    state: &ClusterState,
+    answers: &BTreeMap<NodeId, OwnReplicas>,
+    now: u64,
+) -> Vec<MirrorView> {
+    let one = |(name, mirror): (&String, &Mirror)| {
+        let links: Vec<_> =
+            answers.iter().filter_map(|(node, own)| Some((*node, own.links.get(name)?))).collect();
+        view(state, name, mirror, &links, now)
+    };
+    state.mirrors.iter().map(one).collect()
+}
+
+fn view(
+    state: &ClusterState,
+    name: &str,
+    mirror: &Mirror,
+    links: &[(NodeId, &LinkReport)],
+    now: u64,
+) -> MirrorView {
+    let current = links.iter().find(|(_, link)| link.session == Some(mirror.session));
+    let last =
+        current.or_else(|| links.iter().max_by_key(|(_, link)| link.report.heard)).map(|(_, link)| *link);
+    let report = last.map_or_else(Report::default, |link| link.report.clone());
+    let contact = report.heard.max(mirror.contact);
+    let far_trouble = report.far_trouble.map(|why| why.kind.with(format!("at the far site: {why}")));
+    let troubles = [report.trouble, far_trouble].into_iter().flatten();
+    let (blocked, others): (Vec<_>, Vec<_>) = troubles.partition(|why| why.kind == TroubleKind::Blocked);
+    let stuck =
+        links.iter().find_map(|(_, link)| link.stuck.clone().filter(|(role, _)| *role == mirror.role));
+    let is_stopping =
+        matches!(mirror.role, Role::Leaving { is_closed: false } | Role::Yielding { is_closed: false });
+    let waits = state.mirror_user(mirror).filter(|_| is_stopping).or(stuck.map(|(_, why)| why));
+    let dated = |time, snapshot, is_given_up| RecoveryView {
+        time,
+        age_s: now.saturating_sub(time),
+        snapshot,
+        is_given_up,
+    };
+    let own = mirror.recovery.map(|at| dated(at.time, Some(at.point), at.is_given_up));
+    let sum = |of: fn(&LinkReport) -> u64| links.iter().map(|(_, link)| of(link)).sum();
+    MirrorView {
+        name: name.into(),
+        volumes: state.mirrored_names(mirror),
+        role: mirror.role.into(),
+        far_role: report.far_role.map(Into::into),
+        far_nodes: mirror.far.nodes.iter().map(|node| node.name.clone()).collect(),
+        dials: mirror.far.addresses().into_iter().map(Into::into).collect(),
+        every_s: mirror.settings.every_s,
+        alert_after_s: mirror.settings.promised_age(),
+        rate: mirror.settings.rate,
+        is_paused: mirror.settings.is_paused,
+        recovery: own.or(mirror.far_time.map(|time| dated(time, None, false))),
+        unsent_bytes: contact.and_then(|contact| contact.unsent),
+        pass: current
+            .and(report.pass)
+            .map(|pass| PassView { done_bytes: pass.done, total_bytes: pass.total }),
+        link: LinkView {
+            node: current.map(|(node, _)| state.node_label(*node)),
+            silent_s: contact.map(|contact| now.saturating_sub(contact.time)),
+            failure: links
+                .iter()
+                .filter(|_| current.is_none())
+                .filter_map(|(_, link)| link.failure.clone())
+                .max()
+                .map(|(_, why)| why),
+            congestion: current.and_then(|(_, link)| link.congestion.clone()),
+            sent_bytes: sum(|link| link.sent_bytes),
+            received_bytes: sum(|link| link.received_bytes),
+            passes: sum(|link| link.report.passes),
+        },
+        blocked: blocked.into_iter().next().map(|why| why.text),
+        trouble: waits.or(others.into_iter().next().map(|why| why.text)),
+    }
+}

@@ -1,0 +1,51 @@
+//! `blkrepl mirror create`.
+
+use blkrepl_api::client::ANSWER_TIMEOUT;
+use blkrepl_api::request;
+use blkrepl_api::snapshots::parse_volumes;
+use blkrepl_api::time::seconds;
+use blkrepl_host::console;
+use clap::{Args, ValueHint};
+
+use super::flags::{PaceArgs, TokenArgs, YEAR};
+use crate::help::examples;
+use crate::run::Invocation;
+
+/// Make this site the source of a mirror, and print a token for the far site.
+///
+/// The volumes stay in use, and their clients never wait for the far site. The far site dials the control ports of the
+/// nodes here, unless you give --dial.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    ("Mirror two volumes each minute", "blkrepl mirror create shop --volumes db,wal --every 1m"),
+    ("The same from behind NAT", "blkrepl mirror create shop --volumes db,wal --dial far.example.org:7100"),
+]))]
+pub(crate) struct MirrorCreateArgs {
+    /// Name of the new mirror.
+    #[arg(value_name = "NAME", value_hint = ValueHint::Other)]
+    mirror: String,
+    /// The volumes, separated by commas. The far site always has them as of one instant.
+    #[arg(long, value_name = "VOLUMES")]
+    volumes: String,
+    /// How often the changes are sent.
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = seconds(1..=YEAR))]
+    every: u64,
+    #[command(flatten)]
+    pace: PaceArgs,
+    #[command(flatten)]
+    token: TokenArgs,
+}
+
+impl MirrorCreateArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        let request = request::MirrorCreate {
+            mirror: self.mirror.clone(),
+            volumes: parse_volumes(&self.volumes)?,
+            every_s: self.every,
+            alert_after_s: self.pace.alert_after,
+            rate: self.pace.rate,
+        };
+        console::err(invocation.finish(&request.into(), ANSWER_TIMEOUT, None)?.text);
+        self.token.print_token(invocation, &self.mirror)
+    }
+}

@@ -1,0 +1,89 @@
+//! The flags that several commands of `mirror` have, and the printing of a token.
+
+use blkrepl_api::size::parse_size;
+use blkrepl_api::time::{seconds, span};
+use blkrepl_api::{Refusal, request};
+use blkrepl_host::config::address::Address;
+use blkrepl_host::console;
+use clap::Args;
+
+use crate::run::Invocation;
+
+/// The seconds of a year.
+pub(super) const YEAR: u64 = 366 * 24 * 3600;
+
+#[derive(Debug, Args)]
+pub(super) struct PaceArgs {
+    /// The age of the far site's copy above which the mirror counts as behind, such as 10m [default: three times
+    /// --every, and at least 10m].
+    #[arg(long, value_name = "TIME", value_parser = seconds(2..=YEAR))]
+    pub(super) alert_after: Option<u64>,
+    /// The most that is sent in a second, such as 20MB or 100Mbit, or `none` [default: none].
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    pub(super) rate: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct TokenArgs {
+    /// Where the far site reaches the control port of a node here, if not at the node's own address. May be repeated.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', conflicts_with = "dial")]
+    address: Vec<Address>,
+    /// Let this site dial, because it is behind NAT: the control port of a node at the far site. May be repeated.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    dial: Vec<Address>,
+    /// How long the token is valid.
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = seconds(1..=YEAR))]
+    valid: u64,
+}
+
+pub(super) fn texts(addresses: &[Address]) -> Vec<String> {
+    addresses.iter().map(|address| address.as_str().to_owned()).collect()
+}
+
+/// Reads bytes or bits per second. 0 stands for no limit.
+fn parse_rate(text: &str) -> Result<u64, Refusal> {
+    let lower = text.trim().to_ascii_lowercase();
+    let amount = lower.strip_suffix("/s").unwrap_or(&lower);
+    match amount.strip_suffix("bit").or_else(|| amount.strip_suffix("bps")) {
+        _ if matches!(amount, "none" | "off" | "0") => Ok(0),
+        Some(bits) => parse_size(&format!("{bits}b")).map(|bits| bits.div_ceil(8)),
+        None => parse_size(amount),
+    }
+    .map_err(|_| Refusal::invalid("give bytes per second such as 20MB, bits such as 100Mbit, or `none`"))
+}
+
+impl TokenArgs {
+    /// Has the node make a token. Only the token goes to standard output, so that a script can take it.
+    pub(super) fn print_token(&self, invocation: &Invocation, mirror: &str) -> anyhow::Result<()> {
+        let (addresses, dial) = (texts(&self.address), texts(&self.dial));
+        let invited = invocation.ask(&request::MirrorToken {
+            mirror: mirror.into(),
+            addresses,
+            dial,
+            valid_s: self.valid,
+        })?;
+        if !invocation.json {
+            console::err(format_args!(
+                "At the far site, type `blkrepl mirror join TOKEN` with this token. It is a secret, works once, and \
+                 expires in {}:",
+                span(invited.expires_s)
+            ));
+        }
+        invocation.print(&invited, || invited.token.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_read_as_people_write_them() {
+        let rates = ["20MB", "20 mb/s", "160Mbit", "160 Mbit/s", "160Mbps", "0.16Gbit", "20000000"];
+        assert_eq!(rates.map(|text| parse_rate(text).ok()), [Some(20_000_000); 7]);
+        assert_eq!(
+            ["None", "0", "fast", "-1"].map(|text| parse_rate(text).ok()),
+            [Some(0), Some(0), None, None]
+        );
+    }
+}

@@ -1,0 +1,114 @@
+//! `blkrepl mirror join`.
+
+use std::io::Read;
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_api::client::ANSWER_TIMEOUT;
+use blkrepl_api::mirrors::MirrorView;
+use blkrepl_api::snapshots::{PointId, parse_volumes};
+use blkrepl_api::{Refusal, RefusalKind, request};
+use blkrepl_host::console;
+use blkrepl_host::signals::Interrupt;
+use blkrepl_mirror::Token;
+use clap::{Args, ValueHint};
+
+use super::wait::{self, Stand};
+use crate::commands::volume::placement::PlacementArgs;
+use crate::help::examples;
+use crate::run::Invocation;
+use crate::transfer::{NewVolume, create_volume, retold};
+
+/// The most bytes that are read from standard input.
+const INPUT_LEN_MAX: u64 = 64 << 10;
+
+/// Make this site the standby of a mirror, with the token that `mirror create` has printed.
+///
+/// The command creates the volumes, with the flags of `volume create`, and returns when the sites have met. The first
+/// copy goes on in the background. The volumes admit no client while this site is the standby.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    ("Join, with the token on standard input", "blkrepl mirror join -"),
+    ("Start from volumes that were restored from a backup", "blkrepl mirror join - --reuse"),
+]))]
+pub(crate) struct MirrorJoinArgs {
+    /// The token, or - to read it from standard input.
+    #[arg(value_hint = ValueHint::Other)]
+    token: String,
+    /// The names of the volumes here, separated by commas [default: their names at the source].
+    #[arg(long = "as", value_name = "NAMES")]
+    names: Option<String>,
+    /// Take volumes that exist and hold an earlier copy, such as a restored backup. The blocks that differ from the
+    /// source's are overwritten, and only these are sent.
+    #[arg(long)]
+    reuse: bool,
+    #[command(flatten)]
+    placement: PlacementArgs,
+}
+
+impl MirrorJoinArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
+        let mut text = self.token.clone();
+        if text == "-" {
+            text.clear();
+            std::io::stdin()
+                .take(INPUT_LEN_MAX)
+                .read_to_string(&mut text)
+                .context("cannot read the token")?;
+        }
+        let token: Token = text.parse().map_err(Refusal::invalid)?;
+        let own_names =
+            || -> Vec<String> { token.volumes.iter().map(|volume| volume.name.clone()).collect() };
+        let volumes = self.names.as_deref().map(parse_volumes).transpose()?.unwrap_or_else(own_names);
+        ensure!(
+            volumes.len() == token.volumes.len(),
+            Refusal::invalid(format!("--as needs a name for each of {}", own_names().join(",")))
+        );
+        let mut request =
+            request::MirrorJoin { token: token.to_string(), volumes, reuse: self.reuse, dry_run: true };
+        let is_new = invocation.ask(&request)?.volume.is_none();
+        if is_new && !self.reuse {
+            self.create_volumes(invocation, &token, &request.volumes)?;
+        }
+        request.dry_run = false;
+        let joined = invocation.finish(&request.into(), ANSWER_TIMEOUT, None)?;
+        let name = &token.name;
+        wait::until(invocation, name, &joined, |view| {
+            view.map(meeting).ok_or_else(|| wait::overtaken(name, view))
+        })
+    }
+
+    /// Creates the volumes, except those that an interrupted command has left empty.
+    fn create_volumes(&self, invocation: &Invocation, token: &Token, names: &[String]) -> Result<()> {
+        let (interrupt, mut missing) = (Interrupt::default(), Vec::new());
+        for (name, far) in names.iter().zip(&token.volumes) {
+            let wanted = self.placement.request(name, far.size);
+            let plan = NewVolume::plan(invocation, wanted.clone(), PointId(token.id), &interrupt).map_err(
+                |error| {
+                    let exists =
+                        error.downcast_ref::<Refusal>().is_some_and(|why| why.kind == RefusalKind::Exists);
+                    let advice = if exists {
+                        " with --as. If the volumes hold an earlier copy, add --reuse"
+                    } else {
+                        ""
+                    };
+                    retold(&error, |why| why + advice)
+                },
+            )?;
+            missing.extend((!plan.exists()).then_some(wanted));
+        }
+        missing
+            .iter()
+            .try_for_each(|wanted| create_volume(invocation, wanted).map(|done| console::err(done.text)))
+    }
+}
+
+/// Whether the sites have met.
+fn meeting(view: &MirrorView) -> Stand {
+    let name = &view.name;
+    match view.link.node {
+        Some(_) => Stand::Ended(format!(
+            "the sites have met; `blkrepl mirror show {name}` shows the copy's progress"
+        )),
+        None => Stand::Held(format!("the link of mirror {name} is {}", view.link_words())),
+    }
+}

@@ -1,0 +1,54 @@
+//! `blkrepl mirror promote`.
+
+use blkrepl_api::mirrors::MirrorRole;
+use blkrepl_api::request;
+use clap::Args;
+
+use super::wait::{self, Stand};
+use crate::help::examples;
+use crate::run::{ConfirmArgs, Invocation};
+
+/// Make this site the source, because the far site is gone.
+///
+/// The volumes return to the recovery point, and their services start. What the far site has written since is missing;
+/// the command says up to when the data is. It needs nothing from the far site. If that site works, use `mirror switch`
+/// there instead.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    ("See what a promotion would lose", "blkrepl mirror promote shop --dry-run"),
+    ("Take over after a disaster", "blkrepl mirror promote shop --force"),
+]))]
+pub(crate) struct MirrorPromoteArgs {
+    /// Name of the mirror.
+    mirror: String,
+    /// Accept the loss of the writes after the recovery point.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+impl MirrorPromoteArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        let (name, force) = (&self.mirror, self.force);
+        let request = |dry_run| request::MirrorPromote { mirror: name.clone(), force, dry_run };
+        // Without --force the node refuses, so there is nothing to confirm.
+        let request = if force {
+            self.confirm.confirmed(invocation, request)?
+        } else {
+            request(self.confirm.is_dry_run())
+        };
+        if request.dry_run {
+            return invocation.change(&request);
+        }
+        wait::until(invocation, name, &invocation.ask(&request)?, |view| {
+            match view.map(|view| (view.role, view)) {
+                Some((MirrorRole::Source, _)) => {
+                    Ok(Stand::Ended(format!("this site is the source of mirror {name}")))
+                }
+                Some((MirrorRole::Promoting, view)) => Ok(wait::locally(view)),
+                _ => Err(wait::overtaken(name, view)),
+            }
+        })
+    }
+}

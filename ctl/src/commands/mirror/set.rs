@@ -1,0 +1,44 @@
+//! `blkrepl mirror set`.
+
+use blkrepl_api::request;
+use blkrepl_api::time::seconds;
+use blkrepl_host::config::address::Address;
+use clap::{ArgGroup, Args};
+
+use super::flags::{PaceArgs, YEAR, texts};
+use crate::help::examples;
+use crate::run::Invocation;
+
+/// Change the settings of a mirror, at either site.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[("Leave most of the link to others", "blkrepl mirror set shop --rate 20Mbit")]))]
+#[command(group(ArgGroup::new("settings").required(true).multiple(true)
+    .args(["every", "alert_after", "rate", "dial", "no_dial"])))]
+pub(crate) struct MirrorSetArgs {
+    /// Name of the mirror.
+    mirror: String,
+    /// How often the changes are sent.
+    #[arg(long, value_name = "TIME", value_parser = seconds(1..=YEAR))]
+    every: Option<u64>,
+    #[command(flatten)]
+    pace: PaceArgs,
+    /// Where this site dials the control port of a node at the far site. May be repeated.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    dial: Vec<Address>,
+    /// Do not dial, and wait for the far site to do so.
+    #[arg(long, conflicts_with = "dial")]
+    no_dial: bool,
+}
+
+impl MirrorSetArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.change(&request::MirrorSet {
+            mirror: self.mirror.clone(),
+            every_s: self.every,
+            alert_after_s: self.pace.alert_after,
+            rate: self.pace.rate,
+            paused: None,
+            dial: (self.no_dial || !self.dial.is_empty()).then(|| texts(&self.dial)),
+        })
+    }
+}

@@ -1,0 +1,27 @@
+//! `blkrepl mirror token`.
+
+use clap::Args;
+
+use super::flags::TokenArgs;
+use crate::help::examples;
+use crate::run::Invocation;
+
+/// Print a new token for the far site of a mirror.
+///
+/// You need one if the first has expired, if the far site was built anew, or if the sites no longer know the keys of
+/// each other's nodes. The site that uses the token replaces the present far site. Repeat --address or --dial if the
+/// mirror was created with it.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[("Invite a rebuilt site", "blkrepl mirror token shop")]))]
+pub(crate) struct MirrorTokenArgs {
+    /// Name of the mirror.
+    mirror: String,
+    #[command(flatten)]
+    token: TokenArgs,
+}
+
+impl MirrorTokenArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        self.token.print_token(invocation, &self.mirror)
+    }
+}

@@ -1,0 +1,83 @@
+//! Looks a mirror up in the status, and waits for the end of a change of role. The cluster goes on without the command.
+
+use std::time::{Duration, Instant};
+
+use blkrepl_api::mirrors::MirrorView;
+use blkrepl_api::{Done, Refusal, RefusalKind, render};
+use blkrepl_host::console;
+use blkrepl_host::progress::ProgressLine;
+
+use crate::run::Invocation;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the progress stays untold, and how long a change of role may be without a link or fail.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+const TROUBLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) fn find(invocation: &Invocation, name: &str) -> Result<MirrorView, Refusal> {
+    let mut mirrors = invocation.status()?.mirrors;
+    let Some(at) = mirrors.iter().position(|mirror| mirror.name == name) else {
+        let known = Vec::from_iter(mirrors.iter().map(|mirror| mirror.name.as_str())).join(", ");
+        let known = if known.is_empty() { "there are none".into() } else { format!("there are: {known}") };
+        return Err(RefusalKind::NotFound.with(format!("no mirror is named '{name}'; {known}")));
+    };
+    Ok(mirrors.swap_remove(at))
+}
+
+/// How a change of role stands.
+pub(super) enum Stand {
+    /// It has ended, with this text.
+    Ended(String),
+    /// It goes on.
+    Going,
+    /// It goes on, but for this reason not now. The command gives up if that lasts.
+    Held(String),
+}
+
+/// Tells `begun`, waits until `judge` says that the change has ended, and prints that.
+pub(super) fn until(
+    invocation: &Invocation,
+    name: &str,
+    begun: &Done,
+    judge: impl Fn(Option<&MirrorView>) -> Result<Stand, Refusal>,
+) -> anyhow::Result<()> {
+    console::err(&begun.text);
+    let (started, mut moved, mut progress) = (Instant::now(), Instant::now(), ProgressLine::default());
+    loop {
+        let view = invocation.status()?.mirrors.into_iter().find(|mirror| mirror.name == name);
+        let now = match judge(view.as_ref())? {
+            Stand::Ended(text) => {
+                // A program gets both texts, because the first says what was lost.
+                let done =
+                    Done::of_cluster(if invocation.json { format!("{}\n{text}", begun.text) } else { text });
+                return invocation.print(&done, || render::done(&done));
+            }
+            Stand::Held(why) if moved.elapsed() > TROUBLE_TIMEOUT => {
+                return Err(RefusalKind::Uncertain
+                    .with(format!("{why}. The cluster goes on trying; repeat the command to wait again"))
+                    .into());
+            }
+            Stand::Held(why) => why,
+            Stand::Going => {
+                moved = Instant::now();
+                view.map(|view| view.trouble.clone().unwrap_or_else(|| view.activity())).unwrap_or_default()
+            }
+        };
+        if started.elapsed() > QUIET_TIME {
+            progress.tell(&format!("mirror {name}: {now}"));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// How a change stands that needs no far site.
+pub(super) fn locally(view: &MirrorView) -> Stand {
+    view.trouble.clone().map_or(Stand::Going, Stand::Held)
+}
+
+/// The refusal for a mirror that another command has changed or deleted meanwhile.
+pub(super) fn overtaken(name: &str, view: Option<&MirrorView>) -> Refusal {
+    let now = view
+        .map_or_else(|| "it is deleted".into(), |view| format!("this site is now: {}", view.role.words()));
+    format!("mirror {name} was changed meanwhile; {now}").into()
+}
