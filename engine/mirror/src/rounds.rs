@@ -99,8 +99,8 @@ async fn part(link: &mut impl Link, trouble: Trouble) -> Trouble {
     trouble
 }
 
-/// Exchanges the greetings, and begins the session. A node with an unknown key learns nothing before it has shown the
-/// secret of a token.
+/// Exchanges the greetings, and begins the session. A node with an unknown key gets no greeting before it has shown
+/// the secret of a token.
 async fn greet(site: &impl Site, link: &mut impl Link, key: Fingerprint) -> Result<u64> {
     let record = site.record()?;
     let secret = if let Some(Pairing::Joining { secret }) = record.far.pairing { Some(secret) } else { None };

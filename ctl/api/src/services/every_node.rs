@@ -9,7 +9,7 @@ use blkrepl_core::types::NodeId;
 use super::{InstanceView, ServiceState as S, ServiceView, address_of};
 
 /// The service has the first of these states that one of its instances has.
-const PRECEDENCE: [S; 5] = [S::Stopping, S::Starting, S::Running, S::Failed, S::Waiting];
+const PRECEDENCE: [S; 6] = [S::Stopping, S::Starting, S::Running, S::Failed, S::Waiting, S::Stopped];
 
 /// Completes `view`, which shows only the description of `service`, with the views of the instances.
 pub(super) fn sum_up(
@@ -24,7 +24,7 @@ pub(super) fn sum_up(
     let reason = match state {
         // This reason may quote a program. It is withheld from other users in this state only.
         S::Stopping => views().filter(|one| one.state == state).find_map(|one| one.reason.clone()),
-        S::Stopped => None,
+        S::Stopped => views().find_map(|one| one.reason.clone()),
         _ => why_missing(cluster, service, instances),
     };
     let mut history: Vec<_> = views().flat_map(|one| one.history.clone()).collect();

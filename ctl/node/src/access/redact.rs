@@ -10,7 +10,8 @@ const WITHHELD: &str = "(only operators see why)";
 
 /// Prefixes of the reasons that the cluster itself gives for the end of a run. Any user may see these; a reason from a
 /// supervisor may quote a program.
-const PLAIN_REASONS: [&str; 4] = ["moved to ", "migrated live", "its node was ", "stopped by an operator"];
+const PLAIN_REASONS: [&str; 6] =
+    ["moved to ", "migrated live", "its node was ", "stopped by an operator", "mirror ", "this site is "];
 
 /// Events that quote a program after their first colon.
 const QUOTING_EVENTS: [EventKind; 4] = [

@@ -103,6 +103,10 @@ pub(crate) fn wait(
             (S::Stopped, ServiceAction::Move(to)) => {
                 return Ok(format!("service {name} is stopped, and starts on {to} next"));
             }
+            // A mirror holds the service back.
+            (S::Stopped, _) if service.reason.is_some() => {
+                return Ok(format!("service {name} stays stopped for now: {reason}"));
+            }
             (S::Stopped, _) | (S::Running, ServiceAction::Stop) => {
                 return Err(format!(
                     "service {name} is {}: another command changed it meanwhile",

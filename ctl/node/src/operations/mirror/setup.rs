@@ -96,7 +96,9 @@ pub(crate) async fn token(ops: &Operations, request: &MirrorToken) -> Result<Mir
     let (state, name) = (ops.state(), &request.mirror);
     let mirror = find(&state, name)?;
     let (dials, far_dials) = match (&request.dial[..], &request.addresses[..]) {
-        ([], []) => (Dials::Never, Dials::Nodes),
+        // The present far site has to stay in reach, in case the token is never used.
+        ([], []) if matches!(mirror.far.dials, Dials::At(_)) => (mirror.far.dials.clone(), Dials::Never),
+        ([], []) => (mirror.far.dials.clone(), Dials::Nodes),
         ([], addresses) => (Dials::Never, Dials::At(addresses.to_vec())),
         (addresses, []) => (Dials::At(addresses.to_vec()), Dials::Never),
         _ => return Err(Refusal::invalid("only one site dials; give either --address or --dial")),
