@@ -15,6 +15,7 @@ mod control;
 mod drbd;
 mod input;
 mod meta;
+mod mirror;
 pub mod mutate;
 mod nbd;
 mod node_config;
@@ -28,6 +29,7 @@ mod wire;
 pub use control::control_codec;
 pub use drbd::drbd_superblock;
 pub use meta::{metadata_pages, superblock_pair};
+pub use mirror::mirror_frames;
 pub use nbd::{nbd_negotiation, nbd_requests};
 pub use node_config::config;
 pub use service_file::service_file;
@@ -55,7 +57,7 @@ impl Verdict {
 pub type Target = fn(&[u8]) -> Verdict;
 
 /// Every target with its name, which is that of its program and of its corpus directory.
-pub const TARGETS: [(&str, Target); 16] = [
+pub const TARGETS: [(&str, Target); 17] = [
     ("nbd_negotiation", nbd_negotiation),
     ("nbd_requests", nbd_requests),
     ("peer_frame", peer_frame),
@@ -67,6 +69,7 @@ pub const TARGETS: [(&str, Target); 16] = [
     ("service_file", service_file),
     ("snapshot_store", snapshot_store),
     ("snapshot_stream", snapshot_stream),
+    ("mirror_frames", mirror_frames),
     ("drbd_superblock", drbd_superblock),
     ("http_request", http_request),
     ("enrolment", enrolment),

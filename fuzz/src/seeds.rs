@@ -54,6 +54,7 @@ pub fn of(target: &str) -> Vec<Seed> {
         "service_file" => service_files(),
         "snapshot_store" => crate::store::seeds(),
         "snapshot_stream" => crate::stream::seeds(),
+        "mirror_frames" => crate::mirror::seeds(),
         "drbd_superblock" => drbd_superblocks(),
         "tls_handshake" => tls::handshake_seeds(),
         "tls_records" => tls::record_seeds(),
@@ -456,6 +457,7 @@ fn control_values() -> Vec<Seed> {
         ("named-backup", body(5, &whole(&backup))),
         ("named-snapshot", body(6, &raised)),
         ("named-schedule", body(5, &whole(&schedule))),
+        ("named-mirror", body(5, &whole(&crate::mirror::creation(volume)))),
         ("applied", body(3, &applied)),
         ("refused-damaged", [&[0], &whole(&join)[1..]].concat()),
     ]

@@ -214,6 +214,11 @@ pub(crate) fn enrolment_seeds() -> Vec<crate::seeds::Seed> {
     let join = r#"{"Join":{"node":4,"secret":77,"store":5,"addrs":{"control":"a:1","peer":"a:2","nbd":""}}}"#;
     vec![
         ("join", format!("{join}\n").into_bytes()),
+        (
+            "mirror",
+            b"{\"Mirror\":{\"mirror\":9,\"release\":{\"version\":\"1\",\"oldest\":1,\"newest\":1}}}\n"
+                .to_vec(),
+        ),
         ("members", b"\"Members\"\n".to_vec()),
         ("refused-other", b"{\"Leave\":1}\n".to_vec()),
     ]

@@ -140,6 +140,11 @@ fn snapshot_stream() {
 }
 
 #[test]
+fn mirror_frames() {
+    run("mirror_frames");
+}
+
+#[test]
 fn drbd_superblock() {
     run("drbd_superblock");
 }
