@@ -54,6 +54,8 @@ crm_resource pacemaker-cli-utils
 ocf-tester resource-agents
 crm crmsh
 pcs pcs
+wirefilter vde-wirefilter
+dpipe vdeplug
 LIST
 }
 

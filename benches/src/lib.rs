@@ -10,6 +10,7 @@ pub mod connections;
 pub mod cores;
 pub mod fair;
 pub mod floor;
+pub mod mirror;
 pub mod scale;
 pub mod snapshots;
 pub mod vm_compare;

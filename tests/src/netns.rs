@@ -164,6 +164,22 @@ impl Bridge {
         Ok(bridge)
     }
 
+    /// Moves the hosts from `first_far` on to a switch of their own. Returns the names of a tap device on each switch.
+    ///
+    /// # Errors
+    /// Where a step fails.
+    pub fn split(&self, first_far: u8) -> Result<[&'static str; 2]> {
+        ip("link add far0 up type bridge forward_delay 0")?;
+        for host in first_far..=u8::try_from(self.hosts.len())? {
+            ip(&format!("link set v{host} {OF_BRIDGE} far0"))?;
+        }
+        for (tap, switch) in [("t0", "b0"), ("t1", "far0")] {
+            ip(&format!("tuntap add {tap} mode tap"))?;
+            ip(&format!("link set {tap} {OF_BRIDGE} {switch} txqueuelen 5000 up"))?;
+        }
+        Ok(["t0", "t1"])
+    }
+
     /// Lets a switch work, or drop all frames. The hosts keep their carrier, so nothing tells them.
     ///
     /// # Errors

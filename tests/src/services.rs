@@ -44,6 +44,12 @@ fn cgroups() -> Option<PathBuf> {
     Some(PathBuf::from(line.split(' ').nth(1)?).join("blkrepl"))
 }
 
+/// Why nodes cannot run services here; none if they can.
+#[must_use]
+pub fn unavailable() -> Option<String> {
+    netns::unavailable().or_else(|| cgroups().is_none().then(|| "no cgroup v2".into()))
+}
+
 /// The number of a node's host on the bridge.
 #[must_use]
 pub fn host_of(node: &str) -> u8 {
@@ -53,8 +59,7 @@ pub fn host_of(node: &str) -> u8 {
 /// Runs `body` with n1 and n2, which run services, and the witness n3. Skips it where that cannot be had. The calling
 /// thread moves to where the switch is.
 pub fn with_hosts(name: &str, options: ClusterOptions, body: impl FnOnce(&mut Hosts<'_>) -> Result<()>) {
-    if let Some(reason) = netns::unavailable().or_else(|| cgroups().is_none().then(|| "no cgroup v2".into()))
-    {
+    if let Some(reason) = unavailable() {
         return skipped(name, &reason);
     }
     let bridge = Bridge::new(3).unwrap_or_else(|reason| fail(name, None, &format!("{reason:#}")));

@@ -3,10 +3,11 @@
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use blkrepl_tests::cluster::scratch_dir;
-use blkrepl_tests::mount::{self, Mount};
-use blkrepl_tests::postgres::{self, Postgres};
+use blkrepl_tests::mount::Mount;
+use blkrepl_tests::pgbench;
+use blkrepl_tests::postgres::Postgres;
 use blkrepl_tests::proc::run;
 
 use super::Bed;
@@ -15,17 +16,8 @@ use super::Bed;
 const SCALE: &str = "--scale=50";
 const LOAD_LIMIT: Duration = Duration::from_secs(900);
 
-/// The transactions per second.
-fn pgbench(server: &Postgres, seconds: u64) -> Result<f64> {
-    let mut command = server.client("pgbench");
-    command.args(["--no-vacuum", "--client=8", &format!("--time={}", seconds.max(1)), "postgres"]);
-    let said = run(&mut command, LOAD_LIMIT + Duration::from_secs(seconds))?.ok()?.text();
-    let rate = said.split("tps = ").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
-    rate.with_context(|| format!("pgbench names no rate: {said}"))
-}
-
 pub(super) fn measure(bed: &Bed, seconds: u64) -> Result<()> {
-    if let Some(reason) = mount::unavailable().or_else(postgres::unavailable) {
+    if let Some(reason) = pgbench::unavailable() {
         bail!("pgbench cannot run: {reason}; --pgbench 0 leaves it out");
     }
     let scratch = scratch_dir()?;
@@ -37,13 +29,13 @@ pub(super) fn measure(bed: &Bed, seconds: u64) -> Result<()> {
     let server = Postgres::start(&root.join("pg"), &scratch.path().join("run"))?;
     run(server.client("pgbench").args(["--initialize", "--quiet", SCALE, "postgres"]), LOAD_LIMIT)?.ok()?;
 
-    let before = pgbench(&server, seconds / 10)?;
+    let before = pgbench::rate(&server, seconds / 10)?;
     bed.type_in("snapshot create VOL@pgbench")?;
-    let with = pgbench(&server, seconds)?;
+    let with = pgbench::rate(&server, seconds)?;
     let listed = bed.cluster.cli(&bed.primary, &["snapshot", "list", "--json"])?.ok()?.text();
     ensure!(!listed.contains("evicted"), "the snapshot was evicted; use a larger --size");
     bed.type_in("volume set VOL --snapshot-space none")?;
-    let after = pgbench(&server, seconds / 10)?;
+    let after = pgbench::rate(&server, seconds / 10)?;
     let ratio = 2.0 * with / (before + after);
     println!(
         "pgbench: {before:.0} tps before, {with:.0} for {seconds} s after a snapshot, \

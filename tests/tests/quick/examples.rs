@@ -37,6 +37,7 @@ const ONLY_PARSED: &[(&[&str], &str)] = &[
         "they would send messages to other hosts",
     ),
     (&["backup", "restore"], "they need qemu-utils; tests/tests/system/backup has their like"),
+    (&["mirror"], "they need a second cluster; tests/tests/system/mirror has their like"),
     (&["demo"], "it takes longer than all other examples; tests/tests/system/readme.rs runs it"),
 ];
 

@@ -50,7 +50,7 @@ fn walls() -> Result<()> {
         runtimes.iter().all(|name| of_node.iter().any(|found| found == name)),
         "the node has {of_node:?}"
     );
-    for package in ["blkrepl-core", "blkrepl-cluster", "blkrepl-api"] {
+    for package in ["blkrepl-core", "blkrepl-cluster", "blkrepl-mirror", "blkrepl-api"] {
         let found = dependencies(package)?.into_iter().find(|name| runtimes.contains(&name.as_str()));
         ensure!(found.is_none(), "{package} depends on {found:?}; see `cargo tree -p {package}`");
     }

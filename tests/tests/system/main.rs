@@ -21,6 +21,7 @@ mod harness;
 mod health;
 mod history;
 mod logs;
+mod mirror;
 mod monitoring;
 mod nbd_random;
 mod new_disk;

@@ -14,9 +14,9 @@ use blkrepl_nbd::Request;
 use blkrepl_tests::cluster::scratch_dir;
 use blkrepl_tests::depth;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
-use blkrepl_tests::mount::{self, Mount, SmallDisk};
-use blkrepl_tests::postgres::{self, Postgres};
-use blkrepl_tests::proc::{self, Proc, run, run_ok};
+use blkrepl_tests::mount::SmallDisk;
+use blkrepl_tests::pgbench::{self, Shop, start_server, transactions};
+use blkrepl_tests::proc::{self, Proc, run_ok};
 use blkrepl_tests::report::{human, measured, skipped, step};
 use blkrepl_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
@@ -27,13 +27,6 @@ const NAME: &str = "snapshots_of_postgresql";
 const VOLUMES: [&str; 2] = ["db", "wal"];
 /// The transactions of pgbench before each snapshot. It runs 100 a second.
 const TRANSACTIONS: u64 = 50;
-
-/// The database at work. The fields end in this order.
-struct Load {
-    pgbench: Proc,
-    server: Postgres,
-    disks: Vec<Mount>,
-}
 
 /// A snapshot of both volumes.
 struct Taken {
@@ -48,21 +41,10 @@ struct Scene<'a> {
     dir: PathBuf,
     /// The two data nodes.
     nodes: [String; 2],
-    load: Option<Load>,
+    load: Option<Shop>,
     taken: Vec<Taken>,
     named: u64,
     began: Instant,
-}
-
-/// Starts the server whose volumes are mounted in `root`.
-fn start_server(root: &Path) -> Result<Postgres> {
-    // The number in this file may be that of another test's server by now.
-    let _absent = fs::remove_file(root.join("db/pg/postmaster.pid"));
-    Postgres::start(&root.join("db/pg"), &root.join("run"))
-}
-
-fn transactions(server: &Postgres) -> Result<u64> {
-    Ok(server.query("SELECT count(*) FROM pgbench_history")?.parse()?)
 }
 
 /// A hash of an export's content, which does not depend on whether zeroes are stored as holes.
@@ -88,58 +70,25 @@ impl Scene<'_> {
         step(NAME, &format!("after {}: {what}", human(self.began.elapsed())));
     }
 
-    fn mount(&self, prepare: impl Fn(&Mount) -> Result<()>) -> Result<Vec<Mount>> {
-        let mount = |volume: &&str| {
-            let mut disk = Mount::attach(&self.dir, &served(self.fleet, volume)?)?;
-            prepare(&disk)?;
-            disk.mount(&self.dir.join("live").join(volume))?;
-            Ok(disk)
-        };
-        VOLUMES.iter().map(mount).collect()
+    fn addresses(&self) -> Result<[String; 2]> {
+        Ok([served(self.fleet, "db")?, served(self.fleet, "wal")?])
     }
 
     fn create_database(&mut self) -> Result<()> {
-        let (disks, root) = (self.mount(Mount::format)?, self.dir.join("live"));
-        // Both initdb and a recovery would flush each of a thousand files through nbdfuse.
-        let new = self.dir.join("pg");
-        Postgres::init(&new)?;
-        fs::write(new.join("postgresql.auto.conf"), "recovery_init_sync_method = syncfs\n")?;
-        run_ok("mv", &[&new.join("pg_wal"), &root.join("wal")], LIMIT)?;
-        // The link is relative, so that a copy of the tables finds the copy of the log.
-        std::os::unix::fs::symlink("../../wal/pg_wal", new.join("pg_wal"))?;
-        run_ok("mv", &[&new, &root.join("db")], LIMIT)?;
-        run_ok("sync", &[Path::new("-f"), &root.join("db"), &root.join("wal")], LIMIT)?;
-        let server = start_server(&root)?;
-        run(server.client("pgbench").args(["-i", "-q", "postgres"]), LIMIT)?.ok()?;
-        server.query("CREATE EXTENSION amcheck")?;
-        self.run_pgbench(server, disks)
-    }
-
-    fn run_pgbench(&mut self, server: Postgres, disks: Vec<Mount>) -> Result<()> {
-        let mut command = server.client("pgbench");
-        command.args(["--no-vacuum", "--client=4", "--rate=100", "--time=3600", "postgres"]);
-        let pgbench = Proc::spawn("pgbench", &mut command, &self.dir.join("pgbench.log"))?;
-        self.load = Some(Load { pgbench, server, disks });
+        self.load = Some(Shop::create(&self.dir, self.addresses()?, 1)?.loaded()?);
         Ok(())
     }
 
-    fn end_database(&mut self) {
-        if let Some(Load { pgbench, server, disks }) = self.load.take() {
-            drop(pgbench);
-            server.abandon();
-            drop(disks);
-        }
-    }
-
     fn restart_database(&mut self) -> Result<()> {
-        self.end_database();
-        let disks = self.mount(|_| Ok(()))?;
-        self.run_pgbench(start_server(&self.dir.join("live"))?, disks)
+        self.load = None;
+        self.load = Some(Shop::start(&self.dir, self.addresses()?)?.loaded()?);
+        Ok(())
     }
 
     /// Waits for further transactions. Returns a name for the next snapshot, and the number of all transactions.
     fn work(&mut self) -> Result<(String, u64)> {
-        let Load { pgbench, server, .. } = self.load.as_mut().context("the database does not run")?;
+        let shop = self.load.as_ref().context("the database does not run")?;
+        let server = shop.server();
         let wanted = transactions(server)? + TRANSACTIONS;
         let mut now = Ok(0);
         let waited = wait_until("further transactions", LIMIT, || {
@@ -147,7 +96,7 @@ impl Scene<'_> {
             now = transactions(server);
             !now.as_ref().is_ok_and(|now| *now < wanted)
         });
-        let committed = waited.and(now).with_context(|| proc::tail(&pgbench.output()))?;
+        let committed = waited.and(now).with_context(|| shop.said())?;
         self.named += 1;
         if self.named.is_multiple_of(2) {
             // So that pages of the tables are on their way to the disk, too.
@@ -215,20 +164,7 @@ impl Scene<'_> {
         };
         let _disks = VOLUMES.iter().map(mount).collect::<Result<Vec<_>>>()?;
         let server = start_server(&root)?;
-        let checked = (|| {
-            run(server.client("pg_amcheck").args(["--heapallindexed", "postgres"]), LIMIT)?.ok()?;
-            let sums = server.query(
-                "SELECT sum(abalance) FROM pgbench_accounts UNION SELECT sum(tbalance) FROM pgbench_tellers UNION \
-                 SELECT sum(bbalance) FROM pgbench_branches UNION SELECT sum(delta) FROM pgbench_history",
-            )?;
-            ensure!(sums.lines().count() == 1, "the sums of pgbench differ: {sums}");
-            let found = transactions(&server)?;
-            ensure!(
-                found >= *committed,
-                "it has {found} transactions, and {committed} were committed before it"
-            );
-            Ok(())
-        })();
+        let checked = pgbench::check(&server, *committed);
         server.abandon();
         checked
     }
@@ -258,7 +194,7 @@ impl Scene<'_> {
             fleet.running.clear();
             [WITNESS, &second, &new].into_iter().try_for_each(|node| fleet.serve(node))
         })?;
-        self.end_database();
+        self.load = None;
         self.step("all snapshots are checked");
 
         // Every snapshot is read from both replicas. One of them has got the older snapshots through a resync only.
@@ -284,15 +220,9 @@ impl Scene<'_> {
     }
 }
 
-impl Drop for Scene<'_> {
-    fn drop(&mut self) {
-        self.end_database();
-    }
-}
-
 #[test]
 fn postgresql_starts_from_every_snapshot_of_two_volumes_whatever_happens_between_them() {
-    let lack = mount::unavailable().or_else(postgres::unavailable).or_else(|| proc::missing(&["nbdcopy"]));
+    let lack = pgbench::unavailable().or_else(|| proc::missing(&["nbdcopy"]));
     if let Some(reason) = lack {
         return skipped(NAME, &reason);
     }

@@ -1,0 +1,173 @@
+//! What operators do with a mirror, and the failures of single nodes.
+
+use anyhow::{Context, Result, anyhow, ensure};
+use blkrepl_tests::client::Link;
+use blkrepl_tests::cluster::FAILOVER_LIMIT;
+use blkrepl_tests::fleet::Fleet;
+use blkrepl_tests::proc::refused;
+use blkrepl_tests::sites::Site;
+use rustix::process::Signal;
+
+use super::{MIB, Model, wait_finding, with_sites};
+
+const NEAR: Site = Site::NEAR_ALONE;
+const FAR: Site = Site::FAR_ALONE;
+
+fn check_closed(fleet: &Fleet, site: Site, words: &str) -> Result<()> {
+    let client = Link::connect(&site.targets(fleet, "db")[0], FAILOVER_LIMIT);
+    let written = client.map_err(|why| anyhow!("{why}")).and_then(|mut client| client.write(0, &[9; 4096]));
+    ensure!(written.is_err(), "db admits a writer");
+    let why = site.must(fleet, "why db")?.stdout;
+    ensure!(why.contains(words), "{why}");
+    Ok(())
+}
+
+#[test]
+fn a_mirror_is_made_changed_and_deleted() {
+    with_sites("mirror_life", [NEAR, FAR], 8 * MIB, |fleet| {
+        let mut model = Model::blank(8 * MIB);
+        model.fill(fleet, NEAR, 2 * MIB)?;
+        refused(&NEAR.ask(fleet, "mirror create shop --volumes db,nothing")?, &["nothing"])?;
+        refused(&FAR.ask(fleet, "mirror join blkrepl-mirror-AAAA")?, &["no token"])?;
+        let token = NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
+        refused(&NEAR.ask(fleet, &format!("mirror join {token}"))?, &["other site"])?;
+        refused(&NEAR.ask(fleet, "mirror create other --volumes wal")?, &["belongs to mirror shop"])?;
+        FAR.must(fleet, &format!("mirror join {token}"))?;
+        model.check_arrives(fleet, FAR)?;
+        let received = FAR.counter(fleet, "received_bytes")?;
+        ensure!(received < 5 * MIB as u64, "holes were sent: {received} bytes");
+        check_closed(fleet, FAR, "standby")?;
+        for site in [NEAR, FAR] {
+            refused(&site.ask(fleet, "volume delete db --yes")?, &["mirror shop"])?;
+            for line in ["status", "why db", "mirror list", "mirror show shop"] {
+                let said = site.must(fleet, line)?.stdout;
+                ensure!(said.contains("shop"), "{line}: {said}");
+            }
+        }
+
+        // The standby's history stays, and a rehearsal writes to its own copies.
+        FAR.must(fleet, "snapshot create db,wal@monday")?;
+        let monday = model.clone();
+        FAR.must(fleet, "mirror test shop")?;
+        refused(&FAR.ask(fleet, "mirror test shop")?, &["db-test exists"])?;
+        model.check(fleet, FAR, "-test")?;
+        FAR.connect(fleet, "db-test")?.write(0, &[7; 4096])?;
+        NEAR.must(fleet, "volume resize db --size 12MiB")?;
+        model.content[0].resize(12 * MIB, 0);
+        model.fill(fleet, NEAR, MIB)?;
+        model.check_arrives(fleet, FAR)?;
+        monday.check(fleet, FAR, "@monday")?;
+
+        // A rollback at the source is a change like any other.
+        NEAR.must(fleet, "snapshot create db,wal@undo")?;
+        model.clone().fill(fleet, NEAR, MIB)?;
+        FAR.wait_caught_up(fleet)?;
+        NEAR.must(fleet, "snapshot rollback db,wal@undo --yes")?;
+        model.check_arrives(fleet, FAR)?;
+        refused(&FAR.ask(fleet, "snapshot rollback db,wal@monday --yes")?, &["mirror"])?;
+
+        // Settings reach the other site, and both sites say when the copy is too old.
+        FAR.must(fleet, "mirror set shop --alert-after 4s")?;
+        FAR.must(fleet, "mirror pause shop")?;
+        NEAR.wait(fleet, "the pause", |mirror| mirror["is_paused"] == true && mirror["pass"].is_null())?;
+        let paused = model.clone();
+        model.fill(fleet, NEAR, MIB)?;
+        [NEAR, FAR].iter().try_for_each(|site| wait_finding(fleet, *site, "mirror_behind", true))?;
+        paused.check_recovery(fleet, FAR)?;
+        NEAR.must(fleet, "mirror resume shop")?;
+        NEAR.must(fleet, "mirror set shop --alert-after 1m")?;
+        model.check_arrives(fleet, FAR)?;
+
+        for site in [FAR, NEAR] {
+            site.must(fleet, "mirror delete shop --yes")?;
+            model.check(fleet, site, "")?;
+            let left = site.must(fleet, "snapshot list")?.stdout;
+            ensure!(!left.contains("mirror"), "points of the mirror are left: {left}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_token_admits_one_site_and_a_new_token_replaces_it() {
+    with_sites("mirror_tokens", [NEAR, FAR], 4 * MIB, |fleet| {
+        let (mut model, third) = (Model::blank(4 * MIB), Site(&["other7"]));
+        model.fill(fleet, NEAR, MIB)?;
+        third.found(fleet)?;
+        let token = NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
+        refused(&third.ask(fleet, &format!("mirror join {token}"))?, &["no valid token"])?;
+        ensure!(third.mirror(fleet)?["recovery"].is_null(), "a used token has opened the mirror");
+
+        let token = NEAR.must(fleet, "mirror token shop")?.stdout;
+        third.must(fleet, &format!("mirror join {token}"))?;
+        model.check_arrives(fleet, third)?;
+        FAR.wait(fleet, "the refusal", |mirror| mirror["link"]["failure"].to_string().contains("not known"))?;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_pass_goes_on_when_either_primary_dies_in_its_middle() {
+    let (near, far) = (Site::NEAR, Site::FAR);
+    with_sites("mirror_failovers", [near, far], 16 * MIB, |fleet| {
+        let mut model = Model::blank(16 * MIB);
+        near.mirror_to(fleet, far, "--every 1s --rate 2MiB", "")?;
+        far.wait_in_sync(fleet)?;
+        for site in [near, far] {
+            far.wait_caught_up(fleet)?;
+            near.must(fleet, "mirror pause shop")?;
+            let whole = model.clone();
+            model.fill(fleet, near, 6 * MIB)?;
+            near.must(fleet, "mirror resume shop")?;
+            far.wait(fleet, "a part of the pass", |mirror| mirror["pass"]["done_bytes"].as_u64() > Some(0))?;
+            far.must(fleet, "snapshot create db,wal@middle")?;
+            let primary = fleet.status(site.asked())?.volume("db")?.primary.clone().context("no primary")?;
+            fleet.end(&primary, Signal::KILL)?;
+            // On a busy machine, the pass may have ended before that snapshot.
+            whole.check(fleet, far, "@middle").or_else(|_| model.check(fleet, far, "@middle"))?;
+            model.check_arrives(fleet, far)?;
+            fleet.serve(&primary)?;
+            site.wait_in_sync(fleet)?;
+            far.must(fleet, "snapshot delete db,wal@middle --yes")?;
+        }
+        far.wait_in_sync(fleet)?;
+        ["db", "wal"].iter().try_for_each(|volume| fleet.compare_volume(volume, "far4", "far5"))
+    });
+}
+
+#[test]
+fn a_site_that_returns_after_a_promotion_waits_for_its_operator() {
+    with_sites("mirror_split", [NEAR, FAR], 32 * MIB, |fleet| {
+        let mut model = Model::blank(32 * MIB);
+        model.fill(fleet, NEAR, 32 * MIB)?;
+        NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
+        refused(&NEAR.ask(fleet, "mirror follow shop --yes")?, &["promotion"])?;
+        FAR.wait_caught_up(fleet)?;
+        NEAR.must(fleet, "mirror pause shop")?;
+        let mut lost = model.clone();
+        lost.draws += 1000;
+        let unsent = lost.touch(fleet, NEAR, 128)?;
+        FAR.wait(fleet, "the count", |mirror| mirror["unsent_bytes"].as_u64() >= Some(unsent))?;
+        NEAR.kill(fleet)?;
+
+        refused(&FAR.ask(fleet, "mirror promote shop")?, &["--force", "had not sent 1"])?;
+        FAR.must(fleet, "mirror promote shop --force --yes")?;
+        FAR.must(fleet, "mirror promote shop --force --yes")?;
+        model.check(fleet, FAR, "")?;
+        let written = model.touch(fleet, FAR, 128)?;
+        FAR.must(fleet, "mirror resume shop")?;
+
+        NEAR.start(fleet)?;
+        NEAR.wait_role(fleet, "superseded")?;
+        check_closed(fleet, NEAR, "promoted")?;
+        wait_finding(fleet, NEAR, "mirror_split", true)?;
+        wait_finding(fleet, FAR, "mirror_incomplete", true)?;
+        let said = NEAR.must(fleet, "mirror follow shop --yes")?.text();
+        let kept = said.split("db,wal").nth(1).and_then(|rest| rest.split_whitespace().next());
+        model.check_arrives(fleet, NEAR)?;
+        lost.check(fleet, NEAR, kept.with_context(|| format!("no snapshot is named: {said}"))?)?;
+        let received = NEAR.counter(fleet, "received_bytes")?;
+        ensure!(received < 2 * (unsent + written), "{received} bytes for {unsent} and {written}");
+        wait_finding(fleet, FAR, "mirror_incomplete", false)
+    });
+}

@@ -1,0 +1,121 @@
+//! The commands of docs/how-to/mirror.md, in their order, with a service that has to follow the source.
+//!
+//! The kernel here need not have NBD, so the volumes get no file systems, and the service mounts nothing.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_tests::binary::{blkrepl, workspace};
+use blkrepl_tests::cluster::FAILOVER_LIMIT;
+use blkrepl_tests::fleet::{Fleet, with_fleet};
+use blkrepl_tests::proc::Proc;
+use blkrepl_tests::report::skipped;
+use blkrepl_tests::services::{self, SERVICE_LIMIT};
+use blkrepl_tests::sites::Site;
+use blkrepl_tests::wait::wait_for;
+use rustix::process::Signal;
+
+use super::{MIB, Model};
+
+const NAME: &str = "mirror_manual";
+const SITES: [Site; 2] = [Site(&["db1"]), Site(&["far4"])];
+const SERVICE: &str =
+    "volumes = [{ name = 'db' }, { name = 'wal' }]\nmap = false\nstart = 'daemon:exec sleep 900'\n";
+
+/// Each command of the page, with the site that the text before it names.
+fn commands(page: &str) -> Result<Vec<(Site, &str)>> {
+    let (mut site, mut commands) = (None, Vec::new());
+    for line in page.lines() {
+        site = SITES.into_iter().find(|site| line.ends_with(&format!("{}:", site.asked()))).or(site);
+        if let Some(command) = line.strip_prefix("    blkrepl ") {
+            commands.push((site.context("no machine is named")?, command));
+        }
+    }
+    Ok(commands)
+}
+
+/// Starts a node with a /run/blkrepl of its own.
+fn serve(fleet: &mut Fleet, node: &str) -> Result<()> {
+    let script = "mkdir -p /run/blkrepl \"$1/run\" && mount --bind \"$1/run\" /run/blkrepl && \
+                  exec \"$0\" serve --config \"$1/node.toml\"";
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script]).arg(blkrepl()?).arg(fleet.home(node));
+    let child = Proc::spawn(node, &mut command, &fleet.home(&format!("{node}.log")))?;
+    fleet.running.insert(node.into(), child);
+    fleet.wait_part(node)
+}
+
+fn init(fleet: &mut Fleet, node: &str) -> Result<()> {
+    fleet.set_up(node, &["init", "--name", node])?.ok()?;
+    let config = fleet.home(node).join("node.toml");
+    let section = "\n[services]\nwatchdog = \"off: a hung node may run a service twice\"\n";
+    fs::write(&config, fs::read_to_string(&config)? + section)?;
+    serve(fleet, node)
+}
+
+fn wait_service(fleet: &Fleet, site: Site, state: &str) -> Result<()> {
+    wait_for(&format!("the service of {} to be {state}", site.asked()), SERVICE_LIMIT, || {
+        let status = fleet.status(site.asked())?;
+        ensure!(status.more["services"][0]["state"] == state, "{}", status.more["services"]);
+        Ok(())
+    })
+}
+
+#[test]
+fn the_guide_leads_from_two_empty_sites_through_a_disaster() {
+    if let Some(reason) = services::unavailable() {
+        return skipped(NAME, &reason);
+    }
+    with_fleet(NAME, |fleet| {
+        let page = fs::read_to_string(workspace().join("docs/how-to/mirror.md"))?;
+        let (file, mut model, mut token) = (fleet.home("shop.toml"), Model::blank(8 * MIB), String::new());
+        fs::write(&file, SERVICE)?;
+        for (site, line) in commands(&page)? {
+            let (other, is) = (SITES[usize::from(site == SITES[0])], |start| line.starts_with(start));
+            let mut typed = line.replace(" --fs ext4", "").replace("TOKEN", &token);
+            typed = typed.replace("8GiB", "8MiB").replace("4GiB", "8MiB").replace("--every 1m", "--every 1s");
+            if is("init") {
+                init(fleet, site.asked())?;
+                continue;
+            } else if is("service create") {
+                typed = format!("service create shop --file {}", file.display());
+            } else if is("mirror create") {
+                model.fill(fleet, site, MIB)?;
+            } else if is("mirror promote shop --dry-run") {
+                site.wait_caught_up(fleet)?;
+                other.kill(fleet)?;
+            } else if is("mirror follow") {
+                serve(fleet, site.asked())?;
+                site.wait_role(fleet, "superseded")?;
+            }
+            // The test's own client stays attached for a moment after it has left.
+            let said = wait_for(line, FAILOVER_LIMIT, || {
+                let done = site.ask(fleet, &typed)?;
+                ensure!(!done.stderr.contains("blkrepl unmap"), "{}", done.text());
+                Ok(done)
+            })?;
+            let said = said.ok()?.stdout;
+            if is("mirror create") {
+                token = said;
+            } else if is("mirror show") || is("mirror follow") {
+                SITES.iter().try_for_each(|site| site.wait_caught_up(fleet))?;
+            } else if is("mirror test") {
+                model.check(fleet, site, "-test")?;
+            } else if is("mirror switch") {
+                wait_service(fleet, other, "running").and_then(|()| wait_service(fleet, site, "stopped"))?;
+                model.check(fleet, other, "")?;
+                model.fill(fleet, other, MIB)?;
+                other.wait_caught_up(fleet)?;
+            } else if is("mirror promote shop --force") {
+                wait_service(fleet, site, "running")?;
+                model.check(fleet, site, "")?;
+            }
+        }
+        ensure!(!token.is_empty(), "the page makes no mirror");
+        wait_service(fleet, SITES[1], "stopped")?;
+        SITES[0].must(fleet, "service stop shop")?;
+        SITES.iter().try_for_each(|site| model.check(fleet, *site, ""))?;
+        SITES.iter().try_for_each(|site| fleet.end(site.asked(), Signal::TERM))
+    });
+}
