@@ -13,8 +13,7 @@ use crate::seeds::Seed;
 /// The control byte of a token. Any other is the kind of a frame, whose length is made good.
 const TOKEN: u8 = 255;
 const BLOCKS: u64 = 1 << 20;
-const SETTINGS: MirrorSettings =
-    MirrorSettings { version: 0, every_s: 60, alert_after_s: None, rate: None, is_paused: false };
+const SETTINGS: MirrorSettings = MirrorSettings::every(60);
 
 /// A frame or a token. Holds: what is read can be written and read again, and a message has at most 1 MiB of data.
 ///

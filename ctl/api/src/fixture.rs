@@ -136,8 +136,7 @@ pub fn mirror(role: MirrorRole, age_s: Option<u64>) -> MirrorView {
 
 /// The record of a mirror of one volume, which no site has joined.
 pub fn mirror_record(volume: VolumeId, role: mirrors::Role) -> Mirror {
-    let settings =
-        MirrorSettings { version: 0, every_s: 60, alert_after_s: None, rate: None, is_paused: false };
+    let settings = MirrorSettings::every(60);
     let far = FarSite { nodes: Vec::new(), dials: Dials::Never, pairing: None };
     Mirror::new(7, vec![volume], settings, far, role)
 }

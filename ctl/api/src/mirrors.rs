@@ -178,6 +178,7 @@ impl MirrorView {
             (None, _) => "link down".into(),
             _ if self.blocked.is_some() => "blocked".into(),
             (_, Some(pass)) => format!("pass at {}", pass.words()),
+            _ if self.role.is_passing() => "changing its role".into(),
             _ if self.is_paused => "paused".into(),
             _ if self.role == MirrorRole::Superseded || self.far_role == Some(MirrorRole::Superseded) => {
                 "split".into()

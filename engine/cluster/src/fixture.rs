@@ -13,6 +13,7 @@ use blkrepl_core::types::{
 use crate::apply::apply;
 use crate::command::{Applied, ClusterOp, Command, RequestId};
 use crate::failover::VolumeReport;
+use crate::state::mirrors::{Dials, FarSite, Mirror, MirrorOp, MirrorSettings, Pairing, Role};
 use crate::state::{ClusterState, NodeAddrs, NodeKind, NodeRecord, StoreId, VolumeRecord};
 
 pub const VOL: VolumeId = VolumeId(7);
@@ -175,4 +176,17 @@ impl Cluster {
             },
         }
     }
+}
+
+/// The id of the mirror that [`create_mirror`] makes.
+pub const MIRROR: u128 = 7;
+
+/// The command that makes a mirror of [`VOL`], whose token has the hash 5 and expires at 100.
+#[must_use]
+pub fn create_mirror(name: &str) -> ClusterOp {
+    let settings = MirrorSettings::every(60);
+    let pairing = Some(Pairing::Invited { hash: 5, expires: 100 });
+    let far = FarSite { nodes: Vec::new(), dials: Dials::Never, pairing };
+    let mirror = Box::new(Mirror::new(MIRROR, vec![VOL], settings, far, Role::Source));
+    ClusterOp::Mirror(MirrorOp::Create { name: name.into(), mirror })
 }

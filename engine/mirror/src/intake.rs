@@ -74,9 +74,7 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
                     self.pass.cursor = end;
                 }
                 Message::Hashes { volume, runs, hashes } => self.compare(volume, &runs, &hashes).await?,
-                Message::Progress(progress) => {
-                    self.session.site.report(|report| report.pass = Some(progress))
-                }
+                Message::Progress(progress) => self.session.note_progress(progress),
                 Message::End { is_exact } => return self.flush().await.map(|()| is_exact),
                 _ => return Err(unexpected("blocks")),
             }

@@ -3,7 +3,8 @@
 //! and so does the simulator. docs/internals/mirrors.md has the terms, and the rules that tags such as [P17] refer to.
 //!
 //! ```text
-//! rounds, steward -> source, standby -> sender, intake, plan -> session -> site, wire, token -> message -> trouble
+//! simulator -> rounds, steward -> source, standby -> sender, intake, plan
+//! session -> site, wire, token -> message -> trouble
 //! ```
 //!
 //! | module | concern |

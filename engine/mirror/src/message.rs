@@ -45,8 +45,9 @@ pub struct Standing {
     pub(crate) settings: MirrorSettings,
     pub(crate) nodes: Vec<FarNode>,
     pub(crate) common: Option<CommonPoint>,
-    /// The time of a standby's recovery point, if that is a state of the source.
-    pub(crate) recovery_time: Option<u64>,
+    /// The age in seconds of a standby's recovery point, if that is a state of the source. The sites tell ages and not
+    /// times, because their clocks may differ.
+    pub(crate) recovery_age: Option<u64>,
     /// The bytes that a source has changed since that recovery point.
     pub(crate) unsent: Option<u64>,
     /// Why the site has ended its last pass early.
@@ -70,6 +71,8 @@ pub struct Progress {
     pub done: u64,
     /// What was left when this session took the pass up.
     pub total: u64,
+    /// What the source has changed since the recovery point, this pass included.
+    pub unsent: Option<u64>,
 }
 
 /// One message. Those with blocks or bitmaps have frames of their own; the others travel as JSON.
@@ -90,8 +93,9 @@ pub enum Message {
     Ask,
     /// The standby's answer.
     Holding(Box<Holding>),
-    /// From the source: the pass in `position` begins or goes on. Its point has these sizes in bytes.
-    Pass { position: Box<Position>, sizes: Vec<u64> },
+    /// From the source: the pass in `position` begins or goes on. Its point has these sizes in bytes, and was cut at
+    /// most `age` seconds before the standby's answer.
+    Pass { position: Box<Position>, sizes: Vec<u64>, age: u64 },
     /// From the standby: encoded pages of what it has changed in a volume since the common point.
     #[serde(skip)]
     Changes { volume: usize, pages: Vec<u8> },

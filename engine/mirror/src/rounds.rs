@@ -16,9 +16,10 @@ use crate::trouble::{Result, Trouble, TroubleKind};
 /// The pause between two rounds in which nothing is to do, and the same while a role changes.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const HURRIED_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a source counts its unsent bytes, and how often a site records its contact; in seconds.
-const COUNT_INTERVAL: u64 = 5;
+/// How often a site records its contact, in seconds.
 const CONTACT_INTERVAL: u64 = 60;
+/// How long a standing may have waited to be read, in seconds. The age that it tells is so much too young.
+const STANDING_DELAY_MAX: u64 = 30;
 /// How long a source lets a blocked standby be, in seconds. Each attempt sends some blocks in vain.
 const BLOCKED_INTERVAL: u64 = 20;
 
@@ -78,7 +79,7 @@ async fn converse(
     };
     begun(number);
     let far_time = site.record().ok().and_then(|record| record.far_time);
-    let mut session = Session { site, link, number, far_time };
+    let mut session = Session { site, link, number, far_time, far_point: None, counted: None };
     let Err(trouble) = session.rounds().await;
     let trouble = part(session.link, trouble).await;
     if session.record().is_ok() {
@@ -168,10 +169,10 @@ fn reaction(own: &Mirror, far: &Standing) -> Option<Step> {
 impl<S: Site, L: Link> Session<'_, S, L> {
     async fn rounds(&mut self) -> Result<Infallible> {
         let begun = self.site.now();
-        let (mut unsent, mut counted) = (None, 0_u64);
+        let mut unsent = None;
         loop {
             let record = self.record()?;
-            let (own, far) = self.exchange(&record, unsent).await?;
+            let (own, far) = self.exchange(&record, unsent.take()).await?;
             let now = self.site.now();
             let is_hurried = [own.role, far.role]
                 .iter()
@@ -183,13 +184,11 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             if sends_to(&own, &far) {
                 let is_blocked =
                     far.trouble.as_ref().is_some_and(|trouble| trouble.kind == TroubleKind::Blocked);
+                self.far_point = far.common.map(|common| common.far);
                 if self.lead(&record, is_blocked && now.abs_diff(begun) < BLOCKED_INTERVAL).await? {
-                    (unsent, counted) = (None, 0);
                     continue;
                 }
-                if let Some(common) = far.common.filter(|_| now.abs_diff(counted) >= COUNT_INTERVAL) {
-                    (unsent, counted) = (self.site.written_since(common.far).await.ok(), now);
-                }
+                unsent = self.count_unsent().await;
             } else if let Some(step) = reaction(&record, &far) {
                 self.commit(step).await?;
                 continue;
@@ -200,13 +199,14 @@ impl<S: Site, L: Link> Session<'_, S, L> {
 
     /// Tells this site's standing, and takes in that of the far site.
     async fn exchange(&mut self, record: &Mirror, unsent: Option<u64>) -> Result<(Standing, Standing)> {
+        let recovery = record.recovery.filter(|point| !point.is_given_up);
         let own = Standing {
             role: record.role,
             era: record.era,
             settings: record.settings,
             nodes: self.site.nodes(),
             common: record.common,
-            recovery_time: record.recovery.filter(|point| !point.is_given_up).map(|point| point.time),
+            recovery_age: recovery.map(|point| self.site.now().saturating_sub(point.time)),
             unsent,
             trouble: self.site.report(|report| report.trouble.clone()).map(Trouble::cleaned),
         };
@@ -218,10 +218,13 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             (report.far_role, report.far_trouble) =
                 (Some(far.role), far.trouble.clone().map(Trouble::cleaned));
         });
-        if far.nodes != record.far.nodes || far.settings > record.settings {
+        if far.nodes != record.far.nodes || record.settings.merged(far.settings) != record.settings {
             self.commit(Step::Learn { nodes: far.nodes.clone(), settings: far.settings }).await?;
         }
-        self.far_time = far.recovery_time.filter(|_| sends_to(&own, &far));
+        let told = far.recovery_age.filter(|_| sends_to(&own, &far)).map(|age| time.saturating_sub(age));
+        self.far_time = told.map(|told| {
+            self.far_time.filter(|known| known.abs_diff(told) <= STANDING_DELAY_MAX).unwrap_or(told)
+        });
         let is_old = record.contact.is_none_or(|contact| contact.time.abs_diff(time) >= CONTACT_INTERVAL);
         if is_old || self.far_time != record.far_time {
             self.note_contact().await?;

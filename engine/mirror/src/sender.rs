@@ -156,9 +156,10 @@ impl<'s, 'a, S: Site, L: Link> Sender<'s, 'a, S, L> {
     async fn count(&mut self, blocks: u64) -> Result<()> {
         self.session.go_on(self.may_pause)?;
         self.progress.done += blocks * BLOCK_LEN;
-        let (progress, now) = (self.progress, self.session.site.now());
+        let now = self.session.site.now();
         if std::mem::replace(&mut self.told, now) != now {
-            self.session.site.report(|report| report.pass = Some(progress));
+            let progress = Progress { unsent: self.session.count_unsent().await, ..self.progress };
+            self.session.note_progress(progress);
             self.session.link.send(Message::Progress(progress)).await?;
         }
         Ok(())

@@ -3,13 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use blkrepl_cluster::mirrors::{Change, Contact, Mirror, Step};
+use blkrepl_cluster::mirrors::{Change, Contact, Mirror, Role, Step};
 use blkrepl_core::types::LineageId;
 use blkrepl_snapshots::PointId;
 
-use crate::message::Message;
+use crate::message::{Message, Progress};
 use crate::site::{Link, Points, Site};
 use crate::trouble::{Result, Trouble, TroubleKind};
+
+/// How often a source counts its unsent bytes, in seconds.
+const COUNT_INTERVAL: u64 = 5;
 
 pub(crate) struct Session<'a, S, L> {
     pub(crate) site: &'a S,
@@ -17,6 +20,10 @@ pub(crate) struct Session<'a, S, L> {
     pub(crate) number: u64,
     /// The time of the far site's recovery point, as far as this session knows it.
     pub(crate) far_time: Option<u64>,
+    /// At a source: its own point that has the content of the far site's recovery point.
+    pub(crate) far_point: Option<PointId>,
+    /// When the bytes written since that point were last counted, and how many they were.
+    pub(crate) counted: Option<(u64, Option<u64>)>,
 }
 
 /// The next message, unless it says that the far site ends the session.
@@ -42,8 +49,11 @@ pub(crate) fn unexpected(wanted: &str) -> Trouble {
 impl<S: Site, L: Link> Session<'_, S, L> {
     /// The record, unless this session is over.
     pub(crate) fn record(&self) -> Result<Mirror> {
-        let record = Some(self.site.record()?).filter(|record| record.is_current(self.number));
-        record.ok_or_else(|| TroubleKind::Ended.with("another session or role has begun"))
+        match self.site.record()? {
+            record if record.is_current(self.number) => Ok(record),
+            record if record.role == Role::Dissolving => Err(Trouble::deleted()),
+            _ => Err(TroubleKind::Ended.with("another session or role has begun")),
+        }
     }
 
     /// Fails if this session is over, or if `may_pause` and the mirror is paused.
@@ -69,6 +79,23 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let contact = self.site.report(|report| report.heard);
         let contact = contact.unwrap_or(Contact { time: self.site.now(), unsent: None });
         self.commit(Step::Hear { contact, far_time: self.far_time }).await
+    }
+
+    /// The bytes that this source has changed since the far site's recovery point, as of some seconds ago.
+    pub(crate) async fn count_unsent(&mut self) -> Option<u64> {
+        let now = self.site.now();
+        if self.counted.is_none_or(|(time, _)| time.abs_diff(now) >= COUNT_INTERVAL) {
+            self.counted = Some((now, self.site.written_since(self.far_point?).await.ok()));
+        }
+        self.counted?.1
+    }
+
+    /// Notes how far the pass has come.
+    pub(crate) fn note_progress(&self, progress: Progress) {
+        self.site.report(|report| {
+            report.pass = Some(progress);
+            report.heard = report.heard.map(|heard| Contact { unsent: progress.unsent, ..heard });
+        });
     }
 
     /// The points of the volumes, unless these no longer have `lineages` [P22].

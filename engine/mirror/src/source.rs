@@ -34,7 +34,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             self.link.send(Message::Rest).await?;
             return Ok(false);
         }
+        self.counted = None;
         let arrival = self.send_pass(record.role == Role::Source).await?;
+        self.counted = None;
         // Only a point that was cut after the last writer had left has all writes [P24].
         let is_last = |arrival: &Arrival| record.role == CLOSED && (arrival.is_new || mutated(Mutation::P24));
         if let Some(arrival) = arrival.filter(is_last) {
@@ -72,7 +74,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let held =
             points.find(pass.point).ok_or_else(|| TroubleKind::Site.with("the point of the pass is gone"))?;
         let sizes: Vec<u64> = held.iter().map(|point| point.size).collect();
-        self.link.send(Message::Pass { position: Box::new(position), sizes: sizes.clone() }).await?;
+        // One more second, because times are rounded down.
+        let age = if is_new { 0 } else { self.site.now().saturating_sub(pass.time) + 1 };
+        self.link.send(Message::Pass { position: Box::new(position), sizes: sizes.clone(), age }).await?;
 
         let blocks = self.blocks_to_send(start, pass, &sizes).await?;
         // A point that has lost its content never gets it back. So if it has it at the end, all sessions have read it.

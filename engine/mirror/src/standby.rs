@@ -46,8 +46,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     async fn take_pass(&mut self, far: &Standing) -> Result<()> {
         let points = self.site.points().await?;
         let holding = self.holding(&points, far).await?;
+        let answered = self.site.now();
         self.link.send(Message::Holding(Box::new(holding.clone()))).await?;
-        let Message::Pass { position, sizes } = self.receive().await? else {
+        let Message::Pass { position, sizes, age } = self.receive().await? else {
             return Err(unexpected("its pass"));
         };
         let pass = checked(&position, &sizes, &holding, points.0.len())?;
@@ -65,7 +66,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
 
         let position = Position { start: Start::Base(pass.point), pass: None, ..position };
         let recovery = if is_exact {
-            Some(self.arrive(position, pass).await?)
+            Some(self.arrive(position, Pass { time: answered.saturating_sub(age), ..pass }).await?)
         } else {
             self.commit(Step::Advance(position)).await?;
             None

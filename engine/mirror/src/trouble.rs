@@ -48,6 +48,12 @@ impl TroubleKind {
 }
 
 impl Trouble {
+    /// What a site says that does not have the mirror, or is about to forget it.
+    #[must_use]
+    pub fn deleted() -> Self {
+        TroubleKind::Refused.with("it has no such mirror; if it was deleted there, delete it here, too")
+    }
+
     /// The far site has sent something that the protocol does not allow.
     pub(crate) fn violation(what: impl Display) -> Self {
         TroubleKind::Refused.with(format!("the far site breaks the protocol: {what}"))

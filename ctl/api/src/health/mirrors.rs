@@ -21,7 +21,7 @@ pub fn mirror_of<'a>(status: &'a StatusView, volume: &str) -> Option<&'a MirrorV
 }
 
 /// True if the mirror's volumes admit no client at this site.
-pub(crate) fn is_standby(mirror: &MirrorView) -> bool {
+pub fn is_standby(mirror: &MirrorView) -> bool {
     matches!(mirror.role, Role::Standby | Role::HandedOver | Role::Promoting | Role::Deleting)
 }
 
@@ -143,7 +143,10 @@ fn obstacle(mirror: &MirrorView) -> Option<(String, String)> {
     } else if mirror.is_paused {
         ("it is paused".into(), resume(mirror))
     } else if mirror.link.node.is_none() {
-        (link_down(mirror), format!("start the far site, or repair the network; {}", show(mirror)))
+        (
+            link_down(mirror),
+            format!("unless a refusal is named, start the far site or repair the network; {}", show(mirror)),
+        )
     } else if mirror.blocked.is_some() {
         ("the standby has no room for a pass".into(), free_space(mirror))
     } else {

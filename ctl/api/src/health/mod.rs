@@ -22,8 +22,7 @@ pub use blkrepl_cluster::health::{About, FindingKind, Loss, Losses, Nature, Seve
 use crate::StatusView;
 pub use crate::findings::{Finding, HealthView, Risk};
 pub use judge::{judge, judge_with_record};
-pub(crate) use mirrors::is_standby;
-pub use mirrors::{mirror_line, mirror_of};
+pub use mirrors::{is_standby, mirror_line, mirror_of};
 pub use words::{level_word, listed, report, what_stops};
 
 impl StatusView {

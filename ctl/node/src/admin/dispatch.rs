@@ -45,16 +45,22 @@ impl AdminApi for Dispatcher {
     }
 }
 
-async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
-    let Dispatcher { cluster, trust, operations: ops, historian } = dispatcher;
-    if request.answered_by() == AnsweredBy::FullNode && trust.only_votes(cluster.config.id) {
-        return RefusalKind::Denied.with(only_votes(&cluster.state(), cluster.config.id)).into();
+async fn check_answerable(dispatcher: &Dispatcher, request: &Request) -> Result<(), Refusal> {
+    let Dispatcher { cluster, trust, .. } = dispatcher;
+    let needs_full_node = request.answered_by() == AnsweredBy::FullNode;
+    if needs_full_node && trust.only_votes(cluster.config.id) {
+        return Err(RefusalKind::Denied.with(only_votes(&cluster.state(), cluster.config.id)));
     }
     // Without the cluster state, an operation would say that volumes and nodes do not exist.
-    if (request.answered_by() == AnsweredBy::FullNode && request.policy() != Policy::Inspect
-        || matches!(request, Request::Why(_)))
-        && let Err(refusal) = cluster.check_reached().await
-    {
+    if needs_full_node && request.policy() != Policy::Inspect || matches!(request, Request::Why(_)) {
+        cluster.check_reached().await?;
+    }
+    Ok(())
+}
+
+async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
+    let Dispatcher { cluster, operations: ops, historian, .. } = dispatcher;
+    if let Err(refusal) = check_answerable(dispatcher, &request).await {
         return refusal.into();
     }
     let with_services = |done| services::remark(&cluster.state(), done);

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use blkrepl_api::RefusalKind;
+use blkrepl_api::health::{is_standby, mirror_of};
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, PointView, VolumeSnapshots, dated_name, parse_volumes};
 use blkrepl_api::{Refusal, StatusView, VolumeView, request, time};
@@ -113,6 +115,18 @@ impl Job<'_> {
             && status.nodes.iter().any(|node| node.name == status.asked && node.vote_only)
         {
             return skip(format!("{} only votes, and leaves backups to the other nodes", status.asked));
+        }
+        let mut mirrors = self.volumes.iter().filter_map(|volume| mirror_of(&status, volume));
+        if let Some(mirror) = mirrors.find(|mirror| is_standby(mirror)) {
+            let why = format!(
+                "this site is the standby of mirror {}, and leaves backups to the source",
+                mirror.name
+            );
+            return if self.args.every.is_some() {
+                skip(why)
+            } else {
+                Err(RefusalKind::InUse.with(why).into())
+            };
         }
         let interrupt = &Interrupt::install().context("cannot handle signals")?;
         let failed = |error: anyhow::Error| {

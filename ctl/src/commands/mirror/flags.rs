@@ -44,7 +44,9 @@ pub(super) fn texts(addresses: &[Address]) -> Vec<String> {
 fn parse_rate(text: &str) -> Result<u64, Refusal> {
     let lower = text.trim().to_ascii_lowercase();
     let amount = lower.strip_suffix("/s").unwrap_or(&lower);
-    match amount.strip_suffix("bit").or_else(|| amount.strip_suffix("bps")) {
+    let is_bits = ["Kb", "Mb", "Gb"].iter().any(|unit| text.contains(unit));
+    let bits = amount.strip_suffix("bit").or_else(|| amount.strip_suffix("bps"));
+    match bits.or_else(|| amount.strip_suffix('b').filter(|_| is_bits)) {
         _ if matches!(amount, "none" | "off" | "0") => Ok(0),
         Some(bits) => parse_size(&format!("{bits}b")).map(|bits| bits.div_ceil(8)),
         None => parse_size(amount),
@@ -79,8 +81,9 @@ mod tests {
 
     #[test]
     fn rates_are_read_as_people_write_them() {
-        let rates = ["20MB", "20 mb/s", "160Mbit", "160 Mbit/s", "160Mbps", "0.16Gbit", "20000000"];
-        assert_eq!(rates.map(|text| parse_rate(text).ok()), [Some(20_000_000); 7]);
+        let rates =
+            ["20MB", "20 mb/s", "160Mbit", "160 Mbit/s", "160Mbps", "160Mb/s", "0.16Gbit", "20000000"];
+        assert_eq!(rates.map(|text| parse_rate(text).ok()), [Some(20_000_000); 8]);
         assert_eq!(
             ["None", "0", "fast", "-1"].map(|text| parse_rate(text).ok()),
             [Some(0), Some(0), None, None]

@@ -106,6 +106,9 @@ impl MirrorJoinArgs {
 fn meeting(view: &MirrorView) -> Stand {
     let name = &view.name;
     match view.link.node {
+        Some(_) if view.is_paused => {
+            Stand::Ended(format!("the sites have met; the copy waits for `blkrepl mirror resume {name}`"))
+        }
         Some(_) => Stand::Ended(format!(
             "the sites have met; `blkrepl mirror show {name}` shows the copy's progress"
         )),

@@ -14,7 +14,7 @@ use crate::commands::volume::from_snapshot::copy;
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::points_of;
+use crate::transfer::{points_of, retold};
 
 /// The snapshot that holds the recovery point while it is copied.
 const HELD: &str = "mirror-test";
@@ -57,9 +57,16 @@ impl MirrorTestArgs {
             copy(invocation, self.placement.request(name, 0), &from, &interrupt).map(drop)
         });
         let released = release(invocation, &view);
-        copied.and(released)?;
+        let made =
+            Vec::from_iter(names.iter().map(String::as_str).filter(|name| invocation.volume(name).is_ok()));
+        copied.and(released).map_err(|error| match made[..] {
+            [] => error,
+            _ => {
+                retold(&error, |why| format!("{why}. Delete the copies that were made: {}", made.join(", ")))
+            }
+        })?;
         let done = Done::of_cluster(format!(
-            "the writable volumes {} hold the state of {}; delete them after the rehearsal with `blkrepl volume delete`",
+            "the writable volumes {} hold the state of {}; delete them afterwards with `blkrepl volume delete`",
             names.join(", "),
             date(time)
         ));

@@ -105,7 +105,7 @@ pub(crate) fn wait(
             }
             // A mirror holds the service back.
             (S::Stopped, _) if service.reason.is_some() => {
-                return Ok(format!("service {name} stays stopped for now: {reason}"));
+                return Ok(format!("service {name} stays stopped, because {reason}"));
             }
             (S::Stopped, _) | (S::Running, ServiceAction::Stop) => {
                 return Err(format!(

@@ -82,30 +82,19 @@ mod tests {
 
     use super::*;
     use crate::command::ClusterOp;
-    use crate::fixture::{Cluster, VOL};
-    use crate::state::mirrors::{Adjustment, Dials, FarNode, FarSite, MirrorSettings, Pairing, Step};
-
-    const ID: u128 = 7;
-
-    fn create(name: &str) -> ClusterOp {
-        let settings =
-            MirrorSettings { version: 0, every_s: 60, alert_after_s: None, rate: None, is_paused: false };
-        let pairing = Some(Pairing::Invited { hash: 5, expires: 100 });
-        let far = FarSite { nodes: Vec::new(), dials: Dials::Never, pairing };
-        let mirror = Box::new(Mirror::new(ID, vec![VOL], settings, far, Role::Source));
-        ClusterOp::Mirror(MirrorOp::Create { name: name.into(), mirror })
-    }
+    use crate::fixture::{Cluster, MIRROR, VOL, create_mirror};
+    use crate::state::mirrors::{Adjustment, FarNode, Step};
 
     fn change(change: Change) -> ClusterOp {
-        ClusterOp::Mirror(MirrorOp::Change { id: ID, change: Box::new(change) })
+        ClusterOp::Mirror(MirrorOp::Change { id: MIRROR, change: Box::new(change) })
     }
 
     fn mirrored() -> Cluster {
         let mut c = Cluster::pair();
         c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
-        assert_eq!(c.refused(create("shop")), NOT_YET);
+        assert_eq!(c.refused(create_mirror("shop")), NOT_YET);
         c.must(ClusterOp::RaiseLevel(Level::MIRRORS));
-        c.must(create("shop"));
+        c.must(create_mirror("shop"));
         c
     }
 
@@ -148,7 +137,7 @@ mod tests {
         c.must(attach(&c, "h1"));
         c.must(change(Change::Leave));
         c.must(attach(&c, "h1"));
-        assert!(c.refused(change(Change::Close)).contains("h1 uses volume"));
+        assert!(c.refused(change(Change::Close)).contains("a client still uses volume"));
         c.must(ClusterOp::Evict { volume: VOL, client: "h1".into() });
         c.must(change(Change::Close));
         assert!(c.refused(attach(&c, "h1")).contains("admits no new writer"));
@@ -158,9 +147,25 @@ mod tests {
     }
 
     #[test]
+    fn settings_that_were_changed_at_both_sites_are_merged_one_by_one() {
+        let changed = |adjustments: &[Adjustment]| {
+            let mut c = mirrored();
+            adjustments.iter().for_each(|one| c.must(change(Change::Adjust(one.clone()))));
+            c.state.mirrors["shop"].settings
+        };
+        let every = |seconds| Adjustment { every_s: Some(seconds), ..Adjustment::default() };
+        let here = changed(&[every(900), every(300)]);
+        let (rate, is_paused, alert_after_s) = (Some(1 << 20), Some(true), Some(200));
+        let there = changed(&[Adjustment { rate, is_paused, alert_after_s, ..every(100) }]);
+        let both = here.merged(there);
+        assert_eq!((both.every_s, both.rate, both.is_paused, both.alert_after_s), (300, rate, true, None));
+        assert_eq!([there.merged(here), both.merged(there), there.merged(both)], [both; 3]);
+    }
+
+    #[test]
     fn a_volume_is_in_one_mirror_and_outlasts_it() {
         let mut c = mirrored();
-        assert!(c.refused(create("other")).contains("exists"));
+        assert!(c.refused(create_mirror("other")).contains("exists"));
         let delete = ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch() };
         assert!(c.refused(delete.clone()).contains("belongs to mirror shop"));
         c.refused(change(Change::Adjust(Adjustment { every_s: Some(0), ..Adjustment::default() })));

@@ -9,7 +9,7 @@ use super::*;
 use crate::codec;
 use crate::command::{ClusterOp, NOT_YET};
 use crate::failover::{NodeReport, Reports};
-use crate::fixture::{Cluster, VOL, member, record};
+use crate::fixture::{Cluster, VOL, create_mirror, member, record};
 use crate::forecast::Scene;
 use crate::level::Level;
 use crate::notify::{NoticeKind, NoticeOp};
@@ -132,6 +132,7 @@ fn in_the_largest_cluster_only_the_volume_of_one_copy_is_a_loss() {
 fn each_kind_is_one_notice_when_it_begins_and_one_when_it_ends_whoever_leads() {
     for &kind in FindingKind::ALL {
         let mut c = with_service(&[1, 2]);
+        c.must(create_mirror("db"));
         notify(&mut c);
         let present = [finding(&c, kind)];
         lead(&mut c, &present, SETTLING_TIMEOUT - Duration::from_secs(1));

@@ -1,4 +1,4 @@
-//! A node of a simulated site. Each call lets other tasks run before and after its effect, and may fail at either place.
+//! A node of a simulated site. Each call lets other tasks run before and after its effect, and may fail at both.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;

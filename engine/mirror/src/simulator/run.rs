@@ -40,8 +40,7 @@ struct Run {
 }
 
 fn cluster(volumes: usize, role: Role, far: FarSite) -> Cluster {
-    let settings =
-        MirrorSettings { version: 0, every_s: 3, alert_after_s: None, rate: None, is_paused: false };
+    let settings = MirrorSettings::every(3);
     let record = Mirror::new(1, (0..volumes as u128).map(VolumeId).collect(), settings, far, role);
     let mut volume = Volume::default();
     volume.fail_over(1);

@@ -238,6 +238,7 @@ fn a_store_that_the_only_member_makes_anew_replaces_that_of_a_replica_which_was_
     world.write([100]);
     world.crash(FIRST, true);
     world.node(FIRST).disk.remove_store();
+    world.snapshots.lost_stores.insert(FIRST, world.node_ref(FIRST).incarnation.boot);
     world.write([0]);
     world.until("the replica is back in sync", World::all_in_sync);
     world.pass(S);

@@ -57,6 +57,10 @@ fn postgresql_starts_at_the_standby_whenever_the_source_dies() {
         for round in 0..depth::rounds(2) {
             let mut counts = watch(&shop, Duration::from_millis(1))?;
             standby.wait_caught_up(fleet)?;
+            // At its full rate, a pass is so short that a kill hardly ever meets it.
+            if round % 4 != 1 {
+                source.must(fleet, &format!("mirror set shop --rate {}KB", 30 + random.below(200)))?;
+            }
             counts.extend(watch(&shop, Duration::from_millis(500 + random.below(5000)))?);
             // A site without power closes no connection.
             cable(fleet)?.cut(4)?;
@@ -80,6 +84,7 @@ fn postgresql_starts_at_the_standby_whenever_the_source_dies() {
             source.start(fleet)?;
             source.wait_role(fleet, "superseded")?;
             source.must(fleet, "mirror follow shop --yes")?;
+            source.must(fleet, "mirror set shop --rate none")?;
             (source, standby) = (standby, source);
         }
         measured(

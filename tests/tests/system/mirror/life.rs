@@ -4,8 +4,10 @@ use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::FAILOVER_LIMIT;
 use blkrepl_tests::fleet::Fleet;
+use blkrepl_tests::mount::{self, SmallDisk};
 use blkrepl_tests::proc::refused;
-use blkrepl_tests::sites::Site;
+use blkrepl_tests::report::skipped;
+use blkrepl_tests::sites::{Site, VOLUMES};
 use rustix::process::Signal;
 
 use super::{MIB, Model, wait_finding, with_sites};
@@ -52,6 +54,10 @@ fn a_mirror_is_made_changed_and_deleted() {
         refused(&FAR.ask(fleet, "mirror test shop")?, &["db-test exists"])?;
         model.check(fleet, FAR, "-test")?;
         FAR.connect(fleet, "db-test")?.write(0, &[7; 4096])?;
+        refused(&FAR.ask(fleet, "volume resize db --size 12MiB")?, &["at the source"])?;
+        let backup = format!("backup db,wal --to {}", fleet.home("backup").display());
+        refused(&FAR.ask(fleet, &backup)?, &["leaves backups to the source"])?;
+        FAR.must(fleet, &format!("{backup} --every 1d"))?;
         NEAR.must(fleet, "volume resize db --size 12MiB")?;
         model.content[0].resize(12 * MIB, 0);
         model.fill(fleet, NEAR, MIB)?;
@@ -78,7 +84,14 @@ fn a_mirror_is_made_changed_and_deleted() {
         NEAR.must(fleet, "mirror set shop --alert-after 1m")?;
         model.check_arrives(fleet, FAR)?;
 
+        NEAR.must(fleet, "mirror pause shop")?;
+        FAR.wait(fleet, "the pause", |mirror| mirror["is_paused"] == true)?;
         for site in [FAR, NEAR] {
+            if site == NEAR {
+                site.wait(fleet, "the news", |mirror| {
+                    mirror["link"]["failure"].to_string().contains("deleted")
+                })?;
+            }
             site.must(fleet, "mirror delete shop --yes")?;
             model.check(fleet, site, "")?;
             let left = site.must(fleet, "snapshot list")?.stdout;
@@ -144,10 +157,15 @@ fn a_site_that_returns_after_a_promotion_waits_for_its_operator() {
         refused(&NEAR.ask(fleet, "mirror follow shop --yes")?, &["promotion"])?;
         FAR.wait_caught_up(fleet)?;
         NEAR.must(fleet, "mirror pause shop")?;
+        FAR.wait(fleet, "the pause", |mirror| mirror["is_paused"] == true)?;
         let mut lost = model.clone();
         lost.draws += 1000;
         let unsent = lost.touch(fleet, NEAR, 128)?;
-        FAR.wait(fleet, "the count", |mirror| mirror["unsent_bytes"].as_u64() >= Some(unsent))?;
+        // The source dies when `db` has the pass, and `wal` has not.
+        let half = FAR.counter(fleet, "received_bytes")? + unsent / 2;
+        NEAR.must(fleet, "mirror set shop --rate 128KiB")?;
+        NEAR.must(fleet, "mirror resume shop")?;
+        FAR.wait(fleet, "half a pass", |mirror| mirror["link"]["received_bytes"].as_u64() > Some(half))?;
         NEAR.kill(fleet)?;
 
         refused(&FAR.ask(fleet, "mirror promote shop")?, &["--force", "had not sent 1"])?;
@@ -155,7 +173,7 @@ fn a_site_that_returns_after_a_promotion_waits_for_its_operator() {
         FAR.must(fleet, "mirror promote shop --force --yes")?;
         model.check(fleet, FAR, "")?;
         let written = model.touch(fleet, FAR, 128)?;
-        FAR.must(fleet, "mirror resume shop")?;
+        FAR.must(fleet, "mirror set shop --rate none")?;
 
         NEAR.start(fleet)?;
         NEAR.wait_role(fleet, "superseded")?;
@@ -169,5 +187,35 @@ fn a_site_that_returns_after_a_promotion_waits_for_its_operator() {
         let received = NEAR.counter(fleet, "received_bytes")?;
         ensure!(received < 2 * (unsent + written), "{received} bytes for {unsent} and {written}");
         wait_finding(fleet, FAR, "mirror_incomplete", false)
+    });
+}
+
+#[test]
+fn a_standby_without_room_keeps_its_recovery_point_and_goes_on_when_it_has_room() {
+    const NAME: &str = "mirror_no_room";
+    if let Some(reason) = mount::unavailable() {
+        return skipped(NAME, &reason);
+    }
+    with_sites(NAME, [NEAR, FAR], 32 * MIB, |fleet| {
+        let (mut model, place) = (Model::blank(32 * MIB), fleet.home("small"));
+        let _disk = SmallDisk::mount(&fleet.home("small.img"), 400 << 20, &place)?;
+        FAR.must(fleet, &format!("pool add small --node far4 --dir {}", place.display()))?;
+        for volume in VOLUMES {
+            FAR.must(fleet, &format!("volume create {volume} --size 32MiB --pool small"))?;
+            FAR.must(fleet, &format!("volume set {volume} --snapshot-space 16MiB"))?;
+        }
+        model.fill(fleet, NEAR, 32 * MIB)?;
+        NEAR.mirror_to(fleet, FAR, "--every 1s", "--reuse")?;
+        FAR.wait_caught_up(fleet)?;
+        NEAR.must(fleet, "mirror pause shop")?;
+        let (whole, ballast) = (model.clone(), place.join("ballast"));
+        ensure!(std::fs::write(&ballast, vec![1; 400 * MIB]).is_err(), "the disk is not full");
+        model.fill(fleet, NEAR, 32 * MIB)?;
+        NEAR.must(fleet, "mirror resume shop")?;
+        [NEAR, FAR].iter().try_for_each(|site| wait_finding(fleet, *site, "mirror_blocked", true))?;
+        whole.check_recovery(fleet, FAR)?;
+        std::fs::remove_file(ballast)?;
+        model.check_arrives(fleet, FAR)?;
+        FAR.kill(fleet)
     });
 }

@@ -1,14 +1,19 @@
 //! Links that are slow, down or dialled from the source; first copies; other releases.
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
+use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::cluster::COMMAND_LIMIT;
+use blkrepl_tests::fleet::with_fleet;
 use blkrepl_tests::proc::{self, refused};
 use blkrepl_tests::proxy::Condition;
 use blkrepl_tests::released::{Release, with_released_program};
 use blkrepl_tests::report::skipped;
 use blkrepl_tests::sites::{CONTROL_PORT, Site};
 use rustix::process::Signal;
+use serde_json::Value;
 
 use super::{Gate, MIB, Model, with_sites};
 
@@ -86,29 +91,60 @@ fn a_source_behind_nat_dials_and_starts_from_a_backup_that_was_carried() {
 fn a_far_site_of_a_release_without_mirrors_is_named_as_such() {
     const NAME: &str = "mirror_released";
     with_released_program(Release::SECOND, NAME, |program| {
-        blkrepl_tests::fleet::with_fleet(NAME, |fleet| {
+        with_fleet(NAME, |fleet| {
             NEAR.found(fleet)?;
             NEAR.create_volumes(fleet, MIB as u64)?;
             let (home, address) = (fleet.home("far4").display().to_string(), fleet.address("far4"));
             let old = |line: String| {
-                let mut command = std::process::Command::new(program);
+                let mut command = Command::new(program);
                 command.args(line.split(' ')).args(["--config", &format!("{home}/node.toml")]);
                 command
             };
-            let limit = blkrepl_tests::cluster::COMMAND_LIMIT;
-            proc::run(&mut old(format!("init --name far4 --listen {address} --dir {home}")), limit)?.ok()?;
+            proc::run(&mut old(format!("init --name far4 --listen {address} --dir {home}")), COMMAND_LIMIT)?
+                .ok()?;
             let mut node = proc::Proc::spawn("far4", &mut old("serve".into()), &fleet.home("far4.log"))?;
             NEAR.must(
                 fleet,
                 &format!("mirror create shop --volumes db,wal --dial {address}:{CONTROL_PORT}"),
             )?;
-            let says_so = |mirror: &serde_json::Value| {
-                mirror["link"]["failure"].to_string().contains("release without mirrors")
-            };
+            let says_so =
+                |mirror: &Value| mirror["link"]["failure"].to_string().contains("release without mirrors");
             NEAR.wait(fleet, "the reason", says_so)?;
             ensure!(node.exited()?.is_none(), "the old node has ended: {}", node.output());
-            node.end(Signal::TERM, limit).map(drop)
+            node.end(Signal::TERM, COMMAND_LIMIT).map(drop)
         });
+        Ok(())
+    });
+}
+
+#[test]
+fn the_age_is_right_at_both_sites_although_their_clocks_differ() {
+    const NAME: &str = "mirror_clocks";
+    if let Some(reason) = proc::missing(&["faketime"]) {
+        return skipped(NAME, &reason);
+    }
+    with_sites(NAME, [NEAR, FAR], MIB, |fleet| {
+        // The program `faketime` would stand between us and the node, so only its variables are taken.
+        let library =
+            proc::run_ok("faketime", &["-f", "+0", "printenv", "LD_PRELOAD"], COMMAND_LIMIT)?.stdout;
+        fleet.end("near1", Signal::TERM)?;
+        let mut serve = Command::new(blkrepl()?);
+        serve.envs([
+            ("LD_PRELOAD", library.trim()),
+            ("FAKETIME", "+2h"),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ]);
+        serve.arg("serve").arg("--config").arg(fleet.home("near1").join("node.toml"));
+        let node = proc::Proc::spawn("near1", &mut serve, &fleet.home("near1.log"))?;
+        fleet.running.insert("near1".into(), node);
+        NEAR.wait_in_sync(fleet)?;
+        NEAR.mirror_to(fleet, FAR, "--every 1h", "")?;
+        let is_some_seconds_old =
+            |mirror: &Value| matches!(mirror["recovery"]["age_s"].as_u64(), Some(3..600));
+        let [near, far] =
+            [NEAR, FAR].map(|site| site.wait(fleet, "an age of some seconds", is_some_seconds_old));
+        let (near, far) = (near?["recovery"]["time"].as_u64(), far?["recovery"]["time"].as_u64());
+        ensure!(near > far.map(|far| far + 7000), "the clocks do not differ: {near:?} and {far:?}");
         Ok(())
     });
 }

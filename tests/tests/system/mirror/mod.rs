@@ -11,10 +11,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use anyhow::{Result, ensure};
 use blkrepl_tests::bits::Random;
 use blkrepl_tests::claims::free_ports;
+use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::depth;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::proxy::{Blow, Condition, Proxy, Traffic};
 use blkrepl_tests::sites::{CONTROL_PORT, Site, VOLUMES};
+use blkrepl_tests::wait::wait_for;
 
 const MIB: usize = 1 << 20;
 const BLOCK: usize = 4096;
@@ -124,15 +126,10 @@ impl Gate {
 
 /// Waits until health reports a finding of this kind, or none if `is_wanted` is false.
 fn wait_finding(fleet: &Fleet, site: Site, kind: &str, is_wanted: bool) -> Result<()> {
-    blkrepl_tests::wait::wait_for(
-        &format!("{kind} to be {is_wanted}"),
-        blkrepl_tests::cluster::SYNC_LIMIT,
-        || {
-            let health: serde_json::Value = serde_json::from_str(&site.ask(fleet, "health --json")?.stdout)?;
-            let has =
-                health["findings"].as_array().into_iter().flatten().any(|finding| finding["kind"] == kind);
-            ensure!(has == is_wanted, "{health}");
-            Ok(())
-        },
-    )
+    wait_for(&format!("{kind} to be {is_wanted}"), SYNC_LIMIT, || {
+        let health: serde_json::Value = serde_json::from_str(&site.ask(fleet, "health --json")?.stdout)?;
+        let has = health["findings"].as_array().into_iter().flatten().any(|finding| finding["kind"] == kind);
+        ensure!(has == is_wanted, "{health}");
+        Ok(())
+    })
 }

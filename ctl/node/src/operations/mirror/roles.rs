@@ -134,7 +134,11 @@ pub(crate) async fn promote(ops: &Arc<Operations>, request: &MirrorPromote) -> R
     let (state, name) = (ops.state(), &request.mirror);
     let mirror = find(&state, name)?;
     let plan = match mirror.role {
-        role @ (Role::Source | Role::Promoting) => return already(ops, role.sentence(name)).await,
+        Role::Source => {
+            let text = "nothing is changed. If the far site was promoted, repeat the command when the sites have met";
+            return already(ops, text.into()).await;
+        }
+        role @ Role::Promoting => return already(ops, role.sentence(name)).await,
         Role::Standby { .. } => loss(ops, name, mirror).await?,
         Role::Superseded => format!(
             "This site becomes the source of mirror {name} again, with the content that it has. What was written at \

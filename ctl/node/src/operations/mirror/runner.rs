@@ -224,7 +224,13 @@ async fn run(
         |state: &Arc<ClusterState>| state.mirror_by_id(id).is_none_or(|(_, mirror)| mirror.session != number);
     let trouble = tokio::select! {
         trouble = &mut ended => trouble.unwrap_or_else(broken),
-        _ = async { states.wait_for(is_over).await.is_ok() } => TroubleKind::Ended.with("another session or role has begun"),
+        _ = async { states.wait_for(is_over).await.is_ok() } => {
+            if ops.state().mirror_by_id(id).is_none_or(|(_, mirror)| mirror.role == Role::Dissolving) {
+                // The session tells the far site of the deletion in its next round.
+                let _or_not = timeout(WATCH_INTERVAL, &mut ended).await;
+            }
+            TroubleKind::Ended.with("another session or role has begun")
+        }
     };
     if ops.links.of(id, |link| link.session.take_if(|own| *own == number)).is_some() {
         note_end(ops, id, &trouble);

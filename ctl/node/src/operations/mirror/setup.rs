@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use blkrepl_api::mirrors::MirrorInvited;
 use blkrepl_api::request::{MirrorCreate, MirrorJoin, MirrorSet, MirrorToken};
+use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::check_volumes;
 use blkrepl_api::time::span;
 use blkrepl_api::{Done, Refusal, RefusalKind};
@@ -73,7 +74,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &MirrorCreate) -> Res
     check_able(&state)?;
     let MirrorCreate { every_s, alert_after_s, rate, .. } = *request;
     let rate = rate.filter(|rate| *rate > 0);
-    let settings = MirrorSettings { version: 0, every_s, alert_after_s, rate, is_paused: false };
+    let settings = MirrorSettings { alert_after_s, rate, ..MirrorSettings::every(every_s) };
     settings.check().map_err(Refusal::invalid)?;
     let text = format!("mirror {name} sends {} every {}", request.volumes.join(","), span(every_s));
     // The command may be repeated until a site has joined, because its token may have been lost.
@@ -172,9 +173,14 @@ pub(crate) async fn set(ops: &Operations, request: &MirrorSet) -> Result<Done, R
     let change = Change::Adjust(Adjustment { every_s, alert_after_s, rate, is_paused: paused, dials });
     mirror.changed(name, change.clone()).map_err(Refusal::invalid)?;
     commit(&ops.cluster, mirror.id, change).await?;
+    let settings = find(&ops.state(), name)?.settings;
+    let limit = settings
+        .rate
+        .map_or_else(|| "without a limit".into(), |rate| format!("at most {} a second", bytes(rate)));
+    let (every, late) = (span(settings.every_s), span(settings.promised_age()));
     Ok(Done::of_cluster(match paused {
         Some(true) => format!("mirror {name} is paused; changes are tracked, and the recovery point ages"),
         Some(false) => format!("mirror {name} goes on"),
-        None => format!("mirror {name} has its new settings"),
+        None => format!("mirror {name} sends every {every}, {limit}, and is behind after {late}"),
     }))
 }

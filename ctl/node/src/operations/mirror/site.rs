@@ -127,10 +127,7 @@ impl Site for NodeSite {
             return Err(TroubleKind::Ended.with(format!("{} stops", self.ops.config.name)));
         }
         let record = self.ops.state().mirror_by_id(self.id).map(|(_, mirror)| mirror.clone());
-        let gone = || {
-            TroubleKind::Refused.with("it has no such mirror; if it was deleted there, delete it here, too")
-        };
-        record.ok_or_else(gone)
+        record.ok_or_else(Trouble::deleted)
     }
 
     fn nodes(&self) -> Vec<FarNode> {
@@ -246,7 +243,7 @@ impl Site for NodeSite {
 
     async fn grow(&self, volume: usize, size: u64) -> Result<()> {
         self.run(
-            |ops, volumes| async move { finish(|| resize::resize(&ops, &volumes[volume].name, size)).await },
+            |ops, volumes| async move { finish(|| resize::advance(&ops, &volumes[volume].name, size)).await },
         )
         .await
     }
@@ -287,8 +284,10 @@ impl Site for NodeSite {
                     .cluster
                     .call(primary.node, calls::Writers { volume: volume.id }, CALL_TIMEOUT)
                     .await?;
-                if let Some(writer) = writers.first() {
-                    return Err(RefusalKind::InUse.with(format!("{writer} uses volume {}", volume.name)));
+                if !writers.is_empty() {
+                    return Err(
+                        RefusalKind::InUse.with(format!("a client still uses volume {}", volume.name))
+                    );
                 }
             }
             Ok(true)

@@ -33,8 +33,8 @@ pub(super) async fn keep_recovery(
 ) -> Result<Done, Refusal> {
     if request.bookmark || !matches!(request.origin, Origin::Manual | Origin::Schedule) {
         return Err(format!(
-            "this site is the standby of mirror {name}, which takes only plain snapshots; make backups and bookmarks at \
-             the source, or of a copy from `blkrepl mirror test {name}`"
+            "this site is the standby of mirror {name}, which takes only plain snapshots; make backups and bookmarks \
+             at the source, or of a copy from `blkrepl mirror test {name}`"
         )
         .into());
     }

@@ -49,7 +49,21 @@ struct Answers<'a> {
     answers: BTreeMap<NodeId, Result<Growing, Refusal>>,
 }
 
+/// `volume resize`.
 pub(crate) async fn resize(ops: &Arc<Operations>, name: &str, size: u64) -> Result<Done, Refusal> {
+    let state = ops.state();
+    let record = find_volume(&state, name)?;
+    let standby = state.mirror_of(record.id).filter(|(_, mirror)| mirror.role.is_standby());
+    if let Some((mirror, _)) = standby.filter(|_| size != record.geometry.size()) {
+        return Err(RefusalKind::InUse.with(format!(
+            "this site is the standby of mirror {mirror}; resize the volume at the source, and this copy follows"
+        )));
+    }
+    advance(ops, name, size).await
+}
+
+/// Takes the next step toward a volume of `size` bytes.
+pub(crate) async fn advance(ops: &Arc<Operations>, name: &str, size: u64) -> Result<Done, Refusal> {
     let state = ops.state();
     let record = find_volume(&state, name)?;
     let (id, old) = (record.id, record.geometry.size());

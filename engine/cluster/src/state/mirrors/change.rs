@@ -188,14 +188,14 @@ impl Mirror {
 
     fn adjust(&mut self, Adjustment { every_s, alert_after_s, rate, is_paused, dials }: Adjustment) {
         let old = self.settings;
-        let new = MirrorSettings {
-            version: old.version,
+        let is_set = [every_s.is_some(), alert_after_s.is_some(), rate.is_some(), is_paused.is_some()];
+        self.settings = MirrorSettings {
+            versions: std::array::from_fn(|at| old.versions[at].saturating_add(is_set[at].into())),
             every_s: every_s.unwrap_or(old.every_s),
             alert_after_s: alert_after_s.or(old.alert_after_s),
             rate: rate.or(old.rate).filter(|rate| *rate > 0),
             is_paused: is_paused.unwrap_or(old.is_paused),
         };
-        self.settings = MirrorSettings { version: old.version.saturating_add((new != old).into()), ..new };
         if let Some(dials) = dials {
             self.far.dials = dials;
         }
@@ -222,7 +222,7 @@ impl Mirror {
     fn take_step(&mut self, step: Step) -> Result<(), Refused> {
         match (step, self.role) {
             (Step::Learn { nodes, settings }, _) => {
-                (self.far.nodes, self.settings) = (nodes, self.settings.max(settings))
+                (self.far.nodes, self.settings) = (nodes, self.settings.merged(settings))
             }
             (Step::Hear { contact, far_time }, _) => {
                 (self.contact, self.far_time) = (Some(contact), far_time)

@@ -86,7 +86,9 @@ impl ClusterState {
             return Some(format!("service {name} has not stopped"));
         }
         let mut volumes = mirror.volumes.iter().filter_map(|id| self.volumes.get(id));
-        volumes.find_map(|volume| Some(format!("{} uses volume {}", volume.holder()?, volume.name)))
+        // The text names no host, because the public web page shows it.
+        volumes
+            .find_map(|volume| volume.holder().map(|_| format!("a client still uses volume {}", volume.name)))
     }
 
     /// Fails if a volume belongs to a mirror.

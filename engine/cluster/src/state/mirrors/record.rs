@@ -73,11 +73,11 @@ pub enum Role {
     Dissolving,
 }
 
-/// The settings of a mirror. Of two versions the greater counts, at both sites.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The settings of a mirror. Operators may change them at either site; see [`Self::merged`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorSettings {
-    /// Counts the changes by operators.
-    pub version: u64,
+    /// Count how often operators have set each of the four settings below, in their order.
+    pub versions: [u64; 4],
     /// The seconds from the beginning of one pass to that of the next.
     pub every_s: u64,
     /// The promised age of the recovery point, in seconds; see [`Self::promised_age`].
@@ -254,6 +254,25 @@ impl Mirror {
 }
 
 impl MirrorSettings {
+    /// The settings of a new mirror with a pass every so many seconds.
+    #[must_use]
+    pub const fn every(every_s: u64) -> Self {
+        Self { versions: [0; 4], every_s, alert_after_s: None, rate: None, is_paused: false }
+    }
+
+    /// What both sites come to: of each setting, the value with the greater version, or else the greater value.
+    #[must_use]
+    pub fn merged(self, far: Self) -> Self {
+        let ([a, b, c, d], [e, f, g, h]) = (self.versions, far.versions);
+        let (a, every_s) = (a, self.every_s).max((e, far.every_s));
+        let (b, alert_after_s) = (b, self.alert_after_s).max((f, far.alert_after_s));
+        let (c, rate) = (c, self.rate).max((g, far.rate));
+        let (d, is_paused) = (d, self.is_paused).max((h, far.is_paused));
+        // One site's promise may be too short for the other site's interval.
+        let alert_after_s = alert_after_s.filter(|age| *age > every_s);
+        Self { versions: [a, b, c, d], every_s, alert_after_s, rate, is_paused }
+    }
+
     /// The age of the recovery point above which the mirror is behind, in seconds.
     #[must_use]
     pub fn promised_age(&self) -> u64 {
