@@ -59,7 +59,7 @@ fn postgresql_starts_at_the_standby_whenever_the_source_dies() {
             standby.wait_caught_up(fleet)?;
             // At its full rate, a pass is so short that a kill hardly ever meets it.
             if round % 4 != 1 {
-                source.must(fleet, &format!("mirror set shop --rate {}KB", 30 + random.below(200)))?;
+                source.must(fleet, &format!("mirror set shop --rate {}KB", 10 + random.below(50)))?;
             }
             counts.extend(watch(&shop, Duration::from_millis(500 + random.below(5000)))?);
             // A site without power closes no connection.
