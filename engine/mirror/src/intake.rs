@@ -50,7 +50,10 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
             return Err(trouble);
         };
         match self.session.site.enlarge(volume).await {
-            Ok(()) => Err(TroubleKind::Ended.with("the standby has enlarged its snapshot space")),
+            Ok(()) => {
+                self.session.site.report(|report| report.trouble = None);
+                Err(TroubleKind::Ended.with("the standby has enlarged its snapshot space"))
+            }
             Err(why) => Err(TroubleKind::Blocked.with(format!("{trouble}, and {why}"))),
         }
     }

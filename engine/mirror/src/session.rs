@@ -29,15 +29,7 @@ pub(crate) struct Session<'a, S, L> {
 /// The next message, unless it says that the far site ends the session.
 pub(crate) async fn receive(link: &mut impl Link) -> Result<Message> {
     match link.receive().await? {
-        Message::Refusal(trouble) => {
-            let Trouble { kind, text } = trouble.cleaned();
-            let kind = if matches!(kind, TroubleKind::Ended | TroubleKind::Refused) {
-                kind
-            } else {
-                TroubleKind::Far
-            };
-            Err(kind.with(format!("the far site says: {text}")))
-        }
+        Message::Refusal(trouble) => Err(trouble.of_far_site()),
         message => Ok(message),
     }
 }

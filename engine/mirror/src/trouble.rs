@@ -48,6 +48,15 @@ impl TroubleKind {
 }
 
 impl Trouble {
+    /// What this site makes of the far site's reason to end a session.
+    #[must_use]
+    pub fn of_far_site(self) -> Self {
+        let Self { kind, text } = self.cleaned();
+        let kind =
+            if matches!(kind, TroubleKind::Ended | TroubleKind::Refused) { kind } else { TroubleKind::Far };
+        kind.with(format!("the far site says: {text}"))
+    }
+
     /// What a site says that does not have the mirror, or is about to forget it.
     #[must_use]
     pub fn deleted() -> Self {

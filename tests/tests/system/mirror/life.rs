@@ -216,6 +216,8 @@ fn a_standby_without_room_keeps_its_recovery_point_and_goes_on_when_it_has_room(
         whole.check_recovery(fleet, FAR)?;
         std::fs::remove_file(ballast)?;
         model.check_arrives(fleet, FAR)?;
+        let events = NEAR.must(fleet, "events")?.stdout;
+        ensure!(events.contains("no room for the pass"), "the source has not heard why: {events}");
         FAR.kill(fleet)
     });
 }

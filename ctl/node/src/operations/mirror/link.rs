@@ -84,7 +84,14 @@ impl TcpLink {
 
 impl Link for TcpLink {
     async fn send(&mut self, message: Message) -> Result<()> {
-        self.write(&wire::encode(&message)?).map_err(|error| lost(&error))
+        let Err(error) = self.write(&wire::encode(&message)?) else { return Ok(()) };
+        // A site that closes the connection in the middle of a pass has said why.
+        if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
+            && let Ok(Message::Refusal(trouble)) = self.receive().await
+        {
+            return Err(trouble.of_far_site());
+        }
+        Err(lost(&error))
     }
 
     async fn receive(&mut self) -> Result<Message> {
