@@ -304,7 +304,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 31 + 16 + 30);
+        assert_eq!(Mutation::ALL.len(), 31 + 25 + 30);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 
