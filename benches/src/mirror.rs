@@ -2,7 +2,7 @@
 //! fills, and what its passes cost pgbench at the source.
 
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Result, bail};
 use blkrepl_tests::bits::Random;
@@ -45,10 +45,11 @@ fn change(fleet: &Fleet, pieces: u64, seed: u64) -> Result<()> {
 
 /// Lets a paused mirror send what has changed, pauses it again, and prints what that took.
 fn measure_pass(fleet: &Fleet, what: &str) -> Result<()> {
-    let (before, begun) = (FAR.mirror(fleet)?, Instant::now());
+    let (second, begun) = (UNIX_EPOCH.elapsed()?.as_secs(), Instant::now());
     let received = FAR.counter(fleet, "received_bytes")?;
     NEAR.must(fleet, "mirror resume shop")?;
-    FAR.wait(fleet, "a pass", |now| now["recovery"]["snapshot"] != before["recovery"]["snapshot"])?;
+    // The pause may have stopped an earlier pass, which ends first.
+    FAR.wait(fleet, "a pass", |mirror| mirror["recovery"]["time"].as_u64() >= Some(second))?;
     let (time, sent) = (begun.elapsed().as_secs_f64(), FAR.counter(fleet, "received_bytes")? - received);
     NEAR.must(fleet, "mirror pause shop")?;
     let (times, share) = (sent as f64 / CHANGED as f64, sent as f64 / time / long_link::RATE as f64);

@@ -62,8 +62,8 @@ fn warm(bed: &Bed) -> Result<()> {
     Ok(bench::run(&bed.uri, &options).map(drop)?)
 }
 
-/// The longest wait of a lone writer, in ms, while `command` runs once.
-fn longest_wait(bed: &Bed, command: &str) -> Result<f64> {
+/// The longest wait of a lone writer, in ms, while `act` runs once.
+fn longest_wait(bed: &Bed, act: impl FnOnce() -> Result<()> + Send) -> Result<f64> {
     let mut client = NbdClient::connect(&bed.uri, ClientOptions::default())?;
     let mut write = || {
         let begun = Instant::now();
@@ -72,7 +72,7 @@ fn longest_wait(bed: &Bed, command: &str) -> Result<f64> {
     };
     write()?; // attaches the client
     std::thread::scope(|scope| {
-        let (typed, mut longest) = (scope.spawn(|| bed.type_in(command)), Duration::ZERO);
+        let (typed, mut longest) = (scope.spawn(act), Duration::ZERO);
         while !typed.is_finished() {
             longest = longest.max(write()?);
         }
@@ -82,7 +82,10 @@ fn longest_wait(bed: &Bed, command: &str) -> Result<f64> {
 }
 
 pub(super) fn measure(bed: &Bed, options: &Options) -> Result<()> {
-    let (mut table, mut pauses, mut usual) = (Table::default(), Vec::new(), Vec::new());
+    let (mut table, mut waits) = (Table::default(), BTreeMap::<_, Vec<f64>>::new());
+    let flush =
+        || Ok(NbdClient::connect(&bed.uri, ClientOptions::default())?.call(Request::Flush).map(drop)?);
+    let mut note_wait = |when, wait| waits.entry(when).or_default().push(wait);
     for round in 0..options.rounds {
         let mut seeds = 100 * round..;
         let mut rate = |job, area| rate(&bed.uri, job, area, seeds.next().unwrap_or(0), options.seconds);
@@ -92,18 +95,23 @@ pub(super) fn measure(bed: &Bed, options: &Options) -> Result<()> {
             plain.push((rate(job, None)?, rate(job, Some(COPIED))?));
             table.add(job, "plain, per second", plain[job].0);
         }
-        usual.push(longest_wait(bed, "snapshot list")?);
+        note_wait("another client flushes, after heavy writing", longest_wait(bed, flush)?);
         bed.type_in("snapshot create VOL@mark --bookmark")?;
         warm(bed)?;
         for (job, (plain, _)) in plain.iter().enumerate() {
             table.add(job, "bookmark only", rate(job, None)? / plain);
         }
-        pauses.push(longest_wait(bed, "snapshot create VOL@copied")?);
+        let wait = longest_wait(bed, || bed.type_in("snapshot create VOL@copied"))?;
+        note_wait("a snapshot is taken, after heavy writing", wait);
         fill(&bed.uri, COPIED)?;
         for (job, (_, plain)) in plain.iter().enumerate() {
             table.add(job, "chunks copied", rate(job, Some(COPIED))? / plain);
         }
         bed.type_in("snapshot delete VOL@copied")?;
+        flush()?;
+        let wait = longest_wait(bed, || bed.type_in("snapshot create VOL@calm"))?;
+        note_wait("a snapshot is taken, after a flush", wait);
+        bed.type_in("snapshot delete VOL@calm")?;
         warm(bed)?;
         for (job, (plain, _)) in plain.iter().enumerate() {
             bed.type_in("snapshot create VOL@first")?;
@@ -114,11 +122,9 @@ pub(super) fn measure(bed: &Bed, options: &Options) -> Result<()> {
     }
     println!("blkrepl with two replicas of {} MiB: medians of {} rounds", options.size, options.rounds);
     table.print();
-    println!(
-        "longest wait of a lone writer while a snapshot is taken: {:.1} ms {pauses:.1?}",
-        median(&mut pauses)
-    );
-    println!("the same while snapshots are only listed: {:.1} ms {usual:.1?}", median(&mut usual));
+    for (when, waits) in &mut waits {
+        println!("longest wait of a lone writer while {when}: {:.1} ms {waits:.1?}", median(waits));
+    }
     Ok(())
 }
 
