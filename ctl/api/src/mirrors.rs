@@ -4,6 +4,7 @@ use blkrepl_cluster::mirrors::Role;
 use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
+use crate::refusal::{Refusal, RefusalKind};
 use crate::size::bytes;
 use crate::status::word;
 use crate::table::table;
@@ -247,4 +248,11 @@ pub fn list(mirrors: &[MirrorView]) -> String {
     };
     let head = ["MIRROR", "VOLUMES", "THIS SITE", "RECOVERY POINT", "NOW"];
     table(&head, &mirrors.iter().map(row).collect::<Vec<_>>())
+}
+
+/// The refusal for a name that none of the `known` mirrors has.
+pub fn no_such_mirror<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Refusal {
+    let known = Vec::from_iter(known).join(", ");
+    let known = if known.is_empty() { "there are none".into() } else { format!("there are: {known}") };
+    RefusalKind::NotFound.with(format!("no mirror is named '{name}'; {known}"))
 }

@@ -11,7 +11,8 @@ use crate::run::{ConfirmArgs, Invocation};
 /// Make the far site the source, without losing a write. Type it at the source.
 ///
 /// The services that use the volumes stop here, the rest is sent, and the services of the far site start. This site is
-/// the standby afterwards. If the link fails meanwhile, nobody writes, and the switch goes on when the link is back.
+/// the standby afterwards. If the link fails meanwhile, both sites refuse writes, and the switch goes on when the
+/// link is back.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Move the work to the far site", "blkrepl mirror switch shop"),

@@ -8,9 +8,9 @@ use crate::run::Invocation;
 
 /// Print a new token for the far site of a mirror.
 ///
-/// You need one if the first has expired, if the far site was built anew, or if the sites no longer know the keys of
-/// each other's nodes. The site that uses the token replaces the present far site. Repeat --address if the mirror was
-/// created with it.
+/// You need a new token if the first token has expired, if the far site was rebuilt, or if the sites no longer know the
+/// keys of each other's nodes. The site that uses the token replaces the present far site. Repeat --address if the
+/// mirror was created with it.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[("Invite a rebuilt site", "blkrepl mirror token shop")]))]
 pub(crate) struct MirrorTokenArgs {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blkrepl_api::mirrors::MirrorView;
+use blkrepl_api::mirrors::{MirrorView, no_such_mirror};
 use blkrepl_api::{Done, Refusal, RefusalKind, render};
 use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
@@ -17,9 +17,7 @@ const TROUBLE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) fn find(invocation: &Invocation, name: &str) -> Result<MirrorView, Refusal> {
     let mut mirrors = invocation.status()?.mirrors;
     let Some(at) = mirrors.iter().position(|mirror| mirror.name == name) else {
-        let known = Vec::from_iter(mirrors.iter().map(|mirror| mirror.name.as_str())).join(", ");
-        let known = if known.is_empty() { "there are none".into() } else { format!("there are: {known}") };
-        return Err(RefusalKind::NotFound.with(format!("no mirror is named '{name}'; {known}")));
+        return Err(no_such_mirror(name, mirrors.iter().map(|mirror| mirror.name.as_str())));
     };
     Ok(mirrors.swap_remove(at))
 }

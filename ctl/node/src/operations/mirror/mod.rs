@@ -22,6 +22,7 @@ mod volume;
 
 use std::time::Duration;
 
+use blkrepl_api::mirrors::no_such_mirror;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::mirrors::{Change, Mirror, MirrorOp};
 use blkrepl_cluster::{Applied, ClusterOp, ClusterState, VolumeRecord};
@@ -34,11 +35,7 @@ use crate::cluster::Cluster;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Mirror, Refusal> {
-    state.mirrors.get(name).ok_or_else(|| {
-        let known = Vec::from_iter(state.mirrors.keys().map(String::as_str)).join(", ");
-        let known = if known.is_empty() { "there are none".into() } else { format!("there are: {known}") };
-        RefusalKind::NotFound.with(format!("no mirror is named '{name}'; {known}"))
-    })
+    state.mirrors.get(name).ok_or_else(|| no_such_mirror(name, state.mirrors.keys().map(String::as_str)))
 }
 
 fn volumes_of<'a>(state: &'a ClusterState, mirror: &Mirror) -> Vec<&'a VolumeRecord> {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use blkrepl_api::request::SnapshotCreate;
+use blkrepl_api::snapshots::dated_name;
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::VolumeRecord;
@@ -21,7 +22,7 @@ const ATTEMPTS_MAX: usize = 5;
 
 /// The name of a point that belongs to a mirror.
 pub(crate) fn mirror_point_name(id: PointId, time: u64) -> String {
-    format!("mirror-{}-{:08x}", date(time).replace(':', "-"), id.0 as u32)
+    format!("mirror-{}-{:08x}", dated_name(time), id.0 as u32)
 }
 
 /// Keeps the recovery point of the mirror `name` as the snapshot that `request` asks for.
