@@ -143,6 +143,8 @@ fn of_changes_that_are_asked_for_together_all_are_made_or_none() {
             "{}",
             done.stdout
         );
+        let done = cluster.cli("n1", &["volume", "set", "vol0", "--sharing", "exclusive"])?.ok()?;
+        ensure!(done.stdout.starts_with("volume vol0 is exclusive"), "{}", done.stdout);
         Ok(())
     });
 }

@@ -54,11 +54,14 @@ async fn set_and_share(
 ) -> Result<Done, Refusal> {
     // Validate the settings, then change the sharing, and commit the settings last. Sharing may be refused because of
     // connected clients, whereas valid settings are not, so such a refusal leaves everything unchanged.
-    if let Some(op) = command(&ops.state(), name, change)? {
-        judge(&ops.state(), ops.cluster.me(), op)?;
-    }
+    let op = command(&ops.state(), name, change)?;
+    let changes_settings = op.is_some();
+    op.map_or(Ok(()), |op| judge(&ops.state(), ops.cluster.me(), op))?;
     let Some(sharing) = sharing else { return set_settings(ops, name, change).await };
     let shared = clients::share(ops, name, sharing).await?;
+    if !changes_settings {
+        return ops.cluster.check_current().await.map(|()| shared);
+    }
     let set = set_settings(ops, name, change).await;
     let but = |why| format!("{}. Its settings were not changed: {why}", shared.text);
     let set = set.map_err(|refusal| refusal.reworded(but))?;
