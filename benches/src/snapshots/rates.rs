@@ -16,11 +16,13 @@ use super::{Bed, MIB, Options, fill, writes};
 
 /// The area whose chunks are all copied, for that state and for its baseline.
 const COPIED: u64 = 256 * MIB;
-/// The name, the pattern, the request size, the depth, and whether a flush follows each write.
-const JOBS: [(&str, Pattern, u32, usize, bool); 4] = [
+/// The name, the pattern, the request size, the depth, and whether a flush follows each write. The last
+/// job leaves the most unflushed.
+const JOBS: [(&str, Pattern, u32, usize, bool); 5] = [
     ("randwrite-4k-d1", Pattern::Random, 4096, 1, false),
     ("writeflush-4k-d1", Pattern::Random, 4096, 1, true),
     ("randwrite-4k-d32", Pattern::Random, 4096, 32, false),
+    ("seqflush-1m-d4", Pattern::Sequential, 1 << 20, 4, true),
     ("seqwrite-1m-d4", Pattern::Sequential, 1 << 20, 4, false),
 ];
 
@@ -50,6 +52,8 @@ fn rate(uri: &NbdUri, job: usize, area: Option<u64>, seed: u64, time: Duration) 
     let (_, pattern, len, depth, flushes) = JOBS[job];
     let mut options = BenchOptions { area, seed, time, ..writes(pattern, len, depth) };
     options.job.flush_after_write = flushes;
+    // The first flush of a job would also pay for the writes of the job before.
+    options.warm_up = if flushes && pattern == Pattern::Sequential { time / 2 } else { Duration::ZERO };
     Ok(bench::run(uri, &options)?.iops())
 }
 

@@ -221,6 +221,8 @@ mutations! {
     ForeignWriteStaysClean = "foreign-write-stays-clean",
     /// R15: new metadata for a kept data file says that the file holds only zeroes (`StagedMetadata::create`).
     KeptDataTrusted = "kept-data-trusted",
+    /// P3: a new copier takes the slot of a provisional entry for written (`judge`).
+    ProvisionalEntryTrusted = "provisional-entry-trusted",
 }
 
 impl Mutation {
@@ -304,7 +306,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 31 + 25 + 30);
+        assert_eq!(Mutation::ALL.len(), 31 + 25 + 31);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

@@ -1,8 +1,9 @@
 //! Keeps the old content of chunks that waiting writes are about to change.
 //!
-//! The chunks of all waiting writes are copied together, as one *batch*, so that they share the two stable writes that
-//! a copy takes: first the slots, then their entries. Only then do the writes start [P3]. A batch that serves only
-//! the transient point takes one plain write, and its entries stay in memory.
+//! The chunks of all waiting writes are copied together, as one *batch*, so that they share the stable writes that a
+//! copy takes: first the slots, then their entries. Only then do the writes start [P3]. A small batch writes slots and
+//! provisional entries at once. A batch that serves only the transient point takes one plain write, and its entries
+//! stay in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,8 +11,9 @@ use blkrepl_core::replica::ClientOp;
 
 use crate::catalog::{Catalog, Record};
 use crate::interface::{Notice, Output, PointId, PointKind};
+use crate::layout::BLOCK_ENTRIES;
 use crate::state::{Action, Loaded, State, Work};
-use crate::table::Kind;
+use crate::table::{ContentHash, Kind};
 use crate::tasks::Shared;
 use crate::waiting::is_write;
 
@@ -19,6 +21,9 @@ use crate::waiting::is_write;
 const BATCHES_MAX: usize = 3;
 /// The most old content in one batch, in bytes.
 const BATCH_LEN_MAX: u64 = 4 << 20;
+/// A batch with at most this many bytes is small: its time goes into waiting for the disks, and hashing it costs
+/// little.
+const SMALL_BATCH_LEN_MAX: usize = 64 << 10;
 /// The most that is copied ahead of a sequential writer, in bytes.
 const AHEAD_LEN_MAX: u64 = 1 << 20;
 /// The number of sequential writers that are recognised at one time.
@@ -131,7 +136,12 @@ impl Shared {
                 }
             }
         }
-        if self.make_room(&mut old, &spared).await {
+        let has_room = self.make_room(&mut old, &spared).await;
+        let is_small = (1..=SMALL_BATCH_LEN_MAX).contains(&old.iter().map(|old| old.2.len()).sum());
+        let at_once = has_room && is_small && self.serves_snapshot(&old);
+        if at_once {
+            self.store_at_once(&old).await;
+        } else if has_room {
             self.store_old(&old).await;
         } else {
             self.with(|state| state.actions.push_back(Action::Refuse));
@@ -141,18 +151,55 @@ impl Shared {
             state.blank.extend(blank);
             state.batches -= 1;
         });
+        if at_once {
+            self.prime_slots().await;
+        }
+    }
+
+    fn serves_snapshot(&self, old: &[(u64, Kind, &[u8])]) -> bool {
+        self.with(|state| old.iter().any(|old| state.needs_stable_copy(old.0)))
+    }
+
+    /// Writes old chunks to free slots, and their provisional entries at the same time.
+    async fn store_at_once(&self, old: &[(u64, Kind, &[u8])]) {
+        let slots = self.reserve(old.len()).await;
+        let kept = || slots.iter().copied().zip(old);
+        self.with(|state| {
+            for (slot, (chunk, kind, content)) in kept() {
+                let entry = state.table.entry_for(*chunk, *kind).unwrap_or_default();
+                state
+                    .table
+                    .announce(slot, (entry, (entry.kind == Kind::Content).then(|| ContentHash::of(content))));
+            }
+        });
+        let entries = self.ask_entries(slots.iter().copied());
+        let contents = kept().filter(|(_, old)| old.1 == Kind::Content).map(|(slot, old)| (slot, old.2));
+        self.write_slots(contents, true).await;
+        self.stored(entries).await;
+        let outdated: Vec<u32> = self.with(|state| {
+            state.unconfirmed.extend(slots.iter().map(|slot| slot / BLOCK_ENTRIES));
+            let fill = |(slot, (chunk, kind, _)): (u32, &(u64, Kind, &[u8]))| {
+                let entry = state.table.entry_for(*chunk, *kind).unwrap_or_default();
+                state.table.fill(slot, entry);
+                (state.table.take_announced(slot) != Some(entry)).then_some(slot)
+            };
+            kept().filter_map(fill).collect()
+        });
+        // The copies serve a snapshot that was cut meanwhile, too.
+        if !outdated.is_empty() {
+            self.write_entries(outdated).await;
+        }
     }
 
     /// Writes old chunks to free slots, and gives the slots their entries.
     async fn store_old(&self, old: &[(u64, Kind, &[u8])]) {
         let slots = self.reserve(old.len()).await;
         let kept = || slots.iter().copied().zip(old);
-        let serves_snapshot = || self.with(|state| old.iter().any(|old| state.needs_stable_copy(old.0)));
-        let mut is_stable = serves_snapshot();
+        let mut is_stable = self.serves_snapshot(old);
         let contents = kept().filter(|(_, old)| old.1 == Kind::Content).map(|(slot, old)| (slot, old.2));
         self.write_slots(contents, is_stable).await;
         // No write has changed the chunks since they were read, so the copies serve a snapshot cut meanwhile, too.
-        if !is_stable && serves_snapshot() {
+        if !is_stable && self.serves_snapshot(old) {
             self.flush().await;
             is_stable = true;
         }

@@ -12,7 +12,7 @@ use crate::interface::{Notice, Output, PointKind};
 use crate::keep::is_zero;
 use crate::layout::{BLOCK, BLOCK_ENTRIES, Layout, SECTION_SLOTS};
 use crate::state::{Loaded, Work};
-use crate::table::{PAGE_ENTRIES, PAGE_LEN, decode_page};
+use crate::table::{ContentHash, Entry, Kind, PAGE_ENTRIES, PAGE_LEN, decode_page};
 use crate::tasks::Shared;
 
 /// The number of sections of the table that are read at one time.
@@ -26,16 +26,21 @@ impl Shared {
         // If the catalog names no snapshot, clients need not wait for the table.
         self.with(|state| {
             (state.layout.chunk, state.next_number) = (catalog.chunk.into(), catalog.next_number);
-            (state.catalog, state.loaded) = (catalog, Loaded::Catalog);
+            state.loaded = Loaded::Catalog;
             state.table.resize(state.layout.slots());
             state.follow_points();
         });
-        let damaged = self.read_table().await;
+        let (damaged, provisional) = self.read_table().await;
+        for (slot, entry, hash) in &provisional {
+            let kind = self.judge(*slot, *entry, *hash).await;
+            self.with(|state| state.table.load(*slot, Entry { kind, ..*entry }));
+        }
         self.settle().await;
         if !damaged.is_empty() {
             self.drop_snapshots().await;
-            self.write_entries(damaged).await;
         }
+        // The verdict on a provisional entry is stored before a write can change its chunk or its slot.
+        self.write_entries(damaged.into_iter().chain(provisional.iter().map(|(slot, ..)| *slot))).await;
         self.with(|state| state.loaded = Loaded::All);
         self.roll_back().await;
     }
@@ -71,6 +76,8 @@ impl Shared {
             );
         }
         let catalog = newest.unwrap_or(empty);
+        // If a write fails from here on, the store is not given up in the middle of a rollback [P8].
+        self.with(|state| state.catalog = catalog.clone());
         if is_blank != [true; 2] && copies[0] != copies[1] || copies == [None, None] && !is_blank[1] {
             self.settle().await;
             for copy in [0, 1].into_iter().filter(|copy| copies[*copy].as_ref() != Some(&catalog)) {
@@ -80,8 +87,27 @@ impl Shared {
         catalog
     }
 
-    /// Reads the table. Returns a slot of each page that is damaged.
-    async fn read_table(&self) -> Vec<u32> {
+    /// What the slot of a provisional entry holds. If the copy was cut short, its write has not started, so the live
+    /// volume still has the chunk [P3].
+    async fn judge(&self, slot: u32, entry: Entry, hash: ContentHash) -> Kind {
+        let (layout, size) = self.with(|state| (state.layout, state.view.volume_size));
+        let is_whole = |bytes: Option<Vec<u8>>| bytes.map(|bytes| ContentHash::of(&bytes) == hash);
+        let in_slot = is_whole(self.read(layout.slot(slot), layout.chunk).await);
+        if in_slot == Some(true) || mutated(Mutation::ProvisionalEntryTrusted) {
+            return Kind::Content;
+        }
+        let offset = u64::from(entry.chunk) * layout.chunk;
+        match (in_slot, is_whole(self.read(offset, layout.chunk.min(size.saturating_sub(offset))).await)) {
+            (_, Some(true)) => Kind::Free,
+            // The write has started, so the slot was stable. It may become readable again.
+            (None, Some(false)) => Kind::Content,
+            _ => Kind::Unreadable,
+        }
+    }
+
+    /// Reads the table. Returns a slot of each page that is damaged, and the provisional entries that are live. These
+    /// entries are not loaded.
+    async fn read_table(&self) -> (Vec<u32>, Vec<(u32, Entry, ContentHash)>) {
         let (layout, slots) = self.with(|state| (state.layout, state.table.slots));
         let blocks_from = |first: u32| SECTION_SLOTS.min(slots - first).div_ceil(BLOCK_ENTRIES);
         let ask = |first| {
@@ -92,7 +118,7 @@ impl Shared {
         };
         let mut sections = (0..slots).step_by(SECTION_SLOTS as usize).map(|first| (first, ask(first)));
         let mut ahead: VecDeque<_> = sections.by_ref().take(SECTIONS_AHEAD).collect();
-        let mut damaged = Vec::new();
+        let (mut damaged, mut provisional) = (Vec::new(), Vec::new());
         while let Some((first, asked)) = ahead.pop_front() {
             ahead.extend(sections.next());
             let unreadable = || vec![0xff; blocks_from(first) as usize * BLOCK as usize];
@@ -103,19 +129,22 @@ impl Shared {
                     if entries.is_none() && !mutated(Mutation::P14) {
                         damaged.push(page * PAGE_ENTRIES);
                     }
-                    for (slot, entry) in (page * PAGE_ENTRIES..).zip(entries.unwrap_or_default()) {
+                    for (slot, (entry, hash)) in (page * PAGE_ENTRIES..).zip(entries.unwrap_or_default()) {
                         // An entry may span a point that never reached the catalog. No later point may take its
                         // number [P6].
                         if !mutated(Mutation::P6) {
                             state.next_number = state.next_number.max(entry.last.saturating_add(1));
                         }
-                        state.table.load(slot, entry);
+                        match hash.filter(|_| slot < slots && state.table.is_live(entry)) {
+                            Some(hash) => provisional.push((slot, entry, hash)),
+                            None => state.table.load(slot, entry),
+                        }
                     }
                 }
             });
             self.breathe().await;
         }
-        damaged
+        (damaged, provisional)
     }
 
     /// Makes all snapshots bookmarks, because any of them may have had a chunk in a damaged page [P14].

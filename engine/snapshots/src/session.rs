@@ -160,7 +160,7 @@ impl Session {
 
     pub(crate) fn inventory(&self) -> Option<Arc<Inventory>> {
         let mut state = self.shared.borrow();
-        (state.loaded == Loaded::All).then(|| state.inventory())
+        state.is_listable().then(|| state.inventory())
     }
 
     pub(crate) fn has_news(&self) -> bool {
@@ -283,9 +283,8 @@ async fn run(shared: Shared, ticket: Ticket, command: Command) {
     let (mut open, mut rolls_back) = (Some(ticket), false);
     let outcome = match command {
         Command::List => {
-            let listed = |state: &mut State| {
-                (state.loaded == Loaded::All).then(|| Answer::Inventory(state.inventory()))
-            };
+            let listed =
+                |state: &mut State| state.is_listable().then(|| Answer::Inventory(state.inventory()));
             shared.with(|state| state.inventory = None);
             shared.until_or(shared.now().after(TURN_TIMEOUT), listed).await.ok_or(SnapshotError::Busy)
         }

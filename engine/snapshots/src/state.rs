@@ -140,6 +140,10 @@ pub(crate) struct State {
     /// Chunks that hold only zeroes, and that a waiting request zeroes. They need no copy.
     pub(crate) blank: BTreeSet<u64>,
     pub(crate) batches: usize,
+    /// The blocks of the table in which the store has provisional entries of slots that are stable by now.
+    pub(crate) unconfirmed: BTreeSet<u32>,
+    /// The slots from the table's end up to this one have been written with zeroes.
+    pub(crate) primed: u32,
     pub(crate) is_commanded: bool,
     pub(crate) is_committing: bool,
     pub(crate) is_broken: bool,
@@ -177,6 +181,8 @@ impl State {
             copying: BTreeSet::new(),
             blank: BTreeSet::new(),
             batches: 0,
+            unconfirmed: BTreeSet::new(),
+            primed: 0,
             is_commanded: false,
             is_committing: false,
             is_broken: false,
@@ -271,6 +277,11 @@ impl State {
         if request.op == ClientOp::Zero && !chunks.is_empty() {
             self.blank.extract_if(chunks, |_| true).for_each(drop);
         }
+    }
+
+    /// True if the store has been read, or if a rollback is stuck, which an operator has to see.
+    pub(crate) fn is_listable(&self) -> bool {
+        self.loaded == Loaded::All || self.is_broken && self.catalog.rollback.is_some()
     }
 
     pub(crate) fn inventory(&mut self) -> Arc<Inventory> {

@@ -7,30 +7,32 @@ use blkrepl_core::mutation::{Mutation, mutated};
 
 use crate::catalog::Catalog;
 use crate::interface::{Notice, Output};
-use crate::layout::{BLOCK_ENTRIES, Layout};
+use crate::layout::{BLOCK_ENTRIES, Layout, SECTION_SLOTS};
 use crate::state::{Action, State, Work};
 use crate::tasks::{Asked, Shared};
 
 /// The most slots that are searched for free ones before the clients are served again.
 const SEARCH_STEPS_MAX: u32 = 1 << 16;
+/// The slots that are primed at one time, in bytes.
+const PRIME_LEN: u64 = 512 << 10;
 /// The longest write to adjacent slots, in bytes.
 const WRITE_LEN_MAX: usize = 1 << 20;
 
 impl Shared {
-    /// Has the store given up, and never returns: the session ends with the store. In a rollback, the store stays and
-    /// so does the volume's refusal of clients, because they would get half of the rollback [P8].
+    /// Has the store given up, and never returns: the session ends with the store. Until a rollback has ended, the
+    /// store stays and so does the volume's refusal of clients, because they would get half of the rollback [P8].
     pub(crate) async fn give_up<R>(&self) -> R {
-        self.with(|state| {
-            if !std::mem::replace(&mut state.is_broken, true) && state.catalog.rollback.is_none() {
-                state.actions.push_back(Action::GiveUp);
-                state.output(Output::Notice(Notice::GivenUp));
-            }
-        });
+        if !self.with(|state| std::mem::replace(&mut state.is_broken, true)) {
+            self.until(|state| state.catalog.rollback.is_none().then_some(())).await;
+            self.with(|state| {
+                state.actions.extend([Action::GiveUp, Action::Output(Output::Notice(Notice::GivenUp))])
+            });
+        }
         std::future::pending().await
     }
 
     /// Waits for writes to the store. The core returns an error only if there is no other member to take over.
-    async fn stored(&self, writes: impl IntoIterator<Item = Asked>) {
+    pub(crate) async fn stored(&self, writes: impl IntoIterator<Item = Asked>) {
         for write in writes {
             if self.reply(write).await.is_err() {
                 self.give_up::<()>().await;
@@ -75,17 +77,42 @@ impl Shared {
         self.stored(asked.collect::<Vec<_>>()).await;
     }
 
-    /// Writes the blocks of the table that have the entries of `slots`. The core keeps two writes of one block in
-    /// order, and the later write has the entries of the earlier one.
+    /// Writes the blocks of the table that have the entries of `slots`.
     pub(crate) async fn write_entries(&self, slots: impl IntoIterator<Item = u32>) {
-        let blocks: BTreeSet<u32> = slots.into_iter().map(|slot| slot / BLOCK_ENTRIES).collect();
-        let asked = blocks.into_iter().map(|block| {
+        self.stored(self.ask_entries(slots)).await;
+    }
+
+    /// Begins these writes, and those that confirm provisional entries. The core keeps two writes of one block in
+    /// order, and the later write has the entries of the earlier one.
+    pub(crate) fn ask_entries(&self, slots: impl IntoIterator<Item = u32>) -> Vec<Asked> {
+        let mut blocks: BTreeSet<u32> = self.with(|state| std::mem::take(&mut state.unconfirmed));
+        blocks.extend(slots.into_iter().map(|slot| slot / BLOCK_ENTRIES));
+        let ask = |block| {
             let encoded =
                 |s: &mut State| (s.layout.table_block(block), s.table.encode_block(block, s.layout.store.id));
             let (offset, bytes) = self.with(encoded);
             self.ask(offset, Work::Write { bytes, fua: !mutated(Mutation::P3) })
+        };
+        blocks.into_iter().map(ask).collect()
+    }
+
+    /// Writes zeroes to the slots that will be used next, if they may never have been written. A file system has to
+    /// commit its own metadata with the first write to reserved space, and now does that once for many small copies.
+    pub(crate) async fn prime_slots(&self) {
+        let range = self.with(|state| {
+            let (end, slots) = (state.table.end(), state.table.slots);
+            let count = ((PRIME_LEN / state.layout.chunk) as u32).min(slots / 16);
+            let from = state.primed.max(end);
+            let until = (from + count).min(slots).min((from + 1).next_multiple_of(SECTION_SLOTS));
+            (from < end + count / 2 && from < until).then(|| {
+                state.primed = until;
+                (state.layout.slot(from), u64::from(until - from) * state.layout.chunk)
+            })
         });
-        self.stored(asked.collect::<Vec<_>>()).await;
+        // A task that reserves one of these slots later writes it later.
+        let zeroes =
+            |(offset, len)| self.ask(offset, Work::Write { bytes: vec![0; len as usize], fua: true });
+        self.stored(range.map(zeroes)).await;
     }
 
     pub(crate) async fn write_catalog(&self, catalog: &Catalog, copy: usize) {

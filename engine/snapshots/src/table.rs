@@ -5,6 +5,9 @@
 //!
 //! Entries are found through a hash of their chunk, with a chain of slots for each bucket. A slot that was ever used
 //! takes 24 bytes of memory.
+//!
+//! An entry that is written together with its slot is *provisional*: a power loss may keep the entry and not the slot.
+//! So in the store it carries a hash of the slot's content, until its block of the table is written again [P3].
 
 use std::collections::BTreeMap;
 
@@ -15,6 +18,24 @@ pub(crate) const PAGE_LEN: usize = 512;
 const PAGE_HEAD_LEN: usize = 32;
 pub(crate) const PAGE_ENTRIES: u32 = 30;
 const MAGIC: [u8; 4] = *b"BRtb";
+/// Set in the kind of a provisional entry. The other bits are the hash.
+const PROVISIONAL: u32 = 1 << 31;
+
+/// The hash of a chunk, without the zeroes that pad it. It is no CRC, because all blocks that end with a CRC of their
+/// own have the same CRC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ContentHash(u32);
+
+impl ContentHash {
+    pub(crate) fn of(content: &[u8]) -> Self {
+        let len = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        let hash = blake3::hash(&content[..len]);
+        Self(u32::from_le_bytes(hash.as_bytes().as_chunks().0[0]) | PROVISIONAL)
+    }
+}
+
+/// An entry as the store has it, with the hash if the entry is provisional.
+pub(crate) type StoredEntry = (Entry, Option<ContentHash>);
 
 /// What a slot holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,6 +106,8 @@ pub(crate) struct Table {
     /// For each bucket its first slot, and for each slot the next slot of its bucket: the slot plus one, or 0.
     heads: Vec<u32>,
     links: Vec<u32>,
+    /// What the store is told of the reserved slots that are written together with their entries.
+    announced: BTreeMap<u32, StoredEntry>,
     live: Live,
     /// The number of live entries with each span.
     spans: BTreeMap<Span, u32>,
@@ -179,6 +202,22 @@ impl Table {
         }
     }
 
+    /// Has the blocks of the table name the entry of a reserved slot from now on. Readers find it only after
+    /// [`Self::fill`].
+    pub(crate) fn announce(&mut self, slot: u32, entry: StoredEntry) {
+        self.announced.insert(slot, entry);
+    }
+
+    /// Withdraws what was announced for a slot, and returns it.
+    pub(crate) fn take_announced(&mut self, slot: u32) -> Option<Entry> {
+        self.announced.remove(&slot).map(|(entry, _)| entry)
+    }
+
+    /// True if a snapshot or a change set needs this entry.
+    pub(crate) fn is_live(&self, entry: Entry) -> bool {
+        self.live.has(entry)
+    }
+
     /// Gives a reserved slot its entry. An entry that is not live frees the slot.
     pub(crate) fn fill(&mut self, slot: u32, entry: Entry) {
         self.replace(slot, entry);
@@ -242,9 +281,17 @@ impl Table {
             out.extend(MAGIC);
             out.resize(at + PAGE_HEAD_LEN, 0);
             for slot in page * PAGE_ENTRIES..(page + 1) * PAGE_ENTRIES {
-                let Entry { chunk, first, last, kind } = self.entry(slot);
-                let kind = if kind == Kind::Reserved { Kind::Free } else { kind };
-                out.extend([chunk, first, last, kind as u32].map(u32::to_le_bytes).as_flattened());
+                let (Entry { chunk, first, last, kind }, hash) = match self.entry(slot) {
+                    Entry { kind: Kind::Reserved, .. } => {
+                        self.announced.get(&slot).copied().unwrap_or_default()
+                    }
+                    entry => (entry, None),
+                };
+                out.extend(
+                    [chunk, first, last, hash.map_or(kind as u32, |hash| hash.0)]
+                        .map(u32::to_le_bytes)
+                        .as_flattened(),
+                );
             }
             let crc = checksum(&out[at..], page, store);
             out[at + 4..at + 8].copy_from_slice(&crc.to_le_bytes());
@@ -264,7 +311,7 @@ fn checksum(bytes: &[u8], page: u32, store: u64) -> u32 {
 
 /// The entries of the table's page with the number `page`; none if it was never written, and `None` if it is damaged.
 #[must_use]
-pub fn decode_page(bytes: &[u8; PAGE_LEN], page: u32, store: u64) -> Option<Vec<Entry>> {
+pub fn decode_page(bytes: &[u8; PAGE_LEN], page: u32, store: u64) -> Option<Vec<StoredEntry>> {
     if *bytes == [0; PAGE_LEN] {
         return Some(Vec::new());
     }
@@ -273,9 +320,10 @@ pub fn decode_page(bytes: &[u8; PAGE_LEN], page: u32, store: u64) -> Option<Vec<
     }
     let entry = |fields: &[[u8; 4]; 4]| {
         let [chunk, first, last, kind] = fields.map(u32::from_le_bytes);
-        let kind =
-            *[Kind::Free, Kind::Content, Kind::Zeroes, Kind::Unreadable, Kind::Changes].get(kind as usize)?;
-        (first <= last).then_some(Entry { chunk, first, last, kind })
+        let hash = (kind & PROVISIONAL != 0).then_some(ContentHash(kind));
+        let kinds = [Kind::Free, Kind::Content, Kind::Zeroes, Kind::Unreadable, Kind::Changes];
+        let kind = if hash.is_some() { Kind::Content } else { *kinds.get(kind as usize)? };
+        (first <= last).then_some((Entry { chunk, first, last, kind }, hash))
     };
     bytes[PAGE_HEAD_LEN..].as_chunks::<4>().0.as_chunks::<4>().0.iter().map(entry).collect()
 }

@@ -22,7 +22,7 @@ fn the_bytes_of_a_store_stay_as_they_are_and_any_flipped_bit_is_noticed() {
     let sums: Vec<_> =
         stored.map(|(block, bytes)| (block - STORE_OFFSET / BLOCK, crc32fast::hash(&bytes[0]))).collect();
     assert_eq!(sums.iter().map(|(block, _)| *block).collect::<Vec<_>>()[..5], [0, 64, 128, 384, 385]);
-    assert_eq!(sums.iter().fold(0, |all, (_, sum)| u32::rotate_left(all, 1) ^ sum), 121_710_449);
+    assert_eq!(sums.iter().fold(0, |all, (_, sum)| u32::rotate_left(all, 1) ^ sum), 430_340_075);
 
     let (catalog, page) =
         (&rig.disk.blocks[&(STORE_OFFSET / BLOCK)][0], &rig.disk.blocks[&table()][0][..512]);

@@ -50,6 +50,7 @@ pub(super) struct Disk {
     pub(super) store: Option<Store>,
     /// Reads and writes of these blocks fail.
     pub(super) bad: BTreeSet<u64>,
+    pub(super) bad_for_writes: BTreeSet<u64>,
     pub(super) gives_up: bool,
     reign: u64,
     changes: BTreeSet<u64>,
@@ -70,6 +71,11 @@ pub(super) fn is_catalog_write(request: &ClientRequest) -> bool {
 /// The first block of the table.
 pub(super) fn table() -> u64 {
     Layout::catalog(2) / BLOCK
+}
+
+/// The first block of the first slot.
+pub(super) fn first_slot() -> u64 {
+    Layout::new(Store { id: 7, size: 2 << 20 }).slot(0) / BLOCK
 }
 
 impl Engine for Disk {
@@ -127,7 +133,9 @@ impl Disk {
     }
 
     fn execute(&mut self, request: &ClientRequest, buffers: &mut Buffers) -> Result<ReplyData, ClientError> {
-        if blocks_of(request).any(|block| self.bad.contains(&block)) {
+        if blocks_of(request).any(|block| {
+            self.bad.contains(&block) || is_write(request) && self.bad_for_writes.contains(&block)
+        }) {
             return Err(ClientError::Io);
         }
         match request.op {

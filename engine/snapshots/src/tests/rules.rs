@@ -1,8 +1,11 @@
 //! For each rule, the schedule that breaks without it.
 
-use blkrepl_core::replica::{ClientError, ClientOp};
+use blkrepl_core::replica::{ClientError, ClientOp, ClientRequest};
 
-use super::rig::{CLIENT, Got, Rig, blocks_of, is_catalog_write, is_live_write, point, table};
+use super::rig::{
+    CHUNK, CLIENT, Got, Rig, blocks_of, first_slot, is_catalog_write, is_live_write, point, table,
+};
+use crate::waiting::is_write;
 use crate::{Answer, Command, HOLD_TIMEOUT, Notice, PointId, PointKind, SnapshotError};
 
 /// A volume whose first two chunks hold ones, and its snapshot 1.
@@ -40,6 +43,101 @@ fn p3_a_write_starts_only_when_the_copy_and_its_entry_are_stable() {
     assert_eq!((rig.read(1, 0..1), rig.live()[0]), (Ok(vec![1]), 2));
 }
 
+fn is_slot_write(request: &ClientRequest) -> bool {
+    is_write(request) && blocks_of(request).start >= first_slot()
+}
+
+/// A volume with a snapshot, after a power loss that has kept the entry of a first write's copy, and not its slot.
+fn with_torn_copy() -> Rig {
+    let mut rig = with_snapshot();
+    rig.begin_write(0..1, 2);
+    rig.run_but(is_slot_write);
+    assert!(rig.disk.blocks.contains_key(&table()) && rig.live()[0] == 1, "the entry alone is written");
+    rig.lose_power(|_, _| 0);
+    rig
+}
+
+#[test]
+fn p3_an_entry_that_outlives_its_slot_is_dropped_for_good() {
+    let mut rig = with_torn_copy();
+    assert_eq!((rig.read(1, 0..1), rig.inventory().used_bytes), (Ok(vec![1]), 0));
+    // Another chunk takes the slot, and then the first chunk changes.
+    rig.write(4..5, 3);
+    rig.write(0..1, 2);
+    rig.lose_power_in_the_store();
+    assert_eq!(rig.read(1, 0..8), Ok(vec![1; 8]));
+}
+
+#[test]
+fn p3_a_provisional_entry_serves_neither_a_damaged_slot_nor_a_changed_chunk() {
+    let mut rig = with_snapshot();
+    rig.write(0..1, 2);
+    rig.disk.blocks.insert(first_slot(), vec![vec![9; 4096]]);
+    rig.fail_over(|_| false);
+    assert_eq!((rig.read(1, 0..1), rig.read(1, 4..5)), (Err(ClientError::Io), Ok(vec![1])));
+}
+
+#[test]
+fn p3_a_new_copier_has_few_provisional_entries_to_check() {
+    let mut rig = Rig::new(600, 16);
+    rig.write(0..600 * CHUNK, 1);
+    rig.create(1);
+    // Downwards, so that no chunk is copied ahead.
+    (0..600).rev().for_each(|chunk| rig.write(chunk * CHUNK..chunk * CHUNK + 1, 2));
+    rig.fail_over(|_| false);
+    let mut slots_read = 0;
+    while let Some(request) = rig.disk.queue.first() {
+        slots_read += u32::from(request.op == ClientOp::Read && blocks_of(request).start >= first_slot());
+        rig.finish(0);
+    }
+    assert_eq!((slots_read, rig.read(1, 0..600 * CHUNK)), (1, Ok(vec![1; 600 * CHUNK as usize])));
+}
+
+#[test]
+fn p3_a_small_copy_takes_one_round_of_writes_and_serves_a_snapshot_that_is_cut_meanwhile() {
+    let mut rig = with_snapshot();
+    rig.begin_write(0..1, 2);
+    rig.run_but(is_write);
+    assert_eq!(rig.disk.queue.len(), 2, "the slot and its entry");
+    rig.begin(Command::Create(point(2)));
+    rig.run();
+    rig.lose_power_in_the_store();
+    assert_eq!((rig.read(1, 0..1), rig.read(2, 0..1), rig.live()[0]), (Ok(vec![1]), Ok(vec![1]), 2));
+}
+
+#[test]
+fn p8_a_rollback_is_stuck_for_all_to_see_if_a_new_copier_cannot_write_the_store() {
+    for fails_at_catalog in [false, true] {
+        let mut rig = with_snapshot();
+        rig.write(0..1, 2);
+        rig.begin(Command::Rollback(PointId(1)));
+        let second_copy = table() - 64;
+        rig.run_but(|request| {
+            is_live_write(request) || fails_at_catalog && blocks_of(request).start == second_copy
+        });
+        rig.fail_over(|_| false);
+        rig.disk.bad_for_writes.extend([second_copy, table()]);
+        let is_stuck = rig.inventory().rollback.as_ref().map(|rollback| rollback.is_stuck);
+        assert_eq!((is_stuck, rig.disk.gives_up), (Some(true), false));
+    }
+}
+
+#[test]
+fn p8_a_store_that_fails_in_a_rollback_is_given_up_if_the_rollback_ends_all_the_same() {
+    let mut rig = with_snapshot();
+    rig.write(0..1, 2);
+    rig.create(2);
+    // The rollback copies one chunk for snapshot 2. No task waits for the zeroes in the slots after that copy.
+    rig.fail_over(|_| false);
+    rig.run();
+    rig.disk.bad_for_writes.extend(first_slot() + 3 * CHUNK..first_slot() + 8 * CHUNK);
+    rig.begin(Command::Rollback(PointId(1)));
+    rig.run_but(is_live_write);
+    assert!(rig.copier.inventory().unwrap().rollback.is_some() && !rig.disk.gives_up);
+    rig.run();
+    assert_eq!((rig.live()[0], rig.disk.gives_up), (1, true));
+}
+
 #[test]
 fn p4_a_snapshot_is_kept_until_the_catalog_has_dropped_it() {
     let mut rig = with_snapshot();
@@ -52,13 +150,18 @@ fn p4_a_snapshot_is_kept_until_the_catalog_has_dropped_it() {
 
 #[test]
 fn p5_a_new_copier_makes_stable_what_it_has_read() {
-    let mut rig = with_snapshot();
-    rig.begin_write(0..1, 2);
-    rig.run_but(|request| matches!(request.op, ClientOp::Write(_)) && blocks_of(request).start == table());
-    rig.fail_over(|_| true);
-    rig.write(0..1, 2);
-    rig.lose_power_in_the_store();
-    assert_eq!(rig.read(1, 0..1), Ok(vec![1]));
+    // The failover finds the slot and the entry of a small batch unanswered, or the entries of a large batch.
+    for blocks in [1, 8 * CHUNK] {
+        let mut rig = Rig::new(8, 4);
+        rig.write(0..8 * CHUNK, 1);
+        rig.create(1);
+        rig.begin_write(0..blocks, 2);
+        rig.run_but(|request| is_write(request) && (blocks == 1 || blocks_of(request).start == table()));
+        rig.fail_over(|_| true);
+        rig.write(0..1, 2);
+        rig.lose_power_in_the_store();
+        assert_eq!(rig.read(1, 0..1), Ok(vec![1]));
+    }
 }
 
 #[test]

@@ -292,6 +292,8 @@ table! {
         "storage::metadata::distrust::tests::r6_after_a_foreign_write_a_member_is_the_last_choice"];
     KeptDataTrusted: Test("the metadata file, which the simulator has not"), [
         "storage::metadata::distrust::tests::r15_new_metadata_for_a_kept_data_file_knows_nothing_of_its_content"];
+    ProvisionalEntryTrusted: Seeds(Aim::SNAPSHOTS), [
+        "snapshots::tests::rules::p3_an_entry_that_outlives_its_slot_is_dropped_for_good"];
 }
 
 #[cfg(test)]

@@ -246,8 +246,15 @@ impl World {
     /// A disk gives these blocks to its replica.
     pub(crate) fn disk_gives(&mut self, blocks: BlockRange, tags: &[u64]) {
         let is_directory = (STORE_START..STORE_START + DIRECTORY_BLOCKS).contains(&blocks.start.0);
-        if is_directory && tags.iter().any(|tag| tag & ROT != 0) {
+        if blocks.start.0 < STORE_START || tags.iter().all(|tag| tag & ROT == 0) {
+            return;
+        }
+        if is_directory {
             self.directory_is_damaged();
+        } else {
+            // A new copier notices the damage if the slot's entry is provisional, and does not serve that slot.
+            self.snapshots.has_gaps |=
+                self.nodes.iter().any(|n| n.serves() && n.driver.copier.inventory().is_none());
         }
     }
 
