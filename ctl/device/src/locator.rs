@@ -15,6 +15,7 @@ use blkrepl_nbd::{
     ClientOptions, ExportFacts, Membership, NbdError, NbdUri, OptionErrorKind, ReplicaAddress, ServerAddress,
 };
 use blkrepl_reactor::{ClientSession, boot_time};
+use rustix::net::sockopt;
 
 use crate::access::{DeviceConnection, NbdAccess};
 use crate::device;
@@ -26,6 +27,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUND_TIMEOUT: Duration = Duration::from_millis(250);
 /// The locator learns no further node addresses once it knows this many.
 const ADDRESSES_MAX: usize = 64;
+/// The send buffer of a Unix socket, which the kernel doubles. With the default, the sender and the node take turns
+/// five times within one request of 1 MiB. TCP sizes its buffer by itself.
+const SEND_BUFFER_LEN: usize = 2 << 20;
 /// TCP keepalive for the connection to the primary. It is short, so that the kernel itself soon detects a dead machine:
 /// the device may have no keeper.
 const PRIMARY_KEEPALIVE: KeepaliveTimeouts = KeepaliveTimeouts {
@@ -371,6 +375,9 @@ fn connect(
     if matches!(target, ServerAddress::Tcp { .. }) {
         keepalive::watch(&link.connection, PRIMARY_KEEPALIVE)
             .map_err(|error| NbdError::Disconnected(error.to_string()))?;
+    } else if sockopt::set_socket_send_buffer_size_force(&link.connection, SEND_BUFFER_LEN).is_err() {
+        // Without CAP_NET_ADMIN, the kernel grants at most twice `net.core.wmem_max`.
+        let _only_slower = sockopt::set_socket_send_buffer_size(&link.connection, SEND_BUFFER_LEN);
     }
     Ok(link)
 }

@@ -21,6 +21,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -33,11 +34,14 @@ use crate::device::{self, DeviceIdentity};
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Largest request that the block layer builds by merging smaller requests.
 const REQUEST_KIB_MAX: u32 = 1024;
-/// The kernel's defaults for the two settings that `tune` changes.
-const KERNEL_DEFAULTS: [(&str, &str); 2] = [("queue/io_timeout", "30000"), ("queue/max_sectors_kb", "128")];
+/// The kernel's defaults for the settings that `tune` changes.
+const KERNEL_DEFAULTS: [(&str, &str); 3] =
+    [("queue/io_timeout", "30000"), ("queue/max_sectors_kb", "128"), ("queue/scheduler", "mq-deadline")];
 /// Stands for "no timeout", within the range that the kernel can represent.
 const ENDLESS_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
+/// How long `tune` waits for the kernel.
+const TUNE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for udev to create the links of a new device.
 const UDEV_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -246,7 +250,22 @@ pub(super) fn load_module(name: &str) {
 
 /// Writes the sysfs settings that netlink has no attribute for, unless they are already set. Without them the device
 /// works, but is slower.
+///
+/// The kernel changes a setting only when no request is in flight. If the connection has died, that needs the keeper,
+/// so the writes go on in the background after [`TUNE_TIMEOUT`].
 pub(crate) fn tune(index: u32) {
+    let (running, ended) = mpsc::channel::<()>();
+    let write = move || {
+        write_settings(index);
+        drop(running);
+    };
+    match std::thread::Builder::new().spawn(write) {
+        Ok(_) => _ = ended.recv_timeout(TUNE_TIMEOUT),
+        Err(error) => tracing::warn!("cannot tune {}: {error}", device::node(index).display()),
+    }
+}
+
+fn write_settings(index: u32) {
     let last = ("queue/io_timeout", REQUEST_TIMEOUT.as_millis().to_string());
     let is_set = |(name, value): &(&str, String)| {
         std::fs::read_to_string(device::sysfs(index).join(name)).is_ok_and(|text| text.trim() == value)
@@ -256,6 +275,8 @@ pub(crate) fn tune(index: u32) {
     }
     for (name, value) in [
         ("queue/max_sectors_kb", REQUEST_KIB_MAX.to_string()),
+        // The replicas' disks have schedulers of their own.
+        ("queue/scheduler", "none".to_owned()),
         // Trigger udev again: `backend` was still empty when the kernel announced the device.
         ("uevent", "change".to_owned()),
         last,

@@ -100,7 +100,9 @@ leaves_nothing() {
     map
     local name=${device#/dev/}
     [ "$(<"/sys/block/$name/queue/io_timeout")" = 500 ] || die "requests are not looked at soon"
+    grep -Eq '^none|\[none\]' "/sys/block/$name/queue/scheduler" || die "the device has a scheduler"
     unmap >/dev/null
+    ! grep -Eq '(^| )mq-deadline' "/sys/block/$name/queue/scheduler" || die "the scheduler is left off"
     [ "$(<"/sys/block/$name/queue/io_timeout")" = 30000 ] || die "$(<"/sys/block/$name/queue/io_timeout") ms are left"
     [ "$(<"/sys/block/$name/queue/max_sectors_kb")" = 128 ] || die "longer requests are left"
 }
