@@ -16,7 +16,7 @@ use blkrepl_core::types::{
     BlockIndex, BlockRange, ClusterId, ConfigView, ConfiguredReplica, Epoch, Geometry, Incarnation,
     LineageId, LogIndex, Member, Nanos, NodeId, Reign, ReplicaSlot, SlotSet, VolumeId, VolumeSettings,
 };
-use blkrepl_core::wire::{BaseContent, BufId, Payload, PeerMsg, SessionId, WriteSeq};
+use blkrepl_core::wire::{BaseContent, BufId, PROTOCOL_VERSION_MAX, Payload, PeerMsg, SessionId, WriteSeq};
 
 const VOLUME_BYTES: u64 = 1 << 30;
 const BLOCK_BYTES: u32 = 4096;
@@ -89,7 +89,10 @@ impl Core {
         let (mut primary, mut secondary) = (Self::start(0, 2), Self::start(1, 2));
         for (here, there) in [(&mut primary, 1), (&mut secondary, 0)] {
             let Member { node, incarnation } = member(there);
-            here.replica.handle_peer(NOW, PeerInput::Up { session: SESSION, node, incarnation });
+            here.replica.handle_peer(
+                NOW,
+                PeerInput::Up { session: SESSION, node, incarnation, version: PROTOCOL_VERSION_MAX },
+            );
             here.settle();
         }
         while !primary.sent.is_empty() || !secondary.sent.is_empty() {
@@ -110,6 +113,7 @@ impl Core {
             image: Image::fresh(superblock(slot), &others, true),
             data_replaced: false,
             failed: None,
+            writes_through: false,
             now: NOW,
         };
         let mut replica = Replica::new(boot);
@@ -155,7 +159,7 @@ impl Core {
         // Other messages need no answer for a write to be complete.
         while let Some(msg) = self.sent.pop() {
             if let PeerMsg::Write { reign, seq, .. } = msg {
-                let ack = PeerMsg::WriteAck { reign, seq };
+                let ack = PeerMsg::WriteAck { reign, seq, stable: false };
                 self.replica.handle_peer(NOW, PeerInput::Msg(SESSION, ack));
                 self.settle();
             }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use blkrepl_core::meta::{DataIdentity, Superblock};
 use blkrepl_core::replica::{Boot, Event, Lease, Replica};
 use blkrepl_core::types::*;
-use blkrepl_core::wire::BaseContent;
+use blkrepl_core::wire::{BaseContent, Established, PROTOCOL_VERSION_MAX};
 use blkrepl_nbd::proto::{NBD_CMD_FLUSH, NBD_CMD_READ, NBD_CMD_WRITE, RequestHeader, SIMPLE_REPLY_LEN};
 use blkrepl_nbd::{ExportInfo, Replies, Session};
 use blkrepl_reactor::{ClientKey, NegotiatedClient, ReactorOptions, VolumeHandle, VolumeHooks};
@@ -114,8 +114,17 @@ fn replica(dir: &tempfile::TempDir, n: u8, replicas: u8) -> VolumeHandle {
     let others: Vec<_> = others.map(|slot| (ReplicaSlot(slot), Epoch(0))).collect();
     let open = blkrepl_storage::create(&paths, superblock, &others, true, Duration::ZERO).unwrap();
     let image = open.image;
-    let core =
-        move |now| Replica::new(Boot { me, os_boot: 0, image, data_replaced: false, failed: None, now });
+    let core = move |now| {
+        Replica::new(Boot {
+            me,
+            os_boot: 0,
+            image,
+            data_replaced: false,
+            failed: None,
+            writes_through: false,
+            now,
+        })
+    };
     let handle =
         blkrepl_reactor::spawn(core, open.files, Box::new(Quiet), ReactorOptions::new("test")).unwrap();
     handle.config(config(replicas));
@@ -248,8 +257,10 @@ fn a_request_allocates_nothing_in_steady_state() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let here = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let (there, _) = listener.accept().unwrap();
-    primary.peer_connected(member(2).node, member(2).incarnation, here);
-    secondary.peer_connected(member(1).node, member(1).incarnation, there);
+    let peer =
+        |Member { node, incarnation }| Established { version: PROTOCOL_VERSION_MAX, node, incarnation };
+    primary.peer_connected(peer(member(2)), here);
+    secondary.peer_connected(peer(member(1)), there);
     let mut client = connect(&primary);
     let mut wrong = look(&mut client, "replicated", BLOCK, &[1, 8, 32]);
     wrong.extend(look(&mut client, "replicated", LARGE, &[1, 8]));

@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R31] and [P1] to [P25], and some more that a careless change could introduce.
+//! of the rules [R1] to [R32] and [P1] to [P25], and some more that a careless change could introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
 //! `false`, so no production build holds a mutation. With the feature, a per-thread switch decides. The switch starts
@@ -108,6 +108,8 @@ mutations! {
     /// R31: an outgoing voter votes for a candidate whatever log entries the candidate lacks
     /// (`lacks_only_the_departure`).
     R31 = "r31",
+    /// R32: a write that is stable on the primary counts as stable on every member (`write_acked`).
+    R32 = "r32",
     /// P1: a point is cut while earlier writes are still under way (`hold`).
     P1 = "p1",
     /// P2: the catalog names a point before the volume is flushed (`record`).
@@ -306,7 +308,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 31 + 25 + 31);
+        assert_eq!(Mutation::ALL.len(), 32 + 25 + 31);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

@@ -17,9 +17,10 @@ use std::time::{Duration, Instant};
 
 use blkrepl_core::replica::{CommandError, Event, Lease, Verified, VerifyMode};
 use blkrepl_core::types::{
-    BlockRange, ConfigView, Incarnation, LogIndex, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome,
-    ReplicaReport, ReplicaStatus, Store,
+    BlockRange, ConfigView, LogIndex, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome, ReplicaReport,
+    ReplicaStatus, Store,
 };
+use blkrepl_core::wire::Established;
 use blkrepl_snapshots::{Answer, Command, Inventory, Notice, SnapshotError};
 use blkrepl_storage::VolumeFiles;
 use blkrepl_tls::Channel;
@@ -106,7 +107,7 @@ pub(super) enum VolumeCommand {
     Config(Box<ConfigView>),
     Lease(Lease),
     Proposal(ProposalId, ProposalOutcome),
-    Peer { node: NodeId, incarnation: Incarnation, socket: Channel },
+    Peer(Established, Channel),
     Client(Box<NegotiatedClient>),
     EndClients(Vec<ClientKey>),
     ResumeClient(ClientKey),
@@ -309,8 +310,8 @@ impl VolumeHandle {
     /// Hands over a connection to a peer that has completed its handshake, so that the next byte starts a frame. The
     /// connection replaces any older session to the same node. The volume switches non-blocking mode off and
     /// TCP_NODELAY on.
-    pub fn peer_connected(&self, node: NodeId, incarnation: Incarnation, socket: impl Into<Channel>) {
-        self.send(VolumeCommand::Peer { node, incarnation, socket: socket.into() });
+    pub fn peer_connected(&self, peer: Established, socket: impl Into<Channel>) {
+        self.send(VolumeCommand::Peer(peer, socket.into()));
     }
 
     /// Hands over a negotiated client connection. It is closed unanswered if there are too many connections.

@@ -211,7 +211,7 @@ impl Stopwatch {
             PeerMsg::Write { reign, seq, .. } | PeerMsg::Zero { reign, seq, .. } => {
                 self.writes.begin(reign, seq.0, self.now);
             }
-            PeerMsg::WriteAck { reign, seq } => self.writes.end(reign, seq.0, self.now, writes),
+            PeerMsg::WriteAck { reign, seq, .. } => self.writes.end(reign, seq.0, self.now, writes),
             PeerMsg::Flush { reign, id } => self.flushes.begin(reign, id, self.now),
             PeerMsg::FlushAck { reign, id } => self.flushes.end(reign, id, self.now, flushes),
             _ => {}
@@ -238,7 +238,7 @@ mod tests {
     }
 
     fn ack(seq: u64) -> PeerMsg {
-        PeerMsg::WriteAck { reign: Reign(1), seq: WriteSeq(seq) }
+        PeerMsg::WriteAck { reign: Reign(1), seq: WriteSeq(seq), stable: false }
     }
 
     fn times(histogram: &Histogram) -> (u64, u64) {

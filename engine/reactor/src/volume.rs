@@ -24,8 +24,8 @@ use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::replica::{
     ClientError, ClientInput, ClientOp, ConnId, Cookie, DiskResult, Output, PeerInput, ReplyData,
 };
-use blkrepl_core::types::{Health, Incarnation, Nanos, NodeId, ReplicaState, ReplicaStatus};
-use blkrepl_core::wire::SessionId;
+use blkrepl_core::types::{Health, Nanos, ReplicaState, ReplicaStatus};
+use blkrepl_core::wire::{Established, SessionId};
 use blkrepl_snapshots::{Copier, Ticket};
 use blkrepl_storage::VolumeFiles;
 use blkrepl_tls::Channel;
@@ -324,7 +324,7 @@ impl<C: Core> Volume<C> {
             VolumeCommand::Config(config) => self.core.handle_config(now, *config),
             VolumeCommand::Lease(lease) => self.core.handle_lease(now, lease),
             VolumeCommand::Proposal(id, outcome) => self.core.handle_proposal(now, id, outcome),
-            VolumeCommand::Peer { node, incarnation, socket } => self.add_peer(node, incarnation, socket),
+            VolumeCommand::Peer(peer, socket) => self.add_peer(peer, socket),
             VolumeCommand::Client(client) => self.add_client(*client),
             VolumeCommand::EndClients(keys) => self.end_clients(&keys),
             VolumeCommand::ResumeClient(key) => {
@@ -391,7 +391,7 @@ impl<C: Core> Volume<C> {
         }
     }
 
-    fn add_peer(&mut self, node: NodeId, incarnation: Incarnation, socket: Channel) {
+    fn add_peer(&mut self, Established { version, node, incarnation }: Established, socket: Channel) {
         if let Err(error) = prepare_socket(&socket.fd) {
             tracing::warn!(%node, %error, "peer connection refused: its socket cannot be used");
             self.hooks.session_lost(node);
@@ -409,7 +409,7 @@ impl<C: Core> Volume<C> {
             self.settle();
         }
         let session = self.peers.add(&mut self.io, node, incarnation, socket);
-        self.give(Input::Peer(PeerInput::Up { session, node, incarnation }));
+        self.give(Input::Peer(PeerInput::Up { session, node, incarnation, version }));
         self.settle();
         self.peers.arm(&mut self.io, session);
     }

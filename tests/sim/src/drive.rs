@@ -262,6 +262,8 @@ impl World {
     // Opening.
 
     pub(crate) fn open(&mut self, id: NodeId) {
+        // The disk has a volatile cache all the same: a wrong guess must break no promise.
+        let writes_through = self.traits.chance(300);
         let n = self.node_ref(id);
         if n.phase != Phase::Opening {
             return;
@@ -294,8 +296,15 @@ impl World {
                 }
                 n.disk.read_store(&mut image);
                 let (me, os_boot, failed) = (n.me(), n.os_boot, n.failed_before.clone());
-                n.replica =
-                    Some(Replica::new(Boot { me, os_boot, image, data_replaced, failed, now: local }));
+                n.replica = Some(Replica::new(Boot {
+                    me,
+                    os_boot,
+                    image,
+                    data_replaced,
+                    failed,
+                    writes_through,
+                    now: local,
+                }));
                 n.phase = Phase::Running;
                 n.time_read = local;
                 n.tick_for = None;

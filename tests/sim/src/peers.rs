@@ -2,7 +2,7 @@
 
 use blkrepl_core::replica::PeerInput;
 use blkrepl_core::types::NodeId;
-use blkrepl_core::wire::{PeerMsg, SessionId};
+use blkrepl_core::wire::{PROTOCOL_VERSION_MAX, PeerMsg, SessionId};
 
 use crate::clock::{MS, S, Time, US};
 use crate::drive::{REDIAL_MAX, REDIAL_MIN};
@@ -87,8 +87,12 @@ impl World {
             .insert(session, SessionEnd { conn, side, peer: other.node, incarnation: other.incarnation });
         self.conns[conn].ends[side].session = Some(session);
         self.trace.mix(&[6, id.0, session.0]);
+        let version = PROTOCOL_VERSION_MAX - u16::from(self.traits.chance(200));
         self.input(id, |r, now| {
-            r.handle_peer(now, PeerInput::Up { session, node: other.node, incarnation: other.incarnation });
+            r.handle_peer(
+                now,
+                PeerInput::Up { session, node: other.node, incarnation: other.incarnation, version },
+            );
         });
         // What the other end has sent meanwhile is there already.
         let waiting = self.conns[conn].sent[1 - side].len();

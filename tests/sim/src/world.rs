@@ -199,6 +199,8 @@ pub(crate) struct World {
     pub(crate) operator: Operator,
     pub(crate) services: Option<Services>,
     pub(crate) snapshots: Snapshots,
+    /// Draws what a disk, a session or a sentry is like, apart from the schedule.
+    pub(crate) traits: Rng,
     pub(crate) strikes: Vec<Strike>,
     pub(crate) struck: Vec<bool>,
     pub(crate) stats: Stats,
@@ -274,6 +276,7 @@ impl World {
             operator: Operator::default(),
             services: options.services.then(|| Services::new(seed)),
             snapshots: Snapshots::new(seed),
+            traits: Rng::new(!seed),
             strikes: Vec::new(),
             struck: Vec::new(),
             stats: Stats::default(),

@@ -313,7 +313,10 @@ pub fn start(
     let thread = WriteCountThread::start(write_count, of, boot, files.writes())
         .map_err(|source| ReactorError::Io { action: "starting a thread", source })?;
     let hooks = Box::new(HooksWithWriteCount { hooks, _thread: thread });
-    let core = move |now: Nanos| Replica::new(Boot { me, os_boot, image, data_replaced, failed, now });
+    let writes_through = files.data.writes_through();
+    let core = move |now: Nanos| {
+        Replica::new(Boot { me, os_boot, image, data_replaced, failed, writes_through, now })
+    };
     blkrepl_reactor::spawn(core, files, hooks, ReactorOptions { idle_max, ..ReactorOptions::new(&name) })
 }
 

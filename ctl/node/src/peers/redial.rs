@@ -99,7 +99,7 @@ impl DialerState {
             match dialled {
                 Ok((established, socket, copy)) => {
                     let is_plain = matches!(socket.protection, Protection::None);
-                    self.handle.peer_connected(established.node, established.incarnation, socket);
+                    self.handle.peer_connected(established, socket);
                     (pause, said) = (REDIAL_INTERVAL_MIN, String::new());
                     let successor = copy.as_ref().filter(|_| replaces);
                     replaces = tokio::select! {

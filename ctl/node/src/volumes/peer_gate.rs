@@ -51,7 +51,7 @@ impl PeerGate for Volumes {
     fn connected(&self, volume: VolumeId, peer: Established, socket: Channel) {
         // Without a reactor the socket is dropped here, and the dialer tries again.
         if let Some(handle) = self.handle(volume) {
-            handle.peer_connected(peer.node, peer.incarnation, socket);
+            handle.peer_connected(peer, socket);
         }
     }
 }

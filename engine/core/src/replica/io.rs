@@ -314,6 +314,8 @@ pub enum PeerInput {
         node: NodeId,
         /// The peer's incarnation.
         incarnation: Incarnation,
+        /// The protocol version of the session.
+        version: u16,
     },
     /// The session is over.
     Down(SessionId),
@@ -469,6 +471,9 @@ pub struct Boot {
     /// Why this copy failed when the same incarnation had it open before. Unflushed data may be lost, but peers would
     /// see an unchanged incarnation and trust the copy. So the copy stays failed until the node restarts [R10].
     pub failed: Option<String>,
+    /// The data object has no volatile cache, so a durable write costs no more than a plain write. The replica then
+    /// makes every write durable. If this is wrong, writes are slower, but no promise is broken.
+    pub writes_through: bool,
     /// The present time.
     pub now: Nanos,
 }

@@ -6,7 +6,7 @@
 use super::Replica;
 use super::io::{Event, Output, PeerInput};
 use super::peer::{Peer, PeerSession};
-use crate::types::{Incarnation, NodeId, Reign, ReplicaSlot};
+use crate::types::{NodeId, Reign, ReplicaSlot};
 use crate::wire::{PeerMsg, Run, RunsKind, STOPPING, SessionId};
 
 /// A session is closed after this many peer timeouts of silence. A silent member is removed after one timeout, so the
@@ -14,11 +14,11 @@ use crate::wire::{PeerMsg, Run, RunsKind, STOPPING, SessionId};
 const HUNG_FACTOR: u32 = 2;
 
 impl Replica {
-    pub(super) fn session_up(&mut self, id: SessionId, node: NodeId, incarnation: Incarnation) {
+    pub(super) fn session_up(&mut self, node: NodeId, session: PeerSession) {
         let now = self.local.now;
         let Some(peer) = self.local.peers.get_mut(&node) else {
             let reason = format!("{node} is no replica of this volume in the config known here");
-            self.local.out.push_back(Output::CloseSession(id, reason));
+            self.local.out.push_back(Output::CloseSession(session.id, reason));
             return;
         };
         if let Some(old) = peer.session {
@@ -28,7 +28,7 @@ impl Replica {
         peer.reset(now);
         // Forget an announced stop: a replica that was stopped and recreated reconnects with the same incarnation.
         peer.stopping = None;
-        peer.session = Some(PeerSession { id, incarnation });
+        peer.session = Some(session);
         self.local.event(Event::Session { node, up: true });
         self.local.introduce(node, self.own_reign());
     }

@@ -58,6 +58,7 @@ mod zeroing;
 
 use self::grow::GrowthProgress;
 use self::local::Local;
+use self::peer::PeerSession;
 use self::primary::Primary;
 use self::secondary::Secondary;
 use self::store_room::StoreRoom;
@@ -127,7 +128,9 @@ impl Replica {
             self.local.last_active = now;
         }
         match input {
-            PeerInput::Up { session, node, incarnation } => self.session_up(session, node, incarnation),
+            PeerInput::Up { session, node, incarnation, version } => {
+                self.session_up(node, PeerSession { id: session, incarnation, version })
+            }
             PeerInput::Down(session) => self.session_down(session),
             PeerInput::Msg(session, msg) => self.peer_msg(session, msg),
         }

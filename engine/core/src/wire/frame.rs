@@ -413,7 +413,9 @@ impl FrameHeader {
                 missing: SlotSet(self.missing),
                 config: LogIndex(self.index),
             },
-            FrameKind::WriteAck => PeerMsg::WriteAck { reign, seq: WriteSeq(id) },
+            FrameKind::WriteAck => {
+                PeerMsg::WriteAck { reign, seq: WriteSeq(id), stable: self.flags & FLAG_DURABLE != 0 }
+            }
             FrameKind::Flush => PeerMsg::Flush { reign, id },
             FrameKind::FlushAck => PeerMsg::FlushAck { reign, id },
             FrameKind::Stable => {
@@ -465,7 +467,7 @@ fn header_of(msg: &PeerMsg) -> FrameHeader {
             let header = blank.numbered(*reign, seq.0).at(*blocks).flag(FLAG_DURABLE, *durable);
             FrameHeader { missing: missing.0, index: config.0, ..header }
         }
-        PeerMsg::WriteAck { reign, seq } => blank.numbered(*reign, seq.0),
+        PeerMsg::WriteAck { reign, seq, stable } => blank.numbered(*reign, seq.0).flag(FLAG_DURABLE, *stable),
         PeerMsg::Flush { reign, id }
         | PeerMsg::FlushAck { reign, id }
         | PeerMsg::CopyAck { reign, id }

@@ -9,7 +9,8 @@ use std::fmt;
 use super::message::BLOCK_HASH_LEN;
 use super::{INLINE_BYTES_MAX, PeerMsg};
 
-/// `Write` and `Zero`: the data must be on stable storage before the receiver acknowledges it.
+/// `Write` and `Zero`: the data must be on stable storage before the receiver acknowledges it. `WriteAck`: the
+/// data is there.
 pub(super) const FLAG_DURABLE: u8 = 1 << 0;
 /// `Runs`: this is the last message of the list.
 pub(super) const FLAG_LAST: u8 = 1 << 1;
@@ -225,9 +226,8 @@ impl FrameKind {
                 HeaderShape { blocks: BlocksUse::OnePayload, body: BodyRule::Content, ..HeaderShape::WRITE }
             }
             Self::Zero => HeaderShape::WRITE,
-            Self::WriteAck | Self::Flush | Self::FlushAck | Self::CopyAck | Self::JoinFlushAck => {
-                HeaderShape::NUMBERED
-            }
+            Self::WriteAck => HeaderShape { flags: FLAG_DURABLE, ..HeaderShape::NUMBERED },
+            Self::Flush | Self::FlushAck | Self::CopyAck | Self::JoinFlushAck => HeaderShape::NUMBERED,
             Self::JoinFlush => HeaderShape { index: true, ..HeaderShape::NUMBERED },
             Self::Stable => HeaderShape { flags: FLAG_DRAIN, ..HeaderShape::NUMBERED },
             Self::ResyncStart => {

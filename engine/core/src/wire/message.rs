@@ -183,6 +183,8 @@ pub enum PeerMsg {
         reign: Reign,
         /// The sequence number of the acknowledged write.
         seq: WriteSeq,
+        /// The write is on the sender's stable storage. Never set on a session of protocol version 1 or 2.
+        stable: bool,
     },
     /// Asks the receiver to flush all its completed writes to stable storage, and to answer with `FlushAck`.
     Flush {

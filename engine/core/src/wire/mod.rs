@@ -34,6 +34,7 @@ pub use message::{
     PeerReport, REPAIR, Run, RunsKind, STOPPING, SessionId, WriteSeq,
 };
 pub use refusal::SessionRefusal;
+pub(crate) use version::VERSION_WITH_STABLE_ACKS;
 pub use version::{PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, VersionRange, negotiate};
 
 use crate::types::{BLOCK_SIZE_DEFAULT, VOLUME_SIZE_MAX};

@@ -256,7 +256,7 @@ fn small_message_of(kind: FrameKind) -> BoxedStrategy<(PeerMsg, Vec<u8>)> {
         .prop_map(move |((reign, id, epoch, flag), any_blocks, few_blocks)| {
             let reign = Reign(reign);
             let msg = match kind {
-                FrameKind::WriteAck => PeerMsg::WriteAck { reign, seq: WriteSeq(id) },
+                FrameKind::WriteAck => PeerMsg::WriteAck { reign, seq: WriteSeq(id), stable: flag },
                 FrameKind::Flush => PeerMsg::Flush { reign, id },
                 FrameKind::FlushAck => PeerMsg::FlushAck { reign, id },
                 FrameKind::Stable => PeerMsg::Stable { reign, through: WriteSeq(id), drain: flag },

@@ -215,7 +215,8 @@ impl Core for TestCore {
             }
             Doing::PeerWrite(session, PeerMsg::Write { reign, seq, .. }, buf) => {
                 self.outputs.push_back(Output::Release(buf));
-                self.outputs.push_back(Output::Send(session, PeerMsg::WriteAck { reign, seq }));
+                self.outputs
+                    .push_back(Output::Send(session, PeerMsg::WriteAck { reign, seq, stable: false }));
             }
             Doing::PeerRead(session, PeerMsg::ReadRequest { reign, id, blocks }) => {
                 let Ok(DiskResult::Read { payload, hashes, .. }) = done.result else { panic!("read failed") };

@@ -2,7 +2,7 @@
 
 use std::net::{TcpListener, TcpStream};
 
-use blkrepl_core::wire::{self, Payload, WriteSeq};
+use blkrepl_core::wire::{self, Established, PROTOCOL_VERSION_MAX, Payload, WriteSeq};
 
 use super::*;
 
@@ -24,7 +24,10 @@ impl Peer {
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let (there, _) = listener.accept().unwrap();
         there.set_nonblocking(true).unwrap();
-        rig.volume.peer_connected(NODE, incarnation(boot), there);
+        rig.volume.peer_connected(
+            Established { version: PROTOCOL_VERSION_MAX, node: NODE, incarnation: incarnation(boot) },
+            there,
+        );
         Self { stream, received: Vec::new() }
     }
 
@@ -82,7 +85,7 @@ fn messages_with_and_without_content_go_both_ways() {
         let (content, seq) = (pattern(len, seq as u8), seq as u64 + 1);
         let blocks = BlockRange::between(start, start + len as u64 / 4096);
         peer.send(&write_of(start, &content, seq), &content);
-        assert_eq!(peer.next().0, PeerMsg::WriteAck { reign: Reign(1), seq: WriteSeq(seq) });
+        assert_eq!(peer.next().0, PeerMsg::WriteAck { reign: Reign(1), seq: WriteSeq(seq), stable: false });
         peer.send(&PeerMsg::ReadRequest { reign: Reign(1), id: seq, blocks }, &[]);
         let (message, frame) = peer.next();
         let PeerMsg::ReadReply { payload: Some(payload), .. } = message else { panic!("{message:?}") };
@@ -146,7 +149,7 @@ fn blocks_outside_the_volume_end_the_session() {
     assert_eq!(rig.shared.count("message"), 0);
     let mut again = Peer::connect(&rig, 1);
     again.send(&write_of(255, &[1; 4096], 1), &[1; 4096]);
-    assert_eq!(again.next().0, PeerMsg::WriteAck { reign: Reign(1), seq: WriteSeq(1) });
+    assert_eq!(again.next().0, PeerMsg::WriteAck { reign: Reign(1), seq: WriteSeq(1), stable: false });
 }
 
 #[test]

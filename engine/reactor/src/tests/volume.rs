@@ -3,6 +3,7 @@
 use std::sync::mpsc;
 
 use blkrepl_core::replica::CommandError;
+use blkrepl_core::wire::{Established, PROTOCOL_VERSION_MAX};
 use blkrepl_storage::Expected;
 
 use super::*;
@@ -146,7 +147,10 @@ fn a_broken_invariant_stops_this_volume_and_says_so() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let incarnation = Incarnation { boot: 1, nonce: 1 };
-    rig.volume.peer_connected(NodeId(2), incarnation, listener.accept().unwrap().0);
+    rig.volume.peer_connected(
+        Established { version: PROTOCOL_VERSION_MAX, node: NodeId(2), incarnation },
+        listener.accept().unwrap().0,
+    );
     let mut bytes = Vec::new();
     blkrepl_core::wire::encode(&PeerMsg::Failed { reign: Reign(1), reason: "panic".into() }, &mut bytes);
     peer.write_all(&bytes).unwrap();

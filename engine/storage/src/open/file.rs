@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use blkrepl_core::mutation::{Mutation, mutated};
-use rustix::fs::{FileType, FlockOperation, OFlags};
+use rustix::fs::{FileType, FlockOperation, OFlags, major, minor};
 
 use super::error::{OpenError, failed};
 use super::{OpenFile, ReplicaFile};
@@ -141,6 +141,27 @@ pub(super) fn run_in_place(fd: &OwnedFd) -> io::Result<bool> {
         rustix::fs::fcntl_setfl(fd, flags | OFlags::NONBLOCK)?;
     }
     Ok(in_memory)
+}
+
+impl OpenFile {
+    /// True if a durable write costs no more than a plain write: on tmpfs, and on a block device without a volatile
+    /// cache. A file on such a device does not qualify, because its file system may have to commit its journal.
+    #[must_use]
+    pub fn writes_through(&self) -> bool {
+        let device = rustix::fs::fstat(&self.fd)
+            .ok()
+            .filter(|found| FileType::from_raw_mode(found.st_mode).is_block_device());
+        let sysfs =
+            device.map(|found| format!("/sys/dev/block/{}:{}", major(found.st_rdev), minor(found.st_rdev)));
+        self.in_memory || self.direct && sysfs.is_some_and(|dir| lacks_cache(Path::new(&dir)))
+    }
+}
+
+/// True if the kernel sends no flushes to the block device with this sysfs directory. A partition has no queue, and
+/// uses that of its disk.
+pub(super) fn lacks_cache(sysfs: &Path) -> bool {
+    let read = |queue| std::fs::read_to_string(sysfs.join(queue).join("write_cache"));
+    read("queue").or_else(|_| read("../queue")).is_ok_and(|mode| mode.trim() == "write through")
 }
 
 /// Sets O_DIRECT, and tests it with an aligned read. Returns false, with O_DIRECT off, if the file system refuses the

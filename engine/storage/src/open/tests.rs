@@ -235,3 +235,15 @@ fn a_device_is_no_file_in_memory() {
     assert!(!file::run_in_place(&device).unwrap());
     assert!(!rustix::fs::fcntl_getfl(&device).unwrap().contains(rustix::fs::OFlags::NONBLOCK));
 }
+
+#[test]
+fn a_partition_has_the_cache_of_its_disk() {
+    let disk = tempfile::tempdir().unwrap();
+    let [queue, partition] = ["queue", "sda1"].map(|name| disk.path().join(name));
+    [&queue, &partition].into_iter().try_for_each(std::fs::create_dir).unwrap();
+    assert!(!file::lacks_cache(disk.path()), "nothing is known");
+    for (mode, lacks_cache) in [("write back\n", false), ("write through\n", true)] {
+        std::fs::write(queue.join("write_cache"), mode).unwrap();
+        assert_eq!([disk.path(), &partition].map(file::lacks_cache), [lacks_cache; 2]);
+    }
+}

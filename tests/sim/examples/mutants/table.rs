@@ -185,6 +185,8 @@ table! {
         "raft::node::tests::copies::r30_a_copy_of_a_running_leader_is_refused_and_the_leader_stays"];
     R31: Test("it needs a candidate from before a change of voters that is half done"), [
         "raft::node::outgoing::tests::r31_only_a_candidate_that_needs_the_new_voters_may_lack_entries"];
+    R32: Seeds(Aim::at(&[K::PowerLossAll])), [
+        "scenarios_flush::r32_a_flush_takes_a_round_unless_every_member_has_the_write_stable"];
     P1: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p1_a_cut_waits_for_the_writes_that_have_started"];
     P2: Seeds(Aim::SNAPSHOTS), [

@@ -13,7 +13,7 @@ use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Output};
 use crate::replica::stall::{CEILING_FACTOR, Owes, Stall, is_long_zero};
 use crate::rising_map::RisingMap;
-use crate::types::{BlockRange, Nanos, NodeId};
+use crate::types::{BlockRange, Nanos, NodeId, STORE_START};
 use crate::wire::WriteSeq;
 
 /// The owner of a disk lock.
@@ -161,6 +161,11 @@ impl Local {
             );
         self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long });
         self.out.push_back(Output::Disk(DiskRequest { id, op }));
+    }
+
+    /// True if a durable write of these blocks costs no more than a plain write. The store may lie on another disk.
+    pub(crate) fn writes_through(&self, blocks: BlockRange) -> bool {
+        self.writes_through && blocks.start.0 < STORE_START
     }
 
     /// Counts the stalls of the local disk. A secondary does so too, so that it knows its disk when it becomes primary.

@@ -70,6 +70,8 @@ pub(super) struct Local {
     pub(super) intents: IntentBook,
     pub(super) suspects: Suspects,
     pub(super) disk: DiskBook,
+    /// See [`Boot::writes_through`].
+    writes_through: bool,
     pub(super) flusher: Flusher,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) stop: Stop,
@@ -144,6 +146,7 @@ impl Local {
             intents,
             suspects: Suspects::default(),
             disk: DiskBook::new(),
+            writes_through: boot.writes_through,
             flusher: Flusher::new(),
             peers: BTreeMap::new(),
             stop: Stop::No,

@@ -20,6 +20,7 @@ const FULL_SIZE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct PeerSession {
     pub(super) id: SessionId,
     pub(super) incarnation: Incarnation,
+    pub(super) version: u16,
 }
 
 /// The answer that a replica still owed when it was removed for a stall of its disk.

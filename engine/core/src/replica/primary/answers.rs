@@ -82,7 +82,7 @@ impl Primary {
             return local.release_msg(msg);
         }
         match msg {
-            PeerMsg::WriteAck { seq, .. } => self.write_acked(local, node, seq),
+            PeerMsg::WriteAck { seq, stable, .. } => self.write_acked(local, node, seq, stable),
             PeerMsg::FlushAck { id, .. } => {
                 self.flush_acked(node, id);
                 self.probe_answered(local, node, id);

@@ -179,8 +179,7 @@ impl Primary {
         }
         if matches!(op.request.op, ClientOp::Flush) {
             op.stage = Stage::Flush;
-            self.flush_queue.push(id);
-            return;
+            return self.begin_flush(local, id);
         }
         if matches!(op.request.op, ClientOp::Extents { .. }) {
             self.begin_extents(local, id);

@@ -3,6 +3,9 @@
 //! A flush *round* makes all writes stable that were committed before the round began, on the primary and on the whole
 //! ack set. Client flushes that arrive during a round share the next round. After a round, the primary sends `Stable`
 //! to the ack set, so that these replicas can clear intent bits [R5].
+//!
+//! A client's flush needs no round if every committed write is stable already [R32]: because the write was durable, or
+//! because each replica has said so in its acknowledgement.
 
 use super::node_set::NodeSet;
 use super::{FlushRound, Primary, Stage};
@@ -14,6 +17,23 @@ use crate::types::NodeId;
 use crate::wire::PeerMsg;
 
 impl Primary {
+    /// True if every committed write is known to be stable on the whole ack set [R32].
+    pub(super) fn is_all_stable(&self) -> bool {
+        self.volatile_flushed == Some(self.volatile)
+    }
+
+    /// Answers a client's flush at once, or has it wait for the first round that covers the committed writes.
+    pub(super) fn begin_flush(&mut self, local: &mut Local, id: OpId) {
+        self.habit.flush_starts();
+        if self.is_all_stable() {
+            return self.finish(local, id, Ok(ReplyData::None));
+        }
+        match self.round.as_mut().filter(|round| round.equal && round.volatile == self.volatile) {
+            Some(round) => round.ops.push(id),
+            None => self.flush_queue.push(id),
+        }
+    }
+
     pub(crate) fn pump_flush(&mut self, local: &mut Local) {
         self.pump_solo(local);
         self.pump_round(local);
@@ -46,6 +66,7 @@ impl Primary {
         debug_assert!(self.stable <= Some(round.through), "a round covers less than an earlier one");
         self.stable = self.stable.max(Some(round.through));
         if round.equal {
+            self.volatile_flushed = Some(round.volatile);
             self.clearable = self.stable;
             self.clearable_untold = true;
         }
@@ -124,7 +145,9 @@ impl Primary {
         let reign = self.reign;
         let id = local.request_id();
         let (ticket, now) = (local.flusher.request(), local.now);
-        self.round = Some(FlushRound { id, through, local: ticket, started: now, waiting, ops, equal });
+        let volatile = self.volatile;
+        self.round =
+            Some(FlushRound { id, through, volatile, local: ticket, started: now, waiting, ops, equal });
         self.tell_untold(local);
         self.send_to_acks(local, &PeerMsg::Flush { reign, id });
     }

@@ -8,6 +8,7 @@
 //! | file | concern |
 //! |---|---|
 //! | `client`, `write`, `read`, `extents`, `flush` | a client's request from its arrival to its answer |
+//! | `habit` | whether a flush is likely to follow a write |
 //! | `takeover`, `handover`, `membership` | the beginning and the planned end of a reign; who is in sync |
 //! | `hang` | a disk that hangs while another replica's disk works |
 //! | `resync/` | bringing a replica in sync, and making the members equal after a promotion |
@@ -19,6 +20,7 @@ mod answers;
 mod client;
 mod extents;
 mod flush;
+mod habit;
 mod handover;
 mod hang;
 mod membership;
@@ -34,6 +36,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use smallvec::SmallVec;
 
+use self::habit::FlushHabit;
 use self::handover::Handover;
 use self::hang::Probe;
 use self::membership::Removal;
@@ -138,6 +141,8 @@ struct WritePart {
     blocks: BlockRange,
     payload: Option<Payload>,
     durable: bool,
+    /// A replica has the part only in its volatile cache, or will have it so [R32].
+    is_volatile: bool,
     started: Nanos,
     local_done: bool,
     local_lock: LockId,
@@ -152,6 +157,8 @@ struct FlushRound {
     id: u64,
     /// Every write up to this number was committed when the round started, so the round makes it stable.
     through: WriteSeq,
+    /// The value of `Primary::volatile` when the round started.
+    volatile: u64,
     local: FlushTicket,
     started: Nanos,
     waiting: NodeSet,
@@ -216,6 +223,12 @@ pub(super) struct Primary {
     clearable: Option<WriteSeq>,
     /// The ack set has not been sent the current `clearable` yet.
     clearable_untold: bool,
+    /// The number of parts that were committed without being stable on the whole ack set.
+    volatile: u64,
+    /// How many of these parts are stable by now, counting only rounds that began when all members were equal. `None`
+    /// before the first such round, which also covers the writes of earlier reigns [R32].
+    volatile_flushed: Option<u64>,
+    habit: FlushHabit,
     round: Option<FlushRound>,
     flush_queue: Vec<OpId>,
     /// The allocation of the last flush round's request list, kept for reuse as `flush_queue`.
@@ -261,6 +274,9 @@ impl Primary {
             stable: None,
             clearable: None,
             clearable_untold: false,
+            volatile: 0,
+            volatile_flushed: None,
+            habit: FlushHabit::default(),
             round: None,
             flush_queue: Vec::new(),
             spare_queue: Vec::new(),

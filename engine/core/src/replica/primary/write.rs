@@ -222,6 +222,8 @@ impl Primary {
     fn launch(&mut self, local: &mut Local, id: OpId) {
         let always = local.settings().durability == Durability::Always;
         let alone = self.may_be_alone(local);
+        // A durable write spares the next flush its round only if no other write needs that round.
+        let is_lone = self.parts.is_empty() && self.is_all_stable();
         let op = self.ops.get_mut(&id).expect("a request with its intent set exists");
         debug_assert_eq!(op.stage, Stage::Intent, "a write is launched once");
         debug_assert!(op.lock.is_some(), "a write is launched without its range lock");
@@ -232,7 +234,8 @@ impl Primary {
         );
         op.stage = Stage::Commit;
         op.left = op.plan.len();
-        op.durable = op.request.fua || always || alone;
+        let awaits_flush = !op.request.fua && self.habit.write_starts() && is_lone;
+        op.durable = op.request.fua || always || alone || awaits_flush;
         let (plan, durable) = (op.plan.clone(), op.durable);
         // A repair writes only to the local disk, because its content came from another replica.
         let repair = op.repair.is_some();
@@ -247,6 +250,7 @@ impl Primary {
                 blocks: planned.blocks,
                 payload: planned.payload,
                 durable,
+                is_volatile: !durable && !local.writes_through(planned.blocks),
                 started: local.now,
                 local_done: false,
                 local_lock,
@@ -325,7 +329,8 @@ impl Primary {
         let Some(part) = self.parts.get_mut(&seq) else { return };
         debug_assert!(!part.local_issued, "write {} goes to the disk twice", seq.0);
         part.local_issued = true;
-        let (blocks, durable, lock) = (part.blocks, part.durable, part.local_lock);
+        let (blocks, lock) = (part.blocks, part.local_lock);
+        let durable = part.durable || local.writes_through(blocks);
         let op = match part.payload {
             Some(payload) => DiskOp::Write { blocks, buf: payload.buf, durable },
             None => DiskOp::Zero { blocks, durable },
@@ -360,7 +365,7 @@ impl Primary {
     fn only_copy_failed(&mut self, local: &mut Local, seq: WriteSeq, kind: DiskErrorKind) {
         self.drop_all_targets(local);
         let part = self.parts.get_mut(&seq).expect("a write in flight exists");
-        part.local_done = true;
+        (part.local_done, part.is_volatile) = (true, true);
         part.waiting.clear();
         let blocks = part.blocks;
         let error = match kind {
@@ -374,10 +379,12 @@ impl Primary {
     }
 
     /// Handles a `WriteAck` from `node`.
-    pub(super) fn write_acked(&mut self, local: &mut Local, node: NodeId, seq: WriteSeq) {
+    pub(super) fn write_acked(&mut self, local: &mut Local, node: NodeId, seq: WriteSeq, stable: bool) {
         self.live_acked(local, node, seq);
         let Some(part) = self.parts.get_mut(&seq) else { return };
         if part.waiting.remove(node) {
+            // A peer with an older protocol version never says `stable`, but obeys `durable`.
+            part.is_volatile |= !(stable || part.durable || mutated(Mutation::R32));
             self.part_progress(local, seq);
         }
     }
@@ -389,6 +396,7 @@ impl Primary {
             return;
         }
         let id = part.op;
+        self.volatile += u64::from(part.is_volatile);
         self.parts.remove(&seq);
         let op = self.ops.get_mut(&id).expect("the request of a write in flight exists");
         debug_assert!(

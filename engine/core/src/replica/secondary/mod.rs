@@ -127,18 +127,15 @@ impl Secondary {
         match msg {
             PeerMsg::Write { seq, blocks, durable, missing, config, payload, .. } => {
                 mark_for(local, blocks, missing, config);
+                let durable = durable || local.writes_through(blocks);
                 let work = IncomingWork::Write { seq, payload: Some(payload), durable };
                 self.incoming(local, session, reign, blocks, work);
             }
             PeerMsg::Zero { seq, blocks, durable, missing, config, .. } => {
                 mark_for(local, blocks, missing, config);
-                self.incoming(
-                    local,
-                    session,
-                    reign,
-                    blocks,
-                    IncomingWork::Write { seq, payload: None, durable },
-                );
+                let durable = durable || local.writes_through(blocks);
+                let work = IncomingWork::Write { seq, payload: None, durable };
+                self.incoming(local, session, reign, blocks, work);
             }
             PeerMsg::Copy { id, blocks, payload, .. } => {
                 mark_copied(local, id, blocks);
@@ -260,11 +257,11 @@ impl Secondary {
         let same_reign = reign == local.reign();
         let outside = !local.is_member();
         let answer = match work {
-            IncomingWork::Write { seq, payload, .. } => {
+            IncomingWork::Write { seq, payload, durable } => {
                 local.intents.end(&local.store, blocks, same_reign.then_some(seq), outside);
                 local.release_payload(payload);
                 result?;
-                PeerMsg::WriteAck { reign, seq }
+                PeerMsg::WriteAck { reign, seq, stable: durable && local.has_stable_acks(session) }
             }
             IncomingWork::Copy { id, payload } => {
                 if !is_repair(id) {
@@ -421,7 +418,7 @@ fn answer_without_store(local: &Local, reign: Reign, msg: &PeerMsg) -> Option<Pe
     let is_gone = |blocks: &BlockRange| blocks.start.0 >= STORE_START && local.snapshot_store().is_none();
     match msg {
         PeerMsg::Write { seq, blocks, .. } | PeerMsg::Zero { seq, blocks, .. } if is_gone(blocks) => {
-            Some(PeerMsg::WriteAck { reign, seq: *seq })
+            Some(PeerMsg::WriteAck { reign, seq: *seq, stable: false })
         }
         PeerMsg::Copy { id, blocks, .. } | PeerMsg::CopyZero { id, blocks, .. } if is_gone(blocks) => {
             Some(PeerMsg::CopyAck { reign, id: *id })

@@ -162,6 +162,7 @@ pub(super) fn kind_of(msg: &PeerMsg) -> &'static str {
         PeerMsg::CopyZero { .. } => "copy_zero",
         PeerMsg::Compare { .. } => "compare",
         PeerMsg::JoinFlush { .. } => "join_flush",
+        PeerMsg::Flush { .. } => "flush",
         PeerMsg::Stable { .. } => "stable",
         PeerMsg::ReadRequest { .. } => "read_request",
         PeerMsg::ResyncStart { .. } => "resync_start",

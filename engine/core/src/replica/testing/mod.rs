@@ -17,6 +17,7 @@ mod scenarios_budget;
 mod scenarios_equal;
 mod scenarios_extents;
 mod scenarios_faults;
+mod scenarios_flush;
 mod scenarios_force;
 mod scenarios_grow;
 mod scenarios_hang;

@@ -7,7 +7,8 @@ use super::random::range;
 use super::{Options, World, node};
 
 fn one_run(seed: u64, replicas: u64) -> u64 {
-    let options = Options { replicas, seed, blocks: 48, ..Options::default() };
+    let writes_through: &[u64] = [&[][..], &[1], &[2], &[1, 2, 3]][usize::try_from(seed % 4).unwrap()];
+    let options = Options { replicas, seed, blocks: 48, writes_through, ..Options::default() };
     let mut world = World::new(&options);
     world.run(20);
     for _ in 0..240 {

@@ -53,9 +53,11 @@ fn load(world: &mut World, ms: u64, sick: &[u64], stalls: &[Range<u64>]) -> Seen
     seen
 }
 
-/// Runs a load until it is known that all disks usually answer at once.
+/// Runs a load until it is known that all disks usually answer at once. Then waits until the intent bits are cleared,
+/// so that a disk has no work of its own to answer.
 fn on_flash(mut world: World) -> World {
-    assert_eq!(load(&mut world, 3000, &[], &[]).waited, 0);
+    assert_eq!(load(&mut world, 5000, &[], &[]).waited, 0);
+    world.run(40);
     world
 }
 

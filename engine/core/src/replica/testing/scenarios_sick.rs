@@ -7,7 +7,7 @@ use crate::types::{Nanos, ReplicaSlot, ResyncWait};
 
 use super::super::io::Event;
 use super::world::Hang;
-use super::{Options, World, node, two, until_sent};
+use super::{Options, World, node, three, two, until_sent};
 
 const BUDGET: Duration = Duration::from_millis(10);
 
@@ -264,7 +264,7 @@ fn r4_a_joiner_that_hangs_holds_writes_and_flushes_no_longer_than_the_latency_bu
     world.settle();
     world.flush(node(1));
     world.settle();
-    assert_eq!(world.waiting(node(1)), 2, "{:#?}", world.summary());
+    assert_eq!(world.waiting(node(1)), 1, "the only member's earlier writes are stable");
     for _ in 0..3 {
         world.pass(BUDGET);
         world.settle();
@@ -280,6 +280,27 @@ fn r4_a_joiner_that_hangs_holds_writes_and_flushes_no_longer_than_the_latency_bu
     world.clogged.clear();
     world.run(20);
     assert!(world.all_in_sync(), "{:#?}", world.summary());
+    world.converge();
+}
+
+#[test]
+fn r4_a_joiner_that_hangs_holds_a_flush_round_no_longer_than_the_latency_budget() {
+    let mut world = three();
+    world.crash(node(3));
+    world.run(20);
+    world.start(node(3));
+    world.write(node(1), 7, false);
+    until_sent(&mut world, "join_flush");
+    world.clogged.insert(node(3));
+    world.flush(node(1));
+    world.settle();
+    assert_eq!(world.waiting(node(1)), 1, "{:#?}", world.summary());
+    for _ in 0..3 {
+        world.pass(BUDGET);
+        world.settle();
+    }
+    assert_eq!(world.waiting(node(1)), 0, "{:#?}", world.summary());
+    world.clogged.clear();
     world.converge();
 }
 

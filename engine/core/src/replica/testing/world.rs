@@ -9,7 +9,7 @@ use crate::types::{
     LineageId, LogIndex, Member, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome, Reign, ReplicaSlot,
     SlotSet, VolumeId, VolumeSettings,
 };
-use crate::wire::{BaseContent, BufId, Payload, PeerMsg, SessionId};
+use crate::wire::{BaseContent, BufId, PROTOCOL_VERSION_MAX, Payload, PeerMsg, SessionId};
 
 use super::super::io::{
     ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId,
@@ -33,12 +33,23 @@ pub(in crate::replica) struct Options {
     pub(in crate::replica) blocks: u64,
     pub(in crate::replica) seed: u64,
     pub(in crate::replica) settings: VolumeSettings,
+    /// The nodes that take their disks for disks without a volatile cache. These disks have one all the same.
+    pub(in crate::replica) writes_through: &'static [u64],
+    /// The protocol version of all sessions.
+    pub(in crate::replica) version: u16,
 }
 
 impl Default for Options {
     fn default() -> Self {
         let settings = VolumeSettings { intent_regions_max: 64, ..VolumeSettings::default() };
-        Self { replicas: 2, blocks: 64, seed: 1, settings }
+        Self {
+            replicas: 2,
+            blocks: 64,
+            seed: 1,
+            settings,
+            writes_through: &[],
+            version: PROTOCOL_VERSION_MAX,
+        }
     }
 }
 
@@ -133,6 +144,7 @@ pub(super) struct Link(pub(super) NodeId, pub(super) NodeId);
 #[derive(Debug)]
 pub(in crate::replica) struct World {
     pub(in crate::replica) nodes: BTreeMap<NodeId, Node>,
+    options: Options,
     pub(in crate::replica) config: ConfigView,
     pub(super) slots_used: SlotSet,
     pub(in crate::replica) history: History,
@@ -192,6 +204,7 @@ impl World {
         config.replicas[0].last_member = Some(first.incarnation);
         let mut world = Self {
             nodes: BTreeMap::new(),
+            options: options.clone(),
             config,
             slots_used: SlotSet((1 << options.replicas) - 1),
             history: History::default(),
@@ -307,6 +320,7 @@ impl World {
             image,
             data_replaced: self.replaced,
             failed: self.failed.take(),
+            writes_through: self.options.writes_through.contains(&id.0),
             now,
         }));
         n.seen = LogIndex(0);
@@ -397,7 +411,12 @@ impl World {
                         self.next_session += 1;
                         self.sessions.insert(Link(me, other), session);
                         let incarnation = self.nodes[&other].incarnation;
-                        let input = PeerInput::Up { session, node: other, incarnation };
+                        let input = PeerInput::Up {
+                            session,
+                            node: other,
+                            incarnation,
+                            version: self.options.version,
+                        };
                         let now = Nanos(self.now);
                         self.nodes.get_mut(&me).unwrap().replica.as_mut().unwrap().handle_peer(now, input);
                     }
