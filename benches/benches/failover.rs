@@ -1,6 +1,6 @@
 //! How long clients wait when the primary dies, beside the length of the lease, which is most of it: real processes
-//! with the default timing, a verifying load, kill -9. Fails if a failover takes twice as long as a lease: the
-//! promised 3 s of 1.5 s. Prints what the nodes hold in memory, too.
+//! with the default timing, a verifying load, kill -9 of the node with its sentry, and of the node alone. Fails if a
+//! failover takes twice as long as a lease: the promised 3 s of 1.5 s. Prints what the nodes hold in memory, too.
 //!
 //! `cargo bench --profile dist -p blkrepl-benches --bench failover`; `-- --test` makes no difference.
 
@@ -30,14 +30,14 @@ fn run() -> Result<()> {
     let mut cluster = Cluster::start(ClusterOptions { lease_ms, ..ClusterOptions::dev(SIZE) })?;
     let mut verifier =
         Verifier::new(cluster.targets()?, VerifierOptions { eases: false, ..VerifierOptions::default() });
-    let mut outages = Vec::new();
-    for _ in 0..ROUNDS {
+    let (mut outages, mut announced) = (Vec::new(), Vec::new());
+    for leaves_sentry in [false, true].repeat(ROUNDS) {
         let load = verifier.start();
         load.wait_progress(300, FAILOVER_LIMIT)?;
         let victim = cluster.wait_primary(FAILOVER_LIMIT)?;
-        cluster.kill(&victim)?;
+        if leaves_sentry { cluster.kill_process(&victim) } else { cluster.kill(&victim) }?;
         load.wait_progress(300, FAILOVER_LIMIT)?;
-        outages.push(load.stop()?.stall_max);
+        if leaves_sentry { &mut announced } else { &mut outages }.push(load.stop()?.stall_max);
         cluster.restart(&victim)?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
         verifier.verify()?;
@@ -47,6 +47,8 @@ fn run() -> Result<()> {
         measured("resident", &format!("{} ({}): {mib:.1} MiB (aim for a witness: 30)", node.name, node.kind));
     }
     cluster.stop()?;
+    let announced: Vec<String> = announced.into_iter().map(human).collect();
+    measured("failover", &format!("without an answer when only the process dies: {}", announced.join(", ")));
     outages.sort_unstable();
     let leases = outages[ROUNDS / 2].as_secs_f64() / LEASE.as_secs_f64();
     let all: Vec<String> = outages.into_iter().map(human).collect();

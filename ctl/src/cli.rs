@@ -67,6 +67,7 @@ enum Command {
     Service(commands::service::ServiceCommand),
     #[command(subcommand)]
     Maintenance(commands::maintenance::MaintenanceCommand),
+    Sentry(commands::sentry::SentryArgs),
     Supervise(commands::supervise::SuperviseArgs),
     #[command(subcommand)]
     Notify(commands::notify::NotifyCommand),
@@ -114,6 +115,7 @@ impl Command {
             Self::Client(command) => command.run(invocation),
             Self::Service(command) => command.run(invocation),
             Self::Maintenance(command) => command.run(invocation),
+            Self::Sentry(command) => command.run(),
             Self::Supervise(command) => command.run(),
             Self::Notify(command) => command.run(invocation),
             Self::Export(command) => command.run(invocation),

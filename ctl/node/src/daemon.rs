@@ -50,6 +50,7 @@ use crate::paths::{Paths, probe};
 use crate::peers::session::{self, PeerGate};
 use crate::peers::tls::control::Secured;
 use crate::peers::tls::{self, Trust, enrol};
+use crate::sentry::Sentry;
 use crate::volumes::{Volumes, is_full};
 use crate::{admin, services};
 
@@ -151,7 +152,9 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
         Arc::clone(operations),
         leaving.subscribe(),
     ));
+    let mut sentry = Sentry::default();
     let failure = tokio::select! {
+        never = sentry.keep(cluster) => match never {},
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
         never = follow_limits(&config, sockets.nbd.as_ref()) => match never {},
@@ -195,6 +198,8 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
             STOP_TIMEOUT.as_secs()
         );
     }
+    // The volumes are closed, and their roles were handed over where that was possible.
+    sentry.dismiss();
     Ok(())
 }
 

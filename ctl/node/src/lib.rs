@@ -5,6 +5,7 @@
 //! setup       init, join, rejoin, recover and uninit, while the node is stopped
 //! admin       the admin socket: server, audit trail, dispatch
 //! monitor     metrics and the web page; events about the lease and a slow disk
+//! sentry      the child process that tells the other nodes when this process has ended
 //! services    orders for the supervisor, and its reports
 //! operations  one file for each request, with the calls that it makes to other nodes and their handlers
 //! notify      sends notifications by program, mail or webhook
@@ -21,7 +22,7 @@
 //! The modules form layers, called floors. Each module uses only the modules that come after it in this chain, which
 //! fills two lines:
 //!
-//! daemon -> setup -> admin -> monitor -> services -> operations -> notify -> exports -> volumes -> peers
+//! daemon -> setup -> admin -> monitor -> sentry -> services -> operations -> notify -> exports -> volumes -> peers
 //! cluster -> paths -> access -> listener -> events
 
 #![forbid(unsafe_code)]
@@ -38,6 +39,7 @@ mod notify;
 mod operations;
 mod paths;
 mod peers;
+pub mod sentry;
 mod services;
 pub mod setup;
 mod volumes;

@@ -36,6 +36,7 @@ pub(crate) mod node;
 pub(crate) mod notify;
 pub(crate) mod pool;
 pub(crate) mod secure;
+pub(crate) mod sentry;
 pub(crate) mod serve;
 pub(crate) mod service;
 pub(crate) mod snapshot;

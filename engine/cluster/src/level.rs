@@ -49,8 +49,10 @@ impl Level {
     pub const SNAPSHOTS: Self = Self(7);
     /// Volumes are mirrored to another cluster.
     pub const MIRRORS: Self = Self(8);
+    /// A node's sentry tells the other nodes that the node's process has ended.
+    pub const SENTRIES: Self = Self(9);
     /// The highest feature level that this release knows.
-    pub const NEWEST: Self = Self::MIRRORS;
+    pub const NEWEST: Self = Self::SENTRIES;
 }
 
 impl From<Level> for u32 {

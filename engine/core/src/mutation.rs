@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R32] and [P1] to [P25], and some more that a careless change could introduce.
+//! of the rules [R1] to [R33] and [P1] to [P25], and some more that a careless change could introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
 //! `false`, so no production build holds a mutation. With the feature, a per-thread switch decides. The switch starts
@@ -110,6 +110,8 @@ mutations! {
     R31 = "r31",
     /// R32: a write that is stable on the primary counts as stable on every member (`write_acked`).
     R32 = "r32",
+    /// R33: the end of one incarnation ends the leases of the node's later incarnations, too (`LeaseTable::has_ended`).
+    R33 = "r33",
     /// P1: a point is cut while earlier writes are still under way (`hold`).
     P1 = "p1",
     /// P2: the catalog names a point before the volume is flushed (`record`).
@@ -308,7 +310,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 32 + 25 + 31);
+        assert_eq!(Mutation::ALL.len(), 33 + 25 + 31);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

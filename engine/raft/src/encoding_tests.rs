@@ -384,7 +384,7 @@ fn request() -> impl Strategy<Value = RpcRequest> {
         },
     );
     let body = prop_oneof![
-        Just(()).prop_map(|()| RequestBody::Identify),
+        any::<bool>().prop_map(|ended| if ended { RequestBody::Ended } else { RequestBody::Identify }),
         append,
         (vote(), option::of(log_id()))
             .prop_map(|(vote, last)| RequestBody::Vote(VoteRequest::new(vote, last))),

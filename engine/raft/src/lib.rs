@@ -35,8 +35,8 @@ pub use environment::{
 pub use error::{CallError, ControlError, SubmitError};
 pub use network::Delivery;
 pub use node::{
-    AdminHandler, Control, ControlOptions, Counts, Founder, LeaderView, Missing, boot_time, init, init_in,
-    start, start_in,
+    AdminHandler, Control, ControlOptions, Counts, EndNotice, Founder, LeaderView, Missing, NoticeReceiver,
+    boot_time, init, init_in, start, start_in,
 };
 pub use recover::{RECOVERED_EPOCH_STEP, RecoverReport, RecoveredVolume, recover_force, recover_force_in};
 pub use rpc::{ADMIN_BYTES_MAX, only_votes, removed};

@@ -63,6 +63,8 @@ pub(super) enum RequestBody {
     Submit(Command),
     Renew(Renewal),
     Admin(#[serde(with = "codec::bytes")] Vec<u8>),
+    /// The process of the sender's incarnation has ended. Its sentry sends this, from [`Level::SENTRIES`] on [R33].
+    Ended,
 }
 
 impl RpcRequest {
@@ -221,7 +223,7 @@ fn has_rejoined(state: &ClusterState, from: &Sender) -> bool {
 fn check_rights(state: &ClusterState, request: &RpcRequest) -> Result<(), Refused> {
     let from = request.from.node;
     let is_harmless = match &request.body {
-        RequestBody::Identify | RequestBody::Renew(_) | RequestBody::Admin(_) => true,
+        RequestBody::Identify | RequestBody::Renew(_) | RequestBody::Admin(_) | RequestBody::Ended => true,
         RequestBody::Submit(Command { request, op: ClusterOp::Register { node, .. }, .. }) => {
             *node == from && request.node == from
         }

@@ -383,8 +383,12 @@ impl World {
                     if power { self.rng.between(200 * MS, 2 * S) } else { self.rng.skewed(5 * US, MS) };
                 self.tell_closed(id, conn, client, late);
             }
+            let ended = self.node_ref(id).me();
             self.node(id).forget();
             self.control.crash(self.now, id);
+            if !power && self.traits.chance(500) {
+                self.control.announce_end(ended);
+            }
         }
         if power {
             let (now, mut rng) = (self.now, self.rng.fork());

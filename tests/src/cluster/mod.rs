@@ -193,20 +193,53 @@ impl Cluster {
         proc::signal_pid(pid, &needle(&entry), signal).with_context(|| format!("signal {node}"))
     }
 
-    /// Ends a node with SIGKILL and waits until it is gone.
+    /// The process id of a node's sentry, if it runs.
+    ///
+    /// # Errors
+    /// There is no such node.
+    pub fn sentry(&self, node: &str) -> Result<Option<u32>> {
+        let Some(parent) = self.pid(&self.node(node)?) else { return Ok(None) };
+        let mut pids =
+            fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+        let words = format!("\0sentry\0{parent}\0");
+        Ok(pids.find(|pid| proc::pid_runs(*pid, &words)))
+    }
+
+    /// Sends SIGKILL to a node's sentry, if it runs.
+    ///
+    /// # Errors
+    /// There is no such node.
+    pub fn kill_sentry(&self, node: &str) -> Result<()> {
+        if let Some(pid) = self.sentry(node)? {
+            let _has_ended = proc::signal_pid(pid, "\0sentry\0", Signal::KILL);
+        }
+        Ok(())
+    }
+
+    /// Ends a node and its sentry with SIGKILL, as the loss of the machine does, and waits until the node is gone.
     ///
     /// # Errors
     /// If it did not run.
     pub fn kill(&mut self, node: &str) -> Result<()> {
+        self.kill_sentry(node)?;
+        self.kill_process(node)
+    }
+
+    /// Ends a node with SIGKILL, leaves its sentry, and waits until the node is gone.
+    ///
+    /// # Errors
+    /// If it did not run.
+    pub fn kill_process(&mut self, node: &str) -> Result<()> {
         self.signal(node, Signal::KILL)?;
         self.wait_gone(node)
     }
 
-    /// Ends several nodes with SIGKILL, all signals sent before waiting for any.
+    /// Ends several nodes and their sentries with SIGKILL, all signals sent before waiting for any.
     ///
     /// # Errors
     /// If one of them did not run.
     pub fn kill_at_once(&mut self, nodes: &[String]) -> Result<()> {
+        nodes.iter().try_for_each(|node| self.kill_sentry(node))?;
         for node in nodes {
             self.signal(node, Signal::KILL)?;
         }

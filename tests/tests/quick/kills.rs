@@ -26,14 +26,20 @@ fn kill_rounds(name: &str, options: ClusterOptions, victim: fn(&Cluster) -> Resu
         let mut verifiers =
             [Verifier::new(cluster.targets()?, area), Verifier::new(cluster.targets()?, partial)];
         for round in 1..=depth::rounds(6) {
-            one_round(name, cluster, &mut verifiers, victim(cluster)?)
+            one_round(name, cluster, &mut verifiers, victim(cluster)?, round % 2 == 0)
                 .map_err(|reason| reason.context(format!("round {round}")))?;
         }
         Ok(())
     });
 }
 
-fn one_round(name: &str, cluster: &mut Cluster, verifiers: &mut [Verifier; 2], victim: String) -> Result<()> {
+fn one_round(
+    name: &str,
+    cluster: &mut Cluster,
+    verifiers: &mut [Verifier; 2],
+    victim: String,
+    leaves_sentry: bool,
+) -> Result<()> {
     let before = cluster.volume_status()?;
     let was_primary = before.primary.as_deref() == Some(&victim);
     let [whole, partial] = verifiers;
@@ -42,7 +48,7 @@ fn one_round(name: &str, cluster: &mut Cluster, verifiers: &mut [Verifier; 2], v
     partial_load.wait_progress(100, FAILOVER_LIMIT)?;
 
     let killed = Instant::now();
-    cluster.kill(&victim)?;
+    if leaves_sentry { cluster.kill_process(&victim) } else { cluster.kill(&victim) }?;
     load.wait_progress(200, FAILOVER_LIMIT)?;
     partial_load.wait_progress(50, FAILOVER_LIMIT)?;
     let back_in_service = killed.elapsed();

@@ -18,6 +18,7 @@ mod rejoin;
 mod replace;
 mod resize;
 mod roles;
+mod sentry;
 mod spellings;
 mod stored;
 mod three_replicas;

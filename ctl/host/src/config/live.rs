@@ -30,7 +30,8 @@ const CHANGEABLE: [&str; 8] = [
 #[derive(Debug)]
 pub struct LiveConfig {
     now: watch::Sender<&'static NodeConfig>,
-    /// The keys of the file that the node started with.
+    /// The text of the file that the node started with, and its keys.
+    first_text: String,
     first: BTreeMap<String, Value>,
 }
 
@@ -79,7 +80,16 @@ impl Deref for LiveConfig {
 impl LiveConfig {
     /// The config of a node that starts. `text` is the text that `config` was read from.
     pub fn new(config: NodeConfig, text: &str) -> Self {
-        Self { now: watch::Sender::new(Box::leak(Box::new(config))), first: keys(text) }
+        Self {
+            now: watch::Sender::new(Box::leak(Box::new(config))),
+            first_text: text.into(),
+            first: keys(text),
+        }
+    }
+
+    /// The text of the file that the node started with. The file may have changed since.
+    pub fn first_text(&self) -> &str {
+        &self.first_text
     }
 
     /// A receiver that is told of each reload that changes a value.

@@ -55,6 +55,9 @@ pub struct LeaseTable {
     /// of primary stops excluding a volume from grants, so that a node applies the outcome of that proposal before it
     /// uses a new lease.
     floor: LogIndex,
+    /// For each node, the last incarnation whose process is known to have ended [R33]. This is no matter of one
+    /// leadership, so it is also recorded while this node does not lead, and is never emptied.
+    ended: BTreeMap<NodeId, Incarnation>,
     next_id: u64,
 }
 
@@ -72,6 +75,7 @@ impl LeaseTable {
             must_apply: last_log,
             // Keep counting ids, so that a late `lift` from an older leadership matches no exclusion.
             next_id: self.next_id,
+            ended: std::mem::take(&mut self.ended),
             ..Self::default()
         };
     }
@@ -79,8 +83,20 @@ impl LeaseTable {
     /// Empties the table, because this node does not lead any more.
     pub fn lost_leadership(&mut self) {
         if self.leadership.is_some() {
-            *self = Self { next_id: self.next_id, ..Self::default() };
+            *self = Self { next_id: self.next_id, ended: std::mem::take(&mut self.ended), ..Self::default() };
         }
+    }
+
+    /// Records that the kernel of `member`'s machine has reported the end of its process. Silence, or a connection that
+    /// is reset or refused, is no such report [R33]. Returns false if this was known.
+    pub fn note_end(&mut self, member: Member) -> bool {
+        self.ended.insert(member.node, member.incarnation) != Some(member.incarnation)
+    }
+
+    fn has_ended(&self, member: Member) -> bool {
+        self.ended
+            .get(&member.node)
+            .is_some_and(|ended| *ended == member.incarnation || mutated(Mutation::R33))
     }
 
     /// The leadership whose table this is.
@@ -251,11 +267,12 @@ impl LeaseTable {
         }
     }
 
-    /// True if `member`'s right to serve `volume` is certainly over. Either a newer incarnation of its node has
-    /// registered [R2], or all leases of older leaders and the last grant that covered the volume have expired [R1].
+    /// True if `member`'s right to serve `volume` is certainly over: a newer incarnation of its node has registered
+    /// [R2], its process has ended [R33], or all leases of older leaders and the last grant that covered the volume
+    /// have expired [R1].
     #[must_use]
     pub fn lease_over(&self, state: &ClusterState, volume: VolumeId, member: Member, now: Nanos) -> bool {
-        if state.has_restarted(member) {
+        if state.has_restarted(member) || self.has_ended(member) {
             return true;
         }
         if !self.is_quiet(state, now) {
@@ -283,10 +300,12 @@ impl LeaseTable {
         self.next_id = other.next_id;
     }
 
-    /// True if exactly this incarnation holds an unexpired grant of this leadership.
+    /// True if exactly this incarnation holds an unexpired grant of this leadership, and is not known to have ended.
     #[must_use]
     pub fn is_alive(&self, member: Member, now: Nanos) -> bool {
-        self.grants.get(&member.node).is_some_and(|g| g.incarnation == member.incarnation && now < g.until)
+        let is_valid = |granted: &Granted| granted.incarnation == member.incarnation && now < granted.until;
+        self.grants.get(&member.node).is_some_and(is_valid)
+            && self.ended.get(&member.node) != Some(&member.incarnation)
     }
 
     /// All leases granted in this leadership.

@@ -12,6 +12,7 @@
 //! 4. A grant names an applied index at or after every change whose exclusion was lifted, and the node uses
 //!    the grant only once it has applied that index itself. So the node never serves by a config that the
 //!    leader has already seen replaced.
+//! 5. A process that has ended serves nothing, so its lease need not run out [R33].
 //!
 //! Neither side reads a clock, nor decides who becomes primary.
 

@@ -35,6 +35,25 @@ fn grant(
 }
 
 #[test]
+fn r33_a_lease_is_over_when_its_own_incarnation_has_ended() {
+    let mut c = Cluster::pair();
+    let (first, second, other) = (member(1, 1), member(1, 2), member(2, 1));
+    // The notice comes before the election, and the new leader has not waited for the leases of the old one.
+    let mut table = LeaseTable::default();
+    assert!(table.note_end(first) && !table.note_end(first));
+    table.became_leader(Leadership { term: 4, ..LEAD }, ms(0), c.state.applied);
+    table.lost_leadership();
+    table.became_leader(LEAD, ms(0), c.state.applied);
+    grant(&mut table, &c, first, 1, 10).unwrap();
+    assert!(table.lease_over(&c.state, VOL, first, ms(20)) && !table.is_alive(first, ms(20)));
+    assert!(!table.lease_over(&c.state, VOL, other, ms(20)));
+
+    c.must(Cluster::registration(second));
+    grant(&mut table, &c, second, 1, 10_000).unwrap();
+    assert!(!table.lease_over(&c.state, VOL, second, ms(10_010)) && table.is_alive(second, ms(10_010)));
+}
+
+#[test]
 fn r1_a_new_leader_waits_the_longest_lease_before_it_judges() {
     let mut c = Cluster::pair();
     c.must(ClusterOp::SetLease { lease: Duration::from_secs(10) });

@@ -62,6 +62,9 @@ pub(super) enum Action {
     Write { n: u8 },
     /// A process dies.
     Crash { n: u8 },
+    /// The sentry of data node `of` reports the end of its process to `n`: `LeaseTable::note_end` [R33]. A node acts on
+    /// the notice only as leader, so a notice that came before the election is like one that comes right after it.
+    HearEnd { n: u8, of: u8 },
     /// The process starts again, as a new incarnation.
     Start { n: u8 },
 }
@@ -79,6 +82,8 @@ pub(super) enum Without {
     FromSending,
     /// [R1]: a new leader does not wait for the leases of older ones.
     Quiet,
+    /// [R33]: a broken connection counts as the end of a process.
+    Proof,
     /// A lost member leaves the ack set before its removal is committed.
     AckSet,
 }
@@ -128,6 +133,7 @@ impl Bounds {
             out.extend((0..=s.tail.len()).map(|kept| Action::Elect { n, kept }));
             out.extend([Action::LeadAgain { n }, Action::StepDown { n }, Action::Apply { n }]);
             out.extend([Action::Decide { n }, Action::Crash { n }, Action::Start { n }]);
+            out.extend((0..DATA).map(|of| Action::HearEnd { n, of }));
         }
         for n in 0..DATA {
             out.extend([Action::Register { n }, Action::Send { n }, Action::Write { n }]);
@@ -167,6 +173,7 @@ impl Bounds {
             Action::ProposeAgain { n } => propose_again(&mut s, n),
             Action::Write { n } => self.write(&mut s, n),
             Action::Crash { n } => crash(&mut s, n),
+            Action::HearEnd { n, of } => self.hear_end(&mut s, n, of),
             Action::Start { n } => start(&mut s, n),
         }?;
         self.skip_plain(&mut s);
@@ -386,6 +393,14 @@ impl Bounds {
     }
 
     // Failover, membership, content.
+
+    /// Only the end of the primary matters. Once a later incarnation is registered, the notice is refused.
+    fn hear_end(&self, s: &mut State, n: u8, of: u8) -> Option<()> {
+        let ended = volume(s.seen_by(n)).primary.filter(|primary| primary.node == id(of))?;
+        ensure(s.node(n).up && n != of && s.seen_by(n).is_newest(ended))?;
+        ensure(!s.alive(ended) || self.lacks(Without::Proof))?;
+        ensure(s.node_mut(n).lead.as_mut()?.table.note_end(ended))
+    }
 
     fn decide(&self, s: &mut State, n: u8) -> Option<()> {
         ensure(s.node(n).up)?;

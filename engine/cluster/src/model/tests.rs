@@ -103,6 +103,7 @@ fn model_of_the_control_plane_fails_without_each_part() {
         (W::Index, quiet),
         (W::FromSending, quiet),
         (W::Quiet, elects),
+        (W::Proof, quiet),
         (W::AckSet, Bounds { removals: 1, ..NONE }),
     ];
     let mut survivors = Vec::new();

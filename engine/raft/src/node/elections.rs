@@ -42,6 +42,14 @@ struct Sign {
     /// The election round: counts candidacies since a leader was last heard. Zero if the sign of life came from a
     /// leader.
     round: u32,
+    /// The sign came from a leader whose process has ended since.
+    has_ended: bool,
+}
+
+impl Sign {
+    fn now(round: u32) -> Self {
+        Self { at: Instant::now(), round, has_ended: false }
+    }
 }
 
 /// Tracks the signs of life of leaders and candidates.
@@ -65,19 +73,25 @@ impl Signs {
     /// The state of a node that has just started. If the node `followed` a leader before, that leader may still run, so
     /// the node waits a full election timeout. Otherwise it starts with the shorter timeout of a later round.
     pub(super) fn new(followed: bool) -> Self {
-        let sign = Sign { at: Instant::now(), round: u32::from(!followed) };
+        let sign = Sign::now(u32::from(!followed));
         Self { last: Mutex::new(sign), asking: AtomicUsize::new(0) }
     }
 
     /// Records a message from a leader.
     pub(super) fn leader(&self) {
-        *lock(&self.last) = Sign { at: Instant::now(), round: 0 };
+        *lock(&self.last) = Sign::now(0);
+    }
+
+    /// Records that the leader's process has ended, so that no election timeout has to allow for a late heartbeat.
+    pub(super) fn leader_has_ended(&self) {
+        let mut sign = lock(&self.last);
+        sign.has_ended = sign.round == 0;
     }
 
     /// Records that this node has voted for a candidate, which may be itself.
     fn candidate(&self) {
         let mut sign = lock(&self.last);
-        *sign = Sign { at: Instant::now(), round: sign.round + 1 };
+        *sign = Sign::now(sign.round + 1);
     }
 
     /// Records that this node has refused a candidate whose vote or log is older than this node's. Resets the backoff:
@@ -85,7 +99,7 @@ impl Signs {
     fn outdoes(&self) {
         let mut sign = lock(&self.last);
         if sign.round > 1 {
-            *sign = Sign { at: Instant::now(), round: 1 };
+            *sign = Sign::now(1);
         }
     }
 
@@ -199,10 +213,12 @@ impl Inner {
     /// The election timeout: how long after `sign` this node waits to hear from a leader or candidate.
     fn election_timeout(&self, sign: Sign) -> Duration {
         let (shortest, longest) = self.options.election;
+        // The other voters refuse candidates for `stands_by` after they have heard the leader, so wait longer than
+        // that.
+        let earliest = shortest.max(self.stands_by + self.options.heartbeat / 2);
         let (from, to) = match sign.round {
-            // The other voters refuse candidates for `stands_by` after they have heard the leader, so wait longer than
-            // that.
-            0 => (shortest.max(self.stands_by + self.options.heartbeat / 2), longest),
+            0 if sign.has_ended => (earliest, earliest + self.options.heartbeat),
+            0 => (earliest, longest),
             _ => (shortest / 3, longest / 2),
         };
         let drawn = from + to.saturating_sub(from) * Runtime::thread_rng().gen_range(0..=1000) / 1000;

@@ -8,6 +8,7 @@ mod arrival;
 mod bootstrap;
 mod counts;
 mod elections;
+mod ending;
 mod inner;
 mod leader;
 mod leader_state;
@@ -41,6 +42,7 @@ use crate::rpc::{ADMIN_BYTES_MAX, ReplyBody, RequestBody};
 use crate::{runtime, store};
 pub use bootstrap::Missing;
 pub use counts::Counts;
+pub use ending::{EndNotice, NoticeReceiver};
 use inner::Inner;
 
 /// The default timeout of an admin call to another node. `call_within` can only lengthen it.

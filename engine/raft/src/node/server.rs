@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use blkrepl_cluster::level::Speaks;
-use blkrepl_core::types::Incarnation;
+use blkrepl_core::types::{Incarnation, Member};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
 use super::arrival::contradicts;
@@ -225,6 +225,10 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
         RequestBody::Renew(renewal) if renewal.member.node == request.from.node => inner.grant(renewal).await,
         RequestBody::Renew(_) => ReplyBody::Refused("a node can renew only its own lease".into()),
         RequestBody::Admin(bytes) => inner.handle_admin(request.from.node, bytes).await,
+        RequestBody::Ended => {
+            inner.hear_of_end(Member { node: request.from.node, incarnation: request.from.incarnation });
+            ReplyBody::Identity
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of complete nodes over loopback TCP: founding, failover, restart, and refusal of lost and foreign stores.
 
 mod copies;
+mod ending;
 mod level;
 mod voters;
 

@@ -187,6 +187,8 @@ table! {
         "raft::node::outgoing::tests::r31_only_a_candidate_that_needs_the_new_voters_may_lack_entries"];
     R32: Seeds(Aim::at(&[K::PowerLossAll])), [
         "scenarios_flush::r32_a_flush_takes_a_round_unless_every_member_has_the_write_stable"];
+    R33: Seeds(Aim::at(&[K::Crash])), [
+        "cluster::lease::tests::r33_a_lease_is_over_when_its_own_incarnation_has_ended"];
     P1: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p1_a_cut_waits_for_the_writes_that_have_started"];
     P2: Seeds(Aim::SNAPSHOTS), [

@@ -356,6 +356,13 @@ impl Model {
 
     // Failover.
 
+    /// A notice is refused once a later incarnation is registered here.
+    pub(super) fn hears_of_end(&mut self, node: NodeId, ended: Member) {
+        if !self.current(node).has_restarted(ended) {
+            self.lead(node).table.note_end(ended);
+        }
+    }
+
     pub(super) fn leader_tick(&mut self, node: NodeId) {
         let (state, now) = (self.current(node), self.local(node));
         let Some(leadership) = self.nodes[&node].lead.table.leadership() else { return };

@@ -15,7 +15,9 @@ pub(crate) mod queue;
 use std::sync::Arc;
 
 use blkrepl_cluster::{ClusterOp, ClusterState, LeaseSnapshot};
-use blkrepl_core::types::{Health, Incarnation, NodeId, Proposal, ProposalOutcome, ReplicaReport, VolumeId};
+use blkrepl_core::types::{
+    Health, Incarnation, Member, NodeId, Proposal, ProposalOutcome, ReplicaReport, VolumeId,
+};
 
 use crate::clock::{Clock, Time};
 pub(crate) use model::Model;
@@ -68,6 +70,8 @@ pub(crate) trait ControlPlane {
     fn start(&mut self, at: Time, node: NodeId, run: Run);
     /// A node's process is gone.
     fn crash(&mut self, at: Time, node: NodeId);
+    /// The sentry of a process that is gone tells the other nodes [R33]. Only the modelled Raft has sentries.
+    fn announce_end(&mut self, _ended: Member) {}
     /// A node's process stands still.
     fn pause(&mut self, at: Time, node: NodeId, until: Time);
     /// Nothing passes from one node to another.

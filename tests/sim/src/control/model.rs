@@ -56,6 +56,8 @@ pub(super) enum Step {
     /// Sees in the metrics that it leads.
     SeesLeadership,
     LeaderTick,
+    /// The notice of a sentry arrives.
+    HearsOfEnd(Member),
     Renew(u64),
     RenewLate(u64),
     RenewAnswer(u64, Box<Result<blkrepl_cluster::LeaseGrant, String>>),
@@ -332,6 +334,7 @@ impl Model {
             Step::Apply => self.apply_here(node),
             Step::SeesLeadership => self.sees_leadership(node),
             Step::LeaderTick => self.leader_tick(node),
+            Step::HearsOfEnd(ended) => self.hears_of_end(node, ended),
             Step::Renew(turn) => self.renew(node, turn),
             Step::RenewLate(nonce) => self.renew_late(node, nonce),
             Step::RenewAnswer(nonce, answer) => self.renew_answered(node, nonce, *answer),
@@ -552,6 +555,15 @@ impl ControlPlane for Model {
         if self.leads.is_some_and(|l| l.node == node) {
             // Its log stays on its disk; whether others have it is decided at the election.
             self.leads = None;
+        }
+    }
+
+    fn announce_end(&mut self, ended: Member) {
+        for node in self.nodes.keys().copied().collect::<Vec<_>>() {
+            // A notice may arrive long after the node has started again.
+            if let Some(after) = self.arrival(ended.node, node, 10_000 * MS) {
+                self.later(after, node, Step::HearsOfEnd(ended));
+            }
         }
     }
 

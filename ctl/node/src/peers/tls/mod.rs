@@ -161,6 +161,12 @@ impl Trust {
         Ok(())
     }
 
+    /// Replaces the members that were read from the files, in a process that has no cluster state.
+    pub(crate) fn rely_on(&self, members: Option<Members>) {
+        let mut told = lock(&self.told);
+        *told = members.or(told.take());
+    }
+
     /// Deletes the keys of a node that was removed.
     pub(crate) fn delete_keys(&self) {
         if !self.files.dir().exists() {
