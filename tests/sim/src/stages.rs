@@ -140,6 +140,11 @@ impl World {
         self.bring_back();
         let quiet = self.clients.iter().all(crate::client::Client::is_done)
             && self.ids().all(|id| self.node_ref(id).pending.is_empty())
+            && self
+                .nodes
+                .iter()
+                .filter_map(|n| n.replica.as_ref())
+                .all(|replica| !replica.status().comparing)
             && self.snapshots_are_done();
         if self.now >= at && quiet && self.all_in_sync() {
             self.check_end();

@@ -138,6 +138,11 @@ impl Replica {
             return;
         };
         if covers(self.room.ready, named) {
+            // The primary does not wait for a replica outside the in-sync set, so its writes to an earlier store may
+            // still be on their way. They must not land in the new store.
+            if self.local.geometry.store().is_none() && !config.in_sync.contains(&self.local.me) {
+                self.withdraw("it begins to use new snapshot space");
+            }
             return self.take_store();
         }
         self.room.is_late |= self.room.ready.is_none_or(|ready| ready.id != named.id);
