@@ -51,8 +51,10 @@ impl Level {
     pub const MIRRORS: Self = Self(8);
     /// A node's sentry tells the other nodes that the node's process has ended.
     pub const SENTRIES: Self = Self(9);
+    /// A cluster may have thousands of volumes, and volumes have labels.
+    pub const MANY_VOLUMES: Self = Self(10);
     /// The highest feature level that this release knows.
-    pub const NEWEST: Self = Self::SENTRIES;
+    pub const NEWEST: Self = Self::MANY_VOLUMES;
 }
 
 impl From<Level> for u32 {
