@@ -196,7 +196,7 @@ pub struct Grant {
     pub tenure: Option<u64>,
 }
 
-/// Decides whether an admitted client may change the volume. Called on the volume's thread, so it must not block.
+/// Decides whether an admitted client may change the volume. Called on the reactor's thread, so it must not block.
 pub trait WriteGate: fmt::Debug + Send + Sync {
     /// Whether the client may change the volume; see [`ClientProtocol::may_change`].
     fn may_change(&self) -> Permission;

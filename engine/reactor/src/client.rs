@@ -191,7 +191,7 @@ impl FrontOp {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientKey(pub u64);
 
-/// A callback that learns how a client connection ended. Called on the volume's thread: must not wait.
+/// A callback that learns how a client connection ended. Called on the reactor's thread: must not wait.
 pub type ClientGuard = Box<dyn FnOnce(CloseReason) + Send>;
 
 /// A client connection that has completed its negotiation, ready to be handed to a volume.

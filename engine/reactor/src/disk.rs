@@ -6,7 +6,7 @@
 //! error, not even a flush.
 //!
 //! Invariants: an operation holds its buffers from start to end. A request for blocks outside the volume, for unaligned
-//! metadata or with too short a buffer is a bug in the core, and makes the volume's thread panic.
+//! metadata or with too short a buffer is a bug in the core, and makes the volume fail.
 //!
 //! Never does: ordering operations against each other (the core waits for completions), caching.
 
@@ -25,9 +25,10 @@ use blkrepl_core::wire::{BLOCK_HASH_LEN, BlockHash, BufId, Payload};
 use blkrepl_storage::{OpenFile, OpenStore, STORE_HEADER_LEN, VolumeFiles};
 use rustix::fs::{FileType, OFlags};
 
-use crate::buffers::{ALIGN, Buffers};
+use crate::buffers::Buffers;
 use crate::extend::Extender;
 use crate::holes::{Searcher, Waker};
+use crate::memory::ALIGN;
 use crate::ring::{Io, RingToken, Span};
 use crate::store::{StoreDone, StoreJob, StoreKeeper};
 
@@ -293,7 +294,7 @@ impl Transfer {
 }
 
 impl Disk {
-    /// Takes over the open files. `waker` wakes the volume's thread so that it calls [`Self::poll_done`] again.
+    /// Takes over the open files. `waker` wakes the volume so that it calls [`Self::poll_done`] again.
     pub(super) fn new(files: VolumeFiles, waker: Waker) -> Self {
         let data = Object::new(files.data);
         let block = u64::from(files.geometry.block_size());
@@ -318,6 +319,11 @@ impl Disk {
     /// The volume's geometry as the files were opened, or as they were last extended.
     pub(super) fn geometry(&self) -> Geometry {
         self.geometry
+    }
+
+    /// Gives up what an idle volume does not need.
+    pub(super) fn rest(&mut self) {
+        self.searcher.rest();
     }
 
     /// The next completion for the core.

@@ -37,9 +37,9 @@ pub enum ReactorError {
         /// The system's error.
         source: io::Error,
     },
-    /// The volume's thread ended during its startup, for example because creating the core panicked.
-    #[error("the thread of volume {0} ended while it was starting; its log says why")]
-    ThreadEnded(String),
+    /// Creating the volume's core panicked, or its reactor has failed.
+    #[error("volume {0} ended while it was starting; its log says why")]
+    NotStarted(String),
 }
 
 /// Why the connection to a peer or client has to be closed.

@@ -1,7 +1,7 @@
 //! Extends the data object and the metadata file of a replica when the volume grows.
 //!
 //! The system calls for that may block, and only recent kernels offer them through io_uring. A separate thread
-//! therefore makes the calls, and wakes the volume's thread when it is done.
+//! therefore makes the calls, and wakes the volume when it is done.
 //!
 //! Never does: truncating or overwriting anything. If a data file has anything but zeroes beyond the end of the volume,
 //! the extension fails, because that data is not blkrepl's. Zeroes there may be left from an interrupted growth.

@@ -1,18 +1,18 @@
-//! The interface through which other threads talk to a volume's thread.
+//! The interface through which other threads talk to a volume.
 //!
-//! A [`VolumeHandle`] puts commands into a mailbox and wakes the volume's thread through an eventfd. The thread takes
+//! A [`VolumeHandle`] puts commands into a mailbox and wakes the volume through its reactor's inbox. The volume takes
 //! all commands at each wake-up. The mailbox's lock is held only briefly, and never during a wait. Commands come from
 //! the control plane and from negotiated connections, not from individual requests. The number of client connections in
 //! the mailbox is limited, because anybody on the network can cause these commands.
 //!
-//! A lease does not wake an idle volume. The lease stays in the mailbox, and the thread reads the mailbox first when
+//! A lease does not wake an idle volume. The lease stays in the mailbox, and the volume reads the mailbox first when
 //! something else wakes it.
 //!
-//! Never does: waiting for the volume's thread (except in [`spawn`] and [`VolumeHandle::wait_stopped`]).
+//! Never does: waiting for the reactor (except in [`VolumeHandle::wait_stopped`]).
 
 use std::collections::VecDeque;
-use std::os::fd::OwnedFd;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::num::NonZero;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blkrepl_core::replica::{CommandError, Event, Lease, Verified, VerifyMode};
@@ -22,16 +22,13 @@ use blkrepl_core::types::{
 };
 use blkrepl_core::wire::Established;
 use blkrepl_snapshots::{Answer, Command, Inventory, Notice, SnapshotError};
-use blkrepl_storage::VolumeFiles;
 use blkrepl_tls::Channel;
-use rustix::event::EventfdFlags;
 
 use crate::client::{ClientKey, CloseReason, NegotiatedClient};
 use crate::clock::boot_time;
-use crate::core::Core;
-use crate::error::ReactorError;
+use crate::inbox::{Inbox, lock};
 use crate::meters::Meters;
-use crate::volume::{Volume, VolumeParts};
+use crate::ring::Owner;
 
 /// Most client connections that wait in the mailbox; further connections are closed unanswered.
 pub const CONNECTIONS_WAITING_MAX: usize = 256;
@@ -41,8 +38,8 @@ pub const UNREAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Bytes of buffers that are registered with the ring, if the limit on locked memory allows.
 const REGISTERED_BYTES: usize = 16 << 20;
 
-/// Callbacks from a volume to the rest of its node. They run on the volume's thread, so they must never block: they
-/// may, for example, send on a channel or set a flag.
+/// Callbacks from a volume to the rest of its node. They run on the reactor's thread, so they must never block: they
+/// may, for example, send on a channel or set a flag. Only dropping the hooks may block.
 pub trait VolumeHooks: Send + 'static {
     /// Submits a proposal to the control plane; the outcome comes back through [`VolumeHandle::proposal_outcome`].
     fn propose(&mut self, proposal: Proposal);
@@ -59,15 +56,17 @@ pub trait VolumeHooks: Send + 'static {
     fn snapshot_notice(&mut self, _notice: Notice) {}
 }
 
-/// Settings of a volume's thread.
+/// Settings of a volume, and of the reactor that runs it.
 #[derive(Clone, Debug)]
 pub struct ReactorOptions {
-    /// The volume's name, used in logs and in the thread's name.
+    /// The volume's name, for logs.
     pub name: String,
     /// The number of entries in the ring's submission queue.
     pub ring_entries: u32,
     /// Bytes of buffers to register with the ring; 0: none.
     pub registered_bytes: usize,
+    /// Most reactors for the volumes on the same disks. `None`: one for each processor.
+    pub reactors_max: Option<NonZero<usize>>,
     /// How long the reactor may leave a client connection without a client session unread before it closes the
     /// connection [R24].
     pub unread_max: Duration,
@@ -83,23 +82,23 @@ impl ReactorOptions {
             name: name.to_owned(),
             ring_entries: crate::ring::RING_ENTRIES,
             registered_bytes: REGISTERED_BYTES,
+            reactors_max: None,
             unread_max: UNREAD_TIMEOUT,
             idle_max: None,
         }
     }
 }
 
-/// A callback that gets the answer to an operator's command. Called once, and must not block the volume's thread.
+/// A callback that gets the answer to an operator's command. Called once, and must not block the reactor.
 pub type CommandReply = Box<dyn FnOnce(Result<(), CommandError>) + Send>;
 
-/// A callback that gets the answer to [`VolumeHandle::begin_force`]. Called once, and must not block the volume's
-/// thread.
+/// A callback that gets the answer to [`VolumeHandle::begin_force`]. Called once, and must not block the reactor.
 pub type ForceReply = Box<dyn FnOnce(Result<ReplicaReport, CommandError>) + Send>;
 
-/// A callback that gets the answer to [`VolumeHandle::verify`]. Must not block the volume's thread.
+/// A callback that gets the answer to [`VolumeHandle::verify`]. Must not block the reactor.
 pub(super) type VerifyReply = Box<dyn FnOnce(Result<Verified, CommandError>) + Send>;
 
-/// A callback that gets the answer to [`VolumeHandle::snapshots`]. Must not block the volume's thread.
+/// A callback that gets the answer to [`VolumeHandle::snapshots`]. Must not block the reactor.
 pub(super) type SnapshotReply = Box<dyn FnOnce(Result<Answer, SnapshotError>) + Send>;
 
 /// What other threads ask of a volume.
@@ -127,17 +126,17 @@ pub(super) enum VolumeCommand {
 struct Mailbox {
     commands: VecDeque<VolumeCommand>,
     clients: usize,
-    /// The volume is idle. A lease need not wake its thread, because the thread reads the mailbox after any wake-up.
+    /// The volume is idle. A lease need not wake it, because it reads the mailbox after any wake-up.
     is_idle: bool,
     /// The log index of the last config that was queued.
     config: Option<LogIndex>,
     /// The expiry time of the last lease that was queued.
     lease_until: Nanos,
-    /// The thread accepts no more commands.
+    /// The volume accepts no more commands.
     closed: bool,
 }
 
-/// The state that a volume's thread shares with its [`VolumeHandle`]s.
+/// The state that a volume shares with its [`VolumeHandle`]s.
 pub(super) struct Shared {
     name: String,
     mailbox: Mutex<Mailbox>,
@@ -145,50 +144,37 @@ pub(super) struct Shared {
     inventory: Mutex<Option<Arc<Inventory>>>,
     stopped: Mutex<bool>,
     stopped_changed: Condvar,
-    wake: OwnedFd,
+    inbox: Arc<Inbox>,
+    /// The volume's number in its reactor.
+    owner: Owner,
     pub(super) meters: Arc<Meters>,
 }
 
-/// Locks a mutex and ignores poisoning. Every critical section is a single step, so a panic leaves the data valid.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Shared {
-    fn new(name: &str) -> Result<Self, ReactorError> {
-        let wake = rustix::event::eventfd(0, EventfdFlags::CLOEXEC).map_err(|error| ReactorError::Io {
-            action: "making an event descriptor",
-            source: error.into(),
-        })?;
-        Ok(Self {
+    pub(super) fn new(name: &str, inbox: Arc<Inbox>, owner: Owner) -> Self {
+        Self {
             name: name.to_owned(),
             mailbox: Mutex::default(),
             status: Mutex::new(None),
             inventory: Mutex::new(None),
             stopped: Mutex::new(false),
             stopped_changed: Condvar::new(),
-            wake,
+            inbox,
+            owner,
             meters: Arc::default(),
-        })
+        }
     }
 
     pub(super) fn name(&self) -> &str {
         &self.name
     }
 
-    /// Duplicates the eventfd that wakes the volume's thread, so that the ring can read it.
-    pub(super) fn wake_fd(&self) -> std::io::Result<OwnedFd> {
-        self.wake.try_clone()
-    }
-
-    /// Wakes the volume's thread through the eventfd.
+    /// Makes the reactor give the volume a turn.
     pub(super) fn wake(&self) {
-        if let Err(error) = rustix::io::write(&self.wake, &1_u64.to_ne_bytes()) {
-            tracing::error!(volume = self.name, %error, "the volume's thread cannot be woken");
-        }
+        self.inbox.wake(self.owner);
     }
 
-    /// Marks the volume as idle: leases do not wake its thread until the thread next calls [`Self::take`].
+    /// Marks the volume as idle: leases do not wake it until it next calls [`Self::take`].
     pub(super) fn rest(&self) {
         lock(&self.mailbox).is_idle = true;
     }
@@ -212,7 +198,7 @@ impl Shared {
 
     /// Closes the mailbox, and wakes the callers of [`VolumeHandle::wait_stopped`]. Called after the volume's files are
     /// dropped.
-    fn ended(&self) {
+    pub(super) fn ended(&self) {
         self.close();
         *lock(&self.stopped) = true;
         self.stopped_changed.notify_all();
@@ -251,10 +237,10 @@ fn refuse(command: VolumeCommand, name: &str, end: CloseReason) {
     }
 }
 
-/// A handle to a volume that runs on its own thread. Cheap to clone. Dropping all handles does not stop the volume.
+/// A handle to a volume that runs in a reactor. Cheap to clone. Dropping all handles does not stop the volume.
 #[derive(Clone)]
 pub struct VolumeHandle {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
 }
 
 impl std::fmt::Debug for VolumeHandle {
@@ -283,7 +269,7 @@ impl VolumeHandle {
     }
 
     /// Delivers a config that was committed and applied on this node. Configs may repeat, but must come in order. Only
-    /// a new config wakes the thread.
+    /// a new config wakes the volume.
     pub fn config(&self, config: ConfigView) {
         if lock(&self.shared.mailbox).config.replace(config.index) != Some(config.index) {
             self.send(VolumeCommand::Config(Box::new(config)));
@@ -409,7 +395,7 @@ impl VolumeHandle {
         self.send(VolumeCommand::Verify(ranges, mode, Box::new(reply)));
     }
 
-    /// Begins a clean stop: flush, mark clean, close everything, end the thread.
+    /// Begins a clean stop: flush, mark clean, close everything.
     pub fn stop(&self) {
         self.send(VolumeCommand::Stop);
     }
@@ -420,7 +406,7 @@ impl VolumeHandle {
     pub fn status(&self) -> Arc<ReplicaStatus> {
         let status = self.shared.status().expect("published before the handle is given out");
         let mailbox = lock(&self.shared.mailbox);
-        // The thread of an idle volume does not wake when the lease expires, so the published status may still say that
+        // An idle volume does not wake when the lease expires, so the published status may still say that
         // the volume is served.
         let lapsed = status.serving && mailbox.is_idle && mailbox.lease_until <= boot_time();
         drop(mailbox);
@@ -433,13 +419,13 @@ impl VolumeHandle {
         &self.shared.meters
     }
 
-    /// True once the thread has ended: stopped cleanly, or failed (then the status says why).
+    /// True once the volume has ended: stopped cleanly, or failed (then the status says why).
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         *lock(&self.shared.stopped)
     }
 
-    /// Waits until the volume's thread has ended, and returns false if that takes longer than `limit`. The volume's
+    /// Waits until the volume has ended, and returns false if that takes longer than `limit`. The volume's
     /// files are then closed and unlocked, unless I/O on them still hangs in the kernel. Blocks, so do not call it from
     /// async code.
     #[must_use]
@@ -452,55 +438,5 @@ impl VolumeHandle {
             stopped = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         true
-    }
-}
-
-/// Starts the thread of one volume. The thread creates the core by calling `make_core` with the current time, and
-/// drives the core until it has stopped. This function blocks until the core's first status is published, so do not
-/// call it from async code.
-///
-/// # Errors
-/// [`ReactorError`]: io_uring is forbidden or not available, or the thread could not be started.
-pub fn spawn<C, F>(
-    make_core: F,
-    files: VolumeFiles,
-    hooks: Box<dyn VolumeHooks>,
-    options: ReactorOptions,
-) -> Result<VolumeHandle, ReactorError>
-where
-    C: Core + 'static,
-    F: FnOnce(Nanos) -> C + Send + 'static,
-{
-    let shared = Arc::new(Shared::new(&options.name)?);
-    let (ready, started) = std::sync::mpsc::sync_channel(1);
-    let name = options.name.clone();
-    let for_thread = Arc::clone(&shared);
-    let run = move || {
-        // Signals the end of the thread however it ends, and only after the volume and its files are dropped.
-        let guard = EndedOnDrop(Arc::clone(&for_thread));
-        match Volume::new(make_core, VolumeParts { files, hooks, shared: for_thread, options }) {
-            Ok(volume) => {
-                let _started = ready.send(Ok(()));
-                volume.run();
-            }
-            Err(error) => drop(ready.send(Err(error))),
-        }
-        drop(guard);
-    };
-    std::thread::Builder::new()
-        .name(format!("vol-{name}"))
-        .spawn(run)
-        .map_err(|source| ReactorError::Io { action: "starting the volume's thread", source })?;
-    match started.recv() {
-        Ok(result) => result.map(|()| VolumeHandle { shared }),
-        Err(_) => Err(ReactorError::ThreadEnded(name)),
-    }
-}
-
-struct EndedOnDrop(Arc<Shared>);
-
-impl Drop for EndedOnDrop {
-    fn drop(&mut self) {
-        self.0.ended();
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! io_uring has no such operation, and lseek may block: it may read the disk, and on ext4 it waits while a hole is
 //! being punched, which in turn waits for writes in flight. A separate thread therefore searches, and wakes the
-//! volume's thread when it has the result. The search thread starts with the first search and ends with the volume. If
-//! the search thread hangs, only searches hang.
+//! volume when it has the result. The search thread starts with the first search and ends when the volume is
+//! idle. If the search thread hangs, only searches hang.
 //!
 //! The search runs only on file systems whose `SEEK_HOLE` is known to account for recent writes. On other file systems,
 //! on a block device, and when lseek fails, all blocks are reported as data. lseek moves the file position, which is
@@ -32,7 +32,7 @@ struct HoleSearch {
     max: usize,
 }
 
-/// Wakes the volume's thread, so that it polls for results.
+/// Wakes the volume, so that it polls for results.
 pub(super) type Waker = Arc<dyn Fn() + Send + Sync>;
 
 /// Searches one file for holes, on a separate thread.
@@ -40,7 +40,7 @@ pub(super) struct Searcher {
     file: Rc<OwnedFd>,
     block: u64,
     waker: Waker,
-    /// The queue to the search thread. `None` before the first search, or if the thread could not be started.
+    /// The queue to the search thread. `None` while there is no such thread, also if it could not be started.
     jobs: Option<Sender<HoleSearch>>,
     answers: (Sender<DiskDone>, Receiver<DiskDone>),
     /// The number of searches whose result [`Self::poll`] has not returned yet.
@@ -82,6 +82,11 @@ impl Searcher {
         Some(answer)
     }
 
+    /// Ends the search thread, once it has finished its searches.
+    pub(super) fn rest(&mut self) {
+        self.jobs = None;
+    }
+
     fn make_thread(&self) -> Option<Sender<HoleSearch>> {
         let (jobs, queue) = channel::<HoleSearch>();
         let block = self.block;
@@ -89,7 +94,7 @@ impl Searcher {
         let search = |file: OwnedFd| {
             move || {
                 let trusted = is_trusted(&file);
-                // The search thread ends when the `Searcher` is dropped, which closes the job and result channels.
+                // The search thread ends when the `Searcher` closes the job channel.
                 while let Ok(HoleSearch { id, blocks, max }) = queue.recv() {
                     let found = if trusted { stretches(&file, block, blocks, max) } else { None };
                     let found = found.unwrap_or_else(|| all_data(blocks));

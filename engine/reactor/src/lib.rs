@@ -1,12 +1,14 @@
-//! The io_uring driver: runs the sans-IO core of one volume on a thread of its own.
+//! The io_uring driver: runs the sans-IO cores of a node's volumes on a few threads, the reactors.
 //!
-//! One ring carries everything that the volume does: its data object and metadata file, the sessions to
-//! its peers, and its clients' connections. Open the files with `blkrepl-storage`, [`spawn`] the thread, and
+//! One ring carries everything that the volumes of a reactor do: their data objects and metadata files, the sessions to
+//! their peers, and their clients' connections. Open a volume's files with `blkrepl-storage`, [`spawn`] the volume, and
 //! hand configs, leases and connections to its [`VolumeHandle`].
 //!
 //! ```text
-//! handle    the interface for other threads: mailbox and eventfd
-//! volume    the loop: wait, reap, feed the core, carry out its outputs, submit
+//! placement which reactor runs a volume
+//! reactor   the loop: submit, wait, reap, give each volume with work a turn; inbox: how it is woken
+//! handle    the interface for other threads: a volume's mailbox
+//! volume    a volume's turn: feed the core, carry out its outputs
 //! core      what the loop needs of the core; client: what it needs of a client protocol
 //! fair      limits on one client while others compete with it
 //! clients   client connections (their protocol is a ClientProtocol)
@@ -17,12 +19,12 @@
 //! meters    counters and latencies, for other threads to read
 //! ring      io_uring: every operation in the kernel and what it holds
 //! alarm     timers that end the ring's waits; clock: the time that the core is given
-//! buffers   aligned, pooled, reference-counted buffers
+//! buffers   aligned, reference-counted buffers of a volume; memory: the reactor's pool behind them
 //! holes     where the data object has holes
 //! extend    extends the files for a larger volume; store: makes and removes the files for snapshots
 //! ```
 //!
-//! Never does: deciding anything about replication, speaking NBD, blocking the volume's thread.
+//! Never does: deciding anything about replication, speaking NBD, blocking a reactor.
 
 pub mod client;
 
@@ -37,9 +39,13 @@ mod extend;
 mod fair;
 mod handle;
 mod holes;
+mod inbox;
+mod memory;
 mod meters;
 mod outgoing;
 mod peers;
+mod placement;
+mod reactor;
 mod ring;
 mod sessions;
 mod socket;
@@ -59,8 +65,9 @@ pub use clock::boot_time;
 pub use error::ReactorError;
 pub use handle::{
     CONNECTIONS_WAITING_MAX, CommandReply, ForceReply, ReactorOptions, UNREAD_TIMEOUT, VolumeHandle,
-    VolumeHooks, spawn,
+    VolumeHooks,
 };
 pub use holes::{makes_holes, stretches_of};
 pub use meters::Meters;
+pub use placement::spawn;
 pub use ring::probe;

@@ -1,4 +1,4 @@
-//! Counters and latency histograms that a volume's thread records, and that any thread may read.
+//! Counters and latency histograms that a volume records, and that any thread may read.
 //!
 //! The [`Stopwatch`] observes the core's inputs and outputs. It reads no clock, but uses the time that came with the
 //! core's last input. So timing a request needs no system call, no lock and no allocation.
@@ -23,7 +23,7 @@ const FLUSHES_TIMED: usize = 4;
 /// A timed message that stays unacknowledged for this long may lose its slot in [`Unacknowledged`] to a newer message.
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What one replica has measured since its thread started.
+/// What one replica has measured since it started.
 #[derive(Debug, Default)]
 pub struct Meters {
     /// Latency of clients' reads, from passing the request to the core until the core answers.
@@ -115,7 +115,7 @@ enum DiskWork {
     Metadata,
 }
 
-/// Updates the [`Meters`] of one volume. Runs on the volume's thread.
+/// Updates the [`Meters`] of one volume. Runs on the reactor's thread.
 pub(super) struct Stopwatch {
     meters: Arc<Meters>,
     now: Nanos,

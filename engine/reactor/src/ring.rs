@@ -3,8 +3,9 @@
 //! All `unsafe` code that hands memory to the kernel is here. It is sound because each operation has a slot that
 //! holds everything the operation points at, from the push until the completion is reaped. The slot owns a message or
 //! an eventfd counter, and has a reference to a buffer and to the file descriptor. No operation is ever cancelled; an
-//! operation on a socket ends when the socket is shut down. If an [`Io`] is dropped while operations are in the kernel,
-//! the ring and the memory are leaked rather than freed.
+//! operation on a socket ends when the socket is shut down. All volumes of a reactor share one ring, and each has an
+//! [`Io`] of its own on it. If an [`Io`] is dropped while it has operations in the kernel, the ring and the memory are
+//! leaked rather than freed.
 //!
 //! Invariants: every pushed operation completes exactly once; `user_data` is the slot's index, and a
 //! slot is reused only after its completion was reaped. Timers have no slot: they point at nothing once the
@@ -12,6 +13,7 @@
 //!
 //! Never does: deciding anything. It knows no blocks, clients or peers.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
 use std::mem::ManuallyDrop;
@@ -26,9 +28,10 @@ use io_uring::squeue::Entry;
 use io_uring::{IoUring, Probe, cqueue, opcode, types};
 
 use crate::alarm::{Alarm, WakePlan};
-use crate::buffers::{Buffers, PIECE_LEN};
+use crate::buffers::Buffers;
 use crate::clock::boot_time;
 use crate::error::ReactorError;
+use crate::memory::{MemoryPool, PIECE_LEN};
 use crate::outgoing::OutgoingMessage;
 
 /// The default number of entries in a ring's submission queue.
@@ -40,7 +43,15 @@ const POLL_FIRST: u16 = 1;
 /// The `user_data` of timers. Other operations use their index in `operations`, which is never this large.
 const TIMER: u64 = u64::MAX;
 
-/// Identifies the owner of an operation, for its completion.
+/// The limit on the kernel's worker threads for disk I/O, once volumes share a ring. The kernel's default is four for
+/// each processor, and the hanging requests of one volume could occupy them all. The kernel starts a worker only while
+/// all others are blocked.
+const SHARED_WORKERS_MAX: u32 = 16384;
+
+/// The number of an [`Io`] among those on its ring. It is reused only when that `Io` has nothing left in the kernel.
+pub(super) type Owner = usize;
+
+/// Says what an operation is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RingToken {
     /// The read of the eventfd: another thread has queued a command, or has finished searching the data object for
@@ -74,7 +85,9 @@ pub(super) enum Hold {
 
 /// A reaped completion. The receiver owns the memory in `hold`.
 pub(super) struct RingCompletion {
-    /// The owner of the operation.
+    /// The [`Io`] that has pushed the operation.
+    pub(super) owner: Owner,
+    /// What the operation is for.
     pub(super) token: RingToken,
     /// As the system call would have returned it: a count, or a negated error number.
     pub(super) result: i32,
@@ -85,6 +98,7 @@ pub(super) struct RingCompletion {
 }
 
 struct RingOperation {
+    owner: Owner,
     token: RingToken,
     hold: Hold,
     /// Keeps the descriptor open, so that its number is not reused.
@@ -102,29 +116,34 @@ pub(super) struct Span {
 }
 
 /// An io_uring instance, and the table of its operations in flight.
-pub(super) struct Ring {
+struct Ring {
     uring: IoUring,
     operations: Vec<Option<RingOperation>>,
     vacant: Vec<u32>,
     /// Entries that did not fit into the submission queue yet.
     backlog: VecDeque<Entry>,
-    in_kernel: usize,
+    /// For each owner, the number of its operations whose completion has not been reaped.
+    in_kernel: Vec<usize>,
+    vacant_owners: Vec<Owner>,
     /// The kernel supports `IORING_RECVSEND_POLL_FIRST`, and reports after a receive whether the socket holds more
     /// data.
     poll_first: bool,
     alarm: Alarm,
     /// The expiry time of the timers. The kernel reads it when it consumes a timer's entry.
     alarm_time: Box<types::Timespec>,
-}
-
-/// A ring and the buffers that its operations use.
-pub(super) struct Io {
-    ring: ManuallyDrop<Ring>,
-    pub(super) buffers: ManuallyDrop<Buffers>,
+    /// Declared after `uring` and therefore dropped after it, because the arena is registered with the ring.
+    memory: Rc<RefCell<MemoryPool>>,
     /// For each piece of the buffer arena, whether it is registered with io_uring as a fixed buffer.
     registered: Vec<bool>,
     /// The kernel has refused to register buffers with io_uring, so no more pieces of the arena are registered.
     refused: bool,
+}
+
+/// One volume's use of a ring, and the buffers of its operations. The reactor has one, too, with which it waits.
+pub(super) struct Io {
+    ring: ManuallyDrop<Rc<RefCell<Ring>>>,
+    owner: Owner,
+    pub(super) buffers: ManuallyDrop<Buffers>,
 }
 
 /// Sets up a ring. Uses `SUBMIT_ALL`, `SINGLE_ISSUER` and `DEFER_TASKRUN` if the kernel supports all three.
@@ -187,13 +206,13 @@ fn missing_operations(probe: &Probe) -> Vec<&'static str> {
 /// # Errors
 /// What prevents the use of io_uring, and how to allow it.
 pub fn probe() -> Result<(), ReactorError> {
-    Ring::new(8).map(drop)
+    Ring::new(8, 0).map(drop)
 }
 
 impl Ring {
     /// Creates a ring, and checks that the kernel supports all that a volume needs. Only the calling thread may use the
-    /// ring.
-    fn new(entries: u32) -> Result<Self, ReactorError> {
+    /// ring. Each piece of the arena of `arena_len` bytes is registered at its first use, if the system allows that.
+    fn new(entries: u32, arena_len: usize) -> Result<Self, ReactorError> {
         let uring = build(entries).map_err(setup_error)?;
         if !uring.params().is_feature_ext_arg() || !uring.params().is_feature_nodrop() {
             return Err(ReactorError::Unsupported("its io_uring cannot wait with a time-out".into()));
@@ -203,23 +222,66 @@ impl Ring {
         if !missing.is_empty() {
             return Err(ReactorError::Unsupported(format!("its io_uring lacks {}", missing.join(", "))));
         }
+        let memory = MemoryPool::new(arena_len);
+        let pieces = memory.pieces();
+        let mut refused = false;
+        if pieces > 0
+            && let Err(error) = uring.submitter().register_buffers_sparse(u32::from(pieces))
+        {
+            // Linux before 5.19 has no sparse buffer tables.
+            tracing::warn!(%error, "buffers are not registered with io_uring (a little slower)");
+            refused = true;
+        }
+        let registered = vec![false; usize::from(pieces)];
         Ok(Self {
             uring,
             operations: Vec::new(),
             vacant: Vec::new(),
             backlog: VecDeque::new(),
-            in_kernel: 0,
+            in_kernel: Vec::new(),
+            vacant_owners: Vec::new(),
             // POLL_FIRST needs Linux 5.19, but cannot be probed. SEND_ZC can be probed, and implies Linux 6.0.
             poll_first: probe.is_supported(opcode::SendZc::CODE),
             alarm: Alarm::new(),
             alarm_time: Box::default(),
+            memory: Rc::new(RefCell::new(memory)),
+            registered,
+            refused,
         })
+    }
+
+    /// The registered-buffer index of a piece of the arena. Registers the piece at its first use.
+    fn index_of(&mut self, piece: Option<u16>) -> Option<u16> {
+        let piece = piece?;
+        let known = self.registered[usize::from(piece)] || (!self.refused && self.register(piece));
+        known.then_some(piece)
+    }
+
+    /// Registers a piece of the arena with io_uring as a fixed buffer. After one refusal, no further piece is tried.
+    #[cold]
+    fn register(&mut self, piece: u16) -> bool {
+        let region = libc::iovec { iov_base: self.memory.borrow().piece(piece).cast(), iov_len: PIECE_LEN };
+        // SAFETY: the arena stays mapped until `memory` is dropped, which is after the ring.
+        let done =
+            unsafe { self.uring.submitter().register_buffers_update(u32::from(piece), &[region], None) };
+        match done {
+            Ok(()) => self.registered[usize::from(piece)] = true,
+            Err(error) => {
+                self.refused = true;
+                tracing::warn!(
+                    %error, bytes = self.registered.iter().filter(|known| **known).count() * PIECE_LEN,
+                    "no more buffers are registered with io_uring (a little slower): raise RLIMIT_MEMLOCK \
+                     (`ulimit -l`, or LimitMEMLOCK= in the systemd unit) to change that"
+                );
+            }
+        }
+        !self.refused
     }
 
     /// Queues an entry; it goes to the kernel with the next submit. `hold` and `file` must own everything
     /// that the entry points at.
-    fn push(&mut self, entry: Entry, token: RingToken, hold: Hold, file: &Rc<OwnedFd>) {
-        let operation = Some(RingOperation { token, hold, _file: Rc::clone(file) });
+    fn push(&mut self, owner: Owner, entry: Entry, token: RingToken, hold: Hold, file: &Rc<OwnedFd>) {
+        let operation = Some(RingOperation { owner, token, hold, _file: Rc::clone(file) });
         let index = match self.vacant.pop() {
             Some(index) => {
                 self.operations[index as usize] = operation;
@@ -230,7 +292,7 @@ impl Ring {
                 u32::try_from(self.operations.len() - 1).expect("fewer than 2^32 operations at once")
             }
         };
-        self.in_kernel += 1;
+        self.in_kernel[owner] += 1;
         self.backlog.push_back(entry.user_data(u64::from(index)));
         self.fill();
     }
@@ -320,8 +382,9 @@ impl Ring {
             let index = usize::try_from(entry.user_data()).expect("user data is a slot index");
             let operation = self.operations[index].take().expect("an operation completes only once");
             self.vacant.push(u32::try_from(index).expect("slot indices fit 32 bits"));
-            self.in_kernel -= 1;
+            self.in_kernel[operation.owner] -= 1;
             out.push(RingCompletion {
+                owner: operation.owner,
                 token: operation.token,
                 result: entry.result(),
                 hold: operation.hold,
@@ -331,82 +394,75 @@ impl Ring {
     }
 }
 
+#[expect(clippy::needless_pass_by_ref_mut, reason = "the shared ring changes")]
 impl Io {
-    /// Creates a ring and a buffer pool with an arena of `arena_len` bytes. Each piece of the arena is registered with
-    /// the ring at its first use, if the system allows that.
+    /// Creates a ring with an arena of `arena_len` bytes for buffers.
     pub(super) fn new(entries: u32, arena_len: usize) -> Result<Self, ReactorError> {
-        let ring = Ring::new(entries)?;
-        let buffers = Buffers::new(arena_len);
-        let pieces = buffers.pieces();
-        let mut refused = false;
-        if pieces > 0
-            && let Err(error) = ring.uring.submitter().register_buffers_sparse(u32::from(pieces))
-        {
-            // Linux before 5.19 has no sparse buffer tables.
-            tracing::warn!(%error, "buffers are not registered with io_uring (a little slower)");
-            refused = true;
+        Ok(Self::on(Rc::new(RefCell::new(Ring::new(entries, arena_len)?))))
+    }
+
+    /// Another user of the same ring and the same memory.
+    pub(super) fn share(&self) -> Self {
+        Self::on(Rc::clone(&self.ring))
+    }
+
+    fn on(shared: Rc<RefCell<Ring>>) -> Self {
+        let mut ring = shared.borrow_mut();
+        let owner = ring.vacant_owners.pop().unwrap_or(ring.in_kernel.len());
+        if owner == ring.in_kernel.len() {
+            ring.in_kernel.push(0);
         }
-        let registered = vec![false; usize::from(pieces)];
-        let (ring, buffers) = (ManuallyDrop::new(ring), ManuallyDrop::new(buffers));
-        Ok(Self { ring, buffers, registered, refused })
+        let buffers = ManuallyDrop::new(Buffers::of(Rc::clone(&ring.memory)));
+        drop(ring);
+        Self { ring: ManuallyDrop::new(shared), owner, buffers }
     }
 
-    /// The registered-buffer index of a piece of the arena. Registers the piece at its first use.
-    fn index_of(&mut self, piece: Option<u16>) -> Option<u16> {
-        let piece = piece?;
-        let known = self.registered[usize::from(piece)] || (!self.refused && self.register(piece));
-        known.then_some(piece)
+    /// The `owner` in the completions of this user's operations.
+    pub(super) fn owner(&self) -> Owner {
+        self.owner
     }
 
-    /// Registers a piece of the arena with io_uring as a fixed buffer. After one refusal, no further piece is tried.
-    #[cold]
-    fn register(&mut self, piece: u16) -> bool {
-        let region = libc::iovec { iov_base: self.buffers.piece(piece).cast(), iov_len: PIECE_LEN };
-        // SAFETY: the arena stays mapped until `buffers` is dropped, which is after the ring.
-        let done =
-            unsafe { self.ring.uring.submitter().register_buffers_update(u32::from(piece), &[region], None) };
-        match done {
-            Ok(()) => self.registered[usize::from(piece)] = true,
-            Err(error) => {
-                self.refused = true;
-                tracing::warn!(
-                    %error, bytes = self.registered.iter().filter(|known| **known).count() * PIECE_LEN,
-                    "no more buffers are registered with io_uring (a little slower): raise RLIMIT_MEMLOCK \
-                     (`ulimit -l`, or LimitMEMLOCK= in the systemd unit) to change that"
-                );
-            }
-        }
-        !self.refused
+    /// The memory behind the buffers of all users of the ring.
+    pub(super) fn memory(&self) -> Rc<RefCell<MemoryPool>> {
+        Rc::clone(&self.ring.borrow().memory)
     }
 
-    /// The number of pushed operations whose completion has not been reaped. Timers do not count.
+    /// Raises the limit on the kernel's worker threads to [`SHARED_WORKERS_MAX`]. Linux before 5.15 refuses that.
+    pub(super) fn allow_more_workers(&self) -> io::Result<()> {
+        self.ring.borrow().uring.submitter().register_iowq_max_workers(&mut [SHARED_WORKERS_MAX, 0])
+    }
+
+    /// The number of this user's operations whose completion has not been reaped. Timers do not count.
     pub(super) fn in_kernel(&self) -> usize {
-        self.ring.in_kernel
+        self.ring.borrow().in_kernel[self.owner]
     }
 
     /// Submits the pushed operations, waits for one completion or the timeout, and appends all completions to `out`.
+    #[cfg(test)]
     pub(super) fn turn(
         &mut self,
         timeout: Option<Duration>,
         out: &mut Vec<RingCompletion>,
     ) -> io::Result<()> {
-        self.ring.submit_and_wait(1, timeout)?;
-        self.ring.reap(out);
+        let mut ring = self.ring.borrow_mut();
+        ring.submit_and_wait(1, timeout)?;
+        ring.reap(out);
         Ok(())
     }
 
-    /// Like [`Self::turn`], but with an absolute deadline, and the first `quiet` completions do not end the wait. Those
-    /// completions belong to sends that complete on submission and cause no further work.
+    /// Submits the operations of all users of the ring, waits for a completion or the deadline, and appends all
+    /// completions to `out`. The first `quiet` completions do not end the wait: they belong to sends that complete on
+    /// submission and cause no further work.
     pub(super) fn turn_beyond(
         &mut self,
         quiet: usize,
         deadline: Option<Nanos>,
         out: &mut Vec<RingCompletion>,
     ) -> io::Result<()> {
-        let want = 1 + quiet;
-        let timeout = deadline.and_then(|at| self.ring.limit(want, at));
-        self.ring.submit_and_wait(want, timeout)?;
-        self.ring.reap(out);
+        let (mut ring, want) = (self.ring.borrow_mut(), 1 + quiet);
+        let timeout = deadline.and_then(|at| ring.limit(want, at));
+        ring.submit_and_wait(want, timeout)?;
+        ring.reap(out);
         Ok(())
     }
 
@@ -414,7 +470,7 @@ impl Io {
     pub(super) fn read(&mut self, file: &Rc<OwnedFd>, span: Span, at: u64, token: RingToken) {
         let (start, piece) = self.buffers.address(span.buf, span.start, span.len);
         let (fd, len) = (types::Fd(file.as_raw_fd()), span_len(span));
-        let entry = if let Some(index) = self.index_of(piece) {
+        let entry = if let Some(index) = self.ring.borrow_mut().index_of(piece) {
             opcode::ReadFixed::new(fd, start, len, index).offset(at).build()
         } else {
             opcode::Read::new(fd, start, len).offset(at).build()
@@ -429,7 +485,7 @@ impl Io {
         let (fd, len) = (types::Fd(file.as_raw_fd()), span_len(span));
         let flags = if durable { libc::RWF_DSYNC } else { 0 };
         let start = start.cast_const();
-        let entry = if let Some(index) = self.index_of(piece) {
+        let entry = if let Some(index) = self.ring.borrow_mut().index_of(piece) {
             opcode::WriteFixed::new(fd, start, len, index).offset(at).rw_flags(flags).build()
         } else {
             opcode::Write::new(fd, start, len).offset(at).rw_flags(flags).build()
@@ -441,7 +497,7 @@ impl Io {
     pub(super) fn flush(&mut self, file: &Rc<OwnedFd>, token: RingToken) {
         let entry =
             opcode::Fsync::new(types::Fd(file.as_raw_fd())).flags(types::FsyncFlags::DATASYNC).build();
-        self.ring.push(entry, token, Hold::Nothing, file);
+        self.push(entry, token, Hold::Nothing, file);
     }
 
     /// Punches a hole of `len` bytes at offset `at`, so that the range reads as zeroes and its space is freed.
@@ -450,14 +506,14 @@ impl Io {
             .offset(at)
             .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
             .build();
-        self.ring.push(entry, token, Hold::Nothing, file);
+        self.push(entry, token, Hold::Nothing, file);
     }
 
     /// Receives the available bytes into a span. Pass `empty` if the socket probably has no data yet, so that the
     /// kernel polls before it attempts the receive.
     pub(super) fn receive(&mut self, socket: &Rc<OwnedFd>, span: Span, empty: bool, token: RingToken) {
         let (start, _) = self.buffers.address(span.buf, span.start, span.len);
-        let ioprio = if empty && self.ring.poll_first { POLL_FIRST } else { 0 };
+        let ioprio = if empty && self.ring.borrow().poll_first { POLL_FIRST } else { 0 };
         let entry = opcode::Recv::new(types::Fd(socket.as_raw_fd()), start, span_len(span)).ioprio(ioprio);
         self.push_held(entry.build(), token, span.buf, socket);
     }
@@ -474,14 +530,14 @@ impl Io {
         let header = message.prepare(&self.buffers);
         let flags = (libc::MSG_NOSIGNAL | if all { libc::MSG_WAITALL } else { 0 }) as u32;
         let entry = opcode::SendMsg::new(types::Fd(socket.as_raw_fd()), header).flags(flags).build();
-        self.ring.push(entry, token, Hold::Message(message), socket);
+        self.push(entry, token, Hold::Message(message), socket);
     }
 
     /// Completes when the other side of a socket has shut down, or the socket fails [R24].
     pub(super) fn watch_shutdown(&mut self, socket: &Rc<OwnedFd>, token: RingToken) {
         let entry =
             opcode::PollAdd::new(types::Fd(socket.as_raw_fd()), u32::from(libc::POLLRDHUP as u16)).build();
-        self.ring.push(entry, token, Hold::Nothing, socket);
+        self.push(entry, token, Hold::Nothing, socket);
     }
 
     /// Reads an eventfd: completes when another thread has written to it, and resets its counter.
@@ -489,12 +545,16 @@ impl Io {
         let mut word = Box::new(0_u64);
         let target = (&raw mut *word).cast::<u8>();
         let entry = opcode::Read::new(types::Fd(event.as_raw_fd()), target, 8).build();
-        self.ring.push(entry, token, Hold::Word(word), event);
+        self.push(entry, token, Hold::Word(word), event);
+    }
+
+    fn push(&mut self, entry: Entry, token: RingToken, hold: Hold, file: &Rc<OwnedFd>) {
+        self.ring.borrow_mut().push(self.owner, entry, token, hold, file);
     }
 
     fn push_held(&mut self, entry: Entry, token: RingToken, buf: BufId, file: &Rc<OwnedFd>) {
         self.buffers.retain(buf);
-        self.ring.push(entry, token, Hold::Buffer(buf), file);
+        self.push(entry, token, Hold::Buffer(buf), file);
     }
 }
 
@@ -504,16 +564,16 @@ fn span_len(span: Span) -> u32 {
 
 impl Drop for Io {
     fn drop(&mut self) {
-        if self.ring.in_kernel > 0 {
+        if self.in_kernel() > 0 {
             // The kernel may still write to the buffers, so they and the ring are leaked for the rest of the process.
             tracing::error!(
-                operations = self.ring.in_kernel,
-                "a volume stops with operations that the kernel has not completed; their memory is kept"
+                operations = self.in_kernel(),
+                "a reactor ends with operations that the kernel has not completed; their memory is kept"
             );
             return;
         }
-        // SAFETY: neither the ring nor the buffers are used again. The ring is dropped first, because the arena is
-        // registered with the ring.
+        self.ring.borrow_mut().vacant_owners.push(self.owner);
+        // SAFETY: neither the ring nor the buffers are used again.
         unsafe {
             ManuallyDrop::drop(&mut self.ring);
             ManuallyDrop::drop(&mut self.buffers);
@@ -618,7 +678,7 @@ mod tests {
         for want in [3, 1, 4, 9] {
             let deadline = within(Duration::from_millis(20));
             // The timers of one deadline may complete separately, so loop until none is pending.
-            while boot_time() < deadline || !io.ring.alarm.is_idle() {
+            while boot_time() < deadline || !io.ring.borrow().alarm.is_idle() {
                 io.turn_beyond(want - 1, Some(deadline), &mut done).unwrap();
             }
             assert!(done.is_empty(), "a timer is nobody's completion");
@@ -671,7 +731,7 @@ mod tests {
                 io.read(&zero, Span { buf, start: 0, len: 4096 }, 0, RingToken::Wake);
                 assert_eq!(turn(&mut io, Duration::from_secs(5))[0].result, 4096);
             }
-            let registered = io.registered.iter().filter(|known| **known).count() * PIECE_LEN;
+            let registered = io.ring.borrow().registered.iter().filter(|known| **known).count() * PIECE_LEN;
             if limit.is_some_and(|limit| limit < len as u64) {
                 assert!(registered as u64 <= limit.unwrap(), "more was registered than the limit allows");
             } else {
@@ -687,15 +747,15 @@ mod tests {
     fn only_what_is_used_is_registered() {
         let mut io = Io::new(8, 4 * PIECE_LEN).unwrap();
         let zero = Rc::new(OwnedFd::from(std::fs::File::open("/dev/zero").unwrap()));
-        assert_eq!(io.registered, [false; 4]);
+        assert_eq!(io.ring.borrow().registered, [false; 4]);
         for _ in 0..2 {
             let buf = io.buffers.alloc(4096);
             io.read(&zero, Span { buf, start: 0, len: 4096 }, 0, RingToken::Wake);
             assert_eq!(turn(&mut io, Duration::from_secs(5))[0].result, 4096);
         }
-        assert_eq!(io.registered, [!io.refused, false, false, false]);
+        assert_eq!(io.ring.borrow().registered, [!io.ring.borrow().refused, false, false, false]);
         // Without CAP_IPC_LOCK, all rings of a user share one limit, and the tests beside this one may have used it up.
-        if io.refused {
+        if io.ring.borrow().refused {
             let reason = "the limit on locked memory is used up";
             blkrepl_testkit::report::skipped_part("only_what_is_used_is_registered", reason);
         }

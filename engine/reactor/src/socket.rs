@@ -219,6 +219,17 @@ impl Socket {
     }
 }
 
+/// Prepares a socket for the ring: blocking mode (the ring waits for the socket, the thread never does) and, for TCP,
+/// `TCP_NODELAY` and keepalive probes.
+pub(super) fn prepare_socket(socket: &OwnedFd) -> rustix::io::Result<()> {
+    rustix::net::sockopt::socket_type(socket)?;
+    rustix::io::ioctl_fionbio(socket, false)?;
+    // This fails on a Unix socket, which needs no such option.
+    let _unix = rustix::net::sockopt::set_tcp_nodelay(socket, true);
+    rustix::net::sockopt::set_socket_keepalive(socket, true)?;
+    Ok(())
+}
+
 fn is_no_error(result: i32) -> bool {
     matches!(-result, libc::EINTR | libc::EAGAIN)
 }

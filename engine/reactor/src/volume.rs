@@ -1,30 +1,26 @@
-//! The event loop of one volume: wait, reap completions, feed the core, carry out the core's outputs, submit.
+//! One volume's part in its reactor's event loop: take completions, feed the core, carry out the core's outputs.
 //!
-//! Each turn makes one submit-and-wait call. The `now` for each input of the core is read after that input's completion
-//! was reaped [R27]. Within a turn, the loop first closes the clients that have shut down [R24]. Then it handles the
-//! mailbox (which brings new connections), the other completions in their order, and the tick. Finally it submits all
-//! replies and frames together.
+//! The `now` for each input of the core is read after that input's completion was reaped [R27]. Within a turn, the
+//! volume first closes the clients that have shut down [R24]. Then it handles the mailbox (which brings new
+//! connections), the other completions in their order, and the tick. Finally it submits all replies and frames together.
 //!
 //! If the core breaks an invariant (or the ring fails), the volume stops: it answers no more requests, closes every
 //! socket, and its last status says that it is unhealthy and why. The other volumes of the process go on.
 //!
 //! Never does: blocking calls, or deciding anything about replication.
 
+mod life;
 mod snapshots;
 
-use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
-use std::os::fd::OwnedFd;
-use std::panic::AssertUnwindSafe;
-use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::replica::{
     ClientError, ClientInput, ClientOp, ConnId, Cookie, DiskResult, Output, PeerInput, ReplyData,
 };
-use blkrepl_core::types::{Health, Nanos, ReplicaState, ReplicaStatus};
+use blkrepl_core::types::{Nanos, ReplicaStatus};
 use blkrepl_core::wire::{Established, SessionId};
 use blkrepl_snapshots::{Copier, Ticket};
 use blkrepl_storage::VolumeFiles;
@@ -35,24 +31,18 @@ use crate::clients::{Clients, Parsed};
 use crate::clock::boot_time;
 use crate::core::Core;
 use crate::disk::Disk;
-use crate::error::ReactorError;
 use crate::handle::{ReactorOptions, Shared, SnapshotReply, VerifyReply, VolumeCommand, VolumeHooks};
 use crate::meters::Stopwatch;
 use crate::peers::{PeerSessions, content_of};
 use crate::ring::{Hold, Io, RingCompletion, RingToken};
-use crate::socket::Broken;
+use crate::socket::{Broken, prepare_socket};
+pub(super) use life::{Needs, Tenant, guarded};
 
 /// Minimum interval between status updates, unless role, serving, health, state or epoch change or the volume becomes
 /// idle.
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between calls of `Buffers::trim`, which unmaps the buffers that have been free since the call before.
-const TRIM_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a clean stop waits until the last replies and frames are sent.
-const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a stopping volume waits for its operations in the kernel to complete. After that their memory is leaked.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The files, hooks and options that a volume's thread starts with.
+/// The files, hooks and options that a volume starts with.
 pub(super) struct VolumeParts {
     pub(super) files: VolumeFiles,
     pub(super) hooks: Box<dyn VolumeHooks>,
@@ -77,7 +67,7 @@ struct StatusBoard {
     urgent: bool,
 }
 
-/// The state of one volume's event loop, owned by the volume's thread.
+/// A running volume, owned by its reactor's thread.
 pub(super) struct Volume<C> {
     core: C,
     copier: Copier,
@@ -91,28 +81,23 @@ pub(super) struct Volume<C> {
     watch: Stopwatch,
     hooks: Box<dyn VolumeHooks>,
     shared: Arc<Shared>,
-    wake: Rc<OwnedFd>,
     pending: VecDeque<Input>,
     board: StatusBoard,
     stopped: bool,
     /// The callback for the verification pass in progress.
     verifying: Option<VerifyReply>,
-    /// When unused free memory is next returned to the system.
-    trim_at: Nanos,
+    /// The volume was idle when the reactor began to wait.
+    rests: bool,
+    /// The time of the next tick, as of when the reactor began to wait.
+    due: Option<Nanos>,
     /// When the event loop last began to wait. Used only by the deliberate fault `Mutation::R27` [R27].
     began: Nanos,
 }
 
 impl<C: Core> Volume<C> {
-    /// Creates the ring and the core on the calling thread, and publishes the first status.
-    pub(super) fn new(make_core: impl FnOnce(Nanos) -> C, parts: VolumeParts) -> Result<Self, ReactorError> {
+    /// Creates the core, and publishes the first status.
+    pub(super) fn new(make_core: impl FnOnce(Nanos) -> C, parts: VolumeParts, io: Io) -> Self {
         let VolumeParts { files, mut hooks, shared, options } = parts;
-        let mut io = Io::new(options.ring_entries, options.registered_bytes)?;
-        let wake = shared
-            .wake_fd()
-            .map_err(|source| ReactorError::Io { action: "copying an event descriptor", source })?;
-        let wake = Rc::new(wake);
-        io.await_event(&wake, RingToken::Wake);
         let mailbox = Arc::clone(&shared);
         let disk = Disk::new(files, Arc::new(move || mailbox.wake()));
         let now = boot_time();
@@ -120,7 +105,7 @@ impl<C: Core> Volume<C> {
         let last = Arc::new(core.status());
         shared.publish(Arc::clone(&last));
         hooks.status_changed(Arc::clone(&last));
-        Ok(Self {
+        Self {
             core,
             copier: Copier::default(),
             tickets: BTreeMap::new(),
@@ -132,87 +117,58 @@ impl<C: Core> Volume<C> {
             disk,
             hooks,
             shared,
-            wake,
             pending: VecDeque::new(),
             board: StatusBoard { last, at: now, touched: true, urgent: true },
             stopped: false,
             verifying: None,
-            trim_at: now.after(TRIM_INTERVAL),
+            rests: false,
+            due: None,
             began: now,
-        })
-    }
-
-    /// Runs until the core has stopped or failed, then closes everything.
-    pub(super) fn run(mut self) {
-        let name = self.shared.name().to_owned();
-        match std::panic::catch_unwind(AssertUnwindSafe(|| self.turns())) {
-            Ok(Ok(())) => {
-                tracing::info!(volume = name, "volume stopped");
-                self.linger();
-            }
-            Ok(Err(error)) => self.fail(&format!("the io_uring ring failed: {error}")),
-            Err(panic) => self.fail(&format!("an invariant is broken: {}", panic_text(&*panic))),
-        }
-        self.shut_down();
-    }
-
-    fn turns(&mut self) -> std::io::Result<()> {
-        let mut done = Vec::new();
-        self.settle();
-        loop {
-            self.pump_copier();
-            let now = boot_time();
-            let quiet = self.clients.flush(&mut self.io, now) + self.peers.flush(&mut self.io);
-            let quiet = if self.clients.any_waiting() { 0 } else { quiet };
-            let is_idle = self.core.is_idle();
-            self.publish(now, is_idle);
-            if self.stopped {
-                return Ok(());
-            }
-            let deadline = self.deadline();
-            if mutated(Mutation::R27) {
-                self.began = boot_time();
-            }
-            if is_idle {
-                self.shared.rest();
-            }
-            self.io.turn_beyond(quiet, deadline, &mut done)?;
-            self.handle(&mut done, is_idle);
-            if deadline.is_some_and(|at| at <= boot_time()) {
-                self.tick();
-            }
         }
     }
 
-    /// The time at which the next wait must end: the earliest timer of the core, the clients, the status or the buffer
-    /// pool.
+    /// One turn: handles the volume's completions, and submits what follows from them. `woken`: another thread has
+    /// asked for this turn.
+    fn turn(&mut self, done: &mut Vec<RingCompletion>, woken: bool) -> Needs {
+        self.handle(done, woken);
+        if self.due.is_some_and(|at| at <= boot_time()) {
+            self.tick();
+        }
+        self.pump_copier();
+        let now = boot_time();
+        let quiet = self.clients.flush(&mut self.io, now) + self.peers.flush(&mut self.io);
+        let quiet = if self.clients.any_waiting() { 0 } else { quiet };
+        self.rests = self.core.is_idle();
+        self.publish(now, self.rests);
+        self.due = self.deadline();
+        if mutated(Mutation::R27) {
+            self.began = boot_time();
+        }
+        if self.rests {
+            self.shared.rest();
+            self.disk.rest();
+        }
+        Needs { quiet, deadline: self.due, rests: self.rests }
+    }
+
+    /// The earliest timer of the core, the copier, the clients or the status.
     fn deadline(&self) -> Option<Nanos> {
         let status = self.board.touched.then(|| self.board.at.after(STATUS_INTERVAL));
-        let trim = self.io.buffers.has_spare().then_some(self.trim_at);
-        let deadlines = [
-            self.core.poll_deadline(),
-            self.copier.poll_deadline(),
-            self.clients.deadline(&self.io),
-            status,
-            trim,
-        ];
+        let deadlines =
+            [self.core.poll_deadline(), self.copier.poll_deadline(), self.clients.deadline(&self.io), status];
         deadlines.into_iter().flatten().min()
     }
 
-    /// Handles the completions of one iteration of the event loop. `rested`: the volume was idle during the wait. A
-    /// lease renewal does not wake an idle volume, so the queued commands are then read even without a wake-up.
-    fn handle(&mut self, done: &mut Vec<RingCompletion>, rested: bool) {
+    /// Handles the completions of one turn. A lease renewal does not wake an idle volume, so such a volume reads its
+    /// mailbox even if it was not `woken`.
+    fn handle(&mut self, done: &mut Vec<RingCompletion>, woken: bool) {
         for completion in done.iter() {
             if let RingToken::ClientGone(conn) = completion.token {
                 self.close_client(conn, CloseReason::Client, "the client has shut down");
             }
         }
         self.settle();
-        let woken = done.iter().any(|completion| completion.token == RingToken::Wake);
-        if woken {
-            self.io.await_event(&self.wake, RingToken::Wake);
-        }
-        if woken || rested {
+        if woken || self.rests {
             for command in self.shared.take() {
                 self.command(command);
             }
@@ -231,9 +187,9 @@ impl<C: Core> Volume<C> {
     }
 
     fn complete(&mut self, completion: RingCompletion) {
-        let RingCompletion { token, result, hold, more } = completion;
+        let RingCompletion { token, result, hold, more, .. } = completion;
         match (token, hold) {
-            (RingToken::Wake | RingToken::ClientGone(_), _) => {}
+            (RingToken::ClientGone(_), _) => {}
             (RingToken::Disk(id), hold) => {
                 if let Hold::Buffer(buf) = hold {
                     self.io.buffers.release(buf);
@@ -557,10 +513,6 @@ impl<C: Core> Volume<C> {
             self.board.urgent = true;
             self.core.handle_tick(now);
         }
-        if self.trim_at <= now {
-            self.trim_at = now.after(TRIM_INTERVAL);
-            self.io.buffers.trim();
-        }
         self.settle();
     }
 
@@ -591,83 +543,4 @@ impl<C: Core> Volume<C> {
             self.hooks.status_changed(Arc::clone(&board.last));
         }
     }
-
-    /// Publishes a status that marks the replica as failed and unhealthy, and logs the reason.
-    fn fail(&mut self, reason: &str) {
-        let text = format!("{reason}; this replica does nothing any more until its node is started again");
-        let status = Arc::new(ReplicaStatus {
-            state: ReplicaState::Failed,
-            health: Health::Unhealthy(text.clone()),
-            serving: false,
-            failure: Some(text.clone()),
-            ..(*self.board.last).clone()
-        });
-        self.shared.publish(Arc::clone(&status));
-        self.hooks.status_changed(status);
-        tracing::error!(volume = self.shared.name(), "{text}");
-    }
-
-    /// After a clean stop, waits up to [`LINGER_TIMEOUT`] until the queued replies and frames are sent.
-    fn linger(&mut self) {
-        let end = Instant::now() + LINGER_TIMEOUT;
-        let mut done = Vec::new();
-        while !(self.clients.is_idle() && self.peers.is_idle()) && Instant::now() < end {
-            if self.io.turn(Some(LINGER_TIMEOUT / 10), &mut done).is_err() {
-                return;
-            }
-            for RingCompletion { token, result, hold, .. } in done.drain(..) {
-                // Errors are ignored, because every socket is closed right afterwards.
-                let _closing = match (token, hold) {
-                    (RingToken::ClientSend(conn), Hold::Message(message)) => {
-                        self.clients.sent(&mut self.io, conn, message, result)
-                    }
-                    (RingToken::PeerSend(session), Hold::Message(message)) => {
-                        self.peers.sent(&mut self.io, session, message, result)
-                    }
-                    _ => Ok(()),
-                };
-            }
-            self.clients.flush(&mut self.io, boot_time());
-            self.peers.flush(&mut self.io);
-        }
-    }
-
-    /// Closes every socket and waits up to [`DRAIN_TIMEOUT`] for the operations in the kernel to complete.
-    fn shut_down(&mut self) {
-        self.shared.close();
-        self.end_snapshots();
-        self.watch.held((0, None));
-        for conn in self.clients.all() {
-            self.clients.close(&mut self.io, conn, CloseReason::Server, "the volume stops");
-        }
-        for session in self.peers.all() {
-            self.peers.close(&mut self.io, session);
-        }
-        self.shared.wake();
-        let end = Instant::now() + DRAIN_TIMEOUT;
-        let mut done = Vec::new();
-        while self.io.in_kernel() > 0 && Instant::now() < end {
-            if self.io.turn(Some(Duration::from_millis(100)), &mut done).is_err() {
-                return;
-            }
-            done.clear();
-        }
-    }
-}
-
-/// Prepares a socket for the ring: blocking mode (the ring waits for the socket, the thread never does) and, for TCP,
-/// `TCP_NODELAY` and keepalive probes.
-fn prepare_socket(socket: &OwnedFd) -> rustix::io::Result<()> {
-    rustix::net::sockopt::socket_type(socket)?;
-    rustix::io::ioctl_fionbio(socket, false)?;
-    // This fails on a Unix socket, which needs no such option.
-    let _unix = rustix::net::sockopt::set_tcp_nodelay(socket, true);
-    rustix::net::sockopt::set_socket_keepalive(socket, true)?;
-    Ok(())
-}
-
-/// The message of a caught panic.
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("(no text)")
 }

@@ -1,4 +1,4 @@
-//! Opens, locks and checks the files of one replica. These calls block, and are made before the volume's thread starts.
+//! Opens, locks and checks the files of one replica. These calls block, and are made before the volume starts.
 //!
 //! The files are locked before they are read [R7]. The lock is an flock on the same open files that io_uring will use,
 //! and the kernel keeps these files open until their last I/O request has completed. So a process that gets the lock

@@ -10,6 +10,7 @@ mod meters;
 mod open;
 mod peers;
 mod permission;
+mod reactors;
 mod tls;
 mod volume;
 
@@ -17,8 +18,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use blkrepl_core::replica::{
@@ -27,6 +29,7 @@ use blkrepl_core::replica::{
 };
 use blkrepl_core::types::*;
 use blkrepl_core::wire::{BaseContent, BufId, PeerMsg, SessionId};
+use blkrepl_storage::VolumeFiles;
 use blkrepl_storage::fixture::{geometry, make, paths};
 use blkrepl_testkit::report;
 
@@ -40,6 +43,10 @@ pub(super) struct Shared {
     /// While this is set, the core queues client requests instead of starting them.
     hold: AtomicBool,
     is_idle: AtomicBool,
+    /// The reactor's thread.
+    thread: OnceLock<ThreadId>,
+    /// How often the reactor has asked for the core's deadline, which it does in each turn of the volume.
+    turns: AtomicUsize,
 }
 
 impl Shared {
@@ -317,6 +324,7 @@ impl Core for TestCore {
     }
 
     fn poll_deadline(&self) -> Option<Nanos> {
+        self.shared.turns.fetch_add(1, Ordering::SeqCst);
         self.deadline
     }
 
@@ -536,11 +544,20 @@ impl Rig {
     }
 
     pub(super) fn with(size: u64, options: ReactorOptions) -> Self {
+        Self::changed(size, options, |_| ())
+    }
+
+    /// Like [`Self::with`], but `change` may replace the files first.
+    pub(super) fn changed(size: u64, options: ReactorOptions, change: impl FnOnce(&mut VolumeFiles)) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let open = make(&dir, size);
+        let mut open = make(&dir, size);
+        change(&mut open.files);
         let (shared, hooks) = (Arc::new(Shared::default()), Hooks::default());
         let for_core = Arc::clone(&shared);
-        let core = move |_now| TestCore::new(geometry(size), for_core);
+        let core = move |_now| {
+            for_core.thread.set(std::thread::current().id()).unwrap();
+            TestCore::new(geometry(size), for_core)
+        };
         let volume = spawn(core, open.files, Box::new(hooks.clone()), options).unwrap();
         Self { dir, volume, shared, hooks }
     }

@@ -15,7 +15,7 @@ fn r27_now_is_read_after_the_completion_was_reaped() {
     let mut client = rig.client();
     client.write(0, &[1; 4096]);
     for n in 0..20 {
-        // Let the volume's thread wait in the kernel. A `now` that it read before this wait would be earlier than
+        // Let the reactor wait in the kernel. A `now` that it read before this wait would be earlier than
         // `sent`.
         std::thread::sleep(Duration::from_millis(5));
         let sent = boot_time();

@@ -29,7 +29,7 @@ const ATTRIBUTE_LEN_MAX: u64 = 4096;
 /// Most bytes that are read of a udev record, or of the mount table.
 const RECORD_LEN_MAX: u64 = 64 << 10;
 /// Most levels of stacked devices that are followed.
-const DEPTH_MAX: u32 = 8;
+pub(super) const DEPTH_MAX: u32 = 8;
 /// Most symbolic links that are followed; the kernel has the same limit.
 const LINKS_MAX: u32 = 40;
 /// Prefixes of persistent udev links. Such a link identifies a device for which the kernel reports no identifier.
@@ -321,6 +321,17 @@ fn add_down_to_disks(dir: &Path, depth: u32, numbers: &mut Vec<u64>) {
     if depth > 0 {
         dirs_below(disk).iter().for_each(|dir| add_down_to_disks(dir, depth - 1, numbers));
     }
+}
+
+/// The numbers of the whole disks that the device with this sysfs directory lies on, below all partitions and mapped
+/// devices.
+pub(super) fn disks_below(dir: &Path, depth: u32) -> Vec<u64> {
+    let disk = whole(dir);
+    let below = if depth > 0 { dirs_below(disk) } else { Vec::new() };
+    if below.is_empty() {
+        return number_in(disk).into_iter().collect();
+    }
+    below.iter().flat_map(|dir| disks_below(dir, depth - 1)).collect()
 }
 
 /// The size of a device and of its whole disk, because another disk may have a partition of the same size.

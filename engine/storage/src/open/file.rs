@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use blkrepl_core::mutation::{Mutation, mutated};
 use rustix::fs::{FileType, FlockOperation, OFlags, major, minor};
 
+use super::device::{DEPTH_MAX, disks_below};
 use super::error::{OpenError, failed};
 use super::{OpenFile, ReplicaFile};
 use crate::content::{self, ALIGN};
@@ -154,6 +155,17 @@ impl OpenFile {
         let sysfs =
             device.map(|found| format!("/sys/dev/block/{}:{}", major(found.st_rdev), minor(found.st_rdev)));
         self.in_memory || self.direct && sysfs.is_some_and(|dir| lacks_cache(Path::new(&dir)))
+    }
+
+    /// Device numbers for what this file hangs with: its file system, or the disks below it if it is a block device.
+    #[must_use]
+    pub fn hangs_with(&self) -> Vec<u64> {
+        let Ok(found) = rustix::fs::fstat(&self.fd) else { return Vec::new() };
+        if !FileType::from_raw_mode(found.st_mode).is_block_device() {
+            return vec![found.st_dev];
+        }
+        let sysfs = format!("/sys/dev/block/{}:{}", major(found.st_rdev), minor(found.st_rdev));
+        std::fs::canonicalize(sysfs).map_or_else(|_| vec![found.st_rdev], |dir| disks_below(&dir, DEPTH_MAX))
     }
 }
 

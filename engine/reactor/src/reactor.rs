@@ -1,0 +1,208 @@
+//! The event loop that several volumes share: one thread, one ring, and one submit-and-wait call in each turn.
+//!
+//! A volume gets a turn only if it has a completion, was woken, or has a timer that is due. So a turn costs nothing for
+//! the volumes that are idle.
+//!
+//! Never does: blocking calls, or looking into a volume's completions.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError};
+use std::time::Duration;
+
+use blkrepl_core::types::Nanos;
+
+use crate::clock::boot_time;
+use crate::error::ReactorError;
+use crate::inbox::Inbox;
+use crate::memory::MemoryPool;
+use crate::ring::{Io, Owner, RingCompletion, RingToken};
+use crate::volume::{Tenant, guarded};
+
+/// Interval between calls of [`MemoryPool::trim`], which unmaps the memory that has been free since the call before.
+const TRIM_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Creates a volume on the reactor's thread.
+pub(super) type Arrival = Box<dyn FnOnce(Io) -> Tenant + Send>;
+
+/// One volume of the reactor.
+struct Seat {
+    tenant: Tenant,
+    /// The volume's completions of this turn.
+    done: Vec<RingCompletion>,
+    is_woken: bool,
+    /// The volume is in [`Reactor::ready`].
+    is_ready: bool,
+    rests: bool,
+    /// The volume's entry in [`Reactor::timers`]. It may be earlier than the volume needs.
+    timer: Option<Nanos>,
+}
+
+/// The state of the event loop.
+pub(super) struct Reactor {
+    /// The volumes, by the number that their completions carry.
+    seats: Vec<Option<Seat>>,
+    /// The number of volumes, and how many of them are not idle.
+    seated: usize,
+    awake: usize,
+    /// The volumes that get a turn before the next wait.
+    ready: Vec<Owner>,
+    timers: BTreeSet<(Nanos, Owner)>,
+    inbox: Arc<Inbox>,
+    event: Rc<OwnedFd>,
+    /// `None` once no volume can arrive any more.
+    arrivals: Option<Receiver<Arrival>>,
+    /// Called for each volume of which nothing is left.
+    left: Box<dyn Fn()>,
+    memory: Rc<RefCell<MemoryPool>>,
+    trim_at: Nanos,
+    io: Io,
+}
+
+impl Reactor {
+    /// The reactor ends once the sender of `arrivals` is dropped, which must happen only when no volume is left.
+    pub(super) fn new(
+        mut io: Io,
+        inbox: Arc<Inbox>,
+        arrivals: Receiver<Arrival>,
+        left: Box<dyn Fn()>,
+    ) -> Result<Self, ReactorError> {
+        let event = Rc::new(inbox.event()?);
+        io.await_event(&event, RingToken::Wake);
+        Ok(Self {
+            seats: Vec::new(),
+            seated: 0,
+            awake: 0,
+            ready: Vec::new(),
+            timers: BTreeSet::new(),
+            inbox,
+            event,
+            arrivals: Some(arrivals),
+            left,
+            memory: io.memory(),
+            trim_at: boot_time(),
+            io,
+        })
+    }
+
+    /// Runs until the last volume has ended. If the ring fails, all volumes fail.
+    pub(super) fn run(mut self) {
+        let reason = match guarded(|| self.turns()) {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => format!("the io_uring ring failed: {error}"),
+            Err(reason) => reason,
+        };
+        self.seats.drain(..).flatten().for_each(|seat| seat.tenant.abandon(&reason));
+    }
+
+    fn turns(&mut self) -> std::io::Result<()> {
+        let (mut done, mut woken) = (Vec::new(), Vec::new());
+        while self.arrivals.is_some() || self.io.in_kernel() > 0 {
+            let quiet = self.serve();
+            // A send that does not complete at once would make the wait miss the next completion. A volume may risk
+            // that for itself, but not for another.
+            let quiet = if self.awake > 1 { 0 } else { quiet };
+            let trim = self.memory.borrow().has_spare().then_some(self.trim_at);
+            let deadline = self.timers.first().map(|(at, _)| *at).into_iter().chain(trim).min();
+            self.io.turn_beyond(quiet, deadline, &mut done)?;
+            for completion in done.drain(..) {
+                if completion.token == RingToken::Wake {
+                    self.wake_up(&mut woken);
+                } else if let Some(seat) = self.make_ready(completion.owner) {
+                    seat.done.push(completion);
+                }
+            }
+            self.expire(boot_time());
+        }
+        Ok(())
+    }
+
+    /// Gives each ready volume its turn. Returns the number of their quiet sends.
+    fn serve(&mut self) -> usize {
+        let mut quiet = 0;
+        for owner in self.ready.drain(..) {
+            let Some(seat) = &mut self.seats[owner] else { continue };
+            seat.is_ready = false;
+            self.awake -= usize::from(!seat.rests);
+            let Some(needs) = seat.tenant.turn(&mut seat.done, std::mem::take(&mut seat.is_woken)) else {
+                seat.timer.map(|at| self.timers.remove(&(at, owner)));
+                self.seats[owner] = None;
+                self.seated -= 1;
+                (self.left)();
+                continue;
+            };
+            seat.rests = needs.rests;
+            self.awake += usize::from(!seat.rests);
+            quiet += needs.quiet;
+            // A timer that is too early stays: most turns move the deadline, and a needless turn is cheaper.
+            if let Some(at) = needs.deadline.filter(|at| seat.timer.is_none_or(|set| *at < set)) {
+                seat.timer.replace(at).map(|set| self.timers.remove(&(set, owner)));
+                self.timers.insert((at, owner));
+            }
+        }
+        quiet
+    }
+
+    fn make_ready(&mut self, owner: Owner) -> Option<&mut Seat> {
+        let seat = self.seats.get_mut(owner)?.as_mut()?;
+        if !std::mem::replace(&mut seat.is_ready, true) {
+            self.ready.push(owner);
+        }
+        Some(seat)
+    }
+
+    /// Takes the new volumes, and the wake-ups from other threads.
+    fn wake_up(&mut self, woken: &mut Vec<Owner>) {
+        while let Some(arrivals) = &self.arrivals {
+            match arrivals.try_recv() {
+                Ok(arrival) => self.seat(arrival),
+                Err(TryRecvError::Empty) => break,
+                Err(TryRecvError::Disconnected) => self.arrivals = None,
+            }
+        }
+        if self.arrivals.is_some() {
+            self.io.await_event(&self.event, RingToken::Wake);
+        }
+        self.inbox.take(woken);
+        for owner in woken.drain(..) {
+            if let Some(seat) = self.make_ready(owner) {
+                seat.is_woken = true;
+            }
+        }
+    }
+
+    fn seat(&mut self, arrival: Arrival) {
+        let io = self.io.share();
+        let owner = io.owner();
+        let Ok(tenant) = guarded(|| arrival(io)) else { return (self.left)() };
+        if self.seats.len() <= owner {
+            self.seats.resize_with(owner + 1, || None);
+        }
+        let (done, is_woken, is_ready, rests, timer) = (Vec::new(), true, false, true, None);
+        self.seats[owner] = Some(Seat { tenant, done, is_woken, is_ready, rests, timer });
+        self.seated += 1;
+        self.make_ready(owner);
+        if self.seated == 2
+            && let Err(error) = self.io.allow_more_workers()
+        {
+            tracing::debug!(%error, "the kernel keeps its limit on io_uring's workers");
+        }
+    }
+
+    /// Makes the volumes ready whose timers are due, and returns unused memory to the system.
+    fn expire(&mut self, now: Nanos) {
+        while let Some(&(at, owner)) = self.timers.first().filter(|(at, _)| *at <= now) {
+            self.timers.remove(&(at, owner));
+            if let Some(seat) = self.make_ready(owner) {
+                seat.timer = None;
+            }
+        }
+        if self.trim_at <= now {
+            self.trim_at = now.after(TRIM_INTERVAL);
+            self.memory.borrow_mut().trim();
+        }
+    }
+}
