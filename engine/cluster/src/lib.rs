@@ -9,6 +9,7 @@
 //! - [`mirrors`]: this site's role in each mirror, and how far a standby has come;
 //! - [`pools`]: the storage of the nodes, and where replicas lie;
 //! - [`security`]: the keys of the nodes and clients that are admitted;
+//! - [`shared_map`]: the map that makes a copy of the state cheap;
 //! - [`codec`]: the envelope of everything on disk and on the wire; [`level`]: the features that all nodes understand.
 //!
 //! All replicated data is defined below `state`, and only `apply` changes it.
@@ -34,6 +35,7 @@ pub mod notify;
 mod refused;
 mod retention;
 pub mod service;
+pub mod shared_map;
 pub mod state;
 mod store_id;
 
@@ -44,6 +46,7 @@ pub use lease::{LeaseGrant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
 pub use refused::Refused;
 pub use retention::Retention;
+pub use shared_map::SharedMap;
 pub use state::schedules::{SCHEDULED_MAX, Schedule, ScheduleOp};
 pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,

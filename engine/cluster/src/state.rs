@@ -8,6 +8,7 @@
 
 mod addrs;
 pub mod backups;
+mod changes;
 pub(crate) mod findings;
 pub(crate) mod history;
 pub mod mirrors;
@@ -31,6 +32,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::level::Level;
 use crate::refused::Refused;
+use crate::shared_map::SharedMap;
 pub use crate::store_id::StoreId;
 use backups::BackupRecord;
 use findings::Findings;
@@ -50,7 +52,9 @@ pub(crate) const FIRST_NODES_MAX: usize = 16;
 /// Maximum number of open invitations for new nodes.
 pub(crate) const INVITATIONS_MAX: usize = 64;
 /// Maximum number of volumes in a cluster.
-pub const VOLUMES_MAX: usize = 64;
+pub const VOLUMES_MAX: usize = 4096;
+/// Maximum number of volumes below [`Level::MANY_VOLUMES`]: earlier releases refuse more.
+pub const FIRST_VOLUMES_MAX: usize = 64;
 /// Longest name of a node or volume, in bytes.
 pub const NAME_LEN_MAX: usize = 64;
 /// Longest name of a client host, in bytes: a node's name or an address.
@@ -432,16 +436,16 @@ pub struct ClusterState {
     #[serde(default, with = "codec::later")]
     pub duties: BTreeMap<NodeId, Duty>,
     /// Volumes.
-    pub volumes: BTreeMap<VolumeId, VolumeRecord>,
+    pub volumes: SharedMap<VolumeId, VolumeRecord>,
     /// For each replica, a lower bound on how often its metadata was written [R29].
-    #[serde(default, with = "codec::later", skip_serializing_if = "BTreeMap::is_empty")]
-    pub written: BTreeMap<VolumeId, BTreeMap<NodeId, Written>>,
+    #[serde(default, with = "codec::later", skip_serializing_if = "SharedMap::is_empty")]
+    pub written: SharedMap<VolumeId, BTreeMap<NodeId, Written>>,
     /// Pools, and the sites of replicas.
     #[serde(default, with = "codec::later", skip_serializing_if = "Pools::is_unused")]
     pub pools: Pools,
     /// The last backup of each volume that is backed up.
-    #[serde(default, with = "codec::later", skip_serializing_if = "BTreeMap::is_empty")]
-    pub backups: BTreeMap<VolumeId, BackupRecord>,
+    #[serde(default, with = "codec::later", skip_serializing_if = "SharedMap::is_empty")]
+    pub backups: SharedMap<VolumeId, BackupRecord>,
     /// Services.
     #[serde(default, with = "codec::later")]
     pub services: Services,
@@ -484,10 +488,10 @@ impl Default for ClusterState {
             retired: BTreeSet::new(),
             invitations: BTreeMap::new(),
             duties: BTreeMap::new(),
-            volumes: BTreeMap::new(),
-            written: BTreeMap::new(),
+            volumes: SharedMap::new(),
+            written: SharedMap::new(),
             pools: Pools::default(),
-            backups: BTreeMap::new(),
+            backups: SharedMap::new(),
             services: Services::default(),
             schedules: Vec::new(),
             mirrors: BTreeMap::new(),
@@ -579,12 +583,15 @@ impl ClusterState {
     /// have that name. `None` if the name itself can be used.
     #[must_use]
     pub fn new_home(&self, name: &str) -> Option<String> {
-        let is_free = |home: &str| self.volumes.values().all(|v| v.file_stem() != home);
-        if is_free(name) {
+        if self.volumes.values().all(|v| v.file_stem() != name) {
             return None;
         }
-        let stem: String = name.chars().take(NAME_LEN_MAX - 3).collect();
-        (2..=VOLUMES_MAX + 1).map(|number| format!("{stem}-{number}")).find(|home| is_free(home))
+        let numbered = |number: usize| {
+            let suffix = format!("-{number}");
+            name.chars().take(NAME_LEN_MAX - suffix.len().max(3)).chain(suffix.chars()).collect::<String>()
+        };
+        let taken: BTreeSet<&str> = self.volumes.values().map(VolumeRecord::file_stem).collect();
+        (2..=VOLUMES_MAX + 1).map(numbered).find(|home| !taken.contains(home.as_str()))
     }
 
     /// The node with this name.
@@ -616,6 +623,12 @@ impl ClusterState {
     #[must_use]
     pub(super) fn nodes_max(&self) -> usize {
         if self.level < Level::REPLACING { FIRST_NODES_MAX } else { NODES_MAX }
+    }
+
+    /// Maximum number of volumes at the cluster's feature level.
+    #[must_use]
+    pub fn volumes_max(&self) -> usize {
+        if self.level < Level::MANY_VOLUMES { FIRST_VOLUMES_MAX } else { VOLUMES_MAX }
     }
 
     /// The limit on remembered results of each node's own requests; proposals of replicas are counted separately.

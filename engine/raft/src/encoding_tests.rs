@@ -14,8 +14,8 @@ use blkrepl_cluster::history;
 use blkrepl_cluster::lease::LeaseGrant;
 use blkrepl_cluster::level::{Level, Speaks};
 use blkrepl_cluster::state::{
-    Attachment, ClusterState, NAME_LEN_MAX, NODES_MAX, NodeAddrs, NodeKind, NodeRecord,
-    PROPOSALS_REMEMBERED_MAX, StoreId, VOLUMES_MAX, VolumeRecord,
+    Attachment, ClusterState, FIRST_VOLUMES_MAX, NAME_LEN_MAX, NODES_MAX, NodeAddrs, NodeKind, NodeRecord,
+    PROPOSALS_REMEMBERED_MAX, StoreId, VolumeRecord,
 };
 use blkrepl_core::types::{
     ClusterId, Durability, Epoch, Geometry, Health, Incarnation, LineageFork, LineageId, LogIndex, Member,
@@ -660,13 +660,13 @@ fn the_largest_state_fits_an_envelope_with_names() {
     }
     let of_nodes = state.requests_remembered() as u64;
     for id in 1..=NODES_MAX as u64 {
-        let of_volumes = VOLUMES_MAX * REPLICAS_MAX / NODES_MAX * PROPOSALS_REMEMBERED_MAX;
+        let of_volumes = FIRST_VOLUMES_MAX * REPLICAS_MAX / NODES_MAX * PROPOSALS_REMEMBERED_MAX;
         let mut recent: VecDeque<_> =
             (0..of_volumes as u64).map(|n| request(id, Some(VolumeId(u128::MAX)), n)).collect();
         recent.extend((0..of_nodes).map(|n| request(id, None, n)));
         state.recent.insert(NodeId(id), recent);
     }
-    for id in (0..VOLUMES_MAX as u128).map(|id| VolumeId(u128::MAX - id)) {
+    for id in (0..FIRST_VOLUMES_MAX as u128).map(|id| VolumeId(u128::MAX - id)) {
         let replicas = vec![volume.replicas[0].clone(); REPLICAS_MAX];
         let history = vec![LineageFork { lineage: LineageId(u128::MAX), fork_epoch: Epoch(u64::MAX) }; 100];
         state.volumes.insert(id, VolumeRecord { id, replicas, history, ..volume.clone() });

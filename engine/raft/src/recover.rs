@@ -198,9 +198,9 @@ fn rewrite(
     machine.last_applied = Some(next);
     state.applied = LogIndex(next.index);
     let volumes = std::mem::take(&mut state.volumes);
-    for ((id, volume), lineage) in volumes.into_iter().zip(lineages) {
+    for ((&id, volume), lineage) in volumes.iter().zip(lineages) {
         let name = volume.name.clone();
-        match recover_volume(volume, me, lineage, state.applied) {
+        match recover_volume(volume.clone(), me, lineage, state.applied) {
             Some((mut volume, recovered)) => {
                 doubt_bitmaps(&mut volume, state.level);
                 state.volumes.insert(id, volume);

@@ -18,7 +18,7 @@ pub(super) fn apply(state: &mut ClusterState, op: BackupOp) -> Result<(), Refuse
                 return Err(Refused(format!("volume {volume} does not exist")));
             }
             let run = BackupRun { place: short_line(&run.place), ..run };
-            let record = state.backups.entry(volume).or_default();
+            let record = state.backups.get_or_insert_with(volume, Default::default);
             record.interval_s = interval_s.or(record.interval_s);
             match failure {
                 Some(why) => record.failed = Some((run, short_line(&why))),

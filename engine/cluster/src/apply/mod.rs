@@ -52,12 +52,17 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     }
     let before = notify::Before::of(state, &command.op);
     let for_history = crate::history::Before::of(state, &command);
+    let earlier = state.clone();
     let applied = match apply_op(state, index, request.node, command.op) {
         Ok(epoch) => Applied::Done { index, epoch },
         Err(reason) => Applied::Refused(reason.0),
     };
     state.forget_gone_schedules();
-    pools::follow(state);
+    let mut touched = state.volumes_changed_since(&earlier);
+    if !state.nodes.keys().eq(earlier.nodes.keys()) {
+        touched.extend(state.pools.placed.keys());
+    }
+    pools::follow(state, &touched);
     backups::follow(state);
     if let Some(before) = before {
         before.compare(state);

@@ -1,6 +1,6 @@
 //! The rules about pools and the sites of replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_core::types::{LogIndex, NodeId, REPLICAS_MAX, VolumeId};
 
@@ -37,7 +37,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, origin: NodeId, o
                     sites: BTreeMap::new(),
                     reserved_by: None,
                 };
-                state.pools.placed.entry(volume).or_insert_with(new).sites.insert(node, site);
+                state.pools.placed.get_or_insert_with(volume, new).sites.insert(node, site);
             }
             if let (Some(away), Some(restore)) = (instead_of, state.pools.restores.get_mut(&volume)) {
                 restore.under_way = Some((away, node));
@@ -151,8 +151,11 @@ fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64
     match seconds {
         None => drop(state.pools.restores.remove(&volume)),
         Some(after_s) if RESTORE_AFTER_S.contains(&after_s) => {
-            state.pools.restores.entry(volume).or_insert(Restore { after_s, under_way: None }).after_s =
-                after_s;
+            state
+                .pools
+                .restores
+                .get_or_insert_with(volume, || Restore { after_s, under_way: None })
+                .after_s = after_s;
         }
         Some(_) => {
             let (min, max) = RESTORE_AFTER_S.into_inner();
@@ -163,35 +166,39 @@ fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64
 }
 
 /// Runs after each command. Turns the sites of replicas that are gone into leftovers, and forgets what concerns nodes
-/// and volumes that are gone.
-pub(super) fn follow(state: &mut ClusterState) {
-    let is_void = |placement: &Placement| {
+/// and volumes that are gone. Looks only at the volumes in `touched`.
+pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>) {
+    for &volume in touched {
         let is_gone = |node: &NodeId| !state.nodes.contains_key(node);
-        placement.reserved_by.is_some_and(|by| is_gone(&by) || placement.sites.keys().any(is_gone))
-    };
-    let void: Vec<VolumeId> =
-        state.pools.placed.iter().filter(|(_, p)| is_void(p)).map(|(id, _)| *id).collect();
-    void.into_iter().for_each(|volume| abandon(state, volume));
-    let ClusterState { pools, volumes, nodes, .. } = state;
-    let has =
-        |volume: &VolumeId, node: NodeId| volumes.get(volume).is_some_and(|v| v.replica(node).is_some());
-    pools.placed.retain(|volume, Placement { home, sites, reserved_by }| {
-        if reserved_by.is_some() && !volumes.contains_key(volume) {
-            return true;
+        let is_void = |placement: &Placement| {
+            placement.reserved_by.is_some_and(|by| is_gone(&by) || placement.sites.keys().any(is_gone))
+        };
+        if state.pools.placed.get(&volume).is_some_and(is_void) {
+            abandon(state, volume);
         }
-        *reserved_by = None;
-        for (node, site) in sites.extract_if(.., |node, _| !has(volume, *node)) {
-            pools.leftovers.push(Leftover { node, volume: *volume, home: home.clone(), site });
+        let (pools, record) = (&mut state.pools, state.volumes.get(&volume));
+        let has = |node: NodeId| record.is_some_and(|v| v.replica(node).is_some());
+        if let Some(Placement { home, sites, reserved_by }) = pools.placed.get_mut(&volume)
+            && (reserved_by.is_none() || record.is_some())
+        {
+            *reserved_by = None;
+            for (node, site) in sites.extract_if(.., |node, _| !has(*node)) {
+                pools.leftovers.push(Leftover { node, volume, home: home.clone(), site });
+            }
+            if sites.is_empty() {
+                pools.placed.remove(&volume);
+            }
         }
-        !sites.is_empty()
-    });
+        if record.is_none() {
+            pools.restores.remove(&volume);
+        } else if let Some(restore) = pools.restores.get_mut(&volume) {
+            restore.under_way = restore.under_way.filter(|(away, new)| has(*away) && has(*new));
+        }
+    }
+    let ClusterState { pools, nodes, .. } = state;
     pools.leftovers.retain(|left| nodes.contains_key(&left.node));
     pools.leftovers.truncate(LEFTOVERS_MAX);
     pools.by_node.retain(|node, _| nodes.contains_key(node));
-    pools.restores.retain(|volume, restore| {
-        restore.under_way = restore.under_way.filter(|(away, new)| has(volume, *away) && has(volume, *new));
-        volumes.contains_key(volume)
-    });
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use blkrepl_core::types::{Epoch, Geometry, LineageId, NodeId, REPLICAS_MAX, Volu
 use crate::command::{Applied, ClusterOp};
 use crate::fixture::{Cluster, VOL, member, record};
 use crate::level::Level;
-use crate::state::{ADDR_LEN_MAX, NodeKind, VOLUMES_MAX, VolumeRecord};
+use crate::state::{ADDR_LEN_MAX, FIRST_VOLUMES_MAX, NodeKind, VolumeRecord};
 
 fn says(c: &mut Cluster, op: ClusterOp, text: &str) {
     let why = c.refused(op);
@@ -124,7 +124,7 @@ fn r2_volumes_and_replicas_have_bounds_and_registered_nodes() {
     c.must(ClusterOp::RemoveReplica { volume: volume_id, expected_epoch: c.epoch(), node: last });
     let op = add(&c, 12);
     says(&mut c, op, "none is reused");
-    for id in 0..VOLUMES_MAX as u128 - 1 {
+    for id in 0..FIRST_VOLUMES_MAX as u128 - 1 {
         c.must(volume(100 + id, &format!("v{id}"), &[1]));
     }
     says(&mut c, volume(8, "more", &[1]), "maximum of 64 volumes");

@@ -402,7 +402,7 @@ fn report(
         // The run has closed its NBD connections, so end its attachments here. Otherwise, after a change of primary,
         // the new primary would wait a minute for those connections to return.
         for volume in attached_to(state, name, by.node) {
-            state.volumes.entry(volume).and_modify(|volume| volume.attached = None);
+            state.volumes.get_mut(&volume).into_iter().for_each(|volume| volume.attached = None);
         }
     }
     if matches!(progress, Progress::Stopped | Progress::Unstarted) && !is_incoming {
@@ -426,7 +426,7 @@ fn finish(state: &mut ClusterState, name: &str, id: LogIndex, ended: Option<u64>
     let reason = run.ending.unwrap_or_default();
     service.remember(PastRun { node, started: run.started, ended, reason, forced: false });
     for volume in std::mem::take(&mut service.shared) {
-        state.volumes.entry(volume).and_modify(|volume| volume.shared = false);
+        state.volumes.get_mut(&volume).into_iter().for_each(|volume| volume.shared = false);
     }
     Ok(())
 }

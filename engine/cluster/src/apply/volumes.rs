@@ -11,7 +11,7 @@ use super::nodes::check_name;
 use crate::command::{ClusterOp, NOT_YET, Prepared};
 use crate::level::Level;
 use crate::refused::Refused;
-use crate::state::{ClusterState, NodeKind, Tenure, VOLUMES_MAX, VolumeRecord, check_settings};
+use crate::state::{ClusterState, NodeKind, Tenure, VolumeRecord, check_settings};
 
 /// Maximum length of `continued_from`: the earlier incarnations of a member that was promoted after restarts.
 const CONTINUED_MAX: usize = 16;
@@ -158,8 +158,8 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
     if let Some(other) = state.volumes.values().find(|v| v.file_stem() == home) {
         return Err(Refused::overtaken(format!("the files of volume {} have the name {home}", other.name)));
     }
-    if state.volumes.len() >= VOLUMES_MAX {
-        return Err(Refused(format!("the cluster has its maximum of {VOLUMES_MAX} volumes")));
+    if state.volumes.len() >= state.volumes_max() {
+        return Err(Refused(format!("the cluster has its maximum of {} volumes", state.volumes_max())));
     }
     check_settings(&new.settings)?;
     let g = new.geometry;

@@ -1,6 +1,6 @@
 //! Records how often each replica's metadata was written, so that a rollback of the replica's disk is detected [R29].
 
-use blkrepl_core::types::{Member, VolumeId, Written};
+use blkrepl_core::types::{Member, NodeId, VolumeId, Written};
 
 use super::Effect;
 use super::volumes::check_newest;
@@ -11,19 +11,23 @@ pub(super) fn note(state: &mut ClusterState, by: Member, replicas: Vec<(VolumeId
     let ClusterState { written, volumes, .. } = state;
     for (volume, new) in replicas {
         // Keep the higher value, because reports may arrive out of order.
-        let known = written.entry(volume).or_default().entry(by.node).or_insert(new);
+        let counts = written.get_or_insert_with(volume, Default::default);
+        let known = counts.entry(by.node).or_insert(new);
         *known = new.max(*known);
     }
-    written.retain(|id, counts| {
-        counts.retain(|node, _| volumes.get(id).is_some_and(|volume| volume.replica(*node).is_some()));
-        !counts.is_empty()
-    });
+    let is_replica =
+        |id: &VolumeId, node: &NodeId| volumes.get(id).is_some_and(|v| v.replica(*node).is_some());
+    let stale = written.iter().filter(|(id, counts)| !counts.keys().all(|node| is_replica(id, node)));
+    for id in stale.map(|(id, _)| *id).collect::<Vec<_>>() {
+        written.get_or_insert_with(id, Default::default).retain(|node, _| is_replica(&id, node));
+    }
+    written.retain(|_, counts| !counts.is_empty());
     Ok(None)
 }
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_core::types::{Epoch, NodeId};
+    use blkrepl_core::types::Epoch;
 
     use super::*;
     use crate::command::ClusterOp;

@@ -9,6 +9,7 @@ use crate::command::{ClusterOp, Command};
 use crate::level::Level;
 use crate::notify::{change_of_volume, store_dropped};
 use crate::service::{Failures, Run, Service};
+use crate::shared_map::SharedMap;
 use crate::state::findings::{FindingKind, OpenFinding, Severity, Subject};
 use crate::state::mirrors::Role;
 use crate::state::{ClusterState, Duty, NodeRecord, VolumeRecord};
@@ -34,7 +35,7 @@ pub(crate) struct Before {
     level: Level,
     nodes: BTreeMap<NodeId, NodeRecord>,
     duties: BTreeMap<NodeId, Duty>,
-    volumes: BTreeMap<VolumeId, VolumeRecord>,
+    volumes: SharedMap<VolumeId, VolumeRecord>,
     services: BTreeMap<String, ServiceBefore>,
     mirrors: BTreeMap<String, Role>,
     findings: Vec<OpenFinding>,

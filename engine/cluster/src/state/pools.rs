@@ -8,6 +8,7 @@ use blkrepl_core::types::{Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::refused::Refused;
+use crate::shared_map::SharedMap;
 
 /// Maximum number of pools of one node.
 pub const POOLS_MAX: usize = 8;
@@ -180,14 +181,14 @@ pub struct Pools {
     /// The pools of each node, by name.
     pub by_node: BTreeMap<NodeId, BTreeMap<String, Backing>>,
     /// The volumes that have a replica with a site.
-    pub placed: BTreeMap<VolumeId, Placement>,
+    pub placed: SharedMap<VolumeId, Placement>,
     /// What nodes still have to clear.
     pub leftovers: Vec<Leftover>,
     /// The latest creations that were given up, at most [`RESERVATIONS_MAX`]. These volumes can no longer be created,
     /// because their storage may be gone.
     pub abandoned: VecDeque<VolumeId>,
     /// The volumes whose copies are restored automatically.
-    pub restores: BTreeMap<VolumeId, Restore>,
+    pub restores: SharedMap<VolumeId, Restore>,
 }
 
 impl Pools {
@@ -224,14 +225,10 @@ impl Pools {
     pub fn keep_only(&mut self, node: NodeId, exist: impl Fn(&VolumeId) -> bool) {
         self.by_node.retain(|of, _| *of == node);
         self.leftovers.retain(|left| left.node == node);
-        self.placed.retain(|volume, placement| {
-            placement.sites.retain(|of, _| *of == node);
-            exist(volume) && !placement.sites.is_empty()
-        });
-        self.restores.retain(|volume, restore| {
-            restore.under_way = None;
-            exist(volume)
-        });
+        self.placed.values_mut().for_each(|placement| placement.sites.retain(|of, _| *of == node));
+        self.placed.retain(|volume, placement| exist(volume) && !placement.sites.is_empty());
+        self.restores.values_mut().for_each(|restore| restore.under_way = None);
+        self.restores.retain(|volume, _| exist(volume));
     }
 
     /// Checks a state that arrives from outside.

@@ -5,7 +5,10 @@ use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
 use crate::refused::Refused;
-use crate::state::{ADDR_LEN_MAX, NAME_LEN_MAX, VOLUMES_MAX};
+use crate::state::{ADDR_LEN_MAX, NAME_LEN_MAX};
+
+/// Maximum number of volumes of one mirror.
+const MIRRORED_MAX: usize = 64;
 
 /// The longest time between two passes, and the longest promised age, in seconds.
 const SECONDS_MAX: u64 = 366 * 24 * 3600;
@@ -246,8 +249,10 @@ impl Mirror {
         self.settings.check()?;
         self.far.check()?;
         let lineages = self.position.iter().flat_map(|at| [&at.source_lineages, &at.standby_lineages]);
-        if self.volumes.is_empty() || lineages.map(Vec::len).any(|count| count > VOLUMES_MAX) {
-            return Err(Refused(format!("a mirror has 1 to {VOLUMES_MAX} volumes")));
+        if self.volumes.is_empty()
+            || lineages.map(Vec::len).chain([self.volumes.len()]).any(|count| count > MIRRORED_MAX)
+        {
+            return Err(Refused(format!("a mirror has 1 to {MIRRORED_MAX} volumes")));
         }
         Ok(())
     }
