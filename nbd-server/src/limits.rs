@@ -16,9 +16,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::export::ClientOrigin;
 
 /// The default limit on all NBD connections of a node.
-pub const CONNECTIONS_MAX: usize = 4096;
-/// The default limit on the NBD connections of one client host. It equals a volume's limit on connections.
-pub const CONNECTIONS_PER_CLIENT_MAX: usize = 1024;
+pub const CONNECTIONS_MAX: usize = 16384;
+/// The default limit on the NBD connections of one client host. It is enough to map the most volumes that a cluster
+/// has.
+pub const CONNECTIONS_PER_CLIENT_MAX: usize = 4096;
 
 /// The machine that a client runs on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

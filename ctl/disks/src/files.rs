@@ -17,6 +17,7 @@ mod remove;
 
 pub use crate::error::FilesError;
 pub use crate::paths::is_block_device;
+pub use crate::place::write_count::WriteCount;
 pub use crate::place::{Place, given};
 pub use check::{check_absent, check_own, check_present, foreign_content};
 pub use new_volume::{NewVolume, create_first, remove_first};

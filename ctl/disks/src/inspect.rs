@@ -19,10 +19,10 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::error::FilesError;
-use crate::paths::is_block_device;
 pub use crate::paths::is_same;
-pub use crate::place::Neighbour;
+use crate::paths::{Sought, is_block_device};
 use crate::place::store::is_store;
+pub use crate::place::{Neighbour, Neighbours};
 use crate::place::{Place, given};
 use crate::signature::signatures;
 use crate::{drbd, file_users};
@@ -53,12 +53,12 @@ pub struct Inspection {
 }
 
 /// Names and files of other volumes, as `blkrepl-storage` asks for them.
-pub fn places(neighbours: &[Neighbour]) -> Vec<(String, VolumePaths)> {
-    neighbours.iter().map(|n| (n.name.clone(), n.place.paths().clone())).collect()
+pub fn places(neighbours: &Neighbours) -> Vec<(String, VolumePaths)> {
+    neighbours.all().iter().map(|n| (n.name.clone(), n.place.paths().clone())).collect()
 }
 
 /// Inspects a place. `others`: how many other replicas the volume has. This call blocks.
-pub fn examine(place: &Place, geometry: &Geometry, others: usize, neighbours: &[Neighbour]) -> Inspection {
+pub fn examine(place: &Place, geometry: &Geometry, others: usize, neighbours: &Neighbours) -> Inspection {
     examine_with(place, geometry, others, neighbours, |findings| {
         look_at_data(&place.paths().data, geometry, findings)
     })
@@ -69,7 +69,7 @@ pub(crate) fn examine_with(
     place: &Place,
     geometry: &Geometry,
     others: usize,
-    neighbours: &[Neighbour],
+    neighbours: &Neighbours,
     look_at_data: impl FnOnce(&mut Inspection) -> Result<(), FilesError>,
 ) -> Inspection {
     let mut findings = Inspection::default();
@@ -125,7 +125,7 @@ fn table_ids(path: &Path) -> io::Result<String> {
 ///
 /// # Errors
 /// The message names the volume, and says what to do.
-pub fn check_free(place: &Place, neighbours: &[Neighbour]) -> Result<(), FilesError> {
+pub fn check_free(place: &Place, neighbours: &Neighbours) -> Result<(), FilesError> {
     place.check_section(neighbours)?;
     let paths = place.paths();
     let belongs = |path: &Path, name: &str| {
@@ -135,16 +135,23 @@ pub fn check_free(place: &Place, neighbours: &[Neighbour]) -> Result<(), FilesEr
         )))
     };
     // First identify the disk by the other volumes' metadata, which works even if the disk's path has changed.
-    if let Some(name) = blkrepl_storage::volume_on(&paths.data, &places(neighbours)) {
+    if is_block_device(&paths.data)
+        && let Some(name) = blkrepl_storage::volume_on(&paths.data, &places(neighbours))
+    {
         return belongs(&paths.data, &name);
     }
-    for Neighbour { name, place } in neighbours {
-        let theirs = place.paths();
-        let store = place.store_path();
-        for (mine, its) in [(&paths.data, &theirs.data), (&paths.meta, &theirs.meta), (&paths.data, &store)] {
-            if is_same(mine, its) {
-                return belongs(mine, name);
-            }
+    let (data, meta) = (Sought::new(&paths.data), Sought::new(&paths.meta));
+    // The usual path of a store ends in `.store`, and takes a system call to work out.
+    let may_be_store = data.exists() || paths.data.extension().is_some_and(|ending| ending == "store");
+    for other in neighbours.all() {
+        let Neighbour { name, place } = &*other;
+        if data.is(&place.paths.data)
+            || ((may_be_store || place.store.is_some()) && data.is(&place.store_path()))
+        {
+            return belongs(&paths.data, name);
+        }
+        if meta.is(&place.paths.meta) {
+            return belongs(&paths.meta, name);
         }
     }
     Ok(())
@@ -357,6 +364,24 @@ mod tests {
         let me = Member { node: NodeId(1), incarnation: Incarnation { boot: 1, nonce: 1 } };
         create_first(&Place::of(&config, "vol0", new.id), &new, ClusterId(5), me, 0).unwrap();
         assert!(volume_on(&config, &disk).is_err(), "the metadata knows better: it is of a file");
+    }
+
+    #[test]
+    fn a_neighbours_path_is_taken_whether_or_not_its_file_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = "id = 1\nname = \"n1\"\nkind = \"data\"\n";
+        let at = "control = \"127.0.0.1:1\"\npeer = \"127.0.0.1:2\"\n";
+        let text = format!("[node]\n{own}[listen]\n{at}[[cluster]]\n{own}{at}");
+        let config = config::parse(&dir.path().join("node.toml"), &text).unwrap();
+        let db = Neighbours::from(Neighbour { name: "db".into(), place: Place::at(&config, "db", None) });
+        let is_free =
+            |data| check_free(&Place::at(&config, "wal", Some(&dir.path().join(data))), &db).is_ok();
+        std::os::unix::fs::symlink("db.store", dir.path().join("link")).unwrap();
+        assert_eq!(["db.data", "db.store", "wal.data", "link"].map(is_free), [false, false, true, true]);
+        for file in ["db.data", "db.store", "wal.data"] {
+            File::create(dir.path().join(file)).unwrap();
+        }
+        assert_eq!(["db.data", "db.store", "wal.data", "link"].map(is_free), [false, false, true, false]);
     }
 
     #[test]

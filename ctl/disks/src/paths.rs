@@ -11,9 +11,28 @@ pub fn is_block_device(path: &Path) -> bool {
 
 /// Whether two paths lead to the same file or device. If one of them does not exist, the paths themselves are compared.
 pub fn is_same(a: &Path, b: &Path) -> bool {
-    match (fs::metadata(a), fs::metadata(b)) {
-        (Ok(a), Ok(b)) => is_same_object(&a, &b),
-        _ => a == b,
+    Sought::new(a).is(b)
+}
+
+/// A path that is compared with many others. If it does not exist, a comparison needs no system call.
+pub(crate) struct Sought<'a> {
+    path: &'a Path,
+    found: Option<Metadata>,
+}
+
+impl<'a> Sought<'a> {
+    pub(crate) fn new(path: &'a Path) -> Self {
+        Self { path, found: fs::metadata(path).ok() }
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        self.found.is_some()
+    }
+
+    /// As [`is_same`].
+    pub(crate) fn is(&self, other: &Path) -> bool {
+        let same = |found| Some(is_same_object(found, &fs::metadata(other).ok()?));
+        self.found.as_ref().and_then(same).unwrap_or_else(|| self.path == other)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Where the files of a replica lie, and the node's own small records about them.
 
 pub mod given;
+mod neighbours;
 pub(crate) mod store;
 pub(crate) mod write_count;
 
@@ -12,19 +13,11 @@ use blkrepl_host::config::NodeConfig;
 use blkrepl_storage::VolumePaths;
 
 use self::given::PlaceFile;
+pub use self::neighbours::{Neighbour, Neighbours};
 use self::write_count::WriteCountFile;
 use crate::drbd;
 use crate::error::FilesError;
 use crate::paths::is_same;
-
-/// Another volume with a replica on this node, and its place.
-#[derive(Debug)]
-pub struct Neighbour {
-    /// The volume's name.
-    pub name: String,
-    /// Where its replica is.
-    pub place: Place,
-}
 
 /// Where the files of one replica are.
 #[derive(Clone, Debug)]
@@ -130,10 +123,10 @@ impl Place {
     ///
     /// # Errors
     /// A message that says how to correct node.toml.
-    pub(crate) fn check_section(&self, neighbours: &[Neighbour]) -> Result<(), FilesError> {
+    pub(crate) fn check_section(&self, neighbours: &Neighbours) -> Result<(), FilesError> {
         let Self { name, home, .. } = self;
         // The section may belong to another volume, which was created under this name and then renamed.
-        let is_anothers = || neighbours.iter().any(|other| other.place.home == *name);
+        let is_anothers = || neighbours.all().iter().any(|other| other.place.home == *name);
         if !self.is_misnamed || self.paths.data.symlink_metadata().is_ok() || is_anothers() {
             return Ok(());
         }
@@ -189,13 +182,13 @@ mod tests {
         let place = |home: &str, name: &str| Place::of(&config, home, VolumeId(7)).called(&config, name);
         let data = dir.path().join("db.data");
         assert_eq!(place("db", "shop").paths().data, data);
-        let why = place("db", "shop").check_section(&[]).unwrap_err();
+        let why = place("db", "shop").check_section(&Neighbours::default()).unwrap_err();
         assert!(why.to_string().contains("[volume.shop] of node.toml to [volume.db]"), "{why}");
-        place("db", "db").check_section(&[]).unwrap();
-        place("shop", "db").check_section(&[]).expect("it was created with that name");
+        place("db", "db").check_section(&Neighbours::default()).unwrap();
+        place("shop", "db").check_section(&Neighbours::default()).expect("it was created with that name");
         let other = Neighbour { name: "db".into(), place: place("shop", "db") };
-        place("db", "shop").check_section(&[other]).expect("the section is the other's");
+        place("db", "shop").check_section(&other.into()).expect("the section is the other's");
         File::create(data).unwrap();
-        place("db", "shop").check_section(&[]).expect("it is not needed");
+        place("db", "shop").check_section(&Neighbours::default()).expect("it is not needed");
     }
 }

@@ -19,9 +19,9 @@ use blkrepl_storage::{STORE_HEADER_LEN, StoreSite, content, durable};
 use serde::{Deserialize, Serialize};
 
 use crate::error::FilesError;
-use crate::paths::{is_block_device, is_same};
+use crate::paths::{Sought, is_block_device, is_same};
 use crate::place::store::is_store;
-use crate::place::{Neighbour, Place};
+use crate::place::{Neighbours, Place};
 use crate::pool::SitedReplica;
 use crate::{files, inspect};
 
@@ -84,12 +84,12 @@ pub struct StoreLocation {
     place: Place,
     /// The replica, if it and its store are in a pool.
     pooled: Option<SitedReplica>,
-    neighbours: Vec<Neighbour>,
+    neighbours: Neighbours,
 }
 
 impl StoreLocation {
     /// The store of the replica at `place`. `sited`: the replica's site, if a command has placed it.
-    pub fn new(place: Place, sited: Option<SitedReplica>, neighbours: Vec<Neighbour>) -> Self {
+    pub fn new(place: Place, sited: Option<SitedReplica>, neighbours: Neighbours) -> Self {
         let is_there = |sited: &SitedReplica| is_same(&sited.path(), &place.paths.data);
         let pooled = sited.filter(|sited| sited.site.pool().is_some() && place.store.is_none());
         Self { pooled: pooled.filter(is_there), place, neighbours }
@@ -134,7 +134,8 @@ impl StoreLocation {
     /// The bytes that the data files on the file system of `dir` have not written yet.
     fn promised(&self, dir: &Path) -> u64 {
         let device = fs::metadata(dir).ok().map(|found| found.dev());
-        let places = self.neighbours.iter().map(|other| &other.place).chain([&self.place]);
+        let neighbours = self.neighbours.all();
+        let places = neighbours.iter().map(|other| &other.place).chain([&self.place]);
         let files = places.filter_map(|place| fs::metadata(&place.paths.data).ok());
         let here = files.filter(|found| found.is_file() && Some(found.dev()) == device);
         here.map(|found| found.len().saturating_sub(allocated(&found))).fold(0, u64::saturating_add)
@@ -153,10 +154,12 @@ impl StoreLocation {
         if self.place.has_store_at(&path) {
             return Ok(());
         }
-        let has = |place: &Place| is_same(&path, &place.paths.data) || is_same(&path, &place.paths.meta);
-        let uses =
-            |place: &&Place| has(place) || is_same(&path, &place.store_path()) || place.has_store_at(&path);
-        let user = self.neighbours.iter().map(|other| &other.place).find(uses);
+        let (sought, neighbours) = (Sought::new(&path), self.neighbours.all());
+        let has = |place: &Place| sought.is(&place.paths.data) || sought.is(&place.paths.meta);
+        let uses = |place: &&Place| {
+            has(place) || sought.is(&place.store_path()) || (sought.exists() && place.has_store_at(&path))
+        };
+        let user = neighbours.iter().map(|other| &other.place).find(uses);
         if let Some(Place { name, .. }) = user.or(Some(&self.place).filter(|place| has(place))) {
             let path = path.display();
             return Err(FilesError::Unfit(format!("{path} belongs to volume {name}; {other_place}")));
@@ -256,7 +259,7 @@ mod tests {
             let sited = site.map(|site| SitedReplica { volume, node: NodeId(1), home: "db".into(), site });
             let used = sited.as_ref().filter(|sited| sited.overruled_by(&config).is_none());
             let place = used.map_or_else(|| Place::of(&config, "db", volume), |sited| sited.place(&config));
-            StoreLocation::new(place, sited, Vec::new()).path().display().to_string()
+            StoreLocation::new(place, sited, Neighbours::default()).path().display().to_string()
         };
         let pool = |backing| Some(Site::Pool { name: "fast".into(), backing });
         let lvm = || pool(Backing::Lvm { group: "vg0".into(), thin: None });
@@ -274,7 +277,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), "[volume.db]\nstore = 'named'\n[volume.wal]\nstore = 'db.data'");
         let place = |home: &str| Place::of(&config, home, VolumeId(7));
-        let (store, named) = (StoreLocation::new(place("db"), None, Vec::new()), dir.path().join("named"));
+        let (store, named) =
+            (StoreLocation::new(place("db"), None, Neighbours::default()), dir.path().join("named"));
         store.provide(MIB).unwrap();
         fs::write(&named, "precious").unwrap();
         assert!(store.provide(MIB).unwrap_err().to_string().contains("may hold data"));
@@ -284,7 +288,7 @@ mod tests {
         store.provide(MIB).expect("it is blank");
         store.remove().unwrap();
         assert!(!named.exists());
-        let neighbours = vec![Neighbour { name: "db".into(), place: place("db") }];
+        let neighbours = crate::place::Neighbour { name: "db".into(), place: place("db") }.into();
         let why = StoreLocation::new(place("wal"), None, neighbours).check_free().unwrap_err();
         assert!(why.to_string().contains("belongs to volume db"), "{why}");
     }

@@ -3,7 +3,7 @@
 //! Order at the start: lock the directory (a second daemon is locked out), bind every socket (a port in
 //! use is found before anything has happened), start the control plane (this run gets its incarnation),
 //! follow cluster state. At the stop: services handed over, no new clients, every volume flushed and marked clean,
-//! then the control plane. Threads: one for tokio, one for the control plane's store, one per volume, and those of
+//! then the control plane. Threads: one for tokio, one for the control plane's store, the reactors, and those of
 //! tokio's pool while files are opened or made.
 
 use std::convert::Infallible;
@@ -23,7 +23,6 @@ use blkrepl_host::memory;
 use blkrepl_host::node_dir::{DirLock, PID_FILE};
 use blkrepl_nbd::{ListenAddr, Misbehaviour, Server, ServerOptions};
 use blkrepl_raft::{Control, ControlError, ControlOptions, Founder};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -34,7 +33,6 @@ use crate::cluster::Cluster;
 use crate::events::{EventLog, NewEvent};
 use crate::exports::attachments::{self, Attachments};
 use crate::exports::{NodeExports, client_host};
-use crate::listener::DESCRIPTORS_KEPT;
 use crate::listener::activation::{self, Passed};
 use crate::listener::bind::Binding;
 use crate::monitor::metrics::Metrics;
@@ -52,10 +50,10 @@ use crate::peers::tls::control::Secured;
 use crate::peers::tls::{self, Trust, enrol};
 use crate::sentry::Sentry;
 use crate::volumes::{Volumes, is_full};
-use crate::{admin, services};
+use crate::{admin, descriptors, services};
 
-/// How long volumes get for a clean stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most threads for blocking work. Few of them exist, unless a disk hangs and keeps one for each of its replicas.
+const BLOCKING_THREADS_MAX: usize = 256;
 
 /// Runs a node until SIGTERM or SIGINT; SIGHUP reloads its config. `passed`: the NBD listening sockets from socket
 /// activation, if any.
@@ -66,12 +64,13 @@ pub fn run(config: LiveConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     levels::configure(config.log_levels.as_deref());
     let lock = DirLock::take(&config.dir, PID_FILE, "daemon")?;
     end_with_any_panic();
+    descriptors::raise_limit();
     // Lock the memory and set the I/O flusher flag, so that this process does not wait for I/O to a volume that is
     // mapped on this machine. That could deadlock: such I/O proceeds only while a quorum of nodes keeps running.
     memory::hold_for_block_io();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .max_blocking_threads(16)
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
         .build()
         .context("cannot start the runtime")?;
     let result = runtime.block_on(daemon(Arc::new(config), passed));
@@ -171,7 +170,7 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
         services::hand_over(cluster).await;
         attachments::end_left(attachments).await;
     }
-    let late = volumes.stop(STOP_TIMEOUT).await;
+    let stopped = volumes.stop().await;
     if let Some(nbd) = sockets.nbd {
         nbd.stop().await;
     }
@@ -190,14 +189,7 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
     if let Some(reason) = failure {
         anyhow::bail!("the control plane of {} cannot go on: {reason}", config.name);
     }
-    if !late.is_empty() {
-        anyhow::bail!(
-            "{} did not stop within {} s and was left; nothing acknowledged is lost, its next start takes \
-            longer",
-            late.join(", "),
-            STOP_TIMEOUT.as_secs()
-        );
-    }
+    stopped?;
     // The volumes are closed, and their roles were handed over where that was possible.
     sentry.dismiss();
     Ok(())
@@ -284,6 +276,7 @@ fn start_tasks(
     tasks.spawn(scheduler::follow(Arc::clone(operations)));
     tasks.spawn(restore::follow(Arc::clone(operations)));
     tasks.spawn(Arc::clone(volumes).note_writes());
+    tasks.spawn(Arc::clone(volumes).record_writes());
     tasks.spawn(attachments::sweep(Arc::clone(attachments)));
     tasks.spawn(lease::watch(Arc::clone(cluster), Arc::clone(events)));
     tasks.spawn(slow_disk::watch(Arc::clone(cluster), Arc::clone(events)));
@@ -312,11 +305,14 @@ fn start_tasks(
 
 /// Gives each change of the cluster state or the lease to the replicas, and then to the attachments.
 async fn follow(cluster: Arc<Cluster>, volumes: Arc<Volumes>, attachments: Arc<Attachments>) {
-    let changed = |state: &ClusterState, lease: &LeaseSnapshot| {
-        volumes.follow(state, lease);
-        attachments.follow(state);
+    let mut before = Arc::new(ClusterState::default());
+    let act = |state: &Arc<ClusterState>, lease: &LeaseSnapshot| {
+        let changed = state.volumes_changed_since(&before);
+        before = Arc::clone(state);
+        volumes.follow(state, &changed, lease);
+        attachments.follow_all(state, &changed);
     };
-    cluster.at_each_change(changed).await;
+    cluster.at_each_change(act).await;
 }
 
 /// Gives the NBD server its limits after each reload.
@@ -381,7 +377,7 @@ impl Sockets {
         };
         listen.extend(tcp.map(|tcp| ListenAddr::Tcp(tcp.own)));
         let options = ServerOptions {
-            descriptor_max: descriptors_for_clients(),
+            descriptor_max: descriptors::highest_for_clients(),
             connections: config.nbd.connections,
             negotiation_timeout: config.nbd.handshake_timeout,
             ..ServerOptions::default()
@@ -404,20 +400,6 @@ impl Sockets {
         let nbd = Server::start_on(sockets, &listen, exports, options).await?;
         Ok(Self { peers, nbd: Some(nbd), own_nbd, http, admin })
     }
-}
-
-/// Raises the soft limit of open files to the hard limit, and returns the highest descriptor number that a client's
-/// connection may have. The remaining descriptors are reserved for files, peers, the control plane and operators, so
-/// that clients cannot cut a node off from its cluster.
-fn descriptors_for_clients() -> i32 {
-    let mut limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => limit = raised,
-        Err(error) => tracing::debug!("the limit of open files stays at {:?}: {error}", limit.current),
-    }
-    let Some(most) = limit.current.and_then(|most| i32::try_from(most).ok()) else { return i32::MAX };
-    most - DESCRIPTORS_KEPT.min(most / 2)
 }
 
 fn control_options(config: &NodeConfig, listen: SocketAddr, os_boot: u128) -> ControlOptions {

@@ -95,7 +95,10 @@ impl EventLog {
     /// Up to [`EVENTS_BATCH_MAX`] events with a sequence number above `after`, oldest first.
     pub(crate) fn after(&self, after: u64) -> Vec<EventRecord> {
         let ring = self.ring.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        ring.iter().filter(|e| e.seq > after).take(EVENTS_BATCH_MAX).cloned().collect()
+        ring.range(ring.partition_point(|event| event.seq <= after)..)
+            .take(EVENTS_BATCH_MAX)
+            .cloned()
+            .collect()
     }
 
     /// A receiver of the newest event's sequence number, which changes whenever an event is recorded.

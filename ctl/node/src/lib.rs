@@ -17,20 +17,24 @@
 //! access      the rights of this machine's users, and what is hidden from those who are no operators
 //! listener    accepts connections; socket activation
 //! events      the ring of events
+//! descriptors shares the limit of open files between replicas and clients
+//! crowd       runs the same job for many volumes
 //! ```
 //!
 //! The modules form layers, called floors. Each module uses only the modules that come after it in this chain, which
 //! fills two lines:
 //!
 //! daemon -> setup -> admin -> monitor -> sentry -> services -> operations -> notify -> exports -> volumes -> peers
-//! cluster -> paths -> access -> listener -> events
+//! cluster -> paths -> access -> listener -> events, descriptors, crowd
 
 #![forbid(unsafe_code)]
 
 mod access;
 mod admin;
 mod cluster;
+mod crowd;
 mod daemon;
+mod descriptors;
 mod events;
 mod exports;
 mod listener;

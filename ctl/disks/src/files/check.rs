@@ -7,7 +7,7 @@ use blkrepl_core::types::VolumeId;
 use crate::error::FilesError;
 use crate::inspect;
 use crate::paths::is_block_device;
-use crate::place::{Neighbour, Place};
+use crate::place::{Neighbours, Place};
 
 /// Fails if a file exists at the path of the data or of the metadata. A block device there is accepted.
 ///
@@ -36,7 +36,7 @@ pub fn check_present(place: &Place) -> Result<(), FilesError> {
 ///
 /// # Errors
 /// [`FilesError::Unfit`].
-pub fn check_own(place: &Place, volume: VolumeId, neighbours: &[Neighbour]) -> Result<(), FilesError> {
+pub fn check_own(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result<(), FilesError> {
     inspect::check_free(place, neighbours)?;
     let data = &place.paths.data;
     // Without metadata the disk's identity is unknown. A regular file's path, unlike a device's, does not lead to

@@ -3,7 +3,6 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use blkrepl_core::meta::Superblock;
@@ -22,8 +21,8 @@ use crate::drbd;
 use crate::error::FilesError;
 use crate::inspect;
 use crate::paths::is_block_device;
-use crate::place::write_count::{HooksWithWriteCount, WriteCountFile, WriteCountThread};
-use crate::place::{Neighbour, Place};
+use crate::place::write_count::{HooksWithWriteCount, WriteCount};
+use crate::place::{Neighbours, Place};
 
 /// The volume, node and cluster state that a replica's files are checked against when they are opened.
 pub struct ReplicaContext<'a> {
@@ -34,7 +33,7 @@ pub struct ReplicaContext<'a> {
     /// Boot id of the operating system.
     pub os_boot: u128,
     /// The other volumes with a replica here.
-    pub neighbours: Vec<Neighbour>,
+    pub neighbours: Neighbours,
     /// An operator declares the disk's content to be the volume's. This counts only if no other replica is in sync.
     pub claimed: bool,
     /// How often the metadata was written, according to the cluster state [R29].
@@ -45,7 +44,8 @@ pub struct ReplicaContext<'a> {
 pub struct OpenReplica {
     name: String,
     volume: OpenVolume,
-    write_count: WriteCountFile,
+    /// The number of durable writes of the metadata.
+    pub write_count: Arc<WriteCount>,
     /// Notes for the operator about the state in which the files were found.
     pub notes: Vec<String>,
     /// The properties of the underlying storage that are advertised to NBD clients.
@@ -53,9 +53,16 @@ pub struct OpenReplica {
 }
 
 impl OpenReplica {
-    /// The shared counter of durable metadata writes.
-    pub fn writes(&self) -> Arc<AtomicU64> {
-        self.volume.files.writes()
+    fn new(
+        place: &Place,
+        wanted: &ReplicaContext<'_>,
+        volume: OpenVolume,
+        notes: Vec<String>,
+        nature: DiskProperties,
+    ) -> Self {
+        let (file, boot) = (place.write_count.clone(), wanted.me.incarnation.boot);
+        let write_count = Arc::new(WriteCount::new(file, wanted.view.volume, boot, volume.files.writes()));
+        Self { name: place.name.clone(), volume, write_count, notes, nature }
     }
 }
 
@@ -106,7 +113,9 @@ fn open(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, blkre
         other_slots: others(wanted).into_iter().map(|(slot, _)| slot).collect(),
     };
     let written = place.write_count.read(wanted.view.volume).into_iter().chain(wanted.noted).collect();
-    let known = NodeKnowledge { others: inspect::places(&wanted.neighbours), written };
+    // A file, unlike a disk, keeps its name, so it cannot be mistaken for another volume's.
+    let others = if place.paths.data.is_file() { Vec::new() } else { inspect::places(&wanted.neighbours) };
+    let known = NodeKnowledge { others, written };
     let volume = blkrepl_storage::open_knowing(&place.paths, &expected, &known, LOCK_WAIT_DEFAULT)?;
     // Only a changed disk path gets a note here. The core reports anomalies of the metadata itself, as events.
     let (config, data) = (&place.paths.data, volume.files.data_path());
@@ -116,13 +125,7 @@ fn open(place: &Place, wanted: &ReplicaContext<'_>) -> Result<OpenReplica, blkre
     });
     let nature = DiskProperties::of(data);
     let notes = moved.into_iter().collect();
-    Ok(OpenReplica {
-        name: place.name.clone(),
-        volume,
-        write_count: place.write_count.clone(),
-        notes,
-        nature,
-    })
+    Ok(OpenReplica::new(place, wanted, volume, notes, nature))
 }
 
 /// If the seal shows that another program wrote to the replica while its node was down, marks all of it for comparison.
@@ -277,9 +280,7 @@ fn make(place: &Place, wanted: &ReplicaContext<'_>, is_zeroed: bool) -> Result<O
         notes
             .push("this node held a replica before and its files are gone: everything is copied".to_string());
     }
-    let (name, write_count) = (place.name.clone(), place.write_count.clone());
-    let opened =
-        OpenReplica { name, volume, write_count, notes, nature: DiskProperties::of(&place.paths.data) };
+    let opened = OpenReplica::new(place, wanted, volume, notes, DiskProperties::of(&place.paths.data));
     keep_drbd_off(opened, place, wanted, true)
 }
 
@@ -290,7 +291,7 @@ fn new_superblock(wanted: &ReplicaContext<'_>) -> Result<Superblock, FilesError>
     Ok(NewReplica { cluster, volume, geometry, lineage, slot, me, os_boot }.superblock_of_non_member())
 }
 
-/// Starts the volume's reactor thread on the opened files. `store`: where its snapshot space lies. `failed`: the
+/// Starts the replica on the opened files. `store`: where its snapshot space lies. `failed`: the
 /// reason, if this replica has already failed since the node started.
 ///
 /// # Errors
@@ -309,10 +310,8 @@ pub fn start(
     let OpenVolume { files, image, identity_changed, reverted } = volume;
     // A rolled-back disk is trusted as little as a replaced disk.
     let data_replaced = identity_changed || reverted;
-    let (of, boot) = (image.superblock.volume, me.incarnation.boot);
-    let thread = WriteCountThread::start(write_count, of, boot, files.writes())
-        .map_err(|source| ReactorError::Io { action: "starting a thread", source })?;
-    let hooks = Box::new(HooksWithWriteCount { hooks, _thread: thread });
+    write_count.begin();
+    let hooks = Box::new(HooksWithWriteCount { hooks, count: write_count });
     let writes_through = files.data.writes_through();
     let core = move |now: Nanos| {
         Replica::new(Boot { me, os_boot, image, data_replaced, failed, writes_through, now })

@@ -12,11 +12,8 @@
 //! and Raft votes must not wait for these writes.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::thread::JoinHandle;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
 use blkrepl_core::replica::Event;
@@ -24,11 +21,6 @@ use blkrepl_core::types::{Epoch, NodeId, Proposal, ReplicaStatus, VolumeId, Writ
 use blkrepl_reactor::VolumeHooks;
 use blkrepl_snapshots::Notice;
 use blkrepl_storage::durable;
-
-/// Delay before the count is first recorded. The delay doubles each time after that.
-const RECORD_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Longest delay between a metadata write and its recording.
-const RECORD_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Builds a `Written` with the highest epoch, so that the count applies to metadata of any epoch. That is safe because
 /// the count is removed before the metadata is recreated.
@@ -83,59 +75,77 @@ impl WriteCountFile {
     }
 }
 
-/// A thread that records a running replica's write count. Dropping this value waits until the last count is recorded.
-pub(crate) struct WriteCountThread {
-    end: Option<Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+/// The write count of an open replica, and its record in the node's directory.
+pub struct WriteCount {
+    file: WriteCountFile,
+    volume: VolumeId,
+    /// The boot counter of this incarnation.
+    boot: u64,
+    now: Arc<AtomicU64>,
+    /// The count with which the replica began to run, which stems from before this incarnation.
+    first: AtomicU64,
+    /// The count that was recorded last, or else `first`.
+    recorded: AtomicU64,
+    /// Whether the replica runs; at other times its metadata may be recreated. Held while the file is written.
+    runs: Mutex<bool>,
 }
 
-impl WriteCountThread {
-    /// Starts the recording thread; call this before the replica runs. `writes` is the replica's counter, and `boot` is
-    /// this incarnation's boot counter.
-    pub(crate) fn start(
-        write_count: WriteCountFile,
-        volume: VolumeId,
-        boot: u64,
-        writes: Arc<AtomicU64>,
-    ) -> io::Result<Self> {
-        let (end, ended) = channel::<()>();
-        // Record only counts above the starting count, which stems from before this incarnation. The count first rises
-        // when this incarnation writes its superblock.
-        let mut known = writes.load(Ordering::Relaxed);
-        let keep = move || {
-            let mut pause = RECORD_INTERVAL_MIN;
-            loop {
-                let more = matches!(ended.recv_timeout(pause), Err(RecvTimeoutError::Timeout));
-                pause = (pause * 2).min(RECORD_INTERVAL_MAX);
-                let now = writes.load(Ordering::Relaxed);
-                if known != now && write_count.write(volume, written(now, boot)) {
-                    known = now;
-                }
-                if !more {
-                    return;
-                }
-            }
-        };
-        let thread = std::thread::Builder::new().name("writes".into()).spawn(keep)?;
-        Ok(Self { end: Some(end), thread: Some(thread) })
+impl WriteCount {
+    pub(crate) fn new(file: WriteCountFile, volume: VolumeId, boot: u64, now: Arc<AtomicU64>) -> Self {
+        let (first, recorded, runs) = Default::default();
+        Self { file, volume, boot, now, first, recorded, runs }
     }
-}
 
-impl Drop for WriteCountThread {
-    fn drop(&mut self) {
-        drop(self.end.take());
-        if let Some(thread) = self.thread.take() {
-            // The thread has logged any error itself.
-            let _ended = thread.join();
+    /// Notes the starting count; call this before the replica runs. The count first rises when this incarnation writes
+    /// its superblock.
+    pub(crate) fn begin(&self) {
+        let first = self.now.load(Ordering::Relaxed);
+        self.first.store(first, Ordering::Relaxed);
+        self.recorded.store(first, Ordering::Relaxed);
+        *self.runs() = true;
+    }
+
+    /// The count, once this incarnation has written. The starting count is never given out: if the disk was rolled
+    /// back, it would replace the evidence of that, which the disk itself has only from its next superblock on.
+    pub fn get(&self) -> Option<u64> {
+        Some(self.now.load(Ordering::Relaxed)).filter(|now| *now != self.first.load(Ordering::Relaxed))
+    }
+
+    /// True if [`Self::record`] has something to write. Never blocks.
+    pub fn is_due(&self) -> bool {
+        self.now.load(Ordering::Relaxed) != self.recorded.load(Ordering::Relaxed)
+    }
+
+    /// Records the count, if it has changed and the replica still runs.
+    pub fn record(&self) {
+        self.record_and(true);
+    }
+
+    fn record_and(&self, goes_on: bool) {
+        let mut runs = self.runs();
+        let now = self.now.load(Ordering::Relaxed);
+        let is_new = now != self.recorded.load(Ordering::Relaxed);
+        if *runs && is_new && self.file.write(self.volume, written(now, self.boot)) {
+            self.recorded.store(now, Ordering::Relaxed);
         }
+        *runs &= goes_on;
+    }
+
+    fn runs(&self) -> MutexGuard<'_, bool> {
+        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Hooks that own a [`WriteCountThread`] while the volume's thread has its files open. The `WriteCountThread` is
-/// dropped before the volume counts as stopped.
+/// Hooks that record the last count when they are dropped, which is before the volume counts as stopped.
 pub(crate) struct HooksWithWriteCount<H> {
     pub(crate) hooks: Box<H>,
-    pub(crate) _thread: WriteCountThread,
+    pub(crate) count: Arc<WriteCount>,
+}
+
+impl<H> Drop for HooksWithWriteCount<H> {
+    fn drop(&mut self) {
+        self.count.record_and(false);
+    }
 }
 
 impl<H: VolumeHooks> VolumeHooks for HooksWithWriteCount<H> {
@@ -163,22 +173,35 @@ impl<H: VolumeHooks> VolumeHooks for HooksWithWriteCount<H> {
 mod tests {
     use super::*;
 
+    fn running(file: &WriteCountFile, writes: &Arc<AtomicU64>) -> HooksWithWriteCount<()> {
+        let count = Arc::new(WriteCount::new(file.clone(), VolumeId(7), 2, Arc::clone(writes)));
+        count.begin();
+        HooksWithWriteCount { hooks: Box::new(()), count }
+    }
+
     #[test]
     fn the_last_number_is_remembered_until_it_is_forgotten() {
         let dir = tempfile::tempdir().unwrap();
         let write_count = WriteCountFile::new(dir.path(), "vol0");
         assert_eq!(write_count.read(VolumeId(7)), None);
         let writes = Arc::new(AtomicU64::new(3));
-        let thread =
-            WriteCountThread::start(write_count.clone(), VolumeId(7), 2, Arc::clone(&writes)).unwrap();
+        let hooks = running(&write_count, &writes);
+        let count = Arc::clone(&hooks.count);
+        writes.store(4, Ordering::Relaxed);
+        assert!(count.is_due());
+        count.record();
+        assert_eq!((write_count.read(VolumeId(7)), count.is_due()), (Some(written(4, 2)), false));
         writes.store(u64::MAX, Ordering::Relaxed);
-        drop(thread);
+        drop(hooks);
         assert_eq!(write_count.read(VolumeId(7)), Some(written(u64::MAX, 2)));
         assert_eq!(write_count.read(VolumeId(8)), None, "of another volume that had this name");
         fs::write(&write_count.path, "7 x 2").unwrap();
         assert_eq!(write_count.read(VolumeId(7)), None);
         write_count.forget().unwrap();
         write_count.forget().unwrap();
+        writes.store(5, Ordering::Relaxed);
+        // The replica has stopped, and its metadata may have been recreated.
+        count.record();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
@@ -188,10 +211,9 @@ mod tests {
         let write_count = WriteCountFile::new(dir.path(), "vol0");
         let before = written(9, 1);
         assert!(write_count.write(VolumeId(7), before));
-        drop(
-            WriteCountThread::start(write_count.clone(), VolumeId(7), 2, Arc::new(AtomicU64::new(3)))
-                .unwrap(),
-        );
+        let hooks = running(&write_count, &Arc::new(AtomicU64::new(3)));
+        assert_eq!(hooks.count.get(), None);
+        drop(hooks);
         assert_eq!(
             write_count.read(VolumeId(7)),
             Some(before),

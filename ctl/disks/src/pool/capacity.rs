@@ -1,8 +1,10 @@
 //! Measures the pools and file systems of this node, and what each replica takes.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use blkrepl_api::storage::{PlaceView, Room, StorageView};
@@ -12,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{dir, lvm};
 use crate::error::FilesError;
-use crate::paths::is_block_device;
 
 /// A node's storage, and the places of its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,14 +41,20 @@ pub struct Occupant {
 
 /// Measures the pools, the node's directory `home`, and the replicas.
 pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) -> Capacity {
-    let device_of = |dir: &Path| fs::metadata(dir).ok().map(|found| found.dev());
+    // Thousands of replicas share a few directories.
+    let devices = RefCell::new(BTreeMap::new());
+    let device_of = |dir: &Path| {
+        let look = || fs::metadata(dir).ok().map(|found| found.dev());
+        *devices.borrow_mut().entry(dir.as_os_str().to_owned()).or_insert_with(look)
+    };
     let (mut taken, mut promised, mut dirs) = (BTreeMap::new(), BTreeMap::new(), vec![home]);
     for Occupant { size, path, .. } in replicas {
-        if is_block_device(path) {
-            taken.insert(path.as_path(), *size);
+        let found = fs::metadata(path).ok();
+        if found.as_ref().is_some_and(|found| found.file_type().is_block_device()) {
+            taken.insert(path.as_os_str(), *size);
         } else if let Some(dir) = path.parent().filter(|_| !blkrepl_storage::names_device(path)) {
-            let has = fs::metadata(path).ok().map(|found| found.blocks().saturating_mul(512));
-            taken.extend(has.map(|has| (path.as_path(), has)));
+            let has = found.map(|found| found.blocks().saturating_mul(512));
+            taken.extend(has.map(|has| (path.as_os_str(), has)));
             let sum: &mut u64 = promised.entry(device_of(dir)).or_default();
             *sum = sum.saturating_add(size.saturating_sub(has.unwrap_or(0)));
             dirs.push(dir);
@@ -79,10 +86,12 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
             storage.push(view(None, &Backing::Dir(dir.to_string()), of_dir(&dir)));
         }
     }
+    let stores: BTreeMap<_, _> =
+        replicas.iter().filter(|one| one.is_store).map(|one| (one.volume, one)).collect();
     let place = |Occupant { volume, path, pool, .. }: &Occupant| {
-        let store = replicas.iter().find(|other| other.is_store && other.volume == *volume);
-        let more = store.and_then(|store| taken.get(store.path.as_path())).copied().unwrap_or(0);
-        let taken_bytes = taken.get(path.as_path()).map(|own| own.saturating_add(more));
+        let more =
+            stores.get(volume).and_then(|store| taken.get(store.path.as_os_str())).copied().unwrap_or(0);
+        let taken_bytes = taken.get(path.as_os_str()).map(|own| own.saturating_add(more));
         (*volume, PlaceView { path: path.to_string_lossy().into(), pool: pool.clone(), taken_bytes })
     };
     Capacity { storage, places: replicas.iter().filter(|one| !one.is_store).map(place).collect() }
@@ -92,14 +101,15 @@ fn of_group<'a>(
     group: &str,
     thin: Option<&str>,
     inside: impl Iterator<Item = &'a Occupant>,
-    taken: &mut BTreeMap<&'a Path, u64>,
+    taken: &mut BTreeMap<&'a OsStr, u64>,
 ) -> Result<Room, FilesError> {
     let all = lvm::volumes(group)?;
     let mut room = lvm::room(group, thin, &all)?;
+    let by_name: BTreeMap<_, _> = all.iter().map(|volume| (OsStr::new(&volume.lv_name), volume)).collect();
     for replica in inside {
-        taken.remove(replica.path.as_path());
-        match all.iter().find(|volume| replica.path.ends_with(&volume.lv_name)) {
-            Some(volume) => taken.extend(volume.taken().map(|bytes| (replica.path.as_path(), bytes))),
+        taken.remove(replica.path.as_os_str());
+        match replica.path.file_name().and_then(|name| by_name.get(name)) {
+            Some(volume) => taken.extend(volume.taken().map(|bytes| (replica.path.as_os_str(), bytes))),
             None => room.promised_bytes = room.promised_bytes.saturating_add(replica.size),
         }
     }

@@ -25,7 +25,7 @@ use crate::error::FilesError;
 use crate::files::{self, NewVolume};
 use crate::inspect::{self, Inspection};
 use crate::paths::{is_block_device, is_same};
-use crate::place::{Neighbour, Place};
+use crate::place::{Neighbours, Place};
 use crate::{boot_mounts, file_users};
 pub(crate) use dir::check as check_mounted;
 use lvm::LogicalVolume;
@@ -135,7 +135,7 @@ impl SitedReplica {
     }
 
     /// Inspects the site for a new replica, and changes nothing.
-    pub fn examine(&self, place: &Place, new: &NewVolume, neighbours: &[Neighbour]) -> Inspection {
+    pub fn examine(&self, place: &Place, new: &NewVolume, neighbours: &Neighbours) -> Inspection {
         let (others, data) = (new.replicas.len().saturating_sub(1), self.path());
         let mut findings = inspect::examine_with(place, &new.geometry, others, neighbours, |findings| {
             match self.site.backing() {

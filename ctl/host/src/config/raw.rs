@@ -130,10 +130,10 @@ pub(super) struct RawTiming {
 #[serde(deny_unknown_fields)]
 pub(super) struct RawNbd {
     /// Maximum number of NBD connections to this node.
-    /// Values: 1 to 65536. Default: 4096.
+    /// Values: 1 to 65536. Default: 16384.
     pub(super) connections_max: Option<Spanned<u64>>,
     /// Maximum number of NBD connections from one IP address. All clients on this machine count as one address.
-    /// Values: 1 to `connections_max`. Default: 1024.
+    /// Values: 1 to `connections_max`. Default: 4096.
     pub(super) connections_per_client_max: Option<Spanned<u64>>,
     /// Seconds after which the node closes a connection that has not finished its handshake.
     /// Values: 1 to 600. Default: 10.

@@ -90,7 +90,7 @@ impl Cluster {
     }
 
     /// Gives cluster state and lease to `act`, now and whenever one of them changes, until the control plane ends.
-    pub(crate) async fn at_each_change(&self, act: impl Fn(&ClusterState, &LeaseSnapshot)) {
+    pub(crate) async fn at_each_change(&self, mut act: impl FnMut(&Arc<ClusterState>, &LeaseSnapshot)) {
         let mut states = self.control.cluster_state();
         let mut leases = self.control.leases();
         loop {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::Level;
-use blkrepl_core::types::NodeId;
+use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_raft::Delivery;
 use tokio::task::JoinSet;
 
@@ -86,10 +86,25 @@ impl Cluster {
 
     /// Fails unless a node answers at all.
     pub(crate) async fn probe(&self, node: NodeId, limit: Duration) -> Result<(), Refusal> {
-        match self.call(node, calls::Replicas {}, limit).await {
+        match self.serves(node, VolumeId(0), limit).await {
             Err(CallError::Unanswered(refusal)) => Err(refusal),
             _ => Ok(()),
         }
+    }
+
+    /// Asks a node whether it serves a volume; `None` if it has no replica of it.
+    pub(crate) async fn serves(
+        &self,
+        node: NodeId,
+        volume: VolumeId,
+        limit: Duration,
+    ) -> Result<Option<bool>, CallError> {
+        if self.state().level >= Level::MANY_VOLUMES {
+            return self.call(node, calls::Serves { volume }, limit).await;
+        }
+        // An earlier release can only report all its replicas.
+        let own = self.call(node, calls::Replicas {}, limit).await?;
+        Ok(own.of(volume).map(|replica| replica.status.as_ref().is_some_and(|status| status.serving)))
     }
 
     async fn exchange(

@@ -25,7 +25,7 @@ mod connected;
 pub(crate) mod rollback;
 pub(crate) mod standby;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -47,6 +47,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
+use crate::crowd;
 use crate::events::{EventLog, NewEvent};
 use crate::exports::client_host::applicant_name;
 use crate::volumes::Volumes;
@@ -107,32 +108,32 @@ impl Attachments {
         clients.into_iter().map(str::to_owned).collect()
     }
 
-    /// Applies a new cluster state: closes the connections of clients that the state no longer admits.
-    pub(crate) fn follow(&self, state: &ClusterState) {
-        let (me, now) = (self.cluster.me(), Instant::now());
-        let mut unwanted = Vec::new();
-        {
-            let mut volumes = self.lock();
-            volumes.retain(|id, connected| state.volumes.contains_key(id) || !connected.is_empty());
-            for &id in state.volumes.keys() {
-                volumes.entry(id).or_default();
-            }
-            for (&id, connected) in volumes.iter_mut() {
-                let record = state.volumes.get(&id);
-                let mut keys = connected.revoke(|c| !c.is_allowed(state, id));
-                keys.extend(connected.follow(record, me, now));
-                if !keys.is_empty() {
-                    unwanted.push((id, keys));
-                }
-                if record.is_some_and(|v| connected.unrecorded(v).is_some()) {
-                    self.unrecorded.notify_one();
-                }
-            }
+    /// Applies a new cluster state, in which the volumes `changed` differ from the state of the last call: closes the
+    /// connections of clients that the state no longer admits.
+    pub(crate) fn follow_all(&self, state: &ClusterState, changed: &BTreeSet<VolumeId>) {
+        // Whom a volume admits also depends on certificates and mirrors.
+        let in_use: Vec<_> =
+            self.lock().iter().filter(|(_, c)| !c.is_empty() || !c.has_record).map(|(id, _)| *id).collect();
+        changed.iter().chain(&in_use).for_each(|id| self.follow(state, *id));
+    }
+
+    /// Applies a cluster state to one volume.
+    fn follow(&self, state: &ClusterState, id: VolumeId) {
+        let (record, mut volumes) = (state.volumes.get(&id), self.lock());
+        let connected = volumes.entry(id).or_default();
+        let mut keys = connected.revoke(|c| !c.is_allowed(state, id));
+        keys.extend(connected.follow(record, self.cluster.me(), Instant::now()));
+        if record.is_some_and(|v| connected.unrecorded(v).is_some()) {
+            self.unrecorded.notify_one();
         }
-        for (id, keys) in unwanted {
-            if let Some(handle) = self.volumes.handle(id) {
-                handle.end_clients(keys);
-            }
+        if record.is_none() && connected.is_empty() {
+            volumes.remove(&id);
+        }
+        drop(volumes);
+        if !keys.is_empty()
+            && let Some(handle) = self.volumes.handle(id)
+        {
+            handle.end_clients(keys);
         }
     }
 
@@ -538,7 +539,7 @@ async fn try_admit(
     let _turn = gate.lock().await;
     let state = attachments.cluster.state();
     // Enforce the applied state before admitting another client.
-    attachments.follow(&state);
+    attachments.follow(&state, volume);
     let record = find(&state, volume)?;
     let (client, tenure, writes) = judge(attachments, &state, record, applicant)?;
     let session = applicant.session.map(|session| session.id);
@@ -580,7 +581,7 @@ async fn settle_on(
     if !record.lets_in(client) || is_first || (in_doubt && !record.shared) {
         let attached = attach(attachments, record, client, tenure, writes).await;
         attached.map_err(|why| Turned::Away(ExportRefusal::Policy(why.text)))?;
-        attachments.follow(&attachments.cluster.state());
+        attachments.follow(&attachments.cluster.state(), record.id);
     }
     Ok(())
 }
@@ -612,7 +613,7 @@ async fn try_claim(attachments: &Attachments, volume: VolumeId, key: ClientKey) 
     let gate = attachments.of(volume, |connected| Arc::clone(&connected.gate));
     let _turn = gate.lock().await;
     let state = attachments.cluster.state();
-    attachments.follow(&state);
+    attachments.follow(&state, volume);
     let record = find(&state, volume)?;
     let gone = || Turned::Away(ExportRefusal::Policy("its connection is closed".into()));
     let connection = attachments.connection(volume, key).ok_or_else(gone)?;
@@ -723,7 +724,7 @@ async fn settle(attachments: &Attachments, volume: VolumeId, delay: Duration) {
         return;
     }
     // First close the connections that must reconnect to learn their tenure. Such a client is attached when it is back.
-    attachments.follow(&state);
+    attachments.follow(&state, volume);
     let Some(attachment) = &record.attached else {
         let alone = attachments.of(volume, |connected| connected.unrecorded(record).map(str::to_owned));
         if let Some(client) = alone
@@ -759,16 +760,27 @@ pub(crate) async fn sweep(attachments: Arc<Attachments>) {
     }
 }
 
-async fn settle_all(attachments: &Attachments, delay: Duration) {
+async fn settle_all(attachments: &Arc<Attachments>, delay: Duration) {
     let (state, me) = (attachments.cluster.state(), attachments.cluster.me());
-    for record in state.volumes.values().filter(|v| !v.shared && v.primary == Some(me)) {
-        settle(attachments, record.id, delay).await;
-    }
+    let before = Instant::now().checked_sub(delay);
+    let is_due = |record: &&VolumeRecord| {
+        attachments.of(record.id, |connected| match &record.attached {
+            Some(attachment) => before.is_some_and(|before| connected.is_over(&attachment.client, before)),
+            None => connected.unrecorded(record).is_some(),
+        })
+    };
+    let due = state.volumes.values().filter(|v| !v.shared && v.primary == Some(me)).filter(is_due);
+    let job = |record: &VolumeRecord| {
+        let (attachments, volume) = (Arc::clone(attachments), record.id);
+        async move { settle(&attachments, volume, delay).await }
+    };
+    let jobs: Vec<_> = due.map(job).collect();
+    crowd::run(jobs).await;
 }
 
 /// Before this node stops: ends the attachments whose clients have just gone. The next primary could not tell that
 /// they have, and would keep other hosts out, and the volume from being deleted, for a minute.
-pub(crate) async fn end_left(attachments: &Attachments) {
+pub(crate) async fn end_left(attachments: &Arc<Attachments>) {
     let _without_a_quorum =
         tokio::time::timeout(HOLDER_TIMEOUT, settle_all(attachments, Duration::ZERO)).await;
 }

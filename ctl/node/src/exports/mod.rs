@@ -149,20 +149,28 @@ impl NodeExports {
 
     /// The volumes that the client may use.
     fn allowed<'a>(&self, state: &'a ClusterState) -> Vec<&'a VolumeRecord> {
-        let access = |key, volume| state.security.as_ref()?.access(key, volume);
-        state.volumes.values().filter(|v| self.key().is_none_or(|key| access(key, v.id).is_some())).collect()
+        state.volumes.values().filter(|volume| self.may_use(state, volume)).collect()
+    }
+
+    fn may_use(&self, state: &ClusterState, volume: &VolumeRecord) -> bool {
+        let access = |key| state.security.as_ref()?.access(key, volume.id);
+        self.key().is_none_or(|key| access(key).is_some())
     }
 
     fn find<'a>(&self, state: &'a ClusterState, name: &str) -> Result<&'a VolumeRecord, ExportRefusal> {
-        let allowed = self.allowed(state);
-        let found = match (name, allowed.len()) {
-            ("", 1) => allowed.first(),
-            ("", n) => {
-                return Err(ExportRefusal::Unknown(format!("there are {n} volumes: name one of them")));
-            }
-            _ => allowed.iter().find(|v| v.name == name),
+        let found = match name {
+            "" => match self.allowed(state)[..] {
+                [only] => Some(only),
+                ref all => {
+                    return Err(ExportRefusal::Unknown(format!(
+                        "there are {} volumes: name one of them",
+                        all.len()
+                    )));
+                }
+            },
+            _ => state.volume_by_name(name).filter(|volume| self.may_use(state, volume)),
         };
-        found.copied().ok_or_else(|| match self.key().and_then(|key| state.security.as_ref()?.owner(key)) {
+        found.ok_or_else(|| match self.key().and_then(|key| state.security.as_ref()?.owner(key)) {
             // Do not reveal to the client whether such a volume exists.
             Some(Owner::Client(client, _)) => {
                 let why =

@@ -14,9 +14,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// File descriptors that are reserved, and never given to NBD clients: connections of other nodes and operators (128
-/// each, and 128 handshakes), those to up to 63 other nodes (4 each), and files.
-pub(crate) const DESCRIPTORS_KEPT: i32 = 768;
 /// Limit of concurrent handshakes on one port. Further connections wait in the listen queue.
 pub(crate) const HANDSHAKES_MAX: usize = 64;
 /// How long a handshake may take while [`HANDSHAKES_MAX`] is reached, so that unknown peers that connect and send

@@ -83,7 +83,9 @@ impl Handler<calls::DoctorFacts> for Operations {
         let here = state.volumes.values().filter(|volume| volume.replica(self.config.id).is_some());
         let mut replicas: Vec<_> = here.map(|v| (v.name.clone(), v.file_stem().to_owned(), v.id)).collect();
         replicas.sort();
-        let running = RunningFacts { replicas, store_flush: self.cluster.control.flush_time() };
+        let replica_files = self.volumes.descriptors.taken();
+        let running =
+            RunningFacts { replicas, replica_files, store_flush: self.cluster.control.flush_time() };
         let machine = machine::machine(Some(NodeConfig::clone(&self.config)), Some(running));
         let (facts, links) = tokio::join!(machine, links::look(self));
         let facts = facts.map(|facts| Box::new(Facts { links, ..facts }));

@@ -1,10 +1,13 @@
 //! Waits for an operation to take effect, and builds the message that reports its result.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_core::types::{Member, VolumeId};
 
+use super::Operations;
+use crate::cluster::calls::Handler;
 use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
 use crate::cluster::{Cluster, calls};
 
@@ -34,9 +37,13 @@ pub(crate) fn not_shown(name: &str, what: &str) -> Refusal {
 
 /// True if the primary reports that it serves the volume.
 pub(crate) async fn is_served(cluster: &Cluster, volume: VolumeId, primary: Member) -> bool {
-    let answer = cluster.call(primary.node, calls::Replicas {}, STATUS_CALL_TIMEOUT).await;
-    let Ok(own) = answer else { return false };
-    own.replicas.iter().any(|r| r.volume == volume && r.status.as_ref().is_some_and(|s| s.serving))
+    cluster.serves(primary.node, volume, STATUS_CALL_TIMEOUT).await == Ok(Some(true))
+}
+
+impl Handler<calls::Serves> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::Serves) -> Result<Option<bool>, Refusal> {
+        Ok(self.volumes.serves(call.volume))
+    }
 }
 
 /// Waits until the primary says that it serves; false if that takes longer than `limit`.

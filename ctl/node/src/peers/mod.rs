@@ -1,5 +1,6 @@
 //! Connections to other nodes: whom to trust, and the sessions between replicas.
 
+pub(crate) mod dialer;
 pub(crate) mod redial;
 pub(crate) mod refusals;
 pub(crate) mod session;

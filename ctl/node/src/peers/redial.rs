@@ -2,13 +2,13 @@
 //!
 //! One task per peer with a higher node id. It dials until a session is up, then sleeps until the reactor says that the
 //! session is lost, or until another path to the peer is in use. A peer that refuses or does not answer is tried again
-//! with a growing pause; the reason is logged when it changes, not each time.
+//! with a growing pause; the reason is logged when it changes, not each time. The dials of all volumes take turns
+//! in the [`Dialer`].
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use blkrepl_api::Refusal;
 use blkrepl_api::paths::Carries;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::{NodeId, VolumeId};
@@ -20,6 +20,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
+use super::dialer::{DialError, Dialer};
 use super::tls::Trust;
 use crate::cluster::Cluster;
 use crate::paths::Chosen;
@@ -32,6 +33,7 @@ pub(crate) struct Redial(Arc<DialerState>);
 struct DialerState {
     cluster: Arc<Cluster>,
     trust: Arc<Trust>,
+    dialer: Arc<Dialer>,
     volume: VolumeId,
     handle: VolumeHandle,
     tasks: Mutex<BTreeMap<NodeId, (Arc<Notify>, AbortHandle)>>,
@@ -42,10 +44,11 @@ impl Redial {
     pub(crate) fn start(
         cluster: Arc<Cluster>,
         trust: Arc<Trust>,
+        dialer: Arc<Dialer>,
         volume: VolumeId,
         handle: VolumeHandle,
     ) -> Self {
-        Self(Arc::new(DialerState { cluster, trust, volume, handle, tasks: Mutex::default() }))
+        Self(Arc::new(DialerState { cluster, trust, dialer, volume, handle, tasks: Mutex::default() }))
     }
 
     /// Dials the replicas that cluster state names (those with a higher node id), and no others.
@@ -87,20 +90,21 @@ impl Redial {
 impl DialerState {
     async fn keep_up(self: Arc<Self>, peer: NodeId, lost: Arc<Notify>) {
         let mut pause = REDIAL_INTERVAL_MIN;
-        let mut said = String::new();
+        // Why the peer has refused the last dial.
+        let mut refused = None;
         // The last session still runs, on a path that is no longer in use. It stays until a new one replaces it.
         let mut replaces = false;
         loop {
             let chosen = self.choose(peer);
             let dialled = tokio::select! {
-                dialled = self.dial(peer, &chosen.address, replaces) => dialled,
+                dialled = self.dial(peer, &chosen.address, replaces, refused.is_some()) => dialled,
                 () = chosen.outdated() => continue,
             };
             match dialled {
                 Ok((established, socket, copy)) => {
                     let is_plain = matches!(socket.protection, Protection::None);
                     self.handle.peer_connected(established, socket);
-                    (pause, said) = (REDIAL_INTERVAL_MIN, String::new());
+                    (pause, refused) = (REDIAL_INTERVAL_MIN, None);
                     let successor = copy.as_ref().filter(|_| replaces);
                     replaces = tokio::select! {
                         () = end_of_session(&lost, successor) => false,
@@ -113,12 +117,19 @@ impl DialerState {
                         tokio::time::sleep(REDIAL_INTERVAL_MIN).await;
                     }
                 }
-                Err(reason) => {
-                    if reason.text != said {
+                Err(error) => {
+                    let before = refused.take();
+                    let news = match error {
+                        DialError::Unanswered(news) => news,
+                        DialError::Refused(why) => {
+                            refused = Some(why);
+                            refused.clone().filter(|_| refused != before)
+                        }
+                    };
+                    if let Some(reason) = news {
                         let state = self.cluster.state();
                         let volume = state.volumes.get(&self.volume).map(|volume| volume.name.as_str());
                         tracing::info!(volume, "no session to {}: {reason}", state.node_label(peer));
-                        said = reason.text;
                     }
                     let _in_time = tokio::time::timeout(pause, chosen.outdated()).await;
                     pause = (pause * 2).min(REDIAL_INTERVAL_MAX);
@@ -138,10 +149,11 @@ impl DialerState {
     /// end.
     async fn end_when_secured(&self, plain: Option<&OwnedFd>) {
         let mut states = self.cluster.control.cluster_state();
-        if let Some(socket) = plain
-            && states.wait_for(|_| self.trust.is_required()).await.is_ok()
-        {
-            let _gone = rustix::net::shutdown(socket, rustix::net::Shutdown::Both);
+        if let Some(socket) = plain {
+            let _watching = self.dialer.watching.lock().await;
+            if states.wait_for(|_| self.trust.is_required()).await.is_ok() {
+                let _gone = rustix::net::shutdown(socket, rustix::net::Shutdown::Both);
+            }
         }
         std::future::pending().await
     }
@@ -153,16 +165,21 @@ impl DialerState {
         peer: NodeId,
         address: &str,
         replaces: bool,
-    ) -> Result<(Established, Channel, Option<OwnedFd>), Refusal> {
-        let state = self.cluster.state();
-        state.nodes.get(&peer).ok_or("the node is not in the cluster")?;
-        let local =
-            session::local_end(self.cluster.me(), &state, self.volume).ok_or("the cluster is not formed")?;
-        let (established, socket) =
-            session::dial(&self.trust, address, &local, peer).await.map_err(|e| e.to_string())?;
-        session::check_incarnation(&self.cluster.state(), established.node, established.incarnation)?;
+        was_refused: bool,
+    ) -> Result<(Established, Channel, Option<OwnedFd>), DialError> {
+        let refused = |why: &str| DialError::Refused(why.into());
+        let local = {
+            let state = self.cluster.state();
+            state.nodes.get(&peer).ok_or_else(|| refused("the node is not in the cluster"))?;
+            session::local_end(self.cluster.me(), &state, self.volume)
+        };
+        let local = local.ok_or_else(|| refused("the cluster is not formed"))?;
+        let dial = || session::dial(&self.trust, address, &local, peer);
+        let (established, socket) = self.dialer.in_turn(address, was_refused, dial).await?;
+        session::check_incarnation(&self.cluster.state(), established.node, established.incarnation)
+            .map_err(|why| refused(&why.text))?;
         let copy = (replaces || matches!(socket.protection, Protection::None)).then(|| socket.fd.try_clone());
-        Ok((established, socket, copy.transpose().map_err(|e| e.to_string())?))
+        Ok((established, socket, copy.transpose().map_err(|error| refused(&error.to_string()))?))
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blkrepl_cluster::NodeKind;
 use blkrepl_cluster::pools::Backing;
+use blkrepl_disks::inspect::Neighbours;
 use blkrepl_disks::pool::capacity::{self, Capacity, Occupant};
 use blkrepl_host::task;
 use blkrepl_storage::StoreSite;
@@ -56,12 +57,12 @@ impl Volumes {
                     this.sited(&state, volume.id).filter(|sited| sited.overruled_by(config).is_none());
                 let (path, pool) = match sited {
                     Some(sited) => (sited.path(), sited.site.pool().map(String::from)),
-                    None => (this.place(volume).paths().data.clone(), None),
+                    None => (this.known_place(volume).place.paths().data.clone(), None),
                 };
                 let (id, size) = (volume.id, volume.geometry.size());
                 let replica = Occupant { volume: id, size, path, pool, is_store: false };
                 let store = volume.geometry.store().map(|store| {
-                    let place = this.store_place(&state, volume, Vec::new());
+                    let place = this.store_place(&state, volume, Neighbours::default());
                     let pool = replica.pool.clone().filter(|_| place.is_pooled());
                     Occupant { volume: id, size: store.size, path: place.path(), pool, is_store: true }
                 });

@@ -10,14 +10,17 @@
 //! everything else goes on.
 
 pub(crate) mod creations;
+mod follow;
 mod gauge;
 mod peer_gate;
+mod places;
 mod recreate;
 mod relocate;
 mod retire;
 mod room;
 mod sites;
 mod snapshots;
+mod stop;
 pub(crate) mod verify;
 mod written;
 
@@ -28,23 +31,25 @@ use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::protection::PointsSummary;
-use blkrepl_cluster::{ClusterState, LeaseSnapshot, Level, VolumeRecord};
+use blkrepl_cluster::{ClusterState, LeaseSnapshot};
 use blkrepl_core::replica::Lease;
 use blkrepl_core::types::{
     Health, NodeId, Proposal, ProposalOutcome, ReplicaReport, ReplicaStatus, VolumeId,
 };
-use blkrepl_disks::files::{self, DiskProperties, FilesError};
-use blkrepl_disks::inspect::{self, Neighbour};
+use blkrepl_disks::files::{self, DiskProperties, FilesError, WriteCount};
+use blkrepl_disks::inspect;
 use blkrepl_disks::pool::Provided;
 use blkrepl_host::task;
 use blkrepl_reactor::VolumeHandle;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
 use crate::cluster::Cluster;
 use crate::cluster::reports::OwnReplica;
+use crate::descriptors::{self, Descriptors};
 use crate::events::{EventLog, NewEvent, describe, wall_seconds};
 use crate::lock;
+use crate::peers::dialer::Dialer;
 use crate::peers::redial::Redial;
 use crate::peers::tls::Trust;
 use creations::Creations;
@@ -56,6 +61,10 @@ const CONFIG_TIMEOUT: Duration = Duration::from_secs(5);
 const GIVEN_UP_MAX: usize = 64;
 /// How long to wait for a replica's files that are being opened.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many replicas open their files at the same time.
+const OPENING_MAX: usize = 8;
+/// A replica that takes longer to open no longer counts towards `OPENING_MAX`, because its disk may hang.
+const OPENING_TURN_MAX: Duration = Duration::from_secs(1);
 
 /// Marker file in the node's directory, left by a rejoin with `--compare`. At the next start, a replica whose metadata
 /// is lost keeps its data, which is then compared with the primary's.
@@ -77,6 +86,14 @@ pub(crate) struct Volumes {
     compares: AtomicBool,
     site_work: sites::SiteWork,
     gauge: gauge::Gauge,
+    followed: Mutex<follow::Followed>,
+    places: Arc<places::Places>,
+    /// The open files of the replicas.
+    pub descriptors: Arc<Descriptors>,
+    dialer: Arc<Dialer>,
+    opening: Semaphore,
+    /// Signals that a replica has begun to run.
+    opened: Notify,
 }
 
 /// One volume with a replica here.
@@ -121,7 +138,9 @@ pub(crate) enum Opening {
 struct RunningReplica {
     handle: VolumeHandle,
     nature: DiskProperties,
-    count: written::Count,
+    count: Arc<WriteCount>,
+    _place: places::Pinned,
+    _files: descriptors::Share,
     sessions: Redial,
     /// The task that forwards messages from the volume's thread. It runs until the thread has ended, because the thread
     /// needs the control plane to hand its role over.
@@ -188,6 +207,12 @@ impl Volumes {
             creations: Creations::default(),
             site_work: sites::SiteWork::default(),
             gauge: gauge::Gauge::default(),
+            followed: Mutex::default(),
+            places: Arc::default(),
+            descriptors: Arc::default(),
+            dialer: Arc::default(),
+            opening: Semaphore::new(OPENING_MAX),
+            opened: Notify::new(),
         })
     }
 
@@ -215,6 +240,11 @@ impl Volumes {
         }
     }
 
+    /// Whether this node serves a volume; `None` if it has no replica of it, not even one that is being removed.
+    pub(crate) fn serves(&self, volume: VolumeId) -> Option<bool> {
+        Some(matches!(&self.lock().get(&volume)?.phase, SlotPhase::Running(r) if r.handle.status().serving))
+    }
+
     /// The status of each replica here.
     pub(crate) fn reports(&self) -> Vec<OwnReplica> {
         let report = |(&volume, slot): (&VolumeId, &ReplicaEntry)| match &slot.phase {
@@ -237,80 +267,6 @@ impl Volumes {
         self.lock().iter().map(report).collect()
     }
 
-    /// Opens and retires replicas as the cluster state says, and gives each its config and then its lease.
-    pub(crate) fn follow(self: &Arc<Self>, state: &ClusterState, lease: &LeaseSnapshot) {
-        let stopping = self.cluster.is_stopping();
-        // Once this incarnation is registered, the state is at least as recent as the start of this process.
-        let is_current = state.is_newest(self.cluster.me());
-        self.creations.follow(state);
-        let mut volumes = self.lock();
-        for (&id, record) in &state.volumes {
-            if record.replica(self.cluster.config.id).is_none() {
-                continue;
-            }
-            if let Some(slot) = volumes.get_mut(&id) {
-                slot.is_current |= is_current;
-                slot.name.clone_from(&record.name);
-            }
-            match volumes.get_mut(&id) {
-                Some(ReplicaEntry { phase: SlotPhase::Running(running), .. }) => {
-                    forward(&running.handle, state, id, Some(lease));
-                    if !stopping {
-                        running.sessions.follow(state);
-                    }
-                }
-                Some(_) => {}
-                // Open nothing until this incarnation is registered: an older state may lack the latest count of
-                // metadata writes, which detects a rolled-back disk [R29].
-                None if stopping || (!is_current && state.level >= Level::REJOINING) => {}
-                None => {
-                    let (name, home) = (record.name.clone(), record.file_stem().to_owned());
-                    let (phase, failed, lacks_room) = (SlotPhase::Opening, None, false);
-                    volumes.insert(id, ReplicaEntry { name, home, phase, failed, lacks_room, is_current });
-                    task::spawn(Arc::clone(self).open(id, Opening::AsFound));
-                }
-            }
-        }
-        let is_open = || !volumes.values().any(|slot| matches!(slot.phase, SlotPhase::Opening));
-        if self.compares.load(Ordering::Relaxed) && is_current && !stopping && is_open() {
-            self.compares.store(false, Ordering::Relaxed);
-            let file = self.cluster.config.dir.join(COMPARE_FILE);
-            task::spawn_blocking(move || std::fs::remove_file(file));
-        }
-        // Retire the replicas whose volume was deleted, or that were removed from their volume.
-        volumes.retain(|id, slot| {
-            let is_here = state.volumes.get(id).is_some_and(|v| v.replica(self.cluster.config.id).is_some());
-            // A replica that is being opened is retired once it runs.
-            if is_here || matches!(slot.phase, SlotPhase::Leaving | SlotPhase::Opening) {
-                return true;
-            }
-            // Keep a replica whose config is newer than this state: the primary has sent it a config in which this node
-            // has a replica again.
-            let epoch = state.volumes.get(id).map(|v| v.epoch);
-            if let (SlotPhase::Running(running), Some(epoch)) = (&slot.phase, epoch)
-                && running.handle.status().epoch > epoch
-            {
-                return true;
-            }
-            self.cluster.control.remove_volume_report(*id);
-            let SlotPhase::Running(running) = std::mem::replace(&mut slot.phase, SlotPhase::Leaving) else {
-                return false;
-            };
-            tracing::info!(volume = slot.name, "no replica here any more; stopping");
-            running.end();
-            running.pump.abort();
-            if slot.is_current {
-                let (name, home) = (slot.name.clone(), slot.home.clone());
-                task::spawn(Arc::clone(self).remove_files(*id, name, home, running.handle));
-            } else {
-                let text =
-                    "the replica here was taken out of its volume while this node was away; its files stay";
-                self.events.record(Some(&slot.name), NewEvent::new(EventKind::ReplicaGone, text.to_string()));
-            }
-            slot.is_current
-        });
-    }
-
     /// Notes that the operator agrees to discard the existing content here for a volume that is about to be created.
     pub(crate) fn give_up_content(&self, volume: VolumeId) {
         let mut given_up = lock(&self.given_up);
@@ -318,22 +274,6 @@ impl Volumes {
             given_up.clear();
         }
         given_up.insert(volume);
-    }
-
-    /// Where the files of a volume's replica lie on this node.
-    pub(crate) fn place(&self, volume: &VolumeRecord) -> files::Place {
-        files::Place::of(&self.cluster.config, volume.file_stem(), volume.id)
-            .called(&self.cluster.config, &volume.name)
-    }
-
-    /// The volumes with a replica here, and the paths of their files, except the volume whose files are named `home`.
-    pub(crate) fn neighbours(&self, home: &str) -> Vec<Neighbour> {
-        let state = self.cluster.state();
-        let others = state
-            .volumes
-            .values()
-            .filter(|v| v.file_stem() != home && v.replica(self.cluster.config.id).is_some());
-        others.map(|v| Neighbour { name: v.name.clone(), place: self.place(v) }).collect()
     }
 
     /// Retries opening the failed replica whose files are named `home`: the obstacle may be gone.
@@ -368,6 +308,7 @@ impl Volumes {
     /// marked as failed.
     async fn open(self: Arc<Self>, id: VolumeId, how: Opening) {
         let result = self.try_open(id, how).await;
+        self.opened.notify_one();
         self.gauge.wake();
         let mut volumes = self.lock();
         let Some(slot) = volumes.get_mut(&id) else { return };
@@ -409,44 +350,47 @@ impl Volumes {
         let record = state.volumes.get(&id).ok_or_else(|| anyhow::anyhow!("the volume is gone"))?;
         let name = record.name.clone();
         let (me, os_boot) = (self.cluster.me(), self.os_boot);
+        let files =
+            self.descriptors.take(descriptors::of_replica(&record.geometry, record.replicas.len()))?;
         let given_up = lock(&self.given_up).remove(&id);
         let provided = self.provide(id, record.file_stem(), given_up).await?;
         let place = self.place(record);
         let (noted, compares) = (state.written(id, me.node), self.compares.load(Ordering::Relaxed));
         let neighbours = self.neighbours(record.file_stem());
-        let opened = task::spawn_blocking(move || {
-            let wanted = files::ReplicaContext {
-                view: &view,
-                me,
-                os_boot,
-                neighbours,
-                claimed: how == Opening::Claimed,
-                noted,
-            };
-            match how {
-                Opening::AsFound | Opening::Anew if provided == Provided::Zeroes && !given_up => {
-                    files::create_on_zeroes(&place, &wanted)
+        let opened = self
+            .open_in_turn(move || {
+                let wanted = files::ReplicaContext {
+                    view: &view,
+                    me,
+                    os_boot,
+                    neighbours,
+                    claimed: how == Opening::Claimed,
+                    noted,
+                };
+                match how {
+                    Opening::AsFound | Opening::Anew if provided == Provided::Zeroes && !given_up => {
+                        files::create_on_zeroes(&place, &wanted)
+                    }
+                    Opening::AsFound if provided == Provided::Unwritten && !given_up => {
+                        files::create(&place, &wanted)
+                    }
+                    Opening::AsFound if compares && place.lacks_metadata() => {
+                        files::open_doubted(&place, &wanted)
+                    }
+                    Opening::AsFound if given_up => {
+                        inspect::check_free(&place, &wanted.neighbours)?;
+                        files::remove(&place)?;
+                        files::create(&place, &wanted)
+                    }
+                    Opening::AsFound | Opening::Claimed => files::open_or_create(&place, &wanted),
+                    Opening::Anew => files::create(&place, &wanted),
+                    Opening::Doubted => files::open_doubted(&place, &wanted),
                 }
-                Opening::AsFound if provided == Provided::Unwritten && !given_up => {
-                    files::create(&place, &wanted)
-                }
-                Opening::AsFound if compares && place.lacks_metadata() => {
-                    files::open_doubted(&place, &wanted)
-                }
-                Opening::AsFound if given_up => {
-                    inspect::check_free(&place, &wanted.neighbours)?;
-                    files::remove(&place)?;
-                    files::create(&place, &wanted)
-                }
-                Opening::AsFound | Opening::Claimed => files::open_or_create(&place, &wanted),
-                Opening::Anew => files::create(&place, &wanted),
-                Opening::Doubted => files::open_doubted(&place, &wanted),
-            }
-        })
-        .await
-        .map_err(|e| anyhow::anyhow!("opening its files panicked: {e}"))?;
+            })
+            .await
+            .map_err(|e| anyhow::anyhow!("opening its files panicked: {e}"))?;
         let opened = opened?;
-        let (nature, count) = (opened.nature, written::Count::new(opened.writes()));
+        let (nature, count) = (opened.nature, Arc::clone(&opened.write_count));
         for note in &opened.notes {
             self.events.record(Some(&name), NewEvent::new(EventKind::Opened, note.clone()));
         }
@@ -458,9 +402,30 @@ impl Volumes {
         let starting =
             task::spawn_blocking(move || files::start(opened, store, me, os_boot, failed, idle_max, hooks));
         let handle = starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
-        let redial = Redial::start(Arc::clone(&self.cluster), Arc::clone(&self.trust), id, handle.clone());
+        let redial = Redial::start(
+            Arc::clone(&self.cluster),
+            Arc::clone(&self.trust),
+            Arc::clone(&self.dialer),
+            id,
+            handle.clone(),
+        );
         let pump = task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), from_volume));
-        Ok(RunningReplica { handle, nature, count, sessions: redial, pump: pump.abort_handle() })
+        let (pump, _place) = (pump.abort_handle(), self.places.pin(id));
+        Ok(RunningReplica { handle, nature, count, _place, _files: files, sessions: redial, pump })
+    }
+
+    /// Runs `open` on a thread that may block, so that a thousand replicas do not take all such threads.
+    async fn open_in_turn<T: Send + 'static>(
+        &self,
+        open: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, tokio::task::JoinError> {
+        let turn = self.opening.acquire().await;
+        let mut opening = task::spawn_blocking(open);
+        if let Ok(opened) = tokio::time::timeout(OPENING_TURN_MAX, &mut opening).await {
+            return opened;
+        }
+        drop(turn);
+        opening.await
     }
 
     /// Forwards the messages of a volume's thread to the control plane, the event log and the other recipients.
@@ -527,36 +492,6 @@ impl Volumes {
         let state = states.borrow().clone();
         forward(&handle, &state, proposal.volume, None);
         handle.proposal_outcome(proposal.id, outcome);
-    }
-
-    /// Stops every volume cleanly. Returns the names of the volumes that did not stop within `limit`.
-    pub(crate) async fn stop(&self, limit: Duration) -> Vec<String> {
-        self.cluster.begin_stop();
-        let running: Vec<(String, files::Place, VolumeHandle)> = self
-            .lock()
-            .iter()
-            .filter_map(|(&id, slot)| match &slot.phase {
-                SlotPhase::Running(r) => {
-                    r.end();
-                    let place = files::Place::of(&self.cluster.config, &slot.home, id);
-                    Some((slot.name.clone(), place, r.handle.clone()))
-                }
-                _ => None,
-            })
-            .collect();
-        let waiting = task::spawn_blocking(move || {
-            let end = std::time::Instant::now() + limit;
-            let mut late = Vec::new();
-            for (name, place, handle) in running {
-                if !handle.wait_stopped(end.saturating_duration_since(std::time::Instant::now())) {
-                    late.push(name);
-                } else if let Err(error) = files::seal(&place) {
-                    tracing::debug!(volume = name, %error, "closed without a seal");
-                }
-            }
-            late
-        });
-        waiting.await.unwrap_or_default()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, ReplicaEntry>> {

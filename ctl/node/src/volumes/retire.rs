@@ -58,11 +58,9 @@ impl Volumes {
             Err(why) => format!("the replica here is no longer of its volume, and its files stay: {why}"),
         };
         self.events.record(Some(&name), NewEvent::new(EventKind::ReplicaGone, text));
-        self.lock().remove(&id);
+        self.forget(id);
         self.gauge.wake();
         // Retry any replica that failed because these files were in its way.
         self.open_again(&home, Opening::AsFound).await;
-        let lease = self.cluster.control.leases().borrow().clone();
-        self.follow(&self.cluster.state(), &lease);
     }
 }

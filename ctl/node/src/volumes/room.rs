@@ -14,7 +14,7 @@ use std::time::Duration;
 use blkrepl_api::events::EventKind;
 use blkrepl_core::replica::DiskErrorKind;
 use blkrepl_core::types::VolumeId;
-use blkrepl_disks::inspect;
+use blkrepl_disks::inspect::{self, Neighbours};
 use blkrepl_host::task;
 use tokio::time::Instant;
 
@@ -85,8 +85,10 @@ impl Volumes {
         let state = self.cluster.state();
         let Some(volume) = state.volumes.get(&id) else { return false };
         let (place, size) = (self.place(volume), volume.geometry.size());
-        let store =
-            volume.geometry.store().map(|store| (store, self.store_place(&state, volume, Vec::new())));
+        let store = volume
+            .geometry
+            .store()
+            .map(|store| (store, self.store_place(&state, volume, Neighbours::default())));
         let looking = task::spawn_blocking(move || {
             let paths = place.paths();
             let fits =

@@ -14,7 +14,7 @@ use blkrepl_cluster::pools::{Leftover, PoolOp};
 use blkrepl_cluster::{Applied, ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_disks::files::{FilesError, NewVolume};
-use blkrepl_disks::inspect::Neighbour;
+use blkrepl_disks::inspect::Neighbours;
 use blkrepl_disks::pool::{Provided, SitedReplica};
 use blkrepl_disks::store::StoreLocation;
 use blkrepl_host::task;
@@ -72,7 +72,7 @@ impl Volumes {
         &self,
         state: &ClusterState,
         volume: &VolumeRecord,
-        neighbours: Vec<Neighbour>,
+        neighbours: Neighbours,
     ) -> StoreLocation {
         StoreLocation::new(self.place(volume), self.sited(state, volume.id), neighbours)
     }

@@ -1,17 +1,19 @@
-//! Records in the cluster state how often the metadata of each replica here was written [R29]. A machine that is
-//! restored from a snapshot loses that count with its disks, but the other nodes keep it.
+//! Records how often the metadata of each replica here was written [R29], in the node's directory and in the cluster
+//! state. A machine that is restored from a snapshot loses that count with its disks, but the other nodes keep it.
 //!
-//! Each such note is an entry of the Raft log, so notes are rate-limited: a burst, and then one every few seconds.
+//! Each note in the state is an entry of the Raft log, so notes are rate-limited: a burst, and then one every few seconds.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use blkrepl_cluster::{ClusterOp, Level};
-use blkrepl_core::types::{VolumeId, Written};
+use blkrepl_core::types::{LogIndex, VolumeId, Written};
+use blkrepl_disks::files::WriteCount;
+use blkrepl_host::task;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{SlotPhase, Volumes};
+use crate::crowd;
 
 /// Interval at which the replicas' counts of metadata writes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -21,32 +23,54 @@ const NOTE_INTERVAL: Duration = Duration::from_secs(5);
 const BURST_MAX: u32 = 10;
 /// How long a stopping node waits for the cluster to record its final counts of metadata writes.
 const LAST_NOTE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Counts the durable writes of one replica's metadata.
-pub(super) struct Count {
-    now: Arc<AtomicU64>,
-    /// The count when the replica was opened. This value is never reported to the cluster: if the disk was rolled back,
-    /// the report would replace the cluster's evidence of the rollback, and the disk itself records the rollback only
-    /// once this incarnation has written its first superblock.
-    at_opening: u64,
-}
-
-impl Count {
-    /// Starts counting for a replica that does not run yet.
-    pub(super) fn new(now: Arc<AtomicU64>) -> Self {
-        Self { at_opening: now.load(Ordering::Relaxed), now }
-    }
-}
+/// The most replicas in one command, whose size is limited.
+const REPLICAS_PER_NOTE_MAX: usize = 256;
+/// Delay until the counts are recorded in the node's directory after a replica has started. It doubles each time.
+const RECORD_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// The longest such delay.
+const RECORD_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 impl Volumes {
+    /// Records the counts that have changed in the node's directory, until the task is dropped. A replica that stops
+    /// records its last count itself.
+    pub(crate) async fn record_writes(self: Arc<Self>) {
+        let mut pause = RECORD_INTERVAL_MAX;
+        loop {
+            pause = (pause * 2).min(RECORD_INTERVAL_MAX);
+            if timeout(pause, self.opened.notified()).await.is_ok() {
+                pause = RECORD_INTERVAL_MIN;
+                sleep(pause).await;
+            }
+            let due =
+                self.counts(|counts| counts.filter(|count| count.is_due()).cloned().collect::<Vec<_>>());
+            if !due.is_empty() {
+                let _logged = task::spawn_blocking(move || due.iter().for_each(|count| count.record())).await;
+            }
+        }
+    }
+
+    fn counts<R>(&self, read: impl FnOnce(&mut dyn Iterator<Item = &Arc<WriteCount>>) -> R) -> R {
+        read(&mut self.lock().values().filter_map(|slot| match &slot.phase {
+            SlotPhase::Running(running) => Some(&running.count),
+            _ => None,
+        }))
+    }
+
     /// Records the replicas' counts of metadata writes in the cluster state, at a limited rate, until the task is
     /// dropped.
     pub(crate) async fn note_writes(self: Arc<Self>) {
         // Rate limiter: the time at which the notes so far would have been sent at one per `NOTE_INTERVAL`.
         let mut paid = Instant::now();
+        // The log index and the sum of the counts at which there was last nothing to note.
+        let mut settled = (LogIndex(0), 0);
         loop {
             sleep(POLL_INTERVAL).await;
-            if self.note().await {
+            let sum = self.counts(|counts| counts.filter_map(|count| count.get()).fold(0, u64::wrapping_add));
+            let now = (self.cluster.state().applied, sum);
+            let replicas = if now == settled { Vec::new() } else { self.not_noted() };
+            if replicas.is_empty() {
+                settled = now;
+            } else if self.note(replicas).await {
                 paid = paid.max(Instant::now()) + NOTE_INTERVAL;
                 sleep_until(paid.checked_sub(NOTE_INTERVAL * BURST_MAX).unwrap_or_else(Instant::now)).await;
             }
@@ -56,14 +80,17 @@ impl Volumes {
     /// Records the final counts after the replicas have stopped. Gives up after a short timeout, as there may be no
     /// quorum.
     pub(crate) async fn note_last_writes(&self) {
-        let _without_a_quorum = timeout(LAST_NOTE_TIMEOUT, self.note()).await;
+        let _without_a_quorum = timeout(LAST_NOTE_TIMEOUT, self.note(self.not_noted())).await;
     }
 
-    /// Submits the changed counts of metadata writes. Returns true if there were any, and the cluster accepted them.
-    async fn note(&self) -> bool {
-        let replicas = self.not_noted();
-        !replicas.is_empty()
-            && self.cluster.control.submit(ClusterOp::Wrote { by: self.cluster.me(), replicas }).await.is_ok()
+    /// Submits counts of metadata writes. Returns true if the cluster accepted them.
+    async fn note(&self, replicas: Vec<(VolumeId, Written)>) -> bool {
+        let submit = |some: &[_]| {
+            let (control, by, replicas) = (self.cluster.control.clone(), self.cluster.me(), some.to_vec());
+            async move { control.submit(ClusterOp::Wrote { by, replicas }).await.is_ok() }
+        };
+        let notes: Vec<_> = replicas.chunks(REPLICAS_PER_NOTE_MAX).map(submit).collect();
+        crowd::run(notes).await.contains(&true)
     }
 
     fn not_noted(&self) -> Vec<(VolumeId, Written)> {
@@ -75,12 +102,11 @@ impl Volumes {
         let counts = volumes.iter().filter_map(|(&id, slot)| {
             let SlotPhase::Running(running) = &slot.phase else { return None };
             // Read the count before the epoch, so that the epoch is no older than that of any counted write.
-            let writes = running.count.now.load(Ordering::Relaxed);
+            let writes = running.count.get()?;
             let record = state.volumes.get(&id).filter(|record| record.replica(me.node).is_some())?;
             let epoch = running.handle.status().epoch.max(record.epoch);
             let written = Written { boot: me.incarnation.boot, epoch, writes };
-            let is_new = state.written(id, me.node) < Some(written);
-            (is_new && writes != running.count.at_opening).then_some((id, written))
+            (state.written(id, me.node) < Some(written)).then_some((id, written))
         });
         counts.collect()
     }

@@ -112,7 +112,7 @@ fn kernel(facts: &Facts, used: &MachineUse, to_map: Severity, found: &mut Findin
 
 fn process(process: &Process, to_map: Option<Severity>, found: &mut Findings) {
     let Process { open_files: open, open_files_wanted: wanted, .. } = *process;
-    let raise = format!("start the node with LimitNOFILE={0}, or after `ulimit -n {0}`", wanted.max(65536));
+    let raise = format!("start the node with LimitNOFILE={0}, or after `ulimit -n {0}`", wanted.max(131_072));
     match process.open_files_max {
         Some(max) if open >= max - max / 10 => {
             found.problem(
@@ -122,7 +122,8 @@ fn process(process: &Process, to_map: Option<Severity>, found: &mut Findings) {
             );
         }
         Some(max) if max < wanted => {
-            let text = format!("the limit of open files is {max}; peers and all clients need {wanted}");
+            let text =
+                format!("the limit of open files is {max}; replicas, peers and all clients need {wanted}");
             found.warning(Subject::OpenFiles, text, &raise);
         }
         _ => {}

@@ -28,7 +28,7 @@ examined() {
 node = json.load(sys.stdin)["nodes"][0]
 print(node)
 assert node["kernel"]["io_uring_refused"] is None and node["kernel"]["nbd"] == "loaded"
-assert node["process"]["memory_locked"] and node["process"]["open_files_max"] == 65536
+assert node["process"]["memory_locked"] and node["process"]["open_files_max"] == 131072
 assert node["storage"]["disks"][0]["flush_us"] and node["links"][0]["mtu"] and not node["config"]["refused"]'
 }
 examined || examined

@@ -129,6 +129,13 @@ calls! {
         refusal: Never,
     }
 
+    /// Say whether you serve a volume; `None` if you have no replica of it.
+    Serves { volume: VolumeId } -> Option<bool> {
+        call: [NodeCall::Serves(volume)],
+        answer: |serves| [NodeAnswer::Serves(serves)],
+        refusal: Never,
+    }
+
     /// Examine your machine and your links. The inner error says why the machine cannot be examined.
     DoctorFacts {} -> Result<Box<Facts>, String> {
         call: [NodeCall::Doctor(DoctorCall::Facts)],

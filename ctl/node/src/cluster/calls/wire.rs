@@ -30,6 +30,7 @@ pub(crate) enum NodeCall {
     Replicas,
     ReplicasOf(NodeId),
     Standing,
+    Serves(VolumeId),
     Doctor(DoctorCall),
     Events,
     Move { volume: VolumeId, to: NodeId },
@@ -59,7 +60,7 @@ pub(crate) enum NodeCall {
 impl NodeCall {
     /// True if the call is read-only and cheap.
     pub(crate) fn only_looks(&self) -> bool {
-        matches!(self, Self::Replicas | Self::ReplicasOf(_) | Self::Standing)
+        matches!(self, Self::Replicas | Self::ReplicasOf(_) | Self::Serves(_) | Self::Standing)
     }
 }
 
@@ -68,6 +69,7 @@ pub(crate) enum NodeAnswer {
     Ok,
     Replicas(OwnReplicas),
     Standing(Box<NodeStanding>),
+    Serves(Option<bool>),
     Doctor(DoctorAnswer),
     Events(Vec<EventRecord>),
     Found(Inspection),

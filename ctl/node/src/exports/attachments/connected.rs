@@ -42,6 +42,8 @@ pub(super) struct Connected {
     /// `follow` has seen a tenure (a numbered period of write access) in the volume's record. Used to detect the first
     /// tenure: a volume has none while the cluster has nodes of the first release.
     counted: bool,
+    /// The last cluster state that `follow` saw has the volume.
+    pub(super) has_record: bool,
     /// A detach was proposed, and may still take effect. So the next writer of an exclusive volume is attached through
     /// Raft again, even if the cluster state still shows it as attached.
     pub(super) in_doubt: bool,
@@ -237,6 +239,7 @@ impl Connected {
         me: Member,
         now: Instant,
     ) -> Vec<ClientKey> {
+        self.has_record = record.is_some();
         let reign = record.filter(|v| v.primary == Some(me)).map(|v| v.reign);
         if self.reign.map(|(known, _)| known) != reign {
             self.reign = reign.map(|reign| (reign, now));

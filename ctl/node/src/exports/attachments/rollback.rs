@@ -35,7 +35,7 @@ pub(crate) async fn in_new_tenure(
     let gate = attachments.of(volume, |connected| Arc::clone(&connected.gate));
     let _turn = gate.lock().await;
     let uncertain = |refusal: Refusal| RefusalKind::Uncertain.with(refusal.text);
-    attachments.follow(&attachments.cluster.state());
+    attachments.follow(&attachments.cluster.state(), volume);
     let record = unused(attachments, volume)?;
     if let Some(left) = &record.attached {
         detach(attachments, &record, left).await.map_err(uncertain)?;

@@ -28,7 +28,7 @@ pub(super) async fn admit(
     let _turn = gate.lock().await;
     let state = attachments.cluster.state();
     // End the connections of the old session first.
-    attachments.follow(&state);
+    attachments.follow(&state, volume);
     let is_client =
         |key| matches!(state.security.as_ref().and_then(|all| all.owner(key)), Some(Owner::Client(..)));
     let connection = ClientConnection {

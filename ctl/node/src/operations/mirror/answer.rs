@@ -1,5 +1,6 @@
 //! A primary's side of the calls that a mirror makes beyond those about snapshots.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use base64::Engine;
@@ -32,7 +33,7 @@ impl Handler<calls::MirrorPoints> for Operations {
         if !self.cluster.applied(call.known, APPLY_TIMEOUT / 2).await {
             return Err(late());
         }
-        self.attachments.follow(&self.state());
+        self.attachments.follow_all(&self.state(), &BTreeSet::new());
         let inventory = Arc::unwrap_or_clone(own_inventory(self, call.volume).await?);
         let state = self.state();
         let volume =

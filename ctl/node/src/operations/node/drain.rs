@@ -10,13 +10,16 @@ use blkrepl_cluster::{ClusterOp, Duty, NodeKind, VolumeRecord};
 use blkrepl_core::types::NodeId;
 
 use crate::cluster::lookup::find_node;
+use crate::crowd;
 use crate::events::NewEvent;
 use crate::operations::status::{status, status_within};
-use crate::operations::volume::replicas;
+use crate::operations::volume::{batch, replicas};
 use crate::operations::{Operations, services};
 
 /// How long a node may take to answer before a drain counts it as dead.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many of the volumes that cannot move are named.
+const NAMED_MAX: usize = 10;
 
 /// What would stop with a node, and whether that is because the quorum would be lost; `None` if nothing would stop.
 async fn stops_with(ops: &Arc<Operations>, name: &str) -> Option<(String, bool)> {
@@ -57,23 +60,30 @@ pub(crate) async fn drain(ops: &Arc<Operations>, name: &str, force: bool) -> Res
     // Ask which nodes answer: the replica of an idle volume counts as in sync for some seconds after its node has died.
     let view = status(ops).await;
     let is_silent = |other: NodeId| view.nodes.iter().any(|n| n.id == other.0 && !n.reachable);
-    for record in here() {
+    let moves = here().filter_map(|record| {
         // Never move to another drained node: the two would pass the volume back and forth.
         let mut successors = replicas::successors(&state, record, id).into_iter();
-        let successor = successors.find(|m| state.does_full_part(m.node) && !is_silent(m.node));
-        if let (Some(successor), Some(primary)) = (successor, record.primary) {
-            return Ok(replicas::hand_over(ops, record, primary, successor.node).await?.going());
-        }
+        let successor = successors.find(|m| state.does_full_part(m.node) && !is_silent(m.node))?;
+        let (ops, primary, record) = (Arc::clone(ops), record.primary?, record.clone());
+        Some(async move { replicas::hand_over(&ops, &record, primary, successor.node).await })
+    });
+    let moves = moves.take(batch::size(&state)).collect();
+    if let Some(step) = batch::sum_up(crowd::run(moves).await)? {
+        return Ok(step.going());
     }
     let names = |of: &dyn Fn(&VolumeRecord) -> bool| {
-        here().filter(|v| of(v)).map(|v| v.name.as_str()).collect::<Vec<_>>().join(", ")
+        let mut names: Vec<_> = here().filter(|v| of(v)).map(|v| v.name.as_str()).collect();
+        let more = names.split_off(names.len().min(NAMED_MAX)).len();
+        names.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() }
     };
     let others = |v: &VolumeRecord| v.replicas.iter().any(|r| r.node != id && state.does_full_part(r.node));
     let (waiting, stuck) = (names(&others), names(&|v| !others(v)));
     if !waiting.is_empty() {
         let mut text = format!("{name} still serves {waiting}: no other replica is in sync yet");
         let is_away = |name: &str| view.nodes.iter().any(|n| n.name == name && !n.reachable);
-        for volume in view.volumes.iter().filter(|volume| here().any(|v| v.name == volume.name)) {
+        for volume in
+            view.volumes.iter().filter(|volume| volume.primary.as_deref() == Some(name)).take(NAMED_MAX)
+        {
             let awaited =
                 volume.replicas.iter().filter(|r| !volume.in_sync.contains(&r.node) || is_away(&r.node));
             for replica in awaited {

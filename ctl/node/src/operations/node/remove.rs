@@ -12,8 +12,10 @@ use blkrepl_core::types::NodeId;
 use crate::cluster::Cluster;
 use crate::cluster::lookup::find_node;
 use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
+use crate::crowd;
 use crate::events::NewEvent;
 use crate::operations::status::status;
+use crate::operations::volume::batch;
 use crate::operations::volume::removal::{self, RemovalOptions};
 use crate::operations::volume::replicas;
 use crate::operations::{Operations, services};
@@ -69,8 +71,13 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &NodeRemove) -> Resul
         lines.extend(services.into_iter().chain([format!("{name} would leave the cluster")]));
         return Ok(Done::of_cluster(lines.join("\n")));
     }
-    if let Some(record) = here.first() {
-        return Ok(replicas::remove_from(ops, &state, record, id).await?.going());
+    let remove = |record: &&VolumeRecord| {
+        let (ops, state, record) = (Arc::clone(ops), Arc::clone(&state), (*record).clone());
+        async move { replicas::remove_from(&ops, &state, &record, id).await }
+    };
+    let removals = here.iter().take(batch::size(&state)).map(remove).collect();
+    if let Some(step) = batch::sum_up(crowd::run(removals).await)? {
+        return Ok(step.going());
     }
     leave(ops, &state, id, name).await
 }

@@ -3,7 +3,7 @@
 //! A snapshot is named after its period, and a catalog refuses a name twice. So each period gets one snapshot, even
 //! while two nodes believe that they lead. Only the present period is ever due, so nothing piles up in an outage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,9 @@ use blkrepl_api::request::SnapshotCreate;
 use blkrepl_api::verify::date;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{Retention, Schedule, VolumeRecord};
-use blkrepl_host::task;
+use blkrepl_core::types::VolumeId;
 use blkrepl_snapshots::{Origin, Point, PointId, PointKind};
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::create::create;
@@ -29,18 +29,64 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 /// The longest such pause.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
+/// The most schedules that take a snapshot or prune at the same time.
+const TURNS_MAX: usize = 64;
 
-/// While this node leads, runs a task for each schedule. Runs until the task is dropped.
+/// How far a schedule is.
+struct Progress {
+    schedule: Schedule,
+    /// When the period began.
+    period: u64,
+    /// When to try this period again; `None` once it is done.
+    due: Option<Instant>,
+    pause: Duration,
+    /// The failure that an event has reported last.
+    told: Option<String>,
+}
+
+/// While this node leads, carries out the schedules. Runs until the task is dropped.
 pub(crate) async fn follow(ops: Arc<Operations>) {
     let mut states = ops.cluster.control.cluster_state();
-    let mut tasks: Vec<(Schedule, JoinHandle<()>)> = Vec::new();
+    // By the first volume of each schedule.
+    let mut known: BTreeMap<VolumeId, Progress> = BTreeMap::new();
+    let (mut turns, mut busy) = (JoinSet::<Progress>::new(), BTreeSet::new());
     while states.wait_for(|state| !state.schedules.is_empty()).await.is_ok() {
-        tasks.retain(|(_, task)| !task.is_finished());
-        for schedule in ops.state().schedules.iter().filter(|_| leads(&ops)) {
-            // The task of a changed schedule finishes its snapshot first.
-            if tasks.iter().all(|(other, _)| other.volumes.iter().all(|id| !schedule.volumes.contains(id))) {
-                tasks.push((schedule.clone(), task::spawn(run(Arc::clone(&ops), schedule.clone()))));
+        while let Some(Ok(ended)) = turns.try_join_next() {
+            for id in &ended.schedule.volumes {
+                busy.remove(id);
             }
+            known.extend(ended.schedule.volumes.first().copied().map(|first| (first, ended)));
+        }
+        let (state, leads, now) = (ops.state(), leads(&ops), Instant::now());
+        let (mut before, time) = (std::mem::take(&mut known), wall_ms() / 1000);
+        let mut due = Vec::new();
+        for schedule in state.schedules.iter().filter(|_| leads) {
+            // The turn of a changed schedule finishes its snapshot first.
+            let is_free = schedule.volumes.iter().all(|id| !busy.contains(id));
+            let Some(&first) = schedule.volumes.first().filter(|_| is_free) else { continue };
+            let period = schedule.keep.period_start(time);
+            let new = || Progress {
+                schedule: schedule.clone(),
+                period,
+                due: Some(now),
+                pause: PAUSE_MIN,
+                told: None,
+            };
+            let mut progress =
+                before.remove(&first).filter(|old| old.schedule == *schedule).unwrap_or_else(new);
+            if progress.period != period {
+                // A schedule that has missed its turn keeps its place in the queue.
+                let due = progress.due.map_or(now, |due| due.min(now));
+                (progress.period, progress.due, progress.pause) = (period, Some(due), PAUSE_MIN);
+            }
+            due.extend(progress.due.filter(|due| *due <= now).map(|due| (due, first)));
+            known.insert(first, progress);
+        }
+        due.sort_unstable();
+        for progress in due.iter().take(TURNS_MAX - turns.len()).filter_map(|(_, first)| known.remove(first))
+        {
+            busy.extend(progress.schedule.volumes.iter().copied());
+            turns.spawn(run(Arc::clone(&ops), progress));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -55,30 +101,19 @@ fn is_in_force(ops: &Operations, schedule: &Schedule) -> bool {
     leads(ops) && ops.state().schedules.contains(schedule)
 }
 
-/// Carries out one schedule, until it changes or this node no longer leads.
-async fn run(ops: Arc<Operations>, schedule: Schedule) {
-    // `due`: when to try this period again; `None` once it is done.
-    let (mut period, mut due, mut pause, mut told) = (String::new(), None, PAUSE_MIN, None);
-    while is_in_force(&ops, &schedule) {
-        let name = name_at(&schedule.keep, wall_ms() / 1000);
-        if name != period {
-            (period, due, pause) = (name, Some(Instant::now()), PAUSE_MIN);
+/// Gives a schedule its turn, and notes the outcome.
+async fn run(ops: Arc<Operations>, progress: Progress) -> Progress {
+    let Progress { schedule, period, pause, told, .. } = progress;
+    let failure = turn(&ops, &schedule, &name_at(&schedule.keep, period)).await.err().map(|why| why.text);
+    if let Some(why) = failure.as_ref().filter(|_| failure != told) {
+        let names = ops.state().scheduled_names(&schedule);
+        let text = format!("the schedule of {} has failed, and tries again: {why}", names.join(","));
+        for name in &names {
+            ops.events.record(Some(name), NewEvent::new(EventKind::ScheduleFailed, text.clone()));
         }
-        if due.is_some_and(|due| Instant::now() >= due) {
-            let failure = turn(&ops, &schedule, &period).await.err().map(|why| why.text);
-            due = failure.as_ref().map(|_| Instant::now() + pause);
-            pause = (pause * 2).min(PAUSE_MAX);
-            if let Some(why) = failure.as_ref().filter(|_| failure != told) {
-                let names = ops.state().scheduled_names(&schedule);
-                let text = format!("the schedule of {} has failed, and tries again: {why}", names.join(","));
-                for name in &names {
-                    ops.events.record(Some(name), NewEvent::new(EventKind::ScheduleFailed, text.clone()));
-                }
-            }
-            told = failure;
-        }
-        sleep(POLL_INTERVAL).await;
     }
+    let due = failure.as_ref().map(|_| Instant::now() + pause);
+    Progress { schedule, period, due, pause: (pause * 2).min(PAUSE_MAX), told: failure }
 }
 
 /// The name of the snapshot for the period in which `time` lies, such as `auto-2026-03-01T14-00Z`. It is as precise as

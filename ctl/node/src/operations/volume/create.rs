@@ -40,6 +40,7 @@ use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::find_node;
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
+use crate::descriptors;
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{done, wait_served, with_service_note};
@@ -427,6 +428,11 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
     let refused = |why: &str| Inspection { refusal: Some(why.to_string()), ..Inspection::default() };
     if let Err(why) = pools::catch_up(&ops.cluster, new.known).await {
         return refused(&why.text);
+    }
+    if let Err(why) =
+        ops.volumes.descriptors.check_new(descriptors::of_replica(&new.geometry, new.replicas.len()))
+    {
+        return refused(&why.to_string());
     }
     ops.volumes.clear_home(new.file_stem()).await;
     let (me, state) = (ops.cluster.me(), ops.state());

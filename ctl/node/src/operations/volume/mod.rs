@@ -2,6 +2,7 @@
 //! are steps that several commands share.
 
 pub(crate) mod adopt;
+pub(crate) mod batch;
 pub(crate) mod clients;
 pub(crate) mod create;
 pub(crate) mod handover;

@@ -54,8 +54,9 @@ pub(crate) async fn check_equal(
 /// there are none.
 pub(crate) async fn flaws(ops: &Arc<Operations>, volumes: &[&VolumeRecord]) -> Option<String> {
     let all = status(ops).await.volumes;
-    let concerned = all.iter().filter(|view| volumes.iter().any(|volume| volume.name == view.name));
-    let flawed: Vec<_> = concerned.filter_map(|view| Some((&view.name, view.verify?.flaws()?))).collect();
+    let flawed = all.iter().filter_map(|view| Some((&view.name, view.verify?.flaws()?)));
+    let flawed: Vec<_> =
+        flawed.filter(|(name, _)| volumes.iter().any(|volume| volume.name == **name)).collect();
     let (first, _) = flawed.first()?;
     let named: Vec<_> = flawed.iter().map(|(name, found)| format!("{name} ({})", found.words())).collect();
     Some(format!(
@@ -101,9 +102,7 @@ pub(crate) async fn with_points(cluster: &Cluster, volume: &VolumeRecord) -> Str
 pub(crate) async fn wait_gone(cluster: &Cluster, volume: VolumeId, nodes: &[NodeId]) -> String {
     let (give_up, mut late) = (Instant::now() + GONE_TIMEOUT, Vec::new());
     for &id in nodes {
-        while let Ok(own) = cluster.call(id, calls::Replicas {}, 2 * STATUS_CALL_TIMEOUT).await
-            && own.replicas.iter().any(|replica| replica.volume == volume)
-        {
+        while let Ok(Some(_)) = cluster.serves(id, volume, 2 * STATUS_CALL_TIMEOUT).await {
             if Instant::now() >= give_up {
                 late.push(cluster.state().node_label(id));
                 break;

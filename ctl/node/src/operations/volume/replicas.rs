@@ -1,6 +1,7 @@
 //! Adds, removes and recreates replicas, and deletes volumes. Each request takes the next step according to the cluster
 //! state, and the caller repeats it until all is done. So an interrupted command can be repeated on any node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use blkrepl_core::types::{Member, NodeId};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
 
+use super::batch;
 use super::handover::{begin_at_primary, do_move};
 use super::removal::{self, RemovalOptions};
 use super::retry::is_overtaken;
@@ -21,6 +23,7 @@ use super::{create, stored};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::cluster::{Cluster, calls};
+use crate::crowd;
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, is_served, not_shown, wait_served};
@@ -120,35 +123,53 @@ pub(crate) async fn add_on(
 /// blocked volume does not hold up the other volumes, because after the loss of a node each waiting volume is degraded.
 pub(crate) async fn pass_on(
     ops: &Arc<Operations>,
-    state: &ClusterState,
+    state: &Arc<ClusterState>,
     old: NodeId,
     new: NodeId,
     request: &NodeReplace,
 ) -> Result<Option<Done>, Refusal> {
     let NodeReplace { lost, as_file, .. } = *request;
     sites::check_replacement(state, request, old, new)?;
-    let serves = |view: &StatusView, record: &VolumeRecord| {
-        view.volumes.iter().any(|v| v.name == record.name && v.serving)
+    let served_in = |view: &StatusView| -> BTreeSet<String> {
+        view.volumes.iter().filter(|v| v.serving).map(|v| v.name.clone()).collect()
     };
     let mut view = status(ops).await;
+    let names = served_in(&view);
     let here = state.volumes.values().filter(|v| v.replica(old).is_some());
-    let (served, unserved): (Vec<_>, Vec<_>) = here.partition(|record| serves(&view, record));
+    let (served, unserved): (Vec<_>, Vec<_>) = here.partition(|record| names.contains(&record.name));
     let mut held = Vec::new();
-    for record in served {
-        let step = if record.member(new).is_some_and(|member| state.is_newest(member)) {
-            remove_from(ops, state, record, old).await
-        } else {
-            let wish = sites::wish_of_replacement(request, &record.name);
-            add_on(ops, state, record, new, Placing { overwrite: false, as_file, wish, instead_of: None })
+    for records in served.chunks(batch::size(state)) {
+        let step = |record: &&VolumeRecord| {
+            let (ops, state, record, request) =
+                (Arc::clone(ops), Arc::clone(state), (*record).clone(), request.clone());
+            async move {
+                if record.member(new).is_some_and(|member| state.is_newest(member)) {
+                    return remove_from(&ops, &state, &record, old).await;
+                }
+                let wish = sites::wish_of_replacement(&request, &record.name);
+                add_on(
+                    &ops,
+                    &state,
+                    &record,
+                    new,
+                    Placing { overwrite: false, as_file, wish, instead_of: None },
+                )
                 .await
-        };
-        match step {
-            Err(refusal) if is_overtaken(&refusal) => return Ok(Some(changing(&ops.cluster, record))),
-            // The other kinds of refusal concern a node or the cluster, and would hit every volume.
-            Err(refusal) if matches!(refusal.kind, RefusalKind::InUse | RefusalKind::Failed) => {
-                held.push((record, refusal));
             }
-            step => return step.map(Some),
+        };
+        let (jobs, mut steps) = (records.iter().map(step).collect(), Vec::new());
+        for (step, &record) in crowd::run(jobs).await.into_iter().zip(records) {
+            match step {
+                Err(refusal) if is_overtaken(&refusal) => steps.push(Ok(changing(&ops.cluster, record))),
+                // The other kinds of refusal concern a node or the cluster, and would hit every volume.
+                Err(refusal) if matches!(refusal.kind, RefusalKind::InUse | RefusalKind::Failed) => {
+                    held.push((record, refusal));
+                }
+                step => steps.push(step),
+            }
+        }
+        if !steps.is_empty() {
+            return batch::sum_up(steps);
         }
     }
     // A failover may be under way.
@@ -156,8 +177,8 @@ pub(crate) async fn pass_on(
     while !unserved.is_empty() && Instant::now() < give_up {
         tokio::time::sleep(RETRY_INTERVAL).await;
         view = status(ops).await;
-        let now = ops.state();
-        let is_over = |v: &VolumeRecord| now.volumes.get(&v.id).is_none_or(|now| serves(&view, now));
+        let (now, names) = (ops.state(), served_in(&view));
+        let is_over = |v: &VolumeRecord| now.volumes.get(&v.id).is_none_or(|now| names.contains(&now.name));
         if let Some(record) = unserved.iter().find(|record| is_over(record)) {
             return Ok(Some(changing(&ops.cluster, record)));
         }

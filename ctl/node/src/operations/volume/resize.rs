@@ -22,7 +22,7 @@ use blkrepl_core::meta::{Area, GrowthWrites as MetaGrowth, SUPERBLOCKS_END};
 use blkrepl_core::types::{Epoch, Geometry, Growth, NodeId, ReplicaSlot, VolumeId};
 use blkrepl_disks::drbd;
 use blkrepl_disks::files::{self, Place};
-use blkrepl_disks::inspect::{self, Neighbour};
+use blkrepl_disks::inspect::{self, Neighbours};
 use blkrepl_disks::pool::SitedReplica;
 use blkrepl_host::task;
 
@@ -324,7 +324,7 @@ fn look(
     pooled: Option<&SitedReplica>,
     to: &Geometry,
     others: &[(ReplicaSlot, Epoch)],
-    neighbours: &[Neighbour],
+    neighbours: &Neighbours,
     task: ResizeStep,
 ) -> Result<Option<String>, Obstacle> {
     let state = |error: &dyn std::error::Error| Obstacle::State(error.to_string());

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::overview::words::span;
-use blkrepl_api::{Done, Refusal};
+use blkrepl_api::{Done, Refusal, StatusView};
 use blkrepl_cluster::pools::{PoolOp, Restore};
 use blkrepl_cluster::{ClusterState, VolumeRecord};
-use blkrepl_core::types::NodeId;
+use blkrepl_core::types::{NodeId, VolumeId};
+use tokio::sync::OnceCell;
 
 use super::removal::{self, RemovalOptions};
 use super::replicas::{self, Placing};
@@ -45,7 +46,7 @@ pub(crate) async fn set(ops: &Arc<Operations>, name: &str, seconds: u64) -> Resu
 }
 
 /// The command behind [`set`].
-pub(crate) fn op(volume: blkrepl_core::types::VolumeId, seconds: u64) -> PoolOp {
+pub(crate) fn op(volume: VolumeId, seconds: u64) -> PoolOp {
     PoolOp::RestoreAfter { volume, seconds: Some(seconds).filter(|seconds| *seconds > 0) }
 }
 
@@ -88,13 +89,14 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
         // A drained node is expected back, and a leaving one is an operator's matter.
         let behind = replicas.filter(|(v, node)| v.member(*node).is_none() && state.does_full_part(*node));
         let behind: BTreeSet<NodeId> = behind.map(|(_, node)| node).collect();
-        let asked = behind.into_iter().map(|node| (node, node, calls::Replicas {})).collect();
+        let asked =
+            behind.into_iter().map(|node| (node, node, calls::Serves { volume: VolumeId(0) })).collect();
         let answers = ops.cluster.call_all(asked, PROBE_INTERVAL).await;
         let away =
             answers.into_iter().filter(|(_, answer)| answer.as_ref().is_err_and(|e| e.is_unanswered()));
         silent =
             away.map(|(node, _)| (node, silent.get(&node).copied().unwrap_or_else(Instant::now))).collect();
-        let mut before = std::mem::take(&mut failed);
+        let (mut before, view) = (std::mem::take(&mut failed), OnceCell::new());
         for (volume, restore) in volumes {
             let after = Duration::from_secs(restore.after_s);
             let is_gone = |node| silent.get(&node).is_some_and(|since| since.elapsed() >= after);
@@ -102,7 +104,7 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
             let last: Option<(Instant, String)> = before.remove(&volume.id);
             if last.as_ref().is_some_and(|(at, _)| at.elapsed() < after.min(RETRY_INTERVAL_MAX)) {
                 failed.extend(last.map(|last| (volume.id, last)));
-            } else if let Err(why) = take(&ops, &state, volume, step).await {
+            } else if let Err(why) = take(&ops, &state, &view, volume, step).await {
                 if last.is_none_or(|(_, told)| told != why.text) {
                     let text = format!("its copies cannot be restored yet: {why}");
                     ops.events.record(Some(&volume.name), NewEvent::new(EventKind::RestoreWaits, text));
@@ -114,15 +116,17 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
 }
 
 /// The bytes that the primary's replica takes on its disk, if that is known.
-async fn taken_by_primary(ops: &Arc<Operations>, volume: &VolumeRecord) -> Option<u64> {
-    let view = status(ops).await.volumes.into_iter().find(|view| view.name == volume.name)?;
-    let primary = view.primary?;
-    view.replicas.into_iter().find(|replica| replica.node == primary)?.place?.taken_bytes
+fn taken_by_primary(all: &StatusView, volume: &VolumeRecord) -> Option<u64> {
+    let view = all.volumes.iter().find(|view| view.name == volume.name)?;
+    let primary = view.primary.as_ref()?;
+    view.replicas.iter().find(|replica| replica.node == *primary)?.place.as_ref()?.taken_bytes
 }
 
+/// `view`: the status, which is asked for once for all volumes of a round.
 async fn take(
     ops: &Arc<Operations>,
     state: &ClusterState,
+    view: &OnceCell<StatusView>,
     volume: &VolumeRecord,
     step: Step,
 ) -> Result<(), Refusal> {
@@ -140,7 +144,7 @@ async fn take(
     };
     let (wish, is_free) = (Wish::default(), |node| volume.replica(node).is_none());
     let whole = volume.geometry.size() + volume.geometry.store().map_or(0, |store| store.size);
-    let needed = taken_by_primary(ops, volume).await.unwrap_or(whole);
+    let needed = taken_by_primary(view.get_or_init(|| status(ops)).await, volume).unwrap_or(whole);
     let (fit, mut reasons) = sites::by_room(ops, state, wish, Some(volume.id), needed, is_free).await;
     for node in fit {
         let placing = Placing { overwrite: false, as_file: false, wish, instead_of: Some(away) };

@@ -20,7 +20,7 @@ use blkrepl_storage::VolumePaths;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 
-use crate::listener::DESCRIPTORS_KEPT;
+use crate::descriptors::DESCRIPTORS_KEPT;
 pub use kernel::module;
 pub use settings::of_file;
 
@@ -34,6 +34,8 @@ static UNDER_WAY: Mutex<Option<watch::Receiver<Facts>>> = Mutex::new(None);
 pub struct RunningFacts {
     /// The node's replicas: the volume's name, the name of its files, and its id.
     pub replicas: Vec<(String, String, VolumeId)>,
+    /// How many files and sessions these replicas keep open.
+    pub replica_files: u64,
     /// The flush latency of the node's control store.
     pub store_flush: Duration,
 }
@@ -113,7 +115,7 @@ fn process(config: &NodeConfig, running: &RunningFacts) -> Process {
     Process {
         open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |open| open.count() as u64),
         open_files_max: getrlimit(Resource::Nofile).current,
-        open_files_wanted: clients as u64 + u64::from(DESCRIPTORS_KEPT.unsigned_abs()),
+        open_files_wanted: clients as u64 + running.replica_files + DESCRIPTORS_KEPT,
         memory_locked: locked.is_some_and(|kilobytes| kilobytes != "0"),
         program_replaced: program.to_string_lossy().ends_with(" (deleted)"),
         store_flush_us: micros(running.store_flush),

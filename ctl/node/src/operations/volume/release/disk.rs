@@ -8,7 +8,7 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_core::types::{LogIndex, VolumeId};
 use blkrepl_disks::drbd::{self, DiskOwner, Parting};
 use blkrepl_disks::files::{self, Place};
-use blkrepl_disks::inspect::{self, Neighbour};
+use blkrepl_disks::inspect::{self, Neighbours};
 use blkrepl_storage::{Expected, NodeKnowledge};
 
 use crate::cluster::Cluster;
@@ -98,7 +98,7 @@ async fn on_disk(ops: &Arc<Operations>, volume: VolumeId, parting: Option<Partin
 }
 
 /// The current path of the replica's disk.
-fn data_now(place: &Place, neighbours: &[Neighbour]) -> Result<PathBuf, Refusal> {
+fn data_now(place: &Place, neighbours: &Neighbours) -> Result<PathBuf, Refusal> {
     let superblock = blkrepl_storage::superblock_of(place.paths()).map_err(Refusal::failed)?;
     let now = blkrepl_storage::data_path_now(&place.paths().data, &superblock, &inspect::places(neighbours));
     now.map_err(Refusal::failed)

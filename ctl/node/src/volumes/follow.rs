@@ -1,0 +1,141 @@
+//! Follows the cluster state and the lease: opens and retires replicas, and gives each its config and then its lease.
+//!
+//! A change of the state costs only as much as the volumes that it concerns.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use blkrepl_api::events::EventKind;
+use blkrepl_cluster::{ClusterState, LeaseSnapshot, Level, VolumeRecord};
+use blkrepl_core::replica::Lease;
+use blkrepl_core::types::VolumeId;
+use blkrepl_host::task;
+
+use super::{COMPARE_FILE, Opening, ReplicaEntry, SlotPhase, Volumes, forward};
+use crate::events::NewEvent;
+use crate::lock;
+
+type Slots = BTreeMap<VolumeId, ReplicaEntry>;
+
+/// What [`Volumes::follow`] has seen.
+#[derive(Default)]
+pub(super) struct Followed {
+    /// The conditions that hold for all replicas: this incarnation is registered, and replicas may be opened.
+    standing: (bool, bool),
+    lease: LeaseSnapshot,
+    /// The replicas that their volumes no longer have, but that still have an entry here.
+    outgoing: BTreeSet<VolumeId>,
+}
+
+impl Volumes {
+    /// Acts on a cluster state in which the volumes `changed` differ from the state of the last call.
+    pub(crate) fn follow(
+        self: &Arc<Self>,
+        state: &ClusterState,
+        changed: &BTreeSet<VolumeId>,
+        lease: &LeaseSnapshot,
+    ) {
+        let stopping = self.cluster.is_stopping();
+        // Once this incarnation is registered, the state is at least as recent as the start of this process.
+        let is_current = state.is_newest(self.cluster.me());
+        // Open nothing until then: an older state may lack the latest count of metadata writes, which detects a
+        // rolled-back disk [R29].
+        let standing = (is_current, !stopping && (is_current || state.level < Level::REJOINING));
+        self.creations.follow(state);
+        let (mut followed, mut slots) = (lock(&self.followed), self.lock());
+        let mut concerned = std::mem::take(&mut followed.outgoing);
+        concerned.extend(changed);
+        if std::mem::replace(&mut followed.standing, standing) != standing {
+            concerned.extend(state.volumes.keys());
+        }
+        for id in concerned {
+            let Some(record) = state.volumes.get(&id).filter(|v| v.replica(self.cluster.config.id).is_some())
+            else {
+                if slots.get_mut(&id).is_some_and(|slot| self.retire(state, id, slot)) {
+                    followed.outgoing.insert(id);
+                } else {
+                    slots.remove(&id);
+                }
+                continue;
+            };
+            let Some(slot) = slots.get_mut(&id) else {
+                if standing.1 {
+                    self.begin_opening(&mut slots, record, is_current);
+                }
+                continue;
+            };
+            slot.is_current |= is_current;
+            slot.name.clone_from(&record.name);
+            if let SlotPhase::Running(running) = &slot.phase {
+                forward(&running.handle, state, id, Some(lease));
+                if !stopping {
+                    running.sessions.follow(state);
+                }
+            }
+        }
+        if followed.lease != *lease {
+            followed.lease.clone_from(lease);
+            for (id, slot) in slots.iter().filter(|(id, _)| !followed.outgoing.contains(id)) {
+                if let (SlotPhase::Running(running), Some(until)) = (&slot.phase, lease.until(*id)) {
+                    running.handle.lease(Lease { until });
+                }
+            }
+        }
+        let is_open = || !slots.values().any(|slot| matches!(slot.phase, SlotPhase::Opening));
+        if self.compares.load(Ordering::Relaxed) && is_current && !stopping && is_open() {
+            self.compares.store(false, Ordering::Relaxed);
+            let file = self.cluster.config.dir.join(COMPARE_FILE);
+            task::spawn_blocking(move || std::fs::remove_file(file));
+        }
+    }
+
+    /// Drops the entry of a replica whose files are gone. Opens a new replica if the volume has one here again.
+    pub(super) fn forget(self: &Arc<Self>, id: VolumeId) {
+        let (state, mut slots) = (self.cluster.state(), self.lock());
+        slots.remove(&id);
+        let record = state.volumes.get(&id).filter(|v| v.replica(self.cluster.config.id).is_some());
+        if let Some(record) = record.filter(|_| !self.cluster.is_stopping()) {
+            self.begin_opening(&mut slots, record, state.is_newest(self.cluster.me()));
+        }
+    }
+
+    fn begin_opening(self: &Arc<Self>, slots: &mut Slots, record: &VolumeRecord, is_current: bool) {
+        let (name, home) = (record.name.clone(), record.file_stem().to_owned());
+        let (phase, failed, lacks_room) = (SlotPhase::Opening, None, false);
+        slots.insert(record.id, ReplicaEntry { name, home, phase, failed, lacks_room, is_current });
+        task::spawn(Arc::clone(self).open(record.id, Opening::AsFound));
+    }
+
+    /// Retires a replica whose volume was deleted, or that was removed from its volume. Returns true if its entry has
+    /// to stay for now.
+    fn retire(self: &Arc<Self>, state: &ClusterState, id: VolumeId, slot: &mut ReplicaEntry) -> bool {
+        // A replica that is being opened is retired once it runs.
+        if matches!(slot.phase, SlotPhase::Leaving | SlotPhase::Opening) {
+            return true;
+        }
+        // Keep a replica whose config is newer than this state: the primary has sent it a config in which this node has
+        // a replica again.
+        if let (SlotPhase::Running(running), Some(volume)) = (&slot.phase, state.volumes.get(&id))
+            && running.handle.status().epoch > volume.epoch
+        {
+            return true;
+        }
+        self.cluster.control.remove_volume_report(id);
+        let SlotPhase::Running(running) = std::mem::replace(&mut slot.phase, SlotPhase::Leaving) else {
+            return false;
+        };
+        tracing::info!(volume = slot.name, "no replica here any more; stopping");
+        running.end();
+        running.pump.abort();
+        if slot.is_current {
+            let (name, home) = (slot.name.clone(), slot.home.clone());
+            task::spawn(Arc::clone(self).remove_files(id, name, home, running.handle));
+        } else {
+            let text =
+                "the replica here was taken out of its volume while this node was away; its files stay";
+            self.events.record(Some(&slot.name), NewEvent::new(EventKind::ReplicaGone, text.to_string()));
+        }
+        slot.is_current
+    }
+}
