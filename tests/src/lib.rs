@@ -22,6 +22,7 @@ pub mod files;
 pub mod fleet;
 pub mod ledger;
 pub mod long_link;
+pub mod many;
 pub mod mapped;
 pub mod memory_server;
 pub mod mount;

@@ -29,6 +29,9 @@ struct Cli {
     /// MiB of each volume of the parts `written` and `fresh` [default: what fits, up to 65536].
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(128..1 << 20))]
     size: Option<u64>,
+    /// Numbers of volumes of the part `volumes`, with commas between them [default: 10,100,1000,4096].
+    #[arg(long, value_name = "COUNTS", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=4096))]
+    volumes: Vec<u16>,
     /// Also write pictures (SVG) to this directory.
     #[arg(long, value_name = "DIR")]
     pictures: Option<PathBuf>,
@@ -51,6 +54,7 @@ fn main() -> ExitCode {
         quick: cli.quick,
         dir: cli.dir,
         size: cli.size.map(|size| size << 20),
+        volumes: cli.volumes.into_iter().map(usize::from).collect(),
         pictures: cli.pictures,
         json: cli.json,
         time: cli.seconds,

@@ -47,11 +47,17 @@ pub(crate) struct Target {
 impl Bed {
     /// A cluster without volumes.
     pub(crate) fn start(base: &Path, data_nodes: u64) -> Result<Self> {
+        Self::start_as(base, ClusterOptions::plain(1 << 30, data_nodes))
+    }
+
+    /// The same, founded as `options` say.
+    pub(super) fn start_as(base: &Path, options: ClusterOptions) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("blkrepl-bench-").tempdir_in(base)?;
         let mut cluster = Cluster::prepare(ClusterOptions {
             create_volume: false,
+            neighbours: false,
             base: Some(dir.path().to_owned()),
-            ..ClusterOptions::plain(1 << 30, data_nodes)
+            ..options
         })?;
         cluster.start_all()?;
         wait_for("every node in the cluster", START_LIMIT, || {

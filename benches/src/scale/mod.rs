@@ -12,7 +12,8 @@
 //! size      latency, CPU and memory against volume size
 //! depth     latency against requests in flight
 //! dirty     memory and latency against how much a missing peer lacks
-//! volumes   memory and latency against the number of volumes; 256 connections
+//! volumes   creation, idle cost, status, failover and restart against the number of volumes
+//! writers   CPU per write, with a volume for each writer and with one for all; 256 connections
 //! written   writes per second against the area that is written to
 //! fresh     first writes to sparse and to allocated files
 //! crash     time until served again after the death of all nodes
@@ -30,6 +31,7 @@ mod fresh;
 mod report;
 mod size;
 mod volumes;
+mod writers;
 mod written;
 
 use std::path::PathBuf;
@@ -53,6 +55,8 @@ pub struct ScaleOptions {
     pub dir: PathBuf,
     /// Bytes of the volumes that are filled; as many as fit if `None`.
     pub size: Option<u64>,
+    /// The numbers of volumes of the part `volumes`; the usual ones if there are none.
+    pub volumes: Vec<usize>,
     /// Directory for the pictures, which exists.
     pub pictures: Option<PathBuf>,
     /// File for the figures as JSON.
@@ -64,11 +68,12 @@ pub struct ScaleOptions {
 type Part = fn(&ScaleOptions, &mut Report) -> Result<()>;
 
 /// All parts, in the order in which they run.
-const PARTS: [(&str, Part); 8] = [
+const PARTS: [(&str, Part); 9] = [
     ("size", size::measure),
     ("depth", depth::measure),
     ("dirty", dirty::measure),
     ("volumes", volumes::measure),
+    ("writers", writers::measure),
     ("written", written::measure),
     ("fresh", fresh::measure),
     ("crash", crash::measure),
