@@ -247,7 +247,10 @@ fn frames() -> Vec<Seed> {
     ];
     let numbered: Vec<(PeerMsg, &[u8])> = numbered.into_iter().map(|message| (message, &[][..])).collect();
     let dirty = RunsKind::Dirty(ReplicaSlot(1));
+    let mut signal = vec![0];
+    blkrepl_core::wire::Signal::Frames { channel: 3, len: 64 }.encode(&mut signal);
     vec![
+        ("signal", signal),
         ("config", frame(&[(PeerMsg::Config(Box::new(view)), &[])])),
         ("take-over", frame(&[(PeerMsg::Takeover { reign }, &[]), (PeerMsg::Report { reign, report }, &[])])),
         ("runs", frame(&[(PeerMsg::Runs { reign, kind: dirty, runs, last: true }, &[])])),

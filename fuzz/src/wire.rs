@@ -1,9 +1,9 @@
-//! What a peer sends: hellos and frames.
+//! What a peer sends: hellos, frames and signals.
 
 use blkrepl_core::types::{ClusterId, Incarnation, NodeId, VolumeId};
 use blkrepl_core::wire::{
     Body, BodyLen, BufId, FRAME_HEADER_LEN, HELLO_LEN, HELLO_REPLY_LEN, Hello, HelloReply, LocalEnd, PeerMsg,
-    VersionRange, decode_header, decode_slice, encode, negotiate,
+    SIGNAL_LEN, Signal, VersionRange, decode_header, decode_slice, encode, negotiate,
 };
 
 use crate::Verdict;
@@ -33,10 +33,23 @@ pub fn peer_frame(data: &[u8]) -> Verdict {
     let mut input = Input::new(data);
     let control = input.u8();
     let stream = input.rest();
-    let as_it_is = frames(stream);
+    let as_it_is = frames(stream) | signal(stream);
     let Some(sealed) = sealed_frame(stream, control & 1 != 0) else { return Verdict::of(as_it_is) };
     let sealed = frames(&sealed);
     Verdict::of(as_it_is || sealed)
+}
+
+/// True if the stream begins with a good signal, once its checksum is made good. It must encode to the same bytes.
+fn signal(stream: &[u8]) -> bool {
+    let Some(mut bytes) = stream.first_chunk::<SIGNAL_LEN>().copied() else { return false };
+    let _as_it_is = Signal::decode(&bytes);
+    let crc = crc32fast::hash(&bytes[..SIGNAL_LEN - 4]);
+    put(&mut bytes, SIGNAL_LEN - 4, &crc.to_le_bytes());
+    let Ok(signal) = Signal::decode(&bytes) else { return false };
+    let mut encoded = Vec::new();
+    signal.encode(&mut encoded);
+    assert!(encoded == bytes, "{signal:?} encodes to other bytes than it was decoded from");
+    true
 }
 
 fn sealed_frame(stream: &[u8], stretch: bool) -> Option<Vec<u8>> {

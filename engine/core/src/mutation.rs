@@ -112,6 +112,8 @@ mutations! {
     R32 = "r32",
     /// R33: the end of one incarnation ends the leases of the node's later incarnations, too (`LeaseTable::has_ended`).
     R33 = "r33",
+    /// R34: a session reads on in its own connection while earlier frames are still on the link (`PeerConnection::next`).
+    R34 = "r34",
     /// P1: a point is cut while earlier writes are still under way (`hold`).
     P1 = "p1",
     /// P2: the catalog names a point before the volume is flushed (`record`).
@@ -310,7 +312,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 33 + 25 + 31);
+        assert_eq!(Mutation::ALL.len(), 34 + 25 + 31);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use blkrepl_core::wire::WireError;
+use blkrepl_core::wire::{Signal, WireError};
 use thiserror::Error;
 
 /// Why a reactor could not be started.
@@ -49,6 +49,12 @@ pub(crate) enum ConnectionError {
     Send(io::Error),
     #[error(transparent)]
     Wire(#[from] WireError),
+    #[error(
+        "the peer has sent {0:?} where that is not allowed: run the same version of blkrepl on both nodes"
+    )]
+    Misplaced(Signal),
+    #[error("the peer has sent a part of a frame over a link: run the same version of blkrepl on both nodes")]
+    CutFrame,
     #[error(
         "the peer names blocks {start} to {end} of a volume of {blocks} blocks: it has another size in mind; compare \
          `blkrepl volume show` on both nodes"

@@ -101,12 +101,17 @@ pub(super) type VerifyReply = Box<dyn FnOnce(Result<Verified, CommandError>) + S
 /// A callback that gets the answer to [`VolumeHandle::snapshots`]. Must not block the reactor.
 pub(super) type SnapshotReply = Box<dyn FnOnce(Result<Answer, SnapshotError>) + Send>;
 
+/// A callback that begins to dial a link to the node at the other end of a session, on the same network path, and later
+/// hands it to [`VolumeHandle::link_connected`]. Must not block the reactor.
+pub type DialLink = Box<dyn Fn() + Send>;
+
 /// What other threads ask of a volume.
 pub(super) enum VolumeCommand {
     Config(Box<ConfigView>),
     Lease(Lease),
     Proposal(ProposalId, ProposalOutcome),
-    Peer(Established, Channel),
+    Peer(Established, Channel, Option<DialLink>),
+    Link(Established, Channel),
     Client(Box<NegotiatedClient>),
     EndClients(Vec<ClientKey>),
     ResumeClient(ClientKey),
@@ -297,7 +302,17 @@ impl VolumeHandle {
     /// connection replaces any older session to the same node. The volume switches non-blocking mode off and
     /// TCP_NODELAY on.
     pub fn peer_connected(&self, peer: Established, socket: impl Into<Channel>) {
-        self.send(VolumeCommand::Peer(peer, socket.into()));
+        self.send(VolumeCommand::Peer(peer, socket.into(), None));
+    }
+
+    /// Like [`Self::peer_connected`], for a connection that this node has dialed.
+    pub fn peer_dialed(&self, peer: Established, socket: impl Into<Channel>, dial_link: DialLink) {
+        self.send(VolumeCommand::Peer(peer, socket.into(), Some(dial_link)));
+    }
+
+    /// Hands the volume's reactor a connection that has completed the handshake of a link.
+    pub fn link_connected(&self, peer: Established, socket: impl Into<Channel>) {
+        self.send(VolumeCommand::Link(peer, socket.into()));
     }
 
     /// Hands over a negotiated client connection. It is closed unanswered if there are too many connections.

@@ -13,7 +13,8 @@
 //! fair      limits on one client while others compete with it
 //! clients   client connections (their protocol is a ClientProtocol)
 //! sessions  which connection of a client session is the newest
-//! peers     sessions to the other replicas
+//! peers     sessions to the other replicas; frames: makes messages of their bytes
+//! links     connections that the sessions of several volumes share; detour: when a session uses one
 //! socket    what clients and peers share; staging: received bytes, outgoing: messages to send
 //! disk      disk operations
 //! meters    counters and latencies, for other threads to read
@@ -33,13 +34,16 @@ mod buffers;
 mod clients;
 mod clock;
 mod core;
+mod detour;
 mod disk;
 mod error;
 mod extend;
 mod fair;
+mod frames;
 mod handle;
 mod holes;
 mod inbox;
+mod links;
 mod memory;
 mod meters;
 mod outgoing;
@@ -64,8 +68,8 @@ pub use client::{
 pub use clock::boot_time;
 pub use error::ReactorError;
 pub use handle::{
-    CONNECTIONS_WAITING_MAX, CommandReply, ForceReply, ReactorOptions, UNREAD_TIMEOUT, VolumeHandle,
-    VolumeHooks,
+    CONNECTIONS_WAITING_MAX, CommandReply, DialLink, ForceReply, ReactorOptions, UNREAD_TIMEOUT,
+    VolumeHandle, VolumeHooks,
 };
 pub use holes::{makes_holes, stretches_of};
 pub use meters::Meters;

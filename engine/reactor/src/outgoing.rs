@@ -50,6 +50,8 @@ impl Segment {
 pub(super) struct OutgoingMessage {
     head: Vec<u8>,
     parts: Vec<Segment>,
+    /// The length of all parts together.
+    len: usize,
     next: usize,
     skip: usize,
     /// The number of replies in this message, for the connection's limit on unanswered requests.
@@ -67,6 +69,7 @@ impl OutgoingMessage {
         Box::new(Self {
             head: Vec::new(),
             parts: Vec::new(),
+            len: 0,
             next: 0,
             skip: 0,
             answers: 0,
@@ -80,6 +83,7 @@ impl OutgoingMessage {
     fn clear(&mut self) {
         self.head.clear();
         self.parts.clear();
+        self.len = 0;
         self.iovecs.clear();
         self.sealed.clear();
         self.sealed_sent = 0;
@@ -165,7 +169,7 @@ impl OutgoingMessage {
 
     /// True if the message is small enough that its send is expected to complete at once.
     pub(super) fn leaves_at_once(&self) -> bool {
-        self.parts.iter().map(Segment::len).sum::<usize>() <= AT_ONCE_MAX
+        self.len <= AT_ONCE_MAX
     }
 
     /// Advances by `sent` bytes through the parts, and releases the buffer of each completed part. True if no part is
@@ -232,6 +236,7 @@ impl Outgoing {
         let before = message.head.len();
         let result = write(&mut message.head);
         let added = message.head.len() - before;
+        message.len += added;
         match message.parts.last_mut() {
             _ if added == 0 => {}
             Some(Segment::Head { len, .. }) => *len += added,
@@ -245,6 +250,7 @@ impl Outgoing {
         let _checked = buffers.address(buf, start, len);
         if len > 0 {
             buffers.retain(buf);
+            self.gathering.len += len;
             self.gathering.parts.push(Segment::Buffer { buf, start, len });
         }
     }
@@ -262,6 +268,27 @@ impl Outgoing {
         self.in_kernel = true;
         let next = self.spare.take().unwrap_or_else(OutgoingMessage::new);
         Some(std::mem::replace(&mut self.gathering, next))
+    }
+
+    /// The number of queued bytes, without those of the message in the kernel.
+    pub(super) fn queued_len(&self) -> usize {
+        self.gathering.len
+    }
+
+    /// True while a message is in the kernel.
+    pub(super) fn is_sending(&self) -> bool {
+        self.in_kernel
+    }
+
+    /// Appends the queued bytes to `out`, and takes them off the queue.
+    pub(super) fn move_queued(&mut self, buffers: &mut Buffers, out: &mut Vec<u8>) {
+        for part in &self.gathering.parts {
+            out.extend_from_slice(match *part {
+                Segment::Head { start, len } => &self.gathering.head[start..start + len],
+                Segment::Buffer { buf, start, len } => &buffers.bytes(buf)[start..start + len],
+            });
+        }
+        self.gathering.abandon(buffers);
     }
 
     /// True if nothing is queued and no send is in flight.

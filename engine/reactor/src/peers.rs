@@ -9,15 +9,23 @@
 //! Never does: opening connections or the handshake (done before the socket is handed over), or bounding what is sent
 //! (the core does).
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
-use blkrepl_core::types::{BlockRange, Geometry, Incarnation, NodeId, STORE_START};
+use blkrepl_core::mutation::{Mutation, mutated};
+use blkrepl_core::types::{BlockRange, Geometry, Incarnation, Member, NodeId, STORE_START};
 use blkrepl_core::wire::{
-    Body, BodyLen, BufId, FRAME_HEADER_LEN, FrameHeader, Payload, PeerMsg, SessionId, decode_header, encode,
+    BodyLen, BufId, Established, FRAME_HEADER_LEN, FrameHeader, PeerMsg, SIGNAL_LEN, SIGNAL_MAGIC, SessionId,
+    Signal, VERSION_WITH_LINKS, decode_header, encode,
 };
 use blkrepl_tls::Channel;
 
+use crate::detour::Detour;
 use crate::error::ConnectionError;
+use crate::frames::{with_content, with_inline};
+use crate::handle::DialLink;
+use crate::links::{FarEnd, Links};
 use crate::outgoing::OutgoingMessage;
 use crate::ring::{Io, RingToken, Span};
 use crate::socket::{Broken, Socket};
@@ -38,6 +46,8 @@ struct PeerConnection {
     incarnation: Incarnation,
     socket: Socket,
     state: SessionState,
+    /// `None` if the peer is too old for links.
+    detour: Option<Detour>,
 }
 
 /// All sessions of one volume.
@@ -47,12 +57,13 @@ pub(super) struct PeerSessions {
     next_session: u64,
     /// Sessions with frames to send, each listed once. A listed session may have ended since.
     to_flush: Vec<SessionId>,
+    links: Rc<RefCell<Links>>,
 }
 
 impl PeerSessions {
     /// Creates an empty set of sessions.
-    pub(super) fn new(geometry: Geometry) -> Self {
-        Self { geometry, sessions: BTreeMap::new(), next_session: 1, to_flush: Vec::new() }
+    pub(super) fn new(geometry: Geometry, links: Rc<RefCell<Links>>) -> Self {
+        Self { geometry, sessions: BTreeMap::new(), next_session: 1, to_flush: Vec::new(), links }
     }
 
     /// Raises the limit for block numbers in received frames, after the data object has been extended.
@@ -84,17 +95,34 @@ impl PeerSessions {
     pub(super) fn add(
         &mut self,
         io: &mut Io,
-        node: NodeId,
-        incarnation: Incarnation,
+        Established { version, node, incarnation }: Established,
         socket: Channel,
+        dial: Option<DialLink>,
     ) -> SessionId {
         assert!(self.session_to(node).is_none(), "the old session to {node} ends before the new one begins");
         let session = SessionId(self.next_session);
         self.next_session += 1;
+        let detour = (version >= VERSION_WITH_LINKS).then(|| {
+            let far = FarEnd::of(Member { node, incarnation }, &socket);
+            let channel = self.links.borrow_mut().open(io.owner(), session, far);
+            Detour::new(Rc::clone(&self.links), channel, node, dial)
+        });
         let socket = Socket::new(io, socket);
-        let entry = PeerConnection { node, incarnation, socket, state: SessionState::Header };
+        let entry = PeerConnection { node, incarnation, socket, state: SessionState::Header, detour };
         self.sessions.insert(session, entry);
         session
+    }
+
+    /// Gives the reactor a link that was opened in the name of this volume.
+    pub(super) fn add_link(&self, Established { node, incarnation, .. }: Established, socket: Channel) {
+        let session = self.sessions.values().find(|s| (s.node, s.incarnation) == (node, incarnation));
+        let reactor = session.and_then(|session| session.detour.as_ref()?.offered_reactor());
+        self.links.borrow_mut().add(Member { node, incarnation }, reactor, socket);
+    }
+
+    /// Why a session has to end, if its link has failed.
+    pub(super) fn broken(&self, session: SessionId) -> Option<Broken> {
+        self.sessions.get(&session)?.detour.as_ref()?.broken()
     }
 
     /// Ends a session, and drops its unparsed and unsent bytes. Returns the peer's node id, or `None` if the session is
@@ -160,6 +188,9 @@ impl PeerSessions {
     /// Queues a message for a peer, or drops the message if the session has ended.
     pub(super) fn send(&mut self, io: &mut Io, session: SessionId, message: &PeerMsg) {
         let Some(entry) = self.sessions.get_mut(&session) else { return };
+        if let Some(detour) = &mut entry.detour {
+            detour.note(message, &entry.socket.outgoing);
+        }
         if let Some(payload) = entry.socket.outgoing.push_head(|out| encode(message, out)) {
             entry.socket.outgoing.push_buffer(&mut io.buffers, payload.buf, 0, payload.len as usize);
         }
@@ -193,6 +224,9 @@ impl PeerSessions {
         let mut quiet = 0;
         for session in self.to_flush.drain(..) {
             let Some(entry) = self.sessions.get_mut(&session) else { continue };
+            if let Some(detour) = &mut entry.detour {
+                detour.route(&mut entry.socket.outgoing, &mut io.buffers);
+            }
             quiet += usize::from(entry.socket.send(io, RingToken::PeerSend(session)) == Some(true));
         }
         quiet
@@ -201,6 +235,10 @@ impl PeerSessions {
     /// Starts a receive on the session, unless one is in flight.
     pub(super) fn arm(&mut self, io: &mut Io, session: SessionId) {
         let Some(entry) = self.sessions.get_mut(&session) else { return };
+        // During a detour, a receive only watches for the connection's end. Frames that it brings wait for the return.
+        if entry.detour.as_ref().is_some_and(Detour::receives) && entry.socket.staging.len() > 0 {
+            return;
+        }
         let direct = match entry.state {
             SessionState::Bulk { buf, len, got, .. } if entry.socket.staging.bypass(len - got) => {
                 Some(Span { buf, start: got, len: len - got })
@@ -225,8 +263,16 @@ impl PeerConnection {
     }
 
     fn next(&mut self, io: &mut Io) -> Result<Option<PeerMsg>, ConnectionError> {
-        if matches!(self.state, SessionState::Header) && !self.parse_header(io)? {
-            return Ok(None);
+        while matches!(self.state, SessionState::Header) {
+            if let Some(detour) = self.detour.as_mut().filter(|detour| detour.receives()) {
+                let message = detour.next(&mut io.buffers)?;
+                if message.is_some() || (detour.receives() && !mutated(Mutation::R34)) {
+                    return Ok(message);
+                }
+            }
+            if !self.parse_signal(io)? && !self.parse_header(io)? {
+                return Ok(None);
+            }
         }
         let whole = match &mut self.state {
             SessionState::Header => true,
@@ -245,24 +291,23 @@ impl PeerConnection {
         if !whole {
             return Ok(None);
         }
-        let (header, body, buf) = match std::mem::replace(&mut self.state, SessionState::Header) {
-            SessionState::Header => return Ok(None),
-            SessionState::Inline { header, bytes, .. } => {
-                let body = if bytes.is_empty() { Body::None } else { Body::Inline(bytes) };
-                (header, body, None)
-            }
-            SessionState::Bulk { header, buf, len, .. } => {
-                let crc = crc32fast::hash(&io.buffers.bytes(buf)[..len]);
-                let len = u32::try_from(len).expect("the header bounds the content to one payload");
-                (header, Body::Bulk(Payload { buf, len, crc }), Some(buf))
-            }
+        match std::mem::replace(&mut self.state, SessionState::Header) {
+            SessionState::Header => Ok(None),
+            SessionState::Inline { header, bytes, .. } => with_inline(header, bytes).map(Some),
+            SessionState::Bulk { header, buf, .. } => with_content(header, buf, &mut io.buffers).map(Some),
+        }
+    }
+
+    /// Handles a signal, if one has arrived in place of a frame.
+    fn parse_signal(&mut self, io: &Io) -> Result<bool, ConnectionError> {
+        let bytes = self.socket.staging.bytes(&io.buffers).first_chunk::<SIGNAL_LEN>();
+        let (Some(bytes), Some(detour)) = (bytes.filter(|b| b.starts_with(&SIGNAL_MAGIC)), &mut self.detour)
+        else {
+            return Ok(false);
         };
-        header.into_message(body).map(Some).map_err(|error| {
-            if let Some(buf) = buf {
-                io.buffers.release(buf);
-            }
-            error.into()
-        })
+        detour.signal(Signal::decode(bytes)?)?;
+        self.socket.staging.consume(SIGNAL_LEN);
+        Ok(true)
     }
 
     /// Parses a header, if all of it has arrived, and prepares for its body. A frame without a body gets an empty

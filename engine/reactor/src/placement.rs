@@ -67,10 +67,10 @@ where
     let mut reactors = lock(&REACTORS);
     let reactor = choose(&mut reactors, kind)?;
     let inbox = Arc::clone(&reactor.inbox);
-    let arrival: Arrival = Box::new(move |io| {
+    let arrival: Arrival = Box::new(move |io, links| {
         let shared = Arc::new(Shared::new(&options.name, inbox, io.owner()));
         let handle = VolumeHandle { shared: Arc::clone(&shared) };
-        let volume = Volume::new(make_core, VolumeParts { files, hooks, shared, options }, io);
+        let volume = Volume::new(make_core, VolumeParts { files, hooks, shared, options }, io, links);
         let _started = ready.send(handle);
         Tenant::new(volume)
     });

@@ -18,15 +18,16 @@ use blkrepl_core::types::Nanos;
 use crate::clock::boot_time;
 use crate::error::ReactorError;
 use crate::inbox::Inbox;
+use crate::links::Links;
 use crate::memory::MemoryPool;
-use crate::ring::{Io, Owner, RingCompletion, RingToken};
+use crate::ring::{Hold, Io, Owner, RingCompletion, RingToken};
 use crate::volume::{Tenant, guarded};
 
 /// Interval between calls of [`MemoryPool::trim`], which unmaps the memory that has been free since the call before.
 const TRIM_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates a volume on the reactor's thread.
-pub(super) type Arrival = Box<dyn FnOnce(Io) -> Tenant + Send>;
+pub(super) type Arrival = Box<dyn FnOnce(Io, Rc<RefCell<Links>>) -> Tenant + Send>;
 
 /// One volume of the reactor.
 struct Seat {
@@ -57,6 +58,7 @@ pub(super) struct Reactor {
     arrivals: Option<Receiver<Arrival>>,
     /// Called for each volume of which nothing is left.
     left: Box<dyn Fn()>,
+    links: Rc<RefCell<Links>>,
     memory: Rc<RefCell<MemoryPool>>,
     trim_at: Nanos,
     io: Io,
@@ -82,6 +84,7 @@ impl Reactor {
             event,
             arrivals: Some(arrivals),
             left,
+            links: Rc::new(RefCell::new(Links::new(io.share()))),
             memory: io.memory(),
             trim_at: boot_time(),
             io,
@@ -100,22 +103,41 @@ impl Reactor {
 
     fn turns(&mut self) -> std::io::Result<()> {
         let (mut done, mut woken) = (Vec::new(), Vec::new());
-        while self.arrivals.is_some() || self.io.in_kernel() > 0 {
-            let quiet = self.serve();
+        let links = Rc::clone(&self.links);
+        let of_links = links.borrow().io.owner();
+        while self.arrivals.is_some() || links.borrow().io.in_kernel() > 0 {
+            let quiet = self.serve() + links.borrow_mut().flush();
             // A send that does not complete at once would make the wait miss the next completion. A volume may risk
             // that for itself, but not for another.
             let quiet = if self.awake > 1 { 0 } else { quiet };
             let trim = self.memory.borrow().has_spare().then_some(self.trim_at);
-            let deadline = self.timers.first().map(|(at, _)| *at).into_iter().chain(trim).min();
+            let deadline = [self.timers.first().map(|(at, _)| *at), trim, links.borrow().deadline()]
+                .into_iter()
+                .flatten()
+                .min();
             self.io.turn_beyond(quiet, deadline, &mut done)?;
             for completion in done.drain(..) {
                 if completion.token == RingToken::Wake {
                     self.wake_up(&mut woken);
+                } else if completion.owner == of_links {
+                    links.borrow_mut().complete(completion);
                 } else if let Some(seat) = self.make_ready(completion.owner) {
                     seat.done.push(completion);
                 }
             }
             self.expire(boot_time());
+            for (owner, session) in links.borrow_mut().news() {
+                if let Some(seat) = self.make_ready(owner) {
+                    let token = RingToken::Carried(session);
+                    seat.done.push(RingCompletion {
+                        owner,
+                        token,
+                        result: 0,
+                        hold: Hold::Nothing,
+                        more: false,
+                    });
+                }
+            }
         }
         Ok(())
     }
@@ -165,6 +187,8 @@ impl Reactor {
         }
         if self.arrivals.is_some() {
             self.io.await_event(&self.event, RingToken::Wake);
+        } else {
+            self.links.borrow_mut().close_all();
         }
         self.inbox.take(woken);
         for owner in woken.drain(..) {
@@ -177,7 +201,7 @@ impl Reactor {
     fn seat(&mut self, arrival: Arrival) {
         let io = self.io.share();
         let owner = io.owner();
-        let Ok(tenant) = guarded(|| arrival(io)) else { return (self.left)() };
+        let Ok(tenant) = guarded(|| arrival(io, Rc::clone(&self.links))) else { return (self.left)() };
         if self.seats.len() <= owner {
             self.seats.resize_with(owner + 1, || None);
         }
@@ -192,7 +216,7 @@ impl Reactor {
         }
     }
 
-    /// Makes the volumes ready whose timers are due, and returns unused memory to the system.
+    /// Makes the volumes ready whose timers are due, checks the links, and returns unused memory to the system.
     fn expire(&mut self, now: Nanos) {
         while let Some(&(at, owner)) = self.timers.first().filter(|(at, _)| *at <= now) {
             self.timers.remove(&(at, owner));
@@ -200,6 +224,7 @@ impl Reactor {
                 seat.timer = None;
             }
         }
+        self.links.borrow_mut().check(now);
         if self.trim_at <= now {
             self.trim_at = now.after(TRIM_INTERVAL);
             self.memory.borrow_mut().trim();

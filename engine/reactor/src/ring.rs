@@ -69,6 +69,12 @@ pub(super) enum RingToken {
     PeerReceive(SessionId),
     /// Bytes to a peer.
     PeerSend(SessionId),
+    /// Bytes from a link.
+    LinkReceive(u64),
+    /// Bytes to a link.
+    LinkSend(u64),
+    /// No operation of the kernel: frames for this session have come over its link, or that link has ended.
+    Carried(SessionId),
 }
 
 /// Memory that an operation in the kernel points at.

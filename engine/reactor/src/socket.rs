@@ -1,5 +1,5 @@
-//! A connected socket with its receive buffer and its send queue, used for both clients and peers. All network traffic
-//! of the reactor passes through this module, so TLS is applied here.
+//! A connected socket with its receive buffer and its send queue, used for clients, peers and links. All network
+//! traffic of the reactor passes through this module, so TLS is applied here.
 //!
 //! Never does: interpreting the bytes, or deciding when to receive.
 
@@ -46,6 +46,12 @@ pub(super) struct Broken {
     pub(super) reason: String,
     /// The name of the counter for this failure, if TLS refused the data.
     pub(super) refusal: Option<&'static str>,
+}
+
+impl From<ConnectionError> for Broken {
+    fn from(error: ConnectionError) -> Self {
+        Self { reason: error.to_string(), refusal: None }
+    }
 }
 
 /// The result of a send.

@@ -12,7 +12,9 @@
 mod life;
 mod snapshots;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +33,10 @@ use crate::clients::{Clients, Parsed};
 use crate::clock::boot_time;
 use crate::core::Core;
 use crate::disk::Disk;
-use crate::handle::{ReactorOptions, Shared, SnapshotReply, VerifyReply, VolumeCommand, VolumeHooks};
+use crate::handle::{
+    DialLink, ReactorOptions, Shared, SnapshotReply, VerifyReply, VolumeCommand, VolumeHooks,
+};
+use crate::links::Links;
 use crate::meters::Stopwatch;
 use crate::peers::{PeerSessions, content_of};
 use crate::ring::{Hold, Io, RingCompletion, RingToken};
@@ -96,7 +101,12 @@ pub(super) struct Volume<C> {
 
 impl<C: Core> Volume<C> {
     /// Creates the core, and publishes the first status.
-    pub(super) fn new(make_core: impl FnOnce(Nanos) -> C, parts: VolumeParts, io: Io) -> Self {
+    pub(super) fn new(
+        make_core: impl FnOnce(Nanos) -> C,
+        parts: VolumeParts,
+        io: Io,
+        links: Rc<RefCell<Links>>,
+    ) -> Self {
         let VolumeParts { files, mut hooks, shared, options } = parts;
         let mailbox = Arc::clone(&shared);
         let disk = Disk::new(files, Arc::new(move || mailbox.wake()));
@@ -112,7 +122,7 @@ impl<C: Core> Volume<C> {
             next_ticket: 0,
             io,
             clients: Clients::new(disk.geometry(), options.unread_max, options.idle_max),
-            peers: PeerSessions::new(disk.geometry()),
+            peers: PeerSessions::new(disk.geometry(), links),
             watch: Stopwatch::new(Arc::clone(&shared.meters), now),
             disk,
             hooks,
@@ -219,15 +229,9 @@ impl<C: Core> Volume<C> {
             (RingToken::PeerReceive(session), Hold::Buffer(buf)) => {
                 let received = self.peers.received(&mut self.io, session, (buf, result, more));
                 self.io.buffers.release(buf);
-                match received {
-                    Ok(()) => self.pump_peer(session),
-                    Err(broken) => {
-                        self.count(&broken);
-                        self.close_session(session, &broken.reason);
-                    }
-                }
-                self.settle();
+                self.go_on(session, received.err());
             }
+            (RingToken::Carried(session), _) => self.go_on(session, self.peers.broken(session)),
             (RingToken::PeerSend(session), Hold::Message(message)) => {
                 if let Err(reason) = self.peers.sent(&mut self.io, session, message, result) {
                     self.close_session(session, &reason.to_string());
@@ -236,6 +240,18 @@ impl<C: Core> Volume<C> {
             }
             (token, _) => panic!("the completion of {token:?} holds something else than it was given"),
         }
+    }
+
+    /// Feeds the core what has arrived for a session, or ends the session if it is `broken`.
+    fn go_on(&mut self, session: SessionId, broken: Option<Broken>) {
+        match broken {
+            None => self.pump_peer(session),
+            Some(broken) => {
+                self.count(&broken);
+                self.close_session(session, &broken.reason);
+            }
+        }
+        self.settle();
     }
 
     fn count(&mut self, broken: &Broken) {
@@ -280,7 +296,13 @@ impl<C: Core> Volume<C> {
             VolumeCommand::Config(config) => self.core.handle_config(now, *config),
             VolumeCommand::Lease(lease) => self.core.handle_lease(now, lease),
             VolumeCommand::Proposal(id, outcome) => self.core.handle_proposal(now, id, outcome),
-            VolumeCommand::Peer(peer, socket) => self.add_peer(peer, socket),
+            VolumeCommand::Peer(peer, socket, dial) => self.add_peer(peer, socket, dial),
+            VolumeCommand::Link(peer, socket) => match prepare_socket(&socket.fd) {
+                Ok(()) => self.peers.add_link(peer, socket),
+                Err(error) => {
+                    tracing::warn!(node = %peer.node, %error, "link refused: its socket cannot be used")
+                }
+            },
             VolumeCommand::Client(client) => self.add_client(*client),
             VolumeCommand::EndClients(keys) => self.end_clients(&keys),
             VolumeCommand::ResumeClient(key) => {
@@ -347,7 +369,8 @@ impl<C: Core> Volume<C> {
         }
     }
 
-    fn add_peer(&mut self, Established { version, node, incarnation }: Established, socket: Channel) {
+    fn add_peer(&mut self, peer: Established, socket: Channel, dial: Option<DialLink>) {
+        let Established { version, node, incarnation } = peer;
         if let Err(error) = prepare_socket(&socket.fd) {
             tracing::warn!(%node, %error, "peer connection refused: its socket cannot be used");
             self.hooks.session_lost(node);
@@ -364,7 +387,7 @@ impl<C: Core> Volume<C> {
             self.pending.push_back(Input::Peer(PeerInput::Down(old)));
             self.settle();
         }
-        let session = self.peers.add(&mut self.io, node, incarnation, socket);
+        let session = self.peers.add(&mut self.io, peer, socket, dial);
         self.give(Input::Peer(PeerInput::Up { session, node, incarnation, version }));
         self.settle();
         self.peers.arm(&mut self.io, session);

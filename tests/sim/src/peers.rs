@@ -87,7 +87,7 @@ impl World {
             .insert(session, SessionEnd { conn, side, peer: other.node, incarnation: other.incarnation });
         self.conns[conn].ends[side].session = Some(session);
         self.trace.mix(&[6, id.0, session.0]);
-        let version = PROTOCOL_VERSION_MAX - u16::from(self.traits.chance(200));
+        let version = if self.traits.chance(200) { 2 } else { PROTOCOL_VERSION_MAX };
         self.input(id, |r, now| {
             r.handle_peer(
                 now,

@@ -40,6 +40,7 @@ mod schedules;
 mod second_path;
 mod security;
 mod services;
+mod shared_sends;
 mod slow_create;
 mod slow_handover;
 mod snapshot_commands;

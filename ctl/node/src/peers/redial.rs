@@ -103,7 +103,7 @@ impl DialerState {
             match dialled {
                 Ok((established, socket, copy)) => {
                     let is_plain = matches!(socket.protection, Protection::None);
-                    self.handle.peer_connected(established, socket);
+                    self.hand_over(established, socket, &chosen.address);
                     (pause, refused) = (REDIAL_INTERVAL_MIN, None);
                     let successor = copy.as_ref().filter(|_| replaces);
                     replaces = tokio::select! {
@@ -135,6 +135,17 @@ impl DialerState {
                     pause = (pause * 2).min(REDIAL_INTERVAL_MAX);
                 }
             }
+        }
+    }
+
+    /// Gives the reactor the session, and a way to dial a link on the same path.
+    fn hand_over(&self, peer: Established, socket: Channel, address: &str) {
+        match session::local_end(self.cluster.me(), &self.cluster.state(), self.volume) {
+            Some(local) => {
+                let dial_link = super::link::dialer(&self.trust, &self.handle, address, &local, peer.node);
+                self.handle.peer_dialed(peer, socket, dial_link);
+            }
+            None => self.handle.peer_connected(peer, socket),
         }
     }
 

@@ -60,8 +60,8 @@ pub(crate) trait PeerGate: Send + Sync + 'static {
     /// This node's identity, for refusals that are sent before the volume is known.
     fn identity(&self) -> (ClusterId, NodeId, Incarnation);
 
-    /// Takes an established session.
-    fn connected(&self, volume: VolumeId, peer: Established, socket: Channel);
+    /// Takes the session or the link that `hello` has asked for.
+    fn connected(&self, hello: &Hello, peer: Established, socket: Channel);
 }
 
 /// Dials a peer and shakes hands.
@@ -74,12 +74,21 @@ pub(crate) async fn dial(
     local: &LocalEnd,
     to: NodeId,
 ) -> Result<(Established, Channel), SessionError> {
+    greet(trust, addr, Hello::new(local, to)).await
+}
+
+/// Like [`dial`], with any hello.
+pub(super) async fn greet(
+    trust: &Trust,
+    addr: &str,
+    hello: Hello,
+) -> Result<(Established, Channel), SessionError> {
     let shake = async {
         let socket = TcpStream::connect(&*names::lookup(addr).await?).await?;
         socket.set_nodelay(true)?;
         let purpose = trust.peer_purpose();
-        let mut link = trust.dial(socket, to, purpose).await?;
-        let (hello, stream) = (Hello::new(local, to), link.stream());
+        let mut link = trust.dial(socket, hello.to, purpose).await?;
+        let stream = link.stream();
         stream.write_all(&hello.encode()).await?;
         stream.flush().await?;
         let mut bytes = [0; HELLO_REPLY_LEN];
@@ -136,7 +145,7 @@ async fn answer(
     stream.write_all(&reply.encode()).await?;
     stream.flush().await?;
     if let Some(established) = established {
-        gate.connected(hello.volume, established, trust.hand_over(link, purpose)?);
+        gate.connected(&hello, established, trust.hand_over(link, purpose)?);
     } else if let HelloAnswer::Refused { code, reason } = reply.answer {
         tracing::debug!(peer = hello.node.0, "session refused ({code}): {reason}");
     }
@@ -224,8 +233,8 @@ mod tests {
         fn identity(&self) -> (ClusterId, NodeId, Incarnation) {
             (CLUSTER, NodeId(2), end(2).incarnation)
         }
-        fn connected(&self, volume: VolumeId, peer: Established, _: Channel) {
-            assert_eq!(volume, VOLUME);
+        fn connected(&self, hello: &Hello, peer: Established, _: Channel) {
+            assert_eq!(hello.volume, VOLUME);
             self.got.lock().unwrap().push(peer);
         }
     }

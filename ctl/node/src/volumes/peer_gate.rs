@@ -1,6 +1,6 @@
 //! Decides whether another node may open a session to a replica here, and hands the session to its reactor.
 
-use blkrepl_core::types::{ClusterId, Incarnation, NodeId, VolumeId};
+use blkrepl_core::types::{ClusterId, Incarnation, NodeId};
 use blkrepl_core::wire::{Established, Hello, LocalEnd, SessionRefusal};
 use blkrepl_tls::Channel;
 
@@ -48,10 +48,12 @@ impl PeerGate for Volumes {
         (self.cluster.state().cluster.unwrap_or_default(), me.node, me.incarnation)
     }
 
-    fn connected(&self, volume: VolumeId, peer: Established, socket: Channel) {
+    fn connected(&self, hello: &Hello, peer: Established, socket: Channel) {
         // Without a reactor the socket is dropped here, and the dialer tries again.
-        if let Some(handle) = self.handle(volume) {
-            handle.peer_connected(peer, socket);
+        match self.handle(hello.volume) {
+            Some(handle) if hello.is_link => handle.link_connected(peer, socket),
+            Some(handle) => handle.peer_connected(peer, socket),
+            None => {}
         }
     }
 }

@@ -42,6 +42,12 @@ pub enum WireError {
          run the same version of blkrepl on both nodes"
     )]
     UnknownKind(u8),
+    /// A signal is of an unknown kind, or has an invalid field.
+    #[error(
+        "a signal of kind {0} is not valid: the peer is faulty or of another version; run the same version of blkrepl \
+         on both nodes"
+    )]
+    Signal(u64),
     /// A field of a frame has an invalid value.
     #[error(
         "{field} of a {kind} frame is {value:#x}, which the protocol does not allow: \

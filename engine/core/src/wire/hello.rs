@@ -13,7 +13,7 @@ use super::WireError;
 use super::body::{cut, decode_text};
 use super::cursor::{Cursor, put_incarnation};
 use super::refusal::SessionRefusal;
-use super::version::{VersionRange, negotiate};
+use super::version::{VERSION_WITH_LINKS, VersionRange, negotiate};
 use crate::types::{ClusterId, Incarnation, NodeId, VolumeId};
 
 /// Length of an encoded [`Hello`] in bytes.
@@ -41,6 +41,8 @@ pub struct Hello {
     pub incarnation: Incarnation,
     /// The node that the sender intends to reach.
     pub to: NodeId,
+    /// The connection is to be a link to the reactor that runs the volume, and no session.
+    pub is_link: bool,
 }
 
 /// The identity of the local end of a session.
@@ -107,7 +109,16 @@ impl Hello {
             node: local.node,
             incarnation: local.incarnation,
             to,
+            is_link: false,
         }
+    }
+
+    /// This hello, but for a link. It names no version without links, so that an older node refuses it instead of taking
+    /// the connection for a session.
+    #[must_use]
+    pub fn for_link(self) -> Self {
+        let min = self.versions.min.max(VERSION_WITH_LINKS);
+        Self { versions: VersionRange { min, ..self.versions }, is_link: true, ..self }
     }
 
     /// Encodes the hello for the wire.
@@ -117,7 +128,7 @@ impl Hello {
         out.extend_from_slice(&HELLO_MAGIC);
         out.extend_from_slice(&self.versions.min.to_le_bytes());
         out.extend_from_slice(&self.versions.max.to_le_bytes());
-        out.extend_from_slice(&[0; 4]);
+        out.extend_from_slice(&[u8::from(self.is_link), 0, 0, 0]);
         out.extend_from_slice(&self.cluster.0.to_le_bytes());
         out.extend_from_slice(&self.volume.0.to_le_bytes());
         out.extend_from_slice(&self.node.0.to_le_bytes());
@@ -134,8 +145,9 @@ impl Hello {
         const WHAT: &str = "a hello";
         let mut c = opened(WHAT, bytes, HELLO_MAGIC)?;
         let versions = version_range(WHAT, c.u16()?, c.u16()?)?;
-        c.array::<4>()?;
+        let [flags, ..] = c.array::<4>()?;
         Ok(Self {
+            is_link: flags & 1 != 0 && versions.min >= VERSION_WITH_LINKS,
             versions,
             cluster: c.cluster()?,
             volume: c.volume()?,
@@ -370,6 +382,15 @@ mod tests {
         let refused = HelloReply::decode(&refused.encode()).unwrap();
         let error = refused.check(&hello).unwrap_err().to_string();
         assert_eq!(error, "node 2 refuses the session (replica not open): starting; try again");
+    }
+
+    #[test]
+    fn a_node_without_links_refuses_a_link() {
+        let hello = Hello::new(&local(1), NodeId(2)).for_link();
+        assert!(Hello::decode(&hello.encode()).unwrap().is_link);
+        assert!(hello.answer(&local(2)).check(&hello).is_ok());
+        let older = LocalEnd { versions: VersionRange { min: 1, max: VERSION_WITH_LINKS - 1 }, ..local(2) };
+        assert!(hello.answer(&older).check(&hello).is_err());
     }
 
     #[test]

@@ -21,6 +21,7 @@ mod proptests;
 mod refusal;
 #[cfg(test)]
 mod rules_tests;
+mod signal;
 mod version;
 
 pub use error::WireError;
@@ -34,8 +35,9 @@ pub use message::{
     PeerReport, REPAIR, Run, RunsKind, STOPPING, SessionId, WriteSeq,
 };
 pub use refusal::SessionRefusal;
+pub use signal::{CARRIED_LEN_MAX, SIGNAL_LEN, SIGNAL_MAGIC, Signal};
 pub(crate) use version::VERSION_WITH_STABLE_ACKS;
-pub use version::{PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, VersionRange, negotiate};
+pub use version::{PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, VERSION_WITH_LINKS, VersionRange, negotiate};
 
 use crate::types::{BLOCK_SIZE_DEFAULT, VOLUME_SIZE_MAX};
 

@@ -6,6 +6,7 @@
 mod clients;
 mod disk;
 mod fairness;
+mod links;
 mod meters;
 mod open;
 mod peers;

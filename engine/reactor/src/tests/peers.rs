@@ -6,32 +6,38 @@ use blkrepl_core::wire::{self, Established, PROTOCOL_VERSION_MAX, Payload, Write
 
 use super::*;
 
-const NODE: NodeId = NodeId(2);
+pub(super) const NODE: NodeId = NodeId(2);
 
-struct Peer {
-    stream: TcpStream,
+pub(super) struct Peer {
+    pub(super) stream: TcpStream,
     received: Vec<u8>,
 }
 
-fn incarnation(boot: u64) -> Incarnation {
+pub(super) fn incarnation(boot: u64) -> Incarnation {
     Incarnation { boot, nonce: 9 }
 }
 
 impl Peer {
-    fn connect(rig: &Rig, boot: u64) -> Self {
+    pub(super) fn connect(rig: &Rig, boot: u64) -> Self {
+        Self::new(boot, |peer, socket| rig.volume.peer_connected(peer, socket))
+    }
+
+    /// Opens a connection, whose other end goes to `hand_over`.
+    pub(super) fn new(boot: u64, hand_over: impl FnOnce(Established, TcpStream)) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let (there, _) = listener.accept().unwrap();
         there.set_nonblocking(true).unwrap();
-        rig.volume.peer_connected(
+        stream.set_nodelay(true).unwrap();
+        hand_over(
             Established { version: PROTOCOL_VERSION_MAX, node: NODE, incarnation: incarnation(boot) },
             there,
         );
         Self { stream, received: Vec::new() }
     }
 
-    fn frame(message: &PeerMsg, content: &[u8]) -> Vec<u8> {
+    pub(super) fn frame(message: &PeerMsg, content: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
         if wire::encode(message, &mut bytes).is_some() {
             bytes.extend_from_slice(content);
@@ -39,12 +45,12 @@ impl Peer {
         bytes
     }
 
-    fn send(&mut self, message: &PeerMsg, content: &[u8]) {
+    pub(super) fn send(&mut self, message: &PeerMsg, content: &[u8]) {
         self.stream.write_all(&Self::frame(message, content)).unwrap();
     }
 
     /// Receives the next message. Returns it together with the bytes of its frame.
-    fn next(&mut self) -> (PeerMsg, Vec<u8>) {
+    pub(super) fn next(&mut self) -> (PeerMsg, Vec<u8>) {
         loop {
             if let Some((message, len)) = wire::decode_slice(&self.received, BufId(0)).unwrap() {
                 return (message, self.received.drain(..len).collect());
@@ -56,12 +62,12 @@ impl Peer {
         }
     }
 
-    fn is_closed(&mut self) -> bool {
+    pub(super) fn is_closed(&mut self) -> bool {
         has_ended(&mut self.stream)
     }
 }
 
-fn write_of(start: u64, content: &[u8], seq: u64) -> PeerMsg {
+pub(super) fn write_of(start: u64, content: &[u8], seq: u64) -> PeerMsg {
     let len = u32::try_from(content.len()).unwrap();
     PeerMsg::Write {
         reign: Reign(1),

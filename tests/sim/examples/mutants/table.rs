@@ -189,6 +189,8 @@ table! {
         "scenarios_flush::r32_a_flush_takes_a_round_unless_every_member_has_the_write_stable"];
     R33: Seeds(Aim::at(&[K::Crash])), [
         "cluster::lease::tests::r33_a_lease_is_over_when_its_own_incarnation_has_ended"];
+    R34: Test("links are the reactor's, and the simulator has a driver of its own"), [
+        "reactor::tests::links::r34_frames_keep_their_order_across_the_link"];
     P1: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p1_a_cut_waits_for_the_writes_that_have_started"];
     P2: Seeds(Aim::SNAPSHOTS), [
