@@ -9,6 +9,7 @@ use blkrepl_cluster::health::{FindingKey, FindingKind, HealthOp, Subject};
 use blkrepl_cluster::history;
 use blkrepl_cluster::pools::{Backing, PoolOp};
 use blkrepl_cluster::service::ServiceOp;
+use blkrepl_cluster::labels::LabelOp;
 use blkrepl_cluster::state::backups::{BackupOp, BackupRun};
 use blkrepl_cluster::{Applied, ClusterOp, Level, NodeAddrs, apply};
 use blkrepl_core::meta::{CleanMark, DataIdentity, META_PAGE_LEN, Superblock, SuperblockCopy};
@@ -420,6 +421,7 @@ fn control_values() -> Vec<Seed> {
     let accept = ClusterOp::Health(HealthOp::Accept { risk, accepted: true });
     let (run, failure) = (BackupRun { time: 1, place: "/mnt".into() }, Some("full".into()));
     let backup = ClusterOp::Backup(BackupOp::Record { volume, run, failure, interval_s: Some(60) });
+    let change = [("app".into(), Some("db".into())), ("old".into(), None)].into();
     let backing = Backing::Lvm { group: "vg0".into(), thin: Some("thin".into()) };
     let pool =
         ClusterOp::Pool(PoolOp::Add { name: "fast".into(), nodes: vec![control::member(1).node], backing });
@@ -458,6 +460,7 @@ fn control_values() -> Vec<Seed> {
         ("rename", body(1, &whole(&rename))),
         ("named-health", body(5, &whole(&accept))),
         ("named-backup", body(5, &whole(&backup))),
+        ("named-label", body(5, &whole(&ClusterOp::Label(LabelOp { volume, change })))),
         ("named-snapshot", body(6, &raised)),
         ("named-schedule", body(5, &whole(&schedule))),
         ("named-mirror", body(5, &whole(&crate::mirror::creation(volume)))),

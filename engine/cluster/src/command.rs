@@ -16,6 +16,7 @@ use crate::level::Level;
 use crate::state::backups::BackupOp;
 use crate::state::findings::HealthOp;
 use crate::state::history::Report;
+use crate::state::labels::LabelOp;
 use crate::state::mirrors::MirrorOp;
 use crate::state::notices::NoticeOp;
 use crate::state::pools::PoolOp;
@@ -380,6 +381,8 @@ pub enum ClusterOp {
     Backup(#[serde(with = "codec::later::variant")] BackupOp),
     /// A change of mirrors.
     Mirror(#[serde(with = "codec::later::variant")] MirrorOp),
+    /// A change of a volume's labels.
+    Label(#[serde(with = "codec::later::variant")] LabelOp),
 }
 
 impl ClusterOp {
@@ -414,6 +417,7 @@ impl ClusterOp {
             Self::Health(op) => op.level(),
             Self::Backup(_) => Level::SNAPSHOTS,
             Self::Mirror(_) => Level::MIRRORS,
+            Self::Label(_) => Level::MANY_VOLUMES,
             Self::History(_) => Level::HEALTH,
             Self::Pool(_) => Level::HEALTH,
             Self::SetStore { .. } | Self::Propose(Proposal { kind: ProposalKind::DropStore(_), .. }) => {
@@ -496,6 +500,7 @@ impl ClusterOp {
             | Self::Notice(_)
             | Self::Backup(_)
             | Self::Mirror(_)
+            | Self::Label(_)
             | Self::Health(_)
             | Self::History(_)
             | Self::Security(_)

@@ -50,5 +50,5 @@ pub use shared_map::SharedMap;
 pub use state::schedules::{SCHEDULED_MAX, Schedule, ScheduleOp};
 pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,
-    StoreId, Tenure, VolumeRecord, mirrors, pools, security,
+    StoreId, Tenure, VolumeRecord, labels, mirrors, pools, security,
 };

@@ -11,6 +11,7 @@ pub mod backups;
 mod changes;
 pub(crate) mod findings;
 pub(crate) mod history;
+pub mod labels;
 pub mod mirrors;
 pub(crate) mod notices;
 pub mod pools;
@@ -37,6 +38,7 @@ pub use crate::store_id::StoreId;
 use backups::BackupRecord;
 use findings::Findings;
 use history::History;
+use labels::Labels;
 use mirrors::Mirror;
 use notices::Outbox;
 use pools::Pools;
@@ -226,6 +228,9 @@ pub struct VolumeRecord {
     /// The volume's previous name, so that a repeated or late command with that name can be answered with the new name.
     #[serde(default, with = "codec::later")]
     pub formerly: Option<String>,
+    /// The labels that operators have given the volume; empty below [`Level::MANY_VOLUMES`].
+    #[serde(default, with = "codec::later", skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// A period in which only one client host may write to a volume, however often that host disconnects and returns; or a
@@ -715,6 +720,9 @@ impl ClusterState {
         }
         if check_settings(&v.settings).is_err() {
             return Some("a setting is out of range");
+        }
+        if labels::check(&v.labels).is_err() {
+            return Some("its labels break the rules");
         }
         let mut slots = SlotSet::default();
         for slot in v.replicas.iter().map(|r| r.slot) {

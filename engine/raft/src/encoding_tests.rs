@@ -143,6 +143,9 @@ fn node_op() -> BoxedStrategy<ClusterOp> {
                 })
             }
         ),
+        (volume(), ".{0,9}", option::of(".{0,9}")).prop_map(|(volume, key, value)| {
+            ClusterOp::Label(blkrepl_cluster::labels::LabelOp { volume, change: [(key, value)].into() })
+        }),
         time().prop_map(|lease| ClusterOp::SetLease { lease }),
         (0..=u32::from(Level::NEWEST))
             .prop_map(|level| ClusterOp::RaiseLevel(Level::try_from(level).unwrap())),

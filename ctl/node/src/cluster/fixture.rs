@@ -56,6 +56,7 @@ pub(crate) fn cluster(in_sync: &[u64]) -> ClusterState {
         tenure: None,
         home: None,
         formerly: None,
+        labels: Default::default(),
         lineage: LineageId(9),
         history: Vec::new(),
         index: LogIndex(7),

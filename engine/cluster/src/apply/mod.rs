@@ -12,6 +12,7 @@ mod findings;
 mod history;
 mod instances;
 mod joining;
+mod labels;
 mod level;
 mod mirrors;
 mod nodes;
@@ -172,6 +173,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Schedule(op) => schedules::apply(state, op).map(|()| None),
         ClusterOp::Notice(op) => notices::apply(state, index, op).map(|()| None),
         ClusterOp::Backup(op) => backups::apply(state, op).map(|()| None),
+        ClusterOp::Label(op) => labels::apply(state, &op).map(|()| None),
         ClusterOp::Mirror(op) => mirrors::apply(state, index, op).map(|()| None),
         ClusterOp::Health(op) => findings::apply(state, op).map(|()| None),
         ClusterOp::History(report) => history::add(state, report),

@@ -87,6 +87,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Notice(_)
         | ClusterOp::Backup(_)
         | ClusterOp::Mirror(_)
+        | ClusterOp::Label(_)
         | ClusterOp::Health(_)
         | ClusterOp::History(_)
         | ClusterOp::RaiseLevel(_) => unreachable!("not a command about a volume's config"),
@@ -212,6 +213,7 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
         tenure: (state.level >= Level::TENURES).then(|| Tenure::first(None)),
         home: new.home,
         formerly: None,
+        labels: Default::default(),
     };
     state.volumes.insert(record.id, record);
     Ok(Some(Epoch(1)))
