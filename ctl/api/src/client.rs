@@ -8,11 +8,11 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::{Refusal, RefusalBody, RefusalKind, Reply, Request, StatusView, TypedRequest, request};
+use crate::{Refusal, RefusalBody, RefusalKind, Request, StatusView, TypedRequest, request};
 
 /// Admin socket that is asked when neither `--admin` nor `BLKREPL_ADMIN` says otherwise.
 pub const ADMIN_SOCKET_DEFAULT: &str = "/run/blkrepl/admin.sock";
@@ -92,6 +92,14 @@ struct WithKinds<'a> {
     kinds: bool,
 }
 
+/// A [`Reply`](crate::Reply) that is read as its type at once. A status may have megabytes.
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum TypedReply<T> {
+    Ok(T),
+    Error(RefusalBody),
+}
+
 /// One connection to an admin socket.
 pub struct AdminClient {
     socket: PathBuf,
@@ -148,9 +156,9 @@ impl AdminClient {
             return Ok(None);
         }
         let malformed = |reason: String| ClientError::Malformed { socket: self.socket.clone(), reason };
-        match serde_json::from_str::<Reply>(&line).map_err(|e| malformed(e.to_string()))? {
-            Reply::Ok(value) => serde_json::from_value(value).map(Some).map_err(|e| malformed(e.to_string())),
-            Reply::Error(reason) => Err(ClientError::Refused(reason)),
+        match serde_json::from_str(&line).map_err(|e| malformed(e.to_string()))? {
+            TypedReply::Ok(value) => Ok(Some(value)),
+            TypedReply::Error(reason) => Err(ClientError::Refused(reason)),
         }
     }
 
@@ -209,6 +217,21 @@ fn ask_through<T: DeserializeOwned>(mut client: AdminClient, request: &Request) 
 /// [`ClientError`].
 pub fn status(socket: &Path) -> Result<StatusView, ClientError> {
     ask(socket, &request::Status {}, STATUS_TIMEOUT)
+}
+
+/// Asks for a status that has at least these volumes, if they exist. Its health is not to be used.
+///
+/// # Errors
+/// [`ClientError`].
+pub fn partial_status(socket: &Path, volumes: &[&str], timeout: Duration) -> Result<StatusView, ClientError> {
+    let volumes = volumes.iter().map(|name| (*name).to_owned()).collect();
+    match ask(socket, &request::PartialStatus { volumes }, timeout) {
+        // A node of an earlier release does not know the request.
+        Err(ClientError::Refused(why)) if Refusal::from(why.clone()).kind != RefusalKind::Denied => {
+            ask(socket, &request::Status {}, timeout)
+        }
+        answer => answer,
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! The cluster's health as the admin socket returns it: findings, and accepted risks. `health` judges and words them.
 
+use std::collections::BTreeMap;
+
 use blkrepl_cluster::health::{About, FindingKind, Loss, Losses, Severity};
 use blkrepl_cluster::service::base_name;
 use serde::{Deserialize, Serialize};
@@ -37,7 +39,7 @@ pub struct Finding {
 }
 
 /// The name of a risk.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Risk {
     /// As [`Finding::kind`].
     pub kind: String,
@@ -75,6 +77,19 @@ impl HealthView {
     /// The findings that are not accepted.
     pub fn open(&self) -> impl Iterator<Item = &Finding> {
         self.findings.iter().filter(|finding| !finding.accepted)
+    }
+
+    /// The findings about volumes and their replicas that are not accepted, by volume, the most severe first.
+    pub fn by_volume(&self) -> BTreeMap<&str, Vec<&Finding>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for finding in self.open() {
+            if let Some(name) =
+                finding.subject.as_deref().filter(|name| finding.is_about(About::Volume, name))
+            {
+                all.entry(name).or_default().push(finding);
+            }
+        }
+        all
     }
 
     /// True if the forecast says that the death of no single node stops anything, and nothing is wrong now.

@@ -148,6 +148,7 @@ pub fn sample() -> VolumeView {
         snapshots: None,
         schedule: None,
         backup: None,
+        labels: Default::default(),
         name: "vol0".into(),
         id: "0".repeat(32),
         size: 1 << 30,

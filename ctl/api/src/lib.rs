@@ -15,7 +15,9 @@
 //! findings                  the cluster's health, as part of a status
 //! health/                   judges a status: the findings that every view shows
 //! history                   the cluster's history as events
+//! labels, filter            the labels of volumes; selects volumes by name, label and health
 //! render, path_table        a status as text
+//! summary                   many volumes as a short text
 //! overview/                 a status at a glance, for `status --watch` and the web page
 //! severity                  the scale on which events and states are rated
 //! size, time, table         sizes, durations and tables as people write and read them
@@ -27,12 +29,14 @@
 pub mod client;
 pub mod events;
 pub mod facts;
+pub mod filter;
 mod findings;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod health;
 pub mod history;
 pub mod intent;
+pub mod labels;
 pub mod mirrors;
 pub mod notify;
 pub mod overview;
@@ -52,6 +56,7 @@ pub mod size;
 pub mod snapshots;
 mod status;
 pub mod storage;
+mod summary;
 pub mod table;
 pub mod time;
 pub mod verify;

@@ -40,6 +40,7 @@ fn request() -> impl Strategy<Value = Request> {
                 sharing,
                 pool: overwrite.first().cloned(),
                 disks: Vec::new(),
+                labels: overwrite.iter().map(|text| (text.clone(), text.clone())).collect(),
                 copies: size.try_into().ok(),
                 overwrite
             }
@@ -49,6 +50,7 @@ fn request() -> impl Strategy<Value = Request> {
             .prop_map(|(volume, to_drbd)| Request::VolumeRelease(request::VolumeRelease { volume, to_drbd })),
         (any::<String>(), change(), option::of(sharing()), option::of(grants())).prop_map(
             |(volume, change, sharing, allow)| Request::VolumeSet(request::VolumeSet {
+                labels: [(volume.clone(), sharing.map(|_| volume.clone()))].into(),
                 volume,
                 change,
                 sharing,
@@ -97,7 +99,8 @@ prop_compose! {
         (replicas, overwrite) in (vec(any::<String>(), 0..3), vec(any::<String>(), 0..3)),
         (durability, sharing) in (durability(), sharing()),
     ) -> request::VolumeAdopt {
-        request::VolumeAdopt { volume, adopt, disks, size, replicas, durability, sharing, overwrite, pool: None }
+        request::VolumeAdopt { volume, adopt, disks, size, replicas, durability, sharing, overwrite, pool: None,
+            labels: Default::default() }
     }
 }
 
@@ -202,7 +205,7 @@ prop_compose! {
         NodeView {
             storage: Vec::new(),
             id, name, kind, reachable, leader, boot, control, peer, nbd, clients, control_flush_ms, refused, duty,
-            second: None, routes: Vec::new(),
+            second: None, routes: Vec::new(), lacks_sentry: false,
             votes, vote_only, tls, refusals,
         }
     }
@@ -253,7 +256,7 @@ prop_compose! {
         VolumeView {
             name, id, size, block_size, durability, settings, sharing, attached, epoch, reign, lineage, primary,
             demoted, serving, degraded, in_sync, note, replicas, allow, verify: None, restore_after_s: None,
-            snapshots: None, schedule: None, backup: None,
+            snapshots: None, schedule: None, backup: None, labels: Default::default(),
         }
     }
 }

@@ -3,17 +3,27 @@
 //! Text for people, free to change. Pure: values in, text out.
 
 use crate::events::{EventRecord, format_wall};
-use crate::health::{mirror_line, mirror_of};
+use crate::filter::VolumeFilter;
+use crate::health::{FEW_VOLUMES_MAX, mirror_line, mirror_of};
 use crate::overview::words::span;
 use crate::size::bytes;
 use crate::storage::{NodeStorage, Room};
 use crate::table::table;
 use crate::{
-    Done, MissingView, NodeView, ReplicaView, SLOW_FLUSH_MS, SharingWord, StatusView, VolumeView, word,
+    Done, MissingView, NodeView, ReplicaState, ReplicaView, SLOW_FLUSH_MS, SharingWord, StatusView,
+    VolumeView, word,
 };
+
+/// The replicas that `node show` lists of a node that has many.
+const REPLICAS_SHOWN: usize = 20;
 
 /// `blkrepl status`.
 pub fn status(view: &StatusView) -> String {
+    selection(view, &VolumeFilter::default(), false)
+}
+
+/// `blkrepl status` with the volumes that `filter` selects. Many volumes are summed up, unless `all` is set.
+pub fn selection(view: &StatusView, filter: &VolumeFilter, all: bool) -> String {
     let mut out = view.health_line() + "\n\n" + &nodes(&view.nodes) + &crate::security::warnings(view);
     out.push_str(&crate::path_table::list(&view.nodes));
     out.extend(view.maintenance.map(|since| format!("\n{}\n", crate::services::maintenance_line(since))));
@@ -27,10 +37,18 @@ pub fn status(view: &StatusView) -> String {
             out.push_str(&format!("  missing: {} at {}: {}\n", m.node, m.control, m.why));
         }
     }
-    for volume in &view.volumes {
-        out.push('\n');
-        out.push_str(&self::volume(volume));
-        out.extend(mirror_of(view, &volume.name).map(|mirror| format!("  {}\n", mirror_line(mirror))));
+    let in_full = |volume: &VolumeView| {
+        let mirror = mirror_of(view, &volume.name).map(|mirror| format!("  {}\n", mirror_line(mirror)));
+        format!("\n{}{}", self::volume(volume), mirror.unwrap_or_default())
+    };
+    let is_selected = filter.on(view);
+    let selected: Vec<_> = view.volumes.iter().filter(|volume| is_selected(volume)).collect();
+    if selected.is_empty() && !view.volumes.is_empty() {
+        out += &format!("\nNo volume of {} is selected.\n", view.volumes.len());
+    } else if all || selected.len() <= FEW_VOLUMES_MAX {
+        out.extend(selected.into_iter().map(in_full));
+    } else {
+        out += &crate::summary::volumes(view, is_selected, in_full);
     }
     if view.volumes.is_empty() && view.cluster.is_some() {
         out.push_str("\nNo volumes. Make one with: blkrepl volume create NAME --size SIZE\n");
@@ -129,13 +147,25 @@ pub fn nodes(nodes: &[NodeView]) -> String {
 pub fn node(view: &StatusView, node: &NodeView) -> String {
     let mut out = nodes(std::slice::from_ref(node));
     let row = |volume: &VolumeView| {
-        let mut row = replica_row(volume.replicas.iter().find(|replica| replica.node == node.name)?);
+        let replica = volume.replicas.iter().find(|replica| replica.node == node.name)?;
+        let mut row = replica_row(replica);
         row[0].clone_from(&volume.name);
-        Some(row)
+        Some((volume.serving && replica.state == ReplicaState::InSync, row))
     };
-    let rows: Vec<Vec<String>> = view.volumes.iter().filter_map(row).collect();
+    let mut rows: Vec<_> = view.volumes.iter().filter_map(row).collect();
+    let mut more = String::new();
+    if rows.len() > FEW_VOLUMES_MAX {
+        rows.sort_by_key(|(is_good, _)| *is_good);
+        let rest = rows.split_off(REPLICAS_SHOWN);
+        let good = rest.iter().filter(|(is_good, _)| *is_good).count();
+        more = format!(
+            "and {} more, {good} of them served and in sync; see `blkrepl status --all`\n",
+            rest.len()
+        );
+    }
     if !rows.is_empty() {
-        out += &format!("\n{}", replica_table("VOLUME", &rows));
+        let rows: Vec<_> = rows.into_iter().map(|(_, row)| row).collect();
+        out += &format!("\n{}{more}", replica_table("VOLUME", &rows));
     }
     let here: Vec<_> =
         view.services.iter().filter(|one| one.nodes().contains(&node.name.as_str())).cloned().collect();
@@ -164,10 +194,12 @@ pub fn volumes(volumes: &[VolumeView]) -> String {
                 service(v).to_string(),
                 format!("{}/{}", v.in_sync.len(), v.replicas.len()),
                 v.epoch.to_string(),
+                crate::labels::text(&v.labels),
             ]
         })
         .collect();
-    table(&["VOLUME", "SIZE", "PRIMARY", "SERVICE", "IN-SYNC", "EPOCH"], &rows)
+    let labels = if volumes.iter().all(|v| v.labels.is_empty()) { "" } else { "LABELS" };
+    table(&["VOLUME", "SIZE", "PRIMARY", "SERVICE", "IN-SYNC", "EPOCH", labels], &rows)
 }
 
 /// `blkrepl volume show`.
@@ -211,6 +243,9 @@ pub fn volume(v: &VolumeView) -> String {
             "  a copy is restored elsewhere once its node is away for {}\n",
             span(seconds)
         ));
+    }
+    if !v.labels.is_empty() {
+        out.push_str(&format!("  labels: {}\n", crate::labels::text(&v.labels)));
     }
     if let Some(set) = &v.settings {
         out.push_str(&format!("  settings: {set}\n"));

@@ -134,6 +134,9 @@ pub struct NodeView {
     /// Its certificate, and what it serves without TLS; `null` if it did not say.
     #[serde(default)]
     pub tls: Option<security::NodeTlsView>,
+    /// Its sentry ends again and again, or cannot be started; absent if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_sentry: bool,
     /// Refusals since its process started, counted by reason.
     #[serde(default)]
     pub refusals: BTreeMap<String, u64>,
@@ -197,6 +200,9 @@ pub struct VolumeView {
     /// Its last backup; absent if none is on record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
+    /// Its labels.
+    #[serde(default)]
+    pub labels: blkrepl_cluster::labels::Labels,
     /// Replicas by node id.
     pub replicas: Vec<ReplicaView>,
 }

@@ -21,6 +21,9 @@ pub struct WhyView {
     /// no client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirror: Option<String>,
+    /// The client host that the volume is attached to, so that it refuses all others; absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attached: Option<String>,
     /// A majority of the voters runs.
     pub quorum: bool,
     /// All nodes, sorted by id, or only the node that the request named.
@@ -88,7 +91,14 @@ pub struct ServiceOutcome {
 pub fn render(view: &WhyView) -> String {
     let is = if view.served { "is served" } else { "is NOT served" };
     let mirror = view.mirror.as_ref().map(|mirror| format!("Mirror: {mirror}\n")).unwrap_or_default();
-    let mut out = format!("{} {is}: {}\n{mirror}\nWho may take over:\n", view.volume, view.reason);
+    let attached = view.attached.as_ref().map(|client| {
+        let detach = format!("blkrepl detach {} --client {client}", view.volume);
+        format!(
+            "Attached by {client}, so other client hosts are refused; if it is gone for good: `{detach}`\n"
+        )
+    });
+    let attached = attached.unwrap_or_default();
+    let mut out = format!("{} {is}: {}\n{mirror}{attached}\nWho may take over:\n", view.volume, view.reason);
     let width = view.nodes.iter().map(|node| node.node.len()).max().unwrap_or(0);
     for node in &view.nodes {
         let word = match node.promote {

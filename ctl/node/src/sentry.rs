@@ -12,6 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -68,6 +69,8 @@ impl Sentry {
             if begun.elapsed() > pause {
                 pause = RESTART_INTERVAL.0;
             }
+            // One sentry that was killed is no trouble: the next one follows in a second.
+            cluster.lacks_sentry.store(pause > RESTART_INTERVAL.0, Ordering::Relaxed);
             tracing::warn!(
                 "{error:#}{status}; another sentry starts in {} s; until then a failover waits for the lease",
                 pause.as_secs()
@@ -87,6 +90,7 @@ impl Sentry {
         let mut input = ChildStdin::from_std(child.stdin.take().context("the sentry has no input")?)?;
         // The sentry prints nothing, so a read returns when the sentry has ended.
         let mut output = ChildStdout::from_std(child.stdout.take().context("the sentry has no output")?)?;
+        cluster.lacks_sentry.store(false, Ordering::Relaxed);
         let mut given = None;
         loop {
             let members =

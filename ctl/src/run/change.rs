@@ -74,7 +74,8 @@ impl Invocation {
             // Fail if the name no longer refers to the same volume: between two steps, another command may give the
             // name to another volume.
             if let Some(name) = volume {
-                let now = self.status()?.volumes.into_iter().find(|volume| volume.name == name);
+                let now =
+                    self.partial_status(&[name])?.volumes.into_iter().find(|volume| volume.name == name);
                 let now = now.map(|volume| volume.id);
                 if *first.get_or_insert_with(|| now.clone()) != now {
                     let text =

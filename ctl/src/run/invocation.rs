@@ -39,8 +39,17 @@ impl Invocation {
         self.ask(&request::Status {})
     }
 
+    /// A status that has at least these volumes, if they exist. Its health is not to be used.
+    pub(crate) fn partial_status(&self, volumes: &[&str]) -> Result<StatusView, Refusal> {
+        Ok(client::partial_status(&self.socket, volumes, ANSWER_TIMEOUT)?)
+    }
+
     pub(crate) fn volume(&self, name: &str) -> Result<VolumeView, Refusal> {
-        let volumes = self.status()?.volumes;
+        let mut volumes = self.partial_status(&[name])?.volumes;
+        if volumes.is_empty() {
+            // The refusal names the volumes that exist.
+            volumes = self.status()?.volumes;
+        }
         volumes
             .iter()
             .find(|volume| volume.name == name)

@@ -91,7 +91,7 @@ impl<'a> Link<'a> {
             lineage,
             client: None,
         };
-        link.learn(&invocation.status()?)?;
+        link.learn(&invocation.partial_status(&[&link.volume])?)?;
         Ok(link)
     }
 
@@ -118,7 +118,7 @@ impl<'a> Link<'a> {
                 Err(error) => error,
             };
             go_on(self.interrupt)?;
-            if let Ok(status) = self.invocation.status() {
+            if let Ok(status) = self.invocation.partial_status(&[&self.volume]) {
                 self.learn(&status)?;
             }
             self.check_points()?;

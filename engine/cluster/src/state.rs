@@ -8,6 +8,7 @@
 
 mod addrs;
 pub mod backups;
+pub mod bursts;
 mod changes;
 pub(crate) mod findings;
 pub(crate) mod history;
@@ -36,6 +37,7 @@ use crate::refused::Refused;
 use crate::shared_map::SharedMap;
 pub use crate::store_id::StoreId;
 use backups::BackupRecord;
+use bursts::Burst;
 use findings::Findings;
 use history::History;
 use labels::Labels;
@@ -472,6 +474,9 @@ pub struct ClusterState {
     /// What has happened lately; unused below [`Level::HEALTH`].
     #[serde(default, with = "codec::later", skip_serializing_if = "History::is_unused")]
     pub history: History,
+    /// The similar events of many volumes that are being summed up.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Burst::is_empty")]
+    pub burst: Burst,
     /// Index of the last entry applied, of any kind.
     pub applied: LogIndex,
     /// Results of recent requests for each requesting node, oldest first: at most [`REQUESTS_REMEMBERED_MAX`] for the
@@ -504,6 +509,7 @@ impl Default for ClusterState {
             security: None,
             findings: Findings::default(),
             history: History::default(),
+            burst: Burst::default(),
             applied: LogIndex(0),
             recent: BTreeMap::new(),
         }

@@ -11,6 +11,7 @@ mod generated;
 mod giving_up;
 mod joining;
 mod kills;
+mod labels;
 mod links;
 mod pause;
 mod power;

@@ -3,6 +3,7 @@
 //! There is no finding above [`Severity::Busy`] only if everything is served, and stays served whichever node dies.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use blkrepl_cluster::forecast::is_quorum;
 use blkrepl_cluster::health::OpenFinding;
@@ -38,7 +39,8 @@ pub fn judge_with_record(
         }
     }
     let mut findings = judge.found;
-    findings.iter_mut().for_each(|finding| finding.accepted = accepted.contains(&finding.risk()));
+    let risks: BTreeSet<_> = accepted.iter().collect();
+    findings.iter_mut().for_each(|finding| finding.accepted = risks.contains(&finding.risk()));
     findings
         .sort_by_cached_key(|finding| (finding.accepted, Reverse(finding.severity), finding.known_kind()));
     let worst = findings.first().filter(|finding| !finding.accepted);
@@ -153,6 +155,12 @@ impl Judge<'_> {
                 format!("a flush of the control store of {name} takes {ms} ms, which slows a failover");
             self.add(K::SlowStore, name, text, "give its `dir` a faster disk");
         }
+        if node.lacks_sentry {
+            let text = format!(
+                "{name} has no sentry, so a failover after a crash of its process waits for the lease"
+            );
+            self.add(K::NoSentry, name, text, "the log of that node tells why the sentry does not run");
+        }
         let pools = node.storage.iter().filter(|storage| storage.pool.is_some());
         let broken: Vec<_> =
             pools.filter_map(|pool| Some(format!("{}: {}", pool.label(), pool.error.as_ref()?))).collect();
@@ -219,7 +227,9 @@ impl Judge<'_> {
         let out: Vec<_> =
             volume.replicas.iter().filter(is_out).map(|replica| replica.node.as_str()).collect();
         if out.is_empty() {
-            if let Some((node, _)) = self.losses.iter().find(|(_, loss)| loss.volumes.contains(name)) {
+            if let Some((node, _)) =
+                self.losses.iter().find(|(_, loss)| loss.volumes.binary_search(name).is_ok())
+            {
                 let text = format!("volume {name} stops if {node} fails: no other replica can take over");
                 self.add(K::NoTakeover, name, text, why);
             }

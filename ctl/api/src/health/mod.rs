@@ -17,7 +17,9 @@ mod words;
 
 use std::borrow::Cow;
 
-pub use blkrepl_cluster::health::{About, FindingKind, Loss, Losses, Nature, Severity};
+pub use blkrepl_cluster::health::{
+    ALIKE_MAX, About, FEW_VOLUMES_MAX, FindingKind, Loss, Losses, Nature, Severity,
+};
 
 use crate::StatusView;
 pub use crate::findings::{Finding, HealthView, Risk};

@@ -93,6 +93,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             status.mirrors.push(MirrorView { is_paused: true, ..mirror(MirrorRole::Source, Some(45)) });
         }
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
+        K::NoSentry => nodes[0].lacks_sentry = true,
         K::Demoted => (volume.serving, volume.demoted) = (false, true),
         K::Drained => nodes[1].duty = Some(Duty::Drained),
         K::ServicePaused => service.paused = true,

@@ -1,8 +1,9 @@
 //! The cluster's health as text for people.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use super::{Finding, FindingKind, HealthView, Loss, Nature, Risk, Severity};
+use super::{ALIKE_MAX, FEW_VOLUMES_MAX, Finding, FindingKind, HealthView, Loss, Nature, Risk, Severity};
 use crate::StatusView;
 
 /// The most names that a list shows. Further names are only counted.
@@ -119,6 +120,21 @@ pub fn what_stops(status: &StatusView, node: &str) -> Option<String> {
     (!all.is_empty()).then(|| all.join(" and ") + why)
 }
 
+/// A finding with its advice.
+fn in_full(finding: &Finding) -> String {
+    let (risk, is_risk) =
+        (finding.risk(), finding.known_kind().map(FindingKind::nature) == Some(Nature::Risk));
+    let (word, advice) = match finding.severity {
+        _ if finding.accepted => ("accepted", format!("`blkrepl health unaccept {risk}` takes that back")),
+        Severity::Good | Severity::Busy => ("note", finding.advice.clone()),
+        level if is_risk => {
+            (level_word(level), format!("{}; or `blkrepl health accept {risk}`", finding.advice))
+        }
+        level => (level_word(level), finding.advice.clone()),
+    };
+    format!("{word:8}  {}\n          -> {advice}\n", finding.text)
+}
+
 /// `blkrepl health`.
 pub fn report(status: &StatusView) -> String {
     let health = status.judged();
@@ -126,25 +142,20 @@ pub fn report(status: &StatusView) -> String {
     if !health.findings.is_empty() {
         out.push('\n');
     }
-    for finding in &health.findings {
-        let (risk, is_risk) =
-            (finding.risk(), finding.known_kind().map(FindingKind::nature) == Some(Nature::Risk));
-        let (word, advice) = match finding.severity {
-            _ if finding.accepted => {
-                ("accepted", format!("`blkrepl health unaccept {risk}` takes that back"))
-            }
-            Severity::Good | Severity::Busy => ("note", finding.advice.clone()),
-            level if is_risk => {
-                (level_word(level), format!("{}; or `blkrepl health accept {risk}`", finding.advice))
-            }
-            level => (level_word(level), finding.advice.clone()),
-        };
-        out += &format!("{word:8}  {}\n          -> {advice}\n", finding.text);
+    let most = if status.volumes.len() > FEW_VOLUMES_MAX { ALIKE_MAX } else { usize::MAX };
+    for group in health.groups() {
+        out.extend(group.iter().take(most).map(in_full));
+        if group.len() > most {
+            let more = group.len() - most;
+            out += &format!("          and {more} more of this kind; `blkrepl health --json` has all\n");
+        }
     }
-    let is_absent = |risk: &&Risk| health.findings.iter().all(|finding| finding.risk() != **risk);
-    let absent: Vec<_> = health.accepted.iter().filter(is_absent).map(Risk::to_string).collect();
+    let present: BTreeSet<_> = health.findings.iter().map(Finding::risk).collect();
+    let absent: Vec<_> =
+        health.accepted.iter().filter(|risk| !present.contains(risk)).map(Risk::to_string).collect();
     if !absent.is_empty() {
-        out += &format!("\nAccepted, but not present now: {}\n", absent.join(", "));
+        let absent = if absent.len() > most { listed(&absent) } else { absent.join(", ") };
+        out += &format!("\nAccepted, but not present now: {absent}\n");
     }
     let line = |node: &crate::NodeView| {
         Some(format!("Without {}, this would stop: {}\n", node.name, what_stops(status, &node.name)?))

@@ -91,8 +91,11 @@ impl Overview {
     /// Builds the overview from a status and the loads of its volumes.
     pub fn of(status: &StatusView, loads: &Loads) -> Self {
         let health = status.judged();
-        let volume =
-            |view: &crate::VolumeView| VolumeSummary::of(view, status, &health, loads.get(&view.id).copied());
+        let findings = health.by_volume();
+        let volume = |view: &crate::VolumeView| {
+            let findings = findings.get(view.name.as_str()).map_or(&[][..], Vec::as_slice);
+            VolumeSummary::of(view, status, findings, loads.get(&view.id).copied())
+        };
         let mut volumes: Vec<_> = status.volumes.iter().map(volume).collect();
         volumes.sort_by_key(|volume| {
             // Do not sort by the bytes that a copy lacks: the lines would change places with each reading.

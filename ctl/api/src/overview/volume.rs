@@ -4,7 +4,8 @@ use serde::Serialize;
 
 use super::words::span;
 use super::{Load, Severity};
-use crate::health::{About, Finding, FindingKind, HealthView, is_standby, mirror_of};
+use crate::health::{Finding, FindingKind, is_standby, mirror_of};
+use crate::labels::Labels;
 use crate::size::bytes;
 use crate::storage::PlaceView;
 use crate::{ReplicaState, ReplicaView, StatusView, VolumeView};
@@ -30,6 +31,9 @@ pub struct VolumeSummary {
     pub primary: Option<String>,
     /// Why it is not served.
     pub note: Option<String>,
+    /// Its labels.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     /// Its replicas.
     pub copies: Vec<ReplicaSummary>,
     /// Its snapshots, if it has snapshot space.
@@ -75,16 +79,17 @@ pub struct ReplicaSummary {
 }
 
 impl VolumeSummary {
+    /// `findings` are those about this volume that are not accepted, the most severe first.
     pub(super) fn of(
         view: &VolumeView,
         status: &StatusView,
-        health: &HealthView,
+        findings: &[&Finding],
         load: Option<Load>,
     ) -> Self {
         let answers = |name: &str| status.nodes.iter().any(|node| node.name == name && node.reachable);
         let copies: Vec<_> =
             view.replicas.iter().map(|r| ReplicaSummary::of(r, view, answers(&r.node))).collect();
-        let worst = health.open().find(|finding| finding.is_about(About::Volume, &view.name));
+        let worst = findings.first().copied();
         let level = worst.map_or(Severity::Good, |finding| finding.severity);
         let is_resync = copies.iter().any(|copy| copy.state == "resync")
             && copies.iter().all(|copy| copy.level < Severity::Warn);
@@ -100,14 +105,14 @@ impl VolumeSummary {
         let VolumeView { id, name, size, primary, note, .. } = view;
         let (id, name, primary, note) = (id.clone(), name.clone(), primary.clone(), note.clone());
         let protection = |cell, line, kinds: &[FindingKind]| {
-            let own = health.open().filter(|finding| finding.is_about(About::Volume, &view.name));
-            let meant = own.filter(|finding| kinds.iter().any(|kind| finding.is(*kind)));
+            let meant = findings.iter().filter(|finding| kinds.iter().any(|kind| finding.is(*kind)));
             let level = meant.map(|finding| finding.severity).fold(Severity::Good, Severity::max);
             ProtectionSummary { level, cell, line }
         };
         let snapshots = view.snapshots.as_ref().map(|all| protection(all.cell(), all.line(), &OF_SNAPSHOTS));
         let backup = view.backup.as_ref().map(|last| protection(last.cell(), last.line(), &OF_BACKUPS));
-        Self { id, name, size: *size, level, state, primary, note, copies, snapshots, backup, load }
+        let labels = view.labels.clone();
+        Self { id, name, size: *size, level, state, primary, note, labels, copies, snapshots, backup, load }
     }
 }
 

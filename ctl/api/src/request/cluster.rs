@@ -22,6 +22,15 @@ pub struct PatientStatus {
     pub wait_ms: u64,
 }
 
+/// Like `Status`, but with only some volumes, and without the health. Its cost does not grow with the other volumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PartialStatus {
+    /// Names of volumes. Those that do not exist are left out.
+    #[serde(default)]
+    pub volumes: Vec<String>,
+}
+
 /// All services.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

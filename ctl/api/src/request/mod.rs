@@ -142,6 +142,7 @@ macro_rules! requests {
 requests! {
     Status {} -> StatusView, Look(InStatus), AnyNode;
     PatientStatus { wait_ms: _ } -> StatusView, Look(InStatus), AnyNode;
+    PartialStatus { volumes: _ } -> StatusView, Look(InStatus), AnyNode;
     Services {} -> Vec<ServiceView>, Look(InServices), AnyNode;
     Why { volume, node } -> WhyView, Look(Nowhere), AnyNode;
     Doctor {} -> Survey, Inspect, FullNode;
@@ -164,12 +165,12 @@ requests! {
     ConfigFile {} -> std::path::PathBuf, Inspect, AnyNode;
     PoolAdd { pool, nodes, dir, lvm } -> Done, Change, FullNode;
     PoolRemove { pool, nodes } -> Done, Change, FullNode;
-    VolumeCreate { volume, size, replicas, durability, sharing, overwrite, pool, disks, copies }
+    VolumeCreate { volume, size, replicas, durability, sharing, overwrite, pool, disks, copies, labels }
         -> Done, Change, FullNode;
-    VolumeAdopt { volume, size, adopt, disks, replicas, durability, sharing, overwrite, pool }
+    VolumeAdopt { volume, size, adopt, disks, replicas, durability, sharing, overwrite, pool, labels }
         -> Done, Change, FullNode;
     VolumeRelease { volume, to_drbd } -> Done, Change, FullNode;
-    VolumeSet { volume, sharing, change, allow, restore_after_s } -> Done, Change, FullNode;
+    VolumeSet { volume, sharing, change, allow, restore_after_s, labels } -> Done, Change, FullNode;
     SnapshotSchedule { volumes, keep, freeze } -> Done, Change, FullNode;
     SnapshotUnschedule { volumes } -> Done, Change, FullNode;
     SnapshotSchedules { volumes } -> Vec<ScheduleView>, Look(Nowhere), AnyNode;

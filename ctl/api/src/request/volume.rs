@@ -9,6 +9,7 @@ use clap::{Args, ValueHint};
 use serde::{Deserialize, Serialize};
 
 use crate::is_false;
+use crate::labels::{LabelChange, Labels};
 use crate::refusal::{Refusal, RefusalKind};
 use crate::security::{Access, parse_grants};
 use crate::settings::{SettingsChange, SharingWord};
@@ -53,6 +54,9 @@ pub struct VolumeCreate {
     /// In place of `replicas`: how many nodes are chosen, by their free room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u8>,
+    /// Labels of the volume.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// Adopt an existing file or disk: make it a volume in place, with its content.
@@ -84,6 +88,9 @@ pub struct VolumeAdopt {
     /// Name of the pool for the replicas without a path; `null`: each node's only pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
+    /// Labels of the volume.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// Delete a volume whose disks go back to DRBD.
@@ -122,6 +129,21 @@ pub struct VolumeSet {
     #[arg(long = "restore-after", value_name = "TIME|never", value_parser = parse_restore_after)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_after_s: Option<u64>,
+    /// The new value of each label that changes; `null` removes a label.
+    #[arg(skip)]
+    #[serde(default, skip_serializing_if = "LabelChange::is_empty")]
+    pub labels: LabelChange,
+}
+
+impl VolumeSet {
+    /// True if the request names any setting other than labels.
+    pub fn changes_more_than_labels(&self) -> bool {
+        let Self { volume: _, change, sharing, allow, restore_after_s, labels: _ } = self;
+        *change != SettingsChange::default()
+            || sharing.is_some()
+            || allow.is_some()
+            || restore_after_s.is_some()
+    }
 }
 
 /// Parses a time with a unit as seconds, and `never` as 0.

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use blkrepl_api::health::FEW_VOLUMES_MAX;
 use blkrepl_api::intent::IntentView;
 use blkrepl_api::notify::channels;
 use blkrepl_api::request::AnsweredBy;
 use blkrepl_api::security::ClientView;
-use blkrepl_api::{Policy, Refusal, RefusalKind, Reply, Request, TypedRequest};
+use blkrepl_api::{Policy, Refusal, RefusalKind, Reply, Request, StatusView, TypedRequest};
+use blkrepl_host::task;
 use blkrepl_raft::only_votes;
 
 use super::server::{AdminApi, ReplyFuture, to_reply};
@@ -17,11 +19,12 @@ use crate::operations::history::Historian;
 use crate::operations::mirror::{roles, setup};
 use crate::operations::node::{drain, join, remove};
 use crate::operations::security::{self, certificates, rotate};
-use crate::operations::status::{patient_status, status};
+use crate::operations::status::{of_names, patient_status, status};
 use crate::operations::volume::replicas;
 use crate::operations::volume::retry::while_overtaken;
 use crate::operations::volume::{
-    adopt, clients, create, handover, promote, release, rename, resize, settings, snapshot_space, verify,
+    adopt, clients, create, handover, labels, promote, release, rename, resize, settings, snapshot_space,
+    verify,
 };
 use crate::operations::{
     Operations, doctor, events, health, lease, log, maintenance, notify, pools, reload, services, snapshot,
@@ -65,10 +68,9 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
     }
     let with_services = |done| services::remark(&cluster.state(), done);
     match &request {
-        Request::Status(r) => reply(r, Ok(status(ops).await)),
-        Request::PatientStatus(r) => {
-            reply(r, Ok(patient_status(ops, Duration::from_millis(r.wait_ms)).await))
-        }
+        Request::Status(_) => whole(status(ops).await).await,
+        Request::PatientStatus(r) => whole(patient_status(ops, Duration::from_millis(r.wait_ms)).await).await,
+        Request::PartialStatus(r) => reply(r, Ok(of_names(ops, &r.volumes).await)),
         Request::Services(r) => reply(r, services::list(cluster).await),
         Request::Why(r) => reply(r, why::why(ops, &r.volume, r.node.as_deref()).await),
         Request::Doctor(r) => reply(r, Ok(doctor::survey(ops).await)),
@@ -96,10 +98,12 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::PoolAdd(r) => reply(r, pools::add(ops, r).await),
         Request::PoolRemove(r) => reply(r, pools::remove(ops, r).await),
         Request::VolumeCreate(r) => {
-            reply(r, clients::and_share(ops, &r.volume, create::create(ops, r).await, r.sharing).await)
+            let created = labels::create_with(cluster, &r.volume, &r.labels, create::create(ops, r)).await;
+            reply(r, clients::and_share(ops, &r.volume, created, r.sharing).await)
         }
         Request::VolumeAdopt(r) => {
-            reply(r, clients::and_share(ops, &r.volume, adopt::create(ops, r).await, r.sharing).await)
+            let created = labels::create_with(cluster, &r.volume, &r.labels, adopt::create(ops, r)).await;
+            reply(r, clients::and_share(ops, &r.volume, created, r.sharing).await)
         }
         Request::VolumeRelease(r) => reply(r, release::release(ops, &r.volume, r.to_drbd).await),
         Request::VolumeSet(r) => {
@@ -160,4 +164,9 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
 /// Encodes a result. The request is passed only so that the compiler checks the type of the reply.
 fn reply<R: TypedRequest>(_: &R, result: Result<R::Reply, Refusal>) -> Reply {
     result.map_or_else(Reply::from, |value| to_reply(&value))
+}
+
+/// Encodes a status. With many volumes that takes too long for the thread that renews the leases.
+async fn whole(status: StatusView) -> Reply {
+    task::compute(status.volumes.len() > FEW_VOLUMES_MAX, move || to_reply(&status)).await
 }

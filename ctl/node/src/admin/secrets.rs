@@ -2,8 +2,8 @@
 
 use blkrepl_api::history::HistoryView;
 use blkrepl_api::services::ServiceView;
-use blkrepl_api::{RefusalKind, Reply, Secrets, StatusView};
-use serde_json::Value;
+use blkrepl_api::{RefusalKind, Reply, Secrets};
+use serde_json::{Map, Value};
 
 use crate::access::Rights;
 use crate::access::redact::{clean_service, event_for};
@@ -13,15 +13,16 @@ pub fn without(secrets: Secrets, reply: Reply) -> Reply {
     let Reply::Ok(value) = reply else { return reply };
     let clean = |value: Value| match secrets {
         Secrets::InStatus => {
-            let mut status: StatusView = serde_json::from_value(value)?;
-            status.services.iter_mut().for_each(clean_service);
-            serde_json::to_value(status)
+            // Only the services are read, because the volumes may be thousands.
+            let mut status: Map<String, Value> = match value {
+                Value::Object(status) => status,
+                other => serde_json::from_value(other)?,
+            };
+            let services = clean_services(status.remove("services").unwrap_or_default())?;
+            status.insert("services".into(), services);
+            Ok(status.into())
         }
-        Secrets::InServices => {
-            let mut services: Vec<ServiceView> = serde_json::from_value(value)?;
-            services.iter_mut().for_each(clean_service);
-            serde_json::to_value(services)
-        }
+        Secrets::InServices => clean_services(value),
         Secrets::InHistory => {
             let history: HistoryView = serde_json::from_value(value)?;
             let events = history.events.into_iter().map(|event| event_for(Rights::Look, event)).collect();
@@ -30,6 +31,12 @@ pub fn without(secrets: Secrets, reply: Reply) -> Reply {
         Secrets::Nowhere => Ok(value),
     };
     clean(value).map_or_else(|_| RefusalKind::Denied.with("only operators see this answer").into(), Reply::Ok)
+}
+
+fn clean_services(value: Value) -> serde_json::Result<Value> {
+    let mut services: Vec<ServiceView> = serde_json::from_value(value)?;
+    services.iter_mut().for_each(clean_service);
+    serde_json::to_value(services)
 }
 
 #[cfg(test)]

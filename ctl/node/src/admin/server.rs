@@ -12,6 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use blkrepl_api::health::FEW_VOLUMES_MAX;
 use blkrepl_api::{Policy, REQUEST_BYTES_MAX, Refusal, RefusalKind, Reply, Request, request};
 use serde_json::{Map, Value};
 use thiserror::Error;
@@ -212,7 +213,7 @@ impl AdminServer {
                 Reply::Error(refusal) if !kinds => Reply::Error(refusal.without_kind()),
                 reply => reply,
             };
-            write.write_all(&self.line(rights, reply)?).await?;
+            write.write_all(&self.line(rights, reply).await?).await?;
         }
         Ok(())
     }
@@ -228,8 +229,10 @@ impl AdminServer {
     }
 
     /// Serializes a reply, and charges it to the rate limit of non-operators even if the client never reads it.
-    fn line(&self, rights: Rights, reply: Reply) -> std::io::Result<Vec<u8>> {
-        let mut line = serde_json::to_vec(&reply)?;
+    async fn line(&self, rights: Rights, reply: Reply) -> std::io::Result<Vec<u8>> {
+        let volumes = |value: &Value| value["volumes"].as_array().map_or(0, Vec::len);
+        let is_long = matches!(&reply, Reply::Ok(value) if volumes(value) > FEW_VOLUMES_MAX);
+        let mut line = blkrepl_host::task::compute(is_long, move || serde_json::to_vec(&reply)).await?;
         line.push(b'\n');
         if rights != Rights::Change {
             self.gate.answered(line.len());
@@ -249,7 +252,7 @@ impl AdminServer {
             news.mark_unchanged();
             for event in self.events.after(after) {
                 after = event.seq;
-                write.write_all(&self.line(rights, to_reply(&event_for(rights, event)))?).await?;
+                write.write_all(&self.line(rights, to_reply(&event_for(rights, event))).await?).await?;
             }
             if *news.borrow() > after {
                 continue;

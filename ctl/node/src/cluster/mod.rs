@@ -4,6 +4,7 @@ pub(crate) mod calls;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub(crate) mod lookup;
+pub(crate) mod pages;
 mod quorum;
 pub(crate) mod reports;
 pub(crate) mod rpc;
@@ -32,6 +33,8 @@ pub(crate) struct Cluster {
     pub control: Control,
     /// Which of its two addresses another node is reached at.
     pub paths: Paths,
+    /// The sentry ends again and again, or cannot be started.
+    pub lacks_sentry: AtomicBool,
     stopping: AtomicBool,
     /// Answers the calls to this node. Weak, because the responder holds the cluster.
     responder: OnceLock<Weak<dyn Responder>>,
@@ -43,6 +46,7 @@ impl Cluster {
             config,
             control,
             paths,
+            lacks_sentry: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             responder: OnceLock::new(),
         })

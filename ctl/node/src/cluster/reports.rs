@@ -1,15 +1,16 @@
 //! What a node reports about its own replicas, to `status` and to other nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::Traffic;
 use blkrepl_api::paths::RouteView;
 use blkrepl_api::protection::PointsSummary;
 use blkrepl_api::security::NodeTlsView;
+use blkrepl_api::storage::PlaceView;
 use blkrepl_api::verify::{Summary, Version};
 use blkrepl_cluster::mirrors::Role;
 use blkrepl_core::tally::Histogram;
-use blkrepl_core::types::{NodeId, ReplicaStatus, VolumeId};
+use blkrepl_core::types::{Incarnation, NodeId, ReplicaStatus, VolumeId};
 use blkrepl_disks::pool::capacity::Capacity;
 use blkrepl_mirror::Report;
 use blkrepl_reactor::Meters;
@@ -59,7 +60,7 @@ impl OwnReplica {
     }
 }
 
-/// A node's status report on all its replicas.
+/// A node's status report on itself, and on all or some of its replicas. The look-ups need its lists [sorted](Self::sort).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OwnReplicas {
     /// One report for each replica on the node.
@@ -96,6 +97,12 @@ pub(crate) struct OwnReplicas {
     /// What the node knows of the links of mirrors, by their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub links: BTreeMap<String, LinkReport>,
+    /// The node's incarnation, which may not be registered yet; `None` from a node of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<Incarnation>,
+    /// The node's sentry ends again and again, or cannot be started.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_sentry: bool,
 }
 
 /// What a node knows of the link of a mirror. It is lost when the node stops.
@@ -116,6 +123,48 @@ pub(crate) struct LinkReport {
 
 impl OwnReplicas {
     pub(crate) fn of(&self, volume: VolumeId) -> Option<&OwnReplica> {
-        self.replicas.iter().find(|r| r.volume == volume)
+        find(&self.replicas, volume, |replica| replica.volume)
     }
+
+    pub(crate) fn place(&self, volume: VolumeId) -> Option<&PlaceView> {
+        find(&self.capacity.as_ref()?.places, volume, |place| place.0).map(|(_, place)| place)
+    }
+
+    pub(crate) fn verification(&self, volume: VolumeId) -> Option<&(VolumeId, Version, Summary)> {
+        find(&self.verified, volume, |verified| verified.0)
+    }
+
+    pub(crate) fn why_blocked(&self, volume: VolumeId) -> Option<&String> {
+        find(&self.blocked, volume, |blocked| blocked.0).map(|(_, why)| why)
+    }
+
+    /// Sorts the lists by volume.
+    pub(crate) fn sort(&mut self) {
+        self.replicas.sort_by_key(|replica| replica.volume);
+        self.verified.sort_by_key(|verified| verified.0);
+        self.blocked.sort_by_key(|blocked| blocked.0);
+        self.capacity.iter_mut().for_each(|capacity| capacity.places.sort_by_key(|place| place.0));
+    }
+
+    /// Drops what is said about the replicas of other volumes.
+    pub(crate) fn keep(&mut self, volumes: &BTreeSet<VolumeId>) {
+        self.replicas.retain(|replica| volumes.contains(&replica.volume));
+        self.blocked.retain(|blocked| volumes.contains(&blocked.0));
+        self.verified.retain(|verified| volumes.contains(&verified.0));
+        self.capacity.iter_mut().for_each(|all| all.places.retain(|place| volumes.contains(&place.0)));
+    }
+
+    /// Adds the replicas of a further report of the same node.
+    pub(super) fn append(&mut self, page: Self) {
+        self.replicas.extend(page.replicas);
+        self.blocked.extend(page.blocked);
+        self.verified.extend(page.verified);
+        if let Some((all, page)) = self.capacity.as_mut().zip(page.capacity) {
+            all.places.extend(page.places);
+        }
+    }
+}
+
+fn find<T>(sorted: &[T], volume: VolumeId, key: impl Fn(&T) -> VolumeId) -> Option<&T> {
+    sorted.get(sorted.partition_point(|one| key(one) < volume)).filter(|one| key(one) == volume)
 }

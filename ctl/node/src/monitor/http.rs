@@ -134,7 +134,7 @@ async fn connection(
     };
     let answer = match &request.route {
         Route::Metrics => {
-            let body = metrics.text().map_err(std::io::Error::other)?;
+            let body = metrics.text().await.map_err(std::io::Error::other)?;
             &HttpResponse { status: OK, kind: METRICS, headers: &[], body }
         }
         Route::Page(target) => &page.answer(target).await,

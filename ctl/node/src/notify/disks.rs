@@ -47,7 +47,7 @@ pub(super) async fn watch(notifier: Arc<Notifier>, volumes: Arc<Volumes>, posts:
             troubles.extend(event.volume.map(|volume| (volume, trouble, event.text)));
         }
         let (state, before) = (notifier.cluster.state(), std::mem::take(&mut unhealthy));
-        for own in volumes.reports() {
+        for own in volumes.reports(|_| true) {
             let Some(volume) = state.volumes.get(&own.volume) else { continue };
             if let Some(why) = own.failure.or_else(|| own.status.as_ref()?.failure.clone()) {
                 troubles.push((volume.name.clone(), Trouble::Failed, why));

@@ -4,22 +4,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blkrepl_api::events::EventKind;
+use blkrepl_api::events::{EventKind, wall_ms};
 use blkrepl_api::health::{Finding, what_stops};
 use blkrepl_api::{Done, Refusal, RefusalKind, services};
 use blkrepl_cluster::health::{About, FindingKind, HealthOp, Nature, OpenFinding, Settling};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
+use blkrepl_core::types::{LogIndex, NodeId};
 use blkrepl_raft::boot_time;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Operations;
-use super::status::{status, status_within};
+use super::status::{ask_others, status, status_within};
 use crate::cluster::Cluster;
 use crate::cluster::lookup::{check_level, find_node, find_volume};
+use crate::cluster::pages::Scope;
 use crate::events::NewEvent;
 
 /// Time between two judgements of the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Each time this many volumes add one [`POLL_INTERVAL`] between two judgements of a cluster in which nothing happens.
+const VOLUMES_PER_INTERVAL: usize = 128;
+/// The longest time between two judgements.
+const QUIET_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// How long a node may take to answer the leader. Longer than for `status`, so that a busy node raises no alarm.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long the forecast may delay the stop of a node.
@@ -30,25 +36,49 @@ pub(crate) async fn record(ops: Arc<Operations>) {
     let cluster = &ops.cluster;
     let leads =
         || cluster.control.leader() == Some(ops.config.id) && cluster.has_lease() && !cluster.is_stopping();
-    let mut settling = Settling::default();
+    let (mut settling, mut judged) = (Settling::default(), None);
     loop {
         sleep(POLL_INTERVAL).await;
         if !leads() || ops.state().level < Level::HEALTH {
-            settling = Settling::default();
+            (settling, judged) = (Settling::default(), None);
             continue;
         }
+        let quiet_interval = quiet_interval(ops.state().volumes.len());
+        let signs = if quiet_interval.is_zero() { None } else { Some(signs(&ops).await) };
+        let is_quiet = |(at, before): &(Instant, _)| *before == signs && at.elapsed() < quiet_interval;
+        if judged.as_ref().is_some_and(is_quiet) && !ops.state().burst.is_due(wall_ms()) {
+            continue;
+        }
+        judged = None;
         let (view, state) = status_within(&ops, ANSWER_TIMEOUT).await;
         // A leader that was cut off meanwhile has taken the other nodes for dead.
         let Some(health) = view.health.filter(|health| health.if_it_dies.is_some() && leads()) else {
             continue;
         };
         let present: Vec<_> = health.open().filter_map(|finding| for_the_record(&state, finding)).collect();
-        if let Some(op) = settling.decide(&state, &present, boot_time())
+        // Any command ends a burst of events that is over.
+        let empty =
+            || state.burst.is_due(wall_ms()).then(|| HealthOp::Record { begun: vec![], ended: vec![] });
+        let op = settling.decide(&state, &present, boot_time()).or_else(empty);
+        judged = (op.is_none() && settling.is_settled()).then(|| (Instant::now(), signs));
+        if let Some(op) = op
             && let Err(error) = cluster.control.submit(ClusterOp::Health(op)).await
         {
             tracing::debug!(%error, "findings are not recorded; will try again");
         }
     }
+}
+
+/// How long a judgement lasts while the [`signs`] stay the same. It grows with the cost of a judgement.
+fn quiet_interval(volumes: usize) -> Duration {
+    let intervals = u32::try_from(volumes / VOLUMES_PER_INTERVAL).unwrap_or(u32::MAX);
+    POLL_INTERVAL.saturating_mul(intervals).min(QUIET_INTERVAL_MAX)
+}
+
+/// What is cheap to ask, and changes with nearly all trouble: the cluster state, which nodes answer, and their leases.
+async fn signs(ops: &Operations) -> (LogIndex, Vec<(NodeId, Option<bool>)>) {
+    let answers = ask_others(ops, &Scope::NODES, ANSWER_TIMEOUT).await;
+    (ops.state().applied, answers.into_iter().map(|(node, own)| (node, own.has_lease)).collect())
 }
 
 fn for_the_record(state: &ClusterState, finding: &Finding) -> Option<OpenFinding> {

@@ -26,16 +26,19 @@ pub(crate) mod status;
 pub(crate) mod volume;
 pub(crate) mod why;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use blkrepl_api::Refusal;
 use blkrepl_cluster::ClusterState;
+use blkrepl_core::types::VolumeId;
 use blkrepl_host::config::live::LiveConfig;
 use blkrepl_host::task;
 use blkrepl_nbd::Misbehaviour;
 
 use crate::cluster::Cluster;
-use crate::cluster::reports::OwnReplicas;
+use crate::cluster::reports::{OwnReplica, OwnReplicas};
 use crate::events::EventLog;
 use crate::exports::attachments::Attachments;
 use crate::notify::Notifier;
@@ -100,12 +103,27 @@ impl Operations {
         self.cluster.state()
     }
 
-    /// This node's report for `status`.
+    /// This node's report on all its replicas.
     pub(crate) fn own_replicas(&self) -> OwnReplicas {
-        let (replicas, control) = (self.volumes.reports(), &self.cluster.control);
+        let mut own = self.report_with(self.volumes.reports(|_| true));
+        own.sort();
+        own
+    }
+
+    /// This node's report on its replicas of these volumes.
+    fn own_replicas_of(&self, volumes: &BTreeSet<VolumeId>) -> OwnReplicas {
+        let mut own = self.report_with(self.volumes.reports(|volume| volumes.contains(volume)));
+        own.keep(volumes);
+        own
+    }
+
+    fn report_with(&self, replicas: Vec<OwnReplica>) -> OwnReplicas {
+        let control = &self.cluster.control;
         let flush = control.flush_time();
         OwnReplicas {
             replicas,
+            run: Some(self.cluster.incarnation()),
+            lacks_sentry: self.cluster.lacks_sentry.load(Ordering::Relaxed),
             capacity: Some(self.volumes.capacity()),
             blocked: control.leader_view().map(|v| v.blocked.into_iter().collect()).unwrap_or_default(),
             refused: control.refused(),

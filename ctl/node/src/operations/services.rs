@@ -12,7 +12,7 @@ use blkrepl_host::config::check_name;
 use blkrepl_raft::names::known_ips;
 
 use super::Operations;
-use super::status::status;
+use super::status::partial_status;
 use crate::cluster::Cluster;
 use crate::cluster::lookup::{check_level, find_node, find_volume};
 use crate::cluster::rpc::CALL_TIMEOUT;
@@ -196,7 +196,7 @@ pub(crate) async fn move_off(ops: &Arc<Operations>, from: NodeId) -> Result<Opti
         if !service.paused && (run.ending.is_some() || service.incoming.is_some()) {
             return Ok(Some(waiting_for(&ops.cluster, &state, name, service).await));
         }
-        let nodes = status(ops).await.nodes;
+        let nodes = partial_status(ops, &[]).await.nodes;
         let can_take = |to: &NodeId| {
             // Skip a target to which a live migration has already failed, or the drain would retry it for ever.
             let has_failed = service.spec.migrate.is_some()

@@ -3,7 +3,8 @@
 //! A node that does not answer the asked node may answer the others. So the other nodes are asked to relay the question
 //! to a silent primary, and a served volume is shown as served whichever link is down.
 //!
-//! `status` is quick, and treats a slow node as silent. Callers that raise alarms use [`patient_status`].
+//! `status` is quick, and treats a slow node as silent. Callers that raise alarms use [`patient_status`]. Callers that
+//! need only the nodes or a few volumes use [`partial_status`], whose cost does not grow with the other volumes.
 
 pub(crate) mod foresight;
 pub(crate) mod merge;
@@ -18,15 +19,17 @@ use blkrepl_api::services::ServiceState;
 use blkrepl_api::{MissingView, Refusal, StatusView};
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::health::FindingKey;
-use blkrepl_core::types::NodeId;
+use blkrepl_core::types::{NodeId, VolumeId};
+use blkrepl_host::task;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Operations;
 use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
+use crate::cluster::pages::Scope;
 use crate::cluster::reports::OwnReplicas;
-use crate::cluster::rpc::{STATUS_CALL_TIMEOUT, answered};
+use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
 use crate::events::wall_seconds;
 use foresight::Sight;
 use merge::Gathered;
@@ -45,9 +48,32 @@ pub(crate) async fn status(ops: &Arc<Operations>) -> StatusView {
 
 /// Like [`status`], but gives each node `limit` to answer. Also returns the cluster state that the status shows.
 pub(super) async fn status_within(ops: &Arc<Operations>, limit: Duration) -> (StatusView, Arc<ClusterState>) {
-    let asked = others(&ops.cluster).into_iter().map(|id| (id, id, calls::Replicas {})).collect();
-    let answers = answered(ops.cluster.call_all(asked, limit).await);
-    complete(ops, answers, RELAYED_CALL_TIMEOUT).await
+    let answers = ask_others(ops, &Scope::All, limit).await;
+    complete(ops, answers, Scope::All, RELAYED_CALL_TIMEOUT).await
+}
+
+/// Like [`status`], but with only these volumes, and without the health.
+pub(crate) async fn partial_status(ops: &Arc<Operations>, volumes: &[VolumeId]) -> StatusView {
+    let scope = Scope::Only(volumes.to_vec());
+    let answers = ask_others(ops, &scope, STATUS_CALL_TIMEOUT).await;
+    complete(ops, answers, scope, RELAYED_CALL_TIMEOUT).await.0
+}
+
+/// [`partial_status`] for the volumes with these names.
+pub(crate) async fn of_names(ops: &Arc<Operations>, names: &[String]) -> StatusView {
+    let state = ops.state();
+    let ids: BTreeSet<_> = names.iter().filter_map(|name| Some(state.volume_by_name(name)?.id)).collect();
+    partial_status(ops, &Vec::from_iter(ids)).await
+}
+
+/// The reports of the other nodes that answer.
+pub(super) async fn ask_others(
+    ops: &Operations,
+    scope: &Scope,
+    limit: Duration,
+) -> BTreeMap<NodeId, OwnReplicas> {
+    let asked = others(&ops.cluster).into_iter().map(|id| (id, id)).collect();
+    ops.cluster.reports(asked, scope, limit).await
 }
 
 /// Like [`status`], but waits up to `wait` until every node has answered and everything is served. If a primary does
@@ -61,7 +87,7 @@ pub(crate) async fn patient_status(ops: &Arc<Operations>, wait: Duration) -> Sta
         let ops = Arc::clone(ops);
         async move {
             sleep(pause).await;
-            (of, ops.cluster.call(of, calls::Replicas {}, wait).await)
+            (of, ops.cluster.report_via(of, of, &Scope::All, wait).await)
         }
     };
     let mut asked: JoinSet<_> = others.iter().map(|of| question(*of, Duration::ZERO)).collect();
@@ -70,13 +96,13 @@ pub(crate) async fn patient_status(ops: &Arc<Operations>, wait: Duration) -> Sta
         if let Ok(replicas) = answer {
             answers.insert(of, replicas);
         }
-        if answers.len() == others.len() && is_all_served(ops, answers.clone()) {
+        if answers.len() == others.len() && is_all_served(ops, answers.clone()).await {
             break;
         }
         asked.spawn(question(of, POLL_INTERVAL));
     }
     drop(asked);
-    complete(ops, answers, RELAYED_CALL_TIMEOUT.max(wait / 4)).await.0
+    complete(ops, answers, Scope::All, RELAYED_CALL_TIMEOUT.max(wait / 4)).await.0
 }
 
 fn others(cluster: &Cluster) -> Vec<NodeId> {
@@ -84,39 +110,58 @@ fn others(cluster: &Cluster) -> Vec<NodeId> {
 }
 
 /// True if, according to the other nodes' answers, every volume is served or demoted, and no service is on its way.
-fn is_all_served(ops: &Operations, answers: BTreeMap<NodeId, OwnReplicas>) -> bool {
-    let (view, _) = merged(ops, answers);
+async fn is_all_served(ops: &Arc<Operations>, answers: BTreeMap<NodeId, OwnReplicas>) -> bool {
+    let (view, _) = merged(ops, answers, &Scope::All).await;
     let on_its_way = [ServiceState::Waiting, ServiceState::Starting, ServiceState::Stopping];
     view.volumes.iter().all(|v| v.serving || v.demoted)
         && !view.services.iter().any(|s| on_its_way.contains(&s.state))
 }
 
-fn merged(ops: &Operations, mut answers: BTreeMap<NodeId, OwnReplicas>) -> (StatusView, Sight) {
-    answers.insert(ops.config.id, ops.own_replicas());
+async fn merged(
+    ops: &Arc<Operations>,
+    mut answers: BTreeMap<NodeId, OwnReplicas>,
+    scope: &Scope,
+) -> (StatusView, Sight) {
+    let mut own = match scope {
+        Scope::All => ops.own_replicas(),
+        Scope::Only(ids) => ops.own_replicas_of(&ids.iter().copied().collect()),
+    };
+    own.sort();
+    answers.insert(ops.config.id, own);
     // Read the state last: changes that the answers show may have been applied here meanwhile.
     let state = ops.state();
-    let (my_name, leader) = (&ops.config.name, ops.cluster.control.leader());
-    let voters = ops.cluster.control.voters();
-    let said: Vec<_> = answers.iter().map(|(node, own)| (*node, None, own.has_lease, own)).collect();
-    let sight = Sight::new(Arc::clone(&state), voters.clone(), &said);
+    let (name, leader) = (ops.config.name.clone(), ops.cluster.control.leader());
+    let (voters, scope) = (ops.cluster.control.voters(), scope.clone());
     let (me, now) = (ops.cluster.me(), wall_seconds());
-    (Gathered { state: &state, me, my_name, leader, voters, answers, now }.view(), sight)
+    let is_long = matches!(scope, Scope::All) && state.has_many_volumes();
+    let merge = move || {
+        let said: Vec<_> = answers.iter().map(|(node, own)| (*node, None, own.has_lease, own)).collect();
+        let sight = Sight::new(Arc::clone(&state), voters.clone(), &said);
+        let gathered = Gathered { state: &state, me, my_name: &name, leader, voters, answers, now };
+        let view = match scope {
+            Scope::All => gathered.view(),
+            Scope::Only(ids) => gathered.view_of(ids.iter().filter_map(|id| state.volumes.get(id))),
+        };
+        (view, sight)
+    };
+    task::compute(is_long, merge).await
 }
 
 /// Builds a status from the other nodes' answers. The nodes that answered relay the question to any silent primary.
 async fn complete(
     ops: &Arc<Operations>,
     mut answers: BTreeMap<NodeId, OwnReplicas>,
+    scope: Scope,
     relay_limit: Duration,
 ) -> (StatusView, Arc<ClusterState>) {
     let mut relays = Vec::new();
     for of in silent_primaries(&ops.state(), &answers, ops.config.id) {
-        relays.extend(answers.keys().map(|via| (of, *via, calls::ReplicasOf { of })));
+        relays.extend(answers.keys().map(|via| (*via, of)));
     }
-    let relayed = answered(ops.cluster.call_all(relays, relay_limit).await);
+    let relayed = ops.cluster.reports(relays, &scope, relay_limit).await;
     let silent: BTreeSet<u64> = relayed.keys().map(|id| id.0).collect();
     answers.extend(relayed);
-    let (mut view, sight) = merged(ops, answers);
+    let (mut view, sight) = merged(ops, answers, &scope).await;
     // Take the TLS state from this node: founders use TLS before the cluster state says so.
     view.tls.on = ops.trust.is_required();
     view.tls.checks_local_users = ops.trust.checks_local_users();
@@ -138,12 +183,19 @@ async fn complete(
     if view.cluster.is_none() {
         view.missing = missing_founders(&ops.cluster).await;
     }
-    let losses = ops.foresight.losses(&sight).await;
-    let state = &sight.state;
-    let open = state.findings.open.iter();
-    let recorded: Vec<_> = open.filter_map(|open| Some((state.name_of(&open.key.subject)?, open))).collect();
-    view.health = Some(judge_with_record(&view, losses, accepted_risks(state), &recorded));
-    (view, sight.state)
+    if matches!(scope, Scope::Only(_)) {
+        return (view, sight.state);
+    }
+    let (losses, state) = (ops.foresight.losses(&sight).await, sight.state);
+    let is_long = state.has_many_volumes();
+    let judge = move || {
+        let open = state.findings.open.iter();
+        let recorded: Vec<_> =
+            open.filter_map(|open| Some((state.name_of(&open.key.subject)?, open))).collect();
+        view.health = Some(judge_with_record(&view, losses, accepted_risks(&state), &recorded));
+        (view, state)
+    };
+    task::compute(is_long, judge).await
 }
 
 fn accepted_risks(state: &ClusterState) -> Vec<Risk> {
@@ -187,5 +239,14 @@ impl Handler<calls::Replicas> for Operations {
 impl Handler<calls::ReplicasOf> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ReplicasOf) -> Result<OwnReplicas, Refusal> {
         Ok(self.cluster.call(call.of, calls::Replicas {}, STATUS_CALL_TIMEOUT).await?)
+    }
+}
+
+impl Handler<calls::ReportPage> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::ReportPage) -> Result<OwnReplicas, Refusal> {
+        if call.of == self.config.id {
+            return Ok(self.own_replicas_of(&call.volumes.into_iter().collect()));
+        }
+        Ok(self.cluster.call(call.of, call, STATUS_CALL_TIMEOUT).await?)
     }
 }

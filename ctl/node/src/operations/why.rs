@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use blkrepl_api::Refusal;
 use blkrepl_api::why::WhyView;
-use blkrepl_cluster::ClusterState;
+use blkrepl_cluster::{ClusterState, Level};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::task;
 
@@ -18,7 +18,9 @@ use super::Operations;
 use crate::cluster::calls::payload::NodeStanding;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::{find_node, find_volume};
-use crate::cluster::rpc::{CallError, answered};
+use crate::cluster::pages::Scope;
+use crate::cluster::reports::OwnReplicas;
+use crate::cluster::rpc::CallError;
 use crate::operations::status::merge::witness_may_be_ahead;
 
 /// How long a node may take to answer. Longer than for `status`: a slow node would otherwise be taken for dead.
@@ -31,12 +33,16 @@ pub(crate) async fn why(ops: &Arc<Operations>, volume: &str, only: Option<&str>)
     let state = ops.state();
     let id = find_volume(&state, volume)?.id;
     let only = only.map(|name| find_node(&state, name)).transpose()?;
-    let answers = standings(ops, &state).await;
+    let scope = Scope::Only(
+        state.volumes_behind_services().into_iter().filter(|other| *other != id).chain([id]).collect(),
+    );
+    let answers = standings(ops, &state, &scope).await;
     // `Case::new` below reads the state again, because changes that the answers show may have been applied here
     // meanwhile.
     let has_lease = answers.values().any(|standing| standing.has_lease == Some(true));
     let hint = witness_may_be_ahead(&state, |id| answers.contains_key(&id)).filter(|_| !has_lease);
     let mut case = explain::Case::new(&ops.state(), ops.cluster.control.voters(), ops.config.id, answers);
+    case.narrow_to(id);
     if !case.has_quorum() {
         case.lost_quorum = ops.cluster.no_quorum().await;
     }
@@ -51,27 +57,33 @@ pub(crate) async fn why(ops: &Arc<Operations>, volume: &str, only: Option<&str>)
 }
 
 /// Asks every node for its state, through other nodes if need be. Nodes for which no answer arrives are left out.
-async fn standings(ops: &Operations, state: &ClusterState) -> BTreeMap<NodeId, NodeStanding> {
+async fn standings(ops: &Operations, state: &ClusterState, scope: &Scope) -> BTreeMap<NodeId, NodeStanding> {
     let cluster = &ops.cluster;
-    let of_replicas = |(id, own)| (id, NodeStanding { run: None, has_lease: None, own });
-    let asked = state.nodes.keys().map(|&id| (id, id, calls::Standing {})).collect();
-    let (mut answers, mut earlier_releases) = (BTreeMap::new(), Vec::new());
-    for (id, result) in cluster.call_all(asked, STANDING_TIMEOUT).await {
-        match result {
-            Ok(standing) => drop(answers.insert(id, *standing)),
-            Err(CallError::Unanswered(_)) => {}
-            Err(_) => earlier_releases.push((id, id, calls::Replicas {})),
+    let of_report =
+        |(id, own): (_, OwnReplicas)| (id, NodeStanding { run: own.run, has_lease: own.has_lease, own });
+    let (mut answers, mut asked) = (BTreeMap::new(), Vec::from_iter(state.nodes.keys().copied()));
+    // The report of an earlier release lacks the incarnation, and the first release has only that report.
+    if state.level < Level::MANY_VOLUMES {
+        let calls = asked.drain(..).map(|id| (id, id, calls::Standing {})).collect();
+        for (id, result) in cluster.call_all(calls, STANDING_TIMEOUT).await {
+            match result {
+                Ok(standing) => drop(answers.insert(id, *standing)),
+                Err(CallError::Unanswered(_)) => {}
+                Err(_) => asked.push(id),
+            }
         }
+        answers.values_mut().for_each(|standing| standing.own.sort());
     }
-    let reports = answered(cluster.call_all(earlier_releases, STANDING_TIMEOUT).await);
-    answers.extend(reports.into_iter().map(of_replicas));
+    let asked = asked.into_iter().map(|id| (id, id)).collect();
+    answers.extend(cluster.reports(asked, scope, STANDING_TIMEOUT).await.into_iter().map(of_report));
     let mut relays = Vec::new();
     for &of in state.nodes.keys().filter(|id| !answers.contains_key(id)) {
         let others = answers.keys().filter(|id| **id != ops.config.id).take(RELAYS_MAX);
-        relays.extend(others.map(|&via| (of, via, calls::ReplicasOf { of })));
+        relays.extend(others.map(|&via| (via, of)));
     }
-    let relayed = answered(cluster.call_all(relays, STANDING_TIMEOUT).await);
-    answers.extend(relayed.into_iter().map(of_replicas));
+    let relayed = cluster.reports(relays, scope, STANDING_TIMEOUT).await;
+    answers
+        .extend(relayed.into_iter().map(|(id, own)| (id, NodeStanding { run: None, has_lease: None, own })));
     answers
 }
 

@@ -246,7 +246,7 @@ impl Volumes {
     }
 
     /// The status of each replica here.
-    pub(crate) fn reports(&self) -> Vec<OwnReplica> {
+    pub(crate) fn reports(&self, is_wanted: impl Fn(&VolumeId) -> bool) -> Vec<OwnReplica> {
         let report = |(&volume, slot): (&VolumeId, &ReplicaEntry)| match &slot.phase {
             SlotPhase::Opening | SlotPhase::Leaving => OwnReplica::idle(volume, None),
             SlotPhase::Failed(reason) => OwnReplica::idle(volume, Some(reason.clone())),
@@ -264,7 +264,7 @@ impl Volumes {
                 }
             }
         };
-        self.lock().iter().map(report).collect()
+        self.lock().iter().filter(|(volume, _)| is_wanted(volume)).map(report).collect()
     }
 
     /// Notes that the operator agrees to discard the existing content here for a volume that is about to be created.

@@ -64,8 +64,14 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         let allow = allowed(&draft.target.clients, volume);
         if allow != allowed(&before, volume) {
             let (volume, change) = (volume.clone(), SettingsChange::default());
-            let request =
-                VolumeSet { volume, change, sharing: None, allow: Some(allow), restore_after_s: None };
+            let request = VolumeSet {
+                volume,
+                change,
+                sharing: None,
+                allow: Some(allow),
+                restore_after_s: None,
+                labels: Default::default(),
+            };
             draft.plan.steps.push(Step::Change(request.into()));
         }
     }

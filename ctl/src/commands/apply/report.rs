@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blkrepl_api::health::{FEW_VOLUMES_MAX, listed};
 use blkrepl_cluster::notify::Settings;
 use serde::Serialize;
 use toml::{Table, Value};
@@ -103,7 +104,7 @@ impl Report {
     pub(super) fn needs_consent(&self) -> bool {
         let loses_entry = |key: &KeyChange| match (&key.old, &key.new) {
             (Some(Value::Array(old)), Some(Value::Array(new))) => old.iter().any(|one| !new.contains(one)),
-            (Some(Value::Table(_)), None) => true,
+            (Some(Value::Table(_)), None) => key.key != "labels",
             (Some(_), None) => key.key == "snapshot_space",
             _ => false,
         };
@@ -132,7 +133,9 @@ impl Report {
             text += "Nothing to change.\n";
         }
         if !self.kept.is_empty() {
-            text += &format!("\nNot in the file, and kept without --delete: {}\n", self.kept.join(", "));
+            let kept =
+                if self.kept.len() > FEW_VOLUMES_MAX { listed(&self.kept) } else { self.kept.join(", ") };
+            text += &format!("\nNot in the file, and kept without --delete: {kept}\n");
         }
         text.extend(self.notes.iter().map(|note| format!("\nNote: {note}\n")));
         text

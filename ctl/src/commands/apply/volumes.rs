@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use blkrepl_api::request::{
     ReplicaAdd, ReplicaRemove, SnapshotSpace, VolumeCreate, VolumeDelete, VolumeResize, VolumeSet,
 };
-use blkrepl_api::{NodeKind, NodePath, word};
+use blkrepl_api::{NodeKind, NodePath, labels, word};
 use blkrepl_cluster::Level;
 use blkrepl_core::types::REPLICAS_MAX;
 use blkrepl_snapshots::STORE_SIZE_MIN;
@@ -33,6 +33,11 @@ pub(super) fn create(draft: &mut Draft<'_>) {
         if uses_pools && draft.present.status.feature_level < u32::from(Level::HEALTH) {
             let why = "`copies`, `storage` and `restore_after` work only once all nodes run this release";
             draft.places.wrong_in(&["volume", name], why);
+        }
+        if !volume.labels.is_empty() && draft.present.status.feature_level < u32::from(Level::MANY_VOLUMES) {
+            draft
+                .places
+                .wrong(&["volume", name, "labels"], "labels work only once all nodes run this release");
         }
     }
     new().for_each(|(name, volume)| create_one(draft, name, volume));
@@ -77,8 +82,14 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
         overwrite: Vec::new(),
         pool,
         copies: volume.copies,
+        labels: volume.labels.clone(),
     }));
-    set(draft, name, &Volume { sharing: volume.sharing, ..Volume::default() }, volume);
+    set(
+        draft,
+        name,
+        &Volume { sharing: volume.sharing, labels: volume.labels.clone(), ..Volume::default() },
+        volume,
+    );
     later.iter().for_each(|node| add_replica(draft, name, volume, node));
     set_snapshot_space(draft, name, None, volume);
 }
@@ -181,13 +192,15 @@ pub(super) fn delete(draft: &mut Draft<'_>) {
 fn set(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume) {
     let sharing = (new.sharing != old.sharing).then_some(new.sharing);
     let restore_after_s = (new.restore_after_s != old.restore_after_s).then_some(new.restore_after_s);
-    if sharing.is_some() || restore_after_s.is_some() || new.settings != old.settings {
+    let labels = labels::difference(&old.labels, &new.labels);
+    if sharing.is_some() || restore_after_s.is_some() || !labels.is_empty() || new.settings != old.settings {
         let request = VolumeSet {
             volume: name.into(),
             change: new.settings_change(),
             sharing,
             allow: None,
             restore_after_s,
+            labels,
         };
         draft.step(Step::Change(request.into()));
     }
@@ -229,8 +242,8 @@ fn move_replicas(
     }
     // Before a replica goes, all that stay have to be in sync: an earlier run may have been cut short while it copied.
     let in_sync =
-        draft.present.status.volumes.iter().find(|view| view.name == name).map(|view| &view.in_sync);
-    let lags = |node: &String| !removed.is_empty() && in_sync.is_some_and(|nodes| !nodes.contains(node));
+        || draft.present.status.volumes.iter().find(|view| view.name == name).map(|view| &view.in_sync);
+    let lags = |node: &String| !removed.is_empty() && in_sync().is_some_and(|nodes| !nodes.contains(node));
     let filled: Vec<&String> = nodes.iter().filter(|node| added.contains(node) || lags(node)).collect();
     for on in &filled {
         add_replica(draft, name, if added.contains(on) { new } else { old }, on);

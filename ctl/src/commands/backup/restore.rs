@@ -167,6 +167,7 @@ impl RestoreArgs {
 
     fn request(&self, name: &str, image: &Image) -> request::VolumeCreate {
         request::VolumeCreate {
+            labels: Default::default(),
             volume: name.into(),
             size: image.size,
             replicas: self.replicas.iter().map(|node| node.trim().into()).collect(),

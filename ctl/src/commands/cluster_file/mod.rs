@@ -12,6 +12,7 @@ pub(crate) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blkrepl_api::labels::Labels;
 use blkrepl_api::security::Access;
 use blkrepl_api::{Durability, SettingsChange, SettingsView, SharingWord};
 use blkrepl_cluster::Retention;
@@ -58,6 +59,7 @@ pub(crate) struct Volume {
     pub(crate) durability: Durability,
     pub(crate) sharing: SharingWord,
     pub(crate) settings: SettingsView,
+    pub(crate) labels: Labels,
 }
 
 /// `[service.NAME]`.
@@ -98,6 +100,7 @@ impl Default for Volume {
             durability: Durability::default(),
             sharing: SharingWord::default(),
             settings: VolumeSettings::default().into(),
+            labels: Labels::new(),
         }
     }
 }

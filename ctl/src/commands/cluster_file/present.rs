@@ -74,6 +74,7 @@ fn volume(view: &VolumeView, intent: &IntentView) -> Volume {
         durability: view.durability,
         sharing: if migrates { SharingWord::Exclusive } else { view.sharing },
         settings: view.settings.unwrap_or_else(|| Volume::default().settings),
+        labels: view.labels.clone(),
         ..Volume::default()
     };
     volume.with_replicas(replicas.collect())

@@ -114,6 +114,7 @@ pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
         durability,
         sharing,
         settings,
+        labels,
     } = volume;
     let time = |ms| Value::from(humantime::format_duration(Duration::from_millis(ms)).to_string());
     let space = |size| if size == 0 { "none".into() } else { exact_size(size) };
@@ -132,6 +133,7 @@ pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
         ("intent_regions", settings.intent_regions_max.into()),
         ("resync_window", exact_size(settings.resync_window_bytes.into()).into()),
         ("resync_latency", time(settings.resync_latency_ms)),
+        ("labels", labels.clone().into()),
     ]
 }
 

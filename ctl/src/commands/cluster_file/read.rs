@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use blkrepl_api::Refusal;
+use blkrepl_api::labels::{self, Labels};
 use blkrepl_api::request::{parse_restore_after, parse_snapshot_space};
 use blkrepl_api::security::parse_grants;
 use blkrepl_api::settings::{parse_regions, parse_window};
@@ -29,7 +30,7 @@ use super::{Client, Schedule, Service, Setup, Volume};
 use crate::commands::service;
 
 /// Longest file, in bytes. The largest cluster that the limits allow needs less.
-const FILE_BYTES_MAX: u64 = 4 << 20;
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A table of the file with the positions of its parts.
 type Part<'a> = Spanned<DeValue<'a>>;
@@ -163,6 +164,27 @@ fn one_of<T: DeserializeOwned>(value: &Value, words: &str) -> anyhow::Result<T> 
     Value::from(text(value).to_lowercase()).try_into().map_err(|_| anyhow!("write {words}"))
 }
 
+/// Reads a table of labels, or a list of `KEY=VALUE`. TOML makes nested tables of a key with dots and without quotes;
+/// `above` is the part of such a key before `value`.
+fn read_labels(all: &mut Labels, above: &str, value: &Value) -> anyhow::Result<()> {
+    match value {
+        Value::Table(table) => {
+            let dot = if above.is_empty() { "" } else { "." };
+            table
+                .iter()
+                .try_for_each(|(key, value)| read_labels(all, &format!("{above}{dot}{key}"), value))?;
+        }
+        Value::Array(items) if above.is_empty() => {
+            items.iter().try_for_each(|item| read_labels(all, "", item))?
+        }
+        Value::String(words) if above.is_empty() => all.extend(labels::parse_new(words)?),
+        Value::String(text) => drop(all.insert(above.into(), text.clone())),
+        _ if above.is_empty() || value.is_array() => bail!("write a table such as {{ app = \"shop\" }}"),
+        _ => drop(all.insert(above.into(), text(value))),
+    }
+    Ok(())
+}
+
 fn pool(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<BTreeMap<String, Backing>> {
     if part.get_ref().as_table().is_some_and(DeTable::is_empty) {
         places.wrong(path, "name the storage of a node, such as n1.lvm = \"vg0\"");
@@ -257,6 +279,10 @@ fn volume(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Volume> 
             "intent_regions" => volume.settings.intent_regions_max = parse_regions(&text(value))?,
             "resync_window" => volume.settings.resync_window_bytes = parse_window(&text(value))?,
             "resync_latency" => volume.settings.resync_latency_ms = time(value)?,
+            "labels" => {
+                read_labels(&mut volume.labels, "", value)?;
+                labels::check(&volume.labels)?;
+            }
             _ => bail!(unknown(volume_keys(volume).into_iter().map(|(key, _)| key))),
         }
         Ok(())

@@ -45,22 +45,17 @@ impl Names {
     }
 
     fn ask(self, socket: &Path) -> Vec<String> {
+        let rest = || client::partial_status(socket, &[], LOOKUP_TIMEOUT).into_iter();
         let (request, list, key) = match self {
             Self::Volumes => (Request::Status(request::Status {}), "/volumes", "name"),
-            Self::Nodes => (Request::Status(request::Status {}), "/nodes", "name"),
             Self::Attached => (Request::Status(request::Status {}), "/volumes", "attached"),
-            Self::Services => (Request::Status(request::Status {}), "/services", "name"),
-            Self::Mirrors => (Request::Status(request::Status {}), "/mirrors", "name"),
             Self::Clients => (Request::Clients(request::Clients {}), "", "name"),
+            Self::Nodes => return rest().flat_map(|status| status.nodes).map(|node| node.name).collect(),
+            Self::Services => return rest().flat_map(|status| status.services).map(|one| one.name).collect(),
+            Self::Mirrors => return rest().flat_map(|status| status.mirrors).map(|one| one.name).collect(),
             Self::Pools => {
-                let nodes =
-                    client::ask(socket, &request::Status {}, LOOKUP_TIMEOUT).map(|status| status.nodes);
-                return nodes
-                    .into_iter()
-                    .flatten()
-                    .flat_map(|node| node.storage)
-                    .filter_map(|s| s.pool)
-                    .collect();
+                let storage = rest().flat_map(|status| status.nodes).flat_map(|node| node.storage);
+                return storage.filter_map(|storage| storage.pool).collect();
             }
             Self::Points => {
                 let listed = client::ask(socket, &request::SnapshotList { volume: None }, LOOKUP_TIMEOUT);

@@ -204,6 +204,7 @@ impl DevCluster {
             bail!("{} has not registered yet", missing.name);
         }
         let request = request::VolumeCreate {
+            labels: Default::default(),
             volume: self.supervisor.volume.clone(),
             size,
             replicas: Vec::new(),

@@ -17,7 +17,7 @@ pub(super) enum Severity {
 }
 
 /// What was examined.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Subject {
     Nodes,

@@ -1,6 +1,9 @@
 //! The answer of `doctor`, as JSON and for people: what was measured, then what was found.
 
+use std::collections::BTreeMap;
+
 use blkrepl_api::facts::{DiskFacts, Facts, LinkFacts};
+use blkrepl_api::health::{ALIKE_MAX, FEW_VOLUMES_MAX};
 use blkrepl_api::size::bytes;
 use blkrepl_api::table::table;
 use serde::Serialize;
@@ -32,7 +35,7 @@ impl Report {
     pub(super) fn text(&self) -> String {
         let all = || self.nodes.iter();
         let nodes: Vec<_> = all().map(node).collect();
-        let disks: Vec<_> = all().flat_map(|n| n.storage.disks.iter().map(|on| disk(n, on))).collect();
+        let disks: Vec<_> = all().flat_map(disks).collect();
         let links: Vec<_> = all().flat_map(|n| n.links.iter().map(|to| link(n, to))).collect();
         let tables: [(&[&str], _); 3] = [
             (&["NODE", "VERSION", "LINUX", "OPEN FILES", "DATE", "DRIFT"], nodes),
@@ -41,7 +44,20 @@ impl Report {
         ];
         let tables = tables.iter().filter(|(_, rows)| !rows.is_empty());
         let mut out: String = tables.map(|(head, rows)| table(head, rows) + "\n").collect();
-        out.extend(self.findings.iter().map(Finding::to_string));
+        let most = if self.findings.len() > FEW_VOLUMES_MAX { ALIKE_MAX } else { usize::MAX };
+        let mut seen = BTreeMap::<_, usize>::new();
+        for finding in &self.findings {
+            let sort = (finding.severity, finding.check);
+            let count = seen.entry(sort).or_default();
+            *count += 1;
+            if *count <= most {
+                out += &finding.to_string();
+            } else if *count - 1 == most {
+                let more =
+                    self.findings.iter().filter(|other| (other.severity, other.check) == sort).count() - most;
+                out += &format!("         and {more} more of this kind; `blkrepl doctor --json` has all\n");
+            }
+        }
         let [problems, warnings, notes] =
             [Severity::Problem, Severity::Warning, Severity::Note].map(|severity| self.count(severity));
         let gap = if self.findings.is_empty() { "" } else { "\n" };
@@ -63,6 +79,14 @@ fn node(facts: &Facts) -> Vec<String> {
         or_dash(facts.clock.map(|c| format!("{:+.0} ms", certain(c.offset_ms, c.offset_error_ms)))),
         or_dash(facts.clock.map(|c| format!("{:+.2} %", certain(c.drift_percent, c.drift_error_percent)))),
     ]
+}
+
+/// The rows of a node's disks. Of many disks, only the first have a row.
+fn disks(facts: &Facts) -> Vec<Vec<String>> {
+    let all = &facts.storage.disks;
+    let (shown, more) = all.split_at(if all.len() > FEW_VOLUMES_MAX { ALIKE_MAX } else { all.len() });
+    let more = (!more.is_empty()).then(|| vec![facts.node.clone(), format!("and {} more", more.len())]);
+    shown.iter().map(|on| disk(facts, on)).chain(more).collect()
 }
 
 fn disk(facts: &Facts, disk: &DiskFacts) -> Vec<String> {

@@ -13,7 +13,7 @@ pub(crate) struct MirrorListArgs {}
 
 impl MirrorListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let all = invocation.status()?.mirrors;
+        let all = invocation.partial_status(&[])?.mirrors;
         invocation.print(&all, || mirrors::list(&all))
     }
 }

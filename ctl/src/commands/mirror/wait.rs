@@ -15,7 +15,7 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 const TROUBLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn find(invocation: &Invocation, name: &str) -> Result<MirrorView, Refusal> {
-    let mut mirrors = invocation.status()?.mirrors;
+    let mut mirrors = invocation.partial_status(&[])?.mirrors;
     let Some(at) = mirrors.iter().position(|mirror| mirror.name == name) else {
         return Err(no_such_mirror(name, mirrors.iter().map(|mirror| mirror.name.as_str())));
     };
@@ -42,7 +42,7 @@ pub(super) fn until(
     console::err(&begun.text);
     let (started, mut moved, mut progress) = (Instant::now(), Instant::now(), ProgressLine::default());
     loop {
-        let view = invocation.status()?.mirrors.into_iter().find(|mirror| mirror.name == name);
+        let view = invocation.partial_status(&[])?.mirrors.into_iter().find(|mirror| mirror.name == name);
         let now = match judge(view.as_ref())? {
             Stand::Ended(text) => {
                 // A program gets both texts, because the first says what was lost.

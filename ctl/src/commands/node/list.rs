@@ -15,7 +15,7 @@ pub(crate) struct NodeListArgs;
 
 impl NodeListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let view = invocation.status()?;
+        let view = invocation.partial_status(&[])?;
         invocation.print(&view.nodes, || render::nodes(&view.nodes))
     }
 }

@@ -17,7 +17,7 @@ pub(crate) struct PoolListArgs;
 
 impl PoolListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let mut pools = render::storage_of(&invocation.status()?.nodes);
+        let mut pools = render::storage_of(&invocation.partial_status(&[])?.nodes);
         pools.retain(|one| one.storage.pool.is_some());
         pools.sort_by(|a, b| a.storage.pool.cmp(&b.storage.pool));
         let none = "No pools. Add one with: blkrepl pool add NAME --node NODE --lvm VG";

@@ -5,6 +5,7 @@ mod watch;
 use std::time::Duration;
 
 use anyhow::Context;
+use blkrepl_api::filter::VolumeFilter;
 use blkrepl_api::render;
 use blkrepl_api::time::parse_time;
 use clap::Args;
@@ -13,6 +14,8 @@ use crate::help::examples;
 use crate::run::Invocation;
 
 /// Show the nodes, volumes and replicas of the cluster.
+///
+/// More than 64 volumes are summed up, with trouble first. JSON has every volume that is selected.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Show the cluster", "blkrepl status"),
@@ -20,9 +23,15 @@ use crate::run::Invocation;
         "Ask a node whose admin socket you name, and print JSON",
         "blkrepl --admin /run/blkrepl/admin.sock --json status",
     ),
+    ("Show only the volumes with a label", "blkrepl status --label app=shop"),
     ("Show the cluster live, with load and events", "blkrepl status --watch"),
 ]))]
 pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    filter: VolumeFilter,
+    /// Show each volume in full, however many there are.
+    #[arg(long, short)]
+    all: bool,
     /// Keep showing the status, with load and events. Press `?` for a list of the keys. Without a terminal, print one
     /// line for each refresh.
     #[arg(long, short)]
@@ -35,10 +44,14 @@ pub(crate) struct StatusArgs {
 impl StatusArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         if self.watch {
-            return watch::run(&invocation.socket, self.interval, invocation.json);
+            return watch::run(&invocation.socket, self.interval, invocation.json, &self.filter);
         }
-        let view = invocation.status()?;
-        invocation.print(&view, || render::status(&view))
+        let mut view = invocation.status()?;
+        self.filter.check(&view)?;
+        if invocation.json {
+            self.filter.apply(&mut view);
+        }
+        invocation.print(&view, || render::selection(&view, &self.filter, self.all))
     }
 }
 

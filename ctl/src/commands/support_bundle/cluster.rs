@@ -6,6 +6,9 @@ use std::time::Duration;
 use blkrepl_api::client::ask;
 use blkrepl_api::events::EventRecord;
 use blkrepl_api::facts::Survey;
+use blkrepl_api::health::FEW_VOLUMES_MAX;
+use blkrepl_api::overview::Overview;
+use blkrepl_api::overview::load::Loads;
 use blkrepl_api::{
     Refusal, RefusalKind, Reply, Secrets, StatusView, health, render, request, snapshots, why,
 };
@@ -89,7 +92,12 @@ fn of_node(bundle: &mut Bundle, socket: &Path, status: &StatusView) {
         let points = ask(socket, &request::SnapshotList { volume: None }, ANSWER_TIMEOUT);
         bundle.try_add("snapshots.txt", points.map(|points| snapshots::text::list(&points)));
     }
-    let volumes = status.volumes.iter().map(|volume| volume.name.as_str()).collect();
+    // The overview has trouble first.
+    let overview = Overview::of(status, &Loads::new());
+    let volumes = overview.volumes.iter().take(FEW_VOLUMES_MAX).map(|volume| volume.name.as_str()).collect();
+    if let more @ 1.. = overview.volumes.len().saturating_sub(FEW_VOLUMES_MAX) {
+        bundle.miss(&format!("why of {more} more volumes"), "only those with the most trouble are explained");
+    }
     each(bundle, "why", volumes, |volume| {
         Ok(why::render(&ask(socket, &request::Why { volume: volume.into(), node: None }, ANSWER_TIMEOUT)?))
     });

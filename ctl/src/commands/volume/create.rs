@@ -65,7 +65,16 @@ impl VolumeCreateArgs {
             return self.content.run(invocation, &wanted, create);
         };
         let request::VolumeCreate {
-            volume, size, replicas, durability, sharing, overwrite, pool, disks, ..
+            volume,
+            size,
+            replicas,
+            durability,
+            sharing,
+            overwrite,
+            pool,
+            disks,
+            labels,
+            ..
         } = request;
         let adoption = request::VolumeAdopt {
             volume,
@@ -77,6 +86,7 @@ impl VolumeCreateArgs {
             sharing,
             overwrite,
             pool,
+            labels,
         };
         invocation.change_reading_disks(&self.volume, &adoption)
     }

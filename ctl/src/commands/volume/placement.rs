@@ -1,6 +1,7 @@
 //! The flags that say where a new volume lies and how it is used, for every command that creates one.
 
 use anyhow::bail;
+use blkrepl_api::labels::{Labels, parse_new};
 use blkrepl_api::{Durability, NodePath, SharingWord, request};
 use blkrepl_host::args::durability;
 use clap::Args;
@@ -31,6 +32,9 @@ pub(crate) struct PlacementArgs {
     /// there refuses. May be repeated.
     #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = parse_listed)]
     overwrite: Vec<String>,
+    /// Give the volume a label. May be repeated.
+    #[arg(long, short, value_name = "KEY=VALUE", alias = "labels", value_parser = parse_new)]
+    label: Vec<Labels>,
 }
 
 impl PlacementArgs {
@@ -46,6 +50,7 @@ impl PlacementArgs {
             pool: self.pool.clone(),
             disks: self.disk.clone(),
             copies: self.copies,
+            labels: self.label.iter().flat_map(Labels::clone).collect(),
         }
     }
 }

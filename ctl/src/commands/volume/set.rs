@@ -1,8 +1,9 @@
 //! `blkrepl volume set`.
 
 use blkrepl_api::client::ANSWER_TIMEOUT;
+use blkrepl_api::labels::{LabelWords, parse_key};
 use blkrepl_api::request::parse_snapshot_space;
-use blkrepl_api::{Done, Refusal, RefusalKind, SettingsChange, render, request};
+use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
 use clap::Args;
 
 use crate::help::examples;
@@ -19,6 +20,8 @@ use crate::run::{ConfirmArgs, Invocation};
     ),
     ("Wait longer for a replica on a slow link", "blkrepl volume set vol0 --peer-timeout 2s"),
     ("Restore a copy elsewhere if its node stays away", "blkrepl volume set vol0 --restore-after 30m"),
+    ("Give a volume two labels", "blkrepl volume set vol0 --label app=shop --label tier=gold"),
+    ("Remove a label", "blkrepl volume set vol0 --remove-label tier"),
     ("Reserve space for snapshots on every replica", "blkrepl volume set vol0 --snapshot-space 100MiB"),
     ("Free that space, and delete all snapshots", "blkrepl volume set vol0 --snapshot-space none --yes"),
 ]))]
@@ -29,17 +32,22 @@ pub(crate) struct VolumeSetArgs {
     /// deletes all snapshots and bookmarks [initially: none; the first snapshot reserves a fifth of the volume].
     #[arg(long, value_name = "SIZE|none", value_parser = parse_snapshot_space)]
     snapshot_space: Option<u64>,
+    /// Add a label, or change its value. `KEY-` removes a label. May be repeated.
+    #[arg(long, short, value_name = "KEY=VALUE", aliases = ["labels", "label-add"])]
+    label: Vec<LabelWords>,
+    /// Remove a label. May be repeated.
+    #[arg(long, value_name = "KEY", alias = "label-rm", value_delimiter = ',', value_parser = parse_key)]
+    remove_label: Vec<String>,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
 
 impl VolumeSetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let request::VolumeSet { volume, change, sharing, allow, restore_after_s } = &self.request;
-        let has_others = *change != SettingsChange::default()
-            || sharing.is_some()
-            || allow.is_some()
-            || restore_after_s.is_some();
+        let removed = self.remove_label.iter().map(|key| (key.clone(), None));
+        let labels = removed.chain(self.label.iter().flat_map(|words| words.0.clone())).collect();
+        let (others, volume) = (request::VolumeSet { labels, ..self.request.clone() }, &self.request.volume);
+        let has_others = others.changes_more_than_labels() || !others.labels.is_empty();
         if !has_others && self.snapshot_space.is_none() {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
             return Err(RefusalKind::Invalid.with(text).into());
@@ -47,7 +55,7 @@ impl VolumeSetArgs {
         if has_others && self.confirm.is_dry_run() {
             return Err(RefusalKind::Invalid.with("--dry-run works only with --snapshot-space alone").into());
         }
-        let Some(size) = self.snapshot_space else { return invocation.change(&self.request) };
+        let Some(size) = self.snapshot_space else { return invocation.change(&others) };
         let space = |dry_run| request::SnapshotSpace { volume: volume.clone(), size, dry_run };
         let request = if size == 0 {
             self.confirm.confirmed(invocation, space)?
@@ -59,7 +67,7 @@ impl VolumeSetArgs {
         }
         // Try the space first, so that a refusal of either request leaves everything unchanged.
         invocation.ask(&space(true))?;
-        let set = invocation.ask(&self.request)?;
+        let set = invocation.ask(&others)?;
         let reserved = invocation.finish(&request.into(), ANSWER_TIMEOUT, Some(volume)).map_err(|error| {
             let refusal = error.downcast().unwrap_or_else(|error| Refusal::failed(error.to_string()));
             refusal.reworded(|why| format!("{}. But --snapshot-space has failed: {why}", set.text))

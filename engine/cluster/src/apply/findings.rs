@@ -4,19 +4,18 @@ use crate::command::NOT_YET;
 use crate::notify::findings::{Ending, begin, end};
 use crate::refused::Refused;
 use crate::state::ClusterState;
-use crate::state::findings::{FindingKey, HealthOp, Nature};
+use crate::state::findings::{HealthOp, Nature};
 
 pub(super) fn apply(state: &mut ClusterState, op: HealthOp) -> Result<(), Refused> {
     if state.level < op.level() {
         return Err(NOT_YET.into());
     }
-    let fits = |key: &FindingKey| key.subject.about() == key.kind.about();
     match op {
         HealthOp::Record { begun, ended } => {
             for key in &ended {
                 end(state, key, Ending::Resolved);
             }
-            for finding in begun.into_iter().filter(|finding| fits(&finding.key)) {
+            for finding in begun.into_iter().filter(|finding| finding.key.fits()) {
                 begin(state, finding.key, &finding.text, &finding.advice);
             }
         }
@@ -25,7 +24,7 @@ pub(super) fn apply(state: &mut ClusterState, op: HealthOp) -> Result<(), Refuse
             if risk.kind.nature() != Nature::Risk {
                 return Err(Refused(format!("{} is no risk that can be accepted", risk.kind.word())));
             }
-            if !fits(&risk) || state.name_of(&risk.subject).is_none() {
+            if !risk.fits() || state.name_of(&risk.subject).is_none() {
                 return Err("the node, volume or service does not exist; see `blkrepl health`".into());
             }
             end(state, &risk, Ending::Accepted);

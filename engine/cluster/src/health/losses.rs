@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use blkrepl_core::types::NodeId;
+use blkrepl_core::types::{NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::forecast::{Forecast, Scene, is_quorum};
-use crate::history::History;
 use crate::service::Service;
-use crate::state::findings::Findings;
 use crate::state::{NodeKind, NodeRecord};
 
 /// The most nodes of which a text says why they cannot take a service.
@@ -23,7 +21,7 @@ pub type Losses = BTreeMap<String, Loss>;
 pub struct Loss {
     /// The quorum is lost, so everything stops. The other fields say what would stop even with a quorum.
     pub quorum: bool,
-    /// The volumes that no replica can take over.
+    /// The volumes that no replica can take over, sorted.
     pub volumes: Vec<String>,
     /// The services that no node can take over, each with the reason.
     pub services: BTreeMap<String, String>,
@@ -32,26 +30,33 @@ pub struct Loss {
 impl Scene {
     /// Forecasts the death of each node that runs. What is down anyway is no loss. Empty without a quorum.
     #[must_use]
-    pub fn losses(mut self) -> Losses {
+    pub fn losses(self) -> Losses {
         if !self.has_quorum() {
             return Losses::new();
         }
-        // The state is copied for each node, so drop what no decision reads.
-        self.state.recent.clear();
-        self.state.history = History::default();
-        (self.state.outbox, self.state.findings) = (None, Findings::default());
-        let before = self.forecast();
+        let alike = self.alike();
+        let few = self.only(alike.keys().copied());
+        let before = few.forecast();
+        let loss = |node: NodeId| {
+            let there = few.state.volumes.values().filter(|volume| volume.member(node).is_some());
+            let (mut loss, stopped) = few.only(there.map(|volume| volume.id)).loss(&before, node);
+            loss.volumes =
+                stopped.iter().flat_map(|id| &alike[id]).map(|volume| volume.name.clone()).collect();
+            loss.volumes.sort();
+            loss
+        };
         let nodes = self.state.nodes.values().filter(|node| self.present.contains(&node.id));
-        nodes.map(|node| (node.name.clone(), self.loss(&before, node.id))).collect()
+        nodes.map(|node| (node.name.clone(), loss(node.id))).collect()
     }
 
-    fn loss(&self, before: &Forecast, node: NodeId) -> Loss {
+    /// The loss of a node without its volumes, and the ids of these.
+    fn loss(&self, before: &Forecast, node: NodeId) -> (Loss, Vec<VolumeId>) {
         let votes = self.votes() - usize::from(self.voters.contains(&node));
         let mut loss = Loss { quorum: !is_quorum(votes, self.voters.len()), ..Loss::default() };
         let is_used = self.state.volumes.values().any(|volume| volume.member(node).is_some())
             || [&self.state, &before.state].iter().any(|state| state.services.runs_on(node).next().is_some());
         if !is_used {
-            return loss;
+            return (loss, Vec::new());
         }
         let mut scene = self.without(node);
         // Assume a quorum, so that a missing witness does not hide a missing standby.
@@ -59,8 +64,6 @@ impl Scene {
         let after = scene.forecast();
         let volumes = self.state.volumes.values();
         let stopped = volumes.filter(|v| before.server(v.id).is_some() && after.server(v.id).is_none());
-        loss.volumes = stopped.map(|volume| volume.name.clone()).collect();
-        loss.volumes.sort();
         let services = &self.state.services;
         // A service that runs on every node loses its instance on the dead node. That counts only for the last one.
         for name in services.every_node.keys() {
@@ -74,7 +77,7 @@ impl Scene {
                 loss.services.insert(name.clone(), scene.obstacle(&after, name, service, node));
             }
         }
-        loss
+        (loss, stopped.map(|volume| volume.id).collect())
     }
 
     /// True if the service runs at the end of a forecast, and its volumes are served. A retry on a node that is barred

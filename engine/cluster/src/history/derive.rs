@@ -115,7 +115,8 @@ impl Before {
             };
             add(volume, vec![(kind, node, format!("{word}: {}", finding.text))]);
         }
-        entries.into_iter().for_each(|entry| state.history.push(entry));
+        entries.into_iter().for_each(|entry| state.note(entry));
+        state.end_burst(self.time_ms);
         state.history.keep_nodes(|node| state.nodes.contains_key(&node));
     }
 

@@ -122,8 +122,10 @@ fn tell(state: &mut ClusterState, noun: &str, name: &str, changes: Vec<Change>) 
                     .map(|text| (NoticeKind::InSync, text))
             }
         };
-        if let (Some((kind, text)), Some(outbox)) = (event, &mut state.outbox) {
-            outbox.push(Notice::new(kind, name, &text, None));
+        match (event.map(|(kind, text)| Notice::new(kind, name, &text, None)), &mut state.outbox) {
+            (Some(notice), _) if noun == "volume" => state.notify_of_volume(notice),
+            (Some(notice), Some(outbox)) => outbox.push(notice),
+            _ => {}
         }
     }
 }

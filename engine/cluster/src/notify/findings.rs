@@ -27,8 +27,10 @@ pub(crate) fn begin(state: &mut ClusterState, key: FindingKey, text: &str, advic
         *open = finding;
         return;
     }
-    post(state, finding.key.kind, beginning(&finding));
-    if state.level >= Level::HEALTH && state.findings.open.len() < OPEN_MAX {
+    post(state, &finding.key, beginning(&finding));
+    let is_summed_up =
+        finding.key.subject.is_one_volume() && state.room_for_alike(finding.key.kind) == Some(0);
+    if state.level >= Level::HEALTH && state.findings.open.len() < OPEN_MAX && !is_summed_up {
         state.findings.open.push(finding);
     }
 }
@@ -45,7 +47,7 @@ pub(crate) fn end(state: &mut ClusterState, key: &FindingKey, ending: Ending) ->
         (Ending::Gone, _) => (NoticeKind::Resolved, format!("no longer applies: {text}")),
     };
     let notice = Notice::new(kind, state.name_of(&key.subject).unwrap_or(&name), &text, None);
-    post(state, key.kind, notice);
+    post(state, key, notice);
     true
 }
 
@@ -71,7 +73,7 @@ pub(crate) fn forget_gone(state: &mut ClusterState) {
 /// Sends the beginning of each open finding, for receivers that have not heard of it.
 pub(crate) fn repeat_open(state: &mut ClusterState) {
     for finding in state.findings.open.clone() {
-        post(state, finding.key.kind, beginning(&finding));
+        post(state, &finding.key, beginning(&finding));
     }
 }
 
@@ -88,9 +90,11 @@ fn beginning(OpenFinding { key, name, text, advice }: &OpenFinding) -> Notice {
     Notice::new(kind, name, &text, None)
 }
 
-fn post(state: &mut ClusterState, kind: FindingKind, notice: Notice) {
-    let finding = (state.level >= Level::HEALTH).then_some(kind);
-    if let Some(outbox) = &mut state.outbox {
-        outbox.push(Notice { finding, ..notice });
+fn post(state: &mut ClusterState, key: &FindingKey, notice: Notice) {
+    let notice = Notice { finding: (state.level >= Level::HEALTH).then_some(key.kind), ..notice };
+    if key.subject.is_one_volume() {
+        state.notify_of_volume(notice);
+    } else if let Some(outbox) = &mut state.outbox {
+        outbox.push(notice);
     }
 }

@@ -30,7 +30,10 @@ pub struct LabelOp {
 /// What a key looks like.
 pub fn check_key(key: &str) -> Result<(), Refused> {
     let is_word = |c: char| c.is_ascii_alphanumeric();
-    if key.starts_with(is_word) && key.ends_with(is_word) && key.chars().all(|c| is_word(c) || "-_./".contains(c)) {
+    if key.starts_with(is_word)
+        && key.ends_with(is_word)
+        && key.chars().all(|c| is_word(c) || "-_./".contains(c))
+    {
         return Ok(());
     }
     Err(Refused(format!(
@@ -55,7 +58,9 @@ pub fn check(labels: &Labels) -> Result<(), Refused> {
     for (key, value) in labels {
         check_key(key)?;
         if value.contains(char::is_control) {
-            return Err(Refused(format!("the value of the label {key} has a control character; leave it out")));
+            return Err(Refused(format!(
+                "the value of the label {key} has a control character; leave it out"
+            )));
         }
     }
     Ok(())

@@ -122,6 +122,13 @@ calls! {
         refusal: Plain,
     }
 
+    /// As [`Replicas`], but only about these volumes. If `of` is another node, relay the call to it.
+    ReportPage { of: NodeId, volumes: Vec<VolumeId> } -> OwnReplicas {
+        call: [NodeCall::ReportPage { of, volumes }],
+        answer: |own| [NodeAnswer::Replicas(own)],
+        refusal: Plain,
+    }
+
     /// Report your incarnation, lease and replicas.
     Standing {} -> Box<NodeStanding> {
         call: [NodeCall::Standing],

@@ -141,6 +141,8 @@ fn the_steps_of_a_freeze_keep_their_lines() {
 fn calls_about_a_node_keep_their_lines() {
     check(Replicas {}, r#""Replicas""#, r#"{"Replicas":$OWN}"#);
     check(ReplicasOf { of: NODE }, r#"{"ReplicasOf":2}"#, r#"{"Replicas":$OWN}"#);
+    let page = ReportPage { of: NODE, volumes: vec![VOLUME] };
+    check(page, r#"{"ReportPage":{"of":2,"volumes":[$VOLUME]}}"#, r#"{"Replicas":$OWN}"#);
     check(
         Standing {},
         r#""Standing""#,

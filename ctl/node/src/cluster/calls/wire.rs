@@ -29,6 +29,7 @@ use crate::cluster::reports::OwnReplicas;
 pub(crate) enum NodeCall {
     Replicas,
     ReplicasOf(NodeId),
+    ReportPage { of: NodeId, volumes: Vec<VolumeId> },
     Standing,
     Serves(VolumeId),
     Doctor(DoctorCall),
@@ -60,7 +61,10 @@ pub(crate) enum NodeCall {
 impl NodeCall {
     /// True if the call is read-only and cheap.
     pub(crate) fn only_looks(&self) -> bool {
-        matches!(self, Self::Replicas | Self::ReplicasOf(_) | Self::Serves(_) | Self::Standing)
+        matches!(
+            self,
+            Self::Replicas | Self::ReplicasOf(_) | Self::ReportPage { .. } | Self::Serves(_) | Self::Standing
+        )
     }
 }
 

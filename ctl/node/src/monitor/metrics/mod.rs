@@ -53,7 +53,11 @@ impl Metrics {
     }
 
     /// The body of the answer to a scrape.
-    pub(super) fn text(&self) -> Result<Arc<str>, std::fmt::Error> {
+    pub(super) async fn text(self: Arc<Self>) -> Result<Arc<str>, std::fmt::Error> {
+        blkrepl_host::task::compute(self.cluster.state().has_many_volumes(), move || self.cached()).await
+    }
+
+    fn cached(&self) -> Result<Arc<str>, std::fmt::Error> {
         let Self { cluster, volumes, events, operations, kept } = self;
         let kept = &mut *kept.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, text)) = kept.last.as_ref().filter(|(made, _)| made.elapsed() < CACHE_AGE_MAX) {

@@ -52,7 +52,11 @@ pub(super) fn fill(
     let (voters, now) = (BTreeSet::new(), wall_seconds());
     let gathered = Gathered { state, me, my_name, leader: None, voters, answers, now };
     if !state.mirrors.is_empty() {
-        gathered.view().mirrors.iter().for_each(|mirror| super::of_mirrors::fill(sheet, mirror));
+        gathered
+            .view_of(std::iter::empty())
+            .mirrors
+            .iter()
+            .for_each(|mirror| super::of_mirrors::fill(sheet, mirror));
     }
     let mut running = Vec::new();
     for record in state.volumes.values() {
@@ -185,8 +189,9 @@ impl StageTotals {
         let add = |totals: &mut [Durations], meters: &Meters| {
             totals.iter_mut().zip(STAGES).for_each(|(total, (.., of))| total.add(&of(meters).read()));
         };
+        let lasting: BTreeSet<_> = running.iter().map(Arc::as_ptr).collect();
         for before in std::mem::replace(&mut self.running, running) {
-            if !self.running.iter().any(|meters| Arc::ptr_eq(meters, &before)) {
+            if !lasting.contains(&Arc::as_ptr(&before)) {
                 add(&mut self.gone, &before);
             }
         }

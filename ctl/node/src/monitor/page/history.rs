@@ -1,5 +1,5 @@
 //! The load history of the last hour, for each volume and in total. It is in memory, and bounded to 360 points per
-//! volume.
+//! volume. Equal points in a row are kept once, so an idle volume takes next to nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,6 +19,8 @@ const POINTS_MAX: usize = 360;
 #[derive(Default)]
 pub(super) struct History {
     meter: Meter,
+    /// The time of each point. Monotonic, because the wall clock may be stepped.
+    times: VecDeque<Instant>,
     all: Curve,
     /// For each volume id: the volume's last known primary, and its load curve.
     volumes: BTreeMap<String, (Option<String>, Curve)>,
@@ -26,14 +28,16 @@ pub(super) struct History {
 
 #[derive(Default)]
 struct Curve {
-    points: VecDeque<Point>,
+    /// Each point, with how often it comes in a row.
+    runs: VecDeque<(Point, usize)>,
+    /// The number of points in all runs.
+    len: usize,
     /// The cached JSON, built for the first request after each sample.
     json: Option<Arc<str>>,
 }
 
+#[derive(PartialEq)]
 struct Point {
-    /// Monotonic time, because the wall clock may be stepped.
-    at: Instant,
     new_primary: bool,
     load: Option<Load>,
 }
@@ -49,16 +53,20 @@ struct Shown {
 impl History {
     /// Adds a point to each curve, and forgets deleted volumes.
     pub(super) fn sample(&mut self, status: &StatusView, at: Instant) {
+        if self.times.len() == POINTS_MAX {
+            self.times.pop_front();
+        }
+        self.times.push_back(at);
         let loads = self.meter.read(status, at);
         let (mut earlier, mut any_new) = (std::mem::take(&mut self.volumes), false);
         for volume in &status.volumes {
             let (before, mut curve) = earlier.remove(&volume.id).unwrap_or_default();
             let new_primary = before.is_some() && volume.primary.is_some() && before != volume.primary;
             any_new |= new_primary;
-            curve.push(Point { at, new_primary, load: loads.get(&volume.id).copied() });
+            curve.push(Point { new_primary, load: loads.get(&volume.id).copied() });
             self.volumes.insert(volume.id.clone(), (volume.primary.clone().or(before), curve));
         }
-        self.all.push(Point { at, new_primary: any_new, load: Load::sum(loads.into_values()) });
+        self.all.push(Point { new_primary: any_new, load: Load::sum(loads.into_values()) });
     }
 
     /// The load history, as JSON, of the volume with this id, or of all volumes together if `volume` is `None`.
@@ -69,12 +77,14 @@ impl History {
         };
         if curve.json.is_none() {
             let (now, now_ms) = (Instant::now(), wall_ms());
-            let shown = |point: &Point| {
-                let age_ms = u64::try_from(now.saturating_duration_since(point.at).as_millis());
+            let shown = |(point, at): (&Point, &Instant)| {
+                let age_ms = u64::try_from(now.saturating_duration_since(*at).as_millis());
                 let figures = point.load.map_or([None; 8], |load| load.figures());
                 (now_ms.saturating_sub(age_ms.unwrap_or(u64::MAX)), point.new_primary, figures)
             };
-            let shown = Shown { figures: Load::NAMES, points: curve.points.iter().map(shown).collect() };
+            let points = curve.runs.iter().flat_map(|(point, count)| std::iter::repeat_n(point, *count));
+            let times = self.times.iter().skip(self.times.len().saturating_sub(curve.len));
+            let shown = Shown { figures: Load::NAMES, points: points.zip(times).map(shown).collect() };
             curve.json = serde_json::to_string(&shown).ok().map(Into::into);
         }
         curve.json.clone()
@@ -83,10 +93,15 @@ impl History {
 
 impl Curve {
     fn push(&mut self, point: Point) {
-        if self.points.len() == POINTS_MAX {
-            self.points.pop_front();
+        match self.runs.back_mut() {
+            Some((last, count)) if *last == point => *count += 1,
+            _ => self.runs.push_back((point, 1)),
         }
-        self.points.push_back(point);
+        match self.runs.front_mut() {
+            _ if self.len < POINTS_MAX => self.len += 1,
+            Some((_, count @ 2..)) => *count -= 1,
+            _ => drop(self.runs.pop_front()),
+        }
         self.json = None;
     }
 }

@@ -19,11 +19,11 @@ use super::{commit, find, volumes_of};
 use crate::cluster::calls::payload::SnapshotStep;
 use crate::operations::Operations;
 use crate::operations::snapshot::on_all;
-use crate::operations::status::status;
+use crate::operations::status::partial_status;
 
 /// The mirror with what all nodes know of its link.
 async fn view_of(ops: &Arc<Operations>, name: &str) -> Result<MirrorView, Refusal> {
-    let view = status(ops).await.mirrors.into_iter().find(|view| view.name == name);
+    let view = partial_status(ops, &[]).await.mirrors.into_iter().find(|view| view.name == name);
     view.ok_or_else(|| RefusalKind::NotFound.with(format!("mirror {name} was deleted meanwhile")))
 }
 

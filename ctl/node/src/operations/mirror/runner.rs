@@ -24,8 +24,8 @@ use tokio::time::{sleep, timeout};
 
 use super::link::TcpLink;
 use super::site::NodeSite;
-use crate::cluster::calls;
-use crate::cluster::rpc::{STATUS_CALL_TIMEOUT, answered};
+use crate::cluster::pages::Scope;
+use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::peers::tls::enrol::{self, FarCaller};
@@ -103,9 +103,8 @@ fn rank(state: &ClusterState, mirror: &Mirror, node: NodeId) -> Option<u32> {
 async fn is_linked(ops: &Operations, state: &ClusterState, name: &str, mirror: &Mirror) -> bool {
     let replicas =
         mirror.volumes.first().and_then(|first| state.volumes.get(first)).map(|first| &first.replicas);
-    let asked =
-        replicas.into_iter().flatten().map(|replica| (replica.node, replica.node, calls::Replicas {}));
-    let answers = answered(ops.cluster.call_all(asked.collect(), STATUS_CALL_TIMEOUT).await);
+    let asked = replicas.into_iter().flatten().map(|replica| (replica.node, replica.node));
+    let answers = ops.cluster.reports(asked.collect(), &Scope::NODES, STATUS_CALL_TIMEOUT).await;
     answers.values().filter_map(|own| own.links.get(name)?.session).any(|session| session >= mirror.session)
 }
 

@@ -14,7 +14,7 @@ use crate::cluster::lookup::find_node;
 use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
 use crate::crowd;
 use crate::events::NewEvent;
-use crate::operations::status::status;
+use crate::operations::status::partial_status;
 use crate::operations::volume::batch;
 use crate::operations::volume::removal::{self, RemovalOptions};
 use crate::operations::volume::replicas;
@@ -125,7 +125,7 @@ async fn leave(ops: &Arc<Operations>, state: &ClusterState, id: NodeId, name: &s
     if ops.cluster.control.voters().contains(&id) {
         let mut text =
             format!("{name} hands its vote over, as soon as the new voters answer and hold the Raft log");
-        for other in status(ops).await.nodes.iter().filter(|n| !n.reachable && n.id != id.0) {
+        for other in partial_status(ops, &[]).await.nodes.iter().filter(|n| !n.reachable && n.id != id.0) {
             text += &format!("; {} does not answer", other.name);
         }
         return Ok(Done::of_cluster(text).going());

@@ -1,21 +1,25 @@
 //! `snapshot list` and `snapshot show`, and the points of a volume for other operations.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use blkrepl_api::Refusal;
 use blkrepl_api::request::SnapshotChanged;
 use blkrepl_api::snapshots::{ChangedView, SnapshotsView, UnknownSnapshots, VolumeSnapshots};
+use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_snapshots::{Inventory, PointId};
+use tokio::task::JoinSet;
 
 use super::primary::{FAILOVER_TIMEOUT, call, call_each};
-use crate::cluster::calls;
 use crate::cluster::lookup::find_volume;
+use crate::cluster::{Cluster, calls};
 use crate::operations::Operations;
 
 /// How long the list of one volume waits for the other volumes of its groups.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Most calls to one primary at a time.
+const CALLS_MAX: usize = 64;
 
 /// The points of a volume, from its primary. Waits for a failover. A volume without snapshot space has none.
 pub(crate) async fn inventory(ops: &Arc<Operations>, volume: &VolumeRecord) -> Result<Inventory, Refusal> {
@@ -70,16 +74,47 @@ pub(crate) async fn list(ops: &Arc<Operations>, only: Option<&str>) -> Result<Sn
 }
 
 async fn gather(ops: &Operations, volumes: &[&VolumeRecord], timeout: Duration) -> SnapshotsView {
-    let answers =
-        call_each(&ops.cluster, volumes, timeout, |volume| calls::SnapshotInventory { volume }).await;
+    let mut by_primary = BTreeMap::<_, Vec<_>>::new();
+    for volume in volumes {
+        by_primary.entry(volume.primary.map(|primary| primary.node)).or_default().push((*volume).clone());
+    }
+    let ask = |volumes| inventories(Arc::clone(&ops.cluster), volumes, timeout);
+    let answers = by_primary.into_values().map(ask).collect::<JoinSet<_>>().join_all().await;
+    let mut answers: Vec<_> = answers.into_iter().flatten().collect();
+    answers.sort_by(|a, b| a.0.name.cmp(&b.0.name));
     let mut view = SnapshotsView::default();
-    for (volume, answer) in volumes.iter().zip(answers) {
+    for (volume, answer) in &answers {
         match answer {
-            Ok(inventory) => view.volumes.push(view_of(volume, &inventory)),
-            Err(why) => view.unknown.push(UnknownSnapshots { volume: volume.name.clone(), why: why.text }),
+            Ok(inventory) => view.volumes.push(view_of(volume, inventory)),
+            Err(why) => {
+                view.unknown.push(UnknownSnapshots { volume: volume.name.clone(), why: why.text.clone() })
+            }
         }
     }
     view
+}
+
+/// Asks for the points of volumes that have one primary, [`CALLS_MAX`] at a time.
+async fn inventories(
+    cluster: Arc<Cluster>,
+    volumes: Vec<VolumeRecord>,
+    timeout: Duration,
+) -> Vec<(VolumeRecord, Result<Inventory, Refusal>)> {
+    let (mut answers, give_up) = (Vec::new(), Instant::now() + timeout);
+    for some in volumes.chunks(CALLS_MAX) {
+        let (some, left) = (Vec::from_iter(some), give_up.saturating_duration_since(Instant::now()));
+        let round = call_each(&cluster, &some, left, |volume| calls::SnapshotInventory { volume }).await;
+        let is_silent =
+            round.iter().all(|one| one.as_ref().is_err_and(|why| why.kind == RefusalKind::Unreachable));
+        answers.extend(round);
+        if is_silent {
+            // Each further round would wait for the same node.
+            let why = RefusalKind::Unreachable.with("its primary does not answer; see `blkrepl status`");
+            answers.resize(volumes.len(), Err(why));
+            break;
+        }
+    }
+    volumes.into_iter().zip(answers).collect()
 }
 
 /// How much was written to a volume since a point.

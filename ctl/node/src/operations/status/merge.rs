@@ -42,7 +42,12 @@ pub(crate) struct Gathered<'a> {
 
 impl Gathered<'_> {
     pub(crate) fn view(&self) -> StatusView {
-        let mut volumes: Vec<VolumeView> = self.state.volumes.values().map(|v| self.volume(v)).collect();
+        self.view_of(self.state.volumes.values())
+    }
+
+    /// The status with only these volumes.
+    pub(crate) fn view_of<'v>(&self, volumes: impl Iterator<Item = &'v VolumeRecord>) -> StatusView {
+        let mut volumes: Vec<VolumeView> = volumes.map(|v| self.volume(v)).collect();
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         StatusView {
             cluster: self.state.cluster.map(|id| id.to_string()),
@@ -86,6 +91,8 @@ impl Gathered<'_> {
             votes: self.voters.contains(&n.id),
             vote_only: self.state.only_votes(n.id),
             tls: self.answers.get(&n.id).and_then(|a| a.tls.clone()),
+            lacks_sentry: self.state.level >= FindingKind::NoSentry.level()
+                && self.answers.get(&n.id).is_some_and(|a| a.lacks_sentry),
             refusals: self.answers.get(&n.id).map(|a| a.refusals.clone()).unwrap_or_default(),
         }
     }
@@ -103,9 +110,7 @@ impl Gathered<'_> {
 
     /// Where a replica lies, as its node has measured it. Of an absent node, the cluster state may know the site.
     fn place(&self, v: &VolumeRecord, node: NodeId) -> Option<PlaceView> {
-        let capacity = self.answers.get(&node).and_then(|a| a.capacity.as_ref());
-        let measured = capacity.and_then(|capacity| capacity.places.iter().find(|(id, _)| *id == v.id));
-        measured.map(|(_, place)| place.clone()).or_else(|| {
+        self.answers.get(&node).and_then(|a| a.place(v.id)).cloned().or_else(|| {
             let site = self.state.pools.site(v.id, node)?.clone();
             let pool = site.pool().map(Into::into);
             let path = SitedReplica { volume: v.id, node, home: v.file_stem().into(), site }.path();
@@ -122,7 +127,7 @@ impl Gathered<'_> {
             .filter(|m| self.is_current(**m))
             .map(|m| self.state.node_label(m.node))
             .collect();
-        let verified = self.answers.values().flat_map(|a| &a.verified).filter(|(id, ..)| *id == v.id);
+        let verified = self.answers.values().filter_map(|a| a.verification(v.id));
         let (snapshots, schedule) = self.snapshots(v, primary);
         let rollback = snapshots.as_ref().and_then(SnapshotStatus::rollback);
         VolumeView {
@@ -151,6 +156,7 @@ impl Gathered<'_> {
             snapshots,
             schedule,
             backup: self.state.backups.get(&v.id).map(|record| BackupStatus::of(record, self.now)),
+            labels: v.labels.clone(),
             replicas: v.replicas.iter().map(|r| self.replica(v, r.node, primary)).collect(),
         }
     }
@@ -166,7 +172,7 @@ impl Gathered<'_> {
         let points = store.and(own).and_then(|own| own.points.clone());
         let schedule = ScheduleStatus::of(self.state, v, points.as_ref(), self.now);
         let low = FindingKey { kind: FindingKind::SnapshotSpaceLow, subject: Subject::Volume(v.id) };
-        let was_low = self.state.findings.get(&low).is_some();
+        let was_low = store.is_some() && self.state.findings.get(&low).is_some();
         (store.map(|store| SnapshotStatus::of(store.size, points, was_low, schedule.as_ref())), schedule)
     }
 
@@ -266,8 +272,7 @@ impl Gathered<'_> {
                 "{name} is primary but does not serve yet: it reconciles, moves, or has no lease"
             ));
         }
-        let blocked = self.answers.values().flat_map(|a| &a.blocked).find(|(id, _)| *id == v.id);
-        if let Some((_, why)) = blocked {
+        if let Some(why) = self.answers.values().find_map(|a| a.why_blocked(v.id)) {
             return Some(format!("no replica can take over: {why}"));
         }
         if self.leader.is_none() {

@@ -6,6 +6,7 @@ pub(crate) mod batch;
 pub(crate) mod clients;
 pub(crate) mod create;
 pub(crate) mod handover;
+pub(crate) mod labels;
 pub(crate) mod promote;
 pub(crate) mod release;
 pub(crate) mod removal;

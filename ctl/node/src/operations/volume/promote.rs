@@ -16,7 +16,7 @@ use crate::cluster::lookup::find_volume;
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown, wait_served, with_service_note};
-use crate::operations::status::status;
+use crate::operations::status::partial_status;
 use crate::volumes::Opening;
 
 /// The end of the message for a replica that has not failed, but does not run yet.
@@ -108,7 +108,7 @@ fn why_not(ops: &Operations, record: &VolumeRecord) -> String {
 /// What a forced promotion of this node would discard.
 async fn loss(ops: &Arc<Operations>, record: &VolumeRecord) -> String {
     let me = ops.config.id;
-    let view = status(ops).await;
+    let view = partial_status(ops, &[record.id]).await;
     let my_view = view.volumes.iter().find(|v| v.name == record.name);
     let mine = my_view.and_then(|v| v.replicas.iter().find(|r| r.node == ops.config.name));
     let holders: Vec<String> =

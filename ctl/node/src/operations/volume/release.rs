@@ -94,7 +94,7 @@ async fn wait_equal(cluster: &Cluster, id: VolumeId) -> Result<Reign, Refusal> {
         };
         let mut differing = None;
         for of in asked {
-            let own = cluster.call(of, calls::Replicas {}, CALL_TIMEOUT).await?;
+            let own = cluster.report_on(of, id, CALL_TIMEOUT).await?;
             let status = own.of(id).and_then(|own| own.status.as_ref());
             if !status.is_some_and(|status| are_equal(record, status)) {
                 differing = Some(of);

@@ -14,7 +14,7 @@ use super::stored;
 use crate::cluster::rpc::{CALL_TIMEOUT, STATUS_CALL_TIMEOUT};
 use crate::cluster::{Cluster, calls};
 use crate::operations::Operations;
-use crate::operations::status::status;
+use crate::operations::status::partial_status;
 
 /// How long a node may take to stop a replica and remove its files.
 const GONE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ pub(crate) async fn check_equal(
 /// Describes the differences that verifications have found and not repaired in these volumes, with advice; `None` if
 /// there are none.
 pub(crate) async fn flaws(ops: &Arc<Operations>, volumes: &[&VolumeRecord]) -> Option<String> {
-    let all = status(ops).await.volumes;
+    let all = partial_status(ops, &Vec::from_iter(volumes.iter().map(|volume| volume.id))).await.volumes;
     let flawed = all.iter().filter_map(|view| Some((&view.name, view.verify?.flaws()?)));
     let flawed: Vec<_> =
         flawed.filter(|(name, _)| volumes.iter().any(|volume| volume.name == **name)).collect();

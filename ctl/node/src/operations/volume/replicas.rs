@@ -27,7 +27,7 @@ use crate::crowd;
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, is_served, not_shown, wait_served};
-use crate::operations::status::status;
+use crate::operations::status::{partial_status, status};
 use crate::volumes::OldCopy;
 
 /// How long a volume may be unserved, or its primary busy with another change, before that is reported to the caller.
@@ -105,7 +105,7 @@ pub(crate) async fn add_on(
         return Ok(done(&ops.cluster, id, text).going());
     }
     wait_served(&ops.cluster, id, SERVICE_TIMEOUT).await;
-    let view = status(ops).await;
+    let view = partial_status(ops, &[id]).await;
     let volume = view.volumes.iter().find(|v| v.name == *name);
     if let Some(note) = volume.and_then(|v| v.note.as_ref()) {
         let text = format!("volume {name} cannot be copied to {on_name} while no node serves it: {note}");
@@ -553,7 +553,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         let text = format!("{text} would be deleted on {}{with_points}", on.join(", "));
         return Ok(dry_run(&ops.cluster, record, text));
     }
-    let answers = status(ops).await;
+    let answers = partial_status(ops, &[]).await;
     let away = nodes.iter().filter(|id| answers.nodes.iter().any(|n| n.id == id.0 && !n.reachable));
     let (later, away): (Vec<NodeId>, Vec<NodeId>) =
         away.partition(|id| state.pools.site(record.id, **id).is_some());

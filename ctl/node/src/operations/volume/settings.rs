@@ -1,4 +1,4 @@
-//! `volume set`: changes a volume's settings, sharing and allowed clients. These are separate commits, so all are
+//! `volume set`: changes a volume's settings, sharing, clients and labels. These are separate commits, so all are
 //! checked before the first commit. If a later commit still fails, the refusal says what was changed.
 
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use blkrepl_api::{Done, Refusal, RefusalKind, SettingsChange, SettingsView, Shar
 use blkrepl_cluster::{Applied, ClusterOp, ClusterState, Command, Level, RequestId, apply};
 use blkrepl_core::types::{LogIndex, Member};
 
-use super::{clients, restore};
+use super::{clients, labels, restore};
 use crate::cluster::lookup::{check_level, find_volume};
 use crate::events::NewEvent;
 use crate::operations::Operations;
@@ -19,6 +19,18 @@ use crate::operations::security::certificates;
 /// Changes a volume's settings and, if given, its sharing and its allowed clients. Fails if another change of the
 /// volume came first.
 pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeSet) -> Result<Done, Refusal> {
+    let VolumeSet { volume: name, labels: change, .. } = request;
+    if change.is_empty() {
+        return set_all_but_labels(ops, request).await;
+    }
+    if !request.changes_more_than_labels() {
+        return labels::set(&ops.cluster, name, change).await;
+    }
+    labels::checked(&ops.state(), name, change)?;
+    labels::set_after(&ops.cluster, name, change, set_all_but_labels(ops, request).await?).await
+}
+
+async fn set_all_but_labels(ops: &Arc<Operations>, request: &VolumeSet) -> Result<Done, Refusal> {
     let Some(seconds) = request.restore_after_s else { return set_others(ops, request).await };
     let (state, name) = (ops.state(), &request.volume);
     check_level(&state, Level::HEALTH, "restore copies")?;
@@ -33,7 +45,7 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeSet) -> Result<Do
 }
 
 async fn set_others(ops: &Arc<Operations>, request: &VolumeSet) -> Result<Done, Refusal> {
-    let VolumeSet { volume: ref name, change, sharing, ref allow, restore_after_s: _ } = *request;
+    let VolumeSet { volume: ref name, change, sharing, ref allow, .. } = *request;
     let Some(clients) = allow.clone() else { return set_and_share(ops, name, change, sharing).await };
     certificates::check_clients(ops, clients.keys()).await?;
     if change == SettingsChange::default() && sharing.is_none() {

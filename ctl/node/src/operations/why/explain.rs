@@ -40,6 +40,11 @@ impl Case {
         Self { scene, asked, answers, lost_quorum: None }
     }
 
+    /// Forgets the volumes that have no bearing on this one, so that the forecasts need not simulate them.
+    pub(super) fn narrow_to(&mut self, volume: VolumeId) {
+        self.scene = self.scene.only([volume]);
+    }
+
     pub(super) fn has_quorum(&self) -> bool {
         self.scene.has_quorum()
     }
@@ -62,6 +67,7 @@ impl Case {
             reason: rollback
                 .map_or_else(|| self.reason(volume, served), |to| text::rollback(&volume.name, to)),
             mirror: self.mirror(volume),
+            attached: volume.holder().map(Into::into),
             quorum: self.has_quorum(),
             nodes: nodes.map(|node| self.candidate(volume, node)).collect(),
         })

@@ -1,9 +1,10 @@
 //! What the live view knows, and what each key does to it. No terminal, no socket, no process.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
-use blkrepl_api::overview::Overview;
+use blkrepl_api::filter::VolumeFilter;
 use blkrepl_api::overview::journal::{Journal, JournalLine};
+use blkrepl_api::overview::{Overview, VolumeSummary};
 use blkrepl_api::services::ServiceView;
 use blkrepl_api::{StatusView, VolumeView};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -82,6 +83,14 @@ pub(super) struct App {
     pub(super) time_ms: u64,
     /// Set while the node does not answer: why the shown status is out of date.
     pub(super) lost: Option<String>,
+    /// The filter of the command line.
+    filter: VolumeFilter,
+    /// What was typed after `/`. It narrows the list of volumes further.
+    pub(super) search: String,
+    /// Keys go into `search`.
+    pub(super) is_typing: bool,
+    /// The names of the volumes that are listed.
+    listed: BTreeSet<String>,
     pub(super) selected: Option<Item>,
     /// Until a key is pressed, the selection stays on the first volume, which has the highest severity.
     is_touched: bool,
@@ -104,6 +113,10 @@ impl App {
             trend: VecDeque::new(),
             time_ms: 0,
             lost: None,
+            filter: VolumeFilter::default(),
+            search: String::new(),
+            is_typing: false,
+            listed: BTreeSet::new(),
             selected: None,
             is_touched: false,
             dialog: None,
@@ -126,6 +139,25 @@ impl App {
         }
         self.trend.push_back(self.overview.load.map(|load| load.all_requests()));
         (self.status, self.time_ms, self.lost) = (status, time_ms, None);
+        self.relist();
+    }
+
+    /// Lists only the volumes that `filter` selects.
+    pub(super) fn narrow(&mut self, filter: VolumeFilter) {
+        self.filter = filter;
+        self.relist();
+    }
+
+    /// The volumes that are listed, trouble first.
+    pub(super) fn volumes(&self) -> impl Iterator<Item = &VolumeSummary> {
+        self.overview.volumes.iter().filter(|volume| self.listed.contains(&volume.name))
+    }
+
+    fn relist(&mut self) {
+        let typed = VolumeFilter::typed(&self.search);
+        let (is_given, is_typed) = (self.filter.on(&self.status), typed.on(&self.status));
+        let listed = self.status.volumes.iter().filter(|volume| is_given(volume) && is_typed(volume));
+        self.listed = listed.map(|volume| volume.name.clone()).collect();
         let items = self.items();
         if !self.is_touched || self.selected.as_ref().is_none_or(|item| !items.contains(item)) {
             self.selected =
@@ -144,7 +176,7 @@ impl App {
 
     fn items(&self) -> Vec<Item> {
         let machines = self.overview.machines.iter().map(|m| Item::Machine(m.name.clone()));
-        let volumes = self.overview.volumes.iter().map(|v| Item::Volume(v.name.clone()));
+        let volumes = self.volumes().map(|v| Item::Volume(v.name.clone()));
         let services = self.overview.services.iter().map(|s| Item::Service(s.name.clone()));
         let mirrors = self.overview.mirrors.iter().map(|m| Item::Mirror(m.name.clone()));
         machines.chain(volumes).chain(services).chain(mirrors).collect()
@@ -157,6 +189,10 @@ impl App {
                 .then_some(KeyAction::Quit);
         }
         let step = match key.code {
+            KeyCode::Char(_) | KeyCode::Backspace | KeyCode::Enter | KeyCode::Esc if self.is_typing => {
+                self.type_in(key.code);
+                return None;
+            }
             KeyCode::Up | KeyCode::Char('k') => -1,
             KeyCode::Down | KeyCode::Char('j') => 1,
             KeyCode::PageUp => -PAGE,
@@ -179,6 +215,19 @@ impl App {
         None
     }
 
+    /// Handles a key for the search. Enter keeps the search, and Esc ends it.
+    fn type_in(&mut self, code: KeyCode) {
+        match code {
+            KeyCode::Char(typed) => self.search.push(typed),
+            KeyCode::Backspace => drop(self.search.pop()),
+            KeyCode::Esc => self.search.clear(),
+            _ => {}
+        }
+        self.is_typing = matches!(code, KeyCode::Char(_) | KeyCode::Backspace);
+        self.selected = self.selected.take().filter(|item| matches!(item, Item::Volume(_)));
+        self.relist();
+    }
+
     /// Handles a key in a dialog. Only `y` confirms, because the user may press Enter out of habit.
     fn answer(&mut self, code: KeyCode) -> Option<KeyAction> {
         match (&self.dialog, code) {
@@ -198,6 +247,14 @@ impl App {
             (KeyCode::Char('q'), _) => return Some(KeyAction::Quit),
             (KeyCode::Tab | KeyCode::BackTab, _) => {
                 self.next_list(code == KeyCode::BackTab);
+                return None;
+            }
+            (KeyCode::Char('/'), _) => {
+                self.is_typing = true;
+                return None;
+            }
+            (KeyCode::Esc, _) if !self.search.is_empty() => {
+                self.type_in(code);
                 return None;
             }
             (KeyCode::Char('?' | 'h') | KeyCode::F(1), _) => Dialog::Help,
@@ -229,7 +286,7 @@ impl App {
             (KeyCode::Char('d' | 'u'), _) => hint("Select a machine first. Tab goes to the next list."),
             _ => return None,
         };
-        (self.dialog, self.scroll) = (Some(dialog), 0);
+        (self.dialog, self.scroll, self.is_typing) = (Some(dialog), 0, false);
         None
     }
 

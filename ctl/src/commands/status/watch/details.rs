@@ -13,6 +13,7 @@ use super::app::{App, Change, CommandOutput, Dialog, Item};
 const HELP: &str = "\
 Up Down j k    select a line; PgUp, PgDn, Home and End go further
 Tab            go to the next list
+/              find volumes by name or by KEY=VALUE; Esc shows all again
 Enter          details of the selected line
 w              why the volume is served or not
 m              move the volume or the service to another node

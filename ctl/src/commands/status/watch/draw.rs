@@ -196,7 +196,7 @@ fn foot(app: &App, width: usize) -> Vec<Line<'static>> {
     let keys = [
         &[("?", "help"), ("q", "quit"), ("Enter", "details")],
         own,
-        &[("Tab", "next list"), ("e", "events")],
+        &[("Tab", "next list"), ("e", "events"), ("/", "find")],
     ];
     let mut line = Line::default();
     for (key, what) in keys.concat() {
@@ -209,7 +209,13 @@ fn foot(app: &App, width: usize) -> Vec<Line<'static>> {
             output.succeeded.map_or(Severity::Busy, |good| if good { Severity::Good } else { Severity::Bad });
         Line::from(vec![" o".bold(), format!(" {}", details::outcome(output)).fg(colour(level))])
     });
-    change.into_iter().chain([line]).collect()
+    let (listed, all) = (app.volumes().count(), app.overview.volumes.len());
+    let search = (app.is_typing || !app.search.is_empty() || listed < all).then(|| {
+        let (cursor, keys) = if app.is_typing { ("_", "; Enter keeps, Esc clears") } else { ("", "") };
+        let count = format!("  {listed} of {all} volumes{keys}");
+        Line::from(vec![format!(" /{}{cursor}", app.search).bold(), count.dim()])
+    });
+    change.into_iter().chain(search).chain([line]).collect()
 }
 
 fn lists(app: &App, width: usize) -> [List; 4] {
@@ -240,7 +246,7 @@ fn lists(app: &App, width: usize) -> [List; 4] {
     let mirror = |m: &MirrorSummary| (Item::Mirror(m.name.clone()), m.level, mirror_row(m));
     [
         list("Machines", &MACHINES[..], app.overview.machines.iter().map(machine).collect()),
-        list("Volumes", &VOLUMES[..], app.overview.volumes.iter().map(volume).collect()),
+        list("Volumes", &VOLUMES[..], app.volumes().map(volume).collect()),
         list("Services", &SERVICES[..], app.overview.services.iter().map(service).collect()),
         list("Mirrors", &MIRRORS[..], app.overview.mirrors.iter().map(mirror).collect()),
     ]

@@ -19,6 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use blkrepl_api::Refusal;
+use blkrepl_api::filter::VolumeFilter;
 
 use feed::Feed;
 
@@ -26,16 +27,22 @@ use feed::Feed;
 ///
 /// # Errors
 /// The node does not answer the first time, or the output cannot be written.
-pub(super) fn run(socket: &Path, interval: Duration, json: bool) -> anyhow::Result<()> {
+pub(super) fn run(
+    socket: &Path,
+    interval: Duration,
+    json: bool,
+    filter: &VolumeFilter,
+) -> anyhow::Result<()> {
     let mut feed = Feed::new(socket);
     // Fail if the first reading fails, since the socket path may be wrong. Later failures are shown and retried.
     let first = feed.read().map_err(Refusal::from)?;
+    filter.check(&first.status)?;
     let has_terminal = std::io::stdin().is_terminal()
         && std::io::stdout().is_terminal()
         && std::env::var_os("TERM").is_none_or(|name| name != "dumb");
     if has_terminal && !json {
-        terminal::run(socket, feed, first, interval)
+        terminal::run(socket, feed, first, interval, filter)
     } else {
-        stream::run(feed, first, interval, json)
+        stream::run(feed, first, interval, json, filter)
     }
 }

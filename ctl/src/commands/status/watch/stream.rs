@@ -4,6 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use blkrepl_api::events::{format_wall, wall_ms};
+use blkrepl_api::filter::VolumeFilter;
 use blkrepl_api::overview::Overview;
 use blkrepl_api::{Refusal, Reply};
 
@@ -11,11 +12,20 @@ use super::details::load_in_words;
 use super::feed::{Feed, Reading};
 
 /// Prints one line for each reading, until the output fails or a signal ends the process.
-pub(super) fn run(mut feed: Feed, first: Reading, interval: Duration, json: bool) -> anyhow::Result<()> {
+pub(super) fn run(
+    mut feed: Feed,
+    first: Reading,
+    interval: Duration,
+    json: bool,
+    filter: &VolumeFilter,
+) -> anyhow::Result<()> {
     let mut reading = Ok(first);
     loop {
         let line = match reading {
-            Ok(Reading { status, .. }) if json => serde_json::to_string(&status)?,
+            Ok(Reading { mut status, .. }) if json => {
+                filter.apply(&mut status);
+                serde_json::to_string(&status)?
+            }
             Err(refusal) if json => serde_json::to_string(&Reply::from(refusal))?,
             Ok(reading) => text(&reading),
             Err::<_, Refusal>(refusal) => format!("{}  lost  {refusal}", format_wall(wall_ms())),

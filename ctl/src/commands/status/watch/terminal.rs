@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use blkrepl_api::client::ClientError;
 use blkrepl_api::events::wall_ms;
+use blkrepl_api::filter::VolumeFilter;
 use blkrepl_host::signals::Interrupt;
 use ratatui::Terminal;
 use ratatui::backend::CrosstermBackend;
@@ -34,9 +35,16 @@ enum TerminalInput {
     Terminal(io::Result<Event>),
 }
 
-pub(super) fn run(socket: &Path, feed: Feed, first: Reading, interval: Duration) -> anyhow::Result<()> {
+pub(super) fn run(
+    socket: &Path,
+    feed: Feed,
+    first: Reading,
+    interval: Duration,
+    filter: &VolumeFilter,
+) -> anyhow::Result<()> {
     let interrupt = Interrupt::install().context("cannot take over signals")?;
     let mut app = App::new(first);
+    app.narrow(filter.clone());
     let shown = Screen::take().and_then(|mut screen| {
         let (to_loop, inputs) = mpsc::sync_channel(64);
         listen(feed, interval, to_loop)?;

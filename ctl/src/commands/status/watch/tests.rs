@@ -222,3 +222,19 @@ proptest! {
         prop_assert!(screen(&mut app, size).is_ascii());
     }
 }
+
+#[test]
+fn a_search_narrows_the_list_of_volumes_and_its_letters_are_no_commands() {
+    let mut status = cluster(1000);
+    status.volumes[700].labels.insert("app".into(), "mq".into());
+    resync(&mut status.volumes[3]);
+    let mut app = App::new(reading(&status));
+    assert_eq!(press(&mut app, &"/app=mq".chars().map(Char).collect::<Vec<_>>()), []);
+    assert_shows(&mut app, (100, 24), &["/app=mq_  1 of 1000 volumes", ">  v700", "degraded: v03"]);
+    app.take(reading(&status));
+    assert_eq!(press(&mut app, &[Enter, Char('w')]), run(JobKind::Question, "why v700"));
+    press(&mut app, &[Esc, Esc]);
+    assert_eq!(app.volumes().count(), 1000);
+    app.narrow(blkrepl_api::filter::VolumeFilter { trouble: true, ..Default::default() });
+    assert_shows(&mut app, (100, 24), &["1 of 1000 volumes", ">! v03"]);
+}

@@ -105,6 +105,7 @@ finding_kinds! {
     PoolUnusable = "pool_unusable", Warn, Node, Fact, "pool unusable";
     Overfill = "overfill", Warn, Node, Risk, "may overfill";
     SlowStore = "slow_store", Warn, Node, Risk, "slow control store";
+    NoSentry = "no_sentry", Warn, Node, Fact, "no sentry";
     Demoted = "demoted", Busy, Volume, Fact, "demoted";
     MirrorPaused = "mirror_paused", Busy, Mirror, Fact, "mirror paused";
     Drained = "drained", Busy, Node, Fact, "drained";
@@ -158,6 +159,9 @@ impl FindingKind {
     /// The feature level from which the cluster state may name this kind.
     #[must_use]
     pub fn level(self) -> Level {
+        if self == Self::NoSentry {
+            return Level::MANY_VOLUMES;
+        }
         if self.about() == About::Mirror {
             return Level::MIRRORS;
         }

@@ -8,6 +8,7 @@ use blkrepl_core::types::{NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
+use super::bursts::ALIKE_MAX;
 use super::services::record::short_line;
 use crate::level::Level;
 pub use kind::{About, FindingKind, Nature, Severity};
@@ -35,6 +36,8 @@ pub enum Subject {
     Replica(VolumeId, NodeId),
     Service(String),
     Mirror(String),
+    /// In a cluster with many volumes: all volumes whose findings of this kind are not on record one by one.
+    OtherVolumes,
 }
 
 /// The identity of a finding.
@@ -44,6 +47,18 @@ pub struct FindingKey {
     pub kind: FindingKind,
     /// What it is about.
     pub subject: Subject,
+}
+
+impl FindingKey {
+    /// True if findings of this kind can have this subject.
+    pub(crate) fn fits(&self) -> bool {
+        self.subject.about() == self.kind.about()
+            || (&self.subject, self.kind.about()) == (&Subject::OtherVolumes, About::Replica)
+    }
+
+    fn level(&self) -> Level {
+        if self.subject == Subject::OtherVolumes { Level::MANY_VOLUMES } else { self.kind.level() }
+    }
 }
 
 /// A finding on record.
@@ -73,10 +88,10 @@ impl HealthOp {
     /// The lowest feature level at which every node knows the kinds that the command names.
     pub(crate) fn level(&self) -> Level {
         match self {
-            Self::Accept { risk, .. } => risk.kind.level(),
+            Self::Accept { risk, .. } => risk.level(),
             Self::Record { begun, ended } => {
                 let keys = begun.iter().map(|finding| &finding.key).chain(ended);
-                keys.map(|key| key.kind.level()).fold(Level::HEALTH, Level::max)
+                keys.map(FindingKey::level).fold(Level::HEALTH, Level::max)
             }
         }
     }
@@ -111,20 +126,33 @@ impl Subject {
         match self {
             Self::Cluster => About::Cluster,
             Self::Node(_) => About::Node,
-            Self::Volume(_) => About::Volume,
+            Self::Volume(_) | Self::OtherVolumes => About::Volume,
             Self::Replica(..) => About::Replica,
             Self::Service(_) => About::Service,
             Self::Mirror(_) => About::Mirror,
         }
     }
+
+    /// True for a volume, and for one of its replicas.
+    pub(crate) fn is_one_volume(&self) -> bool {
+        matches!(self, Self::Volume(_) | Self::Replica(..))
+    }
 }
 
 impl ClusterState {
+    /// How many more volumes can have a finding of this kind on record one by one; `None` if there is no such limit.
+    pub(crate) fn room_for_alike(&self, kind: FindingKind) -> Option<usize> {
+        let alike = self.findings.open.iter().filter(|open| open.key.kind == kind);
+        let named = alike.filter(|open| open.key.subject.is_one_volume());
+        self.has_many_volumes().then(|| ALIKE_MAX.saturating_sub(named.count()))
+    }
+
     /// The name of a subject: of its volume for a replica, and empty for the cluster. `None` if it does not exist.
     #[must_use]
     pub fn name_of(&self, subject: &Subject) -> Option<&str> {
         match subject {
             Subject::Cluster => Some(""),
+            Subject::OtherVolumes => Some("(others)"),
             Subject::Node(node) => Some(&self.nodes.get(node)?.name),
             Subject::Volume(volume) => Some(&self.volumes.get(volume)?.name),
             Subject::Replica(volume, node) => {

@@ -5,6 +5,8 @@ import { LEVELS, bytes, plural, sign } from "./words.js";
 
 // With more machines, labels and the witnesses' lines would cover each other.
 const FEW = 4;
+// A machine with more copies shows only so many tiles, those with trouble first.
+const TILES_MAX = 96;
 
 export function showCluster({ machines, volumes, services, asked }) {
   const ordered = [...machines].sort((a, b) => a.witness - b.witness);
@@ -29,12 +31,15 @@ export function showCluster({ machines, volumes, services, asked }) {
 }
 
 function box(machine, volumes, services, asked) {
-  const tiles = volumes.flatMap((volume) =>
-    volume.copies.filter((copy) => copy.node === machine.name).map((copy) => {
-      const level = copy.primary && volume.level === "bad" ? "bad" : copy.level;
-      const title = `${volume.name}: ${[copy.state, copy.detail].filter(Boolean).join(", ")}`;
-      return html("i", { class: `tile ${level}${copy.primary ? " primary" : ""}`, title });
-    }));
+  const copies = volumes.flatMap((volume) =>
+    volume.copies.filter((copy) => copy.node === machine.name).map((copy) =>
+      ({ ...copy, name: volume.name, level: copy.primary && volume.level === "bad" ? "bad" : copy.level })));
+  if (copies.length > TILES_MAX) copies.sort((a, b) => LEVELS.indexOf(b.level) - LEVELS.indexOf(a.level));
+  const tiles = copies.slice(0, TILES_MAX).map(({ name, level, primary, state, detail }) => {
+    const title = `${name}: ${[state, detail].filter(Boolean).join(", ")}`;
+    return html("i", { class: `tile ${level}${primary ? " primary" : ""}`, title });
+  });
+  const rest = copies.slice(TILES_MAX);
   const roles = [machine.witness ? "witness" : "data", machine.leader && "leader", machine.name === asked && "this node"];
   const runs = services.filter((service) => service.node === machine.name).map((service) => service.name);
   return html("div", { class: `machine ${machine.level}`, "data-name": machine.name },
@@ -43,6 +48,8 @@ function box(machine, volumes, services, asked) {
       html("span", { class: `state ${machine.level}` }, sign(machine.level), machine.state)),
     html("p", {}, roles.filter(Boolean).join(" \u00b7 ")),
     tiles.length > 0 && html("div", { class: tiles.length > 16 ? "tiles many" : "tiles" }, tiles),
+    rest.length > 0 &&
+      html("p", {}, `and ${rest.length} more, ${rest.filter((copy) => copy.level === "good").length} of them in sync`),
     !machine.witness && html("p", {}, `primary of ${machine.primaries} of ${plural(machine.copies, "volume")}`),
     runs.length > 0 && html("p", {}, `runs ${runs.join(", ")}`),
     machine.storage.map(storage),

@@ -8,16 +8,33 @@ const FIRST = 10;
 
 const state = ({ level, state }) => html("span", { class: `state ${level}` }, sign(level), state);
 
+// What is typed into the filter: parts of names or patterns, of which one has to fit, and conditions on labels
+// (KEY=VALUE, KEY!=VALUE, !KEY), which all have to hold.
+function selects(text) {
+  const words = text.split(/[\s,]+/).filter(Boolean);
+  const names = words.filter((word) => !/[=!]/.test(word)).map((word) => {
+    const pattern = word.replace(/[^\w*?]/g, "\\$&").replace(/\*+/g, ".*").replaceAll("?", ".");
+    return new RegExp(/[*?]/.test(word) ? `^${pattern}$` : pattern, "i");
+  });
+  const conditions = words.filter((word) => /[=!]/.test(word)).map((word) => {
+    const [, key, sign, value] = word.match(/^!?([^=!]*)(!=|==?)?(.*)$/);
+    if (!sign) return (labels) => !Object.hasOwn(labels, key);
+    return (labels) => (labels[key] === value) !== (sign === "!=");
+  });
+  return ({ name, labels = {} }) =>
+    (!names.length || names.some((pattern) => pattern.test(name))) && conditions.every((holds) => holds(labels));
+}
+
 export function showVolumes(volumes, { chosen, showsAll }) {
-  const wanted = byId("filter").value.trim().toLowerCase();
-  const found = volumes.filter((volume) => volume.name.toLowerCase().includes(wanted));
+  const wanted = byId("filter").value.trim();
+  const found = volumes.filter(selects(wanted));
   const shown = showsAll ? found : found.slice(0, FIRST);
-  const none = volumes.length ? "No volume has such a name." : "Make one with: blkrepl volume create NAME --size SIZE";
+  const none = volumes.length ? "No volume has such a name or label." : "Make one with: blkrepl volume create NAME --size SIZE";
   show(byId("volumes"),
     shown.map((volume, at) => row(volume, volume === chosen, shown[at - 1])),
     !found.length && html("tr", {}, html("td", { colspan: 8, class: "none" }, none)));
   show(byId("volume-count"), volumes.length);
-  byId("filter").hidden = volumes.length <= FIRST && !wanted;
+  byId("filter").hidden = volumes.length <= FIRST && !wanted && !volumes.some((volume) => volume.labels);
   byId("more").hidden = found.length <= FIRST;
   const troubled = found.slice(FIRST).filter((volume) => volume.level !== "good").length;
   const rest = troubled ? `${troubled} of them with trouble` : "all served and in sync";
@@ -32,7 +49,8 @@ function row(volume, isChosen, above) {
   return html("tr", { "data-name": volume.name, class: `${isChosen ? "chosen" : ""} ${isIdle ? "idle" : ""}` },
     html("th", { scope: "row" },
       html("a", { href: isChosen ? "#" : `#${volume.name}`, title: "Show its load" }, volume.name),
-      html("small", {}, bytes(volume.size))),
+      html("small", {}, bytes(volume.size)),
+      Object.entries(volume.labels ?? {}).map(([key, value]) => html("small", { class: "label" }, `${key}=${value}`))),
     html("td", { class: "how" }, state(volume)),
     html("td", { class: "copies" },
       html("div", {}, volume.copies.map(copy)),

@@ -21,46 +21,48 @@ use blkrepl_storage::VolumePaths;
 const FLUSHES: usize = 5;
 /// No further flush is started after this time.
 const FLUSHES_TIME: Duration = Duration::from_secs(1);
+/// Flushes are timed on this many block devices. A node with a logical volume for each replica may have thousands.
+const TIMED_DEVICES_MAX: usize = 64;
 /// `f_type` of tmpfs and ramfs.
 const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// Inspects the disks of the control store in `dir` and of these replicas. `tell` gets the results so far before each
-/// step, and at the end.
-pub(super) fn look(dir: &Path, replicas: &[(String, VolumePaths)], tell: impl Fn(&Storage)) {
-    let mut storage = Storage::default();
-    let mut known = BTreeMap::new();
+/// Inspects the disks of the control store in `dir` and of these replicas. `tell` gets each change of the results, so
+/// that they are known up to the step that hangs.
+pub(super) fn look(dir: &Path, replicas: &[(String, VolumePaths)], tell: impl Fn(&dyn Fn(&mut Storage))) {
+    let (mut known, mut disks) = (BTreeMap::new(), 0);
     let store = dir.join("control.redb");
     let files =
         replicas.iter().flat_map(|(name, paths)| [(Some(name), &paths.data), (Some(name), &paths.meta)]);
     for (volume, file) in [(None, &store)].into_iter().chain(files) {
-        storage.stuck_at = Some(file.clone());
-        tell(&storage);
+        tell(&|storage| storage.stuck_at = Some(file.clone()));
         let found = fs::metadata(file);
         let device =
             found.as_ref().ok().filter(|found| found.file_type().is_block_device()).map(|d| d.rdev());
         let key = found.as_ref().ok().map(|found| (device, found.dev()));
-        let index = key.and_then(|key| known.get(&key).copied()).unwrap_or(storage.disks.len());
-        if index == storage.disks.len() {
+        let index = key.and_then(|key| known.get(&key).copied()).unwrap_or(disks);
+        if index == disks {
             known.extend(key.map(|key| (key, index)));
             let mut disk = DiskFacts { path: file.clone(), ..DiskFacts::default() };
+            let name = volume.map_or("VOLUME", |name| name);
             let looked = match (&found, device) {
                 (Err(error), _) => Err(io::Error::other(error.to_string())),
-                (_, Some(number)) => block_device(&mut disk, number, volume.map_or("VOLUME", |name| name)),
+                (_, Some(number)) => block_device(&mut disk, number, name, disks <= TIMED_DEVICES_MAX),
                 (_, None) => file_system(&mut disk),
             };
             disk.error = looked.err().map(|error| error.to_string());
-            storage.disks.push(disk);
+            tell(&|storage| storage.disks.push(disk.clone()));
+            disks += 1;
         }
-        let disk = &mut storage.disks[index];
-        disk.control_store |= volume.is_none();
-        disk.volumes.extend(volume.filter(|name| disk.volumes.last() != Some(name)).cloned());
-        if let Some(found) = found.ok().filter(|found| found.is_file() && volume.is_some()) {
-            let holes = found.len().saturating_sub(found.blocks().saturating_mul(512));
+        let sparse = found.ok().filter(|found| found.is_file() && volume.is_some());
+        let holes = sparse.map_or(0, |found| found.len().saturating_sub(found.blocks().saturating_mul(512)));
+        tell(&|storage| {
+            let disk = &mut storage.disks[index];
+            disk.control_store |= volume.is_none();
+            disk.volumes.extend(volume.filter(|name| disk.volumes.last() != Some(name)).cloned());
             disk.promised_bytes = disk.promised_bytes.saturating_add(holes);
-        }
+        });
     }
-    storage.stuck_at = None;
-    tell(&storage);
+    tell(&|storage| storage.stuck_at = None);
 }
 
 /// Inspects the file system that holds the file at `disk.path`.
@@ -78,9 +80,9 @@ fn file_system(disk: &mut DiskFacts) -> io::Result<()> {
     Ok(())
 }
 
-fn block_device(disk: &mut DiskFacts, number: u64, volume: &str) -> io::Result<()> {
+fn block_device(disk: &mut DiskFacts, number: u64, volume: &str, is_timed: bool) -> io::Result<()> {
     let device = File::open(&disk.path)?;
-    disk.flush_us = Some(median(|| device.sync_data())?);
+    disk.flush_us = is_timed.then(|| median(|| device.sync_data())).transpose()?;
     let found = signatures(&disk.path).map_err(io::Error::other)?;
     let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
     let udev = system_text::read(format!("/run/udev/data/b{major}:{minor}")).unwrap_or_default();
@@ -133,7 +135,9 @@ mod tests {
         let a = VolumePaths { data: file("a.data", 1 << 30), meta: file("a.meta", 0) };
         let b = VolumePaths { data: dir.path().join("gone"), meta: file("b.meta", 0) };
         let last = RefCell::default();
-        look(dir.path(), &[("a".into(), a.clone()), ("b".into(), b)], |now| drop(last.replace(now.clone())));
+        look(dir.path(), &[("a".into(), a.clone()), ("b".into(), b)], |change| {
+            change(&mut last.borrow_mut())
+        });
         let Storage { disks, stuck_at } = last.into_inner();
         let [home, gone] = &disks[..] else { panic!("{disks:?}") };
         assert!(home.control_store && home.flush_us.is_some() && stuck_at.is_none());

@@ -76,7 +76,7 @@ fn look(config: Option<&NodeConfig>, running: Option<&RunningFacts>, tell: &watc
     let said = settings::of_node(config);
     tell.send_modify(|facts| facts.config = Some(said));
     let replicas = running.map_or_else(|| found_replicas(config), |running| replicas(config, running));
-    disks::look(&config.dir, &replicas, |storage| tell.send_modify(|facts| facts.storage = storage.clone()));
+    disks::look(&config.dir, &replicas, |change| tell.send_modify(|facts| change(&mut facts.storage)));
 }
 
 fn replicas(config: &NodeConfig, running: &RunningFacts) -> Vec<(String, VolumePaths)> {
