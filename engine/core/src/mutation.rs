@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R33] and [P1] to [P25], and some more that a careless change could introduce.
+//! of the rules [R1] to [R35] and [P1] to [P25], and some more that a careless change could introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
 //! `false`, so no production build holds a mutation. With the feature, a per-thread switch decides. The switch starts
@@ -114,6 +114,8 @@ mutations! {
     R33 = "r33",
     /// R34: a session reads on in its own connection while earlier frames are still on the link (`PeerConnection::next`).
     R34 = "r34",
+    /// R35: the comparison of the members, and a target in the ack set, wait for a turn (`ResyncTarget::shares`).
+    R35 = "r35",
     /// P1: a point is cut while earlier writes are still under way (`hold`).
     P1 = "p1",
     /// P2: the catalog names a point before the volume is flushed (`record`).
@@ -312,7 +314,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 34 + 25 + 31);
+        assert_eq!(Mutation::ALL.len(), 35 + 25 + 31);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

@@ -71,6 +71,8 @@ pub trait Core {
     fn begin_store(&mut self, _now: Nanos, _store: Option<Store>) -> Result<(), CommandError> {
         Err(CommandError::NotServing)
     }
+    /// Sets which resyncs may run: each target's node, with its shares of the resync window.
+    fn set_resync_turns(&mut self, _now: Nanos, _turns: Vec<(NodeId, u8)>) {}
     /// The core as the copier needs it; `None` for a core that cannot keep snapshots.
     fn engine(&mut self) -> Option<&mut dyn Engine> {
         None
@@ -139,6 +141,9 @@ impl Core for Replica {
     }
     fn begin_store(&mut self, now: Nanos, store: Option<Store>) -> Result<(), CommandError> {
         Self::begin_store(self, now, store)
+    }
+    fn set_resync_turns(&mut self, now: Nanos, turns: Vec<(NodeId, u8)>) {
+        Self::set_resync_turns(self, now, turns);
     }
     fn engine(&mut self) -> Option<&mut dyn Engine> {
         Some(self)

@@ -120,6 +120,7 @@ pub(super) enum VolumeCommand {
     Removal(NodeId, CommandReply),
     Force(bool, ForceReply),
     EndForce,
+    ResyncTurns(Vec<(NodeId, u8)>),
     Grow(u64, CommandReply),
     Store(Option<Store>, CommandReply),
     Snapshots(Command, SnapshotReply),
@@ -408,6 +409,12 @@ impl VolumeHandle {
         reply: impl FnOnce(Result<Verified, CommandError>) + Send + 'static,
     ) {
         self.send(VolumeCommand::Verify(ranges, mode, Box::new(reply)));
+    }
+
+    /// Sets which resyncs of this volume may run: each target's node, with its shares of the resync window. Until the
+    /// first call, every resync may run.
+    pub fn set_resync_turns(&self, turns: Vec<(NodeId, u8)>) {
+        self.send(VolumeCommand::ResyncTurns(turns));
     }
 
     /// Begins a clean stop: flush, mark clean, close everything.

@@ -316,6 +316,7 @@ impl<C: Core> Volume<C> {
             VolumeCommand::Removal(node, reply) => reply(self.core.begin_removal(now, node)),
             VolumeCommand::Force(discard, reply) => reply(self.core.begin_force(now, discard)),
             VolumeCommand::EndForce => self.core.end_force(now),
+            VolumeCommand::ResyncTurns(turns) => self.core.set_resync_turns(now, turns),
             VolumeCommand::Grow(size, reply) => reply(self.core.begin_grow(now, size)),
             VolumeCommand::Store(store, reply) => reply(self.core.begin_store(now, store)),
             VolumeCommand::Snapshots(command, reply) => self.snapshot_command(now, command, reply),

@@ -3,7 +3,8 @@
 //! It has four kinds of methods and no others:
 //! - getters ([`Replica::status`], [`Replica::serving`], ...);
 //! - inputs: `handle_client`, `handle_disk`, `handle_peer`, `handle_config`, `handle_lease`,
-//!   `handle_proposal`, `handle_tick`, each with `now`, read by the driver after the completion was reaped [R27];
+//!   `handle_proposal`, `handle_tick`, `set_resync_turns`, each with `now`, read by the driver after the completion was
+//!   reaped [R27];
 //! - operator commands: [`Replica::begin_move`], [`Replica::begin_demote`], [`Replica::begin_removal`],
 //!   [`Replica::begin_force`], [`Replica::begin_grow`], [`Replica::begin_verify`], [`Replica::begin_stop`];
 //! - outputs: [`Replica::poll_output`] until `None`, and [`Replica::poll_deadline`].
@@ -62,7 +63,7 @@ use self::peer::PeerSession;
 use self::primary::Primary;
 use self::secondary::Secondary;
 use self::store_room::StoreRoom;
-use crate::types::{ConfigView, Nanos, ProposalId, ProposalOutcome, Reign};
+use crate::types::{ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, Reign};
 
 pub use copier_port::Served;
 pub use error::CommandError;
@@ -157,6 +158,14 @@ impl Replica {
         if let Some(primary) = &mut self.primary {
             primary.proposal_outcome(&mut self.local, id, outcome);
         }
+        self.maintain();
+    }
+
+    /// Sets which resyncs from this replica may run: each target's node, with its shares of the resync window, out of
+    /// [`WINDOW_SHARES`](crate::types::WINDOW_SHARES). Until the first call, every resync has a whole window.
+    pub fn set_resync_turns(&mut self, now: Nanos, turns: Vec<(NodeId, u8)>) {
+        self.advance(now, true);
+        self.local.turns = Some(turns);
         self.maintain();
     }
 

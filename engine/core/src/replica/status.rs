@@ -2,7 +2,7 @@
 
 use super::Replica;
 use crate::types::{
-    ConfigView, Epoch, Health, NodeId, PeerStatus, Reign, ReplicaReport, ReplicaState, ReplicaStatus, Role,
+    ConfigView, Epoch, Health, NodeId, PeerStatus, Reign, ReplicaReport, ReplicaState, ReplicaStatus, ResyncWait, Role,
 };
 
 impl Replica {
@@ -96,6 +96,8 @@ impl Replica {
             (None, true, false) => ReplicaState::Resyncing,
             (None, false, _) => ReplicaState::Disconnected,
         };
+        let resync_claim = self.primary.as_ref().and_then(|p| p.resync_claim(&self.local, node));
+        let lacks_turn = self.primary.as_ref().is_some_and(|p| p.lacks_turn(&self.local, node));
         PeerStatus {
             node,
             connected,
@@ -103,7 +105,10 @@ impl Replica {
             // A member lacks no acknowledged write, even while it is being compared.
             dirty_bytes: if member { 0 } else { self.local.dirty_bytes(node) },
             resync: target.map(|t| t.progress),
-            resync_waits: if target.is_none() && state == ReplicaState::Resyncing {
+            resync_claim,
+            resync_waits: if resync_claim.is_some() && lacks_turn {
+                Some(ResyncWait { reason: "it is queued".into(), seconds_left: None, ahead: Some(0) })
+            } else if target.is_none() && state == ReplicaState::Resyncing {
                 self.primary.as_ref().and_then(|_| self.local.resync_wait(node))
             } else {
                 target.and_then(|target| target.obstacle(&self.local))

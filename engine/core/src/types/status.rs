@@ -124,6 +124,26 @@ pub struct ResyncWait {
     pub reason: String,
     /// Seconds until the resync begins, if it waits for a backoff.
     pub seconds_left: Option<u64>,
+    /// If the resync waits for its turn: how many resyncs of the primary's node go first. The core says 0, and the node
+    /// fills the number in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ahead: Option<u64>,
+}
+
+/// A turn grants a resync some shares of its volume's resync window. A whole window has this many.
+pub const WINDOW_SHARES: u8 = 16;
+
+/// What the queue of a node needs to know of a resync that has blocks left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResyncClaim {
+    /// The number of the volume's replicas that are in sync.
+    pub copies: usize,
+    /// Bytes left to compare or copy; an estimate until the resync has begun.
+    pub bytes_left: u64,
+    /// The shares that the volume's own latency budget lets the resync use, from 1 to [`WINDOW_SHARES`].
+    pub usable_shares: u8,
+    /// Rises whenever the resync has copied or compared blocks.
+    pub steps: u64,
 }
 
 /// What a replica knows of one other replica.
@@ -142,6 +162,9 @@ pub struct PeerStatus {
     /// Why the resync of the other replica has to wait, if it does. The first release does not report this.
     #[serde(default)]
     pub resync_waits: Option<ResyncWait>,
+    /// The resync of the other replica needs a turn, or uses one. Only for the node of the reporting replica.
+    #[serde(skip)]
+    pub resync_claim: Option<ResyncClaim>,
 }
 
 /// A replica's current volume size, and the size that it is ready to grow to [R25]. The first release does not report

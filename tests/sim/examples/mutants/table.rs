@@ -191,6 +191,9 @@ table! {
         "cluster::lease::tests::r33_a_lease_is_over_when_its_own_incarnation_has_ended"];
     R34: Test("links are the reactor's, and the simulator has a driver of its own"), [
         "reactor::tests::links::r34_frames_keep_their_order_across_the_link"];
+    R35: Test("the simulator gives every turn in the end, and a delay breaks no invariant"), [
+        "scenarios_turns::r35_the_comparison_after_a_failover_needs_no_turn",
+        "scenarios_turns::r35_a_target_that_clients_wait_for_needs_no_turn"];
     P1: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p1_a_cut_waits_for_the_writes_that_have_started"];
     P2: Seeds(Aim::SNAPSHOTS), [

@@ -347,6 +347,7 @@ mod tests {
             dirty_bytes: 20,
             resync: Some(progress),
             resync_waits: None,
+            resync_claim: None,
         };
         let answers = vec![(1, own(1, true, vec![peer])), (2, own(2, false, vec![]))];
         for me in [1, 2] {

@@ -74,6 +74,8 @@ pub(super) struct Local {
     writes_through: bool,
     pub(super) flusher: Flusher,
     pub(super) peers: BTreeMap<NodeId, Peer>,
+    /// The resyncs that have a turn, by target, with their shares of the window. `None`: every resync has a whole window.
+    pub(super) turns: Option<Vec<(NodeId, u8)>>,
     pub(super) stop: Stop,
     pub(super) pending_force: Option<PendingForce>,
     pub(super) failure: Option<String>,
@@ -149,6 +151,7 @@ impl Local {
             writes_through: boot.writes_through,
             flusher: Flusher::new(),
             peers: BTreeMap::new(),
+            turns: None,
             stop: Stop::No,
             pending_force: None,
             failure: None,

@@ -182,6 +182,7 @@ impl Local {
         Some(ResyncWait {
             reason: reason.into(),
             seconds_left: pause.map(|left| left.as_secs() + u64::from(left.subsec_nanos() > 0)),
+            ahead: None,
         })
     }
 

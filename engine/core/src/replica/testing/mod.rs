@@ -29,6 +29,7 @@ mod scenarios_rules;
 mod scenarios_schedules;
 mod scenarios_sick;
 mod scenarios_stop;
+mod scenarios_turns;
 mod scenarios_verify;
 mod world;
 

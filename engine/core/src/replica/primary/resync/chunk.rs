@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use super::turn::chunks_of;
 use super::{ChunkRequest, ResyncTarget, TargetPhase};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{Digest, DiskErrorKind, DiskOp, DiskResult, Event};
@@ -76,13 +77,13 @@ impl Primary {
         }
     }
 
-    /// How many chunks may begin now for this target. The resync window limits the chunks in flight, and so does the
-    /// latency budget while the primary serves.
+    /// How many chunks may begin now for this target. The turn's part of the resync window limits the chunks in flight,
+    /// and so does the latency budget while the primary serves.
     fn room(&self, local: &Local, node: NodeId) -> Option<Room> {
-        let window = local.chunk_window();
         let target = self.targets.get(&node)?;
+        let window = chunks_of(target.shares(local, node), local.chunk_window());
         let phase = matches!(target.phase, TargetPhase::Copying | TargetPhase::Draining);
-        if !phase || local.now < target.paused_until || !target.owed.is_empty() {
+        if !phase || window == 0 || local.now < target.paused_until || !target.owed.is_empty() {
             return None;
         }
         let limit = if self.serving() { self.budget.limit(window) } else { window };

@@ -18,6 +18,7 @@
 
 mod chunk;
 mod stall_limit;
+mod turn;
 
 use std::collections::BTreeMap;
 
@@ -35,7 +36,7 @@ use crate::types::{
     BlockRange, ConfigView, Epoch, Incarnation, Member, Nanos, NodeId, RegionIndex, Reign, ReplicaSlot,
     ResyncProgress, ResyncWait, SuperblockTrust,
 };
-use crate::wire::{BaseContent, PeerMsg, PeerReport, RunsKind, WriteSeq};
+use crate::wire::{BaseContent, PeerMsg, PeerReport, RunsKind, SessionId, WriteSeq};
 
 /// The limit on unacknowledged live writes (client writes forwarded during a resync) per target, in resync windows: 32
 /// MiB by default. Further writes are not sent to the target, and their dirty bits stay set. A target in the ack set
@@ -113,6 +114,8 @@ pub(crate) struct ResyncTarget {
     /// This resync continues an interrupted resync.
     resumed: bool,
     pub(crate) progress: ResyncProgress,
+    /// How many runs of blocks were copied or found equal.
+    steps: u64,
     speed: (Nanos, u64),
     /// After a read error on the primary, no new chunk begins before this time.
     pub(crate) paused_until: Nanos,
@@ -127,6 +130,7 @@ impl ResyncTarget {
     /// Counts blocks that the target now holds. In a resumed resync, blocks that were already copied are found equal
     /// much faster than copying, so they are taken off the total instead of counting as progress.
     pub(super) fn count_progress(&mut self, bytes: u64, brought: bool) {
+        self.steps += 1;
         if self.resumed && !brought {
             self.progress.total_bytes = self.progress.total_bytes.saturating_sub(bytes);
         } else {
@@ -259,7 +263,7 @@ impl ResyncTarget {
         let reason = format!(
             "the primary cannot read {len} bytes at offset {offset} of the volume; a client's write there mends them"
         );
-        Some(ResyncWait { reason, seconds_left: None })
+        Some(ResyncWait { reason, seconds_left: None, ahead: None })
     }
 }
 
@@ -271,9 +275,8 @@ impl Primary {
         }
         if self.serving() && !self.unequal.is_empty() {
             self.compare_members(local); // a comparison stops when its session is lost
-        } else if self.serving() {
-            let waiting = |n: &NodeId| !self.acks.contains_key(n) && !self.targets.contains_key(n);
-            let new: Vec<NodeId> = local.peers.keys().copied().filter(waiting).collect();
+        } else {
+            let new: Vec<NodeId> = local.peers.keys().copied().filter(|n| self.may_resync(*n)).collect();
             for node in new {
                 self.begin_resync(local, node);
             }
@@ -296,19 +299,30 @@ impl Primary {
         self.pump_phase(local, node);
     }
 
-    fn begin_resync(&mut self, local: &mut Local, node: NodeId) {
-        let Some(session) = self.reported_session(local, node) else { return };
+    /// True if all members are equal, and `node` is neither in the ack set nor being resynced.
+    fn may_resync(&self, node: NodeId) -> bool {
+        let is_outside = !self.acks.contains_key(&node) && !self.targets.contains_key(&node);
+        self.serving() && self.unequal.is_empty() && is_outside
+    }
+
+    /// The session and the scope of a resync of `node` that needs nothing but a turn to begin.
+    fn due_resync(&self, local: &Local, node: NodeId) -> Option<(SessionId, ResyncScope)> {
+        let session = self.reported_session(local, node).filter(|_| self.may_resync(node))?;
         let (config, peer) = (local.config.as_ref().expect("a primary has a config"), &local.peers[&node]);
-        let (Some(report), None) = (peer.report, &peer.refused) else { return };
-        if !local.may_be_resynced(node) {
-            return;
-        }
+        let report = peer.report.filter(|_| peer.refused.is_none() && local.may_be_resynced(node))?;
         // Only the first primary, in its first incarnation, knows that no other source has copied to the replica. If
         // that primary was reopened, it has forgotten even its own resyncs of the replica.
         let copied_to = peer.copied_to;
         let untouched = config.reign == FIRST_REIGN && local.never_served && !copied_to;
-        let verdict = judge(&report, node, local.me, config, ResyncHistory { untouched, copied_to });
-        let resumed = is_resumed(&report, local.me, config, copied_to);
+        Some((session, judge(&report, node, local.me, config, ResyncHistory { untouched, copied_to })))
+    }
+
+    fn begin_resync(&mut self, local: &mut Local, node: NodeId) {
+        let Some((session, verdict)) = self.due_resync(local, node) else { return };
+        let (config, peer) = (local.config.as_ref().expect("a primary has a config"), &local.peers[&node]);
+        let report = peer.report.expect("a resync is due only after a report");
+        let resumed = is_resumed(&report, local.me, config, peer.copied_to);
+        let must_wait = local.turn(node) == 0 && !local.lacks_nothing(node, &verdict);
         let (epoch, reign) = (config.epoch, config.reign);
         let (everything, foreign, reason) = match verdict {
             ResyncScope::Known { foreign, reason } => (false, foreign, reason),
@@ -320,6 +334,9 @@ impl Primary {
                 return local.event(Event::Refused { node, reason });
             }
         };
+        if must_wait {
+            return;
+        }
         // The bitmap of an added replica also marks blocks that were never written. Compare first: copied unchecked,
         // the zero blocks between data blocks would take up space on the target.
         let slot = local.peers[&node].slot;
@@ -392,6 +409,7 @@ impl Primary {
             let_go: 0,
             resumed: false,
             progress: ResyncProgress { total_bytes, ..ResyncProgress::default() },
+            steps: 0,
             speed: (local.now, 0),
             paused_until: local.now,
         };
@@ -514,11 +532,12 @@ impl Primary {
         let under_way = if target.member { 0 } else { target.live.len() as u64 };
         let brought = target.walker.chunks.is_empty() && dirty == under_way;
         let brought = brought || (mutated(Mutation::JoinBeforeResyncEnds) && !target.member);
+        let falls_behind = target.must_be_waited_for() && local.turn(node) > 0;
         match target.phase {
             TargetPhase::Copying if brought && target.member => self.made_equal(local, node),
             // Live writes in flight cover every block that the target lacks, or the target cannot catch up. In both
             // cases each further write must wait for the target.
-            TargetPhase::Copying if brought || target.must_be_waited_for() => self.enter_ack_set(local, node),
+            TargetPhase::Copying if brought || falls_behind => self.enter_ack_set(local, node),
             TargetPhase::Copying if target.catching_up => self.caught_up(local, node),
             TargetPhase::Draining => {
                 let after = target.joins_after;
