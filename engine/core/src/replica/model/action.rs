@@ -118,4 +118,8 @@ pub(super) enum Without {
     R12Join,
     /// The only member acknowledges a write before the write is stable.
     R14,
+    /// A write that is stable on the primary counts as stable on every member.
+    R32Member,
+    /// The first flush of a reign takes no round.
+    R32Reign,
 }

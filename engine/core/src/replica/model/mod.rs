@@ -14,8 +14,8 @@
 //! | `settle` | what follows at once, and the invariants |
 //! | `tests` | the bounds, run by stateright |
 //!
-//! A test of the model itself checks that an invariant breaks without each of R3, R4, R5, R6, R8, R9, R10, R11, R12 and
-//! R14.
+//! A test of the model itself checks that an invariant breaks without each of R3, R4, R5, R6, R8, R9, R10, R11, R12,
+//! R14 and R32.
 //!
 //! The model merges some production steps into one step. This hides no failure, for these reasons:
 //! - *Making the intent durable, writing the block, and counting the answer.* An intent bit without its write only

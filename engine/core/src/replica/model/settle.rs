@@ -1,7 +1,8 @@
 //! The effects that follow each step automatically, and the checks of the invariants.
 //!
-//! Three things happen as early as possible, because that is the hardest case for the invariants: the primary answers
-//! as soon as it may, a client reads whenever it can, and a new primary serves as soon as it may.
+//! Four things happen as early as possible, because that is the hardest case for the invariants: the primary answers
+//! as soon as it may, a client reads whenever it can, a client flushes whenever that takes no round, and a new primary
+//! serves as soon as it may.
 
 use super::action::Without;
 use super::state::{Broken, Pending, Phase, Proposal, State, Target, Write, bit, nodes_of};
@@ -74,6 +75,7 @@ impl Bounds {
         if node.primary.phase == Phase::Flushed && (follow || self.lacks(Without::R11)) {
             node.primary.phase = Phase::Serving;
             node.primary.unstable = true;
+            node.primary.volatile = self.answers_early() && !self.lacks(Without::R32Reign);
         }
     }
 
@@ -89,15 +91,22 @@ impl Bounds {
         if write.id > 0 && write.local_done && write.waits == 0 && stable {
             nodes_of(write.live).for_each(|f| node.primary.owed[usize::from(f)] = write.id);
             node.primary.write = Write::default();
+            node.primary.volatile |= write.volatile;
+            node.primary.round.covers_all &= !write.volatile;
             acked = write.id;
         }
         let round = node.primary.round;
         let mut flushed = 0;
         if round.on && round.waits == 0 {
             node.primary.round = Default::default();
+            node.primary.volatile &= !round.covers_all;
             flushed = round.through;
         }
+        let is_all_stable = node.primary.phase == Phase::Serving && !node.primary.volatile;
         s.world.acked = s.world.acked.max(acked);
+        if self.answers_early() && is_all_stable {
+            flushed = s.world.acked; // `primary/flush.rs::begin_flush` [R32]
+        }
         s.world.seen = s.world.seen.max(acked);
         s.world.flushed = s.world.flushed.max(flushed);
     }

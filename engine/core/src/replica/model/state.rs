@@ -50,6 +50,8 @@ pub(super) struct Write {
     pub(super) local_done: bool,
     /// The write was issued as durable, or the primary has flushed since.
     pub(super) durable: bool,
+    /// A replica of the ack set has the write only in its volatile cache.
+    pub(super) volatile: bool,
     /// The replicas of the ack set that have not committed the write, one bit per node.
     pub(super) waits: u8,
     /// The resync targets that were sent the write and have not answered.
@@ -66,6 +68,8 @@ pub(super) struct Round {
     pub(super) waits: u8,
     /// The newest write that had been acknowledged when the round began.
     pub(super) through: u8,
+    /// The members were equal when the round began, and no volatile write was committed since.
+    pub(super) covers_all: bool,
 }
 
 /// The phase of a primary's takeover (`primary/mod.rs::TakeoverPhase`).
@@ -114,6 +118,8 @@ pub(super) struct Primary {
     pub(super) round: Round,
     /// No flush round has run in this reign, or something was written or copied to a member since the last round began.
     pub(super) unstable: bool,
+    /// A client's flush needs a round (`primary/flush.rs::is_all_stable`).
+    pub(super) volatile: bool,
     /// The bit of the member whose removal is being prepared; 0 if there is none.
     pub(super) removal: u8,
     /// The proposal whose outcome this primary does not know yet.

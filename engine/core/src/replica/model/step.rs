@@ -21,6 +21,9 @@ pub(super) struct Bounds {
     pub(super) removals: u8,
     /// How often the lease of a live primary may expire.
     pub(super) lapses: u8,
+    /// The primary answers a flush at once if it may [R32], and these nodes make every write stable. `None`: every flush
+    /// takes a round, which needs fewer states.
+    pub(super) writes_through: Option<u8>,
     pub(super) without: Option<Without>,
     /// Do not check invariant 6, to see whether a disabled rule also leads to an error that a client can observe.
     pub(super) visible_only: bool,
@@ -33,6 +36,15 @@ fn ensure(holds: bool) -> Option<()> {
 impl Bounds {
     pub(super) fn lacks(&self, rule: Without) -> bool {
         self.without == Some(rule)
+    }
+
+    pub(super) fn answers_early(&self) -> bool {
+        self.writes_through.is_some()
+    }
+
+    /// True if `write` is stable once node `n` has written it (`local/disk.rs::writes_through`).
+    fn is_stable_on(&self, write: Write, n: u8) -> bool {
+        write.durable || self.writes_through.is_some_and(|nodes| nodes & bit(n) != 0)
     }
 
     fn all(&self) -> u8 {
@@ -108,7 +120,7 @@ impl Bounds {
         let mut s = *state;
         match action {
             Action::Write { p } => self.write(&mut s, p),
-            Action::WriteHere { p } => write_here(&mut s, p),
+            Action::WriteHere { p } => self.write_here(&mut s, p),
             Action::WriteThere { p, f } => self.write_there(&mut s, p, f),
             Action::LiveThere { p, f } => self.live_there(&mut s, p, f),
             Action::FlushAlone { p } => self.flush_alone(&mut s, p),
@@ -190,7 +202,18 @@ impl Bounds {
         node.dirty |= missing;
         node.primary.unstable = true;
         let epoch = node.config.epoch;
-        node.primary.write = Write { id, local_done: false, durable, waits: acks, live, missing, epoch };
+        node.primary.write = Write { id, durable, waits: acks, live, missing, epoch, ..Write::default() };
+        Some(())
+    }
+
+    fn write_here(&self, s: &mut State, p: u8) -> Option<()> {
+        let node = s.node_mut(p);
+        let write = node.primary.write;
+        ensure(write.id > 0 && !write.local_done)?;
+        let stable = self.is_stable_on(write, p);
+        node.put(write.id, stable);
+        node.primary.write.local_done = true;
+        node.primary.write.volatile |= self.answers_early() && !stable;
         Some(())
     }
 
@@ -216,8 +239,11 @@ impl Bounds {
         }
         node.intent = true;
         node.clearing = false;
-        node.put(write.id, write.durable && waited);
+        let stable = self.is_stable_on(write, f);
+        node.put(write.id, stable && waited);
         let primary = s.node_mut(p);
+        let is_volatile = waited && !stable && !self.lacks(Without::R32Member);
+        primary.primary.write.volatile |= self.answers_early() && is_volatile;
         if write.live & bit(f) != 0 {
             unmark(primary, bit(f));
         }
@@ -266,7 +292,8 @@ impl Bounds {
         node.flush();
         node.primary.unstable = node.primary.write.id > 0;
         let waits = self.acks(node, p);
-        node.primary.round = Round { on: true, waits, through: acked };
+        let covers_all = self.answers_early() && self.equal(node);
+        node.primary.round = Round { on: true, waits, through: acked, covers_all };
         Some(())
     }
 
@@ -685,15 +712,6 @@ fn bring(s: &mut State, p: u8, f: u8) {
         node.put(content, false);
     }
     unmark(s.node_mut(p), bit(f));
-}
-
-fn write_here(s: &mut State, p: u8) -> Option<()> {
-    let node = s.node_mut(p);
-    let write = node.primary.write;
-    ensure(write.id > 0 && !write.local_done)?;
-    node.put(write.id, write.durable);
-    node.primary.write.local_done = true;
-    Some(())
 }
 
 fn flush_there(s: &mut State, p: u8, f: u8) -> Option<()> {

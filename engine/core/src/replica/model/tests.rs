@@ -16,12 +16,16 @@ const TWO: Bounds = Bounds {
     kills: 1,
     removals: 1,
     lapses: 1,
+    writes_through: None,
     without: None,
     visible_only: false,
 };
 
 /// Three data nodes.
 const THREE: Bounds = Bounds { nodes: 3, writes: 1, powers: 1, kills: 0, removals: 2, lapses: 0, ..TWO };
+
+/// Two data nodes, in bounds that `cargo test` can afford.
+const SMALL: Bounds = Bounds { writes: 1, powers: 1, removals: 0, ..TWO };
 
 const INVARIANTS: &str = "no invariant is broken";
 const ENDS_WELL: &str = "where nothing more happens, the volume serves, in sync and equal everywhere";
@@ -89,6 +93,7 @@ fn break_without(rule: Without, visible_only: bool) -> Option<(Broken, Vec<Actio
     let bounds = match rule {
         Without::R12Receiver | Without::R12Join => THREE,
         Without::R12Copy => Bounds { powers: 0, removals: 1, lapses: 2, ..THREE },
+        Without::R32Member | Without::R32Reign => Bounds { writes_through: Some(bit(0)), ..SMALL },
         _ => TWO,
     };
     let model = DataPath(Bounds { without: Some(rule), visible_only, ..bounds });
@@ -100,7 +105,18 @@ fn break_without(rule: Without, visible_only: bool) -> Option<(Broken, Vec<Actio
 
 #[test]
 fn model_of_the_data_path_in_small() {
-    exhaust("in small", Bounds { writes: 1, powers: 1, removals: 0, ..TWO });
+    exhaust("in small", SMALL);
+}
+
+#[test]
+fn r32_model_of_the_data_path_with_flushes_that_take_no_round() {
+    for nodes in [0b01, 0b11] {
+        exhaust("early flushes", Bounds { writes_through: Some(nodes), ..SMALL });
+    }
+    for rule in [Without::R32Member, Without::R32Reign] {
+        let broken = break_without(rule, true).map(|(broken, ..)| broken);
+        assert_eq!(broken, Some(Broken::FlushedLost), "without {rule:?}");
+    }
 }
 
 #[test]
@@ -120,6 +136,10 @@ fn model_of_the_data_path_with_three_nodes() {
 fn model_of_the_data_path_in_wide_bounds() {
     exhaust("two nodes, wide", Bounds { writes: 3, powers: 2, kills: 2, removals: 2, lapses: 2, ..TWO });
     exhaust("three nodes, wide", Bounds { powers: 1, kills: 1, removals: 2, lapses: 1, ..THREE });
+    for nodes in 0..=0b11 {
+        exhaust("two nodes, early flushes", Bounds { writes_through: Some(nodes), ..TWO });
+    }
+    exhaust("three nodes, early flushes", Bounds { writes_through: Some(0b011), ..THREE });
 }
 
 #[test]
