@@ -119,19 +119,6 @@ impl Primary {
         }
         let through = self.committed_through();
         let equal = self.unequal.is_empty() || mutated(Mutation::ClearBeforeEqual);
-        // Compare with `last_seq`, not with `through`: a write may have been acknowledged while an older write is still
-        // in flight, and a flush must cover the acknowledged write.
-        if self.clearable == Some(self.last_seq()) {
-            // Nothing was written or copied to a member since the last round, so answer the flushes without a new
-            // round.
-            self.flush_wanted = false;
-            let mut stable_already = std::mem::take(&mut self.flush_queue);
-            stable_already.drain(..).for_each(|id| self.finish(local, id, Ok(ReplyData::None)));
-            if self.flush_queue.is_empty() {
-                self.flush_queue = stable_already;
-            }
-            return;
-        }
         // If no client waits for a flush, skip a round that would make no further write stable.
         self.flush_wanted &= self.flushed() != Some(through);
         if self.flush_queue.is_empty() && !self.flush_wanted {

@@ -127,13 +127,11 @@ impl Secondary {
         match msg {
             PeerMsg::Write { seq, blocks, durable, missing, config, payload, .. } => {
                 mark_for(local, blocks, missing, config);
-                let durable = durable || local.writes_through(blocks);
                 let work = IncomingWork::Write { seq, payload: Some(payload), durable };
                 self.incoming(local, session, reign, blocks, work);
             }
             PeerMsg::Zero { seq, blocks, durable, missing, config, .. } => {
                 mark_for(local, blocks, missing, config);
-                let durable = durable || local.writes_through(blocks);
                 let work = IncomingWork::Write { seq, payload: None, durable };
                 self.incoming(local, session, reign, blocks, work);
             }
@@ -188,9 +186,12 @@ impl Secondary {
         session: SessionId,
         reign: Reign,
         blocks: BlockRange,
-        work: IncomingWork,
+        mut work: IncomingWork,
     ) {
         debug_assert!(local.geometry.contains_blocks(blocks), "unchecked blocks of a peer reach the disk");
+        if let IncomingWork::Write { durable, .. } = &mut work {
+            *durable |= local.writes_through(blocks);
+        }
         let id = IncomingId(self.next);
         self.next += 1;
         let exclusive = work.writes();
