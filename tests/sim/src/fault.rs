@@ -124,6 +124,8 @@ kinds! {
     StoreReadError = "store_read_error",
     /// A sector of a store changes on the disk.
     StoreRot = "store_rot",
+    /// Resyncs get and lose their turns at random for a while.
+    ResyncQueue = "resync_queue",
 }
 
 /// A set of kinds.
@@ -193,7 +195,8 @@ fn strikes(kind: FaultKind) -> (u64, u64) {
     }
 }
 
-/// Draws what strikes when within `from .. to`, in order of time. Resizes come last: older seeds keep their faults.
+/// Draws what strikes when within `from .. to`, in order of time. The kinds that were added later come last, so that
+/// older seeds keep the numbers of their faults.
 pub(crate) fn schedule(
     rng: &mut Rng,
     allowed: FaultSet,
@@ -222,6 +225,6 @@ pub(crate) fn schedule(
             out.push(Strike { at, kind: *kind, seed: own.next() });
         }
     }
-    out.sort_by_key(|s| (s.kind == FaultKind::Resize, s.at, s.seed));
+    out.sort_by_key(|s| (s.kind == FaultKind::ResyncQueue, s.kind == FaultKind::Resize, s.at, s.seed));
     out
 }

@@ -94,6 +94,7 @@ impl World {
             K::Force => self.ask_promote(id, Force::Yes),
             K::Recreate => self.may_lose_copy(id) && self.ask_recreate(id),
             K::Replace => self.ask_replace(id, rng),
+            K::ResyncQueue => self.strike_turns(rng),
             K::Resize => self.ask_resize(rng),
             K::Election | K::SlowControl | K::StaleView | K::LostCommand | K::DoubledCommand => {
                 self.disturb_control(kind, rng);

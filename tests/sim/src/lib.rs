@@ -42,6 +42,7 @@ mod snapshots;
 mod stages;
 mod storage;
 mod trace;
+mod turns;
 mod world;
 
 pub use fault::{FaultKind, FaultSet};

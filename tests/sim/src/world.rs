@@ -66,6 +66,8 @@ pub(crate) enum Event {
     Snapshots,
     /// That operator ends the hold for a point in several volumes.
     Cut(NodeId, PointId),
+    /// The nodes draw new turns for resyncs, until that time and from this seed.
+    Turns(Time, u64),
 }
 
 /// A run of a node's process, and of the replica in it, which may be made anew while the process goes on.
@@ -91,6 +93,8 @@ pub(crate) enum NodeEvent {
     ClientGone(ConnId),
     /// A replica is to be made anew, by then.
     Recreate(Time),
+    /// These resyncs may run.
+    Turns(Vec<(NodeId, u8)>),
     /// The process ends by itself.
     Exit,
 }
@@ -414,6 +418,7 @@ impl World {
             Event::Restore => self.restore(),
             Event::Snapshots => self.use_snapshots(),
             Event::Cut(id, point) => self.cut(id, point),
+            Event::Turns(until, seed) => self.draw_turns(until, seed),
             Event::Check => self.check(),
             Event::Services => self.tick_services(),
         }
@@ -435,6 +440,7 @@ impl World {
                 }
             }
             NodeEvent::Recreate(by) => self.recreate(id, by),
+            NodeEvent::Turns(turns) => self.give_turns(id, turns),
             NodeEvent::Exit => self.crash(id, false),
         }
     }

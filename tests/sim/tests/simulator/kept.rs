@@ -62,6 +62,19 @@ fn in_lulls_replicas_rest() {
 }
 
 #[test]
+fn resyncs_wait_for_turns_and_lose_them() {
+    let always = FaultSet::of(&[FaultKind::ResyncQueue, FaultKind::Crash, FaultKind::DiskLoss]);
+    let options = Options { ops: 200, faults: FaultSet::NONE, always, ..Options::default() };
+    let outcomes: Vec<_> = (1..=10).map(|seed| run(seed, &options)).collect();
+    for outcome in &outcomes {
+        assert!(outcome.is_clean(), "{:?}", outcome.violation);
+    }
+    for seen in ["resync queued", "resync lost its turn"] {
+        assert!(outcomes.iter().any(|outcome| outcome.stats.coverage.contains_key(seen)), "{seen}");
+    }
+}
+
+#[test]
 fn r29_disks_are_set_back() {
     let options = Options { ops: 200, restores: true, faults: FaultSet::NONE, ..Options::default() };
     let outcome = run(1, &options);
