@@ -378,7 +378,7 @@ volume vol0  1 GiB  serving  primary n2  epoch 5  primary term 4  degraded
         let reason = "it held up clients".to_string();
         let replica = &mut volume.replicas[0];
         replica.resync = None;
-        replica.resync_waits = Some(ResyncWaitView { reason, seconds_left: Some(8) });
+        replica.resync_waits = Some(ResyncWaitView { reason, seconds_left: Some(8), ahead: None });
         assert!(super::volume(&volume).contains("3 MiB  waits 8 s: it held up clients\n"));
     }
 

@@ -277,6 +277,9 @@ pub struct ResyncWaitView {
     pub reason: String,
     /// Seconds until the resync begins; `null` if the resync waits for something other than a timer.
     pub seconds_left: Option<u64>,
+    /// Only while the resync waits for its turn: how many resyncs from the primary's node go first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ahead: Option<u64>,
 }
 
 /// A replica's progress in preparing the new space of a growing volume.

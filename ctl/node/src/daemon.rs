@@ -272,6 +272,7 @@ fn start_tasks(
     tasks.spawn(Arc::clone(volumes).await_room());
     tasks.spawn(Arc::clone(volumes).follow_sites());
     tasks.spawn(Arc::clone(volumes).follow_capacity());
+    tasks.spawn(Arc::clone(&volumes.resyncs).run(Arc::clone(cluster)));
     tasks.spawn(reservation::sweep(Arc::clone(operations)));
     tasks.spawn(scheduler::follow(Arc::clone(operations)));
     tasks.spawn(restore::follow(Arc::clone(operations)));

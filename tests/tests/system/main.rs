@@ -34,6 +34,7 @@ mod readme;
 mod reload;
 mod resize;
 mod restored;
+mod resync_queue;
 mod runner;
 mod scale;
 mod schedules;

@@ -16,6 +16,7 @@ mod peer_gate;
 mod places;
 mod recreate;
 mod relocate;
+mod resyncs;
 mod retire;
 mod room;
 mod sites;
@@ -94,6 +95,8 @@ pub(crate) struct Volumes {
     opening: Semaphore,
     /// Signals that a replica has begun to run.
     opened: Notify,
+    /// The queue and the budget of the resyncs.
+    pub resyncs: Arc<resyncs::Resyncs>,
 }
 
 /// One volume with a replica here.
@@ -213,6 +216,7 @@ impl Volumes {
             dialer: Arc::default(),
             opening: Semaphore::new(OPENING_MAX),
             opened: Notify::new(),
+            resyncs: Arc::default(),
         })
     }
 
@@ -258,9 +262,10 @@ impl Volumes {
                     format!("its thread ended: {why}; restart the node")
                 });
                 let points = r.handle.inventory().map(|all| PointsSummary::of(&all, wall_seconds()));
+                let status = self.resyncs.explain(volume, (*status).clone());
                 OwnReplica {
                     points,
-                    ..OwnReplica::running(volume, (*status).clone(), failure, r.handle.meters())
+                    ..OwnReplica::running(volume, status, failure, r.handle.meters())
                 }
             }
         };
@@ -402,6 +407,7 @@ impl Volumes {
         let starting =
             task::spawn_blocking(move || files::start(opened, store, me, os_boot, failed, idle_max, hooks));
         let handle = starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
+        let ticket = self.resyncs.enrol(id, &handle);
         let redial = Redial::start(
             Arc::clone(&self.cluster),
             Arc::clone(&self.trust),
@@ -409,7 +415,7 @@ impl Volumes {
             id,
             handle.clone(),
         );
-        let pump = task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), from_volume));
+        let pump = task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), ticket, from_volume));
         let (pump, _place) = (pump.abort_handle(), self.places.pin(id));
         Ok(RunningReplica { handle, nature, count, _place, _files: files, sessions: redial, pump })
     }
@@ -435,6 +441,7 @@ impl Volumes {
         name: String,
         handle: VolumeHandle,
         redial: Redial,
+        ticket: resyncs::Ticket,
         mut from: mpsc::UnboundedReceiver<FromVolume>,
     ) {
         let status = handle.status();
@@ -459,6 +466,7 @@ impl Volumes {
                     self.trust.refusals.note(reason, format_args!("an open connection: {text}"))
                 }
                 FromVolume::Status(status) => {
+                    ticket.note(&status);
                     self.cluster.control.set_volume_report(id, status.health.clone(), status.report);
                 }
             }

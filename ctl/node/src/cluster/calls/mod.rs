@@ -419,6 +419,13 @@ calls! {
         refusal: Plain,
     }
 
+    /// The node `source` resyncs to you: say how many shares of a resync window these resyncs may use together.
+    ResyncRoom { source: NodeId } -> u32 {
+        call: [NodeCall::ResyncRoom { source }],
+        answer: |shares| [NodeAnswer::Shares(shares)],
+        refusal: Plain,
+    }
+
     /// Report the fingerprints of your node key and of your certificate authorities. Generate the node key if you have
     /// none.
     ShowKeys {} -> Keys {

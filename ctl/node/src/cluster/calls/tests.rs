@@ -78,6 +78,11 @@ fn check<C: Call>(call: C, sent: &str, answered: &str) -> C::Answer {
 }
 
 #[test]
+fn the_call_about_resyncs_keeps_its_lines() {
+    assert_eq!(check(ResyncRoom { source: NODE }, r#"{"ResyncRoom":{"source":2}}"#, r#"{"Shares":32}"#), 32);
+}
+
+#[test]
 fn calls_about_pools_keep_their_lines() {
     let room = r#"{"size_bytes":9,"free_bytes":8,"promised_bytes":7,"metadata_percent":null}"#;
     let backing = Backing::Lvm { group: "vg0".into(), thin: Some("thin".into()) };

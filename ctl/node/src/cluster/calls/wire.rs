@@ -54,6 +54,7 @@ pub(crate) enum NodeCall {
     AcceptPool(Backing),
     Measure(LogIndex),
     ZeroFirst(Box<NewVolume>),
+    ResyncRoom { source: NodeId },
     Keys,
     Enrol { from: NodeId, index: LogIndex },
 }
@@ -91,6 +92,7 @@ pub(crate) enum NodeAnswer {
     Room(Room),
     Storage(Vec<StorageView>),
     Zeroed(Option<u64>),
+    Shares(u32),
     Keys(Keys),
     Refused(RefusalBody),
 }

@@ -134,6 +134,10 @@ fn peers(sheet: &mut Sheet, volume: VolumeLabel<'_>, status: &ReplicaStatus, sta
         let left = peer.resync.map_or(0, |resync| resync.total_bytes.saturating_sub(resync.done_bytes));
         let help = "Bytes that a resync has still to compare or copy; 0 without one.";
         sheet.gauge("resync_remaining_bytes", labels, left as f64, help);
+        if let Some(ahead) = peer.resync_waits.as_ref().and_then(|waits| waits.ahead) {
+            let help = "While a resync waits for its turn: how many resyncs from this node go first.";
+            sheet.gauge("resync_queued_behind", labels, ahead as f64, help);
+        }
     }
 }
 

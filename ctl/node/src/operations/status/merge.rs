@@ -228,7 +228,7 @@ impl Gathered<'_> {
             }),
             resync_waits: seen
                 .and_then(|s| s.resync_waits.clone())
-                .map(|w| ResyncWaitView { reason: w.reason, seconds_left: w.seconds_left }),
+                .map(|w| ResyncWaitView { reason: w.reason, seconds_left: w.seconds_left, ahead: w.ahead }),
             growth: own_status
                 .filter(|s| s.growth.total > 0)
                 .map(|s| GrowthView { done_bytes: s.growth.done, total_bytes: s.growth.total }),

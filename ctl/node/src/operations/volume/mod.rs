@@ -15,6 +15,7 @@ pub(crate) mod replicas;
 pub(crate) mod reservation;
 pub(crate) mod resize;
 pub(crate) mod restore;
+mod resync;
 pub(crate) mod retry;
 pub(crate) mod settings;
 pub(crate) mod sites;
