@@ -233,7 +233,7 @@ prop_compose! {
         (waits, growth) in any::<(Option<(String, Option<u64>)>, Option<(u64, u64)>)>(),
     ) -> ReplicaView {
         let growth = growth.map(|(done_bytes, total_bytes)| GrowthView { done_bytes, total_bytes });
-        let resync_waits = waits.map(|(reason, seconds_left)| ResyncWaitView { reason, seconds_left, ahead: seconds_left });
+        let resync_waits = waits.map(|(reason, n)| ResyncWaitView { reason, seconds_left: n, ahead: n });
         ReplicaView {
             node, role, state, dirty_bytes, resync, resync_waits, growth, epoch, writes_acked,
             intent_regions, intent_hits, intent_misses, traffic: None, place: None, failure,

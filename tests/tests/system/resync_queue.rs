@@ -1,5 +1,5 @@
-//! The queue of resyncs, when a node returns without its replicas. The link to that node is slow, so that the resyncs of
-//! the large volumes last longer than the test.
+//! The queue of resyncs, when a node returns without its replicas. The link to that node is slow, so that the resyncs
+//! of the large volumes last longer than the test.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::OnceLock;

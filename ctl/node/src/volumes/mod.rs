@@ -263,10 +263,7 @@ impl Volumes {
                 });
                 let points = r.handle.inventory().map(|all| PointsSummary::of(&all, wall_seconds()));
                 let status = self.resyncs.explain(volume, (*status).clone());
-                OwnReplica {
-                    points,
-                    ..OwnReplica::running(volume, status, failure, r.handle.meters())
-                }
+                OwnReplica { points, ..OwnReplica::running(volume, status, failure, r.handle.meters()) }
             }
         };
         self.lock().iter().filter(|(volume, _)| is_wanted(volume)).map(report).collect()
@@ -415,7 +412,8 @@ impl Volumes {
             id,
             handle.clone(),
         );
-        let pump = task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), ticket, from_volume));
+        let pump =
+            task::spawn(Arc::clone(self).pump(id, name, handle.clone(), redial.clone(), ticket, from_volume));
         let (pump, _place) = (pump.abort_handle(), self.places.pin(id));
         Ok(RunningReplica { handle, nature, count, _place, _files: files, sessions: redial, pump })
     }

@@ -1,8 +1,8 @@
 //! Gives the resyncs from this node their turns; see docs/internals/decisions/resync-queue.md.
 //!
-//! Each primary publishes what its resyncs need with its status. The [`queue`] ranks these claims and divides the node's
-//! [`budget`] among them. Each target is asked how much it can take, because other nodes may resync to it too. While no
-//! resync runs, nothing here wakes up.
+//! Each primary publishes what its resyncs need with its status. The [`queue`] ranks these claims and divides the
+//! node's [`budget`] among them. Each target is asked how much it can take, because other nodes may resync to it too.
+//! While no resync runs, nothing here wakes up.
 
 mod budget;
 mod queue;
@@ -133,19 +133,24 @@ impl Resyncs {
         books.forget(volume);
         books.tickets += 1;
         let ticket = books.tickets;
-        books.replicas.insert(volume, Enrolled { ticket, handle: handle.clone(), answers: Answers::default() });
+        books
+            .replicas
+            .insert(volume, Enrolled { ticket, handle: handle.clone(), answers: Answers::default() });
         Ticket { resyncs: Arc::clone(self), volume, number: ticket }
     }
 
     /// Adds to a replica's status what its queued resyncs wait for.
     pub(super) fn explain(&self, volume: VolumeId, mut status: ReplicaStatus) -> ReplicaStatus {
         for peer in &mut status.peers {
-            let Some(waits) = peer.resync_waits.as_mut().filter(|waits| waits.ahead.is_some()) else { continue };
+            let Some(waits) = peer.resync_waits.as_mut().filter(|waits| waits.ahead.is_some()) else {
+                continue;
+            };
             let ahead = lock(&self.books).queue.ahead((volume, peer.node));
             waits.ahead = Some(ahead);
             if ahead > 0 {
                 let plural = if ahead == 1 { "" } else { "s" };
-                waits.reason = format!("it is queued behind {ahead} other resync{plural} from the primary's node");
+                waits.reason =
+                    format!("it is queued behind {ahead} other resync{plural} from the primary's node");
             }
         }
         status

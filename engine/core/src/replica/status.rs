@@ -2,7 +2,8 @@
 
 use super::Replica;
 use crate::types::{
-    ConfigView, Epoch, Health, NodeId, PeerStatus, Reign, ReplicaReport, ReplicaState, ReplicaStatus, ResyncWait, Role,
+    ConfigView, Epoch, Health, NodeId, PeerStatus, Reign, ReplicaReport, ReplicaState, ReplicaStatus,
+    ResyncWait, Role,
 };
 
 impl Replica {

@@ -226,9 +226,11 @@ impl Gathered<'_> {
                 // Blocks that clients have overwritten meanwhile have reached the replica, and need no copy.
                 eta_s: p.total_bytes.saturating_sub(p.done_bytes).min(lacking).checked_div(p.bytes_per_s),
             }),
-            resync_waits: seen
-                .and_then(|s| s.resync_waits.clone())
-                .map(|w| ResyncWaitView { reason: w.reason, seconds_left: w.seconds_left, ahead: w.ahead }),
+            resync_waits: seen.and_then(|s| s.resync_waits.clone()).map(|w| ResyncWaitView {
+                reason: w.reason,
+                seconds_left: w.seconds_left,
+                ahead: w.ahead,
+            }),
             growth: own_status
                 .filter(|s| s.growth.total > 0)
                 .map(|s| GrowthView { done_bytes: s.growth.done, total_bytes: s.growth.total }),

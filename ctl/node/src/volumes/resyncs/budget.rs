@@ -1,7 +1,7 @@
 //! The one budget for all resyncs from and to a node. It does no I/O and reads no clock.
 //!
-//! The budget follows the latency of all the node's clients, as a volume's own budget follows that of its clients. It is
-//! split evenly among the sources: the nodes that resync to this node, and this node itself.
+//! The budget follows the latency of all the node's clients, as a volume's own budget follows that of its clients. It
+//! is split evenly among the sources: the nodes that resync to this node, and this node itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +50,8 @@ impl Budget {
     /// Adjusts the budget to the answers of one interval: it is halved if more than one in a hundred was late.
     pub(super) fn adjust(&mut self, answers: Answers) {
         let is_late = answers.late > (answers.all / 100).max(1);
-        self.shares = if is_late { self.shares / 2 } else { self.shares + GAIN }.clamp(SHARES_MIN, SHARES_MAX);
+        self.shares =
+            if is_late { self.shares / 2 } else { self.shares + GAIN }.clamp(SHARES_MIN, SHARES_MAX);
     }
 
     /// Notes that `source` resyncs to this node.
@@ -103,7 +104,8 @@ mod tests {
     fn a_request_is_late_only_if_its_whole_bucket_is() {
         let histogram = Histogram::default();
         [10, 11, 30, 60_000].into_iter().for_each(|ms| histogram.record(Duration::from_millis(ms)));
-        let late = [1, 10, 20, 10_000].map(|ms| Answers::of(&histogram.read(), Duration::from_millis(ms)).late);
+        let late =
+            [1, 10, 20, 10_000].map(|ms| Answers::of(&histogram.read(), Duration::from_millis(ms)).late);
         assert_eq!(late, [4, 3, 2, 0]);
     }
 }

@@ -97,7 +97,8 @@ impl Queue {
     /// Gives out `budget` shares. The resyncs to a node in `rooms` get no more than its number together.
     pub(super) fn plan(&mut self, now: Nanos, budget: u32, rooms: &BTreeMap<NodeId, u32>) -> Turns {
         self.find_stuck(now);
-        let mut ranked: Vec<(ResyncId, &mut Entry)> = self.entries.iter_mut().map(|(id, e)| (*id, e)).collect();
+        let mut ranked: Vec<(ResyncId, &mut Entry)> =
+            self.entries.iter_mut().map(|(id, e)| (*id, e)).collect();
         ranked.sort_by_key(|((_, target), e)| {
             (e.is_stuck, self.doubted.contains_key(target), e.claim.copies, e.claim.bytes_left, e.since)
         });
@@ -133,7 +134,12 @@ impl Queue {
 }
 
 /// The shares of each of the `ranked` resyncs.
-fn allot(now: Nanos, ranked: &[(ResyncId, &mut Entry)], budget: u32, mut rooms: BTreeMap<NodeId, u32>) -> Vec<u8> {
+fn allot(
+    now: Nanos,
+    ranked: &[(ResyncId, &mut Entry)],
+    budget: u32,
+    mut rooms: BTreeMap<NodeId, u32>,
+) -> Vec<u8> {
     let (mut shares, mut left) = (vec![0u8; ranked.len()], budget);
     // Raises the shares of a resync towards `wanted`, and returns whether it has got any more.
     let mut raise = |at: usize, wanted: u8| {

@@ -74,7 +74,7 @@ pub(super) struct Local {
     writes_through: bool,
     pub(super) flusher: Flusher,
     pub(super) peers: BTreeMap<NodeId, Peer>,
-    /// The resyncs that have a turn, by target, with their shares of the window. `None`: every resync has a whole window.
+    /// The resyncs that have a turn, by target, with their shares of the window. `None`: all have a whole window.
     pub(super) turns: Option<Vec<(NodeId, u8)>>,
     pub(super) stop: Stop,
     pub(super) pending_force: Option<PendingForce>,

@@ -21,8 +21,8 @@ pub(super) struct Bounds {
     pub(super) removals: u8,
     /// How often the lease of a live primary may expire.
     pub(super) lapses: u8,
-    /// The primary answers a flush at once if it may [R32], and these nodes make every write stable. `None`: every flush
-    /// takes a round, which needs fewer states.
+    /// The primary answers a flush at once if it may [R32], and these nodes make every write stable. `None`: every
+    /// flush takes a round, which needs fewer states.
     pub(super) writes_through: Option<u8>,
     pub(super) without: Option<Without>,
     /// Do not check invariant 6, to see whether a disabled rule also leads to an error that a client can observe.

@@ -35,12 +35,17 @@ fn plan(queue: &mut Queue, second: u64, budget: u32) -> Vec<(u128, u8)> {
 /// Reports progress of a volume's resync.
 fn step(queue: &mut Queue, second: u64, volume: u128, target: NodeId) {
     let old = queue.entries[&(VolumeId(volume), target)].claim;
-    assert!(!queue.claim(at(second), VolumeId(volume), &[(target, ResyncClaim { steps: old.steps + 1, ..old })]));
+    assert!(!queue.claim(
+        at(second),
+        VolumeId(volume),
+        &[(target, ResyncClaim { steps: old.steps + 1, ..old })]
+    ));
 }
 
 #[test]
 fn a_few_resyncs_all_get_a_whole_window() {
-    let mut queue = queue_of(&[claim(1, TIB), claim(2, MIB), claim(1, 4096), claim(2, TIB)].map(|c| (TARGET, c)));
+    let mut queue =
+        queue_of(&[claim(1, TIB), claim(2, MIB), claim(1, 4096), claim(2, TIB)].map(|c| (TARGET, c)));
     assert_eq!(plan(&mut queue, 0, 64), [(0, 16), (1, 16), (2, 16), (3, 16)]);
 }
 
