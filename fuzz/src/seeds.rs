@@ -461,6 +461,7 @@ fn control_values() -> Vec<Seed> {
         ("named-health", body(5, &whole(&accept))),
         ("named-backup", body(5, &whole(&backup))),
         ("named-label", body(5, &whole(&ClusterOp::Label(LabelOp { volume, change })))),
+        ("named-batch", body(5, &whole(&ClusterOp::Batch(vec![control::command(40, drop.clone())])))),
         ("named-snapshot", body(6, &raised)),
         ("named-schedule", body(5, &whole(&schedule))),
         ("named-mirror", body(5, &whole(&crate::mirror::creation(volume)))),

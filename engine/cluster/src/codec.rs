@@ -27,6 +27,8 @@ pub const NAMED: u8 = 3;
 pub const HEADER_LEN: usize = 9;
 /// Longest body, in bytes.
 pub const BODY_LEN_MAX: usize = 4 << 20;
+/// Longest named body that holds a cluster state, in bytes. Such a body never travels as one message.
+pub const STATE_LEN_MAX: usize = 512 << 20;
 
 /// Why a value cannot be encoded or decoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -87,8 +89,20 @@ pub fn checksum(prefix: &[u8], body: &[u8]) -> u32 {
 /// # Errors
 /// [`CodecError::TooLong`] or [`CodecError::Body`] if the value does not fit the envelope.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    encode_as(COMPACT, value).or_else(|e| match e {
-        CodecError::Body(_) => encode_as(NAMED, value),
+    encode_within(BODY_LEN_MAX, value)
+}
+
+/// As [`encode`], for a value that holds a cluster state.
+///
+/// # Errors
+/// As [`encode`].
+pub fn encode_state<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
+    encode_within(STATE_LEN_MAX, value)
+}
+
+fn encode_within<T: Serialize>(max: usize, value: &T) -> Result<Vec<u8>, CodecError> {
+    seal(COMPACT, max, value).or_else(|e| match e {
+        CodecError::Body(_) => seal(NAMED, max, value),
         e => Err(e),
     })
 }
@@ -112,6 +126,10 @@ pub(super) fn named_len<T: Serialize>(value: &T) -> Result<usize, CodecError> {
 /// # Errors
 /// As [`encode`].
 pub fn encode_as<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, CodecError> {
+    seal(version, BODY_LEN_MAX, value)
+}
+
+fn seal<T: Serialize>(version: u8, max: usize, value: &T) -> Result<Vec<u8>, CodecError> {
     let mut out = vec![0; HEADER_LEN];
     if version == COMPACT {
         // Measure without the size limit: `encode` would mistake that error for a value that needs a named body.
@@ -126,7 +144,7 @@ pub fn encode_as<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, CodecE
         serde_json::to_writer(&mut out, value).map_err(|e| CodecError::Body(e.to_string()))?;
     }
     let (header, body) = out.split_at_mut(HEADER_LEN);
-    if body.len() > BODY_LEN_MAX {
+    if body.len() > max {
         return Err(CodecError::TooLong(body.len()));
     }
     let len = u32::try_from(body.len()).map_err(|_| CodecError::TooLong(body.len()))?;
@@ -142,13 +160,17 @@ pub fn encode_as<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, CodecE
 /// # Errors
 /// [`CodecError::Version`] or [`CodecError::TooLong`].
 pub fn decode_header(header: &[u8; HEADER_LEN]) -> Result<Header, CodecError> {
+    header_within(BODY_LEN_MAX, header)
+}
+
+fn header_within(max: usize, header: &[u8; HEADER_LEN]) -> Result<Header, CodecError> {
     let version = header[0];
     if ![COMPACT, NAMED].contains(&version) {
         return Err(CodecError::Version(version));
     }
     let len = u32::from_le_bytes([header[1], header[2], header[3], header[4]]);
     let len = usize::try_from(len).unwrap_or(usize::MAX);
-    if len > BODY_LEN_MAX {
+    if len > max {
         return Err(CodecError::TooLong(len));
     }
     Ok(Header { len, version, crc: u32::from_le_bytes([header[5], header[6], header[7], header[8]]) })
@@ -180,10 +202,22 @@ pub fn decode_body<T: DeserializeOwned>(header: Header, body: &[u8]) -> Result<T
 /// # Errors
 /// The header is invalid, or the body has the wrong length or checksum, or is not a value of type `T`.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    decode_within(BODY_LEN_MAX, bytes)
+}
+
+/// As [`decode`], for a value that holds a cluster state.
+///
+/// # Errors
+/// As [`decode`].
+pub fn decode_state<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    decode_within(STATE_LEN_MAX, bytes)
+}
+
+fn decode_within<T: DeserializeOwned>(max: usize, bytes: &[u8]) -> Result<T, CodecError> {
     let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else {
         return Err(CodecError::Short { have: bytes.len(), want: HEADER_LEN });
     };
-    decode_body(decode_header(header)?, body)
+    decode_body(header_within(max, header)?, body)
 }
 
 /// Serde for byte strings. A named body stores them as text, one character per byte, because a list of numbers is four

@@ -27,7 +27,7 @@ use crate::state::services::op::ServiceOp;
 use crate::state::{Attachment, Duty, NodeAddrs, NodeKind, NodeRecord, StoreId};
 
 /// Maximum size of a command in bytes, encoded as JSON, so that a full batch of log entries fits into one message.
-const COMMAND_BYTES_MAX: usize = 64 << 10;
+pub const COMMAND_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of log entries in one message.
 pub const ENTRIES_PER_MESSAGE_MAX: u64 = 32;
 /// The advice in error messages about a node whose store is lost or refused.
@@ -77,11 +77,17 @@ impl Command {
         Self { time_ms: (level >= Level::HEALTH).then_some(time_ms), ..self }
     }
 
+    /// The size of the command in bytes, encoded as JSON.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        codec::named_len(self).unwrap_or(usize::MAX)
+    }
+
     /// Why this command must not enter the log of a cluster at `level`: it is too large, or needs a higher level.
     /// `None` if the command is acceptable. A node that cannot decode one entry would not receive the later entries
     /// either.
     pub fn unfit(&self, level: Level) -> Option<String> {
-        if !codec::named_len(self).is_ok_and(|len| len <= COMMAND_BYTES_MAX) {
+        if self.size() > COMMAND_BYTES_MAX {
             return Some(format!("the request is larger than {COMMAND_BYTES_MAX} bytes"));
         }
         let raises = matches!(self.op, ClusterOp::RaiseLevel(_));
@@ -383,6 +389,9 @@ pub enum ClusterOp {
     Mirror(#[serde(with = "codec::later::variant")] MirrorOp),
     /// A change of a volume's labels.
     Label(#[serde(with = "codec::later::variant")] LabelOp),
+    /// Commands that the leader writes to the log as one entry, so that they share its flushes. Each has its own
+    /// request id and its own result, and they take effect in order. Whoever applies the log unpacks the entry.
+    Batch(#[serde(with = "codec::later::variant")] Vec<Command>),
 }
 
 impl ClusterOp {
@@ -417,7 +426,7 @@ impl ClusterOp {
             Self::Health(op) => op.level(),
             Self::Backup(_) => Level::SNAPSHOTS,
             Self::Mirror(_) => Level::MIRRORS,
-            Self::Label(_) => Level::MANY_VOLUMES,
+            Self::Label(_) | Self::Batch(_) => Level::MANY_VOLUMES,
             Self::History(_) => Level::HEALTH,
             Self::Pool(_) => Level::HEALTH,
             Self::SetStore { .. } | Self::Propose(Proposal { kind: ProposalKind::DropStore(_), .. }) => {
@@ -444,6 +453,30 @@ impl ClusterOp {
             | Self::SetLease { .. }
             | Self::RaiseLevel(_) => Level::FIRST,
         }
+    }
+
+    /// True if the command may be part of a [batch](Self::Batch): many of its kind can be due at once, and it does not
+    /// use its log index as an id, as the start of a service's run does.
+    #[must_use]
+    pub fn may_share_entry(&self) -> bool {
+        matches!(
+            self,
+            Self::Propose(_)
+                | Self::Promote { .. }
+                | Self::PromoteRestarted { .. }
+                | Self::CreateVolume { .. }
+                | Self::DeleteVolume { .. }
+                | Self::AddReplica { .. }
+                | Self::RemoveReplica { .. }
+                | Self::ChangeSettings { .. }
+                | Self::Attach { .. }
+                | Self::Detach { .. }
+                | Self::Wrote { .. }
+                | Self::Pool(_)
+                | Self::Backup(_)
+                | Self::Label(_)
+                | Self::Service(ServiceOp::Report { .. } | ServiceOp::Lapse { .. })
+        )
     }
 
     /// The volume whose primary this command may change, and the epoch that the command expects; `None` for other
@@ -501,6 +534,7 @@ impl ClusterOp {
             | Self::Backup(_)
             | Self::Mirror(_)
             | Self::Label(_)
+            | Self::Batch(_)
             | Self::Health(_)
             | Self::History(_)
             | Self::Security(_)

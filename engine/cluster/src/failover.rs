@@ -82,6 +82,12 @@ impl Failover {
         out
     }
 
+    /// True while the controller waits for restarted members, so that time alone may change its decisions.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// For the model, whose clock stands still: moves all stored times back by `by`.
     #[cfg(test)]
     pub(super) fn age(&mut self, by: Duration) {

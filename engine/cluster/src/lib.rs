@@ -35,6 +35,7 @@ pub mod notify;
 mod refused;
 mod retention;
 pub mod service;
+mod shared;
 pub mod shared_map;
 pub mod state;
 mod store_id;
@@ -46,6 +47,7 @@ pub use lease::{LeaseGrant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
 pub use refused::Refused;
 pub use retention::Retention;
+pub use shared::Shared;
 pub use shared_map::SharedMap;
 pub use state::schedules::{SCHEDULED_MAX, Schedule, ScheduleOp};
 pub use state::{

@@ -14,6 +14,7 @@ pub(crate) mod findings;
 pub(crate) mod history;
 pub mod labels;
 pub mod mirrors;
+mod names;
 pub(crate) mod notices;
 pub mod pools;
 pub(crate) mod requests;
@@ -34,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::level::Level;
 use crate::refused::Refused;
+use crate::shared::Shared;
 use crate::shared_map::SharedMap;
 pub use crate::store_id::StoreId;
 use backups::BackupRecord;
@@ -42,6 +44,7 @@ use findings::Findings;
 use history::History;
 use labels::Labels;
 use mirrors::Mirror;
+use names::Names;
 use notices::Outbox;
 use pools::Pools;
 use requests::{Applied, RequestId};
@@ -80,9 +83,10 @@ pub const RESYNC_WINDOW_MAX: u32 = 64 << 20;
 /// Upper limit for a volume's timeouts and resync latency budget, and for a service's timeouts.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How many request results are remembered per node, so that a retried request has no second effect. With more than
-/// [`FIRST_NODES_MAX`] nodes, the limit per node is lower, so that the total does not grow: the whole cluster state is
-/// written with each command, and has to fit into half a message.
-pub(crate) const REQUESTS_REMEMBERED_MAX: usize = 64;
+/// [`FIRST_NODES_MAX`] nodes, the limit per node is lower, so that the total does not grow.
+pub(crate) const REQUESTS_REMEMBERED_MAX: usize = 1024;
+/// The same below [`Level::MANY_VOLUMES`], where the state has to fit into one message.
+pub(crate) const FIRST_REQUESTS_REMEMBERED_MAX: usize = 64;
 /// How many results are remembered per replica. A replica has at most two proposals under way: one change, and a second
 /// proposal that cancels the first [R18].
 pub const PROPOSALS_REMEMBERED_MAX: usize = 4;
@@ -457,8 +461,8 @@ pub struct ClusterState {
     #[serde(default, with = "codec::later")]
     pub services: Services,
     /// Snapshot schedules.
-    #[serde(default, with = "codec::later", skip_serializing_if = "Vec::is_empty")]
-    pub schedules: Vec<Schedule>,
+    #[serde(default, with = "codec::later", skip_serializing_if = "<[_]>::is_empty")]
+    pub schedules: Shared<Vec<Schedule>>,
     /// Mirrors, by name.
     #[serde(default, with = "codec::later", skip_serializing_if = "BTreeMap::is_empty")]
     pub mirrors: BTreeMap<String, Mirror>,
@@ -482,6 +486,12 @@ pub struct ClusterState {
     /// Results of recent requests for each requesting node, oldest first: at most [`REQUESTS_REMEMBERED_MAX`] for the
     /// node itself, and [`PROPOSALS_REMEMBERED_MAX`] for each of its replicas.
     pub recent: BTreeMap<NodeId, VecDeque<(RequestId, Applied)>>,
+    /// From [`Level::MANY_VOLUMES`] on, the results of each volume's proposals and failovers are here instead.
+    #[serde(default, with = "codec::later", skip_serializing_if = "SharedMap::is_empty")]
+    pub proposed: SharedMap<VolumeId, Vec<(RequestId, Applied)>>,
+    /// The index of the volumes' names.
+    #[serde(skip)]
+    pub names: Names,
 }
 
 /// Length of the leases of a new cluster.
@@ -503,7 +513,7 @@ impl Default for ClusterState {
             pools: Pools::default(),
             backups: SharedMap::new(),
             services: Services::default(),
-            schedules: Vec::new(),
+            schedules: Shared::default(),
             mirrors: BTreeMap::new(),
             outbox: None,
             security: None,
@@ -512,6 +522,8 @@ impl Default for ClusterState {
             burst: Burst::default(),
             applied: LogIndex(0),
             recent: BTreeMap::new(),
+            proposed: SharedMap::new(),
+            names: Names::default(),
         }
     }
 }
@@ -584,25 +596,16 @@ impl ClusterState {
         self.nodes.keys().all(|other| *other == node || self.only_votes(*other))
     }
 
-    /// The volume with this name.
-    #[must_use]
-    pub fn volume_by_name(&self, name: &str) -> Option<&VolumeRecord> {
-        self.volumes.values().find(|v| v.name == name)
-    }
-
     /// The [file stem](VolumeRecord::file_stem()) for a new volume with this name, if a renamed volume's files still
     /// have that name. `None` if the name itself can be used.
     #[must_use]
     pub fn new_home(&self, name: &str) -> Option<String> {
-        if self.volumes.values().all(|v| v.file_stem() != name) {
-            return None;
-        }
+        self.volume_by_stem(name)?;
         let numbered = |number: usize| {
             let suffix = format!("-{number}");
             name.chars().take(NAME_LEN_MAX - suffix.len().max(3)).chain(suffix.chars()).collect::<String>()
         };
-        let taken: BTreeSet<&str> = self.volumes.values().map(VolumeRecord::file_stem).collect();
-        (2..=VOLUMES_MAX + 1).map(numbered).find(|home| !taken.contains(home.as_str()))
+        (2..=VOLUMES_MAX + 1).map(numbered).find(|home| self.volume_by_stem(home).is_none())
     }
 
     /// The node with this name.
@@ -639,13 +642,25 @@ impl ClusterState {
     /// Maximum number of volumes at the cluster's feature level.
     #[must_use]
     pub fn volumes_max(&self) -> usize {
-        if self.level < Level::MANY_VOLUMES { FIRST_VOLUMES_MAX } else { VOLUMES_MAX }
+        self.limit(FIRST_VOLUMES_MAX, VOLUMES_MAX)
+    }
+
+    /// Maximum number of services at the cluster's feature level.
+    #[must_use]
+    pub fn services_max(&self) -> usize {
+        self.limit(services::FIRST_SERVICES_MAX, services::SERVICES_MAX)
+    }
+
+    /// A limit that [`Level::MANY_VOLUMES`] raises.
+    pub(crate) fn limit(&self, first: usize, raised: usize) -> usize {
+        if self.level < Level::MANY_VOLUMES { first } else { raised }
     }
 
     /// The limit on remembered results of each node's own requests; proposals of replicas are counted separately.
     #[must_use]
     pub fn requests_remembered(&self) -> usize {
-        REQUESTS_REMEMBERED_MAX * FIRST_NODES_MAX / self.nodes.len().max(FIRST_NODES_MAX)
+        self.limit(FIRST_REQUESTS_REMEMBERED_MAX, REQUESTS_REMEMBERED_MAX) * FIRST_NODES_MAX
+            / self.nodes.len().max(FIRST_NODES_MAX)
     }
 
     /// The newest registered incarnation of a node.

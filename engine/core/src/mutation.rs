@@ -223,6 +223,10 @@ mutations! {
     StartsUnasked = "starts-unasked",
     /// A leader that lacks committed entries is followed (`contradicts`).
     ForgetfulLeaderFollowed = "forgetful-leader-followed",
+    /// Log entries are dropped although the stored cluster state still needs them (`Db::compact`).
+    PurgeUnsaved = "purge-unsaved",
+    /// The leader adds a node's changed reports to whichever earlier reports it has (`HeardReports::take`).
+    ChangesOnAnyReports = "changes-on-any-reports",
     /// R3: the intent map of a replica that another program wrote to is set only in memory (`mark_for_comparison`).
     ForeignWriteForgotten = "foreign-write-forgotten",
     /// R6: a replica that another program wrote to still counts as closed cleanly (`mark_for_comparison`).

@@ -31,7 +31,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt;
 
-use crate::rpc::{Renewal, ReplyBody, RequestBody, RpcReply, RpcRequest, Sender, read_frame, write_frame};
+use crate::rpc::{
+    Attempt, Changes, Renewal, ReplyBody, RequestBody, RpcReply, RpcRequest, Sender, read_frame, write_frame,
+};
 use crate::type_config::{Entry, LogId, RaftNode, Response, SnapshotMeta, StoredMembership, Vote};
 
 fn run() -> impl Strategy<Value = Incarnation> {
@@ -320,6 +322,8 @@ fn entry() -> impl Strategy<Value = Entry> {
     let payload = prop_oneof![
         1 => Just(EntryPayload::Blank),
         3 => command().prop_map(EntryPayload::Normal),
+        1 => (command(), vec(command(), 0..3))
+            .prop_map(|(outer, all)| EntryPayload::Normal(Command { op: ClusterOp::Batch(all), ..outer })),
         1 => membership().prop_map(EntryPayload::Membership),
     ];
     (log_id(), payload).prop_map(|(log_id, payload)| Entry { log_id, payload })
@@ -395,6 +399,18 @@ fn request() -> impl Strategy<Value = RpcRequest> {
             .prop_map(|(vote, meta, data)| RequestBody::Snapshot { vote, meta, data }),
         command().prop_map(RequestBody::Submit),
         renewal().prop_map(RequestBody::Renew),
+        vec(command(), 0..3).prop_map(RequestBody::SubmitAll),
+        (renewal(), any::<u64>(), vec(volume(), 0..3))
+            .prop_map(|(renewal, since, gone)| RequestBody::RenewChanged(renewal, Changes { since, gone })),
+        (vote(), snapshot_meta(), any::<(u64, bool)>(), vec(any::<u8>(), 0..99)).prop_map(
+            |(vote, meta, (offset, is_last), data)| RequestBody::SnapshotPiece {
+                vote,
+                meta,
+                offset,
+                is_last,
+                data
+            }
+        ),
         vec(any::<u8>(), 0..99).prop_map(RequestBody::Admin),
     ];
     let to = option::of(any::<(u64, u128)>().prop_map(|(node, store)| (NodeId(node), StoreId(store))));
@@ -424,6 +440,10 @@ fn reply() -> impl Strategy<Value = RpcReply> {
         text().prop_map(ReplyBody::Refused),
         text().prop_map(ReplyBody::Failed),
         run().prop_map(ReplyBody::Outdated),
+        (applied(), text()).prop_map(|(applied, why)| {
+            ReplyBody::Attempts(vec![Attempt::Applied(applied), Attempt::Uncertain(why)])
+        }),
+        any::<bool>().prop_map(|all| if all { ReplyBody::ReportAll } else { ReplyBody::PieceTaken }),
         any::<(u32, u32)>().prop_map(|(oldest, newest)| ReplyBody::Speaks(Speaks { oldest, newest })),
     ];
     (sender(), body).prop_map(|(from, body)| RpcReply { from, body })

@@ -2,7 +2,7 @@
 //! Raft. The state machine and its decisions are in `blkrepl-cluster`; this crate replicates and stores them.
 //!
 //! - `store`: votes, log and state in redb, on a thread of its own;
-//! - `rpc`, `network`: messages, and who may send them;
+//! - `rpc`, `network`, `pieces`: messages, and who may send them;
 //! - `node`: a running node, seen from outside as [`Control`];
 //! - `environment`, `runtime`: clock, network, disk and tasks, which the simulator replaces;
 //! - [`names`]: cached lookups of host names;
@@ -20,6 +20,7 @@ pub mod join;
 pub mod names;
 mod network;
 mod node;
+mod pieces;
 mod recover;
 mod rpc;
 mod runtime;

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blkrepl_cluster::codec::CodecError;
-use blkrepl_cluster::level::Speaks;
+use blkrepl_cluster::level::{Level, Speaks};
 use blkrepl_cluster::state::{ClusterState, StoreId};
 use blkrepl_core::types::{ClusterId, Incarnation, NodeId};
 use openraft::error::{
@@ -36,9 +36,10 @@ use crate::environment::{Environment, Stream};
 use crate::error::CallError;
 use crate::followers::Followers;
 use crate::lock;
+use crate::pieces::PIECE_LEN;
 use crate::rpc::{self, ReplyBody, RequestBody, RpcReply, RpcRequest, Sender};
 use crate::runtime::{Instant, OwnLimit, sleep, spawn, timeout_at};
-use crate::type_config::{RaftNode, Snapshot, TypeConfig, Vote};
+use crate::type_config::{RaftNode, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// Idle connections kept per node.
 const IDLE_MAX: usize = 4;
@@ -56,6 +57,8 @@ const ADDRESS_SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for a vote request. The voter saves its vote before it answers, and its disk may be slow.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the receiver of a snapshot may take, for each of its pieces, to check and store it.
+const INSTALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The leader delays entries for a vote-only node while another node, one that could lead, still lacks them. The leader
 /// does not wait for a node that has been silent for this long.
@@ -558,6 +561,46 @@ impl RaftClient {
         self.peers.call_store(self.target, self.node.store, hint, body, Delivery::Repeatably, limit).await
     }
 
+    /// Sends a snapshot, and returns the answer to its last piece, or to the piece that was not taken. `limit` is the
+    /// timeout for one message.
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        meta: SnapshotMeta,
+        data: Vec<u8>,
+        limit: Duration,
+    ) -> Result<RpcReply, CallError> {
+        if self.peers.inner.state.borrow().level < Level::MANY_VOLUMES {
+            return self.ask(RequestBody::Snapshot { vote, meta, data }, limit).await;
+        }
+        let mut offset = 0;
+        let failure = loop {
+            let end = data.len().min(offset + PIECE_LEN);
+            let (is_last, piece) = (end == data.len(), data[offset..end].to_vec());
+            let body = RequestBody::SnapshotPiece {
+                vote,
+                meta: meta.clone(),
+                offset: offset as u64,
+                is_last,
+                data: piece,
+            };
+            let installing =
+                if is_last { INSTALL_TIMEOUT * (end / PIECE_LEN) as u32 } else { Duration::ZERO };
+            match self.ask(body, limit + installing).await {
+                Ok(RpcReply { body: ReplyBody::PieceTaken, .. }) if !is_last => offset = end,
+                Ok(reply) => return Ok(reply),
+                Err(e) => break e,
+            }
+        };
+        drop(data);
+        // openraft reads the snapshot anew for each try, so let it try again only when the node is back.
+        let is_away = |e: &CallError| matches!(e, CallError::Unreachable { .. } | CallError::Timeout(_));
+        while self.ask(RequestBody::Identify, limit).await.is_err_and(|e| is_away(&e)) {
+            sleep(BACKOFF.0 * 2).await;
+        }
+        Err(failure)
+    }
+
     /// Delays an entry for a vote-only node until the nodes that could lead have it. If only the vote-only node had the
     /// entry when the leader dies, that node would refuse every candidate, and it cannot lead itself.
     async fn hold_back(&mut self, leader: Vote, index: u64) {
@@ -654,7 +697,7 @@ impl RaftNetwork<TypeConfig> for RaftClient {
         _option: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, RPCError<u64, RaftNode, RaftError<u64, InstallSnapshotError>>>
     {
-        // Snapshots are small, so `full_snapshot` sends each in one message, never in chunks.
+        // Only openraft's own `full_snapshot` calls this.
         let e = io::Error::from(io::ErrorKind::Unsupported);
         Err(RPCError::Unreachable(Unreachable::new(&e)))
     }
@@ -667,11 +710,10 @@ impl RaftNetwork<TypeConfig> for RaftClient {
         option: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
         let (data, last) = (snapshot.snapshot.into_inner(), snapshot.meta.last_log_id);
-        let body = RequestBody::Snapshot { vote, meta: snapshot.meta, data };
         let answer = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
-            answer = self.ask(body, option.hard_ttl()) => answer,
+            answer = self.send_snapshot(vote, snapshot.meta, data, option.hard_ttl()) => answer,
         };
         match answer {
             Ok(RpcReply { from, body: ReplyBody::Snapshot(follows) }) => {

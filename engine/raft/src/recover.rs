@@ -161,6 +161,7 @@ fn rewrite(
     let addr = state.nodes.get(&me).map(|n| n.addrs.control.clone()).unwrap_or_default();
     state.cluster = Some(cluster);
     state.recent.clear();
+    state.proposed.clear();
     // Node ids that the old cluster retired may be used again in the new cluster.
     state.retired.clear();
     let (mine, lost): (BTreeMap<_, _>, BTreeMap<_, _>) =
@@ -216,6 +217,7 @@ fn rewrite(
     }
     state.pools.keep_only(me, |volume| state.volumes.contains_key(volume));
     state.backups.retain(|volume, _| state.volumes.contains_key(volume));
+    state.written.retain(|volume, _| state.volumes.contains_key(volume));
     let nodes = BTreeMap::from([(me.0, RaftNode { store, addr })]);
     let membership = Membership::new(vec![[me.0].into()], nodes);
     machine.membership = StoredMembership::new(Some(next), membership);

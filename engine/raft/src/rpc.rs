@@ -27,6 +27,8 @@ use crate::type_config::{SnapshotMeta, TypeConfig, Vote};
 pub const ADMIN_BYTES_MAX: usize = 1 << 20;
 /// Longest reason why a replica is unhealthy, in bytes; a longer text is truncated.
 pub(super) const HEALTH_TEXT_MAX: usize = 256;
+/// Maximum number of commands in one call. More than this do not fit the size of one command.
+pub(super) const COMMANDS_MAX: usize = 1024;
 
 /// Maximum memory that is allocated for a frame before its bytes have arrived.
 const READ_AHEAD: usize = 64 << 10;
@@ -65,6 +67,19 @@ pub(super) enum RequestBody {
     Admin(#[serde(with = "codec::bytes")] Vec<u8>),
     /// The process of the sender's incarnation has ended. Its sentry sends this, from [`Level::SENTRIES`] on [R33].
     Ended,
+    /// Several commands. This and the following requests are sent from [`Level::MANY_VOLUMES`] on.
+    SubmitAll(#[serde(with = "codec::later::variant")] Vec<Command>),
+    /// A renewal that has only the reports that have changed.
+    RenewChanged(Renewal, Changes),
+    /// The bytes of a snapshot from `offset` on. The last piece makes the receiver install the snapshot.
+    SnapshotPiece {
+        vote: Vote,
+        meta: SnapshotMeta,
+        offset: u64,
+        is_last: bool,
+        #[serde(with = "codec::bytes")]
+        data: Vec<u8>,
+    },
 }
 
 impl RpcRequest {
@@ -83,7 +98,7 @@ impl RpcRequest {
 impl RequestBody {
     /// True for Raft's own messages. Apart from `Identify`, a node without a cluster accepts only these.
     pub(super) fn is_raft(&self) -> bool {
-        matches!(self, Self::Append(_) | Self::Vote(_) | Self::Snapshot { .. })
+        matches!(self, Self::Append(_) | Self::Vote(_) | Self::Snapshot { .. } | Self::SnapshotPiece { .. })
     }
 }
 
@@ -93,6 +108,40 @@ pub(super) struct Renewal {
     pub(super) member: Member,
     pub(super) nonce: u64,
     pub(super) volumes: Vec<(VolumeId, Health, ReplicaReport)>,
+}
+
+/// What a renewal leaves out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Changes {
+    /// The nonce of the renewal since which the other reports have not changed.
+    pub(super) since: u64,
+    /// The volumes whose reports have been removed since.
+    pub(super) gone: Vec<VolumeId>,
+}
+
+/// The result of one attempt to submit a command.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Attempt {
+    /// The command was committed to the Raft log and applied, with this result, which may be a refusal.
+    Applied(Applied),
+    /// The leader did not propose the command.
+    Declined(String),
+    /// The attempt had no effect; try again.
+    NoEffect(String),
+    /// The attempt may have taken effect; try again under the same request id.
+    Uncertain(String),
+}
+
+impl From<ReplyBody> for Attempt {
+    fn from(reply: ReplyBody) -> Self {
+        match reply {
+            ReplyBody::Applied(applied) => Self::Applied(applied),
+            ReplyBody::Declined(why) => Self::Declined(why),
+            ReplyBody::NotLeader(_) => Self::NoEffect("the leader has changed".into()),
+            ReplyBody::Failed(why) => Self::Uncertain(why),
+            other => Self::Uncertain(format!("unexpected answer {other:?}")),
+        }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -128,6 +177,12 @@ pub(super) enum ReplyBody {
     Speaks(#[serde(with = "codec::later")] Speaks),
     /// The sender was removed from the cluster. The text says what to do with its machine.
     Removed(String),
+    /// The answer to `SubmitAll`: what became of each command.
+    Attempts(Vec<Attempt>),
+    /// The leader lacks the renewal that `RenewChanged` builds on, and grants no lease.
+    ReportAll,
+    /// A piece of a snapshot, not the last, has arrived.
+    PieceTaken,
 }
 
 /// Reads and decodes one frame. `None` if the stream ends before a whole header has arrived.
@@ -223,13 +278,19 @@ fn has_rejoined(state: &ClusterState, from: &Sender) -> bool {
 fn check_rights(state: &ClusterState, request: &RpcRequest) -> Result<(), Refused> {
     let from = request.from.node;
     let is_harmless = match &request.body {
-        RequestBody::Identify | RequestBody::Renew(_) | RequestBody::Admin(_) | RequestBody::Ended => true,
+        RequestBody::Identify
+        | RequestBody::Renew(_)
+        | RequestBody::RenewChanged(..)
+        | RequestBody::Admin(_)
+        | RequestBody::Ended => true,
         RequestBody::Submit(Command { request, op: ClusterOp::Register { node, .. }, .. }) => {
             *node == from && request.node == from
         }
         RequestBody::Submit(_)
         | RequestBody::Append(_)
         | RequestBody::Vote(_)
+        | RequestBody::SubmitAll(_)
+        | RequestBody::SnapshotPiece { .. }
         | RequestBody::Snapshot { .. } => false,
     };
     if is_harmless || !state.only_votes(from) { Ok(()) } else { Err(only_votes(state, from).into()) }

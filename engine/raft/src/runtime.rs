@@ -375,9 +375,11 @@ impl TaskSet {
         other
     }
 
-    /// Forgets the tasks that have ended.
+    /// Forgets the tasks that have ended. Call it before each start; among many tasks it looks only now and then.
     pub(super) fn reap(&mut self) {
-        self.tasks.retain(|(task, _)| !task.is_finished());
+        if self.tasks.len() < 256 || self.tasks.len().is_multiple_of(256) {
+            self.tasks.retain(|(task, _)| !task.is_finished());
+        }
     }
 
     /// Aborts all tasks, without waiting for them to end.

@@ -37,6 +37,8 @@ pub(super) enum Response {
     Applied(Applied),
     /// The command was decided under another leadership: it has no effect, and may be retried.
     Stale,
+    /// The results of the commands of a batch; `None` stands for `Stale`.
+    Batch(Vec<Option<Applied>>),
 }
 
 pub(super) type Raft = openraft::Raft<TypeConfig>;

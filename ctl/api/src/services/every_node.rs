@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use blkrepl_cluster::ClusterState;
-use blkrepl_cluster::service::{HISTORY_MAX, SERVICES_MAX, Service};
+use blkrepl_cluster::service::{HISTORY_MAX, Service};
 use blkrepl_core::types::NodeId;
 
 use super::{InstanceView, ServiceState as S, ServiceView, address_of};
@@ -69,7 +69,7 @@ fn why_missing(
                 one.reason.clone().unwrap_or_default()
             }
             Some(_) => continue,
-            None => format!("the cluster has its maximum of {SERVICES_MAX} services"),
+            None => format!("the cluster has its maximum of {} services", cluster.services_max()),
         };
         match by_reason.iter_mut().find(|(known, _)| *known == why) {
             Some((_, names)) => names.push(cluster.node_label(*node)),

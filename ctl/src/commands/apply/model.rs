@@ -40,7 +40,7 @@ impl Model {
         for (name, one) in &present.setup.services {
             let one = service::Service { spec: one.spec.clone(), ..service::Service::default() };
             let services = &mut state.services;
-            let all = if one.spec.every_node { &mut services.every_node } else { &mut services.by_name };
+            let all = if one.spec.every_node { &mut services.every_node } else { &mut *services.by_name };
             all.insert(name.clone(), one);
         }
         Ok(Self(state))

@@ -29,11 +29,6 @@ pub(super) fn apply(state: &mut ClusterState, op: BackupOp) -> Result<(), Refuse
     Ok(())
 }
 
-/// Runs after each command. Forgets the backups of volumes that are gone.
-pub(super) fn follow(state: &mut ClusterState) {
-    state.backups.retain(|volume, _| state.volumes.contains_key(volume));
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,7 @@
 //! Gives each service that runs on every node its instances, as nodes come and go.
 
 use crate::refused::Refused;
-use crate::service::{SERVICES_MAX, Service, ServiceSpec};
+use crate::service::{Service, ServiceSpec};
 use crate::state::ClusterState;
 
 /// Checks the parts of a description that concern services on every node.
@@ -23,9 +23,10 @@ pub(super) fn check(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Res
     let service = Service { spec: spec.clone(), ..Service::default() };
     let wanted = 1 + services.hosts.iter().filter(|node| state.is_meant_for(&service, **node)).count();
     let has = usize::from(services.named(name).is_some()) + services.instances(name).count();
-    if services.count() - has + wanted > SERVICES_MAX {
+    let max = state.services_max();
+    if services.count() - has + wanted > max {
         return Err(Refused(format!(
-            "the cluster may have {SERVICES_MAX} services, and this one counts as {wanted}; name fewer `nodes`, or \
+            "the cluster may have {max} services, and this one counts as {wanted}; name fewer `nodes`, or \
              delete a service"
         )));
     }
@@ -33,7 +34,7 @@ pub(super) fn check(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Res
 }
 
 /// Removes the instances that have stopped on nodes that are no longer theirs, and adds the missing instances as far as
-/// [`SERVICES_MAX`] allows.
+/// [`ClusterState::services_max`] allows.
 pub(super) fn adjust(state: &mut ClusterState) {
     let is_over = |service: &Service| {
         service.run.is_none() && service.only_on.is_some_and(|node| !state.is_meant_for(service, node))
@@ -49,7 +50,7 @@ pub(super) fn adjust(state: &mut ClusterState) {
         .filter(|((name, whole), node)| {
             state.is_meant_for(whole, *node) && services.as_seen_on(name, *node).is_none()
         })
-        .take(SERVICES_MAX.saturating_sub(services.count()))
+        .take(state.services_max().saturating_sub(services.count()))
         .map(|((name, whole), node)| {
             (format!("{name}@{}", state.node_label(node)), Service { only_on: Some(node), ..whole.clone() })
         });

@@ -3,7 +3,7 @@
 
 use blkrepl_core::types::{LogIndex, VolumeSettings};
 
-use super::{Effect, volumes};
+use super::{Effect, results, volumes, written};
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::{ClusterState, NodeKind, Tenure};
@@ -33,6 +33,10 @@ pub(super) fn raise(state: &mut ClusterState, index: LogIndex, level: Level) -> 
     state.level = level;
     if begins(Level::REJOINING) {
         forget_lost_replicas(state, index)?;
+    }
+    if begins(Level::MANY_VOLUMES) {
+        results::set_apart(state);
+        written::follow_all(state);
     }
     Ok(None)
 }

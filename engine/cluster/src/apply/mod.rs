@@ -14,12 +14,15 @@ mod instances;
 mod joining;
 mod labels;
 mod level;
+#[cfg(test)]
+mod many_tests;
 mod mirrors;
 mod nodes;
 mod notices;
 mod pools;
 #[cfg(test)]
 mod refusal_tests;
+mod results;
 mod schedules;
 mod security;
 mod services;
@@ -27,17 +30,19 @@ mod services;
 mod store_tests;
 #[cfg(test)]
 mod tests;
+mod tidy;
 mod volumes;
 mod written;
 
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::{Epoch, LogIndex, NodeId, Reign};
 
-use crate::command::{Applied, ClusterOp, Command, Leadership, RequestId};
+use crate::command::{Applied, ClusterOp, Command, Leadership};
 use crate::level::Level;
 use crate::notify;
 use crate::refused::Refused;
-use crate::state::{ClusterState, Invitation, PROPOSALS_REMEMBERED_MAX, VolumeRecord};
+use crate::state::{ClusterState, FIRST_VOLUMES_MAX, Invitation};
+use tidy::Earlier;
 
 /// The result of applying a command. On success it holds the volume's epoch after the change, if the command is about a
 /// volume that still exists.
@@ -47,33 +52,32 @@ type Effect = Result<Option<Epoch>, Refused>;
 pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> Applied {
     state.applied = index;
     let request = command.request;
-    let known = state.recent.get(&request.node).and_then(|r| r.iter().find(|(id, _)| *id == request));
-    if let Some((_, applied)) = known {
+    let volume = results::volume_of(&command);
+    if let Some(applied) = results::known(state, request, volume) {
         return applied.clone();
     }
+    let earlier = Earlier::of(state);
     let before = notify::Before::of(state, &command.op);
     let for_history = crate::history::Before::of(state, &command);
-    let earlier = state.clone();
     let applied = match apply_op(state, index, request.node, command.op) {
         Ok(epoch) => Applied::Done { index, epoch },
         Err(reason) => Applied::Refused(reason.0),
     };
-    state.forget_gone_schedules();
-    let mut touched = state.volumes_changed_since(&earlier);
-    if !state.nodes.keys().eq(earlier.nodes.keys()) {
-        touched.extend(state.pools.placed.keys());
-    }
-    pools::follow(state, &touched);
-    backups::follow(state);
+    let may_have_lost = earlier.tidy(state);
     if let Some(before) = before {
         before.compare(state);
     }
-    notify::findings::forget_gone(state);
+    if may_have_lost {
+        notify::findings::forget_gone(state);
+    }
     if let Some(before) = for_history {
         before.compare(state);
     }
-    debug_assert_eq!(state.check(), Ok(()), "a command broke an invariant of the cluster state");
-    remember(state, command.request, applied.clone());
+    // The check reads every volume, so a large state is checked only now and then.
+    if state.volumes.len() <= FIRST_VOLUMES_MAX || request.number % 256 == 255 {
+        debug_assert_eq!(state.check(), Ok(()), "a command broke an invariant of the cluster state");
+    }
+    results::remember(state, request, volume, applied.clone());
     applied
 }
 
@@ -103,33 +107,6 @@ fn fence_by_term(state: &mut ClusterState, index: LogIndex, leadership: Leadersh
     }
 }
 
-fn remember(state: &mut ClusterState, request: RequestId, applied: Applied) {
-    // Remember results only for nodes of the cluster, so that memory stays bounded. `InitCluster` is no exception: it
-    // has already added the requesting node by this point.
-    if !state.nodes.contains_key(&request.node) {
-        state.recent.remove(&request.node);
-        return;
-    }
-    // The node's own requests and the proposals of each of its replicas have separate limits, so that other requests
-    // cannot push out a result while a replica still retries its proposal. Such a retry would find a changed epoch, and
-    // be refused although the change took effect [R18].
-    let (volumes, prunes) = (&state.volumes, state.level >= Level::REPLACING);
-    // If the node no longer has a replica of the volume, that replica's proposals count as the node's own requests.
-    // Otherwise the number of remembered results would be unbounded.
-    let is_here = |volume: &VolumeRecord| !prunes || volume.replica(request.node).is_some();
-    let origin = |id: &RequestId| id.volume.filter(|volume| volumes.get(volume).is_some_and(is_here));
-    let mine = origin(&request);
-    let max = if mine.is_some() { PROPOSALS_REMEMBERED_MAX } else { state.requests_remembered() };
-    let results = state.recent.entry(request.node).or_default();
-    // More than one result may have to be dropped: the results of a deleted volume's proposals count as the node's own
-    // requests, and may exceed the limit.
-    while results.iter().filter(|(id, _)| origin(id) == mine).count() >= max {
-        let oldest = results.iter().position(|(id, _)| origin(id) == mine);
-        oldest.and_then(|at| results.remove(at));
-    }
-    results.push_back((request, applied));
-}
-
 /// Applies one operation. `origin` is the node that requested it.
 fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: ClusterOp) -> Effect {
     if !matches!(op, ClusterOp::InitCluster { .. }) && state.cluster.is_none() {
@@ -150,6 +127,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::InviteAgain { node, key, expires } => {
             joining::invite_again(state, origin, node, key, expires)
         }
+        ClusterOp::Batch(_) => Err("a batch is no command of its own".into()),
         ClusterOp::Revoke { node } => joining::revoke(state, node),
         ClusterOp::Wrote { by, replicas } => written::note(state, by, replicas),
         ClusterOp::Admit { node, key, store, addrs, public_key } => {

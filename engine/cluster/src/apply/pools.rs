@@ -11,8 +11,8 @@ use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::pools::{
-    Backing, LEFTOVERS_MAX, Leftover, POOLS_MAX, Placement, PoolOp, RESERVATIONS_MAX, RESTORE_AFTER_S,
-    Restore, Site,
+    Backing, FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX, Leftover, POOLS_MAX, Placement, PoolOp, RESERVATIONS_MAX,
+    RESTORE_AFTER_S, Restore, Site,
 };
 
 /// The refusal of a volume whose reservation has ended.
@@ -113,7 +113,8 @@ fn reserve(
 ) -> Result<(), Refused> {
     check_name("volume", &home)?;
     if state.pools.placed.contains_key(&volume)
-        || state.volumes.values().any(|v| v.id == volume || v.file_stem() == home)
+        || state.volumes.contains_key(&volume)
+        || state.volume_by_stem(&home).is_some()
     {
         return Err(Refused(format!("a volume named {home} exists; choose another name")));
     }
@@ -167,7 +168,8 @@ fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64
 
 /// Runs after each command. Turns the sites of replicas that are gone into leftovers, and forgets what concerns nodes
 /// and volumes that are gone. Looks only at the volumes in `touched`.
-pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>) {
+pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, lost_node: bool) {
+    let before = state.pools.leftovers.len();
     for &volume in touched {
         let is_gone = |node: &NodeId| !state.nodes.contains_key(node);
         let is_void = |placement: &Placement| {
@@ -195,9 +197,12 @@ pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>) {
             restore.under_way = restore.under_way.filter(|(away, new)| has(*away) && has(*new));
         }
     }
+    let max = state.limit(FIRST_LEFTOVERS_MAX, LEFTOVERS_MAX);
     let ClusterState { pools, nodes, .. } = state;
-    pools.leftovers.retain(|left| nodes.contains_key(&left.node));
-    pools.leftovers.truncate(LEFTOVERS_MAX);
+    if lost_node || pools.leftovers.len() != before {
+        pools.leftovers.retain(|left| nodes.contains_key(&left.node));
+        pools.leftovers.truncate(max);
+    }
     pools.by_node.retain(|node, _| nodes.contains_key(node));
 }
 

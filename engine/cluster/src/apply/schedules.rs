@@ -70,6 +70,6 @@ mod tests {
         c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch() });
         assert_eq!(c.state.schedule_of(WAL).unwrap().volumes, [WAL]);
         c.must(ClusterOp::Schedule(ScheduleOp::Remove(vec![WAL])));
-        assert_eq!(c.state.schedules, []);
+        assert_eq!(*c.state.schedules, []);
     }
 }

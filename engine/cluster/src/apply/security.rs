@@ -89,7 +89,9 @@ fn change_clients(
         }
         SecurityOp::RemoveClient(name) => drop(all.remove(&name).ok_or_else(|| unknown(&name))?),
         SecurityOp::Allow { volume, clients } => {
-            all.values_mut().for_each(|client| client.volumes.retain(|id, _| *id != volume));
+            for client in all.values_mut() {
+                client.volumes.remove(&volume);
+            }
             for (name, access) in clients {
                 all.get_mut(&name).ok_or_else(|| unknown(&name))?.volumes.insert(volume, access);
             }
@@ -123,7 +125,7 @@ mod tests {
     use super::*;
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL, record};
-    use crate::state::security::{Access, CLIENTS_MAX, GRANTS_MAX};
+    use crate::state::security::{Access, FIRST_CLIENTS_MAX, FIRST_GRANTS_MAX};
     use crate::state::{NodeAddrs, NodeKind, StoreId};
 
     fn key(number: u64) -> Fingerprint {
@@ -266,9 +268,9 @@ mod tests {
     #[test]
     fn the_most_clients_take_a_small_part_of_a_message() {
         let mut security = secured().state.security.unwrap();
-        for number in 0..CLIENTS_MAX {
-            let volumes =
-                (0..GRANTS_MAX / CLIENTS_MAX).map(|n| (VolumeId(u128::MAX - n as u128), Access::ReadWrite));
+        for number in 0..FIRST_CLIENTS_MAX {
+            let volumes = (0..FIRST_GRANTS_MAX / FIRST_CLIENTS_MAX)
+                .map(|n| (VolumeId(u128::MAX - n as u128), Access::ReadWrite));
             let (key, expires) = (key(number as u64), Some(u64::MAX));
             let client = ClientRecord { key, expires, volumes: volumes.collect(), signed_by: Some(key) };
             security.clients.insert(format!("{number:064}"), client);

@@ -11,9 +11,7 @@ use super::{Effect, clients, instances};
 use crate::command::NOT_YET;
 use crate::level::Level;
 use crate::refused::Refused;
-use crate::service::{
-    PastRun, Phase, Progress, Run, SERVICES_MAX, Service, ServiceOp, ServiceSpec, base_name, short_line,
-};
+use crate::service::{PastRun, Phase, Progress, Run, Service, ServiceOp, ServiceSpec, base_name, short_line};
 use crate::state::mirrors::Role;
 use crate::state::{ClusterState, Duty};
 
@@ -135,8 +133,8 @@ fn create(state: &mut ClusterState, name: String, spec: ServiceSpec, enabled: bo
     if state.services.named(&name).is_some() {
         return Err(Refused(format!("a service named {name} exists; `blkrepl service update` changes it")));
     }
-    if state.services.count() >= SERVICES_MAX {
-        return Err(Refused(format!("the cluster has its maximum of {SERVICES_MAX} services")));
+    if state.services.count() >= state.services_max() {
+        return Err(Refused(format!("the cluster has its maximum of {} services", state.services_max())));
     }
     check_spec(state, &name, &spec)?;
     replace(state, name, Service { spec, enabled, ..Service::default() });
@@ -147,7 +145,7 @@ fn create(state: &mut ClusterState, name: String, spec: ServiceSpec, enabled: bo
 fn replace(state: &mut ClusterState, name: String, service: Service) {
     remove(state, &name);
     let services = &mut state.services;
-    let all = if service.spec.every_node { &mut services.every_node } else { &mut services.by_name };
+    let all = if service.spec.every_node { &mut services.every_node } else { &mut *services.by_name };
     all.insert(name, service);
 }
 

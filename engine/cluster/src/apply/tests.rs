@@ -14,7 +14,7 @@ use crate::command::{Applied, ClusterOp, Command, Leadership, Prepared, RequestI
 use crate::failover::eligible_restarted;
 use crate::fixture::{Cluster, VOL, member, record};
 use crate::level::Level;
-use crate::state::{ClusterState, NODES_MAX, NodeKind, REQUESTS_REMEMBERED_MAX, TIMEOUT_MAX};
+use crate::state::{ClusterState, FIRST_REQUESTS_REMEMBERED_MAX, NODES_MAX, NodeKind, TIMEOUT_MAX};
 
 #[test]
 fn r2_r10_only_a_newer_run_registers() {
@@ -264,7 +264,7 @@ fn a_retried_request_gets_its_result_and_has_no_second_effect() {
     for _ in 0..200 {
         c.propose_ok(member(1, 1), ProposalKind::Bump);
     }
-    let most = REQUESTS_REMEMBERED_MAX + super::PROPOSALS_REMEMBERED_MAX;
+    let most = FIRST_REQUESTS_REMEMBERED_MAX + crate::state::PROPOSALS_REMEMBERED_MAX;
     assert!(c.state.recent.values().all(|r| r.len() <= most));
 }
 
@@ -275,12 +275,12 @@ fn many_nodes_remember_no_more_results_than_a_few() {
     c.must(ClusterOp::RaiseLevel(Level::REPLACING));
     for node in (4..=NODES_MAX as u64).map(NodeId) {
         c.must(ClusterOp::AddNode(record(node.0, NodeKind::Data)));
-        for number in 0..REQUESTS_REMEMBERED_MAX as u64 {
+        for number in 0..FIRST_REQUESTS_REMEMBERED_MAX as u64 {
             let request = RequestId { node, incarnation: Incarnation::default(), volume: None, number };
             c.apply_as(request, ClusterOp::SetLease { lease: Duration::from_secs(1) });
         }
         let of_each: Vec<usize> = c.state.recent.values().map(std::collections::VecDeque::len).collect();
-        assert!(of_each.iter().sum::<usize>() <= 16 * REQUESTS_REMEMBERED_MAX, "{of_each:?}");
+        assert!(of_each.iter().sum::<usize>() <= 16 * FIRST_REQUESTS_REMEMBERED_MAX, "{of_each:?}");
         assert_eq!(c.state.recent[&node].len(), if node.0 <= 16 { 64 } else { 1024 / c.state.nodes.len() });
     }
 }
@@ -470,7 +470,7 @@ fn r18_other_requests_of_a_node_do_not_make_a_replicas_proposal_forgotten() {
         c.apply_as(request(Some(blkrepl_core::types::VolumeId(5)), number), lease(1000 + number));
     }
     assert_eq!(c.apply_as(request(Some(VOL), 1), op), done);
-    let most = REQUESTS_REMEMBERED_MAX + super::PROPOSALS_REMEMBERED_MAX;
+    let most = FIRST_REQUESTS_REMEMBERED_MAX + crate::state::PROPOSALS_REMEMBERED_MAX;
     assert!(c.state.recent.values().all(|r| r.len() <= most));
     for number in 2..20 {
         c.apply_as(request(Some(VOL), number), lease(1000 + number));
@@ -488,7 +488,7 @@ fn what_replicas_proposed_that_have_left_a_node_counts_as_the_nodes_own() {
         let volume = Some(VOL).filter(|_| number % 2 == 0);
         c.apply_as(of(volume, number), ClusterOp::SetLease { lease: Duration::from_secs(1) });
     }
-    assert_eq!(c.state.recent[&away].len(), REQUESTS_REMEMBERED_MAX);
+    assert_eq!(c.state.recent[&away].len(), FIRST_REQUESTS_REMEMBERED_MAX);
 }
 
 #[test]

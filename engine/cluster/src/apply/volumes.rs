@@ -30,8 +30,13 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
                 return Err(Refused(format!("volume {} is in use by {client}; end that first", record.name)));
             }
             state.volumes.remove(&volume);
-            for client in state.security.iter_mut().flat_map(|security| security.clients.values_mut()) {
-                client.volumes.remove(&volume);
+            let clients = state.security.as_mut().map(|security| &mut security.clients);
+            if let Some(clients) =
+                clients.filter(|all| all.values().any(|one| one.volumes.contains_key(&volume)))
+            {
+                for client in clients.values_mut() {
+                    client.volumes.remove(&volume);
+                }
             }
             Ok(None)
         }
@@ -78,6 +83,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::InviteAgain { .. }
         | ClusterOp::Revoke { .. }
         | ClusterOp::Wrote { .. }
+        | ClusterOp::Batch(_)
         | ClusterOp::Admit { .. }
         | ClusterOp::Schedule(_)
         | ClusterOp::Pool(_)
@@ -156,7 +162,7 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
     }
     let home = new.home.as_ref().unwrap_or(&new.name);
     check_name("volume", home)?;
-    if let Some(other) = state.volumes.values().find(|v| v.file_stem() == home) {
+    if let Some(other) = state.volume_by_stem(home) {
         return Err(Refused::overtaken(format!("the files of volume {} have the name {home}", other.name)));
     }
     if state.volumes.len() >= state.volumes_max() {

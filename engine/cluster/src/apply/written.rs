@@ -1,28 +1,42 @@
 //! Records how often each replica's metadata was written, so that a rollback of the replica's disk is detected [R29].
 
+use std::collections::BTreeMap;
+
 use blkrepl_core::types::{Member, NodeId, VolumeId, Written};
 
 use super::Effect;
 use super::volumes::check_newest;
+use crate::level::Level;
 use crate::state::ClusterState;
 
 pub(super) fn note(state: &mut ClusterState, by: Member, replicas: Vec<(VolumeId, Written)>) -> Effect {
     check_newest(state, by)?;
-    let ClusterState { written, volumes, .. } = state;
     for (volume, new) in replicas {
         // Keep the higher value, because reports may arrive out of order.
-        let counts = written.get_or_insert_with(volume, Default::default);
-        let known = counts.entry(by.node).or_insert(new);
+        let known = state.written.get_or_insert_with(volume, BTreeMap::new).entry(by.node).or_insert(new);
         *known = new.max(*known);
+        follow(state, volume);
     }
-    let is_replica =
-        |id: &VolumeId, node: &NodeId| volumes.get(id).is_some_and(|v| v.replica(*node).is_some());
-    let stale = written.iter().filter(|(id, counts)| !counts.keys().all(|node| is_replica(id, node)));
-    for id in stale.map(|(id, _)| *id).collect::<Vec<_>>() {
-        written.get_or_insert_with(id, Default::default).retain(|node, _| is_replica(&id, node));
+    // Earlier releases drop the counts of removed replicas here, and only here.
+    if state.level < Level::MANY_VOLUMES {
+        follow_all(state);
     }
-    written.retain(|_, counts| !counts.is_empty());
     Ok(None)
+}
+
+/// Forgets the counts of a volume's replicas that are gone.
+pub(super) fn follow(state: &mut ClusterState, volume: VolumeId) {
+    let record = state.volumes.get(&volume);
+    let stays = |node: &NodeId| record.is_some_and(|record| record.replica(*node).is_some());
+    if state.written.get(&volume).is_some_and(|counts| !counts.keys().all(stays)) {
+        let mut counts = state.written.remove(&volume).unwrap_or_default();
+        counts.retain(|node, _| stays(node));
+        state.written.extend((!counts.is_empty()).then_some((volume, counts)));
+    }
+}
+
+pub(super) fn follow_all(state: &mut ClusterState) {
+    state.written.clone().keys().for_each(|volume| follow(state, *volume));
 }
 
 #[cfg(test)]
@@ -32,7 +46,6 @@ mod tests {
     use super::*;
     use crate::command::ClusterOp;
     use crate::fixture::{Cluster, VOL, member};
-    use crate::level::Level;
 
     #[test]
     fn r29_the_newest_count_of_each_replica_stays() {

@@ -5,7 +5,7 @@ use blkrepl_core::types::{Health, LogIndex, Member, Nanos, NodeId, ProposalKind,
 use super::{Decisions, Failover, NodeReport, Reports, VolumeReport};
 use crate::command::{ClusterOp, Leadership};
 use crate::fixture::{Cluster, VOL, member};
-use crate::lease::LeaseTable;
+use crate::lease::{LeaseTable, Standing};
 
 const MS: u64 = 1_000_000;
 const LEAD: Leadership = Leadership { term: 2, node: NodeId(3) };
@@ -49,6 +49,10 @@ impl Scene {
             | [ClusterOp::PromoteRestarted { to, operator: false, .. }] => Some(*to),
             other => panic!("unexpected {other:?}"),
         }
+    }
+
+    fn standing(&self) -> Standing {
+        self.table.standing(&self.c.state, Nanos(self.now * MS))
     }
 
     fn blocked(&mut self) -> String {
@@ -249,4 +253,33 @@ fn of_several_live_members_one_that_renewed_lately_is_taken() {
     s.now += 1200;
     s.healthy(member(4, 1));
     assert_eq!(s.promoted(), Some(member(4, 1)));
+}
+
+/// The leader runs the controller only when the standing of the leases, a report or the state has changed.
+#[test]
+fn r1_renewals_leave_the_standing_of_leases_alone_and_each_end_of_a_lease_changes_it() {
+    let (one, two) = (member(1, 1), member(2, 1));
+    for cause in ["silence", "an unhealthy replica", "the end of the process", "a new leader"] {
+        let mut s = Scene::new(Cluster::pair());
+        if cause == "a new leader" {
+            s.now = 0;
+        } else {
+            s.healthy(one);
+        }
+        s.healthy(two);
+        s.table.set_healthy(VOL, one.node, cause != "an unhealthy replica");
+        let before = s.standing();
+        while s.standing() == before {
+            assert_eq!(s.promoted(), None, "{cause}");
+            s.now += 100;
+            s.healthy(two);
+            if cause == "an unhealthy replica" || cause == "the end of the process" {
+                s.healthy(one);
+            }
+            if cause == "the end of the process" && s.now > 20_000 {
+                s.table.note_end(one);
+            }
+        }
+        assert_eq!(s.promoted(), Some(two), "{cause}");
+    }
 }

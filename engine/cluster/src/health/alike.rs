@@ -26,7 +26,7 @@ impl Scene {
     pub fn only(&self, volumes: impl IntoIterator<Item = VolumeId>) -> Self {
         let (mut ids, all) = (self.state.volumes_behind_services(), &self.state);
         ids.extend(volumes);
-        let state = ClusterState {
+        let mut state = ClusterState {
             level: all.level,
             cluster: all.cluster,
             lease: all.lease,
@@ -40,6 +40,7 @@ impl Scene {
             applied: all.applied,
             ..ClusterState::default()
         };
+        state.index_names();
         let part = |report: &NodeReport| NodeReport {
             member: report.member,
             volumes: ids.iter().filter_map(|id| Some((*id, report.volumes.get(id)?.clone()))).collect(),

@@ -8,7 +8,8 @@ use super::{Entry, EntryKind};
 use crate::command::{ClusterOp, Command};
 use crate::level::Level;
 use crate::notify::{change_of_volume, store_dropped};
-use crate::service::{Failures, Run, Service};
+use crate::service::{Run, Service};
+use crate::shared::Shared;
 use crate::shared_map::SharedMap;
 use crate::state::findings::{FindingKind, OpenFinding, Severity, Subject};
 use crate::state::mirrors::Role;
@@ -36,14 +37,9 @@ pub(crate) struct Before {
     nodes: BTreeMap<NodeId, NodeRecord>,
     duties: BTreeMap<NodeId, Duty>,
     volumes: SharedMap<VolumeId, VolumeRecord>,
-    services: BTreeMap<String, ServiceBefore>,
+    services: Shared<BTreeMap<String, Service>>,
     mirrors: BTreeMap<String, Role>,
     findings: Vec<OpenFinding>,
-}
-
-struct ServiceBefore {
-    runs: Vec<Run>,
-    failures: BTreeMap<NodeId, Failures>,
 }
 
 /// An entry without its time and name: the kind, the node that is concerned, if one is, and the text.
@@ -53,10 +49,6 @@ impl Before {
     /// Captures the state before `command` is applied. `None` if the command has no time, as in a forecast.
     pub(crate) fn of(state: &ClusterState, command: &Command) -> Option<Self> {
         let time_ms = command.time_ms?;
-        let service = |service: &Service| ServiceBefore {
-            runs: service.runs().cloned().collect(),
-            failures: service.failures.clone(),
-        };
         Some(Self {
             time_ms,
             origin: state.node_label(command.request.node),
@@ -68,7 +60,7 @@ impl Before {
             volumes: state.volumes.clone(),
             findings: state.findings.open.clone(),
             mirrors: state.mirrors.iter().map(|(name, mirror)| (name.clone(), mirror.role)).collect(),
-            services: state.services.by_name.iter().map(|(name, s)| (name.clone(), service(s))).collect(),
+            services: state.services.by_name.clone(),
         })
     }
 
@@ -89,17 +81,24 @@ impl Before {
             add(None, vec![(EntryKind::LevelRaised, None, text)]);
         }
         state.nodes.values().for_each(|node| add(None, self.of_node(state, node)));
-        for volume in state.volumes.values() {
+        let volumes: Vec<_> = state.volumes.differences(&self.volumes).collect();
+        for volume in volumes.iter().filter_map(|(_, _, now)| *now) {
             add(Some(&volume.name), self.of_volume(state, volume));
         }
-        for (name, service) in &state.services.by_name {
+        let may_differ = !state.services.by_name.is_copy_of(&self.services);
+        for (name, service) in state.services.by_name.iter().take_while(|_| may_differ) {
             add(Some(name), self.of_service(state, name, service));
         }
         add(None, self.of_mirrors(state));
-        for name in self.services.keys().filter(|name| !state.services.by_name.contains_key(*name)) {
+        for name in self
+            .services
+            .keys()
+            .take_while(|_| may_differ)
+            .filter(|name| !state.services.by_name.contains_key(*name))
+        {
             add(Some(name), vec![(EntryKind::ServiceChanged, None, format!("service {name} is deleted"))]);
         }
-        for volume in self.volumes.values().filter(|volume| !state.volumes.contains_key(&volume.id)) {
+        for volume in volumes.iter().filter_map(|(_, old, now)| old.filter(|_| now.is_none())) {
             add(Some(&volume.name), vec![(EntryKind::Deleted, None, "is no longer in the cluster".into())]);
         }
         for node in self.nodes.values().filter(|node| !state.nodes.contains_key(&node.id)) {
@@ -127,6 +126,9 @@ impl Before {
 
     /// The findings that have ended, then those that have begun, each with the word that precedes its text.
     fn of_findings<'a>(&'a self, state: &'a ClusterState) -> Vec<(&'a OpenFinding, EntryKind, &'static str)> {
+        if self.findings == state.findings.open {
+            return Vec::new();
+        }
         let only_in = |these: &'a [OpenFinding], others: &'a [OpenFinding]| {
             let others: BTreeSet<_> = others.iter().map(|finding| &finding.key).collect();
             these
@@ -274,7 +276,7 @@ impl Before {
             let text = format!("service {name} {verb} on {}{rest}", self.name_of(state, node));
             changes.push((kind, Some(node), text));
         };
-        for run in before.runs.iter().filter(|run| now.runs().all(|other| other.id != run.id)) {
+        for run in before.runs().filter(|run| now.runs().all(|other| other.id != run.id)) {
             let node = self.name_of(state, run.node);
             match now.history.iter().find(|past| past.node == node) {
                 Some(past) if past.ended.is_none() => {
@@ -296,7 +298,7 @@ impl Before {
         }
         for run in now.runs() {
             let has_started = |run: &Run| run.started.is_some();
-            if has_started(run) && !before.runs.iter().any(|old| old.id == run.id && has_started(old)) {
+            if has_started(run) && !before.runs().any(|old| old.id == run.id && has_started(old)) {
                 add(EntryKind::ServiceStarted, run.node, "runs", "");
             }
             let count = before.failures.get(&run.node).map_or(0, |failures| failures.count);

@@ -44,6 +44,8 @@ pub struct LeaseTable {
     grants: BTreeMap<NodeId, Granted>,
     /// The volumes that are excluded from a node's grants while a change of primary is under way.
     proposals: BTreeMap<ExclusionId, Exclusion>,
+    /// The same exclusions, by their volume and node.
+    held: BTreeSet<(VolumeId, NodeId, ExclusionId)>,
     /// Nodes that get no lease while a new incarnation of theirs, on another machine or after a reboot, is being
     /// registered.
     replaced: BTreeMap<ExclusionId, NodeId>,
@@ -59,6 +61,18 @@ pub struct LeaseTable {
     /// leadership, so it is also recorded while this node does not lead, and is never emptied.
     ended: BTreeMap<NodeId, Incarnation>,
     next_id: u64,
+}
+
+/// All that [`LeaseTable::lease_over`] and [`LeaseTable::is_alive`] take from the table and the time. While this and
+/// the cluster state stay the same, so do their answers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Standing {
+    is_quiet: bool,
+    /// The grants that have not expired.
+    valid: Vec<(NodeId, Incarnation)>,
+    /// The excluded volumes, each with whether its last lease is over.
+    frozen: Vec<((VolumeId, NodeId), bool)>,
+    ended: BTreeMap<NodeId, Incarnation>,
 }
 
 impl LeaseTable {
@@ -176,6 +190,7 @@ impl LeaseTable {
         let id = ExclusionId(self.next_id);
         self.next_id += 1;
         self.freeze(volume, node);
+        self.held.insert((volume, node, id));
         self.proposals.insert(id, Exclusion { volume, node, expected_epoch });
         id
     }
@@ -228,6 +243,7 @@ impl LeaseTable {
         self.replaced.remove(&id);
         if let Some(e) = self.proposals.remove(&id) {
             self.floor = self.floor.max(applied);
+            self.held.remove(&(e.volume, e.node, id));
             self.thaw(e.volume, e.node);
         }
     }
@@ -260,8 +276,8 @@ impl LeaseTable {
     }
 
     fn thaw(&mut self, volume: VolumeId, node: NodeId) {
-        let held = self.unhealthy.contains(&(volume, node))
-            || self.proposals.values().any(|e| e.volume == volume && e.node == node);
+        let any = (volume, node, ExclusionId(0))..=(volume, node, ExclusionId(u64::MAX));
+        let held = self.unhealthy.contains(&(volume, node)) || self.held.range(any).next().is_some();
         if !held {
             self.frozen.remove(&(volume, node));
         }
@@ -281,6 +297,18 @@ impl LeaseTable {
         let granted = self.grants.get(&member.node).map_or(Nanos(0), |g| g.until);
         let covered = self.frozen.get(&(volume, member.node)).copied().unwrap_or(granted);
         now >= covered || mutated(Mutation::R1)
+    }
+
+    /// How the leases stand at `now`.
+    #[must_use]
+    pub fn standing(&self, state: &ClusterState, now: Nanos) -> Standing {
+        let valid = self.grants.iter().filter(|(_, granted)| now < granted.until);
+        Standing {
+            is_quiet: self.is_quiet(state, now),
+            valid: valid.map(|(node, granted)| (*node, granted.incarnation)).collect(),
+            frozen: self.frozen.iter().map(|(which, until)| (*which, now >= *until)).collect(),
+            ended: self.ended.clone(),
+        }
     }
 
     /// For the model, whose clock stands still: moves all times back by `by`. An expired lease becomes equal to no

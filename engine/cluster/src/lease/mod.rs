@@ -26,7 +26,7 @@ use std::time::Duration;
 use blkrepl_core::types::{Incarnation, LogIndex, Nanos, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-pub use leader::{ExclusionId, LeaseTable};
+pub use leader::{ExclusionId, LeaseTable, Standing};
 pub use node::{LeaseSnapshot, NodeLease};
 
 /// How long the leader waits for a lease of this length: with 1 % on top, for clocks that drift.

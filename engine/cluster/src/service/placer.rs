@@ -16,6 +16,9 @@ use crate::state::ClusterState;
 use crate::state::services::op::ServiceOp;
 use crate::state::services::record::Service;
 
+/// The most services that one round places, because each costs a search through all services.
+const CHOSEN_MAX: usize = 128;
+
 /// Decides on which node each service starts, and when the run of a lost node is over.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placer {
@@ -114,6 +117,10 @@ impl PlacementRound<'_> {
         for (name, service) in
             services.by_name.iter().filter(|(_, s)| s.enabled && !services.leaves_alone(s) && s.run.is_none())
         {
+            // The others get their turn when these commands have changed the state.
+            if ops.len() >= CHOSEN_MAX {
+                break;
+            }
             let found = groups.iter().position(|group| group.contains_key(name));
             let at = found.unwrap_or_else(|| {
                 groups.push(services.group(name));

@@ -14,6 +14,7 @@ use crate::fixture::{Cluster, VOL, member};
 use crate::lease::{LeaseTable, with_drift};
 use crate::level::Level;
 use crate::refused::Refused;
+use crate::state::services::FIRST_SERVICES_MAX;
 use crate::state::services::record::REASON_BYTES_MAX;
 use crate::state::services::spec::{RESTARTS_MAX, SPEC_BYTES_MAX};
 use crate::state::{NAME_LEN_MAX, NODES_MAX};
@@ -291,13 +292,13 @@ fn a_stop_that_was_forced_is_remembered_as_one() {
 
 #[test]
 fn the_largest_group_starts_on_one_node() {
-    let names: Vec<String> = (0..SERVICES_MAX).map(|n| format!("s{n}")).collect();
+    let names: Vec<String> = (0..FIRST_SERVICES_MAX).map(|n| format!("s{n}")).collect();
     let specs: Vec<String> =
-        (0..SERVICES_MAX).map(|n| format!(r#"{{"with": {:?}}}"#, &names[n.max(1) - 1..n])).collect();
+        (0..FIRST_SERVICES_MAX).map(|n| format!(r#"{{"with": {:?}}}"#, &names[n.max(1) - 1..n])).collect();
     let services: Vec<_> =
         names.iter().zip(&specs).map(|(name, spec)| (name.as_str(), spec.as_str())).collect();
     let rig = Rig::with(&services);
-    assert_eq!(rig.c.state.services.runs_on(rig.run("s0").node).count(), SERVICES_MAX);
+    assert_eq!(rig.c.state.services.runs_on(rig.run("s0").node).count(), FIRST_SERVICES_MAX);
 }
 
 #[test]
@@ -453,6 +454,6 @@ fn the_largest_services_fit_beside_the_largest_state() {
     (0..2 * HISTORY_MAX).for_each(|_| service.remember(past.clone()));
     (0..NODES_MAX as u64).for_each(|node| service.count_failure(NodeId(1000 + node), 1 << 32));
     assert_eq!(service.recent.len(), RESTARTS_MAX as usize + 1);
-    let bytes = (codec::named_len(&service).unwrap() + SPEC_BYTES_MAX) * SERVICES_MAX;
+    let bytes = (codec::named_len(&service).unwrap() + SPEC_BYTES_MAX) * FIRST_SERVICES_MAX;
     assert!(bytes < codec::BODY_LEN_MAX / 16 * 7, "{bytes}");
 }

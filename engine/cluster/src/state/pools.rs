@@ -8,6 +8,7 @@ use blkrepl_core::types::{Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::refused::Refused;
+use crate::shared::Shared;
 use crate::shared_map::SharedMap;
 
 /// Maximum number of pools of one node.
@@ -17,7 +18,9 @@ pub const PATH_LEN_MAX: usize = 200;
 /// Maximum number of creations that are under way at once.
 pub const RESERVATIONS_MAX: usize = 16;
 /// Maximum number of [leftovers](Leftover). The storage of further replicas has to be removed by hand.
-pub const LEFTOVERS_MAX: usize = 256;
+pub const LEFTOVERS_MAX: usize = 8192;
+/// The same below [`Level::MANY_VOLUMES`](crate::Level::MANY_VOLUMES).
+pub(crate) const FIRST_LEFTOVERS_MAX: usize = 256;
 /// The shortest and the longest time, in seconds, after which a volume's copies can be restored.
 pub const RESTORE_AFTER_S: std::ops::RangeInclusive<u64> = 5..=30 * 24 * 3600;
 /// Longest name of a volume group or thin pool. With it, a replica's name still fits the device mapper's limit.
@@ -183,7 +186,7 @@ pub struct Pools {
     /// The volumes that have a replica with a site.
     pub placed: SharedMap<VolumeId, Placement>,
     /// What nodes still have to clear.
-    pub leftovers: Vec<Leftover>,
+    pub leftovers: Shared<Vec<Leftover>>,
     /// The latest creations that were given up, at most [`RESERVATIONS_MAX`]. These volumes can no longer be created,
     /// because their storage may be gone.
     pub abandoned: VecDeque<VolumeId>,

@@ -14,11 +14,15 @@ use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
 use crate::refused::Refused;
+use crate::shared::Shared;
 
 /// Maximum number of clients in a cluster.
-pub(crate) const CLIENTS_MAX: usize = 1024;
+pub(crate) const CLIENTS_MAX: usize = 8192;
 /// Maximum number of access rights in a cluster. Each right is one client's access to one volume.
-pub(crate) const GRANTS_MAX: usize = 4096;
+pub(crate) const GRANTS_MAX: usize = 32_768;
+/// The two limits below [`Level::MANY_VOLUMES`](crate::Level::MANY_VOLUMES).
+pub(crate) const FIRST_CLIENTS_MAX: usize = 1024;
+pub(crate) const FIRST_GRANTS_MAX: usize = 4096;
 
 /// The TLS state of a cluster: its certificate authority, the keys of its nodes and clients, and the clients' access
 /// rights.
@@ -31,7 +35,7 @@ pub struct Security {
     /// The fingerprint of each node's public key.
     pub nodes: BTreeMap<NodeId, Fingerprint>,
     /// NBD clients by name.
-    pub clients: BTreeMap<String, ClientRecord>,
+    pub clients: Shared<BTreeMap<String, ClientRecord>>,
     /// Nodes that [only vote](ClusterState::only_votes). They have no certificate, and are known by their keys.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub vote_only: BTreeSet<NodeId>,
@@ -191,9 +195,11 @@ impl Security {
         if granted().any(|volume| !state.volumes.contains_key(volume)) {
             return Err("a client's volume does not exist".into());
         }
-        if self.clients.len() > CLIENTS_MAX || granted().count() > GRANTS_MAX {
+        let clients = state.limit(FIRST_CLIENTS_MAX, CLIENTS_MAX);
+        let grants = state.limit(FIRST_GRANTS_MAX, GRANTS_MAX);
+        if self.clients.len() > clients || granted().count() > grants {
             return Err(Refused(format!(
-                "a cluster has at most {CLIENTS_MAX} clients, with {GRANTS_MAX} volumes between them; remove some"
+                "a cluster has at most {clients} clients, with {grants} volumes between them; remove some"
             )));
         }
         Ok(())

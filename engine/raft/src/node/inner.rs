@@ -9,19 +9,22 @@ use std::time::Duration;
 use blkrepl_cluster::command::{Applied, ClusterOp, Command, ENTRIES_PER_MESSAGE_MAX, NOT_YET, RequestId};
 use blkrepl_cluster::failover::VolumeReport;
 use blkrepl_cluster::lease::{LeaseSnapshot, NodeLease, with_drift};
-use blkrepl_cluster::state::{ClusterState, LEASE_MAX, LEASE_MIN, VOLUMES_MAX};
+use blkrepl_cluster::state::{ClusterState, LEASE_MAX, LEASE_MIN};
 use blkrepl_core::types::{Health, Incarnation, LogIndex, NodeId, ReplicaReport, VolumeId};
 use openraft::{Config, SnapshotPolicy};
 use tokio::sync::{Notify, watch};
 
+use super::batches::Batches;
 use super::elections::Signs;
 use super::leader_state::LeaderState;
+use super::reports::OwnReports;
 use super::{AdminHandler, ControlOptions, LeaderView};
 use crate::environment::Environment;
-use crate::error::{ControlError, SubmitError};
+use crate::error::{CallError, ControlError, SubmitError};
 use crate::lock;
 use crate::network::Peers;
-use crate::rpc::{ADMIN_BYTES_MAX, HEALTH_TEXT_MAX, ReplyBody, RequestBody, Sender, only_votes};
+use crate::pieces::Pieces;
+use crate::rpc::{ADMIN_BYTES_MAX, Attempt, HEALTH_TEXT_MAX, ReplyBody, RequestBody, Sender, only_votes};
 use crate::runtime::{Instant, TaskSet, sleep, timeout_at};
 use crate::store::{Closed, OpenStore, StateMachine, StoreHandle};
 use crate::type_config::{Raft, Vote};
@@ -58,7 +61,9 @@ pub(super) struct Inner {
     pub(super) lead: Mutex<LeaderState>,
     pub(super) lease: Mutex<NodeLease>,
     pub(super) lease_out: watch::Sender<LeaseSnapshot>,
-    pub(super) reports: Mutex<BTreeMap<VolumeId, VolumeReport>>,
+    pub(super) reports: Mutex<OwnReports>,
+    pub(super) batches: Batches,
+    pub(super) pieces: Mutex<Pieces>,
     /// Triggers a lease renewal before it is due.
     pub(super) renew_now: Notify,
     /// How long a voter refuses candidates after it has heard a leader.
@@ -168,6 +173,8 @@ impl Inner {
             lease: Mutex::new(NodeLease::new(me, incarnation)),
             lease_out: watch::channel(LeaseSnapshot::default()).0,
             reports: Mutex::default(),
+            batches: Batches::default(),
+            pieces: Mutex::default(),
             renew_now: Notify::new(),
             stands_by,
             signs: Signs::new(followed),
@@ -284,22 +291,13 @@ impl Inner {
             }
             Health::Healthy => health,
         };
-        let mut reports = lock(&self.reports);
-        if reports.len() >= VOLUMES_MAX && !reports.contains_key(&volume) {
-            tracing::warn!(%volume, "more replicas report than a cluster has volumes; this one is left out");
-            return;
-        }
-        let new = VolumeReport { health, report };
-        let old = reports.insert(volume, new.clone());
-        drop(reports);
-        let was_healthy = old.as_ref().map(|o| o.health == Health::Healthy);
-        if was_healthy != Some(new.health == Health::Healthy) {
+        if lock(&self.reports).set(volume, VolumeReport { health, report }) {
             self.renew_now.notify_one();
         }
     }
 
     pub(super) fn remove_volume_report(&self, volume: VolumeId) {
-        lock(&self.reports).remove(&volume);
+        lock(&self.reports).remove(volume);
     }
 
     pub(super) fn set_admin_handler(&self, handler: AdminHandler) {
@@ -325,7 +323,7 @@ impl Inner {
             leases: lead.table.views().collect(),
             now: self.env.now(),
             blocked: lead.blocked.clone(),
-            reports: lead.reports.clone(),
+            reports: lead.reports.current.clone(),
         })
     }
 
@@ -347,7 +345,7 @@ impl Inner {
             return Err(SubmitError::Refused(only_votes(&self.current(), self.me)));
         }
         let slow = self.flush_time() * FLUSHES_OF_A_COMMAND;
-        let mut attempt_limit = ATTEMPT_TIMEOUT + slow;
+        let mut attempt_limit = self.attempt_timeout();
         let mut limit = SUBMIT_TIMEOUT + slow * 2;
         if command.op.needs_lease_over() {
             let lease = with_drift(self.current().lease_longest);
@@ -387,6 +385,11 @@ impl Inner {
         Err(SubmitError::Unknown(last))
     }
 
+    /// How long the leader's answer to a command may take.
+    pub(super) fn attempt_timeout(&self) -> Duration {
+        ATTEMPT_TIMEOUT + self.flush_time() * FLUSHES_OF_A_COMMAND
+    }
+
     /// The node to send a command to, normally the leader, and the timeout for its answer. A node whose address has
     /// changed may not know the leader, because the leader calls the old address. So a registration goes to the other
     /// nodes in turn, one of which leads. The rotation continues across commands, because machines that are off can use
@@ -417,18 +420,17 @@ impl Inner {
                     Err(_) => return Attempt::Uncertain("the leader, this node, found no quorum".into()),
                 }
             }
+            Some(leader) if self.may_share_call(&command.op) => {
+                let attempt = timeout_at(Instant::now() + limit, self.forward(command)).await;
+                return attempt
+                    .unwrap_or_else(|_| Attempt::Uncertain(CallError::Timeout(leader).to_string()));
+            }
             Some(leader) => match self.peers.call(leader, RequestBody::Submit(command), limit).await {
                 Ok(reply) => reply,
                 Err(e) => return Attempt::Uncertain(e.to_string()),
             },
         };
-        match reply {
-            ReplyBody::Applied(applied) => Attempt::Applied(applied),
-            ReplyBody::Declined(why) => Attempt::Declined(why),
-            ReplyBody::NotLeader(_) => Attempt::NoEffect("the leader has changed".into()),
-            ReplyBody::Failed(why) => Attempt::Uncertain(why),
-            other => Attempt::Uncertain(format!("unexpected answer {other:?}")),
-        }
+        reply.into()
     }
 }
 
@@ -449,18 +451,6 @@ impl Drop for FailsOnPanic {
             ));
         }
     }
-}
-
-/// The result of one attempt to submit a command.
-enum Attempt {
-    /// The command was committed to the Raft log and applied, with this result, which may be a refusal.
-    Applied(Applied),
-    /// The leader did not propose the command.
-    Declined(String),
-    /// The attempt had no effect; try again.
-    NoEffect(String),
-    /// The attempt may have taken effect; try again under the same request id.
-    Uncertain(String),
 }
 
 #[cfg(test)]

@@ -5,27 +5,27 @@
 //! the call that made it. The exclusion is lifted by the task that sees the entry applied, or by the tick that sees the
 //! volume's epoch advance, or it ends with the leadership.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_cluster::command::{Applied, ClusterOp, Command, Leadership};
-use blkrepl_cluster::failover::{NodeReport, Reports, VolumeReport, eligible_restarted};
+use blkrepl_cluster::failover::{Reports, eligible_restarted};
 use blkrepl_cluster::forecast::is_quorum;
 use blkrepl_cluster::lease::{ExclusionId, with_drift};
 use blkrepl_cluster::service::ServiceOp;
 use blkrepl_cluster::state::ClusterState;
 use blkrepl_core::types::{Epoch, Health, LogIndex, Member, NodeId, VolumeId};
 use openraft::ServerState;
-use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 
 use super::arrival::replaced_elsewhere;
+use super::batches::NOT_STORED;
 use super::elections::STORE_STALL_TIMEOUT;
 use super::inner::{FLUSHES_OF_A_COMMAND, Inner};
 use super::leader_state::LeaderState;
 use crate::lock;
-use crate::rpc::{HEALTH_TEXT_MAX, Renewal, ReplyBody};
+use crate::rpc::{Changes, Renewal, ReplyBody};
 use crate::runtime::{Instant, Ticker, sleep, timeout};
 use crate::type_config::{Response, Vote};
 
@@ -44,9 +44,11 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum number of service commands that the leader has under way at once.
 const PLACING_MAX: usize = 8;
+/// Maximum number of volumes that one run of the failover controller names in the log.
+const LOGGED_MAX: usize = 64;
 
 /// Why this node cannot answer as leader.
-struct NotLeading(String);
+pub(super) struct NotLeading(String);
 
 /// A guard for an exclusion from lease grants, held until the command that needs the exclusion is proposed. Dropping
 /// the guard, for whatever reason, lifts the exclusion: nothing was proposed, so there is no outcome to wait for.
@@ -169,7 +171,7 @@ impl Inner {
     /// Confirms with a quorum, by requests sent after this call began, that this node leads, and waits until everything
     /// committed before the call is applied [R1]. Only that wait depends on a disk, so a primary keeps its lease while
     /// log writes are slow.
-    async fn confirm(&self) -> Result<(Leadership, LogIndex), NotLeading> {
+    pub(super) async fn confirm(&self) -> Result<(Leadership, LogIndex), NotLeading> {
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
         let (leadership, found) = {
             let lead = lock(&self.lead);
@@ -221,8 +223,8 @@ impl Inner {
     }
 
     /// Handles a lease renewal. The leadership is confirmed after the request has arrived, as leases require [R1].
-    pub(super) async fn grant(&self, renewal: Renewal) -> ReplyBody {
-        let Renewal { member, nonce, mut volumes } = renewal;
+    pub(super) async fn grant(&self, renewal: Renewal, changes: Option<Changes>) -> ReplyBody {
+        let Renewal { member, nonce, .. } = renewal;
         let (leadership, read) = match self.confirm().await {
             Ok(confirmed) => confirmed,
             Err(NotLeading(why)) => {
@@ -230,25 +232,18 @@ impl Inner {
                 return ReplyBody::NotLeader(*self.leader.borrow());
             }
         };
-        let state = self.current();
-        volumes.retain(|(id, ..)| state.volumes.get(id).is_some_and(|v| v.replica(member.node).is_some()));
         let mut lead = lock(&self.lead);
-        // Read the cluster state again under the lock. A change of primary suspends the old primary's lease grants only
+        // Read the cluster state under the lock. A change of primary suspends the old primary's lease grants only
         // until the change is applied, so an older state could give that primary a lease again.
         let state = self.current();
         // Record each replica's health first, so that the lease does not cover a volume whose replica is unhealthy.
         if state.is_newest(member) && lead.table.leadership() == Some(leadership) {
-            let mut said = BTreeMap::new();
-            for (volume, mut health, report) in volumes {
-                lead.table.set_healthy(volume, member.node, health == Health::Healthy);
-                if let Health::Unhealthy(why) = &mut health
-                    && why.len() > HEALTH_TEXT_MAX
-                {
-                    *why = "(reason too long)".into();
-                }
-                said.insert(volume, VolumeReport { health, report });
+            let LeaderState { table, reports, idle_at, .. } = &mut *lead;
+            match reports.take(&state, table, renewal, changes) {
+                None => return ReplyBody::ReportAll,
+                Some(true) => *idle_at = None,
+                Some(false) => {}
             }
-            lead.reports.insert(member.node, NodeReport { member, volumes: said });
         }
         let (LeaderState { table, placer, .. }, now) = (&mut *lead, self.env.now());
         match placer
@@ -269,6 +264,11 @@ impl Inner {
         if matches!(command.op, ClusterOp::Service(ServiceOp::Lapse { .. })) {
             return ReplyBody::Declined("only the leader's own judgement lets a run lapse".into());
         }
+        if matches!(command.op, ClusterOp::Batch(_)) {
+            return ReplyBody::Declined(
+                "only the leader makes a batch, of commands that it has checked".into(),
+            );
+        }
         // A node's new incarnation may have to wait for the end of the old lease, because the old process may still
         // run, as with a cloned machine. A cluster's only voter does not wait: its old process would be a quorum by
         // itself, and could renew its own lease.
@@ -279,7 +279,7 @@ impl Inner {
         let Some((volume, epoch)) = command.op.changes_primary() else {
             return self.write(command).await.1;
         };
-        let Ok((leadership, _)) = self.confirm().await else {
+        let Some(leadership) = self.confirm_together().await else {
             return ReplyBody::NotLeader(*self.leader.borrow());
         };
         let (held, primary) = match self.exclude_primary(leadership, volume, epoch) {
@@ -356,13 +356,16 @@ impl Inner {
                 if lead.table.leadership() != Some(leadership) {
                     return Err(ReplyBody::NotLeader(None));
                 }
-                check_restarted(&state, &lead.reports, op)?;
+                check_restarted(&state, &lead.reports.current, op)?;
                 let Some(primary) = primary else { return Ok(()) };
                 if lead.table.lease_over(&state, volume, primary, now) {
                     return Ok(());
                 }
                 let operator = matches!(op, ClusterOp::Promote { .. } | ClusterOp::PromoteRestarted { .. });
-                if operator && lead.table.is_alive(primary, now) && !is_sick(&lead.reports, volume, primary) {
+                if operator
+                    && lead.table.is_alive(primary, now)
+                    && !is_sick(&lead.reports.current, volume, primary)
+                {
                     return Err(ReplyBody::Declined(format!(
                         "{} is primary and alive; use `blkrepl move`, which loses nothing",
                         state.node_label(primary.node)
@@ -427,7 +430,7 @@ impl Inner {
         // outcome of both.
         while fate.is_none() && lock(&self.lead).table.leadership() == Some(leadership) {
             sleep(SETTLE_INTERVAL).await;
-            if self.confirm().await.is_ok() {
+            if self.confirm_together().await.is_some() {
                 fate = self.write(command.clone()).await.0;
                 lift(fate);
             }
@@ -438,44 +441,43 @@ impl Inner {
     /// Writes a command to the Raft log, and waits for its result. Also returns the index at which the entry was
     /// applied; `None` if the outcome is unknown.
     async fn write(&self, command: Command) -> (Option<LogIndex>, ReplyBody) {
-        // openraft may never answer, when a deposed leader gets a snapshot in place of its own entries. Hence the
-        // timeout.
-        let limit = WRITE_TIMEOUT + self.flush_time() * FLUSHES_OF_A_COMMAND;
         let command = command.timed(self.current().level, self.env.wall_ms());
-        let Ok(written) = timeout(limit, self.raft.client_write(command)).await else {
-            return (None, ReplyBody::Failed("a quorum did not store the change in time".into()));
-        };
-        match written {
-            Ok(written) => {
-                let reply = match written.data {
-                    Response::Applied(applied) => ReplyBody::Applied(applied),
-                    Response::Stale => ReplyBody::NotLeader(None),
-                    Response::Nothing => ReplyBody::Failed("another leader replaced the log entry".into()),
-                };
-                (Some(LogIndex(written.log_id.index)), reply)
+        match timeout(self.write_timeout(), self.append(command)).await {
+            Ok(Ok((index, Response::Applied(applied)))) => (Some(index), ReplyBody::Applied(applied)),
+            Ok(Ok((index, Response::Stale))) => (Some(index), ReplyBody::NotLeader(None)),
+            Ok(Ok((index, Response::Nothing | Response::Batch(_)))) => {
+                (Some(index), ReplyBody::Failed("another leader replaced the log entry".into()))
             }
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                // The entry may have been written before this node lost the leadership, so the outcome is unknown.
-                (None, ReplyBody::Failed("the leader has changed".into()))
-            }
-            Err(e) => (None, ReplyBody::Failed(e.to_string())),
+            Ok(Err(why)) => (None, ReplyBody::Failed(why)),
+            Err(_) => (None, ReplyBody::Failed(NOT_STORED.into())),
         }
+    }
+
+    /// How long it may take until a command is applied.
+    pub(super) fn write_timeout(&self) -> Duration {
+        WRITE_TIMEOUT + self.flush_time() * FLUSHES_OF_A_COMMAND
     }
 
     /// One run of the failover controller. Under one lock, it decides on changes of primary and stops the old
     /// primaries' lease grants. Then it proposes the changes.
     fn fail_over(&self) {
-        for (leadership, command, held) in self.decide() {
+        let decided = self.decide();
+        if decided.len() > LOGGED_MAX {
+            tracing::info!("{} volumes fail over, among them these {LOGGED_MAX}", decided.len());
+        }
+        for (number, (leadership, command, held)) in decided.into_iter().enumerate() {
             let Some((volume, epoch)) = command.op.changes_primary() else { continue };
             let state = self.current();
             let name = volume_name(&state, volume);
-            if let ClusterOp::Promote { to, .. } | ClusterOp::PromoteRestarted { to, .. } = command.op {
+            if let ClusterOp::Promote { to, .. } | ClusterOp::PromoteRestarted { to, .. } = command.op
+                && number < LOGGED_MAX
+            {
                 tracing::info!(volume = name, "fails over to {}", state.node_label(to.node));
             }
             let this = Arc::clone(&held.inner);
             self.spawn(async move {
                 let say = |reply| {
-                    if !matches!(reply, ReplyBody::Applied(Applied::Done { .. })) {
+                    if !matches!(reply, ReplyBody::Applied(Applied::Done { .. })) && number < LOGGED_MAX {
                         tracing::warn!(volume = name, ?reply, "a failover was not carried out");
                     }
                 };
@@ -530,17 +532,25 @@ impl Inner {
         let (state, now) = (self.current(), self.env.now());
         let Some(leadership) = lead.table.leadership() else { return out };
         lead.table.lift_void(&state);
-        let decisions = lead.failover.decide(&state, &lead.table, &lead.reports, now);
         // Without a quorum no lease is granted, so every node looks dead. Do not log advice to force a promotion in
         // that case.
         let grants = lead.table.views().any(|lease| lease.until > now.after(state.lease / 2));
-        lead.logged.retain(|volume, why| decisions.blocked.get(volume) == Some(why));
-        for (volume, why) in decisions.blocked.iter().filter(|_| grants) {
-            if !lead.logged.contains_key(volume) {
-                lead.logged.insert(*volume, why.clone());
-                tracing::warn!(volume = volume_name(&state, *volume), why, "no live primary");
-            }
+        let inputs = Some((state.applied, lead.table.standing(&state, now), grants));
+        if lead.idle_at == inputs {
+            return out;
         }
+        let decisions = lead.failover.decide(&state, &lead.table, &lead.reports.current, now);
+        lead.idle_at = inputs.filter(|_| decisions.proposals.is_empty() && !lead.failover.is_waiting());
+        lead.logged.retain(|volume, why| decisions.blocked.get(volume) == Some(why));
+        let new = decisions.blocked.iter().filter(|(volume, _)| grants && !lead.logged.contains_key(volume));
+        let new: Vec<_> = new.map(|(volume, why)| (*volume, why.clone())).collect();
+        for (volume, why) in new.iter().take(LOGGED_MAX) {
+            tracing::warn!(volume = volume_name(&state, *volume), why, "no live primary");
+        }
+        if new.len() > LOGGED_MAX {
+            tracing::warn!("{} more volumes have no live primary", new.len() - LOGGED_MAX);
+        }
+        lead.logged.extend(new);
         lead.blocked = decisions.blocked;
         for op in decisions.proposals {
             let Some((volume, epoch)) = op.changes_primary() else { continue };

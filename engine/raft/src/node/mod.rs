@@ -5,16 +5,19 @@
 //! never touches block data, and knows of replicas only what their reactors report.
 
 mod arrival;
+mod batches;
 mod bootstrap;
 mod counts;
 mod elections;
 mod ending;
+mod gather;
 mod inner;
 mod leader;
 mod leader_state;
 mod level;
 mod outgoing;
 mod renew;
+mod reports;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -166,6 +169,7 @@ async fn open_and_run(options: ControlOptions, env: Arc<dyn Environment>) -> Res
         .map_err(|source| ControlError::Listen { addr: options.listen, source })?;
     let remembers = opened.remembers;
     let inner = Inner::start(options, opened, env).await?;
+    batches::start(&inner);
     inner.spawn_vital("serve", server::serve(Arc::clone(&inner), listener));
     inner.spawn_vital("watch_raft", leader::watch_raft(Arc::clone(&inner)));
     inner.spawn_vital("arrive", arrival::arrive(Arc::clone(&inner), remembers));
@@ -308,8 +312,8 @@ impl Control {
         }
     }
 
-    /// Sets the report of this node's replica of `volume`, which is sent with every renewal. A change between healthy
-    /// and unhealthy triggers a renewal at once.
+    /// Sets the report of this node's replica of `volume`, which the next renewal carries. A change between
+    /// healthy and unhealthy triggers a renewal at once.
     pub fn set_volume_report(&self, volume: VolumeId, health: Health, report: ReplicaReport) {
         self.inner().set_volume_report(volume, health, report);
     }

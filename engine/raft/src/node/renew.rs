@@ -12,7 +12,7 @@ use super::inner::Inner;
 use crate::error::SubmitError;
 use crate::lock;
 use crate::network::Delivery;
-use crate::rpc::{Renewal, ReplyBody, RequestBody, newer_run, removed};
+use crate::rpc::{ReplyBody, RequestBody, newer_run, removed};
 use crate::runtime::{sleep, timeout};
 
 /// Pause before another try after a renewal that failed.
@@ -150,27 +150,37 @@ async fn register(inner: &Arc<Inner>) -> bool {
 async fn renew_once(inner: &Arc<Inner>, member: Member) -> bool {
     let leader = *inner.leader.borrow();
     let Some(leader) = leader else { return false };
-    let volumes = {
-        let reports = lock(&inner.reports);
-        reports.iter().map(|(id, said)| (*id, said.health.clone(), said.report)).collect()
-    };
     let nonce = inner.next_request().number;
+    let (renewal, changes) = lock(&inner.reports).renewal(leader, member, nonce);
     // Read the clock before the request is sent, because the lease counts from this time [R1].
     let sent = inner.env.now();
     lock(&inner.lease).on_send(nonce, sent);
-    let renewal = Renewal { member, nonce, volumes };
     let reply = if leader == inner.me {
-        Ok(inner.grant(renewal).await)
+        Ok(inner.grant(renewal, changes).await)
     } else {
+        let body = match changes {
+            Some(changes) => RequestBody::RenewChanged(renewal, changes),
+            None => RequestBody::Renew(renewal),
+        };
         // Waiting longer than the renewal interval is useless: the next renewal supersedes this one.
-        inner.peers.call(leader, RequestBody::Renew(renewal), inner.options.renew).await
+        inner.peers.call(leader, body, inner.options.renew).await
     };
     match reply {
         Ok(ReplyBody::Grant(grant)) => {
             let applied = inner.current().applied;
             let counted = lock(&inner.lease).on_grant(&grant, applied);
             publish(inner);
+            let mut reports = lock(&inner.reports);
+            reports.on_grant(leader, nonce);
+            if inner.current().level < Level::MANY_VOLUMES {
+                reports.send_all();
+            }
             counted
+        }
+        Ok(ReplyBody::ReportAll) => {
+            lock(&inner.reports).send_all();
+            inner.renew_now.notify_one();
+            false
         }
         Ok(other) => {
             tracing::debug!(node = inner.me.0, leader = leader.0, ?other, "no lease");

@@ -21,7 +21,7 @@ use crate::lock;
 use crate::rpc::{self, Receiver, ReplyBody, RequestBody, RpcReply, RpcRequest};
 use crate::runtime::{AbortHandle, Instant, TaskSet, sleep, timeout};
 use crate::store::decode_snapshot;
-use crate::type_config::{Snapshot, TypeConfig};
+use crate::type_config::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// Maximum number of connections that are served at once. At this limit, `make_room` closes an idle connection for each
 /// new connection.
@@ -209,26 +209,56 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
         RequestBody::Identify => ReplyBody::Identity,
         RequestBody::Append(rpc) => append(inner, rpc).await,
         RequestBody::Vote(rpc) => inner.vote(rpc).await,
-        RequestBody::Snapshot { vote, meta, data } => {
+        RequestBody::Snapshot { vote, meta, data } => install(inner, vote, meta, data).await,
+        // A deposed leader learns the higher vote, and does not disturb the pieces of its successor.
+        RequestBody::SnapshotPiece { vote, .. } if !inner.follows(&vote) => match inner.store() {
+            Some(store) => ReplyBody::Snapshot(store.vote()),
+            None => ReplyBody::Failed("the node is stopping".into()),
+        },
+        RequestBody::SnapshotPiece { vote, meta, offset, is_last, data } => {
             inner.hear(&vote);
-            // Check the snapshot before openraft gets it, because openraft would stop on an invalid snapshot.
-            if let Err(e) = decode_snapshot(&data) {
-                return ReplyBody::Refused(format!("the snapshot is not usable: {e}"));
-            }
-            let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(data)) };
-            match inner.raft.install_full_snapshot(vote, snapshot).await {
-                Ok(response) => ReplyBody::Snapshot(response.vote),
-                Err(e) => ReplyBody::Failed(e.to_string()),
+            let whole = {
+                let mut pieces = lock(&inner.pieces);
+                pieces.add((vote, meta.last_log_id), offset, &data).map(|()| is_last.then(|| pieces.take()))
+            };
+            match whole {
+                Ok(Some(data)) => install(inner, vote, meta, data).await,
+                Ok(None) => ReplyBody::PieceTaken,
+                Err(why) => ReplyBody::Failed(why.0),
             }
         }
         RequestBody::Submit(command) => inner.submit_here(command).await,
-        RequestBody::Renew(renewal) if renewal.member.node == request.from.node => inner.grant(renewal).await,
-        RequestBody::Renew(_) => ReplyBody::Refused("a node can renew only its own lease".into()),
+        RequestBody::SubmitAll(commands) => inner.submit_all_here(commands).await,
+        RequestBody::Renew(renewal) | RequestBody::RenewChanged(renewal, _)
+            if renewal.member.node != request.from.node =>
+        {
+            ReplyBody::Refused("a node can renew only its own lease".into())
+        }
+        RequestBody::Renew(renewal) => inner.grant(renewal, None).await,
+        RequestBody::RenewChanged(renewal, changes) => inner.grant(renewal, Some(changes)).await,
         RequestBody::Admin(bytes) => inner.handle_admin(request.from.node, bytes).await,
         RequestBody::Ended => {
             inner.hear_of_end(Member { node: request.from.node, incarnation: request.from.incarnation });
             ReplyBody::Identity
         }
+    }
+}
+
+async fn install(inner: &Inner, vote: Vote, meta: SnapshotMeta, data: Vec<u8>) -> ReplyBody {
+    inner.hear(&vote);
+    let Some(store) = inner.store() else { return ReplyBody::Failed("the node is stopping".into()) };
+    // Check the snapshot before openraft gets it, because openraft would stop on an invalid snapshot. A large one takes
+    // too long for this thread.
+    let data = match store.run(move |_| Ok(decode_snapshot(&data).map(|_| data))).await {
+        Ok(Ok(data)) => data,
+        Ok(Err(e)) => return ReplyBody::Refused(format!("the snapshot is not usable: {e}")),
+        Err(e) => return ReplyBody::Failed(e.to_string()),
+    };
+    drop(store);
+    let snapshot = Snapshot { meta, snapshot: Box::new(Cursor::new(data)) };
+    match inner.raft.install_full_snapshot(vote, snapshot).await {
+        Ok(response) => ReplyBody::Snapshot(response.vote),
+        Err(e) => ReplyBody::Failed(e.to_string()),
     }
 }
 
@@ -243,7 +273,9 @@ async fn disproves(inner: &Inner, request: &RpcRequest) -> Option<Incarnation> {
             let mut named = rpc.prev_log_id.into_iter().chain(rpc.entries.iter().map(|entry| entry.log_id));
             named.any(|entry| contradicts(applied, entry))
         }
-        RequestBody::Snapshot { vote, meta, .. } if inner.follows(vote) => {
+        RequestBody::Snapshot { vote, meta, .. } | RequestBody::SnapshotPiece { vote, meta, .. }
+            if inner.follows(vote) =>
+        {
             meta.last_log_id.is_some_and(|last| contradicts(applied, last))
         }
         _ => false,

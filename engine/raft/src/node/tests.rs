@@ -3,6 +3,7 @@
 mod copies;
 mod ending;
 mod level;
+mod many;
 mod voters;
 
 use std::net::{SocketAddr, TcpListener as StdListener};

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use blkrepl_cluster::codec::{self, CodecError};
+use blkrepl_cluster::level::Level;
 use blkrepl_cluster::state::{ClusterState, StoreId};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::{ClusterId, Incarnation};
@@ -41,8 +42,9 @@ const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
 const MACHINE: &str = "machine";
 const SNAPSHOT: &str = "snapshot";
+const PROGRESS: &str = "progress";
 
-/// Size of redb's page cache, in bytes. The whole store holds a few hundred KiB.
+/// Size of redb's page cache, in bytes. The store of a small cluster holds a few hundred KiB.
 const CACHE_BYTES: usize = 1 << 20;
 
 /// Why a store operation failed.
@@ -123,6 +125,20 @@ pub(crate) struct AppliedState {
     pub(crate) state: ClusterState,
 }
 
+impl AppliedState {
+    /// Index of the last entry applied.
+    pub(super) fn index(&self) -> u64 {
+        self.last_applied.map_or(0, |id| id.index)
+    }
+}
+
+/// The log indexes of the stored state, and of the last entry applied. Stored from [`Level::MANY_VOLUMES`] on.
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
+pub(super) struct Progress {
+    pub(super) saved: u64,
+    pub(super) applied: u64,
+}
+
 pub(crate) struct Db {
     db: Database,
     /// Number of flushes since the database was opened.
@@ -170,7 +186,7 @@ impl Db {
         let txn = self.db.begin_read()?;
         let table = txn.open_table(META)?;
         let Some(bytes) = table.get(key)? else { return Ok(None) };
-        Ok(Some(codec::decode(bytes.value())?))
+        Ok(Some(codec::decode_state(bytes.value())?))
     }
 
     fn put<T: Serialize>(&self, kept: WriteDurability, key: &str, value: &T) -> Result<(), DbError> {
@@ -284,6 +300,16 @@ impl Db {
     }
 
     pub(crate) fn entries(&self, range: impl RangeBounds<u64>) -> Result<Vec<Entry>, DbError> {
+        self.first_entries(range, usize::MAX)
+    }
+
+    /// The entries of a range, until they take more than `bytes_max` as they are stored.
+    pub(super) fn first_entries(
+        &self,
+        range: impl RangeBounds<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, DbError> {
+        let mut total = 0;
         let txn = self.db.begin_read()?;
         let table = txn.open_table(LOG)?;
         let mut out = Vec::new();
@@ -294,6 +320,10 @@ impl Db {
                 return Err(DbError::Value(format!("log entry {}", index.value())));
             }
             out.push(entry);
+            total += bytes.value().len();
+            if total > bytes_max {
+                break;
+            }
         }
         Ok(out)
     }
@@ -326,10 +356,20 @@ impl Db {
         })
     }
 
-    pub(crate) fn machine(&self) -> Result<AppliedState, DbError> {
+    pub(super) fn progress(&self) -> Result<Option<Progress>, DbError> {
+        self.get(PROGRESS)
+    }
+
+    pub(super) fn set_progress(&self, progress: Progress) -> Result<(), DbError> {
+        self.put(WriteDurability::Once, PROGRESS, &progress)
+    }
+
+    /// The state as it was last written whole.
+    pub(super) fn saved_machine(&self) -> Result<AppliedState, DbError> {
         let mut machine: AppliedState = self.get(MACHINE)?.unwrap_or_default();
         history::restore_entries(&self.db.begin_read()?, &mut machine.state.history)?;
         machine.state.check().map_err(|why| DbError::Value(why.0))?;
+        machine.state.index_names();
         Ok(machine)
     }
 
@@ -339,11 +379,20 @@ impl Db {
 
     fn put_machine(txn: &redb::WriteTransaction, mut machine: AppliedState) -> Result<(), DbError> {
         history::move_entries(txn, &mut machine.state.history)?;
-        txn.open_table(META)?.insert(MACHINE, codec::encode(&machine)?.as_slice())?;
+        let mut meta = txn.open_table(META)?;
+        meta.insert(MACHINE, codec::encode_state(&machine)?.as_slice())?;
+        if machine.state.level >= Level::MANY_VOLUMES {
+            let before =
+                meta.get(PROGRESS)?.map(|bytes| codec::decode::<Progress>(bytes.value())).transpose()?;
+            let saved = machine.index();
+            let progress =
+                Progress { saved, applied: before.map_or(saved, |before| before.applied.max(saved)) };
+            meta.insert(PROGRESS, codec::encode(&progress)?.as_slice())?;
+        }
         Ok(())
     }
 
-    pub(crate) fn snapshot(&self) -> Result<Option<(SnapshotMeta, Vec<u8>)>, DbError> {
+    pub(super) fn saved_snapshot(&self) -> Result<Option<(SnapshotMeta, Vec<u8>)>, DbError> {
         self.get(SNAPSHOT)
     }
 
@@ -351,16 +400,20 @@ impl Db {
         self.put(WriteDurability::Once, SNAPSHOT, snapshot)
     }
 
-    /// Stores a snapshot, and replaces the applied state by the snapshot's state, in one transaction.
-    pub(crate) fn install(
+    /// Replaces the stored state and the snapshot, in one transaction. Without `snapshot`, the state serves as that.
+    pub(super) fn install(
         &self,
-        machine: &AppliedState,
-        snapshot: &(SnapshotMeta, Vec<u8>),
+        machine: AppliedState,
+        snapshot: Option<(SnapshotMeta, Vec<u8>)>,
     ) -> Result<(), DbError> {
-        let snapshot = codec::encode(snapshot)?;
+        let snapshot = snapshot.as_ref().map(codec::encode).transpose()?;
         self.write(WriteDurability::Twice, |txn| {
-            Self::put_machine(txn, machine.clone())?;
-            txn.open_table(META)?.insert(SNAPSHOT, snapshot.as_slice())?;
+            Self::put_machine(txn, machine)?;
+            let mut meta = txn.open_table(META)?;
+            match snapshot {
+                Some(snapshot) => meta.insert(SNAPSHOT, snapshot.as_slice())?,
+                None => meta.remove(SNAPSHOT)?,
+            };
             Ok(())
         })
     }

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use blkrepl_cluster::command::ClusterOp;
 use blkrepl_cluster::notify::change_of_volume;
 use blkrepl_cluster::state::ClusterState;
 use blkrepl_core::types::{Member, NodeId, Reign, VolumeId};
-use openraft::EntryPayload;
-
-use crate::type_config::Entry;
 
 /// For each volume and node: the node's incarnation that last became primary by a failover, and how many failovers went
 /// to that incarnation.
@@ -15,18 +13,21 @@ use crate::type_config::Entry;
 pub(crate) struct Failovers(BTreeMap<(VolumeId, NodeId), (Member, u64)>);
 
 impl Failovers {
-    /// If `entry` is an unplanned change of primary, returns the volume and its reign before the entry is applied.
-    pub(super) fn meant_by(entry: &Entry, before: &ClusterState) -> Option<(VolumeId, Reign)> {
-        let EntryPayload::Normal(command) = &entry.payload else { return None };
-        let (volume, _) = change_of_volume(&command.op).filter(|(_, cause)| cause.is_some())?;
+    /// If `op` is an unplanned change of primary, returns the volume and its reign before `op` is applied.
+    pub(super) fn meant_by(op: &ClusterOp, before: &ClusterState) -> Option<(VolumeId, Reign)> {
+        let (volume, _) = change_of_volume(op).filter(|(_, cause)| cause.is_some())?;
         Some((volume, before.volumes.get(&volume)?.reign))
     }
 
-    /// Call after the entry that `meant_by` found is applied. Counts a failover only if the reign has changed, because
-    /// the entry may have been refused.
-    pub(super) fn count(&mut self, (volume, reign): (VolumeId, Reign), after: &ClusterState) {
+    /// Forgets the volumes and nodes that are gone.
+    pub(super) fn forget_gone(&mut self, state: &ClusterState) {
         self.0
-            .retain(|(volume, node), _| after.volumes.contains_key(volume) && after.nodes.contains_key(node));
+            .retain(|(volume, node), _| state.volumes.contains_key(volume) && state.nodes.contains_key(node));
+    }
+
+    /// Call after the command that `meant_by` found is applied. Counts a failover only if the reign has changed,
+    /// because the command may have been refused.
+    pub(super) fn count(&mut self, (volume, reign): (VolumeId, Reign), after: &ClusterState) {
         let changed = after.volumes.get(&volume).filter(|record| record.reign != reign);
         let Some(to) = changed.and_then(|record| record.primary) else { return };
         let (run, count) = self.0.entry((volume, to.node)).or_insert((to, 0));

@@ -1,5 +1,5 @@
 //! The table that holds the entries of the cluster's history, by their numbers. The rest of the cluster state is
-//! rewritten for each command; an entry is written once, so a command costs no more for a long history.
+//! written again and again; an entry is written once, so a command costs no more for a long history.
 
 use blkrepl_cluster::codec;
 use blkrepl_cluster::history::History;

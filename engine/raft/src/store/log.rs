@@ -11,6 +11,10 @@ use openraft::{AnyError, LogState, OptionalSend, RaftLogReader, StorageIOError};
 use super::StoreHandle;
 use crate::type_config::{Entry, LogId, StorageError, TypeConfig, Vote};
 
+/// An append to a follower ends with the entry that exceeds this size. openraft waits only one heartbeat interval for
+/// the answer, and then sends the same entries again.
+const APPEND_BYTES_MAX: usize = 32 << 10;
+
 pub(super) fn storage_error(
     make: impl FnOnce(AnyError) -> StorageIOError<u64>,
 ) -> impl FnOnce(io::Error) -> StorageError {
@@ -24,6 +28,11 @@ impl RaftLogReader<TypeConfig> for StoreHandle {
     ) -> Result<Vec<Entry>, StorageError> {
         let bounds: (Bound<u64>, Bound<u64>) = (range.start_bound().cloned(), range.end_bound().cloned());
         self.run(move |db| db.entries(bounds)).await.map_err(storage_error(StorageIOError::read_logs))
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+        let read = self.run(move |db| db.first_entries(start..end, APPEND_BYTES_MAX));
+        read.await.map_err(storage_error(StorageIOError::read_logs))
     }
 }
 
@@ -77,6 +86,6 @@ impl RaftLogStorage<TypeConfig> for StoreHandle {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.run(move |db| db.purge(&log_id)).await.map_err(storage_error(StorageIOError::write_logs))
+        self.run(move |db| db.compact(&log_id)).await.map_err(storage_error(StorageIOError::write_logs))
     }
 }

@@ -1,11 +1,14 @@
-//! openraft's state machine, implemented on the store. After each batch of entries, the cluster state is first written
-//! to disk, and only then published to the rest of the node.
+//! openraft's state machine, implemented on the store. After each batch of entries, the cluster state is first made
+//! durable, and only then published to the rest of the node.
 
 use std::io::{self, Cursor};
 use std::sync::Arc;
+use std::time::Duration;
 
 use blkrepl_cluster::apply::apply_under;
 use blkrepl_cluster::codec;
+use blkrepl_cluster::command::{ClusterOp, Command};
+use blkrepl_cluster::level::Level;
 use blkrepl_cluster::state::ClusterState;
 use blkrepl_core::types::LogIndex;
 use openraft::storage::RaftStateMachine;
@@ -14,11 +17,15 @@ use tokio::sync::watch;
 
 use super::failovers::Failovers;
 use super::log::storage_error;
-use super::{AppliedState, StoreHandle};
+use super::{AppliedState, Db, DbError, StoreHandle};
 use crate::environment::Environment;
+use crate::runtime::sleep;
 use crate::type_config::{
     Entry, LogId, Response, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig, leadership_of,
 };
+
+/// After a batch of more commands than this, the other tasks get their turn.
+const COMMANDS_AT_ONCE_MAX: usize = 32;
 
 /// The state machine that openraft drives.
 pub(crate) struct StateMachine {
@@ -38,34 +45,42 @@ impl StateMachine {
         let (published, receiver) = watch::channel(Arc::new(machine.state.clone()));
         Ok((Self { env, store, machine, published }, receiver))
     }
-
-    fn apply_entry(machine: &mut AppliedState, entry: Entry) -> Response {
-        let index = LogIndex(entry.log_id.index);
-        machine.last_applied = Some(entry.log_id);
-        match entry.payload {
-            EntryPayload::Blank => {
-                machine.state.applied = index;
-                Response::Nothing
-            }
-            EntryPayload::Membership(membership) => {
-                machine.state.applied = index;
-                machine.membership = StoredMembership::new(Some(entry.log_id), membership);
-                Response::Nothing
-            }
-            EntryPayload::Normal(command) => {
-                match apply_under(&mut machine.state, index, leadership_of(&entry.log_id), command) {
-                    Some(applied) => Response::Applied(applied),
-                    None => Response::Stale,
-                }
-            }
-        }
-    }
 }
 
-/// Applies entries to a stored state while openraft is not running, as a recovery does.
+/// Applies an entry, and counts its failovers in `failovers`.
+fn apply_entry(machine: &mut AppliedState, entry: Entry, failovers: &mut Failovers) -> Response {
+    let (index, leadership) = (LogIndex(entry.log_id.index), leadership_of(&entry.log_id));
+    machine.last_applied = Some(entry.log_id);
+    machine.state.applied = index;
+    let mut has_failovers = false;
+    let mut apply = |command: Command| {
+        let failover = Failovers::meant_by(&command.op, &machine.state);
+        let applied = apply_under(&mut machine.state, index, leadership, command);
+        failover.inspect(|failover| failovers.count(*failover, &machine.state));
+        has_failovers |= failover.is_some();
+        applied
+    };
+    let response = match entry.payload {
+        EntryPayload::Blank => Response::Nothing,
+        EntryPayload::Membership(membership) => {
+            machine.membership = StoredMembership::new(Some(entry.log_id), membership);
+            Response::Nothing
+        }
+        EntryPayload::Normal(Command { op: ClusterOp::Batch(commands), .. }) => {
+            Response::Batch(commands.into_iter().map(apply).collect())
+        }
+        EntryPayload::Normal(command) => apply(command).map_or(Response::Stale, Response::Applied),
+    };
+    if has_failovers {
+        failovers.forget_gone(&machine.state);
+    }
+    response
+}
+
+/// Applies entries to a stored state while openraft is not running, as a start or a recovery does.
 pub(crate) fn apply_offline(machine: &mut AppliedState, entries: Vec<Entry>) {
     for entry in entries {
-        StateMachine::apply_entry(machine, entry);
+        apply_entry(machine, entry, &mut Failovers::default());
     }
 }
 
@@ -74,8 +89,9 @@ pub(crate) fn apply_offline(machine: &mut AppliedState, entries: Vec<Entry>) {
 /// # Errors
 /// The bytes do not decode as a cluster state, or the state breaks its invariants.
 pub(crate) fn decode_snapshot(data: &[u8]) -> io::Result<ClusterState> {
-    let state: ClusterState = codec::decode(data).map_err(io::Error::other)?;
+    let mut state: ClusterState = codec::decode_state(data).map_err(io::Error::other)?;
     state.check().map_err(io::Error::other)?;
+    state.index_names();
     Ok(state)
 }
 
@@ -94,16 +110,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut next = self.machine.clone();
         let mut responses = Vec::new();
         for entry in entries {
-            let failover = Failovers::meant_by(&entry, &next.state);
-            responses.push(Self::apply_entry(&mut next, entry));
-            if let Some(failover) = failover {
-                self.store.failovers().count(failover, &next.state);
-            }
+            let response = apply_entry(&mut next, entry, &mut self.store.failovers());
             self.env.applied(&next.state);
+            // A node that catches up may have thousands of commands before it, and has to answer heartbeats meanwhile.
+            if matches!(&response, Response::Batch(results) if results.len() > COMMANDS_AT_ONCE_MAX) {
+                sleep(Duration::from_millis(1)).await;
+            }
+            responses.push(response);
         }
         let copy = next.clone();
         self.store
-            .run(move |db| db.set_machine(copy))
+            .run(move |db| db.keep_applied(copy))
             .await
             .map_err(storage_error(StorageIOError::write_state_machine))?;
         self.machine = next;
@@ -126,12 +143,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), StorageError> {
         let write_error = |e| storage_error(|s| StorageIOError::write_snapshot(Some(meta.signature()), s))(e);
         let data = snapshot.into_inner();
-        let state = decode_snapshot(&data).map_err(write_error)?;
-        let machine =
-            AppliedState { last_applied: meta.last_log_id, membership: meta.last_membership.clone(), state };
-        let (copy, stored) = (machine.clone(), (meta.clone(), data));
-        self.store.run(move |db| db.install(&copy, &stored)).await.map_err(write_error)?;
-        self.machine = machine;
+        let meta = meta.clone();
+        let install = move |db: &Db| {
+            let state = decode_snapshot(&data).map_err(|e| DbError::Value(format!("snapshot: {e}")))?;
+            let machine = AppliedState {
+                last_applied: meta.last_log_id,
+                membership: meta.last_membership.clone(),
+                state,
+            };
+            let snapshot = (machine.state.level < Level::MANY_VOLUMES).then_some((meta, data));
+            db.install(machine.clone(), snapshot).map(|()| machine)
+        };
+        self.machine = self.store.run(install).await.map_err(write_error)?;
         self.published.send_replace(Arc::new(self.machine.state.clone()));
         Ok(())
     }
@@ -154,22 +177,12 @@ pub(crate) struct SnapshotBuilder {
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
-        let machine = &self.machine;
-        let data = codec::encode(&machine.state)
-            .map_err(io::Error::other)
-            .map_err(storage_error(StorageIOError::read_state_machine))?;
-        let at = machine.last_applied.map_or_else(|| "none".into(), |id| id.to_string());
-        let meta = SnapshotMeta {
-            last_log_id: machine.last_applied,
-            last_membership: machine.membership.clone(),
-            // The last log id is enough as an id, because two snapshots at the same log position have the same bytes.
-            snapshot_id: at,
-        };
-        let stored = (meta.clone(), data.clone());
+        let (meta, machine) = (self.machine.snapshot_meta(), self.machine.clone());
         self.store
-            .run(move |db| db.set_snapshot(&stored))
+            .run(move |db| db.keep_snapshot(machine))
             .await
             .map_err(storage_error(|e| StorageIOError::write_snapshot(None, e)))?;
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) })
+        // openraft keeps only `meta`. It gets the bytes from `get_current_snapshot` when a follower needs them.
+        Ok(Snapshot { meta, snapshot: Box::default() })
     }
 }

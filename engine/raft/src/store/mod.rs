@@ -1,11 +1,12 @@
 //! What a node keeps of the Raft group on disk: `control.redb`, written through redb, and `boot` beside it.
 //!
-//! Votes and log entries are durable before this node acknowledges them. The cluster state is written after every batch
-//! of applied entries, so that it is available at once after a start. A store is created by an explicit step only, and
-//! a store that is missing, damaged or rolled back is refused [R13].
+//! Votes and log entries are durable before this node acknowledges them. So is the cluster state before this node uses
+//! it (`checkpoint`), and it is available at once after a start. A store is created by an explicit step only, and a
+//! store that is missing, damaged or rolled back is refused [R13].
 
 mod backend;
 mod boot;
+mod checkpoint;
 mod db;
 mod failovers;
 mod history;

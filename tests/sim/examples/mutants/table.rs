@@ -295,6 +295,10 @@ table! {
         "raft::node::arrival::tests::r13_a_node_has_forgotten_what_it_wrote_as_leader_or_elected_as_the_only_voter"];
     ForgetfulLeaderFollowed: Test("a cluster with one voter, in lockstep/restored.rs"), [
         "raft::node::arrival::tests::r13_no_leader_has_a_later_entry_in_the_place_of_an_applied_one"];
+    PurgeUnsaved: Test("a crash between two writes of the store, while a snapshot is installed"), [
+        "raft::store::checkpoint::tests::r13_the_applied_state_outlives_the_entries_that_made_it"];
+    ChangesOnAnyReports: Test("a renewal that a later one overtakes"), [
+        "raft::node::reports::tests::r1_no_lease_rests_on_changes_to_reports_that_the_leader_lacks"];
     ForeignWriteForgotten: Test("the metadata file, which the simulator has not"), [
         "storage::metadata::distrust::tests::r3_after_a_foreign_write_every_region_is_marked_durably"];
     ForeignWriteStaysClean: Test("the metadata file, which the simulator has not"), [

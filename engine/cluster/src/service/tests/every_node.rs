@@ -126,7 +126,7 @@ fn what_needs_one_node_is_refused() {
 fn instances_count_against_the_limit_of_services() {
     let mut rig = Rig::at(Level::HEALTH, &[("log", EVERYWHERE)]);
     let stopped = |n: usize| ServiceOp::Create { name: format!("s{n}"), spec: spec("{}"), enabled: false };
-    (5..SERVICES_MAX).for_each(|n| rig.must(stopped(n)));
+    (5..FIRST_SERVICES_MAX).for_each(|n| rig.must(stopped(n)));
     rig.refuses(create("more", EVERYWHERE), "counts as 3");
     (0..2).for_each(|n| rig.must(stopped(n)));
     rig.alive.insert(3);

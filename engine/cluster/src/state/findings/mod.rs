@@ -11,6 +11,7 @@ use super::ClusterState;
 use super::bursts::ALIKE_MAX;
 use super::services::record::short_line;
 use crate::level::Level;
+use crate::shared::Shared;
 pub use kind::{About, FindingKind, Nature, Severity};
 
 /// Maximum number of findings on record. Further findings are recorded when others have ended.
@@ -22,7 +23,7 @@ pub struct Findings {
     /// The findings that have begun and have not ended, oldest first. None of them is accepted.
     pub open: Vec<OpenFinding>,
     /// The accepted risks, whether or not they exist at present.
-    pub accepted: BTreeSet<FindingKey>,
+    pub accepted: Shared<BTreeSet<FindingKey>>,
 }
 
 /// What a finding is about. Volumes are named by id, so that a rename neither ends nor begins a finding.

@@ -19,4 +19,6 @@ pub const GRACE: Duration = Duration::from_secs(2);
 /// The time that a node has, after its service lease has expired, to stop its services or be reset by its watchdog.
 pub const FENCE_TIME: Duration = Duration::from_secs(3);
 /// Maximum number of services in a cluster. A service that runs on every node counts once, and once more for each node.
-pub const SERVICES_MAX: usize = 128;
+pub const SERVICES_MAX: usize = 1024;
+/// The same below [`Level::MANY_VOLUMES`](crate::Level::MANY_VOLUMES).
+pub(crate) const FIRST_SERVICES_MAX: usize = 128;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::FENCE_TIME;
 use super::spec::{RESTARTS_MAX, ServiceSpec};
+use crate::shared::Shared;
 
 /// How many past runs are remembered per service.
 pub const HISTORY_MAX: usize = 10;
@@ -22,7 +23,7 @@ const RESTART_PAUSE_MAX_MS: u64 = 30_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Services {
     /// The services that run on one node, including the instances of those in `every_node`.
-    pub by_name: BTreeMap<String, Service>,
+    pub by_name: Shared<BTreeMap<String, Service>>,
     /// The nodes that offer to run services.
     pub hosts: BTreeSet<NodeId>,
     /// For nodes with a slow watchdog: the seconds by which it may fire later than [`FENCE_TIME`].

@@ -1,0 +1,71 @@
+//! After each command, drops what belonged to the volumes, replicas and nodes that the command has removed. Looks only
+//! at the volumes that the command has changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blkrepl_core::types::VolumeId;
+
+use super::{pools, results, written};
+use crate::level::Level;
+use crate::service::Service;
+use crate::shared::Shared;
+use crate::shared_map::SharedMap;
+use crate::state::pools::{Placement, Restore};
+use crate::state::{ClusterState, VolumeRecord};
+
+/// What shows whether a command has removed something, captured before the command is applied.
+pub(super) struct Earlier {
+    volumes: SharedMap<VolumeId, VolumeRecord>,
+    placed: SharedMap<VolumeId, Placement>,
+    restores: SharedMap<VolumeId, Restore>,
+    services: Shared<BTreeMap<String, Service>>,
+    /// No command both adds and removes a node or a mirror, so their numbers are enough.
+    nodes: usize,
+    mirrors: usize,
+}
+
+impl Earlier {
+    pub(super) fn of(state: &ClusterState) -> Self {
+        Self {
+            volumes: state.volumes.clone(),
+            placed: state.pools.placed.clone(),
+            restores: state.pools.restores.clone(),
+            services: state.services.by_name.clone(),
+            nodes: state.nodes.len(),
+            mirrors: state.mirrors.len(),
+        }
+    }
+
+    /// Returns true if something may be gone that a finding can be about.
+    pub(super) fn tidy(self, state: &mut ClusterState) -> bool {
+        state.index_names();
+        let (mut touched, mut lost_volume, mut lost_replica) = (BTreeSet::new(), false, false);
+        for (id, old, new) in state.volumes.differences(&self.volumes) {
+            touched.insert(*id);
+            lost_volume |= new.is_none();
+            lost_replica |= old.zip(new).is_some_and(|(old, new)| new.replicas.len() < old.replicas.len());
+        }
+        touched.extend(state.pools.placed.differences(&self.placed).map(|(id, ..)| *id));
+        touched.extend(state.pools.restores.differences(&self.restores).map(|(id, ..)| *id));
+        let lost_node = state.nodes.len() < self.nodes;
+        if lost_node {
+            touched.extend(state.pools.placed.keys());
+        }
+        if lost_volume {
+            state.forget_gone_schedules();
+        }
+        pools::follow(state, &touched, lost_node);
+        for volume in touched {
+            if !state.volumes.contains_key(&volume) {
+                state.backups.remove(&volume);
+            }
+            if state.level >= Level::MANY_VOLUMES {
+                results::follow(state, volume);
+                written::follow(state, volume);
+            }
+        }
+        let lost_other =
+            state.mirrors.len() < self.mirrors || !state.services.by_name.is_copy_of(&self.services);
+        lost_volume || lost_replica || lost_node || lost_other
+    }
+}
