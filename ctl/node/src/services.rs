@@ -20,7 +20,7 @@ use blkrepl_raft::{SubmitError, boot_time};
 use blkrepl_supervisor::exchange::{Exchange, LOCK_FILE, NodeSite, Order, Orders, RunRecord, Served};
 use blkrepl_supervisor::{TICK, has_time_to_start, watchdog};
 use tokio::process::{Child, Command};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use crate::cluster::Cluster;
@@ -30,6 +30,8 @@ use crate::operations::volume::handover::move_to;
 
 /// How long a start waits for the primary of a volume to move here. The service works with any primary.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most services whose primaries move at the same time. Each move takes a connection to another node.
+const MOVES_MAX: usize = 16;
 /// How long a stopping node waits to learn whether the nodes that run services are stopping as well.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Least time between two starts of a supervisor.
@@ -110,6 +112,7 @@ struct Agent {
     /// out of all later orders, so that the supervisor never starts them again [R28].
     abandoned: BTreeSet<LogIndex>,
     offer: Option<JoinHandle<()>>,
+    moves: Arc<Semaphore>,
     tasks: BTreeMap<LogIndex, Tasks>,
     supervisor: Option<(Child, Instant)>,
 }
@@ -151,6 +154,7 @@ impl Agent {
             cut_off: None,
             abandoned: BTreeSet::new(),
             offer: None,
+            moves: Arc::new(Semaphore::new(MOVES_MAX)),
             tasks: BTreeMap::new(),
             supervisor: None,
         }
@@ -185,8 +189,9 @@ impl Agent {
         if !self.is_able && mine.is_empty() {
             return Ok(must_offer);
         }
-        self.tasks.retain(|id, _| mine.iter().any(|(_, _, run)| run.id == *id));
-        self.abandoned.retain(|id| mine.iter().any(|(_, _, run)| run.id == *id));
+        let ids: BTreeSet<_> = mine.iter().map(|(_, _, run)| run.id).collect();
+        self.tasks.retain(|id, _| ids.contains(id));
+        self.abandoned.retain(|id| ids.contains(id));
         for (name, _, run) in mine.iter().filter(|_| is_cut_off) {
             self.abandon(name, run.id);
         }
@@ -200,7 +205,8 @@ impl Agent {
             let runs =
                 mine.iter().map(|(name, service, run)| self.order(&state, name, service, run)).collect();
             let orders = Orders { site: self.site.clone(), until, runs };
-            let is_new = |order: &Order| records.iter().all(|record| record.order.run != order.run);
+            let recorded: BTreeSet<_> = records.iter().map(|record| record.order.run).collect();
+            let is_new = |order: &Order| !recorded.contains(&order.run);
             is_needed |= orders.runs.iter().any(is_new) && has_time_to_start(until);
             if self.written.as_ref() != Some(&orders) {
                 self.exchange.write_orders(&orders)?;
@@ -272,6 +278,7 @@ impl Agent {
             let volumes = service.spec.volumes.iter().map(|used| used.name.clone()).collect();
             tasks.fetch = Some(task::spawn(fetch_primaries(
                 Arc::clone(&self.operations),
+                Arc::clone(&self.moves),
                 cluster.config.name.clone(),
                 volumes,
             )));
@@ -361,9 +368,18 @@ async fn commit(cluster: Arc<Cluster>, op: ServiceOp) {
 
 /// Moves the primaries of a service's volumes to this node. Reads are fastest on the primary, and the service then
 /// depends on one machine less.
-async fn fetch_primaries(operations: Arc<Operations>, me: String, volumes: Vec<String>) {
+async fn fetch_primaries(
+    operations: Arc<Operations>,
+    moves: Arc<Semaphore>,
+    me: String,
+    volumes: Vec<String>,
+) {
     for volume in volumes {
-        let moved = tokio::time::timeout(MOVE_TIMEOUT, move_to(&operations, &volume, &me)).await;
+        let moving = async {
+            let _turn = moves.acquire().await;
+            move_to(&operations, &volume, &me).await
+        };
+        let moved = tokio::time::timeout(MOVE_TIMEOUT, moving).await;
         tracing::debug!(volume, ?moved, "asked for the primary role");
     }
 }

@@ -195,8 +195,9 @@ impl Supervisor {
     /// Passes the current orders to the runs, and fences each run that is aborted or has lost its lease.
     fn enforce(&mut self) {
         let (orders, now) = (&self.orders, boot_time());
+        let by_run: BTreeMap<_, _> = orders.runs.iter().map(|order| (order.run, order)).collect();
         self.runs.retain(|id, run| {
-            let order = orders.runs.iter().find(|order| order.run == *id);
+            let order = by_run.get(id);
             if run.job.has_ended() {
                 // Keep an ended run until the cluster withdraws its order, so that the run never starts twice.
                 return order.is_some();

@@ -108,7 +108,7 @@ impl Volumes {
     }
 
     /// Retires a replica whose volume was deleted, or that was removed from its volume. Returns true if its entry has
-    /// to stay for now.
+    /// to stay.
     fn retire(self: &Arc<Self>, state: &ClusterState, id: VolumeId, slot: &mut ReplicaEntry) -> bool {
         // A replica that is being opened is retired once it runs.
         if matches!(slot.phase, SlotPhase::Leaving | SlotPhase::Opening) {

@@ -1,7 +1,8 @@
 //! Records how often the metadata of each replica here was written [R29], in the node's directory and in the cluster
 //! state. A machine that is restored from a snapshot loses that count with its disks, but the other nodes keep it.
 //!
-//! Each note in the state is an entry of the Raft log, so notes are rate-limited: a burst, and then one every few seconds.
+//! Each note in the state is an entry of the Raft log, so notes are rate-limited: a burst, and then one every few
+//! seconds.
 
 use std::sync::Arc;
 use std::time::Duration;

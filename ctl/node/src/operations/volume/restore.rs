@@ -13,7 +13,6 @@ use blkrepl_api::{Done, Refusal, StatusView};
 use blkrepl_cluster::pools::{PoolOp, Restore};
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
-use tokio::sync::OnceCell;
 
 use super::removal::{self, RemovalOptions};
 use super::replicas::{self, Placing};
@@ -22,7 +21,7 @@ use crate::cluster::calls;
 use crate::cluster::lookup::find_volume;
 use crate::events::NewEvent;
 use crate::operations::outcome::{done, is_served};
-use crate::operations::status::status;
+use crate::operations::status::partial_status;
 use crate::operations::{Operations, pools};
 
 /// Interval at which the leader asks the nodes that have fallen out of sync, and how long it waits for their answers.
@@ -96,7 +95,7 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
             answers.into_iter().filter(|(_, answer)| answer.as_ref().is_err_and(|e| e.is_unanswered()));
         silent =
             away.map(|(node, _)| (node, silent.get(&node).copied().unwrap_or_else(Instant::now))).collect();
-        let (mut before, view) = (std::mem::take(&mut failed), OnceCell::new());
+        let mut before = std::mem::take(&mut failed);
         for (volume, restore) in volumes {
             let after = Duration::from_secs(restore.after_s);
             let is_gone = |node| silent.get(&node).is_some_and(|since| since.elapsed() >= after);
@@ -104,7 +103,7 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
             let last: Option<(Instant, String)> = before.remove(&volume.id);
             if last.as_ref().is_some_and(|(at, _)| at.elapsed() < after.min(RETRY_INTERVAL_MAX)) {
                 failed.extend(last.map(|last| (volume.id, last)));
-            } else if let Err(why) = take(&ops, &state, &view, volume, step).await {
+            } else if let Err(why) = take(&ops, &state, volume, step).await {
                 if last.is_none_or(|(_, told)| told != why.text) {
                     let text = format!("its copies cannot be restored yet: {why}");
                     ops.events.record(Some(&volume.name), NewEvent::new(EventKind::RestoreWaits, text));
@@ -122,11 +121,9 @@ fn taken_by_primary(all: &StatusView, volume: &VolumeRecord) -> Option<u64> {
     view.replicas.iter().find(|replica| replica.node == *primary)?.place.as_ref()?.taken_bytes
 }
 
-/// `view`: the status, which is asked for once for all volumes of a round.
 async fn take(
     ops: &Arc<Operations>,
     state: &ClusterState,
-    view: &OnceCell<StatusView>,
     volume: &VolumeRecord,
     step: Step,
 ) -> Result<(), Refusal> {
@@ -144,7 +141,7 @@ async fn take(
     };
     let (wish, is_free) = (Wish::default(), |node| volume.replica(node).is_none());
     let whole = volume.geometry.size() + volume.geometry.store().map_or(0, |store| store.size);
-    let needed = taken_by_primary(view.get_or_init(|| status(ops)).await, volume).unwrap_or(whole);
+    let needed = taken_by_primary(&partial_status(ops, &[volume.id]).await, volume).unwrap_or(whole);
     let (fit, mut reasons) = sites::by_room(ops, state, wish, Some(volume.id), needed, is_free).await;
     for node in fit {
         let placing = Placing { overwrite: false, as_file: false, wish, instead_of: Some(away) };
