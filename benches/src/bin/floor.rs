@@ -36,6 +36,9 @@ struct ServerArgs {
     /// IP:PORT of `floor peer`.
     #[arg(long, required_unless_present_any = ["local_only", "no_storage"])]
     peer: Option<SocketAddr>,
+    /// TLS to the peer, which needs this option too.
+    #[arg(long, requires = "peer", conflicts_with_all = ["local_only", "no_storage"])]
+    tls: bool,
     /// There is no peer.
     #[arg(long, conflicts_with = "peer")]
     local_only: bool,
@@ -55,6 +58,9 @@ struct PeerArgs {
     /// The file to write to.
     #[arg(long)]
     data: PathBuf,
+    /// TLS with the server.
+    #[arg(long)]
+    tls: bool,
 }
 
 fn main() -> ExitCode {
@@ -69,13 +75,14 @@ fn run(command: &Command) -> Result<()> {
             }
             let peer = args.peer.map(|addr| NbdUri::tcp(addr.ip().to_string(), addr.port(), ""));
             let listen = listen_addr(&args.listen);
-            serve(&FloorOptions { listen, data: args.data.clone(), size: args.size, peer })
+            serve(&FloorOptions { listen, data: args.data.clone(), size: args.size, peer, tls: args.tls })
         }
         Command::Peer(args) => serve(&FloorOptions {
             listen: ListenAddr::Tcp(args.listen),
             data: Some(args.data.clone()),
             size: 0,
             peer: None,
+            tls: args.tls,
         }),
     }
 }

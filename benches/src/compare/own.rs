@@ -20,8 +20,8 @@ use blkrepl_tests::{Cluster, ClusterOptions};
 use super::subject::{Address, Subject, data_file};
 use super::{CompareOptions, Transport};
 
-/// The floor and its variants.
-pub(super) const FLOOR_NAMES: [&str; 3] = ["floor", "floor-local", "floor-no-storage"];
+/// The floor and its variants. The second has TLS between its two ends.
+pub(super) const FLOOR_NAMES: [&str; 4] = ["floor", "floor-tls", "floor-local", "floor-no-storage"];
 /// blkrepl's volumes; the names are also those of the volumes.
 pub(super) const BLKREPL_NAMES: [&str; 3] = ["blkrepl-replicated", "blkrepl-degraded", "blkrepl-single"];
 /// Volumes like the first of [`BLKREPL_NAMES`]: with TLS between the nodes, with TLS to the client as well, and with
@@ -56,18 +56,19 @@ pub(super) fn start_floor(name: &'static str, dir: &Path, options: &CompareOptio
     }
     let mut procs = Vec::new();
     match name {
-        "floor" => {
+        "floor" | "floor-tls" => {
+            let tls = (name == "floor-tls").then_some("--tls");
             data_file(&data, options)?;
             data_file(&peer_data, options)?;
             let listen = format!("127.0.0.1:{}", free_ports::<1>()?[0]);
             let mut peer = Command::new(binary);
-            peer.arg("peer").args(["--listen", &listen]).arg("--data").arg(&peer_data);
-            let peer = Proc::spawn("floor peer", &mut peer, &dir.join("floor-peer.log"))?;
+            peer.arg("peer").args(["--listen", &listen]).arg("--data").arg(&peer_data).args(tls);
+            let peer = Proc::spawn("floor peer", &mut peer, &dir.join(format!("{name}-peer.log")))?;
             wait_for("the floor's peer", START_LIMIT, || {
                 std::net::TcpStream::connect(&listen).map(drop).context("connect")
             })?;
             procs.push(peer);
-            server.arg("--data").arg(&data).args(["--peer", &listen]);
+            server.arg("--data").arg(&data).args(["--peer", &listen]).args(tls);
         }
         "floor-local" => {
             data_file(&data, options)?;

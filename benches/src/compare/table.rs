@@ -6,7 +6,7 @@ use blkrepl_nbd::bench::BenchReport;
 use serde_json::{Value, json};
 
 use super::jobs::NamedJob;
-use super::own::{BLKREPL_NAMES, TLS_NAMES};
+use super::own::{BLKREPL_NAMES, FLOOR_NAMES, TLS_NAMES};
 use super::subject::Subject;
 use super::{CompareOptions, peers};
 
@@ -102,11 +102,12 @@ impl PlaceResults {
         ratio(iops(degraded), iops(single))
     }
 
-    /// IOPS, and CPU time of an operation, of a volume with TLS by those of its like without.
-    fn tls_by_plain(&self, job: usize, name: &str) -> Option<(f64, Option<f64>)> {
+    /// IOPS, median latency and CPU time of an operation, of one server by those of another.
+    fn ratios(&self, job: usize, name: &str, base: &str) -> Option<[Option<f64>; 3]> {
         let cell = |name| self.median(job, self.servers.iter().position(|(known, _)| *known == name)?);
-        let (tls, plain) = (cell(name)?, cell(BLKREPL_NAMES[0])?);
-        Some((ratio(Some(tls.iops), Some(plain.iops))?, ratio(tls.cpu_us, plain.cpu_us)))
+        let (cell, base) = (cell(name)?, cell(base)?);
+        let of = |value: fn(&Cell) -> Option<f64>| ratio(value(&cell), value(&base));
+        Some([of(|cell| Some(cell.iops)), of(|cell| Some(cell.p50_us)), of(|cell| cell.cpu_us)])
     }
 
     /// IOPS of the fastest peer that replicates.
@@ -201,20 +202,23 @@ pub(super) fn text(results: &PlaceResults) -> String {
     out
 }
 
-/// What TLS costs, job by job; nothing unless both kinds of volume were measured.
+/// Job by job: what TLS costs the floor and blkrepl, and what blkrepl costs beyond a floor with the same cipher. A pair
+/// is left out unless both of its servers were measured.
 fn price_of_tls(results: &PlaceResults) -> String {
+    let floor_tls = FLOOR_NAMES[1];
+    let with_floors = [(floor_tls, FLOOR), (TLS_NAMES[0], floor_tls)];
     let mut out = String::new();
-    for name in TLS_NAMES {
+    for (name, base) in with_floors.into_iter().chain(TLS_NAMES.map(|name| (name, BLKREPL_NAMES[0]))) {
         let row = |(job, job_name): (usize, &&str)| {
-            let (iops, cpu) = results.tls_by_plain(job, name)?;
-            Some(format!("{job_name:<20} {iops:>9.2} {:>7}\n", shown(cpu, 2)))
+            let [iops, p50, cpu] = results.ratios(job, name, base)?.map(|value| shown(value, 2));
+            Some(format!("{job_name:<20} {iops:>9} {p50:>7} {cpu:>7}\n"))
         };
         let rows: String = results.jobs.iter().enumerate().filter_map(row).collect();
         if !rows.is_empty() {
             let _ = write!(
                 out,
-                "\n{name} by {}\n{:<20} {:>9} {:>7}\n{rows}",
-                BLKREPL_NAMES[0], "", "IOPS", "CPU us"
+                "\n{name} by {base}\n{:<20} {:>9} {:>7} {:>7}\n{rows}",
+                "", "IOPS", "p50 us", "CPU us"
             );
         }
     }
@@ -325,7 +329,21 @@ mod tests {
         let price = text.split_once("blkrepl-tls-all by blkrepl-replicated").unwrap().1;
         assert_eq!(
             price.lines().nth(2).unwrap().split_whitespace().collect::<Vec<_>>(),
-            ["job", "0.80", "1.25"]
+            ["job", "0.80", "1.25", "1.25"]
+        );
+    }
+
+    #[test]
+    fn tls_between_nodes_is_compared_to_the_floor_with_tls() {
+        let mut results = results();
+        results.servers = vec![("floor", false), ("floor-tls", false), ("blkrepl-tls-peers", false)];
+        results.runs[0][1] = vec![cell(160.0)];
+        results.runs[0][2] = vec![Cell { cpu_us: Some(3.0), ..cell(80.0) }];
+        let words = price_of_tls(&results).split_whitespace().collect::<Vec<_>>().join(" ");
+        assert_eq!(
+            words,
+            "floor-tls by floor IOPS p50 us CPU us job 0.80 1.25 1.00 \
+             blkrepl-tls-peers by floor-tls IOPS p50 us CPU us job 0.50 2.00 1.50"
         );
     }
 

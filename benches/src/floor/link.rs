@@ -5,6 +5,8 @@
 
 use std::os::fd::OwnedFd;
 
+use blkrepl_tls::{Channel, PLAIN_LEN_MAX, Protection, Records, TlsError};
+
 /// Bytes received at once.
 pub(super) const STAGE_BYTES: usize = 256 << 10;
 /// Most pieces of one send.
@@ -41,6 +43,9 @@ pub(super) struct Link {
     pub(super) stage: Vec<u8>,
     pub(super) stage_at: usize,
     pub(super) stage_end: usize,
+    pub(super) records: Option<Box<Records>>,
+    /// Bytes behind `stage_end` that are the beginning of a TLS record.
+    pub(super) sealed: usize,
     pub(super) landing: Option<Landing>,
     pub(super) receiving: Receiving,
     /// The socket held more than the last receive took.
@@ -56,14 +61,19 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(fd: OwnedFd, role: Role, generation: u32) -> Self {
+    pub(super) fn new(channel: Channel, role: Role, generation: u32) -> Self {
         Self {
-            fd,
+            fd: channel.fd,
             role,
             generation,
             stage: vec![0; STAGE_BYTES],
             stage_at: 0,
             stage_end: 0,
+            records: match channel.protection {
+                Protection::Records(records) => Some(records),
+                Protection::None | Protection::Kernel => None,
+            },
+            sealed: 0,
             landing: None,
             receiving: Receiving::Nothing,
             more: false,
@@ -83,13 +93,36 @@ impl Link {
 
     /// Makes room behind what is staged.
     pub(super) fn compact(&mut self) {
-        if self.stage_at == self.stage_end {
-            (self.stage_at, self.stage_end) = (0, 0);
-        } else if self.stage_at > 0 {
-            self.stage.copy_within(self.stage_at..self.stage_end, 0);
+        if self.stage_at > 0 {
+            self.stage.copy_within(self.stage_at..self.stage_end + self.sealed, 0);
             self.stage_end -= self.stage_at;
             self.stage_at = 0;
         }
+    }
+
+    /// Stages `len` bytes that were received behind all others. With TLS, decrypts each record that is whole now.
+    pub(super) fn has_received(&mut self, len: usize) -> Result<(), TlsError> {
+        let Some(records) = &mut self.records else {
+            self.stage_end += len;
+            return Ok(());
+        };
+        let (mut at, end) = (self.stage_end, self.stage_end + self.sealed + len);
+        while let Some(record) = records.open(&mut self.stage[self.stage_end..end], at - self.stage_end)? {
+            self.stage_end += record.len;
+            at += record.record_len;
+        }
+        self.stage.copy_within(at..end, self.stage_end);
+        self.sealed = end - at;
+        Ok(())
+    }
+
+    /// Makes all that was gathered the next send. The last one has to have left.
+    pub(super) fn begin_send(&mut self) -> Result<(), TlsError> {
+        let Some(records) = &mut self.records else {
+            std::mem::swap(&mut self.sending, &mut self.out);
+            return Ok(());
+        };
+        self.out.seal(records, &mut self.sending)
     }
 }
 
@@ -183,6 +216,32 @@ impl Outgoing {
         (&raw const *self.message, bytes)
     }
 
+    /// Moves everything to `sealed`, which is empty, as TLS records that are as long as they may be.
+    fn seal(&mut self, records: &mut Records, sealed: &mut Self) -> Result<(), TlsError> {
+        while !self.is_empty() {
+            records.seal(&mut sealed.heads, |record| self.take(PLAIN_LEN_MAX, record))?;
+        }
+        sealed.pieces.push(Piece::Head { start: 0, len: sealed.heads.len() });
+        sealed.ends.append(&mut self.ends);
+        self.clear();
+        Ok(())
+    }
+
+    /// Appends up to `room` bytes that have not left to `record`, and counts them as left.
+    fn take(&mut self, mut room: usize, record: &mut Vec<u8>) {
+        while let Some(piece) = self.pieces.get(self.at).filter(|_| room > 0) {
+            let whole = match *piece {
+                Piece::Head { start, len } => &self.heads[start..start + len],
+                // SAFETY: the memory stays as it is until it has left, see `push_payload`.
+                Piece::Payload { address, len } => unsafe { std::slice::from_raw_parts(address, len) },
+            };
+            let len = room.min(whole.len() - self.sent);
+            record.extend_from_slice(&whole[self.sent..self.sent + len]);
+            room -= len;
+            self.left(len);
+        }
+    }
+
     /// Counts bytes that have left; true if that was all of it.
     pub(super) fn left(&mut self, mut bytes: usize) -> bool {
         while let Some(piece) = self.pieces.get(self.at) {
@@ -214,6 +273,38 @@ mod tests {
     fn lens(out: &mut Outgoing) -> Vec<usize> {
         out.message();
         out.iov.iter().map(|piece| piece.iov_len).collect()
+    }
+
+    #[test]
+    fn with_tls_what_was_gathered_arrives_whole_however_it_is_cut() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let near = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let secure =
+            |socket: std::net::TcpStream, role| crate::floor::tls::secure(socket.into(), role).unwrap();
+        let far = std::thread::spawn(move || secure(listener.accept().unwrap().0, Role::Client));
+        let mut near = Link::new(secure(near, Role::Peer), Role::Peer, 0);
+        let mut far = Link::new(far.join().unwrap(), Role::Client, 0);
+        let payload: Vec<u8> = (0..40_000u32).map(|at| (at % 251) as u8).collect();
+        for cut in [3, 5000, STAGE_BYTES / 2] {
+            near.out.push_head(&[1; 28]);
+            near.out.push_payload(payload.as_ptr(), payload.len());
+            near.out.push_head(&[2; 28]);
+            near.begin_send().unwrap();
+            assert!(near.out.is_empty());
+            // Three records, each with a header, a kind and a tag.
+            assert_eq!(lens(&mut near.sending), [40_056 + 3 * 22]);
+            assert!(!near.sending.heads.windows(64).any(|part| part == &payload[..64]));
+            let mut arrived = Vec::new();
+            for part in near.sending.heads.chunks(cut) {
+                far.compact();
+                far.stage[far.stage_end + far.sealed..][..part.len()].copy_from_slice(part);
+                far.has_received(part.len()).unwrap();
+                arrived.extend_from_slice(far.staged());
+                far.stage_at = far.stage_end;
+            }
+            assert!(arrived == [&[1; 28][..], &payload, &[2; 28]].concat(), "cut every {cut} bytes");
+            near.sending.clear();
+        }
     }
 
     #[test]

@@ -9,10 +9,14 @@
 //! received in bulk; a small payload is copied once, into a registered buffer, a large one lands there
 //! directly. The peer is the same program without a peer, spoken to in NBD.
 //!
+//! With TLS between the two, what leaves is copied once more and encrypted in place, and what comes in is decrypted
+//! in the stage, large payloads too. The record layer is blkrepl's.
+//!
 //! ```text
 //! service  the loop and the requests in flight
 //! link     one connection: what came in, what goes out
-//! uring    the ring; with `arena` all of the unsafe code
+//! tls      the handshake with the peer
+//! uring    the ring; with `arena` and `link` all of the unsafe code
 //! arena    aligned buffers
 //! storage  the data file
 //! ```
@@ -21,6 +25,7 @@ mod arena;
 mod link;
 mod service;
 mod storage;
+mod tls;
 mod uring;
 
 use std::os::fd::OwnedFd;
@@ -33,8 +38,10 @@ use blkrepl_nbd::{
     Admitting, ClientOptions, ClientOrigin, ExportInfo, ExportRefusal, Exports, ListenAddr, NbdUri, Server,
     ServerOptions, admit_with, connect_raw,
 };
+use blkrepl_tls::Channel;
 use rustix::event::EventfdFlags;
 
+use link::Role;
 use service::Service;
 use storage::Storage;
 
@@ -52,6 +59,8 @@ pub struct FloorOptions {
     pub size: u64,
     /// Where writes go, too.
     pub peer: Option<NbdUri>,
+    /// TLS to the peer. A process without a peer is one, and expects TLS of whoever connects.
+    pub tls: bool,
 }
 
 /// Serves until the process is ended.
@@ -61,21 +70,21 @@ pub struct FloorOptions {
 pub fn serve(options: &FloorOptions) -> Result<()> {
     let storage = options.data.as_deref().map(Storage::open).transpose()?;
     let size = storage.as_ref().map_or(options.size, Storage::size);
-    let peer = match &options.peer {
-        Some(uri) => Some(connect_raw(uri, ClientOptions::default()).context("connect to the peer")?.0),
-        None => None,
-    };
-    if let Some(peer) = &peer {
-        rustix::io::ioctl_fionbio(peer, false).context("make the peer's socket wait")?;
-    }
+    let peer = options.peer.as_ref().map(|uri| connect(uri, options.tls)).transpose()?;
     let wake =
         Arc::new(rustix::event::eventfd(0, EventfdFlags::CLOEXEC).context("make an event descriptor")?);
     let (send, arrivals) = mpsc::channel();
-    let exports = Arc::new(Door { size, send, wake: Arc::clone(&wake) });
+    let exports = Arc::new(Door { size, tls: options.tls && peer.is_none(), send, wake: Arc::clone(&wake) });
     let listen = options.listen.clone();
     // Negotiations run on a thread of their own, which sleeps once all clients are there.
     std::thread::Builder::new().name("negotiate".into()).spawn(move || negotiate(&listen, exports))?;
     Service::new(storage, peer, wake, arrivals)?.run()
+}
+
+fn connect(peer: &NbdUri, tls: bool) -> Result<Channel> {
+    let (socket, _) = connect_raw(peer, ClientOptions::default()).context("connect to the peer")?;
+    rustix::io::ioctl_fionbio(&socket, false).context("make the peer's socket wait")?;
+    if tls { tls::secure(socket, Role::Peer).context("TLS with the peer") } else { Ok(socket.into()) }
 }
 
 fn negotiate(listen: &ListenAddr, exports: Arc<Door>) {
@@ -97,7 +106,8 @@ fn negotiate(listen: &ListenAddr, exports: Arc<Door>) {
 /// Hands connections from the negotiation to the loop.
 struct Door {
     size: u64,
-    send: Sender<OwnedFd>,
+    tls: bool,
+    send: Sender<Channel>,
     wake: Arc<OwnedFd>,
 }
 
@@ -112,15 +122,18 @@ impl Exports for Door {
     }
 
     fn admit(&self, _name: &str, _: ClientOrigin) -> Admitting {
-        let (send, wake) = (self.send.clone(), Arc::clone(&self.wake));
+        let (tls, send, wake) = (self.tls, self.send.clone(), Arc::clone(&self.wake));
+        let hand_over = move |socket: OwnedFd| -> Result<()> {
+            let channel = if tls { tls::secure(socket, Role::Client)? } else { socket.into() };
+            send.send(channel).map_err(|_| anyhow!("the loop is gone"))?;
+            rustix::io::write(&*wake, &1u64.to_ne_bytes()).map(drop).context("wake the loop")
+        };
         admit_with(move |client| {
-            let sent = send.send(client.socket.fd);
-            let woken = sent.map_err(|_| anyhow!("the loop is gone")).and_then(|()| {
-                rustix::io::write(&*wake, &1u64.to_ne_bytes()).map(drop).context("wake the loop")
+            std::thread::spawn(move || {
+                if let Err(reason) = hand_over(client.socket.fd) {
+                    eprintln!("floor: a connection is lost: {reason:#}");
+                }
             });
-            if let Err(reason) = woken {
-                eprintln!("floor: a connection is lost: {reason:#}");
-            }
         })
     }
 }

@@ -13,6 +13,7 @@ use std::sync::mpsc::Receiver;
 
 use anyhow::{Result, bail, ensure};
 use blkrepl_nbd::proto::{self, NbdErrno, REQUEST_LEN, RequestHeader, SIMPLE_REPLY_LEN};
+use blkrepl_tls::Channel;
 
 use super::REQUEST_BYTES_MAX;
 use super::arena::{Arena, Buffer};
@@ -74,7 +75,7 @@ pub(super) struct Service {
     flushes: Flushes,
     wake: Arc<OwnedFd>,
     word: Box<u64>,
-    arrivals: Receiver<OwnedFd>,
+    arrivals: Receiver<Channel>,
     generation: u32,
     /// Completions that this turn's submission brings at once and that lead to nothing by themselves.
     idle: usize,
@@ -83,9 +84,9 @@ pub(super) struct Service {
 impl Service {
     pub(super) fn new(
         storage: Option<Storage>,
-        peer: Option<OwnedFd>,
+        peer: Option<Channel>,
         wake: Arc<OwnedFd>,
-        arrivals: Receiver<OwnedFd>,
+        arrivals: Receiver<Channel>,
     ) -> Result<Self> {
         let arena = Arena::new();
         let ring = Uring::new(&arena)?;
@@ -129,8 +130,8 @@ impl Service {
     fn handle(&mut self, reaped: &Reaped) -> Result<()> {
         match reaped.tag {
             Tag::Wake => {
-                while let Ok(fd) = self.arrivals.try_recv() {
-                    self.add_link(fd, Role::Client)?;
+                while let Ok(channel) = self.arrivals.try_recv() {
+                    self.add_link(channel, Role::Client)?;
                 }
                 self.ring.wake(self.wake.as_raw_fd(), &raw mut *self.word);
             }
@@ -154,7 +155,7 @@ impl Service {
         }
         self.begin_flush();
         for link in 0..count {
-            self.send(link);
+            self.send(link)?;
             self.receive(link);
             self.forget_if_closed(link);
         }
@@ -167,16 +168,16 @@ impl Service {
         self.links.get_mut(link as usize)?.as_mut()
     }
 
-    fn add_link(&mut self, fd: OwnedFd, role: Role) -> Result<Option<u32>> {
+    fn add_link(&mut self, channel: Channel, role: Role) -> Result<Option<u32>> {
         let place = self.links.iter().position(Option::is_none).unwrap_or(self.links.len());
         if place >= LINKS_MAX {
             eprintln!("floor: more than {LINKS_MAX} connections; one is closed");
             return Ok(None);
         }
         let index = u32::try_from(place)?;
-        self.ring.register(file_of(index), fd.as_raw_fd())?;
+        self.ring.register(file_of(index), channel.fd.as_raw_fd())?;
         self.generation += 1;
-        let link = Some(Link::new(fd, role, self.generation));
+        let link = Some(Link::new(channel, role, self.generation));
         if place == self.links.len() {
             self.links.push(link);
         } else {
@@ -214,7 +215,8 @@ impl Service {
             return;
         }
         let missing = link.landing.map_or(0, |landing| landing.len - landing.got);
-        if let Some(landing) = link.landing.filter(|_| missing >= LANDING_MIN)
+        let plain = link.records.is_none();
+        if let Some(landing) = link.landing.filter(|_| plain && missing >= LANDING_MIN)
             && let Some(op) = self.ops[landing.op as usize]
         {
             link.receiving = Receiving::Landing;
@@ -223,11 +225,13 @@ impl Service {
             return;
         }
         link.compact();
-        let room = STAGE_BYTES - link.stage_end;
+        let end = link.stage_end + link.sealed;
+        let room = STAGE_BYTES - end;
         // Of what is large only the header is to go through the stage.
-        let len = if link.large { (missing + REQUEST_LEN - link.staged().len()).min(room) } else { room };
+        let len =
+            if plain && link.large { (missing + REQUEST_LEN - link.staged().len()).min(room) } else { room };
         link.receiving = Receiving::Stage;
-        let address = link.stage[link.stage_end..].as_mut_ptr();
+        let address = link.stage[end..].as_mut_ptr();
         self.ring.receive(file_of(index), index, address, len, false, link.more);
     }
 
@@ -241,26 +245,27 @@ impl Service {
         link.more = reaped.more;
         match (receiving, &mut link.landing) {
             (Receiving::Landing, Some(landing)) => landing.got += got,
-            _ => link.stage_end += got,
+            _ => link.has_received(got)?,
         }
         self.parse(index)
     }
 
-    fn send(&mut self, index: u32) {
-        let Some(link) = self.links[index as usize].as_mut() else { return };
+    fn send(&mut self, index: u32) -> Result<()> {
+        let Some(link) = self.links[index as usize].as_mut() else { return Ok(()) };
         if link.closed || link.send_in_kernel {
-            return;
+            return Ok(());
         }
         if link.sending.is_empty() {
             if link.out.is_empty() {
-                return;
+                return Ok(());
             }
-            std::mem::swap(&mut link.sending, &mut link.out);
+            link.begin_send()?;
         }
         let (message, bytes) = link.sending.message();
         link.send_in_kernel = true;
         self.ring.send(file_of(index), index, message);
         self.idle += usize::from(bytes <= SEND_AT_ONCE);
+        Ok(())
     }
 
     fn has_sent(&mut self, index: u32, result: i32) -> Result<()> {
