@@ -30,7 +30,8 @@ use blkrepl_host::child::{self, NO_TIMEOUT};
 use super::netlink::{Attributes, NetlinkFamily, number};
 use crate::device::{self, DeviceIdentity};
 
-/// The block layer's timeout for an unanswered request. The block layer checks for timeouts about once a second.
+/// The block layer's timeout for an unanswered request. Its timer may fire a second later, so a shorter timeout does
+/// not shorten a move (docs/internals/decisions/map.md).
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Largest request that the block layer builds by merging smaller requests.
 const REQUEST_KIB_MAX: u32 = 1024;
