@@ -3,7 +3,9 @@
 //!
 //!     cargo run -p blkrepl-benches --bin vm_compare -- [--kind uml|qemu] [--seconds N] [--rounds N] [--size MIB]
 //!         [--only NAME]... [--part loads|connections|faults|resyncs]... [--quick]
+//!     cargo run -p blkrepl-benches --bin vm_compare -- --count [--rounds N] [--only NAME]... [--picture FILE]
 //!
+//! `--count`: instructions for each request, under qemu on Linux 6.12, which `benches/kernel` downloads.
 //! `--quick`: one round with short loads and the smallest resync. `--only`: systems, by a part of the name. `--part`:
 //! not all that is done to them.
 //!
@@ -18,7 +20,8 @@ use blkrepl_benches::vm_compare::{Options, PARTS, compare, writer};
 use blkrepl_tests::vm::Kind;
 
 const USAGE: &str = "vm_compare [--kind uml|qemu] [--seconds N] [--rounds N] [--size MIB] [--only NAME]... \
-                     [--part loads|connections|faults|resyncs]... [--quick]";
+                     [--part loads|connections|faults|resyncs]... [--quick], or \
+                     vm_compare --count [--rounds N] [--only NAME]... [--picture FILE]";
 
 fn parse(args: &[String]) -> Result<Options> {
     let mut options = Options {
@@ -29,6 +32,8 @@ fn parse(args: &[String]) -> Result<Options> {
         changed_mib: vec![8, 32, 128],
         only: Vec::new(),
         parts: Vec::new(),
+        count: false,
+        picture: None,
     };
     let mut args = args.iter();
     while let Some(arg) = args.next() {
@@ -46,6 +51,8 @@ fn parse(args: &[String]) -> Result<Options> {
             "--size" => options.size_mib = value()?.parse().context("--size takes MiB")?,
             "--only" => options.only.push(value()?.clone()),
             "--part" => options.parts.push(part(value()?)?),
+            "--count" => options.count = true,
+            "--picture" => options.picture = Some(value()?.into()),
             "--quick" => {
                 (options.time, options.rounds) = (Duration::from_millis(500), 1);
                 options.changed_mib = vec![8];
@@ -54,6 +61,11 @@ fn parse(args: &[String]) -> Result<Options> {
         }
     }
     ensure!(options.rounds > 0, "no rounds, no figures");
+    ensure!(options.count || options.picture.is_none(), "--picture needs --count");
+    if options.count {
+        ensure!(options.parts.is_empty(), "--count has no parts; choose systems with --only");
+        options.kind = Kind::Qemu;
+    }
     Ok(options)
 }
 

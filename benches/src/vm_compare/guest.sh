@@ -84,16 +84,16 @@ own_make() {
     mount "$META" $state
     for node in 1 2 3; do
         mkdir $state/n$node
-        cp /host/n$node.toml $state/n$node/node.toml
+        { cat /host/n$node.toml; echo "${more_config-}"; } >$state/n$node/node.toml
         blkrepl init --config $state/n$node/node.toml
     done
 }
 
 own_create() { own_ask volume create vol0 --size "${SIZE_MIB}MiB" --replicas n1,n2; }
 
-own_up() {
+# The nodes, with their volume in sync.
+own_nodes() {
     local node
-    nbd_module
     mountpoint -q $state || own_make
     for node in 1 2 3; do own_start $node; done
     if [ ! -e $state/made ]; then
@@ -101,8 +101,18 @@ own_up() {
         touch $state/made
     fi
     within 60 own_in_sync
-    setsid blkrepl map vol0 $nbd --node 127.0.0.1:$PORT1 --node 127.0.0.1:$PORT2 >>$state/map.log 2>&1 </dev/null &
+}
+
+# own_map OPTION...
+own_map() {
+    nbd_module
+    setsid blkrepl map vol0 $nbd "$@" >>$state/map.log 2>&1 </dev/null &
     within 20 nbd_is_there
+}
+
+own_up() {
+    own_nodes
+    own_map --node 127.0.0.1:$PORT1 --node 127.0.0.1:$PORT2
 }
 
 own_down() {

@@ -60,7 +60,8 @@ pub(super) fn run(guest: &Guest, device: &str, load: &Load) -> Result<f64> {
     rate(&said, load.bulk).with_context(|| format!("fio's report: {said}"))
 }
 
-fn rate(report: &str, bulk: bool) -> Result<f64> {
+/// The rate in a report of fio: operations a second, or MiB if `bulk`.
+pub(super) fn rate(report: &str, bulk: bool) -> Result<f64> {
     // Warnings may stand before it.
     let begin = report.find('{').context("no JSON")?;
     let report: Value = serde_json::from_str(&report[begin..])?;

@@ -7,14 +7,19 @@
 //! systems      what is done to each system
 //! loads        the loads of fio
 //! connections  several connections of the kernel's client to one volume
+//! counts       instructions for each request, in the place of all timed figures
+//! bars         the picture of those counts
 //! figures      what was measured, and the table of it
 //! writer       the program that writes in the machine while something fails
 //! guest.sh     what is done there, step by step
+//! counts.sh    the further steps of `counts`
 //! ```
 //!
 //! The systems take turns, a whole turn each round, and only one of them runs at a time: the machine has one processor.
 
+mod bars;
 mod connections;
+mod counts;
 mod figures;
 mod loads;
 mod systems;
@@ -64,12 +69,21 @@ pub struct Options {
     pub only: Vec<String>,
     /// Only these of [`PARTS`]; all if none is named.
     pub parts: Vec<String>,
+    /// Count instructions, and measure none of [`PARTS`].
+    pub count: bool,
+    /// File for the picture of the counts.
+    pub picture: Option<PathBuf>,
 }
 
 impl Options {
     /// Whether a part of the whole is to be measured.
     fn wants(&self, part: &str) -> bool {
         self.parts.is_empty() || self.parts.iter().any(|wanted| wanted == part)
+    }
+
+    /// Whether a system is to be measured.
+    fn wants_system(&self, name: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|part| name.contains(part.as_str()))
     }
 }
 
@@ -92,11 +106,12 @@ impl Guest {
             bail!("a volume of {} MiB is too small; see --size", options.size_mib);
         }
         let (size, with_own) = (options.size_mib << 20, (options.size_mib + DRBD_OWN_MIB) << 20);
-        let mut vm_options = VmOptions::new(options.kind);
-        for len in [size, size, size, with_own, with_own, META_MIB << 20] {
-            vm_options = vm_options.disk(len, DiskKind::File);
-        }
-        let vm = Vm::new(vm_options)?;
+        let vm = Vm::new(if options.count {
+            counts::machine(options)?
+        } else {
+            let disks = [size, size, size, with_own, with_own, META_MIB << 20];
+            disks.into_iter().fold(VmOptions::new(options.kind), |vm, len| vm.disk(len, DiskKind::File))
+        })?;
         let mut guest = Self { vm, options: options.clone() };
         guest.put_files()?;
         step(NAME, &format!("{} booted in {}", options.kind.name(), human(guest.vm.boot()?)));
@@ -110,7 +125,7 @@ impl Guest {
         let put = |name: &str, text: &str| {
             fs::write(self.vm.share().join(name), text).with_context(|| format!("write {name}"))
         };
-        put("compare.sh", GUEST)?;
+        put("compare.sh", &[GUEST, counts::GUEST].concat())?;
         let ports = free_ports::<9>()?;
         let plans: Vec<NodePlan> =
             (1..=3).zip(ports.chunks_exact(3)).map(|(id, p)| self.node(id, p)).collect();
@@ -129,14 +144,19 @@ impl Guest {
         };
         let dir = PathBuf::from(format!("{STATE}/n{id}"));
         let mut plan = NodePlan::new(id, disk.is_some(), dir, [ports[0], ports[1], ports[2]]);
-        plan.data_path = disk.map(|index| self.vm.device(index).into());
+        plan.data_path = disk.map(|index| self.device(index).into());
         plan
+    }
+
+    /// A disk, by its name in the machine. Instructions are counted on RAM disks, for which no request waits.
+    fn device(&self, index: u8) -> String {
+        if self.options.count { format!("/dev/ram{index}") } else { self.vm.device(index) }
     }
 
     fn variables(&self, plans: &[NodePlan]) -> String {
         let mut text = format!("SIZE_MIB={}\n", self.options.size_mib);
         for (name, index) in [("PLAIN", 0), ("DRBD_A", 3), ("DRBD_B", 4), ("META", 5)] {
-            let _ = writeln!(text, "{name}={}", self.vm.device(index));
+            let _ = writeln!(text, "{name}={}", self.device(index));
         }
         for plan in plans.iter().filter(|plan| plan.data) {
             let _ = writeln!(text, "PORT{}={}", plan.id, plan.nbd);
@@ -146,7 +166,8 @@ impl Guest {
 
     /// Runs steps of `guest.sh`; what they said on standard output.
     pub(crate) fn steps(&self, steps: &str) -> Result<String> {
-        let done = self.vm.run(&format!(". /host/compare.sh\n{steps}"), STEP_LIMIT)?;
+        let limit = if self.options.count { counts::STEP_LIMIT } else { STEP_LIMIT };
+        let done = self.vm.run(&format!(". /host/compare.sh\n{steps}"), limit)?;
         Ok(done.ok().with_context(|| steps.to_owned())?.stdout)
     }
 }
@@ -157,23 +178,25 @@ impl Guest {
 /// What went wrong, with the consoles and the logs of the nodes.
 pub fn compare(options: &Options) -> Result<String> {
     let guest = Guest::new(options)?;
-    let mut figures = Figures::default();
-    if let Err(reason) = rounds(&guest, &mut figures) {
+    let measured = if options.count { counts::measure(&guest) } else { timed(&guest) };
+    measured.map_err(|reason| {
         let logs = guest
             .vm
             .run("tail -n 30 /data/*/log /data/map.log; cat /proc/drbd; dmesg | tail -n 40", STEP_LIMIT);
         let logs = logs.map(|done| done.text()).unwrap_or_default();
-        return Err(reason.context(format!("{}\n{logs}\nso far:\n{}", guest.vm.consoles(), figures.table())));
-    }
+        reason.context(format!("{}\n{logs}", guest.vm.consoles()))
+    })
+}
+
+fn timed(guest: &Guest) -> Result<String> {
+    let mut figures = Figures::default();
+    rounds(guest, &mut figures).with_context(|| format!("so far:\n{}", figures.table()))?;
     Ok(figures.table())
 }
 
 fn rounds(guest: &Guest, figures: &mut Figures) -> Result<()> {
-    let wanted = |name: &str| {
-        guest.options.only.is_empty() || guest.options.only.iter().any(|part| name.contains(part.as_str()))
-    };
     for round in 1..=guest.options.rounds {
-        for system in SYSTEMS.iter().filter(|system| wanted(system.name)) {
+        for system in SYSTEMS.iter().filter(|system| guest.options.wants_system(system.name)) {
             let begun = Instant::now();
             system
                 .turn(guest, figures, round == 1)

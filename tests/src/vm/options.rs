@@ -1,5 +1,7 @@
 //! What a machine is to be like.
 
+use std::path::PathBuf;
+
 /// How a machine comes to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -60,6 +62,10 @@ pub struct VmOptions {
     pub words: Vec<String>,
     /// Ports of our loopback that lead to the same ports of the machine; qemu only. With any, it has a network card.
     pub ports: Vec<u16>,
+    /// A kernel and its initial file system, in the place of the stock ones; qemu only.
+    pub kernel: Option<(PathBuf, PathBuf)>,
+    /// While it works, its clock advances by one nanosecond with each instruction; qemu with one processor only.
+    pub counts_instructions: bool,
 }
 
 impl VmOptions {
@@ -74,6 +80,8 @@ impl VmOptions {
             disks: Vec::new(),
             words: Vec::new(),
             ports: Vec::new(),
+            kernel: None,
+            counts_instructions: false,
         }
     }
 

@@ -53,13 +53,16 @@ pub(super) fn command(
     drives: &[Drive],
     words: &[String],
 ) -> Command {
-    let (kernel, initrd) = image.stock();
+    let (kernel, initrd) = options.kernel.clone().unwrap_or_else(|| image.stock());
     let mut command = Command::new("qemu-system-x86_64");
     command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot", "-machine", "q35"]);
-    for part in accelerators() {
-        command.args(["-accel", part]);
+    if options.counts_instructions {
+        // With these two features, Linux and libc copy with `rep movsb`, which qemu counts once for each byte.
+        command.args(["-accel", "tcg", "-icount", "shift=0", "-cpu", "max,-erms,-fsrm"]);
+    } else {
+        command.args(accelerators().iter().flat_map(|part| ["-accel", part])).args(["-cpu", "max"]);
     }
-    command.args(["-cpu", "max", "-smp", &options.cpus.to_string(), "-m", &options.memory_mib.to_string()]);
+    command.args(["-smp", &options.cpus.to_string(), "-m", &options.memory_mib.to_string()]);
     command.arg("-kernel").arg(kernel).arg("-initrd").arg(initrd);
     command.arg("-append").arg(format!("{KERNEL_OPTIONS} {}", words.join(" ")));
     for (id, path) in [("console", &files.console), ("log", &files.log)] {
