@@ -44,7 +44,7 @@ pub struct TlsConfig {
     #[serde(deserialize_with = "lifetime")]
     pub certificate_lifetime: Duration,
     /// Whether replication uses kernel TLS when the kernel's `tls` module is loaded.
-    /// Values: `true`, `false`. Default: `true`.
+    /// Values: `true`, `false`. Default: `false`.
     pub kernel: bool,
 }
 
@@ -55,7 +55,7 @@ impl Default for TlsConfig {
             insecure: false,
             names: Vec::new(),
             certificate_lifetime: Duration::from_secs(365 * 24 * 3600),
-            kernel: true,
+            kernel: false,
         }
     }
 }
@@ -120,6 +120,12 @@ mod tests {
         }
         let local = "nbd_tcp = 'localhost:3'\nhttp = '[::1]:4'";
         assert!(!read(local, "[tls]\nnbd = 'on'").unwrap().admits_plain_clients());
+    }
+
+    #[test]
+    fn replication_uses_kernel_tls_only_on_request() {
+        let uses = |tls: &str| read("", tls).unwrap().kernel;
+        assert_eq!(["", "[tls]", "[tls]\nkernel = true"].map(uses), [false, false, true]);
     }
 
     #[test]

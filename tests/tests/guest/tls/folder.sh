@@ -1,5 +1,5 @@
 # A device with the folder of `client add`: each of its connections is the kernel's own TLS, and so are the sessions
-# between the replicas. Without the modules `map` says what to do.
+# between replicas whose nodes ask for that. Without the modules `map` says what to do.
 ask() { blkrepl --admin "$home/n3/admin.sock" "$@"; }
 # The device has TLS, and the primary knows it by its certificate.
 is_encrypted() {
@@ -14,6 +14,10 @@ kernel_has_sessions() {
 modprobe nbd nbds_max=2
 hide_module tls
 cluster 64M
+end_cluster
+for name in n1 n2; do printf '[tls]\nkernel = true\n' >>"$home/$name/node.toml"; done
+rm /root/dev.log
+start_cluster 64M
 ask client add db --volume $volume --dir /root/db >/dev/null
 nodes=(--node "127.0.0.1:${ports[1]}" --node "127.0.0.1:${ports[2]}")
 secure=("${nodes[@]}" --tls-certificates /root/db)
