@@ -60,7 +60,7 @@ impl OwnReplica {
     }
 }
 
-/// A node's status report on itself, and on all or some of its replicas. The look-ups need its lists [sorted](Self::sort).
+/// A node's status report on itself, and on all or some of its replicas. Look-ups need it [sorted](Self::sort).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OwnReplicas {
     /// One report for each replica on the node.

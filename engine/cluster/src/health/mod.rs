@@ -15,9 +15,10 @@ mod settling;
 #[cfg(test)]
 mod tests;
 
-pub use crate::state::bursts::{ALIKE_MAX, FEW_VOLUMES_MAX};
+pub use crate::state::bursts::FEW_VOLUMES_MAX;
 pub use crate::state::findings::{
-    About, FindingKey, FindingKind, Findings, HealthOp, Nature, OPEN_MAX, OpenFinding, Severity, Subject,
+    ALIKE_MAX, About, FindingKey, FindingKind, Findings, HealthOp, Nature, OPEN_MAX, OpenFinding, Severity,
+    Subject,
 };
 pub use losses::{Loss, Losses};
 pub use settling::Settling;

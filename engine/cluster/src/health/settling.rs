@@ -9,8 +9,9 @@ use std::time::Duration;
 use blkrepl_core::types::Nanos;
 
 use crate::state::ClusterState;
-use crate::state::bursts::ALIKE_MAX;
-use crate::state::findings::{FindingKey, FindingKind, HealthOp, Nature, OPEN_MAX, OpenFinding, Subject};
+use crate::state::findings::{
+    ALIKE_MAX, FindingKey, FindingKind, HealthOp, Nature, OPEN_MAX, OpenFinding, Subject,
+};
 
 /// How long a finding has to be present, or absent, before that is recorded. A failover takes less time.
 pub(super) const SETTLING_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,14 +6,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
+use super::findings::ALIKE_MAX;
 use super::history::{Entry, EntryKind};
 use super::notices::Notice;
 use crate::level::Level;
 
 /// Up to this number of volumes, nothing is summed up: every view, the history and the notifications name each volume.
 pub const FEW_VOLUMES_MAX: usize = 64;
-/// With more volumes, this many similar events or findings are told one by one.
-pub const ALIKE_MAX: usize = 5;
 /// A burst is over after so many milliseconds without an event.
 const QUIET_MS: u64 = 5000;
 /// A burst is over after so many milliseconds at the latest.

@@ -8,7 +8,6 @@ use blkrepl_core::types::{NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
-use super::bursts::ALIKE_MAX;
 use super::services::record::short_line;
 use crate::level::Level;
 use crate::shared::Shared;
@@ -16,6 +15,8 @@ pub use kind::{About, FindingKind, Nature, Severity};
 
 /// Maximum number of findings on record. Further findings are recorded when others have ended.
 pub const OPEN_MAX: usize = 256;
+/// In a cluster with many volumes, this many similar findings or events are told one by one.
+pub const ALIKE_MAX: usize = 5;
 
 /// The findings on record, and the accepted risks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
