@@ -29,6 +29,7 @@ fn wait_order(cluster: &Cluster, running: &[&str], queued: &[&str]) -> Result<()
         for (ahead, volume) in (running.len()..).zip(queued) {
             let replica = status.volume(volume)?.replica("n2")?;
             ensure!(replica.more["resync_waits"]["ahead"] == ahead, "{volume}: {replica:?}");
+            ensure!(replica.dirty_bytes >= Some(GIB), "{volume}: {replica:?}");
         }
         Ok(())
     })
@@ -66,6 +67,7 @@ fn fewest_copies_go_first_and_a_tiny_resync_does_not_wait() {
         let n2 = cluster.node("n2")?;
         for name in &all {
             std::fs::remove_file(n2.data()?.with_file_name(format!("{name}.data")))?;
+            std::fs::remove_file(n2.meta()?.with_file_name(format!("{name}.meta")))?;
         }
         let slow = Condition { delay: Duration::from_millis(100), ..Condition::default() };
         proxy.get().context("no proxy")?.set(slow);

@@ -147,6 +147,8 @@ impl Resyncs {
             };
             let ahead = lock(&self.books).queue.ahead((volume, peer.node));
             waits.ahead = Some(ahead);
+            // The dirty bitmap of a replica that needs a full resync is filled only when that resync begins.
+            peer.dirty_bytes = peer.dirty_bytes.max(peer.resync_claim.map_or(0, |claim| claim.bytes_left));
             if ahead > 0 {
                 let plural = if ahead == 1 { "" } else { "s" };
                 waits.reason =
