@@ -2,8 +2,9 @@
 
 use tokio::task::JoinSet;
 
-/// How many jobs run at the same time.
-const JOBS_MAX: usize = 32;
+/// How many jobs run at the same time. A job may need a TLS handshake with another node, and many of those at once
+/// would delay the renewal of the lease.
+const JOBS_MAX: usize = 8;
 
 /// Runs the jobs, and returns their results in the same order. The jobs end if the future is dropped.
 pub(crate) async fn run<T, F>(jobs: Vec<F>) -> Vec<T>

@@ -3,8 +3,8 @@
 //! Order at the start: lock the directory (a second daemon is locked out), bind every socket (a port in
 //! use is found before anything has happened), start the control plane (this run gets its incarnation),
 //! follow cluster state. At the stop: services handed over, no new clients, every volume flushed and marked clean,
-//! then the control plane. Threads: one for tokio, one for the control plane's store, the reactors, and those of
-//! tokio's pool while files are opened or made.
+//! then the control plane. Threads: one for the node's tasks, one for handshakes with peers, one for the control
+//! plane's store, the reactors, and those of tokio's pool while files are opened or made.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -45,12 +45,13 @@ use crate::operations::snapshot::scheduler;
 use crate::operations::volume::{reservation, restore, verify};
 use crate::operations::{Operations, health, reload};
 use crate::paths::{Paths, probe};
+use crate::peers::dialer::Dialer;
 use crate::peers::session::{self, PeerGate};
 use crate::peers::tls::control::Secured;
 use crate::peers::tls::{self, Trust, enrol};
 use crate::sentry::Sentry;
 use crate::volumes::{Volumes, is_full};
-use crate::{admin, descriptors, services};
+use crate::{admin, descriptors, peers, services};
 
 /// The most threads for blocking work. Few of them exist, unless a disk hangs and keeps one for each of its replicas.
 const BLOCKING_THREADS_MAX: usize = 256;
@@ -79,15 +80,16 @@ pub fn run(config: LiveConfig, passed: Vec<Passed>) -> anyhow::Result<()> {
     result
 }
 
-/// Installs a hook so that a panic on this thread, which runs every task of the node, aborts the process. A node that
-/// has lost a task would look alive and keep its role without doing that task's work, whereas a dead node is replaced.
-/// Volumes have their own threads, which report how they end.
+/// Installs a hook so that a panic on a thread that runs the node's tasks aborts the process. A node that has lost a
+/// task would look alive and keep its role without doing that task's work, whereas a dead node is replaced. The
+/// reactors catch the panic of a volume, and report it.
 fn end_with_any_panic() {
     let node = std::thread::current().id();
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         tell(panic);
-        if std::thread::current().id() == node {
+        let thread = std::thread::current();
+        if thread.id() == node || thread.name() == Some(peers::thread::NAME) {
             std::process::abort();
         }
     }));
@@ -117,6 +119,7 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
     let exports = Arc::new(NodeExports::new(Arc::clone(&trust), &config));
     let sockets = Sockets::bind(&config, Arc::clone(&exports), passed).await?;
     let os_boot = os_boot_id()?;
+    let dialer = Dialer::new(peers::thread::start().context("cannot start a thread")?);
     let listen = Binding::of("listen.control", &config.control, &config).await?;
     let (applied, applicants) = tokio::sync::mpsc::channel(enrol::APPLICANTS_MAX);
     let paths = Paths::default();
@@ -132,7 +135,7 @@ async fn daemon(config: Arc<LiveConfig>, passed: Vec<Passed>) -> anyhow::Result<
     let mut failed = control.failed();
     let clients = sockets.nbd.as_ref().map(|nbd| Arc::clone(nbd.misbehaviour()));
     let cluster = Cluster::new(Arc::clone(&config), control, paths);
-    let parts = Parts::assemble(cluster, trust, Arc::clone(&events), os_boot, clients);
+    let parts = Parts::assemble(cluster, trust, Arc::clone(&events), dialer, os_boot, clients);
     let Parts { cluster, trust, volumes, attachments, operations, .. } = &parts;
     exports.start(Arc::clone(cluster), Arc::clone(volumes), Arc::clone(attachments));
     events.record(
@@ -212,10 +215,12 @@ impl Parts {
         cluster: Arc<Cluster>,
         trust: Arc<Trust>,
         events: Arc<EventLog>,
+        dialer: Arc<Dialer>,
         os_boot: u128,
         clients: Option<Arc<Misbehaviour>>,
     ) -> Self {
-        let volumes = Volumes::new(Arc::clone(&cluster), Arc::clone(&trust), Arc::clone(&events), os_boot);
+        let volumes =
+            Volumes::new(Arc::clone(&cluster), Arc::clone(&trust), Arc::clone(&events), dialer, os_boot);
         let attachments = Attachments::new(Arc::clone(&cluster), Arc::clone(&volumes), Arc::clone(&events));
         let notifier = Arc::new(Notifier { cluster: Arc::clone(&cluster), events: Arc::clone(&events) });
         let operations =
@@ -244,7 +249,8 @@ fn start_tasks(
     let control = cluster.control.clone();
     tasks.spawn(probe::run(cluster.paths.clone(), cluster.config.id, control, Arc::clone(events)));
     for listener in peers {
-        tasks.spawn(session::accept(listener, Arc::clone(trust), Arc::clone(volumes) as Arc<dyn PeerGate>));
+        let gate = Arc::clone(volumes) as Arc<dyn PeerGate>;
+        tasks.spawn_on(session::accept(listener, Arc::clone(trust), gate), &volumes.dialer.runtime);
     }
     let refusals = Arc::clone(&trust.refusals);
     let config = Arc::clone(&cluster.config);

@@ -31,7 +31,7 @@ use crate::operations::volume::handover::move_to;
 /// How long a start waits for the primary of a volume to move here. The service works with any primary.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most services whose primaries move at the same time. Each move takes a connection to another node.
-const MOVES_MAX: usize = 16;
+const MOVES_MAX: usize = 8;
 /// How long a stopping node waits to learn whether the nodes that run services are stopping as well.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Least time between two starts of a supervisor.

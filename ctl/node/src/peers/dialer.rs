@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blkrepl_host::task;
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -22,8 +23,9 @@ const RETRIES_MAX: usize = 8;
 const REFUSAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the dialing tasks of all volumes share.
-#[derive(Default)]
 pub(crate) struct Dialer {
+    /// Where the dialing tasks run.
+    pub runtime: Handle,
     addresses: Mutex<BTreeMap<String, Arc<Address>>>,
     /// Held by the one session without TLS that watches the cluster state on behalf of all.
     pub(super) watching: tokio::sync::Mutex<()>,
@@ -54,6 +56,10 @@ pub(super) enum DialError {
 }
 
 impl Dialer {
+    pub(crate) fn new(runtime: Handle) -> Arc<Self> {
+        Arc::new(Self { runtime, addresses: Mutex::default(), watching: tokio::sync::Mutex::default() })
+    }
+
     /// Runs `dial` in its turn. `was_refused`: the last dial of this volume was refused.
     pub(super) async fn in_turn<T, F: Future<Output = Result<T, SessionError>>>(
         &self,
@@ -117,7 +123,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_node_is_tried_by_one_volume_at_a_time_and_then_gets_all() {
-        let (dialer, back) = (Arc::new(Dialer::default()), Instant::now() + Duration::from_secs(10));
+        let (dialer, back) = (Dialer::new(Handle::current()), Instant::now() + Duration::from_secs(10));
         let counts = Arc::<[AtomicUsize; 3]>::default();
         let mut volumes = JoinSet::new();
         for _ in 0..1000 {

@@ -5,4 +5,5 @@ mod link;
 pub(crate) mod redial;
 pub(crate) mod refusals;
 pub(crate) mod session;
+pub(crate) mod thread;
 pub mod tls;

@@ -13,7 +13,6 @@ use blkrepl_api::paths::Carries;
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_core::wire::Established;
-use blkrepl_host::task;
 use blkrepl_reactor::VolumeHandle;
 use blkrepl_tls::{Channel, Protection};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -59,7 +58,7 @@ impl Redial {
         for peer in record.replicas.iter().map(|r| r.node).filter(|&n| n > me) {
             tasks.entry(peer).or_insert_with(|| {
                 let lost = Arc::new(Notify::new());
-                let task = task::spawn(Arc::clone(&self.0).keep_up(peer, Arc::clone(&lost)));
+                let task = self.0.dialer.runtime.spawn(Arc::clone(&self.0).keep_up(peer, Arc::clone(&lost)));
                 (lost, task.abort_handle())
             });
         }

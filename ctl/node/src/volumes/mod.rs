@@ -91,7 +91,7 @@ pub(crate) struct Volumes {
     places: Arc<places::Places>,
     /// The open files of the replicas.
     pub descriptors: Arc<Descriptors>,
-    dialer: Arc<Dialer>,
+    pub dialer: Arc<Dialer>,
     opening: Semaphore,
     /// Signals that a replica has begun to run.
     opened: Notify,
@@ -197,6 +197,7 @@ impl Volumes {
         cluster: Arc<Cluster>,
         trust: Arc<Trust>,
         events: Arc<EventLog>,
+        dialer: Arc<Dialer>,
         os_boot: u128,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -213,7 +214,7 @@ impl Volumes {
             followed: Mutex::default(),
             places: Arc::default(),
             descriptors: Arc::default(),
-            dialer: Arc::default(),
+            dialer,
             opening: Semaphore::new(OPENING_MAX),
             opened: Notify::new(),
             resyncs: Arc::default(),

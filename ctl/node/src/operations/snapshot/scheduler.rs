@@ -30,7 +30,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(5);
 /// The longest such pause.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The most schedules that take a snapshot or prune at the same time.
-const TURNS_MAX: usize = 32;
+const TURNS_MAX: usize = 16;
 
 /// How far a schedule is.
 struct Progress {
