@@ -33,9 +33,10 @@ local_down() {
 
 # --- the loads
 
-# The clock, and how much of it the processor was idle, in nanoseconds.
+# The clock, and how much of it the processor was idle, in nanoseconds. A wait in io_uring counts as iowait.
 cat >/run/clock <<'END'
-exec awk '/^now at/ { now = $3 } /_sleeptime/ { idle += $3 } END { printf "%s %.0f\n", now, idle }' /proc/timer_list
+exec awk '/^now at/ { now = $3 } /_sleeptime/ { idle += $(NF - 1) } END { printf "%s %.0f\n", now, idle }' \
+    /proc/timer_list
 END
 
 # The clock before and after some seconds without a load.
