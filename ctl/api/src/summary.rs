@@ -43,8 +43,8 @@ pub(crate) fn volumes(
     out.extend((!primaries.is_empty()).then(|| format!("  primaries: {}\n", primaries.join(", "))));
     out.extend(told.iter().take(ALIKE_MAX).map(|group| in_full(shown[&group[0].name])));
     out + &format!(
-        "\n{} volumes are summed up. To see each: --all, --trouble with `blkrepl volume list`, a name such as 'db*', \
-         or --label KEY=VALUE\n",
+        "\n{} volumes are summed up. `blkrepl volume list` lists them, and `blkrepl status --all` shows each.\n\
+         Both take filters: --trouble, --label KEY=VALUE, or names such as 'db*'.\n",
         shown.len()
     )
 }
