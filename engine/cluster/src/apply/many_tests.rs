@@ -5,6 +5,7 @@ use blkrepl_core::types::{Epoch, LineageId, NodeId, Proposal, ProposalId, Propos
 use crate::codec;
 use crate::command::{Applied, ClusterOp, Command, RequestId};
 use crate::fixture::{Cluster, VOL, member};
+use crate::health::{FindingKey, FindingKind, HealthOp, Subject};
 use crate::level::Level;
 use crate::service::{SERVICES_MAX, Service, ServiceOp};
 use crate::state::services::FIRST_SERVICES_MAX;
@@ -165,4 +166,18 @@ fn a_batch_waits_for_the_level_and_is_no_part_of_a_batch() {
     assert!(Command::new(request, batch.clone()).unfit(Level::SENTRIES).is_some());
     assert!(!batch.may_share_entry());
     c.refused(batch);
+}
+
+#[test]
+fn a_risk_goes_with_its_volume_also_if_a_recovery_has_dropped_that() {
+    let mut c = many(2);
+    for number in 0..2 {
+        let risk = FindingKey { kind: FindingKind::OneCopy, subject: Subject::Volume(id(number)) };
+        c.must(ClusterOp::Health(HealthOp::Accept { risk, accepted: true }));
+    }
+    c.must(ClusterOp::DeleteVolume { volume: id(0), expected_epoch: Epoch(2) });
+    assert_eq!(c.state.findings.accepted.len(), 1);
+    c.state.volumes.remove(&id(1));
+    c.register(1, 2);
+    assert!(c.state.findings.accepted.is_empty());
 }

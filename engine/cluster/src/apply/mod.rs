@@ -56,6 +56,8 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     if let Some(applied) = results::known(state, request, volume) {
         return applied.clone();
     }
+    // A recovery removes nodes and volumes without a command, so a start looks for what is gone, too.
+    let looks_anyway = state.level < Level::MANY_VOLUMES || matches!(command.op, ClusterOp::Register { .. });
     let earlier = Earlier::of(state);
     let before = notify::Before::of(state, &command.op);
     let for_history = crate::history::Before::of(state, &command);
@@ -67,7 +69,7 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     if let Some(before) = before {
         before.compare(state);
     }
-    if may_have_lost {
+    if may_have_lost || looks_anyway {
         notify::findings::forget_gone(state);
     }
     if let Some(before) = for_history {

@@ -322,7 +322,7 @@ mod tests {
         let mut c = pooled();
         (100..300).for_each(|id| c.must(reserve(id)));
         let pools = &mut c.state.pools;
-        assert_eq!([pools.leftovers.len(), pools.abandoned.len()], [LEFTOVERS_MAX, RESERVATIONS_MAX]);
+        assert_eq!([pools.leftovers.len(), pools.abandoned.len()], [FIRST_LEFTOVERS_MAX, RESERVATIONS_MAX]);
         pools.leftovers.clear();
         pools.keep_only(NODES[0], |volume| *volume == VOL);
         assert_eq!((pools.placed.len(), pools.leftovers.len(), pools.by_node.len()), (0, 0, 1));

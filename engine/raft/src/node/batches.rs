@@ -17,8 +17,12 @@ use crate::rpc::{Attempt, COMMANDS_MAX, ReplyBody, RequestBody};
 use crate::runtime::timeout;
 use crate::type_config::Response;
 
-/// The index at which a command was applied, with its result; or why the outcome is unknown.
-pub(super) type Written = Result<(LogIndex, Response), String>;
+/// The index at which a command was applied, with its result.
+pub(super) type Written = Result<(LogIndex, Response), Unknown>;
+
+/// Why the outcome of a write is unknown.
+#[derive(Clone)]
+pub(super) struct Unknown(pub(super) String);
 
 pub(super) const NOT_STORED: &str = "a quorum did not store the change in time";
 const STOPPING: &str = "the node is stopping";
@@ -102,7 +106,7 @@ impl Inner {
             return self.append_alone(command).await;
         }
         let size = command.size();
-        self.batches.writes.join(command, size).await.unwrap_or_else(|| Err(STOPPING.into()))
+        self.batches.writes.join(command, size).await.unwrap_or_else(|| Err(Unknown(STOPPING.into())))
     }
 
     async fn append_all(&self, commands: Vec<Command>) -> Vec<Written> {
@@ -126,10 +130,10 @@ impl Inner {
             Ok(Ok(written)) => Ok((LogIndex(written.log_id.index), written.data)),
             // The entry may have been written before this node lost the leadership, so the outcome is unknown.
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-                Err("the leader has changed".into())
+                Err(Unknown("the leader has changed".into()))
             }
-            Ok(Err(e)) => Err(e.to_string()),
-            Err(_) => Err(NOT_STORED.into()),
+            Ok(Err(e)) => Err(Unknown(e.to_string())),
+            Err(_) => Err(Unknown(NOT_STORED.into())),
         }
     }
 }

@@ -20,7 +20,7 @@ use openraft::ServerState;
 use tokio::sync::{mpsc, oneshot};
 
 use super::arrival::replaced_elsewhere;
-use super::batches::NOT_STORED;
+use super::batches::{NOT_STORED, Unknown};
 use super::elections::STORE_STALL_TIMEOUT;
 use super::inner::{FLUSHES_OF_A_COMMAND, Inner};
 use super::leader_state::LeaderState;
@@ -448,7 +448,7 @@ impl Inner {
             Ok(Ok((index, Response::Nothing | Response::Batch(_)))) => {
                 (Some(index), ReplyBody::Failed("another leader replaced the log entry".into()))
             }
-            Ok(Err(why)) => (None, ReplyBody::Failed(why)),
+            Ok(Err(Unknown(why))) => (None, ReplyBody::Failed(why)),
             Err(_) => (None, ReplyBody::Failed(NOT_STORED.into())),
         }
     }
