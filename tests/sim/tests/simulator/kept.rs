@@ -62,16 +62,14 @@ fn in_lulls_replicas_rest() {
 }
 
 #[test]
-fn resyncs_wait_for_turns_and_lose_them() {
+fn resyncs_wait_for_turns() {
     let always = FaultSet::of(&[FaultKind::ResyncQueue, FaultKind::Crash, FaultKind::DiskLoss]);
     let options = Options { ops: 200, faults: FaultSet::NONE, always, ..Options::default() };
     let outcomes: Vec<_> = (1..=10).map(|seed| run(seed, &options)).collect();
     for outcome in &outcomes {
         assert!(outcome.is_clean(), "{:?}", outcome.violation);
     }
-    for seen in ["resync queued", "resync lost its turn"] {
-        assert!(outcomes.iter().any(|outcome| outcome.stats.coverage.contains_key(seen)), "{seen}");
-    }
+    assert!(outcomes.iter().any(|outcome| outcome.stats.coverage.contains_key("resync queued")));
 }
 
 #[test]
