@@ -1,10 +1,10 @@
 //! Decides, batch by batch, whether a session's frames go over its own connection or take the *detour* over a link
 //! (`links.rs`), and puts the frames that arrive on the two connections back into their order.
 //!
-//! A *batch* is what a session has queued in one turn. A session takes the detour once it has sent several small batches
-//! while other sessions to the same node did so too. It returns for a large batch, for any frame that is not part of a
-//! client's write or flush, and when the link falls behind. So a resync or a greedy client never queues in front of
-//! other volumes' writes, and pings still test the session's own connection.
+//! A *batch* is what a session has queued in one turn. A session takes the detour once it has sent several small
+//! batches while other sessions to the same node did so too. It returns for a large batch, for any frame that is not
+//! part of a client's write or flush, and when the link falls behind. So a resync or a greedy client never queues in
+//! front of other volumes' writes, and pings still test the session's own connection.
 //!
 //! Invariant [R34]: each direction of a session uses one connection at a time. The last thing that the sender puts on a
 //! connection is the signal that names the other one, and the receiver changes over exactly there.

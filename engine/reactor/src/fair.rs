@@ -1,7 +1,7 @@
 //! Fairness between client connections: how much one connection may use while others compete with it.
 //!
-//! Connections compete for the volume's *client bytes* (memory for client requests), and for the time of its reactor and
-//! its disk. The rules are:
+//! Connections compete for the volume's *client bytes* (memory for client requests), and for the time of its reactor
+//! and its disk. The rules are:
 //!
 //! - When several connections are busy, each has a smaller window of requests, so that a request waits behind at most
 //!   one window of each other connection.

@@ -1,8 +1,8 @@
 //! The links of one reactor: connections to other nodes' reactors, each of which carries the small frames of many
 //! sessions. One send and one receive then serve all volumes that had something to say in a turn.
 //!
-//! Each session keeps its own connection, and uses a link only as `detour.rs` decides. A session is bound to at most one
-//! link in its life, and ends with that link, because frames may have been lost on it.
+//! Each session keeps its own connection, and uses a link only as `detour.rs` decides. A session is bound to at most
+//! one link in its life, and ends with that link, because frames may have been lost on it.
 //!
 //! A link is always read, so a slow volume does not hold up the others on it.
 //!
@@ -177,7 +177,8 @@ impl Links {
         });
     }
 
-    /// Lets `take` read from the front of the bytes that have arrived for a channel. `take` returns how many it has read.
+    /// Lets `take` read from the front of the bytes that have arrived for a channel. `take` returns how many it has
+    /// read.
     pub(super) fn take<T>(&mut self, channel: u64, take: impl FnOnce(&[u8]) -> (usize, T)) -> T {
         let state = self.state(channel);
         let (len, result) = take(&state.arrived[state.taken..]);
@@ -367,8 +368,8 @@ impl ChannelState {
         }
     }
 
-    /// Handles the other node's [`Signal::Bind`] on the link `id`. True if the signal asks for an answer. Only the process
-    /// at the other end of the session can bind the channel, and only to a link with the same protection.
+    /// Handles the other node's [`Signal::Bind`] on the link `id`. True if the signal asks for an answer. Only the
+    /// process at the other end of the session can bind the channel, and only to a link with the same protection.
     fn bind(&mut self, id: u64, link: &Link, theirs: u64) -> bool {
         let is_same = (self.far.member, self.far.is_plain) == (link.far.member, link.far.is_plain);
         let asks = self.link.is_none();

@@ -7,8 +7,8 @@
 //!
 //! Large buffers use huge pages, if the system has them: a huge page reaches a device as one segment and is pinned by
 //! one reference, whereas 1 MiB in small pages takes 256 segments and 256 references. Small buffers share the arena's
-//! first [`SMALL_LEN`] bytes, in small pages, so that a reactor that is idle or transfers only small blocks uses no huge
-//! page.
+//! first [`SMALL_LEN`] bytes, in small pages, so that a reactor that is idle or transfers only small blocks uses no
+//! huge page.
 //!
 //! Never does: counting references, or limiting a volume (`buffers.rs` does both).
 
@@ -241,8 +241,8 @@ impl MemoryPool {
         }
     }
 
-    /// Unmaps the memory outside the arena that has been free ever since the last call. A reactor that becomes idle thus
-    /// keeps none of this memory, and a busy reactor keeps what it reuses.
+    /// Unmaps the memory outside the arena that has been free ever since the last call. A reactor that becomes idle
+    /// thus keeps none of this memory, and a busy reactor keeps what it reuses.
     pub(super) fn trim(&mut self) {
         let mut unused = self.spare_min;
         for class in (0..CLASSES).rev() {

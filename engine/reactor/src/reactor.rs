@@ -96,7 +96,7 @@ impl Reactor {
         let reason = match guarded(|| self.turns()) {
             Ok(Ok(())) => return,
             Ok(Err(error)) => format!("the io_uring ring failed: {error}"),
-            Err(reason) => reason,
+            Err(panic) => panic.to_string(),
         };
         self.seats.drain(..).flatten().for_each(|seat| seat.tenant.abandon(&reason));
     }

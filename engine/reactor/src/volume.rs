@@ -2,7 +2,8 @@
 //!
 //! The `now` for each input of the core is read after that input's completion was reaped [R27]. Within a turn, the
 //! volume first closes the clients that have shut down [R24]. Then it handles the mailbox (which brings new
-//! connections), the other completions in their order, and the tick. Finally it submits all replies and frames together.
+//! connections), the other completions in their order, and the tick. Finally it submits all replies and frames
+//! together.
 //!
 //! If the core breaks an invariant (or the ring fails), the volume stops: it answers no more requests, closes every
 //! socket, and its last status says that it is unhealthy and why. The other volumes of the process go on.

@@ -113,8 +113,8 @@ impl Hello {
         }
     }
 
-    /// This hello, but for a link. It names no version without links, so that an older node refuses it instead of taking
-    /// the connection for a session.
+    /// This hello, but for a link. It names no version without links, so that an older node refuses it instead of
+    /// taking the connection for a session.
     #[must_use]
     pub fn for_link(self) -> Self {
         let min = self.versions.min.max(VERSION_WITH_LINKS);

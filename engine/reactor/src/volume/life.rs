@@ -67,13 +67,13 @@ impl Tenant {
                 Stage::Running(mut volume) => match guarded(|| volume.run(done, woken)) {
                     Ok(Some(needs)) => (Stage::Running(volume), Some(needs)),
                     Ok(None) => (Stage::Lingering(volume, boot_time().after(LINGER_TIMEOUT)), None),
-                    Err(reason) => {
-                        volume.fail(&reason);
+                    Err(panic) => {
+                        volume.fail(&panic.to_string());
                         (drain(volume), None)
                     }
                 },
                 Stage::Lingering(mut volume, until) => {
-                    if guarded(|| volume.linger(done)) == Ok(true) && boot_time() < until {
+                    if guarded(|| volume.linger(done)).unwrap_or(false) && boot_time() < until {
                         (Stage::Lingering(volume, until), Some(waits(until)))
                     } else {
                         (drain(volume), None)
@@ -115,10 +115,14 @@ fn drain(mut volume: Box<dyn Steps>) -> Stage {
     Stage::Draining(volume, boot_time().after(DRAIN_TIMEOUT))
 }
 
-/// Runs `work`, and turns a panic into the reason for a failure.
-pub(crate) fn guarded<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work))
-        .map_err(|panic| format!("an invariant is broken: {}", panic_text(&*panic)))
+/// A panic, with its message.
+#[derive(Debug, thiserror::Error)]
+#[error("an invariant is broken: {0}")]
+pub(crate) struct Panic(String);
+
+/// Runs `work`, and catches its panic.
+pub(crate) fn guarded<T>(work: impl FnOnce() -> T) -> Result<T, Panic> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| Panic(panic_text(&*panic).into()))
 }
 
 /// The message of a caught panic.
