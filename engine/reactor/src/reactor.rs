@@ -221,7 +221,7 @@ impl Reactor {
         while let Some(&(at, owner)) = self.timers.first().filter(|(at, _)| *at <= now) {
             self.timers.remove(&(at, owner));
             if let Some(seat) = self.make_ready(owner) {
-                seat.timer = None;
+                (seat.timer, seat.is_woken) = (None, true);
             }
         }
         self.links.borrow_mut().check(now);

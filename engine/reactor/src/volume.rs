@@ -138,11 +138,11 @@ impl<C: Core> Volume<C> {
         }
     }
 
-    /// One turn: handles the volume's completions, and submits what follows from them. `woken`: another thread has
-    /// asked for this turn.
+    /// One turn: handles the volume's completions, and submits what follows from them. `woken`: another thread or the
+    /// volume's timer has asked for this turn.
     fn turn(&mut self, done: &mut Vec<RingCompletion>, woken: bool) -> Needs {
         self.handle(done, woken);
-        if self.due.is_some_and(|at| at <= boot_time()) {
+        if woken && self.due.is_some_and(|at| at <= boot_time()) {
             self.tick();
         }
         self.pump_copier();
