@@ -224,21 +224,21 @@ fn decode_within<T: DeserializeOwned>(max: usize, bytes: &[u8]) -> Result<T, Cod
 /// times as long. A compact body stores them as an ordinary list.
 pub mod bytes {
     use serde::de::{Deserialize, Error};
-    use serde::{Deserializer, Serialize, Serializer};
+    use serde::{Deserializer, Serializer};
 
     /// Writes the bytes as one string in a named body, and as a list in a compact body.
     pub fn serialize<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
         if out.is_human_readable() {
             out.collect_str(&bytes.iter().copied().map(char::from).collect::<String>())
         } else {
-            bytes.serialize(out)
+            out.serialize_bytes(bytes)
         }
     }
 
     /// The counterpart of `serialize`.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
         if !from.is_human_readable() {
-            return Vec::deserialize(from);
+            return <&[u8]>::deserialize(from).map(<[u8]>::to_vec);
         }
         let text = String::deserialize(from)?;
         text.chars().map(|c| u8::try_from(c).map_err(|_| D::Error::custom("not a byte"))).collect()
@@ -263,6 +263,16 @@ mod tests {
         for cut in 0..bytes.len() {
             assert!(decode::<(u64, String, Vec<u8>)>(&bytes[..cut]).is_err());
         }
+    }
+
+    #[test]
+    fn compact_bytes_are_written_as_a_list_is() {
+        #[derive(Debug, PartialEq, Serialize, serde::Deserialize)]
+        struct Bytes(#[serde(with = "bytes")] Vec<u8>);
+        let list = encode(&vec![1_u8, 2, 255]).unwrap();
+        assert_eq!(encode(&Bytes(vec![1, 2, 255])).unwrap(), list);
+        assert_eq!(decode(&list), Ok(Bytes(vec![1, 2, 255])));
+        assert!(decode::<Bytes>(&encode(&u64::MAX).unwrap()).is_err(), "a length without its bytes");
     }
 
     #[test]
