@@ -22,10 +22,12 @@ use crate::events::NewEvent;
 
 /// Time between two judgements of the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Each time this many volumes add one [`POLL_INTERVAL`] between two judgements of a cluster in which nothing happens.
-const VOLUMES_PER_INTERVAL: usize = 128;
+/// Up to this many volumes, the leader judges the cluster at every poll.
+const FEW_VOLUMES: usize = 64;
+/// So many further volumes add one [`POLL_INTERVAL`] between two judgements of a cluster in which nothing happens.
+const VOLUMES_PER_INTERVAL: usize = 32;
 /// The longest time between two judgements.
-const QUIET_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const QUIET_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// How long a node may take to answer the leader. Longer than for `status`, so that a busy node raises no alarm.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long the forecast may delay the stop of a node.
@@ -71,7 +73,7 @@ pub(crate) async fn record(ops: Arc<Operations>) {
 
 /// How long a judgement lasts while the [`signs`] stay the same. It grows with the cost of a judgement.
 fn quiet_interval(volumes: usize) -> Duration {
-    let intervals = u32::try_from(volumes / VOLUMES_PER_INTERVAL).unwrap_or(u32::MAX);
+    let intervals = u32::try_from(volumes.saturating_sub(FEW_VOLUMES) / VOLUMES_PER_INTERVAL).unwrap_or(u32::MAX);
     POLL_INTERVAL.saturating_mul(intervals).min(QUIET_INTERVAL_MAX)
 }
 
