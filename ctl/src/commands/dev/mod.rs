@@ -137,7 +137,7 @@ impl DevCluster {
     /// # Errors
     /// No node answers; the error is that of the last node.
     pub(crate) fn status(&self) -> Result<StatusView, ClientError> {
-        best_status(&self.admins())
+        best_status(&self.admins(), client::status)
     }
 
     fn admins(&self) -> Vec<PathBuf> {
@@ -216,7 +216,7 @@ impl DevCluster {
             copies: None,
         };
         let admin = &self.supervisor.nodes[0].config.admin;
-        let done = client::ask(admin, &request, client::ANSWER_TIMEOUT)?;
+        let done = client::ask(admin, &request, client::STATUS_TIMEOUT)?;
         tracing::debug!("{}", done.text);
         Ok(size)
     }
@@ -229,7 +229,7 @@ impl DevCluster {
         loop {
             self.check_children(interrupt)?;
             let admin = &self.supervisor.nodes[0].config.admin;
-            let result = client::ask(admin, &request::SetLease { ms }, client::ANSWER_TIMEOUT);
+            let result = client::ask(admin, &request::SetLease { ms }, client::STATUS_TIMEOUT);
             match result {
                 Ok(_) => return Ok(()),
                 Err(error) if Instant::now() >= give_up => {
@@ -301,7 +301,10 @@ fn watch_service(admins: Vec<PathBuf>, volume: String, size: Arc<AtomicU64>, int
     std::thread::spawn(move || {
         let mut served_by: Option<String> = None;
         while !interrupt.is_set() {
-            let view = best_status(&admins).ok();
+            let view = best_status(&admins, |admin| {
+                client::partial_status(admin, &[&volume], client::STATUS_TIMEOUT)
+            })
+            .ok();
             let view = view.and_then(|view| view.volumes.into_iter().find(|v| v.name == volume));
             // Keep the largest size seen: a volume only grows, and the answering node may be behind.
             size.fetch_max(view.as_ref().map_or(0, |v| v.size), Ordering::Relaxed);
@@ -318,11 +321,14 @@ fn watch_service(admins: Vec<PathBuf>, volume: String, size: Arc<AtomicU64>, int
     });
 }
 
-fn best_status(admins: &[PathBuf]) -> Result<StatusView, ClientError> {
+fn best_status(
+    admins: &[PathBuf],
+    ask: impl Fn(&Path) -> Result<StatusView, ClientError>,
+) -> Result<StatusView, ClientError> {
     let mut error = ClientError::Refused(Refusal::from("there is no node").into());
     let mut second_best: Option<StatusView> = None;
     for admin in admins {
-        match client::status(admin) {
+        match ask(admin) {
             Ok(view) if view.leader.is_some() => return Ok(view),
             Ok(view) if second_best.as_ref().is_none_or(|b| b.cluster.is_none()) => {
                 second_best = Some(view);
