@@ -4,9 +4,11 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Result, ensure};
+use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::fleet::{Fleet, VOLUME, volumes, with_fleet};
 use blkrepl_tests::neighbours::NEIGHBOURS;
 use blkrepl_tests::proc::{Finished, refused};
+use blkrepl_tests::{ClusterOptions, with_cluster};
 
 fn ask(fleet: &Fleet, line: &str) -> Result<Finished> {
     fleet.ask("wit3", &line.split(' ').collect::<Vec<_>>())
@@ -87,6 +89,24 @@ fn what_was_given_up_can_be_made_again_at_once() {
             ask(fleet, delete)?.ok()?;
             ensure!(!fleet.home("db1").join("x.data").exists(), "the deleted volume is still there");
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn delete_names_the_node_that_keeps_the_files_of_a_replica_that_it_cannot_open() {
+    let options = ClusterOptions { neighbours: false, ..ClusterOptions::sized(4 << 20).long_lease() };
+    with_cluster("delete_unopened", options, |cluster| {
+        cluster.create_volume("old", 4 << 20, &["n1", "n2"])?;
+        cluster.wait_volumes_in_sync("n1", &["old"], SYNC_LIMIT)?;
+        let meta = cluster.node("n2")?.meta()?.with_file_name("old.meta");
+        cluster.stop_node("n2")?;
+        File::options().write(true).open(&meta)?.set_len(100)?;
+        cluster.restart("n2")?;
+        cluster.wait_failed("n2", "old", &[])?;
+        let told = cluster.cli("n2", &["volume", "delete", "old"])?.ok()?.stdout;
+        ensure!(told.contains("its files stay on n2, which could not open them"), "{told}");
+        ensure!(meta.exists() && !cluster.node("n1")?.meta()?.with_file_name("old.meta").exists());
         Ok(())
     });
 }

@@ -73,7 +73,8 @@ pub(crate) async fn record(ops: Arc<Operations>) {
 
 /// How long a judgement lasts while the [`signs`] stay the same. It grows with the cost of a judgement.
 fn quiet_interval(volumes: usize) -> Duration {
-    let intervals = u32::try_from(volumes.saturating_sub(FEW_VOLUMES) / VOLUMES_PER_INTERVAL).unwrap_or(u32::MAX);
+    let intervals =
+        u32::try_from(volumes.saturating_sub(FEW_VOLUMES) / VOLUMES_PER_INTERVAL).unwrap_or(u32::MAX);
     POLL_INTERVAL.saturating_mul(intervals).min(QUIET_INTERVAL_MAX)
 }
 

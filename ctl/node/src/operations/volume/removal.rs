@@ -97,6 +97,23 @@ pub(crate) async fn with_points(cluster: &Cluster, volume: &VolumeRecord) -> Str
     }
 }
 
+/// A remark, which begins with a semicolon, about the replicas that their nodes cannot open. Such a node cannot tell
+/// whose the files are, and keeps them unless a command has placed them. Empty if there is no such replica.
+pub(crate) async fn unopened(cluster: &Cluster, volume: &VolumeRecord, nodes: &[NodeId]) -> String {
+    let mut keep = Vec::new();
+    for &id in nodes.iter().filter(|id| cluster.state().pools.site(volume.id, **id).is_none()) {
+        let report = cluster.report_on(id, volume.id, STATUS_CALL_TIMEOUT).await.ok();
+        let replica = report.as_ref().and_then(|report| report.of(volume.id));
+        if replica.is_some_and(|replica| replica.status.is_none() && replica.failure.is_some()) {
+            keep.push(cluster.state().node_label(id));
+        }
+    }
+    if keep.is_empty() {
+        return String::new();
+    }
+    format!("; its files stay on {}, which could not open them: remove them by hand", keep.join(", "))
+}
+
 /// Waits until the nodes that answer have removed their replicas, so that the next command finds their paths and disks
 /// unused. Returns a remark, which begins with a semicolon, about the nodes that take too long.
 pub(crate) async fn wait_gone(cluster: &Cluster, volume: VolumeId, nodes: &[NodeId]) -> String {

@@ -554,14 +554,16 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         return Ok(dry_run(&ops.cluster, record, text));
     }
     let answers = partial_status(ops, &[]).await;
-    let away = nodes.iter().filter(|id| answers.nodes.iter().any(|n| n.id == id.0 && !n.reachable));
+    let (away, present): (Vec<NodeId>, Vec<NodeId>) =
+        nodes.iter().partition(|id| answers.nodes.iter().any(|n| n.id == id.0 && !n.reachable));
+    let unopened = removal::unopened(&ops.cluster, record, &present).await;
     let (later, away): (Vec<NodeId>, Vec<NodeId>) =
-        away.partition(|id| state.pools.site(record.id, **id).is_some());
+        away.iter().partition(|id| state.pools.site(record.id, **id).is_some());
     let [later, away] =
         [later, away].map(|ids| ids.into_iter().map(|id| state.node_label(id)).collect::<Vec<_>>());
     ops.cluster.submit(ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch }).await?;
     let mut text = format!(
-        "volume {name} is deleted{with_points}{}",
+        "volume {name} is deleted{with_points}{}{unopened}",
         removal::wait_gone(&ops.cluster, record.id, &nodes).await
     );
     if !later.is_empty() {
