@@ -62,7 +62,8 @@ fn labels_select_volumes_and_outlast_a_rename_an_apply_and_a_node_that_is_away()
         std::fs::write(&file, exported + added)?;
         run(cluster, "n1", "volume set db --remove-label com.example/tier --label stray=1")?;
         let apply = format!("apply {}", file.display());
-        run(cluster, "n1", &apply)?;
+        let told = run(cluster, "n1", &apply)?;
+        ensure!(!told.contains("these settings already"), "{told}");
         ensure!(run(cluster, "n1", &apply)?.contains("Nothing to change"), "apply does not end");
 
         cluster.kill("n1")?;

@@ -196,7 +196,7 @@ fn set(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume) {
     if sharing.is_some() || restore_after_s.is_some() || !labels.is_empty() || new.settings != old.settings {
         let request = VolumeSet {
             volume: name.into(),
-            change: new.settings_change(),
+            change: if new.settings == old.settings { Default::default() } else { new.settings_change() },
             sharing,
             allow: None,
             restore_after_s,
