@@ -157,9 +157,9 @@ pub fn node(view: &StatusView, node: &NodeView) -> String {
     if rows.len() > FEW_VOLUMES_MAX {
         rows.sort_by_key(|(is_good, _)| *is_good);
         let rest = rows.split_off(REPLICAS_SHOWN);
-        let good = rest.iter().filter(|(is_good, _)| *is_good).count();
+        let troubled = rest.iter().filter(|(is_good, _)| !is_good).count();
         more = format!(
-            "and {} more, {good} of them served and in sync; see `blkrepl status --all`\n",
+            "and {} more, {troubled} of them unserved or out of sync; see `blkrepl status --all`\n",
             rest.len()
         );
     }
