@@ -38,7 +38,10 @@ fn the_check_has_a_line_and_a_code_for_each_state_and_status_ends_with_0() {
             says(cluster, "n3", wrong, 3, "see `blkrepl check --help`")?;
         }
         cluster.cli("n3", &["check", "--help"])?.ok()?;
-        ensure!(cluster.cli("n3", &["status", "check"])?.code() == 2, "other commands keep their code");
+        ensure!(
+            cluster.cli("n3", &["status", "check", "--wrong"])?.code() == 2,
+            "other commands keep their code"
+        );
 
         cluster.signal("n2", Signal::STOP)?;
         says(cluster, "n2", &["-t", "1"], 3, "did not answer within 1 s")?;
