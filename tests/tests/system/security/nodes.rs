@@ -296,7 +296,11 @@ fn a_node_whose_old_companions_are_gone_is_told_of_the_new_ones_as_the_manual_sa
         fleet.join("db4", "db2", &[])?;
         fleet.ask("db2", &["node", "replace", "db1", "--by", "db4"])?.ok()?;
         wait_for("db4 to know all", FAILOVER_LIMIT, || {
-            ensure!(fleet.status("db4")?.nodes.len() == 3, "db1 is still there");
+            let status = fleet.status("db4")?;
+            ensure!(status.nodes.len() == 3, "db1 is still there");
+            // While db1 still leads, it would tell wit3 of db4.
+            let leader = &status.more["leader"];
+            ensure!(leader == "db2" || leader == "db4", "{leader} leads");
             Ok(())
         })?;
         fleet.destroy("db2")?;
