@@ -7,7 +7,7 @@ use std::time::Duration;
 use blkrepl_api::events::{EventKind, wall_ms};
 use blkrepl_api::health::{Finding, what_stops};
 use blkrepl_api::{Done, Refusal, RefusalKind, services};
-use blkrepl_cluster::health::{About, FindingKind, HealthOp, Nature, OpenFinding, Settling};
+use blkrepl_cluster::health::{About, FEW_VOLUMES_MAX, FindingKind, HealthOp, Nature, OpenFinding, Settling};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{LogIndex, NodeId};
 use blkrepl_raft::boot_time;
@@ -22,9 +22,8 @@ use crate::events::NewEvent;
 
 /// Time between two judgements of the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Up to this many volumes, the leader judges the cluster at every poll.
-const FEW_VOLUMES: usize = 64;
-/// So many further volumes add one [`POLL_INTERVAL`] between two judgements of a cluster in which nothing happens.
+/// So many volumes above [`FEW_VOLUMES_MAX`] add one [`POLL_INTERVAL`] between two judgements of a cluster in which
+/// nothing happens.
 const VOLUMES_PER_INTERVAL: usize = 32;
 /// The longest time between two judgements.
 const QUIET_INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -74,7 +73,7 @@ pub(crate) async fn record(ops: Arc<Operations>) {
 /// How long a judgement lasts while the [`signs`] stay the same. It grows with the cost of a judgement.
 fn quiet_interval(volumes: usize) -> Duration {
     let intervals =
-        u32::try_from(volumes.saturating_sub(FEW_VOLUMES) / VOLUMES_PER_INTERVAL).unwrap_or(u32::MAX);
+        u32::try_from(volumes.saturating_sub(FEW_VOLUMES_MAX) / VOLUMES_PER_INTERVAL).unwrap_or(u32::MAX);
     POLL_INTERVAL.saturating_mul(intervals).min(QUIET_INTERVAL_MAX)
 }
 

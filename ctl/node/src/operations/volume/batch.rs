@@ -3,13 +3,13 @@
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::ClusterState;
 
-/// A cluster with more volumes than this works on so many in each step.
+/// A cluster with many volumes works on so many in each step.
 const BATCH_MAX: usize = 64;
 
 /// How many volumes one step works on. Each step asks all nodes for their status, which is too dear to do for each of a
 /// thousand volumes. A small cluster takes one volume at a time, so that the progress names each.
 pub(crate) fn size(state: &ClusterState) -> usize {
-    if state.volumes.len() > BATCH_MAX { BATCH_MAX } else { 1 }
+    if state.has_many_volumes() { BATCH_MAX } else { 1 }
 }
 
 /// The result of a step: the first refusal, else the first volume's result. `None` if there was nothing to do.
