@@ -59,7 +59,7 @@ pub struct FloorOptions {
     pub size: u64,
     /// Where writes go, too.
     pub peer: Option<NbdUri>,
-    /// TLS to the peer. A process without a peer is one, and expects TLS of whoever connects.
+    /// TLS to the peer. A process without a peer is the secondary, and expects TLS of the primary.
     pub tls: bool,
 }
 
