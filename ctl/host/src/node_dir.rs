@@ -17,6 +17,8 @@ use thiserror::Error;
 pub const PID_FILE: &str = "pid";
 /// How long to retry a lock that is held: a process that only probes the lock holds it for an instant.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long to wait for a holder that was killed. It keeps the lock until its requests to the disk have ended.
+const DYING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a directory cannot be used.
 #[derive(Debug, Error)]
@@ -62,13 +64,17 @@ impl DirLock {
         let path = dir.join(name);
         let mut file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(io)?;
-        let give_up = Instant::now() + LOCK_TIMEOUT;
+        let (begun, mut limit) = (Instant::now(), LOCK_TIMEOUT);
         while let Err(error) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
             if error != rustix::io::Errno::WOULDBLOCK {
                 return Err(io(error.into()));
             }
-            if Instant::now() >= give_up {
-                let pid = read_pid(&mut file).map_or_else(|| "(unknown)".to_string(), |pid| pid.to_string());
+            let pid = read_pid(&mut file);
+            if pid.is_some_and(is_dying) {
+                limit = DYING_TIMEOUT.min(begun.elapsed() + LOCK_TIMEOUT);
+            }
+            if begun.elapsed() >= limit {
+                let pid = pid.map_or_else(|| "(unknown)".to_string(), |pid| pid.to_string());
                 return Err(DirError::Locked { what, dir: dir.to_path_buf(), pid });
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -119,6 +125,14 @@ pub fn is_running(pid: u32) -> bool {
         .is_some_and(|s| s != 'Z' && s != 'X')
 }
 
+/// True if the process was killed, and some thread of it has not ended or its parent has not reaped it.
+fn is_dying(pid: u32) -> bool {
+    let Ok(status) = crate::system_text::read(format!("/proc/{pid}/status")) else { return false };
+    let pending =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("ShdPnd:")?.trim(), 16).ok());
+    pending.is_some_and(|signals| signals & 1 << (Signal::KILL.as_raw() - 1) != 0)
+}
+
 /// Sends a signal to a process. Returns false if the process does not exist, or may not be signalled.
 pub fn signal(pid: u32, signal: Signal) -> bool {
     let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return false };
@@ -140,6 +154,23 @@ mod tests {
         drop(lock);
         assert_eq!(holder(dir.path(), PID_FILE), None);
         drop(DirLock::take(dir.path(), PID_FILE, "daemon").unwrap());
+    }
+
+    #[test]
+    fn a_start_right_after_a_kill_waits_until_the_killed_process_has_let_go() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = DirLock::take(dir.path(), PID_FILE, "daemon").unwrap();
+        let mut killed = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        assert!(!is_dying(killed.id()));
+        killed.kill().unwrap();
+        std::fs::write(dir.path().join(PID_FILE), killed.id().to_string()).unwrap();
+        let holder = std::thread::spawn(move || {
+            std::thread::sleep(2 * LOCK_TIMEOUT);
+            drop(lock);
+        });
+        DirLock::take(dir.path(), PID_FILE, "daemon").unwrap();
+        holder.join().unwrap();
+        killed.wait().unwrap();
     }
 
     #[test]

@@ -33,6 +33,7 @@ is_encrypted
 start_counting
 
 # The node that returns finds the module loaded, and so does the other one when their new session begins.
+settled
 first=$(primary_of n3)
 kill -KILL "$(node_pid "$first")"
 start_node "$first"
