@@ -17,6 +17,8 @@ tell() {
     [ "$1" -ne 0 ] || return 0
     {
         echo "== the state of the machine"
+        # A summary of failures keeps only a few lines.
+        for log in /root/*.log; do echo "${log##*/}: $(tail -n 2 "$log" | cut -c 1-190 | tr '\n' ' ')"; done
         tail -n 20 /root/*.log
         dmesg | tail -n 30
         ps -N --pid 2 --ppid 2 -o pid,stat,wchan:20,args
