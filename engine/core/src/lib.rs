@@ -4,9 +4,10 @@
 //! module may use the modules to its right, never those to its left:
 //!
 //! ```text
-//! replica -> meta -> wire -> types -> mutation, rising_map, tally
+//! link, replica -> meta -> wire -> types -> mutation, rising_map, tally
 //! ```
 //!
+//! - [`link`]: how the sessions of many volumes share one connection.
 //! - [`replica`]: the state machine of one replica, as primary or secondary.
 //! - [`meta`]: superblock, intent map and dirty bitmaps, in memory and as bytes.
 //! - [`wire`]: the protocol between replicas.
@@ -16,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod link;
 pub mod meta;
 pub mod mutation;
 pub mod replica;

@@ -112,7 +112,7 @@ mutations! {
     R32 = "r32",
     /// R33: the end of one incarnation ends the leases of the node's later incarnations, too (`LeaseTable::has_ended`).
     R33 = "r33",
-    /// R34: a session reads its own connection while earlier frames are still on the link (`PeerConnection::next`).
+    /// R34: a session reads its own connection while earlier frames are still on the link (`Detour::reads_own`).
     R34 = "r34",
     /// R35: the comparison of the members, and a target in the ack set, wait for a turn (`ResyncTarget::shares`).
     R35 = "r35",

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use blkrepl_core::link::Misplaced;
 use blkrepl_core::wire::{Signal, WireError};
 use thiserror::Error;
 
@@ -60,4 +61,10 @@ pub(crate) enum ConnectionError {
          `blkrepl volume show` on both nodes"
     )]
     OutOfRange { start: u64, end: u64, blocks: u64 },
+}
+
+impl From<Misplaced> for ConnectionError {
+    fn from(Misplaced(signal): Misplaced) -> Self {
+        Self::Misplaced(signal)
+    }
 }

@@ -14,7 +14,7 @@
 //! clients   client connections (their protocol is a ClientProtocol)
 //! sessions  which connection of a client session is the newest
 //! peers     sessions to the other replicas; frames: makes messages of their bytes
-//! links     connections that the sessions of several volumes share; detour: when a session uses one
+//! links     connections that the sessions of several volumes share; detour: a session's use of one
 //! socket    what clients and peers share; staging: received bytes, outgoing: messages to send
 //! disk      disk operations
 //! meters    counters and latencies, for other threads to read

@@ -13,7 +13,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use blkrepl_core::mutation::{Mutation, mutated};
+use blkrepl_core::link::Detour;
 use blkrepl_core::types::{BlockRange, Geometry, Incarnation, Member, NodeId, STORE_START};
 use blkrepl_core::wire::{
     BodyLen, BufId, Established, FRAME_HEADER_LEN, FrameHeader, PeerMsg, SIGNAL_LEN, SIGNAL_MAGIC, SessionId,
@@ -21,11 +21,11 @@ use blkrepl_core::wire::{
 };
 use blkrepl_tls::Channel;
 
-use crate::detour::Detour;
+use crate::detour::LinkUser;
 use crate::error::ConnectionError;
 use crate::frames::{with_content, with_inline};
 use crate::handle::DialLink;
-use crate::links::{FarEnd, Links};
+use crate::links::Links;
 use crate::outgoing::OutgoingMessage;
 use crate::ring::{Io, RingToken, Span};
 use crate::socket::{Broken, Socket};
@@ -47,7 +47,7 @@ struct PeerConnection {
     socket: Socket,
     state: SessionState,
     /// `None` if the peer is too old for links.
-    detour: Option<Detour>,
+    link: Option<LinkUser>,
 }
 
 /// All sessions of one volume.
@@ -102,13 +102,17 @@ impl PeerSessions {
         assert!(self.session_to(node).is_none(), "the old session to {node} ends before the new one begins");
         let session = SessionId(self.next_session);
         self.next_session += 1;
-        let detour = (version >= VERSION_WITH_LINKS).then(|| {
-            let far = FarEnd::of(Member { node, incarnation }, &socket);
-            let channel = self.links.borrow_mut().open(io.owner(), session, far);
-            Detour::new(Rc::clone(&self.links), channel, node, dial)
+        let link = (version >= VERSION_WITH_LINKS).then(|| {
+            let channel =
+                self.links.borrow_mut().open(io.owner(), session, Member { node, incarnation }, &socket);
+            LinkUser {
+                detour: Detour::new(channel, node, dial.is_some()),
+                links: Rc::clone(&self.links),
+                dial,
+            }
         });
         let socket = Socket::new(io, socket);
-        let entry = PeerConnection { node, incarnation, socket, state: SessionState::Header, detour };
+        let entry = PeerConnection { node, incarnation, socket, state: SessionState::Header, link };
         self.sessions.insert(session, entry);
         session
     }
@@ -116,13 +120,13 @@ impl PeerSessions {
     /// Gives the reactor a link that was opened in the name of this volume.
     pub(super) fn add_link(&self, Established { node, incarnation, .. }: Established, socket: Channel) {
         let session = self.sessions.values().find(|s| (s.node, s.incarnation) == (node, incarnation));
-        let reactor = session.and_then(|session| session.detour.as_ref()?.offered_reactor());
+        let reactor = session.and_then(|session| session.link.as_ref()?.detour.offered_reactor());
         self.links.borrow_mut().add(Member { node, incarnation }, reactor, socket);
     }
 
     /// Why a session has to end, if its link has failed.
     pub(super) fn broken(&self, session: SessionId) -> Option<Broken> {
-        self.sessions.get(&session)?.detour.as_ref()?.broken()
+        self.sessions.get(&session)?.link.as_ref()?.broken()
     }
 
     /// Ends a session, and drops its unparsed and unsent bytes. Returns the peer's node id, or `None` if the session is
@@ -188,8 +192,8 @@ impl PeerSessions {
     /// Queues a message for a peer, or drops the message if the session has ended.
     pub(super) fn send(&mut self, io: &mut Io, session: SessionId, message: &PeerMsg) {
         let Some(entry) = self.sessions.get_mut(&session) else { return };
-        if let Some(detour) = &mut entry.detour {
-            detour.note(message, &entry.socket.outgoing);
+        if let Some(link) = &mut entry.link {
+            link.detour.note(message, entry.socket.outgoing.queued_len() == 0);
         }
         if let Some(payload) = entry.socket.outgoing.push_head(|out| encode(message, out)) {
             entry.socket.outgoing.push_buffer(&mut io.buffers, payload.buf, 0, payload.len as usize);
@@ -224,8 +228,8 @@ impl PeerSessions {
         let mut quiet = 0;
         for session in self.to_flush.drain(..) {
             let Some(entry) = self.sessions.get_mut(&session) else { continue };
-            if let Some(detour) = &mut entry.detour {
-                detour.route(&mut entry.socket.outgoing, &mut io.buffers);
+            if let Some(link) = &mut entry.link {
+                link.route(&mut entry.socket.outgoing, &mut io.buffers);
             }
             quiet += usize::from(entry.socket.send(io, RingToken::PeerSend(session)) == Some(true));
         }
@@ -236,7 +240,8 @@ impl PeerSessions {
     pub(super) fn arm(&mut self, io: &mut Io, session: SessionId) {
         let Some(entry) = self.sessions.get_mut(&session) else { return };
         // During a detour, a receive only watches for the connection's end. Frames that it brings wait for the return.
-        if entry.detour.as_ref().is_some_and(Detour::receives) && entry.socket.staging.len() > 0 {
+        if entry.link.as_ref().is_some_and(|link| link.detour.reads_link()) && entry.socket.staging.len() > 0
+        {
             return;
         }
         let direct = match entry.state {
@@ -264,9 +269,9 @@ impl PeerConnection {
 
     fn next(&mut self, io: &mut Io) -> Result<Option<PeerMsg>, ConnectionError> {
         while matches!(self.state, SessionState::Header) {
-            if let Some(detour) = self.detour.as_mut().filter(|detour| detour.receives()) {
-                let message = detour.next(&mut io.buffers)?;
-                if message.is_some() || (detour.receives() && !mutated(Mutation::R34)) {
+            if let Some(link) = self.link.as_mut().filter(|link| link.detour.reads_link()) {
+                let message = link.next(&mut io.buffers)?;
+                if message.is_some() || !link.detour.reads_own() {
                     return Ok(message);
                 }
             }
@@ -301,11 +306,11 @@ impl PeerConnection {
     /// Handles a signal, if one has arrived in place of a frame.
     fn parse_signal(&mut self, io: &Io) -> Result<bool, ConnectionError> {
         let bytes = self.socket.staging.bytes(&io.buffers).first_chunk::<SIGNAL_LEN>();
-        let (Some(bytes), Some(detour)) = (bytes.filter(|b| b.starts_with(&SIGNAL_MAGIC)), &mut self.detour)
+        let (Some(bytes), Some(link)) = (bytes.filter(|b| b.starts_with(&SIGNAL_MAGIC)), &mut self.link)
         else {
             return Ok(false);
         };
-        detour.signal(Signal::decode(bytes)?)?;
+        link.detour.handle_own(Signal::decode(bytes)?)?;
         self.socket.staging.consume(SIGNAL_LEN);
         Ok(true)
     }

@@ -111,7 +111,7 @@ impl Reactor {
             // that for itself, but not for another.
             let quiet = if self.awake > 1 { 0 } else { quiet };
             let trim = self.memory.borrow().has_spare().then_some(self.trim_at);
-            let deadline = [self.timers.first().map(|(at, _)| *at), trim, links.borrow().deadline()]
+            let deadline = [self.timers.first().map(|(at, _)| *at), trim, links.borrow().board.deadline()]
                 .into_iter()
                 .flatten()
                 .min();
