@@ -106,7 +106,8 @@ impl Primary {
         if let Some(removal) = self.removal.take_if(|r| !config.in_sync.contains(&r.member)) {
             debug_assert!(old.is_some_and(|o| o.in_sync.contains(&removal.member)));
         }
-        self.targets_after_config(local, &config);
+        let has_new_size = old.is_some_and(|old| old.geometry != config.geometry);
+        self.targets_after_config(local, &config, has_new_size);
         self.handover_after_config(local);
         self.refresh_acks(local);
         for session in local.sessions() {

@@ -1,7 +1,8 @@
 //! Tests of growing a volume [R25].
 
 use super::super::io::Event;
-use super::{Options, World, node, two};
+use super::world::Link;
+use super::{Options, World, node, returning, two};
 use crate::types::{Health, NodeId};
 
 const MORE: u64 = 100;
@@ -79,6 +80,30 @@ fn r25_nothing_is_committed_while_a_member_is_not_ready() {
     grow(&mut world, MORE);
     world.write(node(1), MORE - 1, false);
     world.converge();
+}
+
+#[test]
+fn r25_a_joiner_that_is_not_ready_for_the_new_size_does_not_join() {
+    for is_full in [true, false] {
+        let mut world = returning();
+        world.hold_proposals = true;
+        world.run(60);
+        assert!(world.config.member(node(2)).is_none() && !world.proposals.is_empty());
+        world.nodes.get_mut(&node(2)).unwrap().disk.is_full = is_full;
+        world.prepare(MORE);
+        world.run(2);
+        // Node 2 hears nothing, as if its process stood still.
+        world.silent.insert(Link(node(1), node(2)));
+        world.nodes.get_mut(&node(2)).unwrap().cut_off = true;
+        assert!(world.resize(MORE));
+        world.hold_proposals = false;
+        world.settle();
+        assert!(world.config.member(node(2)).is_none(), "it has joined with the old size");
+        world.silent.clear();
+        world.nodes.get_mut(&node(2)).unwrap().cut_off = false;
+        world.settle();
+        assert_eq!(world.config.member(node(2)).is_some(), !is_full, "{:#?}", world.summary());
+    }
 }
 
 #[test]

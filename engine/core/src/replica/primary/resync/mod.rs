@@ -629,7 +629,16 @@ impl Primary {
 
     /// Updates the targets for a newer config: a replica that joined is no longer a target, and a join that was
     /// proposed under the old epoch is proposed again.
-    pub(super) fn targets_after_config(&mut self, local: &mut Local, config: &ConfigView) {
+    ///
+    /// If the volume or its store `has_new_size`, only the members had to be ready for that [R25]. So each joiner has
+    /// to answer another `JoinFlush`, which it gets after the config, and does not answer unless it is ready.
+    pub(super) fn targets_after_config(
+        &mut self,
+        local: &mut Local,
+        config: &ConfigView,
+        has_new_size: bool,
+    ) {
+        use TargetPhase::{Draining, Flushing, Proposed, Ready};
         let nodes: Vec<(NodeId, Incarnation, bool)> =
             self.targets.iter().map(|(n, t)| (*n, t.incarnation, t.member)).collect();
         for (node, incarnation, member) in nodes {
@@ -643,6 +652,8 @@ impl Primary {
                 local.event(Event::ResyncFinished { node, progress });
             } else if member && !is_member {
                 self.drop_target(local, node);
+            } else if has_new_size && matches!(self.targets[&node].phase, Flushing(_) | Ready | Proposed) {
+                self.set_phase(node, Draining);
             } else {
                 self.join_refused(node);
             }
