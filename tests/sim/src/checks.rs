@@ -13,11 +13,11 @@ use blkrepl_core::wire::PeerMsg;
 use crate::content::{ROT, SECTORS};
 use crate::history::OpKind;
 use crate::outcome::Invariant;
-use crate::world::{VOLUME, World};
+use crate::world::World;
 
 impl World {
     pub(crate) fn volume(&self) -> Option<&VolumeRecord> {
-        self.committed.volumes.get(&VOLUME)
+        self.committed.volumes.get(&self.volume_id)
     }
 
     /// Sizes of the volume as committed, or as it is to begin.
@@ -190,7 +190,8 @@ impl World {
     /// An entry of the log is committed.
     pub(crate) fn committed(&mut self, state: Arc<ClusterState>) {
         let old = std::mem::replace(&mut self.committed, state);
-        let (Some(old), Some(new)) = (old.volumes.get(&VOLUME).cloned(), self.volume().cloned()) else {
+        let (Some(old), Some(new)) = (old.volumes.get(&self.volume_id).cloned(), self.volume().cloned())
+        else {
             return;
         };
         if old.epoch == new.epoch {
@@ -215,6 +216,9 @@ impl World {
                 members.join(", ")
             ),
         );
+        for joiner in new.in_sync.iter().filter(|member| !old.in_sync.contains(member)) {
+            self.node(joiner.node).joined_at = self.now;
+        }
         self.history.grow(self.history_sectors());
         if new.lineage != old.lineage {
             self.forced(&new);

@@ -186,9 +186,9 @@ impl Disk {
         self.refused.extend(blocks.iter().map(|block| (block.0, now)));
     }
 
-    /// True if a request on the block has failed since then.
-    pub(crate) fn has_refused(&self, block: u64, since: Time) -> bool {
-        self.refused.get(&block).is_some_and(|at| *at >= since)
+    /// When a request on the block last failed, if one has failed since then.
+    pub(crate) fn refused_at(&self, block: u64, since: Time) -> Option<Time> {
+        self.refused.get(&block).copied().filter(|at| *at >= since)
     }
 
     pub(crate) fn read(&self, blocks: BlockRange) -> Vec<u64> {

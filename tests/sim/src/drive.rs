@@ -17,7 +17,7 @@ use blkrepl_snapshots::Copier;
 use crate::clock::{MS, S, US};
 use crate::node::{Mail, Phase};
 use crate::outcome::Invariant;
-use crate::world::{Event, NodeEvent, VOLUME, World};
+use crate::world::{Event, NodeEvent, Notice, World};
 
 /// First pause before a redial; doubles up to the longest.
 pub(crate) const REDIAL_MIN: u64 = 50 * MS;
@@ -104,7 +104,7 @@ impl World {
                     ProposalKind::DropStore(_) => self.check_drop_store(id),
                     _ => {}
                 }
-                self.control.propose(self.now, id, proposal);
+                self.control().propose(self.now, id, proposal);
             }
             Output::CloseSession(session, reason) => {
                 self.note(id, format_args!("closes a session: {reason}"));
@@ -197,7 +197,7 @@ impl World {
         let said = Some((health.clone(), report));
         if n.reported != said {
             n.reported = said;
-            self.control.set_report(self.now, id, VOLUME, health, report);
+            self.control().set_report(self.now, id, self.volume_id, health, report);
         }
     }
 
@@ -205,11 +205,10 @@ impl World {
         let restores = self.options.restores;
         match self.node(id).mail.pop_front() {
             Some(Mail::Update(state, lease)) => {
+                let here = state.volumes.get(&self.volume_id).is_some_and(|v| v.replica(id).is_some());
                 let n = self.node(id);
                 n.state = Some(state);
                 n.lease = lease;
-                let volume = n.state.as_ref().and_then(|s| s.volumes.get(&VOLUME));
-                let here = volume.is_some_and(|v| v.replica(id).is_some());
                 if !here {
                     return self.leaves_volume(id);
                 }
@@ -245,14 +244,16 @@ impl World {
     fn forward(&mut self, id: NodeId, with_lease: bool) {
         let n = self.node_ref(id);
         let Some(replica) = &n.replica else { return };
-        let Some(view) = n.state.as_ref().and_then(|s| s.config_view(VOLUME)) else { return };
+        let Some(view) = n.state.as_ref().and_then(|s| s.config_view(self.volume_id)) else { return };
         if replica.config().is_none_or(|c| c.index < view.index) {
             self.note(id, format_args!("is told epoch {} reign {}", view.epoch, view.reign));
             self.input(id, |r, now| r.handle_config(now, view));
             self.report(id);
         }
         let n = self.node_ref(id);
-        if let Some(until) = n.lease.until(VOLUME).filter(|until| with_lease && *until != n.lease_until) {
+        if let Some(until) =
+            n.lease.until(self.volume_id).filter(|until| with_lease && *until != n.lease_until)
+        {
             self.node(id).lease_until = until;
             self.input(id, |r, now| r.handle_lease(now, Lease { until }));
             self.check_leases(id);
@@ -268,7 +269,7 @@ impl World {
         if n.phase != Phase::Opening {
             return;
         }
-        let Some(view) = n.state.as_ref().and_then(|s| s.config_view(VOLUME)) else { return };
+        let Some(view) = n.state.as_ref().and_then(|s| s.config_view(self.volume_id)) else { return };
         let Some(slot) = view.slot(id) else { return };
         self.node(id).slot = slot;
         let n = self.node_ref(id);
@@ -280,11 +281,11 @@ impl World {
             self.node(id).disk.make_files(made, &others);
         }
         let local = self.node_ref(id).clock.local(self.now);
+        let noted = self.node_ref(id).state.as_ref().and_then(|state| state.written(self.volume_id, id));
         let n = self.node(id);
         n.superblocks = n.disk.superblocks();
         match n.disk.image(&slots) {
             Ok(mut image) => {
-                let noted = n.state.as_ref().and_then(|state| state.written(VOLUME, id));
                 let went_back = noted.is_some_and(|noted| image.went_back(&noted));
                 let data_replaced = went_back || image.superblock.identity != n.disk.identity;
                 if data_replaced && !mutated(Mutation::R15) {
@@ -335,7 +336,7 @@ impl World {
         let (epoch, reign) = if member.is_some() { (Epoch(1), Reign(1)) } else { (Epoch(0), Reign(0)) };
         Superblock {
             cluster: self.committed.cluster.unwrap_or_default(),
-            volume: VOLUME,
+            volume: self.volume_id,
             node: id,
             slot: n.slot,
             geometry: geometry.with_store(None),
@@ -361,11 +362,20 @@ impl World {
     /// The process is gone, and with `power` the machine's power. Disk requests in flight land, or not, or in
     /// part.
     pub(crate) fn crash(&mut self, id: NodeId, power: bool) {
-        if id == self.witness() {
-            if self.witness_up {
-                self.witness_up = false;
-                self.control.crash(self.now, id);
+        if self.is_up(id) {
+            self.control().crash(self.now, id);
+            if id != self.witness() && !power && self.traits.chance(500) {
+                self.control().announce_end(self.node_ref(id).me());
             }
+        }
+        self.end_run(id, power);
+        self.tell(Notice::Crashed(id, power));
+    }
+
+    /// What a crash means for this volume.
+    pub(crate) fn end_run(&mut self, id: NodeId, power: bool) {
+        if id == self.witness() {
+            self.witness_up = false;
             return;
         }
         if let Some(services) = &mut self.services {
@@ -383,12 +393,7 @@ impl World {
                     if power { self.rng.between(200 * MS, 2 * S) } else { self.rng.skewed(5 * US, MS) };
                 self.tell_closed(id, conn, client, late);
             }
-            let ended = self.node_ref(id).me();
             self.node(id).forget();
-            self.control.crash(self.now, id);
-            if !power && self.traits.chance(500) {
-                self.control.announce_end(ended);
-            }
         }
         if power {
             let (now, mut rng) = (self.now, self.rng.fork());

@@ -22,7 +22,7 @@ use crate::node::{Node, Phase};
 use crate::operator::Force;
 use crate::outcome::Invariant;
 use crate::rng::Rng;
-use crate::world::{Event, NodeEvent, Stage, VOLUME, World};
+use crate::world::{Event, NodeEvent, Notice, Stage, World};
 
 /// How long the volume has to be without a primary before an operator forces.
 const FORCE_AFTER: Time = 8 * S;
@@ -103,7 +103,7 @@ impl World {
         }
     }
 
-    fn disturb_control(&mut self, kind: FaultKind, rng: &mut Rng) {
+    fn disturb_control(&self, kind: FaultKind, rng: &mut Rng) {
         let until = self.now + rng.skewed(100 * MS, 5 * S);
         let what = match kind {
             FaultKind::Election => Disturbance::Election,
@@ -114,7 +114,7 @@ impl World {
             FaultKind::LostCommand => Disturbance::Lose(u32::try_from(rng.between(1, 4)).unwrap_or(1)),
             _ => Disturbance::Double(u32::try_from(rng.between(1, 4)).unwrap_or(1)),
         };
-        self.control.disturb(self.now, what);
+        self.control().disturb(self.now, what);
     }
 
     // Network.
@@ -126,17 +126,17 @@ impl World {
     }
 
     /// Nothing passes from one node to another until then.
-    fn block(&mut self, from: NodeId, to: NodeId, until: Time, data: bool, control: bool) {
+    fn block(&self, from: NodeId, to: NodeId, until: Time, data: bool, control: bool) {
         if data {
-            let link = self.link(from, to);
+            let mut link = self.link(from, to);
             link.blocked_until = link.blocked_until.max(until);
         }
         if control {
-            self.control.block(self.now, from, to, until);
+            self.control().block(self.now, from, to, until);
         }
     }
 
-    pub(crate) fn isolate(&mut self, id: NodeId, until: Time) {
+    pub(crate) fn isolate(&self, id: NodeId, until: Time) {
         for other in (1..=self.shape.data + 1).map(NodeId).filter(|o| *o != id) {
             self.block(id, other, until, true, true);
             self.block(other, id, until, true, true);
@@ -150,7 +150,7 @@ impl World {
         match kind {
             FaultKind::SlowLink => {
                 let factor = rng.between(5, 300);
-                let link = self.link(a, b);
+                let mut link = self.link(a, b);
                 (link.slow_until, link.slow_factor) = (until, factor);
             }
             FaultKind::ConnectionLoss => {
@@ -332,11 +332,11 @@ impl World {
 
     /// The node's disk is a new one from here on, without files.
     pub(crate) fn empty_disk(&mut self, id: NodeId) {
-        let geometry = self.geometry();
+        let (geometry, volume) = (self.geometry(), self.volume_id);
         let n = self.node(id);
         let mut identity = n.disk.identity;
         identity.0[3] = identity.0[3].wrapping_add(1);
-        n.disk = crate::disk::Disk::blank(geometry, VOLUME, identity);
+        n.disk = crate::disk::Disk::blank(geometry, volume, identity);
         n.superblocks = [None, None];
         n.lost_boot = n.incarnation.boot;
         n.emptied_boot = n.incarnation.boot;
@@ -368,17 +368,28 @@ impl World {
         if op.kind == OpKind::Flush {
             return n.has_failed() && living.is_empty();
         }
-        let elsewhere =
-            |block| living.iter().any(|o| o.disk.is_readable(BlockRange::between(block, block + 1)));
-        let failed = |block| n.has_failed() || n.disk.has_refused(block, op.asked);
+        // An answer may wait for a lease. A member that joins meanwhile comes too late to help.
+        let elsewhere = |block, at| {
+            living
+                .iter()
+                .any(|o| o.joined_at <= at && o.disk.is_readable(BlockRange::between(block, block + 1)))
+        };
+        let failed_at =
+            |block| if n.has_failed() { Some(self.now) } else { n.disk.refused_at(block, op.asked) };
         let mut blocks = op.first / SECTORS..(op.first + op.count).div_ceil(SECTORS);
-        blocks.any(|block| failed(block) && !elsewhere(block))
+        blocks.any(|block| failed_at(block).is_some_and(|at| !elsewhere(block, at)))
     }
 
     // Processes.
 
     pub(crate) fn pause(&mut self, id: NodeId, until: Time) {
-        self.control.pause(self.now, id, until);
+        self.control().pause(self.now, id, until);
+        self.stand_still(id, until);
+        self.tell(Notice::Paused(id, until));
+    }
+
+    /// What a pause of its process means for the replica.
+    pub(crate) fn stand_still(&mut self, id: NodeId, until: Time) {
         if id != self.witness() {
             self.node(id).paused_until = until;
         }
@@ -399,6 +410,7 @@ impl World {
                     return false;
                 }
                 self.input(id, Replica::begin_stop);
+                self.tell(Notice::Stops(id));
                 self.start_later(id, back + S);
             }
             FaultKind::PowerLoss => {
@@ -462,10 +474,8 @@ impl World {
     pub(crate) fn heal(&mut self) {
         self.note("HEAL", format_args!("faults are over"));
         let now = self.now;
-        for link in &mut self.links {
-            *link = crate::net::Link::default();
-        }
-        self.control.heal(now);
+        self.links.borrow_mut().fill(crate::net::Link::default());
+        self.control().heal(now);
         if let Some(services) = &mut self.services {
             services.heal(now);
         }

@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 
 use blkrepl_core::types::{Incarnation, NodeId};
 use blkrepl_core::wire::{
-    Body, BodyLen, FRAME_HEADER_LEN, Payload, PeerMsg, SessionId, WireError, decode_header, encode,
+    Body, BodyLen, FRAME_HEADER_LEN, Payload, PeerMsg, SessionId, Signal, WireError, decode_header, encode,
 };
 
 use crate::clock::Time;
-use crate::content::{Tags, at, crc};
+use crate::content::{BLOCK, SECTORS, Tags, at, crc};
 use crate::rng::Rng;
 
 /// What happens to a frame on its way.
@@ -29,6 +29,8 @@ pub(crate) struct Frame {
     bytes: Vec<u8>,
     content: Option<Tags>,
     pub(crate) damaged: bool,
+    /// How many frames its session has sent before it. Counted only with several volumes.
+    pub(crate) number: u64,
 }
 
 /// One end of a connection.
@@ -48,12 +50,19 @@ pub(crate) struct Conn {
     /// What was sent by each end and has not arrived.
     pub(crate) sent: [VecDeque<Frame>; 2],
     pub(crate) last_at: [Time; 2],
+    /// Something was lost on it, so nothing that is sent later arrives.
+    pub(crate) is_broken: bool,
 }
 
 impl Conn {
     pub(crate) fn new(ends: [(NodeId, Incarnation); 2]) -> Self {
         let end = |(node, incarnation)| End { node, incarnation, session: None, closed: false };
-        Self { ends: ends.map(end), sent: [VecDeque::new(), VecDeque::new()], last_at: [0; 2] }
+        Self {
+            ends: ends.map(end),
+            sent: [VecDeque::new(), VecDeque::new()],
+            last_at: [0; 2],
+            is_broken: false,
+        }
     }
 }
 
@@ -72,7 +81,24 @@ impl Frame {
     pub(crate) fn encode(msg: &PeerMsg, content: impl FnOnce(Payload) -> Tags) -> Self {
         let mut bytes = Vec::with_capacity(FRAME_HEADER_LEN);
         let content = encode(msg, &mut bytes).map(content);
-        Self { bytes, content, damaged: false }
+        Self { bytes, content, damaged: false, number: 0 }
+    }
+
+    /// A signal that stands in the place of a frame.
+    pub(crate) fn of_signal(signal: Signal) -> Self {
+        let mut bytes = Vec::new();
+        signal.encode(&mut bytes);
+        Self { bytes, content: None, damaged: false, number: 0 }
+    }
+
+    /// The signal, if this is an undamaged one.
+    pub(crate) fn signal(&self) -> Option<Signal> {
+        Signal::decode(self.bytes.first_chunk()?).ok()
+    }
+
+    /// Its length on the wire.
+    pub(crate) fn len(&self) -> usize {
+        self.bytes.len() + self.content.as_ref().map_or(0, |tags| tags.len() * at(BLOCK / SECTORS))
     }
 
     /// Damages the message in a way that the receiver must notice.

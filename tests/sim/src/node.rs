@@ -123,6 +123,10 @@ pub(crate) struct Node {
     pub(crate) failed_before: Option<String>,
     /// It has served since it was named the only member.
     pub(crate) served_in: u64,
+    /// The resyncs that may run, as they were drawn last.
+    pub(crate) turns: Vec<(NodeId, u8)>,
+    /// When it last became a member.
+    pub(crate) joined_at: Time,
     /// An operator asked this run of the process to move the role or to give it up.
     pub(crate) asked_to_give_up: bool,
 }
@@ -168,6 +172,8 @@ impl Node {
             replicas_made: 0,
             failed_before: None,
             served_in: 0,
+            turns: Vec::new(),
+            joined_at: 0,
             asked_to_give_up: false,
         }
     }

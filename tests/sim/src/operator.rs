@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use blkrepl_cluster::ClusterOp;
 use blkrepl_core::replica::{CommandError, Replica};
-use blkrepl_core::types::{Health, LineageId, NodeId};
+use blkrepl_core::types::{Health, LineageId, NodeId, VolumeId};
 
 use crate::node::Phase;
 use crate::replace::Replacing;
 use crate::snapshots::Driver;
-use crate::world::{NodeEvent, VOLUME, World};
+use crate::world::{NodeEvent, World};
 
 /// How long a replica that is to be made anew waits until it is no member.
 const RECREATE_BY: u64 = 15_000_000_000;
@@ -35,11 +35,17 @@ pub(crate) struct Operator {
     pub(crate) replacing: BTreeMap<NodeId, Replacing>,
 }
 
+/// The volume whose operator has drawn a ticket.
+pub(crate) fn volume_of_ticket(ticket: u64) -> VolumeId {
+    VolumeId((ticket >> 32).into())
+}
+
 impl Operator {
-    fn ticket(&mut self, what: &'static str) -> u64 {
+    fn ticket(&mut self, volume: VolumeId, what: &'static str) -> u64 {
         self.next_ticket += 1;
-        self.asked.insert(self.next_ticket, what);
-        self.next_ticket
+        let ticket = u64::try_from(volume.0).expect("a small id") << 32 | self.next_ticket;
+        self.asked.insert(ticket, what);
+        ticket
     }
 
     /// True if a new lineage may begin, because the operator asked for a forced promotion.
@@ -76,9 +82,9 @@ impl World {
     }
 
     pub(crate) fn submit(&mut self, at: NodeId, what: &'static str, op: ClusterOp) {
-        let ticket = self.operator.ticket(what);
+        let ticket = self.operator.ticket(self.volume_id, what);
         self.note("OPERATOR", format_args!("{what} at {at}"));
-        self.control.submit(self.now, at, ticket, op);
+        self.control().submit(self.now, at, ticket, op);
     }
 
     /// Begins a move at the primary, if it can be reached.
@@ -130,12 +136,12 @@ impl World {
         let Some(state) = n.state.clone().filter(|_| n.is_running() && n.paused_until <= self.now) else {
             return false;
         };
-        let Some(v) = state.volumes.get(&VOLUME) else { return false };
+        let Some(v) = state.volumes.get(&self.volume_id) else { return false };
         if v.primary == Some(me) {
             return false;
         }
         let expected_epoch = v.epoch;
-        let volume = VOLUME;
+        let volume = self.volume_id;
         if v.in_sync.contains(&me) {
             if v.primary.is_some() {
                 return self.ask_move(at);
@@ -175,7 +181,7 @@ impl World {
             return false;
         }
         let Some(state) = n.state.clone() else { return false };
-        let Some(v) = state.volumes.get(&VOLUME) else { return false };
+        let Some(v) = state.volumes.get(&self.volume_id) else { return false };
         // As `Volumes::check_others` of the node judges it.
         if v.in_sync.iter().all(|m| m.node == id) {
             return false;
@@ -197,8 +203,11 @@ impl World {
             return; // it has no replica any more
         }
         let me = n.me();
-        let named =
-            n.state.as_ref().and_then(|s| s.volumes.get(&VOLUME)).is_none_or(|v| v.in_sync.contains(&me));
+        let named = n
+            .state
+            .as_ref()
+            .and_then(|s| s.volumes.get(&self.volume_id))
+            .is_none_or(|v| v.in_sync.contains(&me));
         if named && self.now < by {
             return self.at_node(20_000_000, id, NodeEvent::Recreate(by));
         }

@@ -23,6 +23,8 @@ pub struct Options {
     pub data_nodes: Option<u8>,
     /// Blocks of the volume, [`BLOCKS_MAX`] at most; drawn if not given.
     pub blocks: Option<u64>,
+    /// Number of volumes on the same nodes. The sessions of several volumes share links.
+    pub volumes: u8,
     /// Numbers of strikes in the schedule that are left out.
     pub skip: BTreeSet<u32>,
     /// Strikes from this number on are left out.
@@ -48,6 +50,7 @@ impl Default for Options {
             faults: FaultSet::ALL,
             data_nodes: None,
             blocks: None,
+            volumes: 1,
             skip: BTreeSet::new(),
             strikes_max: u32::MAX,
             always: FaultSet::NONE,
@@ -84,6 +87,9 @@ impl fmt::Display for Scenario {
         }
         if let Some(n) = o.blocks {
             write!(f, " blocks={n}")?;
+        }
+        if o.volumes > 1 {
+            write!(f, " volumes={}", o.volumes)?;
         }
         if o.services {
             f.write_str(" services=true")?;
@@ -130,6 +136,7 @@ impl FromStr for Scenario {
                 "ops" => options.ops = small()?,
                 "nodes" => options.data_nodes = Some(value.parse().map_err(|e| format!("{word}: {e}"))?),
                 "blocks" => options.blocks = Some(number()?),
+                "volumes" => options.volumes = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "services" => options.services = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "restores" => options.restores = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "snapshots" => options.snapshots = value.parse().map_err(|e| format!("{word}: {e}"))?,
@@ -168,7 +175,7 @@ mod tests {
     fn a_scenario_reads_as_it_was_written() {
         for text in [
             "seed=5",
-            "seed=7 ops=200 nodes=2 blocks=1024 faults=crash,move skip=3,4 strikes=9",
+            "seed=7 ops=200 nodes=2 blocks=1024 volumes=3 faults=crash,move skip=3,4 strikes=9",
             "seed=1 services=true lulls=true restores=true snapshots=true faults=",
         ] {
             let scenario: Scenario = text.parse().unwrap();

@@ -50,6 +50,8 @@ pub enum Invariant {
     Answered,
     /// The wire: a damaged frame is refused.
     FramesRefused,
+    /// [R34]: the frames of a session arrive in their order, also over a link.
+    FramesInOrder,
     /// The production code stopped by an assertion of its own.
     Panic,
 }
@@ -78,6 +80,7 @@ impl fmt::Display for Invariant {
             Self::NothingLeaks => "leak",
             Self::Answered => "answered or closed",
             Self::FramesRefused => "damaged frames are refused",
+            Self::FramesInOrder => "R34 (frames in order)",
             Self::Panic => "assertion of the production code",
         })
     }
@@ -167,6 +170,18 @@ pub const COVERAGE_SNAPSHOTS: &[&str] = &[
     "store given up",
     "store reserved",
     "writes held",
+];
+
+/// What a long series of seeds with several volumes is to show, besides.
+pub const COVERAGE_LINKS: &[&str] = &[
+    "batch carried",
+    "detour begun",
+    "detour ended",
+    "frames for an ended session",
+    "frames wait for the other connection",
+    "link given up",
+    "link up",
+    "session ended with its link",
 ];
 
 /// Figures of a run, or of many together.

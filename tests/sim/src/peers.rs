@@ -9,11 +9,11 @@ use crate::drive::{REDIAL_MAX, REDIAL_MIN};
 use crate::net::{Conn, Frame};
 use crate::node::SessionEnd;
 use crate::outcome::Invariant;
-use crate::world::{Event, NodeEvent, World};
+use crate::world::{Event, NodeEvent, Notice, World};
 
 impl World {
     /// How long a packet takes from one node to another if nothing blocks it.
-    fn latency(&mut self, from: NodeId, to: NodeId) -> Time {
+    pub(crate) fn latency(&mut self, from: NodeId, to: NodeId) -> Time {
         let max = self.shape.net_max;
         let base = self.rng.skewed(5 * US, max);
         let link = self.link_ref(from, to);
@@ -41,7 +41,7 @@ impl World {
         let (n, p) = (self.node_ref(id), self.node_ref(peer));
         let takes = p.is_running()
             && p.replica.is_some()
-            && p.state.as_ref().is_some_and(|s| s.volumes.contains_key(&crate::world::VOLUME))
+            && p.state.as_ref().is_some_and(|s| s.volumes.contains_key(&self.volume_id))
             && !self.is_ghost(peer, id, n.incarnation)
             && !self.is_ghost(id, peer, p.incarnation);
         if !takes || p.paused_until > self.now + S {
@@ -105,7 +105,7 @@ impl World {
         let Some(end) = self.node_ref(id).sessions.get(&session).copied() else { return };
         self.check_send(id, msg);
         let node = self.node_ref(id);
-        let mut frame = Frame::encode(msg, |payload| {
+        let frame = Frame::encode(msg, |payload| {
             let tags = node.tags(payload.buf);
             assert_eq!(crate::content::crc(&tags), payload.crc, "the checksum follows the content: {msg:?}");
             tags
@@ -113,17 +113,31 @@ impl World {
         if self.trace.is_readable() && !matches!(msg, PeerMsg::Ping | PeerMsg::Pong) {
             self.note(id, format_args!("sends {} {}", end.peer, brief(msg)));
         }
-        if let Some(how) = self.link(id, end.peer).damage.take() {
-            let mut rng = self.rng.fork();
-            frame.damage(how, &mut rng);
-            self.note(id, format_args!("the frame is damaged on its way ({how:?})"));
+        let SessionEnd { conn, side, .. } = end;
+        match &mut self.notices {
+            Some(notices) => notices.push(Notice::Sent { conn, side, message: msg.clone(), frame }),
+            None => self.transmit(conn, side, frame),
         }
-        let at = self.now + self.latency(id, end.peer);
-        let conn = &mut self.conns[end.conn];
-        conn.last_at[end.side] = conn.last_at[end.side].max(at);
-        let at = conn.last_at[end.side];
-        conn.sent[end.side].push_back(frame);
-        self.queue.push(at, Event::Frame(end.conn, end.side));
+    }
+
+    /// Puts a frame on a session's own connection.
+    pub(crate) fn transmit(&mut self, conn: usize, side: usize, mut frame: Frame) {
+        let [from, to] = [side, 1 - side].map(|side| self.conns[conn].ends[side].node);
+        self.damage_on_its_way(from, to, &mut frame);
+        let at = self.conns[conn].last_at[side].max(self.now + self.latency(from, to));
+        if self.conns[conn].is_broken {
+            return;
+        }
+        self.conns[conn].last_at[side] = at;
+        self.conns[conn].sent[side].push_back(frame);
+        self.queue.push(at, Event::Frame(conn, side));
+    }
+
+    /// Damages the frame, if a fault waits for the next frame between these nodes.
+    pub(crate) fn damage_on_its_way(&mut self, from: NodeId, to: NodeId, frame: &mut Frame) {
+        let Some(how) = self.link(from, to).damage.take() else { return };
+        frame.damage(how, &mut self.rng.fork());
+        self.note(from, format_args!("the frame is damaged on its way ({how:?})"));
     }
 
     /// The oldest frame that an end has sent arrives at the other.
@@ -145,21 +159,29 @@ impl World {
         if !self.node_ref(to.node).sessions.contains_key(&session) {
             return;
         }
+        match &mut self.notices {
+            Some(notices) => notices.push(Notice::Arrived { conn, side: 1 - from, frame }),
+            None => self.deliver(to.node, session, frame),
+        }
+    }
+
+    /// Gives a replica the next frame of a session, or ends the session if the frame is damaged.
+    pub(crate) fn deliver(&mut self, id: NodeId, session: SessionId, frame: Frame) {
         let damaged = frame.damaged;
-        let n = self.node(to.node);
+        let n = self.node(id);
         match frame.decode(|tags| n.new_buf(tags)) {
             Ok(msg) => {
                 if damaged {
                     return self.broke(Invariant::FramesRefused, format!("a damaged frame reads as {msg:?}"));
                 }
-                self.trace.mix(&[7, to.node.0, session.0]);
-                self.input(to.node, |r, now| r.handle_peer(now, PeerInput::Msg(session, msg)));
+                self.trace.mix(&[7, id.0, session.0]);
+                self.input(id, |r, now| r.handle_peer(now, PeerInput::Msg(session, msg)));
             }
             Err(error) => {
-                self.note(to.node, format_args!("refuses a frame: {error}"));
+                self.note(id, format_args!("refuses a frame: {error}"));
                 self.stats.saw("frame refused");
-                self.close_session(to.node, session);
-                self.settle(to.node);
+                self.close_session(id, session);
+                self.settle(id);
             }
         }
     }
@@ -200,6 +222,7 @@ impl World {
 
     /// A connection breaks: of what is under way some is lost, and both ends hear of it.
     pub(crate) fn break_conn(&mut self, conn: usize, keep: u64) {
+        self.conns[conn].is_broken = true;
         for side in 0..2 {
             let sent = &mut self.conns[conn].sent[side];
             let kept = sent.len() * crate::content::at(keep) / 1000;

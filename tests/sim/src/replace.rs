@@ -10,7 +10,7 @@ use blkrepl_core::types::{Health, Member, NodeId, ReplicaReport};
 use crate::clock::{MS, Time};
 use crate::node::Phase;
 use crate::rng::Rng;
-use crate::world::{Stage, VOLUME, World};
+use crate::world::{Stage, World};
 
 /// How long an answer is waited for before the next try.
 const REPLY_TIMEOUT: Time = 400 * MS;
@@ -84,7 +84,7 @@ impl World {
         if v.primary.is_some_and(|p| p.node == id) {
             self.ask_move(other.node);
         } else if v.member(id).is_none() {
-            let op = ClusterOp::RemoveReplica { volume: VOLUME, expected_epoch: v.epoch, node: id };
+            let op = ClusterOp::RemoveReplica { volume: self.volume_id, expected_epoch: v.epoch, node: id };
             self.submit_anywhere("remove replica", op);
         } else if self.may_lose_copy(id) {
             self.at_primary("take out", |r, now| r.begin_removal(now, id));
@@ -93,7 +93,7 @@ impl World {
 
     fn add_again(&mut self, id: NodeId, rng: &mut Rng) {
         let Some(v) = self.volume() else { return };
-        let op = ClusterOp::AddReplica { volume: VOLUME, expected_epoch: v.epoch, node: id };
+        let op = ClusterOp::AddReplica { volume: self.volume_id, expected_epoch: v.epoch, node: id };
         let ended = matches!(self.node_ref(id).phase, Phase::Down | Phase::Waiting);
         if ended && self.node_ref(id).disk.has_files() && rng.chance(500) {
             self.note("OPERATOR", format_args!("{id} gets a new disk"));
@@ -123,13 +123,14 @@ impl World {
         n.failed_before = None;
         n.phase = Phase::Waiting;
         let none = Health::Unhealthy("no replica here".into());
-        self.control.set_report(self.now, id, VOLUME, none, ReplicaReport::of_nothing());
+        self.control().set_report(self.now, id, self.volume_id, none, ReplicaReport::of_nothing());
     }
 
     /// The node dials every replica that it is to dial.
     pub(crate) fn dial_new(&mut self, id: NodeId) {
         let n = self.node_ref(id);
-        let Some(v) = n.state.as_ref().and_then(|s| s.volumes.get(&VOLUME)).filter(|_| n.replica.is_some())
+        let Some(v) =
+            n.state.as_ref().and_then(|s| s.volumes.get(&self.volume_id)).filter(|_| n.replica.is_some())
         else {
             return;
         };

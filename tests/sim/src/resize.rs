@@ -7,7 +7,7 @@ use crate::clock::{MS, S, Time};
 use crate::content::BLOCK;
 use crate::options::BLOCKS_MAX;
 use crate::rng::Rng;
-use crate::world::{Event, Stage, VOLUME, World};
+use crate::world::{Event, Stage, World};
 
 /// How long the operator waits for the replicas.
 const GROW_TIMEOUT: Time = 10 * S;
@@ -44,7 +44,7 @@ impl World {
         let ready = prepared.len() == v.in_sync.len() && prepared.iter().all(|p| p.size >= size);
         // The cluster refuses what comes too early.
         if ready || self.rng.chance(50) {
-            let op = ClusterOp::Resize { volume: VOLUME, expected_epoch: v.epoch, size, prepared };
+            let op = ClusterOp::Resize { volume: self.volume_id, expected_epoch: v.epoch, size, prepared };
             self.submit(v.in_sync[0].node, "resize", op);
         }
         let wait = self.rng.skewed(MS, 300 * MS);

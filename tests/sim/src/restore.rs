@@ -10,7 +10,7 @@ use blkrepl_core::types::{NodeId, SuperblockTrust, Written};
 
 use crate::clock::{MS, S};
 use crate::disk::{Defects, Disk};
-use crate::world::{Event, Stage, VOLUME, World};
+use crate::world::{Event, Stage, World};
 
 /// Pause between two notes of a node.
 const NOTE_EVERY: u64 = 300 * MS;
@@ -31,9 +31,14 @@ impl World {
             let config = n.replica.as_ref().and_then(|r| r.config()).filter(|_| n.paused_until <= self.now);
             let (Some(config), Some(image)) = (config, whole_image(&n.disk)) else { continue };
             let written = Written { boot: n.incarnation.boot, epoch: config.epoch, writes: image.writes() };
-            let is_new = n.state.as_ref().is_some_and(|state| state.written(VOLUME, id) < Some(written));
+            let is_new =
+                n.state.as_ref().is_some_and(|state| state.written(self.volume_id, id) < Some(written));
             if is_new && image.superblock.current == n.incarnation {
-                self.submit(id, "note", ClusterOp::Wrote { by: n.me(), replicas: vec![(VOLUME, written)] });
+                self.submit(
+                    id,
+                    "note",
+                    ClusterOp::Wrote { by: n.me(), replicas: vec![(self.volume_id, written)] },
+                );
             }
         }
     }
@@ -86,7 +91,7 @@ impl World {
     /// What the promise covers, judged without the code that keeps it.
     fn is_older_than_noted(&self, id: NodeId, copy: &Image) -> bool {
         let superblock = &copy.superblock;
-        let noted = self.committed.written(VOLUME, id);
+        let noted = self.committed.written(self.volume_id, id);
         noted.is_some_and(|noted| {
             copy.writes() < noted.writes
                 && superblock.current.boot <= noted.boot

@@ -7,6 +7,7 @@ use std::sync::Once;
 
 use crate::options::Options;
 use crate::outcome::{Invariant, Outcome};
+use crate::several::Several;
 use crate::world::World;
 
 thread_local! {
@@ -37,17 +38,35 @@ fn catch_panics() {
 /// Runs one seed.
 #[must_use]
 pub fn run(seed: u64, options: &Options) -> Outcome {
-    simulate(|| World::new(seed, options))
+    begin(seed, World::new(seed, options))
 }
 
 /// Runs one seed with the production control plane, Raft and all, in lockstep.
 #[must_use]
 pub fn run_lockstep(seed: u64, options: &Options) -> Outcome {
-    simulate(|| World::lockstep(seed, options))
+    begin(seed, World::lockstep(seed, options))
+}
+
+fn begin(seed: u64, mut world: World) -> Outcome {
+    if world.options.volumes > 1 {
+        return simulate(|| Several::around(seed, world));
+    }
+    world.start_all();
+    simulate(|| world)
+}
+
+/// One volume's world, or several of them.
+pub(crate) trait Simulation {
+    /// Runs to the end, or to the first violation.
+    fn run(&mut self);
+    /// Records a violation, unless there is one.
+    fn broke(&mut self, invariant: Invariant, text: String);
+    /// The end of the run.
+    fn outcome(&mut self) -> Outcome;
 }
 
 /// Runs a world to its end.
-pub(crate) fn simulate(make: impl FnOnce() -> World) -> Outcome {
+pub(crate) fn simulate<S: Simulation>(make: impl FnOnce() -> S) -> Outcome {
     catch_panics();
     PANIC.with(|panic| *panic.borrow_mut() = Some(String::new()));
     let mut world = make();

@@ -7,7 +7,7 @@ use crate::clock::{MS, S};
 use crate::fault::schedule;
 use crate::outcome::Invariant;
 use crate::services::Services;
-use crate::world::{Event, Stage, VOLUME, World};
+use crate::world::{Event, FIRST_VOLUME, Stage, World};
 
 /// How often everything is looked at.
 const CHECK: u64 = 50 * MS;
@@ -50,7 +50,7 @@ impl World {
             }
             return;
         }
-        if !self.ids().any(|id| self.serves_now(id)) {
+        if !self.is_served() || !self.may_strike {
             return;
         }
         let until = self.now + self.shape.faults_for;
@@ -84,8 +84,8 @@ impl World {
         let others: Vec<_> = others.map(|id| (self.node_ref(id).slot, Epoch(0))).collect();
         self.node(first).disk.make_files(superblock, &others);
         let op = ClusterOp::CreateVolume {
-            id: VOLUME,
-            name: "vol0".into(),
+            id: self.volume_id,
+            name: format!("vol{}", self.volume_id.0 - FIRST_VOLUME.0),
             geometry: self.shape.geometry,
             settings: self.shape.settings,
             replicas: self.ids().collect(),
@@ -102,10 +102,14 @@ impl World {
         self.stage = Stage::Healing { by: self.now + IN_SYNC_BY };
     }
 
+    pub(crate) fn is_served(&self) -> bool {
+        self.ids().any(|id| self.serves_now(id))
+    }
+
     pub(crate) fn all_in_sync(&self) -> bool {
         let Some(v) = self.volume() else { return false };
         self.ids().all(|id| v.in_sync.contains(&self.node_ref(id).me()))
-            && self.ids().any(|id| self.serves_now(id))
+            && self.is_served()
             && !self.ids().any(|id| self.node_ref(id).has_failed())
     }
 

@@ -33,6 +33,11 @@ impl Trace {
         }
     }
 
+    /// The lines that were written since the last call.
+    pub(crate) fn take_lines(&mut self) -> String {
+        self.text.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
     pub(crate) fn is_readable(&self) -> bool {
         self.text.is_some()
     }

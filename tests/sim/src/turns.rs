@@ -19,14 +19,16 @@ impl World {
         for id in self.ids() {
             let mut draw = || if is_over { WINDOW_SHARES } else { rng.pick(&[0, 0, 0, 1, 5, WINDOW_SHARES]) };
             let turns = self.ids().map(|target| (target, draw())).filter(|(_, shares)| *shares > 0).collect();
-            self.at_node(0, id, NodeEvent::Turns(turns));
+            self.node(id).turns = turns;
+            self.at_node(0, id, NodeEvent::Turns);
         }
         if !is_over {
             self.schedule(rng.skewed(MS, 2 * S), Event::Turns(until, rng.next()));
         }
     }
 
-    pub(crate) fn give_turns(&mut self, id: NodeId, turns: Vec<(NodeId, u8)>) {
+    pub(crate) fn give_turns(&mut self, id: NodeId) {
+        let turns = self.node_ref(id).turns.clone();
         self.note(id, format_args!("has the turns {turns:?}"));
         self.input(id, |replica, now| replica.set_resync_turns(now, turns));
         let peers = self.node_ref(id).replica.as_ref().map(|replica| replica.status().peers);

@@ -1,5 +1,7 @@
 //! The whole cluster, its clients, and one event after the other.
 
+use std::cell::{RefCell, RefMut};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,29 +12,31 @@ use blkrepl_core::replica::{ClientInput, ConnId, DiskOpId};
 use blkrepl_core::types::{
     Durability, Geometry, Incarnation, NodeId, REGION_SIZE_DEFAULT, VolumeId, VolumeSettings,
 };
+use blkrepl_core::wire::PeerMsg;
 use blkrepl_snapshots::PointId;
 
 use crate::client::{Client, ClientEvent};
 use crate::clock::{Clock, DRIFT_PPM_MAX, MS, NEVER, S, Time, US};
 use crate::content::{BLOCK, SECTORS, at};
 use crate::control::queue::Queue;
-use crate::control::{ControlOutput, ControlPlane, Model};
+use crate::control::{ControlOutput, ControlPlane, Model, Run};
 use crate::disk::Disk;
 use crate::fault::{FaultKind, Strike};
 use crate::history::History;
 use crate::lockstep::Real;
-use crate::net::{Conn, Link};
+use crate::net::{Conn, Frame, Link};
 use crate::node::{Mail, Node, Phase};
 use crate::operator::Operator;
 use crate::options::{BLOCKS_MAX, Options};
 use crate::outcome::{Invariant, Outcome, Stats, Violation};
 use crate::rng::Rng;
+use crate::runner::Simulation;
 use crate::services::Services;
 use crate::snapshots::Snapshots;
 use crate::trace::Trace;
 
-/// The one volume.
-pub(crate) const VOLUME: VolumeId = VolumeId(9);
+/// The id of the first volume. Further volumes have the next ids.
+pub(crate) const FIRST_VOLUME: VolumeId = VolumeId(9);
 const _: () = assert!(REGION_SIZE_DEFAULT >= 65536);
 /// Most events at one time: more are a circle.
 const AT_ONCE_MAX: u64 = 100_000;
@@ -70,6 +74,30 @@ pub(crate) enum Event {
     Turns(Time, u64),
 }
 
+/// What the world of one volume tells [`Several`](crate::several::Several).
+pub(crate) enum Notice {
+    /// A process has started, with this random number.
+    Started(NodeId, u64),
+    /// A process is gone; true: with the machine's power.
+    Crashed(NodeId, bool),
+    Paused(NodeId, Time),
+    /// A process begins a clean stop.
+    Stops(NodeId),
+    /// This end of a connection has a frame to send.
+    Sent {
+        conn: usize,
+        side: usize,
+        message: PeerMsg,
+        frame: Frame,
+    },
+    /// A frame or a signal has arrived at this end of a connection.
+    Arrived {
+        conn: usize,
+        side: usize,
+        frame: Frame,
+    },
+}
+
 /// A run of a node's process, and of the replica in it, which may be made anew while the process goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Life {
@@ -93,8 +121,8 @@ pub(crate) enum NodeEvent {
     ClientGone(ConnId),
     /// A replica is to be made anew, by then.
     Recreate(Time),
-    /// These resyncs may run.
-    Turns(Vec<(NodeId, u8)>),
+    /// The replica gets the newest turns.
+    Turns,
     /// The process ends by itself.
     Exit,
 }
@@ -181,8 +209,13 @@ impl Shape {
     }
 }
 
-/// The whole simulated cluster with its clients, advanced one event at a time.
+/// The simulated cluster with one volume and its clients, advanced one event at a time.
 pub(crate) struct World {
+    pub(crate) volume_id: VolumeId,
+    /// What the other volumes have not heard yet; `None` if there are none.
+    pub(crate) notices: Option<Vec<Notice>>,
+    /// False while another volume is not served yet.
+    pub(crate) may_strike: bool,
     pub(crate) now: Time,
     /// Events at this time so far.
     at_once: u64,
@@ -191,13 +224,13 @@ pub(crate) struct World {
     pub(crate) shape: Shape,
     pub(crate) stage: Stage,
     pub(crate) queue: Queue<Event>,
-    pub(crate) control: Box<dyn ControlPlane>,
+    pub(crate) control: Rc<RefCell<dyn ControlPlane>>,
     pub(crate) committed: Arc<ClusterState>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) witness_up: bool,
     pub(crate) witness_boot: u64,
     pub(crate) conns: Vec<Conn>,
-    pub(crate) links: Vec<Link>,
+    pub(crate) links: Rc<RefCell<Vec<Link>>>,
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
     pub(crate) operator: Operator,
@@ -218,25 +251,38 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// A world around the modelled control plane.
+    /// A world around the modelled control plane. No node has started.
     pub(crate) fn new(seed: u64, options: &Options) -> Self {
         let mut rng = Rng::new(seed);
         let shape = Shape::draw(&mut rng, options);
-        let control = Box::new(Model::new(rng.fork(), shape.data, shape.lease));
-        Self::around(control, seed, rng, shape, options)
+        let control = Rc::new(RefCell::new(Model::new(rng.fork(), shape.data, shape.lease)));
+        Self::around(control, FIRST_VOLUME, seed, rng, shape, options)
     }
 
     /// A world around the control plane of production.
     pub(crate) fn lockstep(seed: u64, options: &Options) -> Self {
         let mut rng = Rng::new(seed);
         let shape = Shape::draw(&mut rng, options);
-        let control = Box::new(Real::new(rng.fork(), shape.data, shape.lease));
-        Self::around(control, seed, rng, shape, options)
+        let control = Rc::new(RefCell::new(Real::new(rng.fork(), shape.data, shape.lease)));
+        Self::around(control, FIRST_VOLUME, seed, rng, shape, options)
     }
 
-    /// A world around any control plane.
-    pub(crate) fn around(
-        control: Box<dyn ControlPlane>,
+    /// The world of the volume with this number, on the machines of this world.
+    pub(crate) fn neighbour(&self, number: u8, seed: u64) -> Self {
+        let mut rng = Rng::new(seed);
+        let Shape { data, lease, faults_for, net_max, .. } = self.shape;
+        let own = Shape::draw(&mut rng, &self.options);
+        let pause = own.pause * (faults_for / S) / (own.faults_for / S);
+        let shape = Shape { data, lease, faults_for, net_max, pause, ..own };
+        let volume_id = VolumeId(FIRST_VOLUME.0 + u128::from(number));
+        let mut next = Self::around(Rc::clone(&self.control), volume_id, seed, rng, shape, &self.options);
+        next.nodes.iter_mut().zip(&self.nodes).for_each(|(node, same)| node.clock = same.clock);
+        Self { links: Rc::clone(&self.links), ..next }
+    }
+
+    fn around(
+        control: Rc<RefCell<dyn ControlPlane>>,
+        volume_id: VolumeId,
         seed: u64,
         mut rng: Rng,
         shape: Shape,
@@ -246,23 +292,29 @@ impl World {
             let half = DRIFT_PPM_MAX.unsigned_abs();
             i64::try_from(rng.between(0, 2 * half)).unwrap_or(0) - DRIFT_PPM_MAX
         };
+        let (committed, boots) = (control.borrow().committed(), control.borrow().boots());
         let drifts = rng.chance(500);
         let mut nodes = Vec::new();
         for id in 1..=shape.data {
             let drawn = ppm(&mut rng);
             let clock = Clock::new(0, rng.between(1, 900) * S, if drifts { drawn } else { 0 });
-            let disk =
-                Disk::blank(shape.geometry, VOLUME, DataIdentity([u8::try_from(id).expect("few nodes"); 32]));
+            let disk = Disk::blank(
+                shape.geometry,
+                volume_id,
+                DataIdentity([u8::try_from(id).expect("few nodes"); 32]),
+            );
             let mut node = Node::new(NodeId(id), clock, disk);
-            node.incarnation.boot = control.boots();
-            node.starts = control.boots();
+            node.incarnation.boot = boots;
+            node.starts = boots;
             nodes.push(node);
         }
         let links = at(shape.data + 2);
         let sectors = shape.geometry.blocks() * SECTORS;
         let clients = (0..shape.clients).map(|_| Client::new(shape.data, &mut rng)).collect();
-        let (committed, boots) = (control.committed(), control.boots());
         let mut world = Self {
+            volume_id,
+            notices: None,
+            may_strike: true,
             now: 0,
             at_once: 0,
             options: options.clone(),
@@ -274,7 +326,7 @@ impl World {
             witness_up: false,
             witness_boot: boots,
             conns: Vec::new(),
-            links: vec![Link::default(); links * links],
+            links: Rc::new(RefCell::new(vec![Link::default(); links * links])),
             clients,
             history: History::new(sectors),
             operator: Operator::default(),
@@ -292,9 +344,6 @@ impl World {
             rng,
             shape,
         };
-        for id in 1..=world.shape.data + 1 {
-            world.start(NodeId(id));
-        }
         world.queue.push(10 * MS, Event::Check);
         world
     }
@@ -317,13 +366,17 @@ impl World {
         (1..=self.shape.data).map(NodeId)
     }
 
-    pub(crate) fn link(&mut self, from: NodeId, to: NodeId) -> &mut Link {
+    pub(crate) fn control(&self) -> RefMut<'_, dyn ControlPlane + 'static> {
+        self.control.borrow_mut()
+    }
+
+    pub(crate) fn link(&self, from: NodeId, to: NodeId) -> RefMut<'_, Link> {
         let width = at(self.shape.data + 2);
-        &mut self.links[at(from.0) * width + at(to.0)]
+        RefMut::map(self.links.borrow_mut(), |links| &mut links[at(from.0) * width + at(to.0)])
     }
 
     pub(crate) fn link_ref(&self, from: NodeId, to: NodeId) -> Link {
-        self.links[at(from.0) * at(self.shape.data + 2) + at(to.0)]
+        *self.link(from, to)
     }
 
     // What goes wrong, and what is seen.
@@ -350,44 +403,47 @@ impl World {
         self.schedule(after, Event::Node(node, life, event));
     }
 
-    /// Runs to the end, or to the first violation.
-    pub(crate) fn run(&mut self) {
-        while self.violation.is_none() && self.stage != Stage::Over {
-            self.step();
-        }
-        self.stats.simulated = self.now;
-        self.stats.excused_reads = self.history.excused_reads;
+    /// When the next thing happens, here or in the control plane.
+    pub(crate) fn next_at(&self) -> Time {
+        self.control().deadline().min(self.queue.next_at())
     }
 
-    /// Lets the next thing happen.
-    pub(crate) fn step(&mut self) {
-        let (control, world) = (self.control.deadline(), self.queue.next_at());
-        if control <= world {
-            assert!(control < NEVER, "nothing is left to happen");
-            self.now = control;
-            self.control.advance(control);
-            self.trace.mix(&[1, control]);
-        } else if let Some((at, event)) = self.queue.pop() {
-            self.at_once = if at == self.now { self.at_once + 1 } else { 0 };
-            if self.at_once > AT_ONCE_MAX {
-                let text = format!("{AT_ONCE_MAX} events at one time, the last one {event:?}");
-                return self.broke(Invariant::Liveness, text);
-            }
-            self.now = at;
-            self.stats.events += 1;
-            self.handle(event);
+    pub(crate) fn set_time(&mut self, at: Time) {
+        assert!(at < NEVER, "nothing is left to happen");
+        if std::mem::replace(&mut self.now, at) != at {
+            self.at_once = 0;
         }
+    }
+
+    /// Lets the next thing happen, in a world that is alone.
+    pub(crate) fn step(&mut self) {
+        self.set_time(self.next_at());
+        self.advance();
         self.hear_control();
         self.hear_services();
     }
 
-    /// The end of the run.
-    pub(crate) fn outcome(&mut self) -> Outcome {
-        let trace = std::mem::replace(&mut self.trace, Trace::new(false));
-        let (hash, trace) = trace.finish();
-        let strikes = (0u32..).zip(&self.strikes).zip(&self.struck);
-        let strikes = strikes.map(|((n, s), took)| (n, s.at, s.kind, *took)).collect();
-        Outcome { violation: self.violation.take(), stats: self.stats.clone(), hash, trace, strikes }
+    /// Runs the control plane, or else the event that is due.
+    pub(crate) fn advance(&mut self) {
+        if self.control().deadline() <= self.now {
+            self.control().advance(self.now);
+            self.trace.mix(&[1, self.now]);
+        } else if let Some((_, event)) = self.queue.pop() {
+            self.at_once += 1;
+            if self.at_once > AT_ONCE_MAX {
+                let text = format!("{AT_ONCE_MAX} events at one time, the last one {event:?}");
+                return self.broke(Invariant::Liveness, text);
+            }
+            self.stats.events += 1;
+            self.handle(event);
+        }
+    }
+
+    /// Tells the other volumes, if there are any.
+    pub(crate) fn tell(&mut self, notice: Notice) {
+        if let Some(notices) = &mut self.notices {
+            notices.push(notice);
+        }
     }
 
     fn handle(&mut self, event: Event) {
@@ -440,37 +496,39 @@ impl World {
                 }
             }
             NodeEvent::Recreate(by) => self.recreate(id, by),
-            NodeEvent::Turns(turns) => self.give_turns(id, turns),
+            NodeEvent::Turns => self.give_turns(id),
             NodeEvent::Exit => self.crash(id, false),
         }
     }
 
     /// Takes what the control plane has to say.
     pub(crate) fn hear_control(&mut self) {
-        while let Some(output) = self.control.poll() {
-            match output {
-                ControlOutput::Update { node, state, lease } => {
-                    if node != self.witness() {
-                        self.tell_services(node, &state, &lease);
-                        self.post(node, Mail::Update(state, lease));
-                    }
+        loop {
+            let Some(output) = self.control().poll() else { return };
+            self.hear(output);
+        }
+    }
+
+    pub(crate) fn hear(&mut self, output: ControlOutput) {
+        match output {
+            ControlOutput::Update { node, state, lease } => {
+                if node != self.witness() {
+                    self.tell_services(node, &state, &lease);
+                    self.post(node, Mail::Update(state, lease));
                 }
-                ControlOutput::Outcome { node, proposal, outcome } => {
-                    self.post(node, Mail::Outcome(proposal, outcome));
+            }
+            ControlOutput::Outcome { node, proposal, outcome } => {
+                self.post(node, Mail::Outcome(proposal, outcome));
+            }
+            ControlOutput::Submitted { node, ticket, result } => self.submitted(node, ticket, &result),
+            ControlOutput::Committed { state } => {
+                if let Some(services) = &mut self.services {
+                    services.commit(self.now, &state);
                 }
-                ControlOutput::Submitted { node, ticket, result } => self.submitted(node, ticket, &result),
-                ControlOutput::Committed { state } => {
-                    if let Some(services) = &mut self.services {
-                        services.commit(self.now, &state);
-                    }
-                    self.committed(state);
-                }
-                ControlOutput::Refused { node, reason } => {
-                    self.broke(
-                        Invariant::Liveness,
-                        format!("{node} is refused by its own cluster: {reason}"),
-                    );
-                }
+                self.committed(state);
+            }
+            ControlOutput::Refused { node, reason } => {
+                self.broke(Invariant::Liveness, format!("{node} is refused by its own cluster: {reason}"));
             }
         }
     }
@@ -487,22 +545,31 @@ impl World {
 
     // Processes.
 
-    /// Starts a node's process: a new incarnation.
+    pub(crate) fn start_all(&mut self) {
+        (1..=self.shape.data + 1).for_each(|id| self.start(NodeId(id)));
+    }
+
+    pub(crate) fn is_up(&self, id: NodeId) -> bool {
+        if id == self.witness() { self.witness_up } else { self.node_ref(id).is_up() }
+    }
+
+    /// Starts a node's process, unless it runs: a new incarnation.
     pub(crate) fn start(&mut self, id: NodeId) {
         let nonce = self.rng.next();
-        if id == self.witness() {
-            if !self.witness_up {
-                self.witness_up = true;
-                self.witness_boot += 1;
-                let incarnation = Incarnation::of_start(self.witness_boot, nonce);
-                let clock = Clock::new(0, S, 0);
-                let run = crate::control::Run { incarnation, os_boot: 1, clock };
-                self.control.start(self.now, id, run);
-            }
-            return;
+        if !self.is_up(id) {
+            let run = self.begin_run(id, nonce);
+            self.control().start(self.now, id, run);
+            self.tell(Notice::Started(id, nonce));
         }
-        if self.node_ref(id).is_up() {
-            return;
+    }
+
+    /// What the start of a process means for this volume.
+    pub(crate) fn begin_run(&mut self, id: NodeId, nonce: u64) -> Run {
+        if id == self.witness() {
+            self.witness_up = true;
+            self.witness_boot += 1;
+            let incarnation = Incarnation::of_start(self.witness_boot, nonce);
+            return Run { incarnation, os_boot: 1, clock: Clock::new(0, S, 0) };
         }
         let n = self.node(id);
         n.starts += 1;
@@ -512,11 +579,32 @@ impl World {
         let (incarnation, os_boot, clock) = (n.incarnation, n.os_boot, n.clock);
         self.note(id, format_args!("starts as {incarnation}"));
         self.trace.mix(&[2, id.0, incarnation.boot]);
-        self.control.start(self.now, id, crate::control::Run { incarnation, os_boot, clock });
+        Run { incarnation, os_boot, clock }
     }
 
     /// Counts a strike that took effect.
     pub(crate) fn count(&mut self, kind: FaultKind) {
         *self.stats.faults.entry(kind).or_default() += 1;
+    }
+}
+
+impl Simulation for World {
+    fn run(&mut self) {
+        while self.violation.is_none() && self.stage != Stage::Over {
+            self.step();
+        }
+    }
+
+    fn broke(&mut self, invariant: Invariant, text: String) {
+        Self::broke(self, invariant, text);
+    }
+
+    fn outcome(&mut self) -> Outcome {
+        (self.stats.simulated, self.stats.excused_reads) = (self.now, self.history.excused_reads);
+        let trace = std::mem::replace(&mut self.trace, Trace::new(false));
+        let (hash, trace) = trace.finish();
+        let strikes = (0u32..).zip(&self.strikes).zip(&self.struck);
+        let strikes = strikes.map(|((n, s), took)| (n, s.at, s.kind, *took)).collect();
+        Outcome { violation: self.violation.take(), stats: self.stats.clone(), hash, trace, strikes }
     }
 }

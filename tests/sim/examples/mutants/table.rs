@@ -20,12 +20,20 @@ pub(crate) struct Aim {
     pub(crate) services: bool,
     restores: bool,
     snapshots: bool,
+    volumes: u8,
 }
 
 impl Aim {
     /// Runs as CI has them.
-    const ANY: Self =
-        Self { always: &[], faults: &[], nodes: None, services: false, restores: false, snapshots: false };
+    const ANY: Self = Self {
+        always: &[],
+        faults: &[],
+        nodes: None,
+        services: false,
+        restores: false,
+        snapshots: false,
+        volumes: 1,
+    };
     /// An operator uses snapshots while processes and machines die.
     const SNAPSHOTS: Self = Self { snapshots: true, ..Self::at(&[K::Crash, K::PowerLossAll, K::StoreRot]) };
 
@@ -40,7 +48,7 @@ impl Aim {
     pub(crate) fn options(self) -> Options {
         let faults = if self.faults.is_empty() { FaultSet::ALL } else { FaultSet::of(self.faults) };
         // Clients show nothing about services, and take time. With fewer operations they pause too long.
-        let ops = if self.services { 50 } else { OPS_DEFAULT };
+        let ops = if self.services { 50 } else { OPS_DEFAULT / u32::from(self.volumes) };
         Options {
             ops,
             services: self.services,
@@ -49,6 +57,7 @@ impl Aim {
             always: FaultSet::of(self.always),
             faults,
             data_nodes: self.nodes,
+            volumes: self.volumes,
             ..Options::default()
         }
     }
@@ -189,7 +198,7 @@ table! {
         "scenarios_flush::r32_a_flush_takes_a_round_unless_every_member_has_the_write_stable"];
     R33: Seeds(Aim::at(&[K::Crash])), [
         "cluster::lease::tests::r33_a_lease_is_over_when_its_own_incarnation_has_ended"];
-    R34: Test("links are the reactor's, and the simulator has a driver of its own"), [
+    R34: Seeds(Aim { volumes: 3, ..Aim::ANY }), [
         "reactor::tests::links::r34_frames_keep_their_order_across_the_link"];
     R35: Test("the simulator gives every turn in the end, and a delay breaks no invariant"), [
         "scenarios_turns::r35_the_comparison_after_a_failover_needs_no_turn",

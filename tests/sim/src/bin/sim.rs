@@ -11,8 +11,8 @@ use std::time::Instant;
 
 use anyhow::{Context, bail};
 use blkrepl_sim::{
-    COVERAGE_KNOWN, COVERAGE_SNAPSHOTS, FaultKind, FaultSet, OPS_DEFAULT, Options, Outcome, Scenario, Stats,
-    minimise, run, run_lockstep,
+    COVERAGE_KNOWN, COVERAGE_LINKS, COVERAGE_SNAPSHOTS, FaultKind, FaultSet, OPS_DEFAULT, Options, Outcome,
+    Scenario, Stats, minimise, run, run_lockstep,
 };
 use clap::Parser;
 
@@ -74,6 +74,9 @@ struct Cli {
     /// Blocks of the volume, up to 1024, which are far more than the intent map may name; drawn unless given.
     #[arg(long)]
     blocks: Option<u64>,
+    /// Volumes on the same nodes, each with its own clients and faults; their sessions share links.
+    #[arg(long, default_value_t = 1, conflicts_with_all = ["minimise", "services"])]
+    volumes: u8,
     /// Only these kinds of faults (`none`: no faults).
     #[arg(long, value_delimiter = ',')]
     faults: Option<Vec<String>>,
@@ -89,6 +92,7 @@ fn main() -> anyhow::Result<ExitCode> {
         ops: cli.ops,
         data_nodes: cli.nodes,
         blocks: cli.blocks,
+        volumes: cli.volumes,
         services: cli.services,
         lulls: cli.lulls,
         restores: cli.restores,
@@ -258,6 +262,7 @@ fn print_stats(runs: u64, seconds: f64, stats: &Stats, options: &Options) {
         println!("  {name:<32} {n:>9}");
     }
     let known = COVERAGE_KNOWN.iter().chain(COVERAGE_SNAPSHOTS.iter().filter(|_| options.snapshots));
+    let known = known.chain(COVERAGE_LINKS.iter().filter(|_| options.volumes > 1));
     let never: Vec<_> = known.filter(|name| !stats.coverage.contains_key(**name)).collect();
     println!("never seen: {never:?}");
 }

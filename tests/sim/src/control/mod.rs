@@ -31,7 +31,7 @@ pub(crate) struct Run {
 }
 
 /// What the control plane tells the world.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum ControlOutput {
     /// What a node knows has changed: the state that it has applied, or its lease.
     Update { node: NodeId, state: Arc<ClusterState>, lease: LeaseSnapshot },

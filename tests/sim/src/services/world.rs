@@ -72,7 +72,7 @@ impl World {
         let slow = FaultKind::SlowControl;
         if self.options.always.has(slow) || self.options.faults.has(slow) && self.rng.chance(300) {
             let (factor, until) = (self.rng.between(10, 40), self.now + length + S);
-            self.control.disturb(self.now, Disturbance::Slow { factor, until });
+            self.control().disturb(self.now, Disturbance::Slow { factor, until });
         }
         match outage {
             Outage::Pause => self.pause(id, self.now + length),

@@ -4,7 +4,7 @@ use blkrepl_cluster::ClusterOp;
 use blkrepl_core::types::{Member, NodeId, STORE_UNIT, Store};
 
 use crate::clock::{S, Time};
-use crate::world::{VOLUME, World};
+use crate::world::World;
 
 /// How long the operator waits for the replicas.
 const PREPARE_TIMEOUT: Time = 3 * S;
@@ -45,8 +45,12 @@ impl World {
         let prepared: Vec<Member> = v.in_sync.iter().filter(|m| self.is_ready(**m, store)).copied().collect();
         // The cluster refuses what comes too early.
         if !is_over && (prepared.len() == v.in_sync.len() || self.snapshots.rng.chance(50)) {
-            let op =
-                ClusterOp::SetStore { volume: VOLUME, expected_epoch: v.epoch, store: Some(store), prepared };
+            let op = ClusterOp::SetStore {
+                volume: self.volume_id,
+                expected_epoch: v.epoch,
+                store: Some(store),
+                prepared,
+            };
             self.submit_anywhere("set store", op);
         }
     }
@@ -63,7 +67,8 @@ impl World {
         let Some(expected_epoch) = self.volume().map(|v| v.epoch) else { return };
         self.snapshots.wanted = None;
         self.stats.saw("store given up");
-        let op = ClusterOp::SetStore { volume: VOLUME, expected_epoch, store: None, prepared: Vec::new() };
+        let op =
+            ClusterOp::SetStore { volume: self.volume_id, expected_epoch, store: None, prepared: Vec::new() };
         self.submit_anywhere("give up store", op);
     }
 }

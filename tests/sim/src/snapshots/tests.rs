@@ -28,6 +28,7 @@ impl World {
         let (data_nodes, blocks) = (Some(nodes), Some(BLOCKS_MAX));
         let mut world =
             Self::new(1, &Options { data_nodes, blocks, faults: FaultSet::NONE, ..Options::default() });
+        world.start_all();
         (world.shape.settings.intent_regions_max, world.shape.settings.resync_window_bytes) = (256, 4096);
         world.shape.settings.peer_timeout = Duration::from_secs(1);
         world.until("the volume is served", |w| w.stage != Stage::Founding);

@@ -51,6 +51,7 @@ fn some_seeds_of_each_simulator_are_clean() -> Result<()> {
     seeds(SIM, "--services --ops 50", 5)?;
     seeds(SIM, "--restores", 20)?;
     seeds(SIM, "--snapshots", 10)?;
+    seeds(SIM, "--volumes 3 --ops 300", 10)?;
     seeds(SIM, "--lockstep", 10)?;
     seeds(SIM_CONTROL, "", 10)
 }
@@ -58,7 +59,14 @@ fn some_seeds_of_each_simulator_are_clean() -> Result<()> {
 #[test]
 #[ignore = "many seeds: tests/run"]
 fn whole_clusters() -> Result<()> {
-    many_seeds(SIM, "", 2000)
+    many_seeds(SIM, "", 1400)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn several_volumes_on_shared_links() -> Result<()> {
+    many_seeds(SIM, "--volumes 3 --ops 300", 300)?;
+    many_seeds(SIM, "--volumes 3 --ops 300 --lockstep", 20)
 }
 
 #[test]
@@ -108,6 +116,7 @@ fn whole_clusters_with_real_raft() -> Result<()> {
 fn a_seed_is_the_same_run_in_another_process() -> Result<()> {
     same_twice(SIM, &format!("--first {} --hashes 50", depth::seed()), 50)?;
     same_twice(SIM, &format!("--snapshots --ops 300 --first {} --hashes 5", depth::seed()), 5)?;
+    same_twice(SIM, &format!("--volumes 3 --ops 300 --first {} --hashes 5", depth::seed()), 5)?;
     same_traces(SIM_CONTROL, "")?;
     same_traces(SIM, "--lockstep")
 }
