@@ -7,6 +7,7 @@
 //! ```text
 //! placement which reactor runs a volume
 //! reactor   the loop: submit, wait, reap, give each volume with work a turn; inbox: how it is woken
+//! roster    when idle volumes may ping
 //! handle    the interface for other threads: a volume's mailbox
 //! volume    a volume's turn: feed the core, carry out its outputs
 //! core      what the loop needs of the core; client: what it needs of a client protocol
@@ -51,6 +52,7 @@ mod peers;
 mod placement;
 mod reactor;
 mod ring;
+mod roster;
 mod sessions;
 mod socket;
 mod staging;

@@ -28,7 +28,7 @@ use crate::handle::DialLink;
 use crate::links::Links;
 use crate::outgoing::OutgoingMessage;
 use crate::ring::{Io, RingToken, Span};
-use crate::socket::{Broken, Socket};
+use crate::socket::{Broken, Socket, watch_peer};
 use crate::staging::STAGING_LEN;
 
 /// What a session is in the middle of receiving.
@@ -111,6 +111,7 @@ impl PeerSessions {
                 dial,
             }
         });
+        watch_peer(&socket.fd);
         let socket = Socket::new(io, socket);
         let entry = PeerConnection { node, incarnation, socket, state: SessionState::Header, link };
         self.sessions.insert(session, entry);

@@ -21,6 +21,7 @@ use crate::inbox::Inbox;
 use crate::links::Links;
 use crate::memory::MemoryPool;
 use crate::ring::{Hold, Io, Owner, RingCompletion, RingToken};
+use crate::roster::Roster;
 use crate::volume::{Tenant, guarded};
 
 /// Interval between calls of [`MemoryPool::trim`], which unmaps the memory that has been free since the call before.
@@ -40,6 +41,8 @@ struct Seat {
     rests: bool,
     /// The volume's entry in [`Reactor::timers`]. It may be earlier than the volume needs.
     timer: Option<Nanos>,
+    /// The volume's entry in [`Reactor::roster`].
+    ping: Option<Nanos>,
 }
 
 /// The state of the event loop.
@@ -52,6 +55,7 @@ pub(super) struct Reactor {
     /// The volumes that get a turn before the next wait.
     ready: Vec<Owner>,
     timers: BTreeSet<(Nanos, Owner)>,
+    roster: Roster,
     inbox: Arc<Inbox>,
     event: Rc<OwnedFd>,
     /// `None` once no volume can arrive any more.
@@ -80,6 +84,7 @@ impl Reactor {
             awake: 0,
             ready: Vec::new(),
             timers: BTreeSet::new(),
+            roster: Roster::default(),
             inbox,
             event,
             arrivals: Some(arrivals),
@@ -111,10 +116,15 @@ impl Reactor {
             // that for itself, but not for another.
             let quiet = if self.awake > 1 { 0 } else { quiet };
             let trim = self.memory.borrow().has_spare().then_some(self.trim_at);
-            let deadline = [self.timers.first().map(|(at, _)| *at), trim, links.borrow().board.deadline()]
-                .into_iter()
-                .flatten()
-                .min();
+            let deadline = [
+                self.timers.first().map(|(at, _)| *at),
+                self.roster.deadline(),
+                trim,
+                links.borrow().board.deadline(),
+            ]
+            .into_iter()
+            .flatten()
+            .min();
             self.io.turn_beyond(quiet, deadline, &mut done)?;
             for completion in done.drain(..) {
                 if completion.token == RingToken::Wake {
@@ -151,12 +161,14 @@ impl Reactor {
             self.awake -= usize::from(!seat.rests);
             let Some(needs) = seat.tenant.turn(&mut seat.done, std::mem::take(&mut seat.is_woken)) else {
                 seat.timer.map(|at| self.timers.remove(&(at, owner)));
+                self.roster.set(owner, seat.ping, None);
                 self.seats[owner] = None;
                 self.seated -= 1;
                 (self.left)();
                 continue;
             };
             seat.rests = needs.rests;
+            self.roster.set(owner, std::mem::replace(&mut seat.ping, needs.ping), needs.ping);
             self.awake += usize::from(!seat.rests);
             quiet += needs.quiet;
             // A timer that is too early stays: most turns move the deadline, and a needless turn is cheaper.
@@ -206,7 +218,7 @@ impl Reactor {
             self.seats.resize_with(owner + 1, || None);
         }
         let (done, is_woken, is_ready, rests, timer) = (Vec::new(), true, false, true, None);
-        self.seats[owner] = Some(Seat { tenant, done, is_woken, is_ready, rests, timer });
+        self.seats[owner] = Some(Seat { tenant, done, is_woken, is_ready, rests, timer, ping: None });
         self.seated += 1;
         self.make_ready(owner);
         if self.seated == 2
@@ -216,12 +228,17 @@ impl Reactor {
         }
     }
 
-    /// Makes the volumes ready whose timers are due, checks the links, and returns unused memory to the system.
+    /// Makes the volumes ready whose timers or pings are due, checks the links, and gives unused memory back.
     fn expire(&mut self, now: Nanos) {
         while let Some(&(at, owner)) = self.timers.first().filter(|(at, _)| *at <= now) {
             self.timers.remove(&(at, owner));
             if let Some(seat) = self.make_ready(owner) {
                 (seat.timer, seat.is_woken) = (None, true);
+            }
+        }
+        while let Some(owner) = self.roster.take(now) {
+            if let Some(seat) = self.make_ready(owner) {
+                (seat.ping, seat.is_woken) = (None, true);
             }
         }
         self.links.borrow_mut().check(now);

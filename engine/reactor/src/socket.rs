@@ -5,6 +5,7 @@
 
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
+use std::time::Duration;
 
 use blkrepl_core::wire::BufId;
 use blkrepl_tls::{Channel, KEY_BYTES_MAX, Protection, TlsError};
@@ -234,6 +235,16 @@ pub(super) fn prepare_socket(socket: &OwnedFd) -> rustix::io::Result<()> {
     let _unix = rustix::net::sockopt::set_tcp_nodelay(socket, true);
     rustix::net::sockopt::set_socket_keepalive(socket, true)?;
     Ok(())
+}
+
+/// Has the kernel end a session whose other end has been gone for 20 s. An idle volume may not ping for much longer
+/// (`roster.rs`), and the kernel's probes wake no thread.
+pub(super) fn watch_peer(socket: &OwnedFd) {
+    use rustix::net::sockopt::{set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
+    // This fails on a Unix socket, which needs no probes.
+    let _unix = set_tcp_keepidle(socket, Duration::from_secs(10))
+        .and_then(|()| set_tcp_keepintvl(socket, Duration::from_secs(2)))
+        .and_then(|()| set_tcp_keepcnt(socket, 5));
 }
 
 fn is_no_error(result: i32) -> bool {

@@ -151,7 +151,8 @@ impl<C: Core> Volume<C> {
         let quiet = if self.clients.any_waiting() { 0 } else { quiet };
         self.rests = self.core.is_idle();
         self.publish(now, self.rests);
-        self.due = self.deadline();
+        let (of_core, others) = (self.core.poll_deadline(), self.other_deadline());
+        self.due = of_core.into_iter().chain(others).min();
         if mutated(Mutation::R27) {
             self.began = boot_time();
         }
@@ -159,15 +160,14 @@ impl<C: Core> Volume<C> {
             self.shared.rest();
             self.disk.rest();
         }
-        Needs { quiet, deadline: self.due, rests: self.rests }
+        let (deadline, ping) = if self.rests { (others, of_core) } else { (self.due, None) };
+        Needs { quiet, deadline, rests: self.rests, ping }
     }
 
-    /// The earliest timer of the core, the copier, the clients or the status.
-    fn deadline(&self) -> Option<Nanos> {
+    /// The earliest timer of the copier, the clients or the status.
+    fn other_deadline(&self) -> Option<Nanos> {
         let status = self.board.touched.then(|| self.board.at.after(STATUS_INTERVAL));
-        let deadlines =
-            [self.core.poll_deadline(), self.copier.poll_deadline(), self.clients.deadline(&self.io), status];
-        deadlines.into_iter().flatten().min()
+        [self.copier.poll_deadline(), self.clients.deadline(&self.io), status].into_iter().flatten().min()
     }
 
     /// Handles the completions of one turn. A lease renewal does not wake an idle volume, so such a volume reads its
@@ -516,7 +516,7 @@ impl<C: Core> Volume<C> {
         now
     }
 
-    /// Runs the timeouts and periodic work. Called when [`Self::deadline`] has passed.
+    /// Runs the timeouts and periodic work. Called when the time in `due` has passed.
     fn tick(&mut self) {
         let now = self.input_time();
         for (conn, end) in self.clients.expired(now) {

@@ -64,6 +64,16 @@ fn an_idle_volume_gets_no_turn_while_its_neighbour_works() {
 }
 
 #[test]
+fn an_idle_volume_gets_the_tick_for_its_ping() {
+    let rig = Rig::with(1 << 20, sharing(1, 33));
+    rig.shared.is_idle.store(true, Ordering::SeqCst);
+    rig.volume.lease(Lease { until: boot_time().after(Duration::from_millis(30)) });
+    // A lease alone does not wake an idle volume.
+    rig.volume.end_force();
+    eventually("the tick", || rig.shared.count("tick") == 1);
+}
+
+#[test]
 fn a_volume_that_hangs_or_stops_does_not_hold_up_its_neighbour() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("fifo");

@@ -29,6 +29,8 @@ pub(crate) struct Needs {
     pub(crate) deadline: Option<Nanos>,
     /// The volume is idle.
     pub(crate) rests: bool,
+    /// When the idle volume wants a turn to ping its peers. That turn may come later.
+    pub(crate) ping: Option<Nanos>,
 }
 
 /// A volume with any type of core.
