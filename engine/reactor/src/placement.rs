@@ -3,6 +3,9 @@
 //! Volumes share a reactor only if they lie on the same disks. Submitting to io_uring can block, for example while a
 //! file system waits for its journal, and a disk that hangs then holds up only the volumes that it holds up anyway.
 //! For each set of disks there is at most one reactor per processor. A volume stays in its reactor until it stops.
+//!
+//! A volume prefers the reactor that its name points to. So the volumes of one reactor mostly share a reactor on the
+//! other node as well, and one link carries the frames of all of them.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -36,6 +39,8 @@ struct Kind {
 
 struct Running {
     kind: Kind,
+    /// Its number among the reactors of its kind, below `reactors_max`.
+    number: usize,
     volumes: usize,
     inbox: Arc<Inbox>,
     arrivals: Sender<Arrival>,
@@ -65,7 +70,7 @@ where
     };
     let (name, (ready, started)) = (options.name.clone(), sync_channel(1));
     let mut reactors = lock(&REACTORS);
-    let reactor = choose(&mut reactors, kind)?;
+    let reactor = choose(&mut reactors, kind, &name)?;
     let inbox = Arc::clone(&reactor.inbox);
     let arrival: Arrival = Box::new(move |io, links| {
         let shared = Arc::new(Shared::new(&options.name, inbox, io.owner()));
@@ -82,18 +87,32 @@ where
     started.recv().map_err(|_| ReactorError::NotStarted(name))
 }
 
-/// A new reactor while this kind has too few, else the reactor with the fewest volumes.
-fn choose(reactors: &mut Vec<Running>, kind: Kind) -> Result<&mut Running, ReactorError> {
-    let alike: Vec<usize> = (0..reactors.len()).filter(|at| reactors[*at].kind == kind).collect();
-    let emptiest = alike.iter().copied().min_by_key(|at| reactors[*at].volumes);
-    let at = emptiest.filter(|_| alike.len() >= kind.reactors_max).unwrap_or(reactors.len());
+/// The reactor for a new volume, which is started if it does not run.
+fn choose<'r>(
+    reactors: &'r mut Vec<Running>,
+    kind: Kind,
+    name: &str,
+) -> Result<&'r mut Running, ReactorError> {
+    let mut volumes = vec![0; kind.reactors_max];
+    reactors.iter().filter(|reactor| reactor.kind == kind).for_each(|r| volumes[r.number] = r.volumes);
+    let number = number_for(name, &volumes);
+    let at = reactors.iter().position(|r| r.kind == kind && r.number == number).unwrap_or(reactors.len());
     if at == reactors.len() {
-        reactors.push(start(kind)?);
+        reactors.push(start(kind, number)?);
     }
     Ok(&mut reactors[at])
 }
 
-fn start(kind: Kind) -> Result<Running, ReactorError> {
+/// The reactor that `name` points to, or else the next one that has at most half as many `volumes` again as the
+/// emptiest reactor.
+fn number_for(name: &str, volumes: &[usize]) -> usize {
+    let (home, least) =
+        (crc32fast::hash(name.as_bytes()) as usize, volumes.iter().copied().min().unwrap_or(0));
+    let mut from_home = (0..volumes.len()).map(|step| (home + step) % volumes.len());
+    from_home.find(|number| volumes[*number] <= least + least / 2).expect("the emptiest reactor has room")
+}
+
+fn start(kind: Kind, number: usize) -> Result<Running, ReactorError> {
     let (inbox, (arrivals, arriving)) = (Arc::new(Inbox::new()?), channel());
     let (ready, started) = sync_channel(1);
     let (own, entries, registered_bytes) = (Arc::clone(&inbox), kind.ring_entries, kind.registered_bytes);
@@ -114,7 +133,7 @@ fn start(kind: Kind) -> Result<Running, ReactorError> {
     let failed = |source| ReactorError::Io { action: "starting a reactor's thread", source };
     std::thread::Builder::new().name("blkrepl-reactor".into()).spawn(run).map_err(failed)?;
     started.recv().map_err(|ended| failed(std::io::Error::other(ended)))??;
-    Ok(Running { kind, volumes: 0, inbox, arrivals })
+    Ok(Running { kind, number, volumes: 0, inbox, arrivals })
 }
 
 /// Notes that `count` volumes have left the reactor with this inbox. A reactor without volumes gets no more, and ends.
@@ -125,5 +144,36 @@ fn release(inbox: &Arc<Inbox>, count: usize) {
     if reactors[at].volumes == 0 {
         reactors.swap_remove(at);
         inbox.ring();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The reactor of each volume, if the volumes start in this order.
+    fn place(
+        order: impl Iterator<Item = usize>,
+        reactors: usize,
+    ) -> std::collections::BTreeMap<usize, usize> {
+        let mut volumes = vec![0; reactors];
+        let placed = order.map(|volume| {
+            let number = number_for(&format!("pvc-{volume}"), &volumes);
+            volumes[number] += 1;
+            (volume, number)
+        });
+        let placed = placed.collect();
+        let (least, most) = (volumes.iter().min().unwrap(), volumes.iter().max().unwrap());
+        assert!(*most <= least + least / 2 + 1, "{volumes:?}");
+        placed
+    }
+
+    #[test]
+    fn two_nodes_mostly_agree_on_a_volumes_reactor_in_whatever_order_they_start() {
+        for (volumes, reactors) in [(32, 2), (1000, 16)] {
+            let (here, there) = (place(0..volumes, reactors), place((0..volumes).rev(), reactors));
+            let same = here.iter().filter(|(volume, number)| there[volume] == **number).count();
+            assert!(same * 4 >= volumes * 3, "{same} of {volumes}");
+        }
     }
 }
