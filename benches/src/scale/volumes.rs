@@ -118,7 +118,7 @@ fn at_count(count: usize, options: &ScaleOptions, charts: &mut Charts) -> Result
     took("in sync after its restart", begun);
 
     let begun = Instant::now();
-    bed.cluster.cli(PRIMARY, &["node", "drain", "n2"])?.ok()?;
+    bed.cluster.cli_within(PRIMARY, &["node", "drain", "n2"], LIMIT)?.ok()?;
     took("moved by a drain", begun);
 
     bed.cluster.wait_all_in_sync(PRIMARY, count, LIMIT)?;

@@ -143,7 +143,13 @@ pub fn check_free(place: &Place, neighbours: &Neighbours) -> Result<(), FilesErr
     let (data, meta) = (Sought::new(&paths.data), Sought::new(&paths.meta));
     // The usual path of a store ends in `.store`, and takes a system call to work out.
     let may_be_store = data.exists() || paths.data.extension().is_some_and(|ending| ending == "store");
-    for other in neighbours.all() {
+    // A file that exists may have any other path, too.
+    let suspects = if may_be_store || meta.exists() {
+        neighbours.all()
+    } else {
+        neighbours.at([&paths.data, &paths.meta])
+    };
+    for other in suspects {
         let Neighbour { name, place } = &*other;
         if data.is(&place.paths.data)
             || ((may_be_store || place.store.is_some()) && data.is(&place.store_path()))

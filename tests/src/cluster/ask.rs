@@ -35,10 +35,18 @@ impl Cluster {
     /// # Errors
     /// Only if it cannot be run or hangs; look at the exit code.
     pub fn cli(&self, node: &str, args: &[&str]) -> Result<Finished> {
+        self.cli_within(node, args, COMMAND_LIMIT)
+    }
+
+    /// The same for a command that may take up to `limit`.
+    ///
+    /// # Errors
+    /// If it cannot be started, or takes longer.
+    pub fn cli_within(&self, node: &str, args: &[&str], limit: Duration) -> Result<Finished> {
         let entry = self.node(node)?;
         let mut command = Command::new(self.program(node)?);
         command.arg("--admin").arg(&entry.admin).args(args);
-        proc::run(&mut command, COMMAND_LIMIT)
+        proc::run(&mut command, limit)
     }
 
     /// `status --json` as that node sees it.

@@ -2,6 +2,7 @@
 //! and a node may have thousands.
 
 use std::fmt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::Place;
@@ -15,32 +16,48 @@ pub struct Neighbour {
     pub place: Place,
 }
 
+impl Neighbour {
+    /// The paths of its data and its metadata, and that of its store if node.toml names one.
+    pub fn paths(&self) -> impl Iterator<Item = PathBuf> {
+        let Place { paths, store, .. } = &self.place;
+        [paths.data.clone(), paths.meta.clone()].into_iter().chain(store.clone())
+    }
+}
+
 /// The neighbours of one replica. Cheap to clone.
 #[derive(Clone)]
-pub struct Neighbours(Arc<dyn Fn() -> Vec<Arc<Neighbour>> + Send + Sync>);
+pub struct Neighbours(Arc<List>);
+
+type List = dyn Fn(Option<[&Path; 2]>) -> Vec<Arc<Neighbour>> + Send + Sync;
 
 impl Neighbours {
-    /// The neighbours that `list` names at the time of a check.
-    pub fn new(list: impl Fn() -> Vec<Arc<Neighbour>> + Send + Sync + 'static) -> Self {
+    /// The neighbours that `list` names at the time of a check. If `list` is given two paths, it may leave out the
+    /// neighbours that have neither among their [`Neighbour::paths`].
+    pub fn new(list: impl Fn(Option<[&Path; 2]>) -> Vec<Arc<Neighbour>> + Send + Sync + 'static) -> Self {
         Self(Arc::new(list))
     }
 
     /// Looks them up. This call blocks.
     pub(crate) fn all(&self) -> Vec<Arc<Neighbour>> {
-        (self.0)()
+        (self.0)(None)
+    }
+
+    /// Looks up at least those that have one of these paths, in the same spelling. This call blocks.
+    pub(crate) fn at(&self, paths: [&Path; 2]) -> Vec<Arc<Neighbour>> {
+        (self.0)(Some(paths))
     }
 }
 
 impl Default for Neighbours {
     fn default() -> Self {
-        Self::new(Vec::new)
+        Self::new(|_| Vec::new())
     }
 }
 
 impl From<Neighbour> for Neighbours {
     fn from(only: Neighbour) -> Self {
         let only = Arc::new(only);
-        Self::new(move || vec![Arc::clone(&only)])
+        Self::new(move |_| vec![Arc::clone(&only)])
     }
 }
 

@@ -74,6 +74,8 @@ pub(crate) struct Attachments {
     volumes: Arc<Volumes>,
     events: Arc<EventLog>,
     connected: Mutex<BTreeMap<VolumeId, Connected>>,
+    /// The volumes that have connections, or that no cluster state has been applied to. Locked after `connected`.
+    watched: Mutex<BTreeSet<VolumeId>>,
     keys: AtomicU64,
     /// Wakes the sweep when a client has to be recorded as attached.
     unrecorded: Notify,
@@ -81,8 +83,8 @@ pub(crate) struct Attachments {
 
 impl Attachments {
     pub(crate) fn new(cluster: Arc<Cluster>, volumes: Arc<Volumes>, events: Arc<EventLog>) -> Arc<Self> {
-        let (connected, keys, unrecorded) = Default::default();
-        Arc::new(Self { cluster, volumes, events, connected, keys, unrecorded })
+        let (connected, watched, keys, unrecorded) = Default::default();
+        Arc::new(Self { cluster, volumes, events, connected, watched, keys, unrecorded })
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Connected>> {
@@ -91,7 +93,15 @@ impl Attachments {
 
     /// Runs `body` on the connections of a volume, with the lock held.
     fn of<R>(&self, volume: VolumeId, body: impl FnOnce(&mut Connected) -> R) -> R {
-        body(self.lock().entry(volume).or_default())
+        let mut volumes = self.lock();
+        let connected = volumes.entry(volume).or_default();
+        // Before `body` reads the cluster state, so that `follow_all` cannot miss a connection that `body` adds.
+        crate::lock(&self.watched).insert(volume);
+        let result = body(connected);
+        if connected.is_empty() && connected.has_record {
+            crate::lock(&self.watched).remove(&volume);
+        }
+        result
     }
 
     /// The client hosts that may write to a volume over connections to this node.
@@ -112,9 +122,8 @@ impl Attachments {
     /// connections of clients that the state no longer admits.
     pub(crate) fn follow_all(&self, state: &ClusterState, changed: &BTreeSet<VolumeId>) {
         // Whom a volume admits also depends on certificates and mirrors.
-        let in_use: Vec<_> =
-            self.lock().iter().filter(|(_, c)| !c.is_empty() || !c.has_record).map(|(id, _)| *id).collect();
-        changed.iter().chain(&in_use).for_each(|id| self.follow(state, *id));
+        let watched = crate::lock(&self.watched).clone();
+        changed.union(&watched).for_each(|id| self.follow(state, *id));
     }
 
     /// Applies a cluster state to one volume.
@@ -126,8 +135,11 @@ impl Attachments {
         if record.is_some_and(|v| connected.unrecorded(v).is_some()) {
             self.unrecorded.notify_one();
         }
-        if record.is_none() && connected.is_empty() {
-            volumes.remove(&id);
+        if connected.is_empty() {
+            crate::lock(&self.watched).remove(&id);
+            if record.is_none() {
+                volumes.remove(&id);
+            }
         }
         drop(volumes);
         if !keys.is_empty()

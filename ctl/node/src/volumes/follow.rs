@@ -23,9 +23,17 @@ type Slots = BTreeMap<VolumeId, ReplicaEntry>;
 pub(super) struct Followed {
     /// The conditions that hold for all replicas: this incarnation is registered, and replicas may be opened.
     standing: (bool, bool),
+    /// The last lease that all replicas were given.
     lease: LeaseSnapshot,
     /// The replicas that their volumes no longer have, but that still have an entry here.
     outgoing: BTreeSet<VolumeId>,
+}
+
+/// True if all replicas are to get the lease `new`. A node renews its lease for each change of a replica's report, so
+/// with many volumes, a lease that is only a little longer than the `old` one is left out.
+fn is_news(old: &LeaseSnapshot, new: &LeaseSnapshot, state: &ClusterState) -> bool {
+    let is_trifle = (old.until..old.until.after(state.lease / 16)).contains(&new.until);
+    old != new && !(state.has_many_volumes() && is_trifle && old.excluded == new.excluded)
 }
 
 impl Volumes {
@@ -74,7 +82,7 @@ impl Volumes {
                 }
             }
         }
-        if followed.lease != *lease {
+        if is_news(&followed.lease, lease, state) {
             followed.lease.clone_from(lease);
             for (id, slot) in slots.iter().filter(|(id, _)| !followed.outgoing.contains(id)) {
                 if let (SlotPhase::Running(running), Some(until)) = (&slot.phase, lease.until(*id)) {
