@@ -327,8 +327,11 @@ impl Volumes {
                 slot.phase = SlotPhase::Running(running);
             }
             Err(error) => {
-                let reason =
-                    format!("{}{}", blkrepl_host::errors::chain(&error), give_up_hint(&error, &slot.name));
+                let reason = format!(
+                    "{}{}",
+                    blkrepl_host::errors::chain(&error),
+                    give_up_hint(&error, &slot.name, &self.cluster.config.name)
+                );
                 self.events.record(
                     Some(&slot.name),
                     NewEvent::new(
@@ -525,17 +528,17 @@ fn forward(handle: &VolumeHandle, state: &ClusterState, id: VolumeId, lease: Opt
 }
 
 /// A hint on how to recreate a replica that cannot be opened; empty if recreating would not help with `error`.
-fn give_up_hint(error: &anyhow::Error, name: &str) -> String {
+fn give_up_hint(error: &anyhow::Error, name: &str, node: &str) -> String {
     use blkrepl_storage::OpenError as E;
     match error.downcast_ref::<FilesError>() {
         Some(FilesError::Content(_)) => format!(
-            ". It was not overwritten. On this node, `blkrepl volume recreate {name} --discard-data` gives it up, and \
+            ". It was not overwritten. On {node}, `blkrepl volume recreate {name} --discard-data` gives it up, and \
              `--compare` instead keeps what is equal to the volume's content. If no other replica runs, this content \
              can become the volume's: type `--compare` first, unless this node alone was in sync, then `blkrepl \
              promote {name} --force`"
         ),
         Some(FilesError::Engine(E::Missing { part: blkrepl_storage::ReplicaFile::Meta, .. })) => format!(
-            ". On this node, `blkrepl volume recreate {name} --compare` keeps what is equal to the volume's content, \
+            ". On {node}, `blkrepl volume recreate {name} --compare` keeps what is equal to the volume's content, \
              and `blkrepl volume recreate {name} --discard-data` has the whole volume copied again"
         ),
         Some(FilesError::Engine(
@@ -546,7 +549,7 @@ fn give_up_hint(error: &anyhow::Error, name: &str) -> String {
             | E::Superblock { .. },
         )) => format!(
             ". To discard this copy and have the whole volume copied again: `blkrepl volume recreate {name} \
-             --discard-data` on this node"
+             --discard-data` on {node}"
         ),
         _ => String::new(),
     }
