@@ -24,6 +24,9 @@ pub struct VolumeFilter {
     pub trouble: bool,
 }
 
+/// Stands for `\,` while a selector is split at its commas. No label has a control character.
+const ESCAPED_COMMA: &str = "\0";
+
 /// Conditions on labels, written as for `kubectl --selector`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector(Vec<Condition>);
@@ -45,7 +48,8 @@ impl FromStr for Selector {
             is_inside = c == '(' || is_inside && c != ')';
             c == ',' && !is_inside
         };
-        text.split(ends_condition)
+        text.replace("\\,", ESCAPED_COMMA)
+            .split(ends_condition)
             .map(|part| Condition::parse(part.trim()))
             .collect::<Result<_, _>>()
             .map(Self)
@@ -68,7 +72,8 @@ impl Condition {
             } else {
                 (text.strip_prefix('!').unwrap_or(text), None, text.starts_with('!'))
             };
-        let values = values.map(|values| values.into_iter().map(|value| value.trim().into()).collect());
+        let values = values
+            .map(|values| values.into_iter().map(|value| value.trim().replace(ESCAPED_COMMA, ",")).collect());
         Ok(Self { key: parse_key(key)?, values, is_negated })
     }
 
@@ -158,7 +163,8 @@ mod tests {
 
     fn selected(filter: &VolumeFilter) -> String {
         let mut status = cluster(4);
-        for (volume, labels) in status.volumes.iter_mut().zip(["app=db,tier=gold", "app=db", "app=web,beta="])
+        for (volume, labels) in
+            status.volumes.iter_mut().zip(["app=db,tier=gold", "app=db", "app=web,beta=", "zones=a,b"])
         {
             volume.labels = parse_new(labels).unwrap();
         }
@@ -176,6 +182,8 @@ mod tests {
             ("app!=db", "23"),
             ("!app", "3"),
             ("beta=", "2"),
+            (r"zones=a\,b,!app", "3"),
+            (r"zones in (c,a\,b)", "3"),
             ("app in (web, db),!tier", "12"),
             ("app notin (db),app", "2"),
         ] {

@@ -40,6 +40,8 @@ fn labels_select_volumes_and_outlast_a_rename_an_apply_and_a_node_that_is_away()
             &cluster.cli("n1", &["volume", "create", "no", "--size", "4MiB", "-l", &long])?,
             &["1024 bytes"],
         )?;
+        let both = cluster.cli("n1", &["volume", "set", "db", "-l", "app=web", "--remove-label", "app"])?;
+        refused(&both, &["both set and removed"])?;
         refused(&cluster.cli("n1", &["status", "no"])?, &["no volume is named 'no'"])?;
 
         for (filter, wanted) in [

@@ -1,7 +1,7 @@
 //! `blkrepl volume set`.
 
 use blkrepl_api::client::ANSWER_TIMEOUT;
-use blkrepl_api::labels::{LabelWords, parse_key};
+use blkrepl_api::labels::{LabelChange, LabelWords, parse_key};
 use blkrepl_api::request::parse_snapshot_space;
 use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
 use clap::Args;
@@ -45,7 +45,13 @@ pub(crate) struct VolumeSetArgs {
 impl VolumeSetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let removed = self.remove_label.iter().map(|key| (key.clone(), None));
-        let labels = removed.chain(self.label.iter().flat_map(|words| words.0.clone())).collect();
+        let mut labels = LabelChange::new();
+        for (key, value) in removed.chain(self.label.iter().flat_map(|words| words.0.clone())) {
+            if labels.insert(key.clone(), value.clone()).is_some_and(|old| old.is_some() != value.is_some()) {
+                let text = format!("the label {key} is both set and removed; leave one of the two out");
+                return Err(RefusalKind::Invalid.with(text).into());
+            }
+        }
         let (others, volume) = (request::VolumeSet { labels, ..self.request.clone() }, &self.request.volume);
         let has_others = others.changes_more_than_labels() || !others.labels.is_empty();
         if !has_others && self.snapshot_space.is_none() {
