@@ -58,16 +58,13 @@ fn the_failover_of_many_volumes_is_a_few_entries_and_notices_and_that_of_few_is_
     assert!(!state.burst.is_due(5000) && state.burst.is_due(5100));
     commit(&mut state, 5100, ClusterOp::Health(HealthOp::Record { begun: vec![], ended: vec![] }));
     for told in [failovers(&state), notices(&state)] {
-        assert!(
-            matches!(told[ALIKE_MAX..], [last] if last.ends_with("; likewise 94 more volumes")),
-            "{told:?}"
-        );
+        assert!(matches!(told[ALIKE_MAX..], [last] if last.ends_with("; 94 more such events")), "{told:?}");
     }
     assert!(state.burst.is_empty());
 
     let mut endless = pair(70).state;
     fail_over(&mut endless, 1000);
-    assert!(failovers(&endless)[ALIKE_MAX].ends_with("likewise 55 more volumes"), "told after a minute");
+    assert!(failovers(&endless)[ALIKE_MAX].ends_with("55 more such events"), "told after a minute");
 
     let mut few = pair(FEW_VOLUMES_MAX as u128).state;
     fail_over(&mut few, 1);
@@ -98,6 +95,8 @@ fn many_findings_of_one_kind_are_one_on_record_until_few_are_left() {
     assert_eq!(notices(&state).len(), 1, "a new number is no news");
     assert_eq!(lead(&mut state, 2), ["v1 is degraded", "v2 is degraded"]);
     assert_eq!(lead(&mut state, 900)[2..], ["degraded: 898 more volumes, for example: v3 is degraded"]);
+    state.volumes.retain(|id, _| id.0 <= 60);
+    assert_eq!(lead(&mut state, 60)[2..], ["degraded: 58 more volumes, for example: v3 is degraded"]);
     assert_eq!(lead(&mut state, 0), [""; 0]);
 }
 

@@ -131,8 +131,8 @@ impl ClusterState {
             match count.saturating_sub(ALIKE_MAX) {
                 0 => {}
                 1 => self.tell(event, ""),
-                2 => self.tell(event, "; likewise 1 more volume"),
-                untold => self.tell(event, &format!("; likewise {} more volumes", untold - 1)),
+                2 => self.tell(event, "; 1 more such event"),
+                untold => self.tell(event, &format!("; {} more such events", untold - 1)),
             }
         }
     }

@@ -143,10 +143,12 @@ impl Subject {
 
 impl ClusterState {
     /// How many more volumes can have a finding of this kind on record one by one; `None` if there is no such limit.
+    /// A finding that stands for many volumes keeps the limit in force when some of these volumes are deleted.
     pub(crate) fn room_for_alike(&self, kind: FindingKind) -> Option<usize> {
+        let is_summed = self.findings.get(&FindingKey { kind, subject: Subject::OtherVolumes }).is_some();
         let alike = self.findings.open.iter().filter(|open| open.key.kind == kind);
         let named = alike.filter(|open| open.key.subject.is_one_volume());
-        self.has_many_volumes().then(|| ALIKE_MAX.saturating_sub(named.count()))
+        (is_summed || self.has_many_volumes()).then(|| ALIKE_MAX.saturating_sub(named.count()))
     }
 
     /// The name of a subject: of its volume for a replica, and empty for the cluster. `None` if it does not exist.
