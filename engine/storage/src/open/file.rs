@@ -149,11 +149,7 @@ impl OpenFile {
     /// cache. A file on such a device does not qualify, because its file system may have to commit its journal.
     #[must_use]
     pub fn writes_through(&self) -> bool {
-        let device = rustix::fs::fstat(&self.fd)
-            .ok()
-            .filter(|found| FileType::from_raw_mode(found.st_mode).is_block_device());
-        let sysfs =
-            device.map(|found| format!("/sys/dev/block/{}:{}", major(found.st_rdev), minor(found.st_rdev)));
+        let sysfs = rustix::fs::fstat(&self.fd).ok().and_then(|found| sysfs_of(&found));
         self.in_memory || self.direct && sysfs.is_some_and(|dir| lacks_cache(Path::new(&dir)))
     }
 
@@ -161,12 +157,15 @@ impl OpenFile {
     #[must_use]
     pub fn hangs_with(&self) -> Vec<u64> {
         let Ok(found) = rustix::fs::fstat(&self.fd) else { return Vec::new() };
-        if !FileType::from_raw_mode(found.st_mode).is_block_device() {
-            return vec![found.st_dev];
-        }
-        let sysfs = format!("/sys/dev/block/{}:{}", major(found.st_rdev), minor(found.st_rdev));
+        let Some(sysfs) = sysfs_of(&found) else { return vec![found.st_dev] };
         std::fs::canonicalize(sysfs).map_or_else(|_| vec![found.st_rdev], |dir| disks_below(&dir, DEPTH_MAX))
     }
+}
+
+/// The sysfs directory of a block device; `None` for any other file.
+fn sysfs_of(found: &rustix::fs::Stat) -> Option<String> {
+    let is_device = FileType::from_raw_mode(found.st_mode).is_block_device();
+    is_device.then(|| format!("/sys/dev/block/{}:{}", major(found.st_rdev), minor(found.st_rdev)))
 }
 
 /// True if the kernel sends no flushes to the block device with this sysfs directory. A partition has no queue, and
