@@ -10,7 +10,6 @@ use blkrepl_cluster::{ClusterOp, Duty, NodeKind, VolumeRecord};
 use blkrepl_core::types::NodeId;
 
 use crate::cluster::lookup::find_node;
-use crate::crowd;
 use crate::events::NewEvent;
 use crate::operations::status::{status, status_within};
 use crate::operations::volume::{batch, replicas};
@@ -68,7 +67,7 @@ pub(crate) async fn drain(ops: &Arc<Operations>, name: &str, force: bool) -> Res
         Some(async move { replicas::hand_over(&ops, &record, primary, successor.node).await })
     });
     let moves = moves.take(batch::size(&state)).collect();
-    if let Some(step) = batch::sum_up(crowd::run(moves).await)? {
+    if let Some(step) = batch::sum_up(batch::run(tokio::time::Instant::now(), moves).await)? {
         return Ok(step.going());
     }
     let names = |of: &dyn Fn(&VolumeRecord) -> bool| {

@@ -12,7 +12,6 @@ use blkrepl_core::types::NodeId;
 use crate::cluster::Cluster;
 use crate::cluster::lookup::find_node;
 use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
-use crate::crowd;
 use crate::events::NewEvent;
 use crate::operations::status::partial_status;
 use crate::operations::volume::batch;
@@ -72,11 +71,11 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &NodeRemove) -> Resul
         return Ok(Done::of_cluster(lines.join("\n")));
     }
     let remove = |record: &&VolumeRecord| {
-        let (ops, state, record) = (Arc::clone(ops), Arc::clone(&state), (*record).clone());
-        async move { replicas::remove_from(&ops, &state, &record, id).await }
+        let (ops, record) = (Arc::clone(ops), (*record).clone());
+        async move { replicas::remove_from(&ops, &record, id).await }
     };
     let removals = here.iter().take(batch::size(&state)).map(remove).collect();
-    if let Some(step) = batch::sum_up(crowd::run(removals).await)? {
+    if let Some(step) = batch::sum_up(batch::run(tokio::time::Instant::now(), removals).await)? {
         return Ok(step.going());
     }
     leave(ops, &state, id, name).await

@@ -23,7 +23,6 @@ use super::{create, stored};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::cluster::{Cluster, calls};
-use crate::crowd;
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, is_served, not_shown, wait_served};
@@ -137,14 +136,14 @@ pub(crate) async fn pass_on(
     let names = served_in(&view);
     let here = state.volumes.values().filter(|v| v.replica(old).is_some());
     let (served, unserved): (Vec<_>, Vec<_>) = here.partition(|record| names.contains(&record.name));
-    let mut held = Vec::new();
+    let (mut held, begun) = (Vec::new(), tokio::time::Instant::now());
     for records in served.chunks(batch::size(state)) {
         let step = |record: &&VolumeRecord| {
             let (ops, state, record, request) =
                 (Arc::clone(ops), Arc::clone(state), (*record).clone(), request.clone());
             async move {
-                if record.member(new).is_some_and(|member| state.is_newest(member)) {
-                    return remove_from(&ops, &state, &record, old).await;
+                if record.member(new).is_some_and(|member| ops.state().is_newest(member)) {
+                    return remove_from(&ops, &record, old).await;
                 }
                 let wish = sites::wish_of_replacement(&request, &record.name);
                 add_on(
@@ -158,7 +157,7 @@ pub(crate) async fn pass_on(
             }
         };
         let (jobs, mut steps) = (records.iter().map(step).collect(), Vec::new());
-        for (step, &record) in crowd::run(jobs).await.into_iter().zip(records) {
+        for (step, &record) in batch::run(begun, jobs).await.into_iter().zip(records) {
             match step {
                 Err(refusal) if is_overtaken(&refusal) => steps.push(Ok(changing(&ops.cluster, record))),
                 // The other kinds of refusal concern a node or the cluster, and would hit every volume.
@@ -327,7 +326,7 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &ReplicaRemove) -> Re
             return Ok(dry_run(&ops.cluster, record, plan(&ops.cluster, &state, record, on).await?));
         }
     }
-    remove_from(ops, &state, record, on).await
+    remove_from(ops, record, on).await
 }
 
 /// What [`remove_from`] would do.
@@ -351,13 +350,17 @@ fn dry_run(cluster: &Cluster, record: &VolumeRecord, text: String) -> Done {
     Done { size: Some(record.geometry.size()), ..done(cluster, record.id, text) }
 }
 
-/// Like [`remove`], for a caller that has already resolved the names.
+/// Like [`remove`], for a caller that has already resolved the names. Does nothing if `record` is out of date, because
+/// the copies on which the caller relies may have left the in-sync set.
 pub(crate) async fn remove_from(
     ops: &Arc<Operations>,
-    state: &ClusterState,
     record: &VolumeRecord,
     on: NodeId,
 ) -> Result<Done, Refusal> {
+    let state = &ops.state();
+    if state.volumes.get(&record.id).is_none_or(|now| now.epoch != record.epoch) {
+        return Ok(changing(&ops.cluster, record).going());
+    }
     let (id, name, on_name) = (record.id, &record.name, state.node_label(on));
     if record.replica(on).is_none() {
         return Ok(done(&ops.cluster, id, format!("volume {name} has no replica on {on_name}")));

@@ -136,7 +136,7 @@ async fn take(
         Step::Remove(node) => {
             let terms = RemovalOptions { lost: false, discard_differing: false, dry_run: false };
             removal::check_equal(ops, &[volume], &state.node_label(node), terms).await?;
-            return replicas::remove_from(ops, state, volume, node).await.map(drop);
+            return replicas::remove_from(ops, volume, node).await.map(drop);
         }
     };
     let (wish, is_free) = (Wish::default(), |node| volume.replica(node).is_none());
