@@ -12,6 +12,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use blkrepl_core::link::Detour;
 use blkrepl_core::types::{BlockRange, Geometry, Incarnation, Member, NodeId, STORE_START};
@@ -53,6 +54,7 @@ struct PeerConnection {
 /// All sessions of one volume.
 pub(super) struct PeerSessions {
     geometry: Geometry,
+    peer_timeout: Duration,
     sessions: BTreeMap<SessionId, PeerConnection>,
     next_session: u64,
     /// Sessions with frames to send, each listed once. A listed session may have ended since.
@@ -63,12 +65,26 @@ pub(super) struct PeerSessions {
 impl PeerSessions {
     /// Creates an empty set of sessions.
     pub(super) fn new(geometry: Geometry, links: Rc<RefCell<Links>>) -> Self {
-        Self { geometry, sessions: BTreeMap::new(), next_session: 1, to_flush: Vec::new(), links }
+        Self {
+            geometry,
+            peer_timeout: Duration::ZERO,
+            sessions: BTreeMap::new(),
+            next_session: 1,
+            to_flush: Vec::new(),
+            links,
+        }
     }
 
     /// Raises the limit for block numbers in received frames, after the data object has been extended.
     pub(super) fn grow(&mut self, geometry: Geometry) {
         self.geometry = geometry;
+    }
+
+    /// Follows the volume's setting `peer_timeout`.
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        if std::mem::replace(&mut self.peer_timeout, timeout) != timeout {
+            self.sessions.values().for_each(|session| watch_peer(session.socket.fd(), timeout));
+        }
     }
 
     /// The session to a node.
@@ -111,7 +127,7 @@ impl PeerSessions {
                 dial,
             }
         });
-        watch_peer(&socket.fd);
+        watch_peer(&socket.fd, self.peer_timeout);
         let socket = Socket::new(io, socket);
         let entry = PeerConnection { node, incarnation, socket, state: SessionState::Header, link };
         self.sessions.insert(session, entry);

@@ -237,14 +237,17 @@ pub(super) fn prepare_socket(socket: &OwnedFd) -> rustix::io::Result<()> {
     Ok(())
 }
 
-/// Has the kernel end a session whose other end has been gone for 20 s. An idle volume may not ping for much longer
-/// (`roster.rs`), and the kernel's probes wake no thread.
-pub(super) fn watch_peer(socket: &OwnedFd) {
+/// Has the kernel end a session whose other end is gone: after 10 s of silence it sends probes for another 10 s, or
+/// for the volume's `peer_timeout` if that is longer. An idle volume may not ping for minutes (`roster.rs`), and the
+/// kernel's probes wake no thread.
+pub(super) fn watch_peer(socket: &OwnedFd, peer_timeout: Duration) {
     use rustix::net::sockopt::{set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
+    const SILENCE: Duration = Duration::from_secs(10);
+    const PROBES: u32 = 5;
     // This fails on a Unix socket, which needs no probes.
-    let _unix = set_tcp_keepidle(socket, Duration::from_secs(10))
-        .and_then(|()| set_tcp_keepintvl(socket, Duration::from_secs(2)))
-        .and_then(|()| set_tcp_keepcnt(socket, 5));
+    let _unix = set_tcp_keepidle(socket, SILENCE)
+        .and_then(|()| set_tcp_keepintvl(socket, peer_timeout.max(SILENCE) / PROBES))
+        .and_then(|()| set_tcp_keepcnt(socket, PROBES));
 }
 
 fn is_no_error(result: i32) -> bool {
@@ -259,10 +262,19 @@ fn error(result: i32) -> std::io::Error {
 mod tests {
     use std::io::Read;
     use std::os::unix::net::UnixStream;
-    use std::time::Duration;
 
     use super::*;
     use crate::ring::Hold;
+
+    #[test]
+    fn the_kernel_probes_a_silent_peer_for_at_least_the_peer_timeout() {
+        use rustix::net::sockopt::{tcp_keepcnt, tcp_keepintvl};
+        let socket = OwnedFd::from(std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        for (timeout, probing) in [(1, 10), (120, 120), (86_400, 86_400)] {
+            watch_peer(&socket, Duration::from_secs(timeout));
+            assert_eq!((tcp_keepintvl(&socket).unwrap() * tcp_keepcnt(&socket).unwrap()).as_secs(), probing);
+        }
+    }
 
     #[test]
     fn a_socket_of_kernel_tls_sends_no_more_once_its_key_is_spent() {

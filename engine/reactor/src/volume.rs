@@ -294,7 +294,10 @@ impl<C: Core> Volume<C> {
         self.board.urgent = true;
         let now = self.input_time();
         match command {
-            VolumeCommand::Config(config) => self.core.handle_config(now, *config),
+            VolumeCommand::Config(config) => {
+                self.peers.set_timeout(config.settings.peer_timeout);
+                self.core.handle_config(now, *config);
+            }
             VolumeCommand::Lease(lease) => self.core.handle_lease(now, lease),
             VolumeCommand::Proposal(id, outcome) => self.core.handle_proposal(now, id, outcome),
             VolumeCommand::Peer(peer, socket, dial) => self.add_peer(peer, socket, dial),
