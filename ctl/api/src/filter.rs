@@ -43,9 +43,10 @@ impl FromStr for Selector {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let mut is_inside = false;
+        let (mut is_inside, mut is_value) = (false, false);
         let ends_condition = |c: char| {
-            is_inside = c == '(' || is_inside && c != ')';
+            is_value = c == '=' || is_value && c != ',';
+            is_inside = c == '(' && !is_value || is_inside && c != ')';
             c == ',' && !is_inside
         };
         text.replace("\\,", ESCAPED_COMMA)
@@ -182,6 +183,7 @@ mod tests {
             ("app!=db", "23"),
             ("!app", "3"),
             ("beta=", "2"),
+            ("note!=a(b,app=web", "2"),
             (r"zones=a\,b,!app", "3"),
             (r"zones in (c,a\,b)", "3"),
             ("app in (web, db),!tier", "12"),
