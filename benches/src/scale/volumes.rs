@@ -128,5 +128,7 @@ fn at_count(count: usize, options: &ScaleOptions, charts: &mut Charts) -> Result
     all.iter().try_for_each(|node| bed.cluster.restart(node))?;
     bed.cluster.wait_all_in_sync(PRIMARY, count, LIMIT)?;
     took("in sync after a restart of all nodes", begun);
+    // A clean stop of thousands of volumes takes longer than the harness waits.
+    bed.cluster.kill_at_once(&all)?;
     bed.stop()
 }
