@@ -6,6 +6,7 @@
 //! Never does: opening connections, or looking into frames.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use blkrepl_core::link::{Batch, Detour, FarEnd, Lane, Route, Switchboard};
@@ -30,8 +31,9 @@ fn fresh_number() -> u64 {
 }
 
 fn far_end(member: Member, socket: &Channel) -> FarEnd {
-    let address = rustix::net::getpeername(&socket.fd).ok().flatten().and_then(|any| any.try_into().ok());
-    FarEnd { member, is_plain: matches!(socket.protection, Protection::None), address }
+    let mut path = DefaultHasher::new();
+    rustix::net::getpeername(&socket.fd).ok().flatten().hash(&mut path);
+    FarEnd { member, is_plain: matches!(socket.protection, Protection::None), path: path.finish() }
 }
 
 /// What a link has brought for one session.

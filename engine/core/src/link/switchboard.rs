@@ -4,7 +4,6 @@
 //! that a late signal never reaches another session. A channel is bound to at most one link in its life, and its
 //! session ends with that link, because frames may have been lost on it [R34].
 
-use core::net::SocketAddr;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -29,8 +28,8 @@ pub struct FarEnd {
     pub member: Member,
     /// The connection has no TLS.
     pub is_plain: bool,
-    /// Tells the two network paths to a node apart, on the side that has dialed.
-    pub address: Option<SocketAddr>,
+    /// A number that tells the two network paths to a node apart, on the side that has dialed.
+    pub path: u64,
 }
 
 /// Where a session's frames go on their detour. The link may have ended since the session was bound to it.

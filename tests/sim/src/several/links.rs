@@ -98,7 +98,7 @@ pub(super) struct Links {
 }
 
 fn far(member: Member) -> FarEnd {
-    FarEnd { member, is_plain: true, address: None }
+    FarEnd { member, is_plain: true, path: 0 }
 }
 
 impl Links {
