@@ -126,7 +126,9 @@ impl World {
                 continue;
             }
             let alone = members.len() == 1;
-            for sector in first..first + count {
+            // A replica that is promoted by force may have missed a resize. It grows before it serves.
+            let end = if alone && !self.is_settled(*member) { n.disk.sectors() } else { u64::MAX };
+            for sector in first..end.min(first + count) {
                 if n.disk.bad.contains(&sector) {
                     continue;
                 }
