@@ -395,6 +395,16 @@ impl World {
         }
     }
 
+    /// Begins the clean stop of a replica. False if it does not run. The process ends when its first replica has
+    /// stopped, so the replicas of other volumes may be cut short.
+    pub(crate) fn begin_stop(&mut self, id: NodeId) -> bool {
+        let runs = self.node_ref(id).is_running();
+        if runs {
+            self.input(id, Replica::begin_stop);
+        }
+        runs
+    }
+
     fn strike_process(&mut self, kind: FaultKind, id: NodeId, rng: &mut Rng) -> bool {
         let back = rng.skewed(10 * MS, 8 * S);
         // The witness is a process, too.
@@ -406,10 +416,9 @@ impl World {
             }
             FaultKind::Pause => self.pause(any, self.now + rng.skewed(50 * MS, 6 * S)),
             FaultKind::CleanStop => {
-                if !self.node_ref(id).is_running() {
+                if !self.begin_stop(id) {
                     return false;
                 }
-                self.input(id, Replica::begin_stop);
                 self.tell(Notice::Stops(id));
                 self.start_later(id, back + S);
             }
@@ -505,7 +514,7 @@ impl World {
     /// If a disk was lost and the rest of the set with it, an operator has to force.
     fn force_if_nothing_else_helps(&mut self) {
         let Some(v) = self.volume().cloned() else { return };
-        if self.ids().any(|id| self.serves_now(id)) || self.now < self.served_at + FORCE_AFTER {
+        if self.is_served() || self.now < self.served_at + FORCE_AFTER {
             return;
         }
         // A copy whose superblock lost its second copy, and does not match the config, is not believed [R16];

@@ -5,9 +5,6 @@ mod links;
 
 use std::rc::Rc;
 
-use blkrepl_core::replica::Replica;
-use blkrepl_core::types::NodeId;
-
 use crate::control::ControlOutput;
 use crate::operator::volume_of_ticket;
 use crate::outcome::{Invariant, Outcome};
@@ -98,19 +95,12 @@ impl Several {
                 self.links.crash(&mut self.worlds[0], id, power);
             }
             Notice::Paused(id, until) => self.others(from).for_each(|world| world.stand_still(id, until)),
-            Notice::Stops(id) => self.others(from).for_each(|world| stop(world, id)),
+            Notice::Stops(id) => self.others(from).for_each(|world| _ = world.begin_stop(id)),
         }
     }
 
     fn others(&mut self, but: usize) -> impl Iterator<Item = &mut World> {
         self.worlds.iter_mut().enumerate().filter(move |(number, _)| *number != but).map(|(_, world)| world)
-    }
-}
-
-/// The process ends when its first replica has stopped, so the others may be cut short.
-fn stop(world: &mut World, id: NodeId) {
-    if world.node_ref(id).is_running() {
-        world.input(id, Replica::begin_stop);
     }
 }
 
