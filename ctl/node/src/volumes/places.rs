@@ -18,6 +18,16 @@ use crate::lock;
 /// A place, and the config from which it was worked out.
 type Known = (&'static NodeConfig, Arc<Neighbour>);
 
+/// The remembered place of a volume, unless the config or the volume's name has changed since.
+fn current<'k>(
+    entry: Option<&'k Option<Known>>,
+    config: &NodeConfig,
+    volume: &VolumeRecord,
+) -> Option<&'k Arc<Neighbour>> {
+    let (of, known) = entry?.as_ref()?;
+    (std::ptr::eq(*of, config) && known.name == volume.name).then_some(known)
+}
+
 #[derive(Default)]
 pub(super) struct Places(Mutex<Remembered>);
 
@@ -52,11 +62,13 @@ impl Places {
     }
 
     fn of(&self, config: &'static NodeConfig, volume: &VolumeRecord) -> Arc<Neighbour> {
-        let is_pinned = match lock(&self.0).open.get(&volume.id) {
-            Some(Some((of, known))) if std::ptr::eq(*of, config) && known.name == volume.name => {
+        let is_pinned = {
+            let all = lock(&self.0);
+            let entry = all.open.get(&volume.id);
+            if let Some(known) = current(entry, config, volume) {
                 return Arc::clone(known);
             }
-            entry => entry.is_some(),
+            entry.is_some()
         };
         let found = Arc::new(Neighbour { name: volume.name.clone(), place: look_up(config, volume) });
         if let Some(entry) = lock(&self.0).open.get_mut(&volume.id).filter(|_| is_pinned) {
@@ -83,15 +95,11 @@ impl Places {
             all.loose.extend(state.volumes.keys());
         }
         let Remembered { open, by_path, loose, .. } = &mut *all;
-        loose.retain(|id| match (local(id), open.get(id)) {
-            (None, _) => false,
-            (Some(volume), Some(Some((of, known))))
-                if std::ptr::eq(*of, config) && known.name == volume.name =>
-            {
-                by_path.extend(known.paths().map(|path| (path, *id)));
-                false
-            }
-            (Some(_), _) => true,
+        loose.retain(|id| {
+            let Some(volume) = local(id) else { return false };
+            let Some(known) = current(open.get(id), config, volume) else { return true };
+            by_path.extend(known.paths().map(|path| (path, *id)));
+            false
         });
         let at = |path: &Path| by_path.range((path.into(), VolumeId(0))..=(path.into(), VolumeId(u128::MAX)));
         paths.into_iter().flat_map(at).map(|(_, id)| id).chain(&*loose).copied().collect()
