@@ -108,6 +108,7 @@ impl Core {
         let others = (0..replicas).filter(|other| *other != slot);
         let others: Vec<_> = others.map(|other| (ReplicaSlot(other), Epoch(0))).collect();
         let boot = Boot {
+            sums: Default::default(),
             me: member(slot),
             os_boot: 0,
             image: Image::fresh(superblock(slot), &others, true),
@@ -207,7 +208,7 @@ impl Core {
             DiskOp::Read { .. } => DiskResult::Read { payload: PAYLOAD, all_zero: false, hashes: Vec::new() },
             _ => DiskResult::Done,
         };
-        self.replica.handle_disk(NOW, DiskDone { id: request.id, result: Ok(result) });
+        self.replica.handle_disk(NOW, DiskDone::new(request.id, Ok(result)));
     }
 
     fn deliver_to(&mut self, other: &mut Self) {
@@ -269,6 +270,7 @@ fn superblock(slot: u8) -> Superblock {
         geometry: geometry(),
         grown_from: None,
         store_mark: Default::default(),
+        sums: Default::default(),
         seq: 0,
         epoch: Epoch(1),
         reign: Reign(1),

@@ -23,6 +23,7 @@ pub mod seeds;
 mod service_file;
 mod store;
 mod stream;
+mod sums;
 mod tls;
 mod wire;
 
@@ -35,6 +36,7 @@ pub use node_config::config;
 pub use service_file::service_file;
 pub use store::snapshot_store;
 pub use stream::snapshot_stream;
+pub use sums::sums_record;
 pub use tls::{enrolment, http_request, tls_handshake, tls_records};
 pub use wire::{hello, peer_frame};
 
@@ -57,13 +59,14 @@ impl Verdict {
 pub type Target = fn(&[u8]) -> Verdict;
 
 /// Every target with its name, which is that of its program and of its corpus directory.
-pub const TARGETS: [(&str, Target); 17] = [
+pub const TARGETS: [(&str, Target); 18] = [
     ("nbd_negotiation", nbd_negotiation),
     ("nbd_requests", nbd_requests),
     ("peer_frame", peer_frame),
     ("hello", hello),
     ("superblock_pair", superblock_pair),
     ("metadata_pages", metadata_pages),
+    ("sums_record", sums_record),
     ("control_codec", control_codec),
     ("config", config),
     ("service_file", service_file),

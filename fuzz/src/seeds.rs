@@ -50,6 +50,7 @@ pub fn of(target: &str) -> Vec<Seed> {
         "hello" => hellos(),
         "superblock_pair" => superblocks(),
         "metadata_pages" => bitmaps(),
+        "sums_record" => crate::sums::seeds(),
         "control_codec" => control_values(),
         "config" => configs(),
         "service_file" => service_files(),
@@ -287,7 +288,7 @@ fn hellos() -> Vec<Seed> {
     ]
 }
 
-fn superblock(seq: u64) -> Superblock {
+pub(crate) fn superblock(seq: u64) -> Superblock {
     Superblock {
         cluster: ClusterId(0xc1),
         volume: VolumeId(0x70),
@@ -296,6 +297,7 @@ fn superblock(seq: u64) -> Superblock {
         geometry: Geometry::new(1 << 30, 4096, 1 << 20).expect("a good geometry"),
         grown_from: None,
         store_mark: Default::default(),
+        sums: Default::default(),
         seq,
         epoch: Epoch(6),
         reign: Reign(5),
@@ -325,6 +327,8 @@ fn superblocks() -> Vec<Seed> {
         base: BaseContent::Unknown,
         ..superblock(41)
     };
+    let mut with_sums = superblock(9);
+    with_sums.sums.begin(blkrepl_core::meta::Part::Volume, 5, Epoch(2));
     let mut one_damaged = pair(&resync, &resync);
     one_damaged[1 + FIELDS_LEN + 200] ^= 0x10;
     let mut resealed = pair(&newer, &newer);
@@ -336,6 +340,7 @@ fn superblocks() -> Vec<Seed> {
         ("differ", pair(&older, &newer)),
         ("one-damaged", one_damaged),
         ("resealed", resealed),
+        ("with-sums", pair(&with_sums, &with_sums)),
         // Once read, and then too large to be written again.
         ("refused-largest-number", pair(&superblock(1 << 62), &superblock(1 << 62))),
         ("refused-blank", vec![0; 40]),

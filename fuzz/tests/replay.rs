@@ -110,6 +110,11 @@ fn superblock_pair() {
 }
 
 #[test]
+fn sums_record() {
+    run("sums_record");
+}
+
+#[test]
 fn metadata_pages() {
     run("metadata_pages");
 }

@@ -97,6 +97,7 @@ fn replica(dir: &tempfile::TempDir, n: u8, replicas: u8) -> VolumeHandle {
         geometry: geometry(),
         grown_from: None,
         store_mark: Default::default(),
+        sums: Default::default(),
         seq: 0,
         epoch: Epoch(1),
         reign: Reign(1),
@@ -116,6 +117,7 @@ fn replica(dir: &tempfile::TempDir, n: u8, replicas: u8) -> VolumeHandle {
     let image = open.image;
     let core = move |now| {
         Replica::new(Boot {
+            sums: Default::default(),
             me,
             os_boot: 0,
             image,

@@ -154,6 +154,7 @@ pub fn sample() -> VolumeView {
         size: 1 << 30,
         block_size: 4096,
         durability: Durability::Flush,
+        checksums: false,
         settings: Some(VolumeSettings::default().into()),
         allow: std::collections::BTreeMap::new(),
         sharing: SharingWord::Exclusive,
@@ -170,6 +171,7 @@ pub fn sample() -> VolumeView {
         note: None,
         replicas: vec![
             ReplicaView {
+                checksums: None,
                 node: "n1".into(),
                 role: Role::Secondary,
                 state: ReplicaState::Resyncing,
@@ -193,6 +195,7 @@ pub fn sample() -> VolumeView {
                 failure: None,
             },
             ReplicaView {
+                checksums: None,
                 node: "n2".into(),
                 role: Role::Primary,
                 state: ReplicaState::InSync,

@@ -19,6 +19,7 @@
 //! render, path_table        a status as text
 //! summary                   many volumes as a short text
 //! overview/                 a status at a glance, for `status --watch` and the web page
+//! checksums                 what the checksums of a replica cover and have found
 //! severity                  the scale on which events and states are rated
 //! size, time, table         sizes, durations and tables as people write and read them
 //! fixture                   sample clusters for tests
@@ -26,6 +27,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod checksums;
 pub mod client;
 pub mod events;
 pub mod facts;

@@ -37,6 +37,7 @@ fn request() -> impl Strategy<Value = Request> {
                 size,
                 replicas,
                 durability,
+                checksums: overwrite.first().map(String::is_empty),
                 sharing,
                 pool: overwrite.first().cloned(),
                 disks: Vec::new(),
@@ -100,7 +101,7 @@ prop_compose! {
         (durability, sharing) in (durability(), sharing()),
     ) -> request::VolumeAdopt {
         request::VolumeAdopt { volume, adopt, disks, size, replicas, durability, sharing, overwrite, pool: None,
-            labels: Default::default() }
+            checksums: None, labels: Default::default() }
     }
 }
 
@@ -108,6 +109,7 @@ fn change() -> impl Strategy<Value = SettingsChange> {
     let times = any::<(Option<u64>, Option<u64>, Option<u64>)>();
     (times, any::<(Option<u32>, Option<u32>)>()).prop_map(|((peer, disk, latency), (regions, window))| {
         SettingsChange {
+            checksums: None,
             peer_timeout_ms: peer,
             disk_timeout_ms: disk,
             intent_regions_max: regions,
@@ -236,7 +238,7 @@ prop_compose! {
         let resync_waits = waits.map(|(reason, n)| ResyncWaitView { reason, seconds_left: n, ahead: n });
         ReplicaView {
             node, role, state, dirty_bytes, resync, resync_waits, growth, epoch, writes_acked,
-            intent_regions, intent_hits, intent_misses, traffic: None, place: None, failure,
+            intent_regions, intent_hits, intent_misses, traffic: None, place: None, checksums: None, failure,
         }
     }
 }
@@ -256,7 +258,7 @@ prop_compose! {
         VolumeView {
             name, id, size, block_size, durability, settings, sharing, attached, epoch, reign, lineage, primary,
             demoted, serving, degraded, in_sync, note, replicas, allow, verify: None, restore_after_s: None,
-            snapshots: None, schedule: None, backup: None, labels: Default::default(),
+            snapshots: None, schedule: None, backup: None, checksums: false, labels: Default::default(),
         }
     }
 }

@@ -229,6 +229,14 @@ pub fn volume(v: &VolumeView) -> String {
         (None, SharingWord::Exclusive) => out.push_str("  no client host is attached\n"),
         (None, SharingWord::Shared) => out.push_str("  shared by any number of client hosts\n"),
     }
+    for replica in &v.replicas {
+        out.extend(
+            replica
+                .checksums
+                .as_ref()
+                .map(|sums| format!("  checksums on {}: {}\n", replica.node, sums.words())),
+        );
+    }
     if let Some(verify) = &v.verify {
         out.push_str(&format!("  {}\n", verify.line(v.size)));
     }

@@ -9,6 +9,7 @@ use blkrepl_core::types::VolumeSettings;
 use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
+use crate::checksums::parse_switch;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::size::{bytes, parse_size_up_to};
 use crate::time::millis;
@@ -65,6 +66,11 @@ pub struct SettingsChange {
     #[arg(long = "resync-latency", value_name = "TIME", value_parser = millis(0..=u64::MAX))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resync_latency_ms: Option<u64>,
+    /// Keep a checksum of each block, so that a block that a disk returns wrong is healed and never served. Turning
+    /// them on starts a verification that computes them.
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<bool>,
 }
 
 impl SettingsChange {
@@ -78,6 +84,7 @@ impl SettingsChange {
             intent_regions_max: self.intent_regions_max.unwrap_or(now.intent_regions_max),
             resync_window_bytes: self.resync_window_bytes.unwrap_or(now.resync_window_bytes),
             resync_latency_budget: time(self.resync_latency_ms, now.resync_latency_budget),
+            checksums: self.checksums.unwrap_or(now.checksums),
             durability: now.durability,
         }
     }

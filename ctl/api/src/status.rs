@@ -6,6 +6,7 @@ use blkrepl_cluster::{Duty, NodeKind};
 use blkrepl_core::types::{Durability, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
+use crate::checksums::ChecksumView;
 use crate::findings::HealthView;
 use crate::mirrors::MirrorView;
 use crate::protection::{BackupStatus, ScheduleStatus, SnapshotStatus};
@@ -155,6 +156,9 @@ pub struct VolumeView {
     pub block_size: u32,
     /// `flush` or `always`.
     pub durability: Durability,
+    /// Its replicas keep checksums at rest.
+    #[serde(default)]
+    pub checksums: bool,
     /// Its settings; `null` from a node of an earlier release.
     #[serde(default)]
     pub settings: Option<SettingsView>,
@@ -245,6 +249,9 @@ pub struct ReplicaView {
     /// Where it lies, and what it takes there; `null` if its node did not say.
     #[serde(default)]
     pub place: Option<PlaceView>,
+    /// What its checksums cover and have found; absent without checksums, and if its node did not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<ChecksumView>,
     /// Why it failed.
     pub failure: Option<String>,
 }
@@ -312,7 +319,7 @@ pub fn word(value: impl Serialize) -> String {
 }
 
 impl VolumeView {
-    /// Its last finished verification left differing or unreadable blocks.
+    /// Its last finished verification left differing, unreadable or corrupt blocks.
     pub fn copies_differ(&self) -> bool {
         self.verify.is_some_and(|verify| verify.copies_differ())
     }

@@ -37,6 +37,8 @@ pub enum FlawWord {
     Differs,
     /// The disk reports a read error for the range.
     Unreadable,
+    /// The checksums show that the range is wrong in this copy.
+    Corrupt,
 }
 
 /// Adjacent blocks of one copy with the same flaw.
@@ -66,8 +68,16 @@ pub struct FlawedBytes {
     pub differing_bytes: u64,
     /// Bytes that are still unreadable.
     pub unreadable_bytes: u64,
-    /// Bytes that differed or were unreadable, and are repaired.
+    /// Bytes that still fail their checksum; absent if there are none.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub corrupt_bytes: u64,
+    /// Bytes that had a flaw, and are repaired.
     pub repaired_bytes: u64,
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
+fn is_zero(bytes: &u64) -> bool {
+    *bytes == 0
 }
 
 /// One verification of a volume, from its first block to its last.
@@ -148,7 +158,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// The last finished run left differing or unreadable blocks.
+    /// The last finished run left blocks with a flaw.
     pub fn copies_differ(&self) -> bool {
         self.last.is_some_and(|last| last.found.remains())
     }
@@ -160,9 +170,14 @@ impl Summary {
 }
 
 impl FlawedBytes {
-    /// Some blocks still differ or are unreadable.
+    /// The bytes that still differ, are unreadable or are corrupt.
+    pub fn remaining(&self) -> u64 {
+        self.differing_bytes.saturating_add(self.unreadable_bytes).saturating_add(self.corrupt_bytes)
+    }
+
+    /// Some blocks still have a flaw.
     pub fn remains(&self) -> bool {
-        self.differing_bytes > 0 || self.unreadable_bytes > 0
+        self.remaining() > 0
     }
 
     /// Formats the totals, such as `4 KiB different, 8 KiB repaired`.
@@ -170,6 +185,7 @@ impl FlawedBytes {
         let amounts = [
             (self.differing_bytes, "different"),
             (self.unreadable_bytes, "unreadable"),
+            (self.corrupt_bytes, "corrupt"),
             (self.repaired_bytes, "repaired"),
         ];
         let some = amounts.iter().filter(|(amount, _)| *amount > 0);
@@ -204,6 +220,7 @@ impl VerifyRun {
                 _ if range.repaired => &mut self.found.repaired_bytes,
                 FlawWord::Differs => &mut self.found.differing_bytes,
                 FlawWord::Unreadable => &mut self.found.unreadable_bytes,
+                FlawWord::Corrupt => &mut self.found.corrupt_bytes,
             };
             *sum = sum.saturating_add(range.length);
         }
@@ -257,6 +274,7 @@ impl VerifyView {
                 FlawWord::Differs if range.node == range.primary => "differs from the majority".into(),
                 FlawWord::Differs => format!("differs from {}", range.primary),
                 FlawWord::Unreadable => "unreadable".into(),
+                FlawWord::Corrupt => "corrupt".into(),
             };
             let flaw = if range.repaired { format!("repaired ({flaw})") } else { flaw };
             let flaw = if range.in_snapshot_space { format!("{flaw}, in the snapshot space") } else { flaw };

@@ -22,7 +22,8 @@ pub use crate::place::{Place, given};
 pub use check::{check_absent, check_own, check_present, foreign_content};
 pub use new_volume::{NewVolume, create_first, remove_first};
 pub use open::{
-    OpenReplica, ReplicaContext, create, create_on_zeroes, open_doubted, open_or_create, seal, start,
+    NodeContext, OpenReplica, ReplicaContext, create, create_on_zeroes, open_doubted, open_or_create, seal,
+    start,
 };
 pub use properties::DiskProperties;
 pub use remove::{goes_to_drbd, is_of, remove, remove_all_but_data, retire};

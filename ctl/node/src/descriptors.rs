@@ -41,9 +41,11 @@ fn for_replicas(limit: u64) -> u64 {
     limit - DESCRIPTORS_KEPT.min(limit / 2)
 }
 
-/// The files of one replica: data and metadata, the same for its snapshot space, and a session to each other replica.
-pub(crate) fn of_replica(geometry: &Geometry, replicas: usize) -> u64 {
-    2 + 2 * u64::from(geometry.store().is_some()) + replicas.saturating_sub(1) as u64
+/// The files of one replica: data, metadata and checksums, the same for its snapshot space, and a session to each other
+/// replica.
+pub(crate) fn of_replica(geometry: &Geometry, replicas: usize, has_checksums: bool) -> u64 {
+    (2 + u64::from(has_checksums)) * (1 + u64::from(geometry.store().is_some()))
+        + replicas.saturating_sub(1) as u64
 }
 
 /// Counts the open replicas and their files.
@@ -132,7 +134,7 @@ mod tests {
 
     #[test]
     fn the_advised_limit_is_enough_for_everything() {
-        let (all, shares) = fill(4 + 7, LIMIT_ADVISED);
+        let (all, shares) = fill(6 + 7, LIMIT_ADVISED);
         assert_eq!(shares.len(), VOLUMES_MAX);
         assert!(
             all.taken() + blkrepl_nbd::CONNECTIONS_MAX as u64 + DESCRIPTORS_KEPT

@@ -8,9 +8,11 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
+use blkrepl_api::checksums::BadRange;
 use blkrepl_api::events::{EventKind, EventRecord, wall_ms};
 use blkrepl_api::overview::Severity;
-use blkrepl_core::replica::Event;
+use blkrepl_core::replica::{Event, Mismatch};
+use blkrepl_core::types::BlockRange;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 
@@ -177,18 +179,37 @@ pub(crate) fn describe(event: &Event, name: impl Fn(blkrepl_core::types::NodeId)
             ),
             json!({"start": blocks.start.0, "count": blocks.count}),
         ),
+        Event::Mismatch { blocks, outcome } => mismatch(*blocks, *outcome),
         Event::Grown { size } => NewEvent::with(
             EventKind::Grown,
             format!("the volume has {size} bytes from here on"),
             json!({"size": size}),
         ),
         Event::Failed(reason) => NewEvent::new(EventKind::Failed, format!("this replica failed: {reason}")),
-        Event::MetadataDamaged(what) => NewEvent::new(
-            EventKind::MetadataDamaged,
-            format!("damaged metadata, the resync will be longer: {what}"),
-        ),
+        Event::MetadataDamaged(what) => {
+            NewEvent::new(EventKind::MetadataDamaged, format!("damaged metadata: {what}"))
+        }
         other => NewEvent::new(EventKind::Other, format!("{other:?}")),
     }
+}
+
+/// True for what every crash brings about, and no operator has to know.
+pub(crate) fn is_routine(event: &Event) -> bool {
+    matches!(event, Event::Mismatch { outcome: Mismatch::Settled | Mismatch::Adopted, .. })
+}
+
+fn mismatch(blocks: BlockRange, outcome: Mismatch) -> NewEvent {
+    let (kind, fate) = match outcome {
+        Mismatch::Healed => (EventKind::Repaired, "healed from another replica"),
+        Mismatch::Bad => {
+            (EventKind::BadBlocks, "no replica has a good copy, so reading there is an I/O error")
+        }
+        Mismatch::Accepted => (EventKind::BlocksAccepted, "accepted by an operator"),
+        Mismatch::Settled | Mismatch::Adopted => (EventKind::Other, "it was being written at a crash"),
+    };
+    let range = BadRange::from(blocks);
+    let text = format!("wrong checksum in {} bytes at {}; {fate}", range.length, range.place());
+    NewEvent::with(kind, text, json!({"start": blocks.start.0, "count": blocks.count}))
 }
 
 /// Seconds since 1970.

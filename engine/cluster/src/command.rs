@@ -405,6 +405,11 @@ impl ClusterOp {
             {
                 Level::HEALTH
             }
+            Self::CreateVolume { settings, .. } | Self::ChangeSettings { settings, .. }
+                if settings.checksums =>
+            {
+                Level::CHECKSUMS
+            }
             Self::Schedule(_) => Level::SNAPSHOTS,
             Self::Service(op) if op.has_snapshot_hooks() => Level::SNAPSHOTS,
             Self::Service(op) if op.needs_health_level() => Level::HEALTH,
@@ -580,6 +585,10 @@ mod tests {
         assert!(attach("host", Some(3)).unfit(Level::FIRST).is_some_and(|why| why.contains("every node")));
         assert_eq!(attach("host", Some(3)).unfit(Level::TENURES), None);
         assert_eq!(command(ClusterOp::RaiseLevel(Level::TENURES)).unfit(Level::FIRST), None);
+        let settings = VolumeSettings { checksums: true, ..VolumeSettings::default() };
+        let turn_on =
+            command(ClusterOp::ChangeSettings { volume: VolumeId(7), expected_epoch: Epoch(1), settings });
+        assert!(turn_on.unfit(Level::MANY_VOLUMES).is_some() && turn_on.unfit(Level::CHECKSUMS).is_none());
         // A node that does not know an enum variant cannot decode it, not even from a named (JSON) body.
         let drop = command(ClusterOp::Propose(Proposal {
             id: ProposalId(1),

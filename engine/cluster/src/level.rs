@@ -53,8 +53,10 @@ impl Level {
     pub const SENTRIES: Self = Self(9);
     /// A cluster may have thousands of volumes, and volumes have labels.
     pub const MANY_VOLUMES: Self = Self(10);
+    /// Volumes have checksums at rest.
+    pub const CHECKSUMS: Self = Self(11);
     /// The highest feature level that this release knows.
-    pub const NEWEST: Self = Self::MANY_VOLUMES;
+    pub const NEWEST: Self = Self::CHECKSUMS;
 }
 
 impl From<Level> for u32 {

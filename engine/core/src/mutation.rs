@@ -1,5 +1,6 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R35] and [P1] to [P25], and some more that a careless change could introduce.
+//! of the rules [R1] to [R35], [P1] to [P25] and [C1] to [C12], and some more that a careless change could
+//! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
 //! `false`, so no production build holds a mutation. With the feature, a per-thread switch decides. The switch starts
@@ -167,6 +168,30 @@ mutations! {
     P24 = "p24",
     /// P25: a standby lets the old recovery point go before the new one is on record (`Session::arrive`).
     P25 = "p25",
+    /// C1: intent bits are cleared before the sums of their regions are stable (`save_for_clearing`).
+    C1 = "c1",
+    /// C2: no block is in doubt after an unclean start (`open_sums`).
+    C2 = "c2",
+    /// C3: a block in doubt is adopted without asking the replicas that were members at the crash (`standing`).
+    C3 = "c3",
+    /// C4: a block stays in doubt when it is written (`Sums::written`).
+    C4 = "c4",
+    /// C5: content that passes on a replica outside the in-sync set heals a block (`remedy::find`).
+    C5 = "c5",
+    /// C6: a resync and a verification do not check what the primary reads (`Primary::disk_done`).
+    C6 = "c6",
+    /// C7: a block that nobody can heal is not listed as bad (`judge_block`).
+    C7 = "c7",
+    /// C8: a write to a bad block is answered before the list of bad blocks is stable without it (`Sums::watch`).
+    C8 = "c8",
+    /// C9: the target of a resync keeps its own sum for a block that is bad on the primary (`take_sums`).
+    C9 = "c9",
+    /// C10: the blocks that a write covers only in part are not checked (`Sums::watch`).
+    C10 = "c10",
+    /// C11: a hole counts as zeroes whatever its sums say (`Sums::watch`).
+    C11 = "c11",
+    /// C12: a block without a sum gets one although the members differ (`compared`, `fill_sums`).
+    C12 = "c12",
     /// A write is acknowledged before the secondaries have committed it (`part_progress`).
     AckBeforeSecondary = "ack-before-secondary",
     /// A member leaves the ack set when its removal is proposed, not when it commits (`refresh_acks`).
@@ -318,7 +343,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 35 + 25 + 33);
+        assert_eq!(Mutation::ALL.len(), 35 + 25 + 12 + 33);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

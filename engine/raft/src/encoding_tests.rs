@@ -66,6 +66,7 @@ fn settings() -> impl Strategy<Value = VolumeSettings> {
                 intent_regions_max,
                 resync_window_bytes,
                 resync_latency_budget: budget,
+                checksums: false,
             }
         },
     )

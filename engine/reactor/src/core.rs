@@ -64,6 +64,13 @@ pub trait Core {
         ranges: Vec<BlockRange>,
         mode: VerifyMode,
     ) -> Result<(), CommandError>;
+    /// Begins to accept the bad blocks as they are, and returns them.
+    ///
+    /// # Errors
+    /// The reason for the refusal.
+    fn begin_accept(&mut self, _now: Nanos) -> Result<Vec<BlockRange>, CommandError> {
+        Err(CommandError::NotServing)
+    }
     /// Begins to prepare a new or larger store, or ends such a preparation.
     ///
     /// # Errors
@@ -138,6 +145,9 @@ impl Core for Replica {
         mode: VerifyMode,
     ) -> Result<(), CommandError> {
         Self::begin_verify(self, now, ranges, mode)
+    }
+    fn begin_accept(&mut self, now: Nanos) -> Result<Vec<BlockRange>, CommandError> {
+        Self::begin_accept(self, now)
     }
     fn begin_store(&mut self, now: Nanos, store: Option<Store>) -> Result<(), CommandError> {
         Self::begin_store(self, now, store)

@@ -1,4 +1,4 @@
-//! Carries out the core's disk operations on the data object, the store and their metadata files.
+//! Carries out the core's disk operations on the data object, the store, their metadata files and their sums.
 //!
 //! One [`DiskOp`] becomes one or more ring operations. A short read or write is continued. If the file system refuses
 //! O_DIRECT, the file is switched to buffered I/O with a warning. If it cannot punch holes, zeroes are written instead.
@@ -17,8 +17,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use blkrepl_core::meta::{DataIdentity, Layout, META_GROUP_LEN, STORE_META_START, SUPERBLOCKS_END};
-use blkrepl_core::replica::{Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult};
+use blkrepl_core::meta::{DataIdentity, Layout, META_GROUP_LEN, Part, STORE_META_START, SUPERBLOCKS_END};
+use blkrepl_core::replica::{
+    Crcs, Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, SumsOp,
+};
 use blkrepl_core::rising_map::RisingMap;
 use blkrepl_core::types::{BlockRange, Geometry, STORE_OFFSET, STORE_START, Store};
 use blkrepl_core::wire::{BLOCK_HASH_LEN, BlockHash, BufId, Payload};
@@ -31,6 +33,7 @@ use crate::holes::{Searcher, Waker};
 use crate::memory::ALIGN;
 use crate::ring::{Io, RingToken, Span};
 use crate::store::{StoreDone, StoreJob, StoreKeeper};
+use crate::sums::{SumsJob, SumsKeeper};
 
 /// Bytes of zeroes written at a time where holes cannot be punched.
 const ZERO_CHUNK: usize = 1 << 20;
@@ -53,6 +56,7 @@ enum DiskFile {
     Meta,
     Store,
     StoreMeta,
+    Sums(Part),
 }
 
 /// The open files of a store.
@@ -70,6 +74,7 @@ struct Objects {
     data: Object,
     meta: Object,
     store: Option<StoreObjects>,
+    sums: [Option<Object>; 2],
 }
 
 impl StoreObjects {
@@ -83,12 +88,20 @@ impl StoreObjects {
 }
 
 impl Objects {
+    /// Another descriptor of a part's file of sums, if there is that file.
+    fn copy_of_sums(&self, part: Part) -> Option<std::io::Result<OwnedFd>> {
+        self.sums[part as usize].as_ref().map(|sums| sums.file.try_clone())
+    }
+
     fn get(&mut self, file: DiskFile) -> &mut Object {
         match (file, &mut self.store) {
             (DiskFile::Data, _) => &mut self.data,
             (DiskFile::Meta, _) => &mut self.meta,
             (DiskFile::Store, Some(store)) => &mut store.object,
             (DiskFile::StoreMeta, Some(store)) => &mut store.meta,
+            (DiskFile::Sums(part), _) => {
+                self.sums[part as usize].as_mut().expect("a file of sums exists while it is used")
+            }
             (_, None) => panic!("disk operation on a store that does not exist"),
         }
     }
@@ -135,6 +148,28 @@ impl DiskOperation {
                 transfer.target
             }
             Self::Zero(Zero { target, .. }) | Self::Flush(target, _) => *target,
+        }
+    }
+
+    /// The CRCs of the blocks that the operation has read or written. They come from the reactor's own buffers, which
+    /// no client can change.
+    fn crcs(&self, buffers: &Buffers, block: usize) -> Crcs {
+        match self {
+            Self::Read { transfer, .. } | Self::Write(transfer) => buffers.bytes(transfer.span.buf)
+                [..transfer.span.len]
+                .chunks(block)
+                .map(crc32fast::hash)
+                .collect(),
+            Self::Edges(edges) => {
+                let (bounce, last_end) = (buffers.bytes(edges.transfer.span.buf), edges.last_end(block));
+                let read =
+                    [(edges.head, &bounce[..block]), (edges.tail, &bounce[last_end - block..last_end])];
+                read.into_iter()
+                    .filter(|(edge, _)| *edge > 0)
+                    .map(|(_, bytes)| crc32fast::hash(bytes))
+                    .collect()
+            }
+            Self::Zero(_) | Self::Flush(..) => Crcs::new(),
         }
     }
 
@@ -204,10 +239,12 @@ impl MetaWrites {
 pub(super) struct Disk {
     objects: Objects,
     keeper: StoreKeeper,
+    sums_keeper: SumsKeeper,
     /// A new store, or with `None` a removal, that waits until no operation uses the old store.
     replacing: Option<(DiskOpId, Option<Store>)>,
     geometry: Geometry,
-    operations: RisingMap<DiskOpId, DiskOperation>,
+    /// Each operation, and whether its completion carries CRCs.
+    operations: RisingMap<DiskOpId, (DiskOperation, bool)>,
     finished: VecDeque<DiskDone>,
     searcher: Searcher,
     extender: Extender,
@@ -302,11 +339,18 @@ impl Disk {
         let (object, its_meta) = ((Rc::clone(&data.file), data.path.clone()), Rc::clone(&meta.file));
         let extender = Extender::new(object, its_meta, files.layout, Arc::clone(&waker));
         let keeper = StoreKeeper::new(files.store_place, Arc::clone(&waker));
+        let sums_keeper = SumsKeeper::new(meta.path.clone(), Arc::clone(&waker));
         let searcher = Searcher::new(Rc::clone(&data.file), block, waker);
         Self {
             geometry: files.geometry.with_store(files.geometry.store().filter(|_| files.store.is_some())),
-            objects: Objects { data, meta, store: files.store.map(StoreObjects::new) },
+            objects: Objects {
+                data,
+                meta,
+                store: files.store.map(StoreObjects::new),
+                sums: files.sums.map(|file| file.map(Object::new)),
+            },
             keeper,
+            sums_keeper,
             replacing: None,
             operations: RisingMap::new(),
             finished: VecDeque::new(),
@@ -328,20 +372,51 @@ impl Disk {
 
     /// The next completion for the core.
     pub(super) fn poll_done(&mut self) -> Option<DiskDone> {
-        self.finished.pop_front().or_else(|| self.searcher.poll()).or_else(|| self.poll_store()).or_else(
-            || {
-                let (done, room) = self.extender.poll()?;
-                self.geometry = room.unwrap_or(self.geometry).with_store(self.geometry.store());
-                Some(done)
-            },
-        )
+        let done = self.finished.pop_front().or_else(|| self.searcher.poll());
+        done.or_else(|| self.poll_store()).or_else(|| self.poll_sums()).or_else(|| {
+            let (done, room) = self.extender.poll()?;
+            self.geometry = room.unwrap_or(self.geometry).with_store(self.geometry.store());
+            Some(done)
+        })
+    }
+
+    fn poll_sums(&mut self) -> Option<DiskDone> {
+        let (done, opened) = self.sums_keeper.poll()?;
+        if let Some((part, file)) = opened {
+            self.objects.sums[part as usize] = Some(Object::new(file));
+        }
+        Some(done)
+    }
+
+    /// Returns the operation for the ring, or begins a job that changes the file as a whole.
+    fn start_sums(&mut self, io: &mut Io, id: DiskOpId, part: Part, op: SumsOp) -> Option<DiskOperation> {
+        let file = DiskFile::Sums(part);
+        let job = match op {
+            SumsOp::Read { offset, len } => {
+                let span = Span { buf: io.buffers.alloc(len), start: 0, len };
+                return Some(DiskOperation::Read {
+                    transfer: Transfer::new(file, offset, span, None),
+                    digest: Digest::None,
+                });
+            }
+            SumsOp::Write { offset, bytes, durable } => {
+                return Some(DiskOperation::Write(groups_write(io, file, offset, &bytes, durable)));
+            }
+            SumsOp::Flush => return Some(DiskOperation::Flush(file, false)),
+            SumsOp::Extend { from, len, fill } => SumsJob::Extend { from, len, fill },
+            SumsOp::Create { len, head, fill } => SumsJob::Create { len, head, fill },
+            SumsOp::Remove => SumsJob::Remove,
+        };
+        self.objects.sums[part as usize].take_if(|_| !matches!(job, SumsJob::Extend { .. }));
+        self.sums_keeper.start(id, part, job);
+        None
     }
 
     /// Replaces or removes the store once it is unused, and returns the result of any change of the store.
     fn poll_store(&mut self) -> Option<DiskDone> {
         let operations = &self.operations;
         if let Some((id, to)) =
-            self.replacing.take_if(|_| !operations.values().any(DiskOperation::uses_store))
+            self.replacing.take_if(|_| !operations.values().any(|(operation, _)| operation.uses_store()))
         {
             (self.objects.store, self.geometry) = (None, self.geometry.with_store(None));
             let (meta, layout) = (&self.objects.meta.file, self.writes.layout.grown(&self.geometry));
@@ -390,7 +465,7 @@ impl Disk {
             DiskOp::FillEdges { buf, blocks, head, tail } => {
                 if head == 0 && tail == 0 {
                     let crc = crc32fast::hash(io.buffers.bytes(buf));
-                    self.finished.push_back(DiskDone { id, result: Ok(DiskResult::Filled { crc }) });
+                    self.finished.push_back(DiskDone::new(id, Ok(DiskResult::Filled { crc })));
                     return;
                 }
                 DiskOperation::Edges(self.edges(io, buf, blocks, head as usize, tail as usize))
@@ -399,7 +474,7 @@ impl Disk {
                 let buf = io.buffers.alloc(len as usize);
                 io.buffers.bytes_mut(buf).fill(0);
                 let result = read_result(&io.buffers, buf, len as usize, Digest::Checksum);
-                self.finished.push_back(DiskDone { id, result: Ok(result) });
+                self.finished.push_back(DiskDone::new(id, Ok(result)));
                 return;
             }
             DiskOp::Write { blocks, buf, durable } => {
@@ -417,7 +492,9 @@ impl Disk {
                 let _checked = self.place(blocks);
                 return self.searcher.start(id, blocks, max);
             }
-            DiskOp::Extend { from, to } => return self.extender.start(id, from, to),
+            DiskOp::Extend { from, to } => {
+                return self.extender.start(id, from, to, self.objects.copy_of_sums(Part::Volume));
+            }
             DiskOp::ProvideStore { from: Some(_), to } => return self.extend_store(id, to),
             DiskOp::ProvideStore { from: None, to } => return self.replacing = Some((id, Some(to))),
             DiskOp::RemoveStore => return self.replacing = Some((id, None)),
@@ -428,9 +505,17 @@ impl Disk {
                     store.is_some_and(|store| std::mem::take(&mut store.is_unflushed)),
                 )
             }
-            DiskOp::MetaWrite { offset, bytes } => DiskOperation::Write(meta_write(io, offset, &bytes)),
+            DiskOp::MetaWrite { offset, bytes } => {
+                let in_store = offset.checked_sub(STORE_META_START).map(|at| (DiskFile::StoreMeta, at));
+                let (file, at) = in_store.unwrap_or((DiskFile::Meta, offset));
+                DiskOperation::Write(groups_write(io, file, at, &bytes, true))
+            }
+            DiskOp::Sums { part, op } => {
+                let Some(operation) = self.start_sums(io, id, part, op) else { return };
+                operation
+            }
         };
-        self.operations.insert(id, operation);
+        self.operations.insert(id, (operation, request.wants_crcs));
         self.issue(io, id);
     }
 
@@ -459,7 +544,7 @@ impl Disk {
     /// Hands the current step of an operation to the kernel.
     fn issue(&mut self, io: &mut Io, id: DiskOpId) {
         let token = RingToken::Disk(id);
-        let operation = self.operations.get_mut(&id).expect("issued only while it is known");
+        let (operation, _) = self.operations.get_mut(&id).expect("issued only while it is known");
         let object = self.objects.get(operation.file());
         match operation {
             DiskOperation::Read { transfer, .. }
@@ -487,7 +572,7 @@ impl Disk {
     /// Handles the ring's completion of one step of an operation. The caller has released the ring's buffer reference.
     pub(super) fn complete(&mut self, io: &mut Io, id: DiskOpId, result: i32) {
         let block = self.geometry.block_size() as usize;
-        let operation = self.operations.get_mut(&id).expect("only known operations are in the kernel");
+        let (operation, _) = self.operations.get_mut(&id).expect("only known operations are in the kernel");
         let object = self.objects.get(operation.file());
         let step = match operation {
             DiskOperation::Read { transfer, .. } | DiskOperation::Write(transfer) => {
@@ -517,14 +602,20 @@ impl Disk {
     /// Ends an operation: releases its buffers or passes them to the core, and queues its result.
     fn finish(&mut self, io: &mut Io, id: DiskOpId, failed: Option<DiskErrorKind>) {
         let block = self.geometry.block_size() as usize;
-        let operation = self.operations.remove(&id).expect("an operation finishes once");
+        let (operation, wants_crcs) = self.operations.remove(&id).expect("an operation finishes once");
         if let DiskOperation::Write(Transfer { target: DiskFile::Store, write: Some(false), .. })
         | DiskOperation::Zero(Zero { target: DiskFile::Store, durable: false, .. }) = operation
         {
             self.objects.store.iter_mut().for_each(|store| store.is_unflushed = true);
         }
         let buffers = &mut *io.buffers;
+        let crcs = if wants_crcs && failed.is_none() { operation.crcs(buffers, block) } else { Crcs::new() };
         let done = match operation {
+            DiskOperation::Read { transfer: Transfer { target: DiskFile::Sums(_), span, .. }, .. } => {
+                let bytes = buffers.bytes(span.buf)[..span.len].to_vec();
+                buffers.release(span.buf);
+                DiskResult::Bytes(bytes)
+            }
             DiskOperation::Read { transfer, digest } => {
                 let buf = transfer.span.buf;
                 if failed.is_some() {
@@ -551,7 +642,7 @@ impl Disk {
             }
             DiskOperation::Zero(_) | DiskOperation::Flush(..) => DiskResult::Done,
         };
-        self.finished.push_back(DiskDone { id, result: failed.map_or(Ok(done), Err) });
+        self.finished.push_back(DiskDone { id, result: failed.map_or(Ok(done), Err), crcs });
     }
 }
 
@@ -565,14 +656,18 @@ impl Edges {
         StepOutcome::Again
     }
 
+    /// Where the last block ends in the bounce buffer. If the range is a single block whose head is filled, the block
+    /// is in the first half. Otherwise the last block is in the second half.
+    fn last_end(&self, block: usize) -> usize {
+        if self.blocks.count == 1 && self.head > 0 { block } else { 2 * block }
+    }
+
     /// Copies head and tail from the bounce buffer into the write's buffer, and returns the checksum of that buffer.
     fn copy(&self, buffers: &mut Buffers, block: usize) -> u32 {
         let len = usize::try_from(self.blocks.count).expect("a buffer's blocks") * block;
         let bounce = self.transfer.span.buf;
         let head: Vec<u8> = buffers.bytes(bounce)[..self.head].to_vec();
-        // If the range is a single block whose head is filled, the block is in the first half of the bounce buffer.
-        // Otherwise the last block is in the second half.
-        let last_end = if self.blocks.count == 1 && self.head > 0 { block } else { 2 * block };
+        let last_end = self.last_end(block);
         let tail: Vec<u8> = buffers.bytes(bounce)[last_end - self.tail..last_end].to_vec();
         let target = &mut buffers.bytes_mut(self.buf)[..len];
         target[..self.head].copy_from_slice(&head);
@@ -650,8 +745,8 @@ pub(super) fn kind_of(error: &std::io::Error) -> DiskErrorKind {
     }
 }
 
-/// Copies `bytes` into an aligned buffer, and returns a durable write of that buffer to the metadata file.
-fn meta_write(io: &mut Io, offset: u64, bytes: &[u8]) -> Transfer {
+/// Copies `bytes` into an aligned buffer, and returns a write of that buffer to a file of metadata or sums.
+fn groups_write(io: &mut Io, file: DiskFile, offset: u64, bytes: &[u8], durable: bool) -> Transfer {
     assert!(
         offset.is_multiple_of(ALIGN as u64) && bytes.len().is_multiple_of(ALIGN) && !bytes.is_empty(),
         "metadata is written in whole groups, not {} bytes at {offset}",
@@ -659,9 +754,7 @@ fn meta_write(io: &mut Io, offset: u64, bytes: &[u8]) -> Transfer {
     );
     let buf = io.buffers.alloc(bytes.len());
     io.buffers.bytes_mut(buf).copy_from_slice(bytes);
-    let (file, at) =
-        offset.checked_sub(STORE_META_START).map_or((DiskFile::Meta, offset), |at| (DiskFile::StoreMeta, at));
-    Transfer::new(file, at, Span { buf, start: 0, len: bytes.len() }, Some(true))
+    Transfer::new(file, offset, Span { buf, start: 0, len: bytes.len() }, Some(durable))
 }
 
 /// Builds the result of a read: whether the data is all zeroes, and the checksum and hashes that `digest` asks for.
@@ -670,7 +763,7 @@ fn read_result(buffers: &Buffers, buf: BufId, len: usize, digest: Digest) -> Dis
     let payload = Payload {
         buf,
         len: u32::try_from(len).expect("a buffer is at most one payload long"),
-        crc: if digest == Digest::None { 0 } else { crc32fast::hash(bytes) },
+        crc: if matches!(digest, Digest::None | Digest::Sums) { 0 } else { crc32fast::hash(bytes) },
     };
     let all_zero = bytes.chunks(16).all(|chunk| chunk == &[0; 16][..chunk.len()]);
     let hashes =

@@ -1,4 +1,4 @@
-//! Extends the data object and the metadata file of a replica when the volume grows.
+//! Extends the data object, the metadata file and the file of sums of a replica when the volume grows.
 //!
 //! The system calls for that may block, and only recent kernels offer them through io_uring. A separate thread
 //! therefore makes the calls, and wakes the volume when it is done.
@@ -14,11 +14,11 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use blkrepl_core::meta::Layout;
+use blkrepl_core::meta::{Layout, sums_file_len};
 use blkrepl_core::replica::{DiskDone, DiskErrorKind, DiskOpId, DiskResult};
 use blkrepl_core::types::Geometry;
 use blkrepl_storage::content::{end_of, is_blank};
-use blkrepl_storage::identity_of;
+use blkrepl_storage::{identity_of, reserve_sums};
 
 use crate::disk::kind_of;
 use crate::holes::Waker;
@@ -43,18 +43,20 @@ impl Extender {
     }
 
     /// Starts the extension. [`Self::poll`] returns the result.
-    pub(super) fn start(&mut self, id: DiskOpId, from: u64, to: Geometry) {
+    pub(super) fn start(&mut self, id: DiskOpId, from: u64, to: Geometry, sums: Option<io::Result<OwnedFd>>) {
         assert!(self.to.replace(to).is_none(), "a data object is extended once at a time");
         let (path, answers, waker) = (self.path.clone(), self.answers.0.clone(), self.waker.clone());
         let meta_len = self.layout.grown(&to).file_len();
         let run = move |data: File, meta: File| {
-            let extended = lengthen(&meta, meta_len).and_then(|()| extend(&data, from, to.size()));
+            let sums = sums.map_or(Ok(()), |sums| reserve_sums(&sums?.into(), sums_file_len(to.blocks())));
+            let extended =
+                sums.and_then(|()| lengthen(&meta, meta_len)).and_then(|()| extend(&data, from, to.size()));
             let result = extended.map_err(|error| {
                 tracing::error!(file = %path.display(), size = to.size(), %error, "no room for a larger volume");
                 kind_of(&error)
             });
             // The receiver is gone if the volume has stopped.
-            let _ended = answers.send(DiskDone { id, result });
+            let _ended = answers.send(DiskDone::new(id, result));
             waker();
         };
         let thread = std::thread::Builder::new().name("blkrepl-extend".into());
@@ -62,10 +64,7 @@ impl Extender {
         let started = files.and_then(|(data, meta)| thread.spawn(move || run(data.into(), meta.into())));
         if let Err(error) = started {
             tracing::warn!(%error, "no thread can be made to extend a data object");
-            self.answers
-                .0
-                .send(DiskDone { id, result: Err(DiskErrorKind::Io) })
-                .expect("the receiver is here");
+            self.answers.0.send(DiskDone::new(id, Err(DiskErrorKind::Io))).expect("the receiver is here");
             (self.waker)();
         }
     }
@@ -154,7 +153,7 @@ mod tests {
             Extender::new((data, "v.data".into()), Rc::new(meta.into()), layout, Arc::new(wake));
         assert!(extender.poll().is_none());
         let to = of_size(1000 * SIZE);
-        extender.start(DiskOpId(5), SIZE, to);
+        extender.start(DiskOpId(5), SIZE, to, None);
         wakes.recv().unwrap();
         let (done, room) = extender.poll().unwrap();
         assert!(done.id == DiskOpId(5) && done.result.is_ok() && room == Some(to));

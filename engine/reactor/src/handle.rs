@@ -98,6 +98,9 @@ pub type ForceReply = Box<dyn FnOnce(Result<ReplicaReport, CommandError>) + Send
 /// A callback that gets the answer to [`VolumeHandle::verify`]. Must not block the reactor.
 pub(super) type VerifyReply = Box<dyn FnOnce(Result<Verified, CommandError>) + Send>;
 
+/// Gets the bad blocks that are being accepted.
+pub(super) type AcceptReply = Box<dyn FnOnce(Result<Vec<BlockRange>, CommandError>) + Send>;
+
 /// A callback that gets the answer to [`VolumeHandle::snapshots`]. Must not block the reactor.
 pub(super) type SnapshotReply = Box<dyn FnOnce(Result<Answer, SnapshotError>) + Send>;
 
@@ -125,6 +128,7 @@ pub(super) enum VolumeCommand {
     Store(Option<Store>, CommandReply),
     Snapshots(Command, SnapshotReply),
     Verify(Vec<BlockRange>, VerifyMode, VerifyReply),
+    Accept(AcceptReply),
     Stop,
 }
 
@@ -409,6 +413,11 @@ impl VolumeHandle {
         reply: impl FnOnce(Result<Verified, CommandError>) + Send + 'static,
     ) {
         self.send(VolumeCommand::Verify(ranges, mode, Box::new(reply)));
+    }
+
+    /// Begins to make the content of the primary's bad blocks the volume's content. `reply` gets these blocks.
+    pub fn accept(&self, reply: impl FnOnce(Result<Vec<BlockRange>, CommandError>) + Send + 'static) {
+        self.send(VolumeCommand::Accept(Box::new(reply)));
     }
 
     /// Sets which resyncs of this volume may run: each target's node, with its shares of the resync window. Until the

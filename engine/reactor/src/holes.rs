@@ -66,7 +66,7 @@ impl Searcher {
         };
         if let Some(job) = refused {
             self.jobs = None;
-            let done = DiskDone { id, result: Ok(DiskResult::Extents(all_data(job.blocks))) };
+            let done = DiskDone::new(id, Ok(DiskResult::Extents(all_data(job.blocks))));
             self.answers.0.send(done).expect("the receiver lives as long as this");
             (self.waker)();
         }
@@ -98,7 +98,7 @@ impl Searcher {
                 while let Ok(HoleSearch { id, blocks, max }) = queue.recv() {
                     let found = if trusted { stretches(&file, block, blocks, max) } else { None };
                     let found = found.unwrap_or_else(|| all_data(blocks));
-                    if answers.send(DiskDone { id, result: Ok(DiskResult::Extents(found)) }).is_err() {
+                    if answers.send(DiskDone::new(id, Ok(DiskResult::Extents(found)))).is_err() {
                         return;
                     }
                     waker();

@@ -23,7 +23,7 @@
 //! alarm     timers that end the ring's waits; clock: the time that the core is given
 //! buffers   aligned, reference-counted buffers of a volume; memory: the reactor's pool behind them
 //! holes     where the data object has holes
-//! extend    extends the files for a larger volume; store: makes and removes the files for snapshots
+//! extend    extends the files for a larger volume; store, sums: make and remove the files for snapshots, checksums
 //! ```
 //!
 //! Never does: deciding anything about replication, speaking NBD, blocking a reactor.
@@ -57,6 +57,7 @@ mod sessions;
 mod socket;
 mod staging;
 mod store;
+mod sums;
 mod volume;
 
 #[cfg(test)]

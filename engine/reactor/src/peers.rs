@@ -361,6 +361,8 @@ fn blocks_of(message: &PeerMsg) -> Option<BlockRange> {
         | PeerMsg::Compare { blocks, .. }
         | PeerMsg::Copy { blocks, .. }
         | PeerMsg::CopyZero { blocks, .. }
+        | PeerMsg::CopyBad { blocks, .. }
+        | PeerMsg::SumsRequest { blocks, .. }
         | PeerMsg::ReadRequest { blocks, .. } => Some(*blocks),
         _ => None,
     }

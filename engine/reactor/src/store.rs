@@ -72,7 +72,7 @@ fn run(
 }
 
 fn failed(id: DiskOpId, kind: DiskErrorKind) -> StoreDone {
-    StoreDone { done: DiskDone { id, result: Err(kind) }, opened: None, ready: None }
+    StoreDone { done: DiskDone::new(id, Err(kind)), opened: None, ready: None }
 }
 
 impl StoreKeeper {
@@ -88,7 +88,7 @@ impl StoreKeeper {
         let work = move || {
             let answer = match job.and_then(|job| run(&place, &geometry, job)) {
                 Ok((result, opened, ready)) => {
-                    StoreDone { done: DiskDone { id, result: Ok(result) }, opened, ready }
+                    StoreDone { done: DiskDone::new(id, Ok(result)), opened, ready }
                 }
                 Err(error) => {
                     tracing::error!(file = %place.path().display(), %error, "the snapshot space cannot be changed");

@@ -328,6 +328,7 @@ impl<C: Core> Volume<C> {
                 Ok(()) => self.verifying = Some(reply),
                 Err(why) => reply(Err(why)),
             },
+            VolumeCommand::Accept(reply) => reply(self.core.begin_accept(now)),
             VolumeCommand::Stop => self.core.begin_stop(now),
         }
         self.settle();

@@ -136,6 +136,13 @@ impl Shared {
                 }
             }
         }
+        if let Some((chunk, ..)) = old.iter().find(|(_, kind, _)| *kind == Kind::Unreadable) {
+            self.damage(format!(
+                "no replica could read the {chunk_len} bytes at offset {} before they were overwritten, so the \
+                 snapshots that shared them with the volume have lost them",
+                chunk * chunk_len
+            ));
+        }
         let has_room = self.make_room(&mut old, &spared).await;
         let is_small = (1..=SMALL_BATCH_LEN_MAX).contains(&old.iter().map(|old| old.2.len()).sum());
         let at_once = has_room && is_small && self.serves_snapshot(&old);

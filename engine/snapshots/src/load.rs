@@ -51,7 +51,7 @@ impl Shared {
         }
     }
 
-    fn damage(&self, text: String) {
+    pub(crate) fn damage(&self, text: String) {
         self.with(|state| state.output(Output::Notice(Notice::Damaged(text))));
     }
 

@@ -27,6 +27,7 @@ pub fn superblock(geometry: Geometry) -> Superblock {
         geometry,
         grown_from: None,
         store_mark: Default::default(),
+        sums: Default::default(),
         seq: 0,
         epoch: Epoch(1),
         reign: Reign(1),

@@ -7,6 +7,8 @@
 //! open       opens, locks and checks existing files; finds a disk whose device name has changed
 //! seal       detects writes by other programs while the node was down
 //! store      the second file or device of a replica, which holds its snapshots
+//! sums       the files of its checksums
+//! reserved   files whose space is reserved in full
 //! content    measures and reads a file or device
 //! durable    small files that survive a power loss
 //! ```
@@ -19,8 +21,10 @@ pub mod durable;
 pub mod fixture;
 mod metadata;
 mod open;
+mod reserved;
 mod seal;
 mod store;
+mod sums;
 
 pub use metadata::{
     NewReplica, StagedMetadata, adopt, create, create_on_zeroes, fit_data, holds_nothing, mark_for_comparison,
@@ -36,3 +40,4 @@ pub use store::{
     OpenStore, STORE_HEADER_LEN, STORE_MAGIC, StoreFile, StorePlace, StoreSite, default_store_path,
     reserve_change_map, store_meta_path,
 };
+pub use sums::{create_sums, extend_sums, remove_sums, reserve_sums, sums_path};

@@ -103,6 +103,8 @@ pub struct VolumeFiles {
     pub store_place: StorePlace,
     /// The files of the store, once [`OpenVolume::attach_store`] has opened them.
     pub store: Option<OpenStore>,
+    /// Each part's file of sums, once [`OpenVolume::attach_sums`] has opened it.
+    pub sums: [Option<OpenFile>; 2],
 }
 
 impl VolumeFiles {
@@ -238,6 +240,7 @@ pub fn open_knowing(
         writes: Arc::new(AtomicU64::new(writes)),
         store_place: StorePlace::beside(paths),
         store: None,
+        sums: [None, None],
     };
     Ok(OpenVolume { files, image, identity_changed, reverted: reverted.is_some() })
 }

@@ -7,25 +7,23 @@
 use std::fmt::Debug;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_core::meta::{Area, DataIdentity, Layout};
 use blkrepl_core::types::{CHANGE_SLOT, Geometry, Store};
-use rustix::fs::{FallocateFlags, IFlags};
 
-use crate::open::file::{finish, lock, open_existing, read_or_zero};
+use crate::open::file::{finish, read_or_zero};
 use crate::open::{LOCK_WAIT_DEFAULT, OpenFile, OpenVolume, ReplicaFile, VolumePaths};
+use crate::reserved::{create_file, extend, open_locked, remove_if_there, reserve};
 use crate::{content, durable};
 
 /// The bytes of the object before the first block of the store.
 pub const STORE_HEADER_LEN: u64 = 1 << 20;
 /// The first bytes of the object.
 pub const STORE_MAGIC: [u8; 8] = *b"BLKREPST";
-/// A store is refused if it would leave less than this many bytes free, because the live volume may need them.
-const ROOM_LEFT_MIN: u64 = 4 << 20;
 
 /// Where the object of a replica's store lies. The methods may block.
 pub trait StoreSite: Debug + Send + Sync {
@@ -77,11 +75,6 @@ fn may_be_store(path: &Path) -> bool {
     fs::metadata(path).map_or(true, is_ours)
 }
 
-fn remove_if_there(path: &Path) -> io::Result<()> {
-    fs::remove_file(path)
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
-
 /// The usual place of a store: beside the data file or, if the replica lies on a device, beside the metadata.
 #[must_use]
 pub fn default_store_path(paths: &VolumePaths) -> PathBuf {
@@ -111,46 +104,6 @@ pub struct OpenStore {
 pub struct StorePlace {
     site: Arc<dyn StoreSite>,
     meta: PathBuf,
-}
-
-/// Makes sure that `len` bytes at `offset` of a file exist and can be written. A file system that cannot reserve space
-/// only gets a longer file.
-fn reserve(file: &File, offset: u64, len: u64) -> io::Result<()> {
-    match rustix::fs::fallocate(file, FallocateFlags::empty(), offset, len) {
-        Err(rustix::io::Errno::OPNOTSUPP) if content::end_of(file)? < offset + len => {
-            file.set_len(offset + len)
-        }
-        Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Extends a file to `len` bytes with reserved space, durably. After a failure the file takes no more than before.
-fn extend(file: &File, len: u64) -> io::Result<()> {
-    let (before, system) = (content::end_of(file)?, rustix::fs::fstatvfs(file)?);
-    if before < len {
-        let free = system.f_bavail.saturating_mul(system.f_frsize);
-        if system.f_blocks > 0 && free < len - before + ROOM_LEFT_MIN {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, format!("only {free} bytes are free")));
-        }
-        reserve(file, before, len - before).or_else(|error| file.set_len(before).and(Err(error)))?;
-    }
-    file.sync_all()
-}
-
-fn create_file(path: &Path) -> io::Result<()> {
-    remove_if_there(path)?;
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    // On btrfs, an overwrite needs new space unless the file is made without copy-on-write. Others refuse the flag.
-    let _refused = rustix::fs::ioctl_getflags(&file)
-        .and_then(|flags| rustix::fs::ioctl_setflags(&file, flags | IFlags::NOCOW));
-    File::open(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))?.sync_all()
-}
-
-fn open_locked(path: &Path, part: ReplicaFile, wait: Duration) -> io::Result<File> {
-    let file = open_existing(path, part, wait).map_err(io::Error::other)?;
-    lock(&file, path, part, wait).map_err(io::Error::other)?;
-    Ok(file)
 }
 
 fn is_device(file: &File) -> io::Result<bool> {

@@ -196,6 +196,9 @@ impl World {
         else {
             return;
         };
+        if old.settings.checksums != new.settings.checksums {
+            self.checksums_switched();
+        }
         if old.epoch == new.epoch {
             return;
         }
@@ -224,6 +227,9 @@ impl World {
         self.history.grow(self.history_sectors());
         if new.lineage != old.lineage {
             self.forced(&new);
+        }
+        if self.options.checksums && new.primary.is_some_and(|primary| !old.in_sync.contains(&primary)) {
+            self.all_have_crashed();
         }
         self.check_change(&old, &new);
         self.follow_stores(&old, &new);

@@ -2,10 +2,12 @@
 //! that it was written to, so that a lost, torn, stale or misplaced sector shows by itself.
 //!
 //! Tag 0 is zeroes. [`ROT`] marks content that a disk falsified in silence: nothing but a checksum at rest
-//! could tell, so it is excused wherever it goes, and only there.
+//! could tell, so without checksums it is excused wherever it goes, and only there.
 
 use std::rc::Rc;
 
+use blkrepl_core::replica::Crcs;
+use blkrepl_core::types::ZERO_BLOCK_CRC;
 use blkrepl_core::wire::BlockHash;
 
 /// Sectors in a block.
@@ -20,6 +22,8 @@ pub(crate) const ROT: u64 = 1 << 63;
 pub(crate) const ANYTHING: u64 = 1 << 62;
 /// A sector that a copier has made up, such as a page of its catalog. The lower bits say which.
 pub(crate) const PAGE: u64 = 1 << 61;
+/// With [`ROT`]: the sector holds its earlier content unchanged, so its CRC is the earlier one, too.
+pub(crate) const STALE: u64 = 1 << 60;
 /// Bits of a tag that are the sector's number.
 const SECTOR_BITS: u32 = 14;
 
@@ -50,8 +54,18 @@ pub(crate) fn differ(a: u64, b: u64) -> bool {
     a != b && (a | b) & ROT == 0
 }
 
-fn mix(seed: u64, tags: &[u64]) -> u64 {
-    tags.iter().fold(seed, |h, tag| {
+/// The tag without the mark of a [`STALE`] sector.
+pub(crate) fn unmarked(tag: u64) -> u64 {
+    if tag & STALE == 0 { tag } else { tag & !(ROT | STALE) }
+}
+
+/// The tag of a sector that keeps this content, though it should hold another.
+pub(crate) fn stale(tag: u64) -> u64 {
+    if tag & ROT == 0 { tag | ROT | STALE } else { tag }
+}
+
+fn mix(seed: u64, tags: impl Iterator<Item = u64>) -> u64 {
+    tags.fold(seed, |h, tag| {
         let h = (h ^ tag).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         h ^ (h >> 29)
     })
@@ -59,16 +73,25 @@ fn mix(seed: u64, tags: &[u64]) -> u64 {
 
 /// Stands for the CRC-32 of the content.
 pub(crate) fn crc(tags: &[u64]) -> u32 {
+    let tags = tags.iter().map(|tag| unmarked(*tag));
+    if tags.len() == at(SECTORS) && tags.clone().all(|tag| tag == 0) {
+        return ZERO_BLOCK_CRC;
+    }
     let h = mix(0x51ed_270b, tags);
     u32::try_from((h >> 32) ^ (h & 0xffff_ffff)).expect("32 bits of the hash")
+}
+
+/// Stands for the CRC-32 of each block.
+pub(crate) fn crcs(tags: &[u64]) -> Crcs {
+    tags.chunks(at(SECTORS)).map(crc).collect()
 }
 
 /// Stands for the hash of each block.
 pub(crate) fn hashes(tags: &[u64]) -> Vec<BlockHash> {
     let hash = |block: &[u64]| {
         let mut out = [0; 16];
-        out[..8].copy_from_slice(&mix(1, block).to_le_bytes());
-        out[8..].copy_from_slice(&mix(2, block).to_le_bytes());
+        out[..8].copy_from_slice(&mix(1, block.iter().copied()).to_le_bytes());
+        out[8..].copy_from_slice(&mix(2, block.iter().copied()).to_le_bytes());
         out
     };
     tags.chunks(at(SECTORS)).map(hash).collect()

@@ -8,6 +8,7 @@
 //! Never decides when something happens; the world does.
 
 mod store;
+mod sums;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -23,8 +24,9 @@ use blkrepl_core::types::{
 
 pub(crate) use self::store::uses_store;
 use self::store::{STORE_SECTOR, StoreObject};
+use self::sums::SumsFile;
 use crate::clock::Time;
-use crate::content::{ANYTHING, ROT, SECTORS, at};
+use crate::content::{ANYTHING, ROT, SECTORS, at, stale, unmarked};
 use crate::rng::Rng;
 
 const IS_THERE: &str = "the core uses only what its disk has";
@@ -69,6 +71,7 @@ pub(crate) struct Disk {
     volume: VolumeId,
     sectors: Vec<Sector>,
     store: Option<StoreObject>,
+    sums: [Option<SumsFile>; 2],
     /// The sectors that may not be stable.
     cached: BTreeSet<u64>,
     version: u64,
@@ -78,6 +81,8 @@ pub(crate) struct Disk {
     pub(crate) bad: BTreeSet<u64>,
     /// Per block: when a request on it failed last.
     refused: BTreeMap<u64, Time>,
+    /// The blocks that have ever held falsified content.
+    falsified: BTreeSet<u64>,
     pub(crate) identity: DataIdentity,
     pub(crate) defects: Defects,
     /// Regions that the intent map on the disk names.
@@ -94,6 +99,8 @@ impl Disk {
             volume,
             sectors: vec![Sector::default(); at(geometry.blocks() * SECTORS)],
             store: None,
+            sums: [None, None],
+            falsified: BTreeSet::new(),
             cached: BTreeSet::new(),
             version: 0,
             meta: Vec::new(),
@@ -115,7 +122,7 @@ impl Disk {
         self.layout = superblock.layout();
         self.meta = vec![0; at(self.layout.file_len())];
         self.sectors = vec![Sector::default(); at(self.geometry.blocks() * SECTORS)];
-        self.store = None;
+        (self.store, self.sums) = (None, [None, None]);
         self.bad.clear();
         let mut image = Image::fresh(Superblock { identity: self.identity, ..superblock }, others, true);
         for (offset, bytes) in image.encode_all() {
@@ -208,6 +215,9 @@ impl Disk {
             self.cached.insert(sector);
         }
         self.bad.remove(&sector);
+        if tag & ROT != 0 {
+            self.falsified.insert(sector / SECTORS);
+        }
     }
 
     /// A write has completed. `tags`: `None` for zeroes.
@@ -234,28 +244,60 @@ impl Disk {
         }
     }
 
-    /// The disk says that it wrote, and did not.
-    pub(crate) fn lose_write(&mut self, blocks: BlockRange, durable: bool) {
+    /// The disk says that it wrote, and did not. With `keeps_crc`, the old content has its old CRC.
+    pub(crate) fn lose_write(&mut self, blocks: BlockRange, durable: bool, keeps_crc: bool) {
         for sector in Self::span(blocks) {
             let old = self.seen(sector);
-            self.put(sector, old | ROT, durable);
+            self.put(sector, if keeps_crc { stale(old) } else { old | ROT }, durable);
         }
     }
 
-    /// The disk writes to `to` what was meant for `blocks`.
-    pub(crate) fn misdirect(&mut self, blocks: BlockRange, to: u64, tags: Option<&[u64]>, durable: bool) {
-        self.lose_write(blocks, durable);
-        let target = BlockRange::between(to, to + blocks.count);
+    /// The disk writes to `target` what was meant for other blocks.
+    pub(crate) fn misdirect(&mut self, target: BlockRange, tags: Option<&[u64]>, durable: bool) {
         for (n, sector) in Self::span(target).enumerate() {
-            self.put(sector, tags.map_or(0, |t| t[n]) | ROT, durable);
+            self.put(sector, unmarked(tags.map_or(0, |t| t[n])) | ROT, durable);
         }
+    }
+
+    /// The replica keeps what it holds in these blocks, though the volume's content is another [C9].
+    pub(crate) fn mark_stale(&mut self, blocks: BlockRange) {
+        self.falsified.extend(blocks.iter().map(|block| block.0));
+        for sector in Self::span(blocks) {
+            if let Some(s) = self.sector_mut(sector) {
+                (s.seen, s.stable) = (stale(s.seen), stale(s.stable));
+            }
+        }
+    }
+
+    /// True if the disk has ever falsified the block or failed on it.
+    pub(crate) fn has_harmed(&self, block: u64) -> bool {
+        self.falsified.contains(&block) || self.refused.contains_key(&block)
+    }
+
+    /// True if the disk has never falsified a block or failed on one.
+    pub(crate) fn is_blameless(&self) -> bool {
+        self.falsified.is_empty() && self.refused.is_empty()
+    }
+
+    /// The blocks that hold falsified content now.
+    pub(crate) fn wrong_blocks(&self) -> impl Iterator<Item = u64> {
+        self.falsified.iter().copied().filter(|block| self.is_wrong(*block))
+    }
+
+    pub(crate) fn is_wrong(&self, block: u64) -> bool {
+        self.block(block).any(|tag| tag & ROT != 0)
+    }
+
+    /// What the sectors of a block read as.
+    pub(crate) fn block(&self, block: u64) -> impl Iterator<Item = u64> {
+        (block * SECTORS..(block + 1) * SECTORS).map(|sector| self.seen(sector))
     }
 
     /// Data decays on the disk.
     pub(crate) fn rot(&mut self, sector: u64) {
         let s = self.sector_mut(sector).expect(IS_THERE);
-        s.seen |= ROT;
-        s.stable |= ROT;
+        (s.seen, s.stable) = (unmarked(s.seen) | ROT, unmarked(s.stable) | ROT);
+        self.falsified.insert(sector / SECTORS);
     }
 
     /// What a flush that is issued now is to make stable.
@@ -291,6 +333,7 @@ impl Disk {
                 s.version = s.stable_version;
             }
         }
+        self.sums.iter_mut().flatten().for_each(|file| file.lose_cache(keep, rng));
     }
 
     // Metadata.
@@ -484,7 +527,7 @@ mod tests {
     fn falsified_content_is_marked_until_it_is_overwritten() {
         let mut disk = disk();
         disk.write(block(0), Some(&[7; 8]), true);
-        disk.lose_write(block(0), false);
+        disk.lose_write(block(0), false, false);
         assert_eq!(disk.seen(0), 7 | ROT);
         disk.write(block(0), Some(&[8; 8]), false);
         assert_eq!(disk.seen(0), 8);

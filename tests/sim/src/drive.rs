@@ -2,10 +2,11 @@
 //! inputs with the time read after they were reaped [R27], every output carried out at once, and what that
 //! causes fed back before anything else happens.
 
-use blkrepl_core::meta::{StoreMark, Superblock};
+use blkrepl_core::meta::{StoreMark, SumsMark, Superblock};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::replica::{
-    Boot, ClientInput, DiskOp, Event as CoreEvent, Lease, Output, PeerInput, Replica,
+    Boot, ClientInput, DiskOp, Event as CoreEvent, Lease, Mismatch, Output, PeerInput, Replica, ReplyData,
+    SumsCache, SumsContext,
 };
 use blkrepl_core::types::{
     Epoch, Geometry, Health, Incarnation, LineageId, Member, Nanos, NodeId, ProposalKind, ProposalOutcome,
@@ -78,6 +79,9 @@ impl World {
     }
 
     fn perform(&mut self, id: NodeId, output: Output) {
+        if let Output::Reply { result: Ok(ReplyData::Read { buf, .. }), .. } = &output {
+            self.check_served(id, *buf);
+        }
         match output {
             Output::Disk(request) => self.disk_starts(id, request),
             Output::Send(session, msg) => self.send(id, session, &msg),
@@ -116,7 +120,10 @@ impl World {
                 self.close_readers(id);
             }
             Output::Event(event) => self.core_event(id, &event),
-            Output::Verified(verified) => self.verified(id, &verified),
+            Output::Verified(verified) => {
+                self.scrubbed(&verified);
+                self.verified(id, &verified);
+            }
             Output::Stopped => {
                 self.note(id, format_args!("has stopped"));
                 self.node(id).phase = Phase::Stopped;
@@ -141,6 +148,7 @@ impl World {
         self.stats.saw(event_name(event));
         match event {
             CoreEvent::Serving { reign } => self.begins_to_serve(id, *reign),
+            CoreEvent::Mismatch { blocks, outcome } => self.check_mismatch(id, *blocks, *outcome),
             CoreEvent::Failed(_) => {
                 let n = self.node(id);
                 n.failed_boot = n.incarnation.boot;
@@ -282,6 +290,7 @@ impl World {
         }
         let local = self.node_ref(id).clock.local(self.now);
         let noted = self.node_ref(id).state.as_ref().and_then(|state| state.written(self.volume_id, id));
+        let now = self.now;
         let n = self.node(id);
         n.superblocks = n.disk.superblocks();
         match n.disk.image(&slots) {
@@ -296,6 +305,9 @@ impl World {
                     image.superblock.clean = None;
                 }
                 n.disk.read_store(&mut image);
+                n.disk.read_sums(&mut image);
+                // Every second node has no room for sums in memory, and reads them again and again.
+                let cache = if id.0.is_multiple_of(2) { SumsCache::new(0) } else { SumsCache::default() };
                 let (me, os_boot, failed) = (n.me(), n.os_boot, n.failed_before.clone());
                 n.replica = Some(Replica::new(Boot {
                     me,
@@ -304,6 +316,7 @@ impl World {
                     data_replaced,
                     failed,
                     writes_through,
+                    sums: SumsContext { cache, unix_time: now / S },
                     now: local,
                 }));
                 n.phase = Phase::Running;
@@ -342,6 +355,7 @@ impl World {
             geometry: geometry.with_store(None),
             grown_from: None,
             store_mark: StoreMark::default(),
+            sums: SumsMark::default(),
             seq: 0,
             epoch,
             reign,
@@ -431,6 +445,7 @@ impl World {
                 DiskOp::ProvideStore { from, to } if fate == 0 => {
                     _ = n.disk.provide_store(from.is_none(), to)
                 }
+                DiskOp::Sums { part, op } => n.disk.land_sums_op(part, &op, &mut rng),
                 DiskOp::RemoveStore if fate == 0 => _ = n.disk.remove_store(),
                 _ => {}
             }
@@ -496,6 +511,11 @@ fn event_name(event: &CoreEvent) -> &'static str {
         CoreEvent::ResyncFinished { .. } => "resync finished",
         CoreEvent::Refused { .. } => "peer refused",
         CoreEvent::Repaired { .. } => "block repaired",
+        CoreEvent::Mismatch { outcome: Mismatch::Healed, .. } => "block healed",
+        CoreEvent::Mismatch { outcome: Mismatch::Settled, .. } => "block settled",
+        CoreEvent::Mismatch { outcome: Mismatch::Adopted, .. } => "block adopted",
+        CoreEvent::Mismatch { outcome: Mismatch::Bad, .. } => "block bad",
+        CoreEvent::Mismatch { outcome: Mismatch::Accepted, .. } => "block accepted",
         CoreEvent::Grown { .. } => "volume grown",
         CoreEvent::Failed(_) => "replica failed",
         CoreEvent::MetadataDamaged(_) => "damaged metadata found",

@@ -126,6 +126,10 @@ kinds! {
     StoreRot = "store_rot",
     /// Resyncs get and lose their turns at random for a while.
     ResyncQueue = "resync_queue",
+    /// A file of sums changes on the disk.
+    SumsRot = "sums_rot",
+    /// An operator turns checksums off, and on again later.
+    ChecksumsOff = "checksums_off",
 }
 
 /// A set of kinds.

@@ -8,6 +8,7 @@
 
 use blkrepl_cluster::VolumeReport;
 use blkrepl_cluster::failover::eligible_restarted;
+use blkrepl_core::meta::Part;
 use blkrepl_core::replica::Replica;
 use blkrepl_core::types::{BlockRange, Member, NodeId};
 
@@ -96,6 +97,8 @@ impl World {
             K::Replace => self.ask_replace(id, rng),
             K::ResyncQueue => self.strike_turns(rng),
             K::Resize => self.ask_resize(rng),
+            K::SumsRot => self.node(id).disk.rot_sums(rng.pick(&Part::ALL), rng),
+            K::ChecksumsOff => self.switch_checksums(false),
             K::Election | K::SlowControl | K::StaleView | K::LostCommand | K::DoubledCommand => {
                 self.disturb_control(kind, rng);
                 true
@@ -370,9 +373,9 @@ impl World {
         }
         // An answer may wait for a lease. A member that joins meanwhile comes too late to help.
         let elsewhere = |block, at| {
-            living
-                .iter()
-                .any(|o| o.joined_at <= at && o.disk.is_readable(BlockRange::between(block, block + 1)))
+            let is_wrong = |o: &Node| self.options.checksums && o.disk.is_wrong(block);
+            let has_it = |o: &Node| o.disk.is_readable(BlockRange::between(block, block + 1)) && !is_wrong(o);
+            living.iter().any(|o| o.joined_at <= at && has_it(o))
         };
         let failed_at =
             |block| if n.has_failed() { Some(self.now) } else { n.disk.refused_at(block, op.asked) };

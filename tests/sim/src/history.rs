@@ -14,7 +14,7 @@
 //! too; once it has ended, the only old value that a sector may hold is that of the snapshot.
 
 use crate::clock::{NEVER, Time};
-use crate::content::{ANYTHING, PAGE, ROT, at, differ, named, tag};
+use crate::content::{ANYTHING, PAGE, ROT, STALE, at, differ, named, tag};
 
 /// What an operation does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,7 +204,8 @@ impl History {
     /// Names a value for people.
     pub(crate) fn describe(&self, value: u64) -> String {
         if value & ROT != 0 {
-            return format!("rot over {}", self.describe(value & !ROT));
+            let how = if value & STALE == 0 { "rot over" } else { "stale" };
+            return format!("{how} {}", self.describe(value & !(ROT | STALE)));
         }
         if value & (PAGE | ANYTHING) != 0 {
             return format!(

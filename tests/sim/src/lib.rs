@@ -15,6 +15,7 @@
 //! What is modelled and what is not: docs/internals/testing.md.
 
 mod checks;
+mod checksums;
 mod client;
 mod clock;
 mod content;
@@ -49,5 +50,8 @@ mod world;
 pub use fault::{FaultKind, FaultSet};
 pub use minimise::minimise;
 pub use options::{OPS_DEFAULT, Options, Scenario};
-pub use outcome::{COVERAGE_KNOWN, COVERAGE_LINKS, COVERAGE_SNAPSHOTS, Invariant, Outcome, Stats, Violation};
+pub use outcome::{
+    COVERAGE_CHECKSUMS, COVERAGE_KNOWN, COVERAGE_LINKS, COVERAGE_SNAPSHOTS, Invariant, Outcome, Stats,
+    Violation,
+};
 pub use runner::{run, run_lockstep};

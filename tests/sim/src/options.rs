@@ -39,6 +39,8 @@ pub struct Options {
     pub restores: bool,
     /// The volume gets a store, and an operator takes, reads, deletes and rolls back snapshots.
     pub snapshots: bool,
+    /// The volume has checksums, and an operator scrubs it and accepts bad blocks.
+    pub checksums: bool,
     /// Keep a readable trace.
     pub trace: bool,
 }
@@ -58,6 +60,7 @@ impl Default for Options {
             lulls: false,
             restores: false,
             snapshots: false,
+            checksums: false,
             trace: false,
         }
     }
@@ -103,6 +106,9 @@ impl fmt::Display for Scenario {
         if o.snapshots {
             f.write_str(" snapshots=true")?;
         }
+        if o.checksums {
+            f.write_str(" checksums=true")?;
+        }
         for (name, set, unsaid) in [("faults", o.faults, FaultSet::ALL), ("always", o.always, FaultSet::NONE)]
         {
             if set != unsaid {
@@ -140,6 +146,7 @@ impl FromStr for Scenario {
                 "services" => options.services = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "restores" => options.restores = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "snapshots" => options.snapshots = value.parse().map_err(|e| format!("{word}: {e}"))?,
+                "checksums" => options.checksums = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "lulls" => options.lulls = value.parse().map_err(|e| format!("{word}: {e}"))?,
                 "faults" => options.faults = set(value)?,
                 "always" => options.always = set(value)?,
@@ -176,7 +183,7 @@ mod tests {
         for text in [
             "seed=5",
             "seed=7 ops=200 nodes=2 blocks=1024 volumes=3 faults=crash,move skip=3,4 strikes=9",
-            "seed=1 services=true lulls=true restores=true snapshots=true faults=",
+            "seed=1 services=true lulls=true restores=true snapshots=true checksums=true faults=",
         ] {
             let scenario: Scenario = text.parse().unwrap();
             assert_eq!(scenario.to_string(), text);

@@ -44,6 +44,10 @@ pub enum Invariant {
     ChangesCover,
     /// A rollback ends with the content of its snapshot, and half of one is never served.
     RollbackWhole,
+    /// With checksums, no wrong block is served outside the stated gaps, and a scrub heals what can be healed.
+    WrongBlocksHealed,
+    /// Checksums blame only a disk that has falsified the block.
+    NoFalseAlarm,
     /// Buffers and disk requests are all given back.
     NothingLeaks,
     /// Every request is answered or its connection closed.
@@ -77,6 +81,8 @@ impl fmt::Display for Invariant {
             Self::PointsStay => "points stay until they are deleted",
             Self::ChangesCover => "changes cover what differs",
             Self::RollbackWhole => "a rollback is whole",
+            Self::WrongBlocksHealed => "a wrong block is healed, and never served",
+            Self::NoFalseAlarm => "checksums raise no false alarm",
             Self::NothingLeaks => "leak",
             Self::Answered => "answered or closed",
             Self::FramesRefused => "damaged frames are refused",
@@ -170,6 +176,21 @@ pub const COVERAGE_SNAPSHOTS: &[&str] = &[
     "store given up",
     "store reserved",
     "writes held",
+];
+
+/// What a long series of seeds with checksums is to show, besides.
+pub const COVERAGE_CHECKSUMS: &[&str] = &[
+    "bad block resynced",
+    "block accepted",
+    "block adopted",
+    "block bad",
+    "block healed",
+    "block settled",
+    "checksums switched",
+    "gap: accepted",
+    "gap: in doubt without a witness",
+    "gap: no sum",
+    "gap: write lost before all crashed",
 ];
 
 /// What a long series of seeds with several volumes is to show, besides.

@@ -104,6 +104,10 @@ impl World {
     pub(crate) fn send(&mut self, id: NodeId, session: SessionId, msg: &PeerMsg) {
         let Some(end) = self.node_ref(id).sessions.get(&session).copied() else { return };
         self.check_send(id, msg);
+        if let PeerMsg::CopyBad { blocks, .. } = msg {
+            self.stats.saw("bad block resynced");
+            self.node(end.peer).disk.mark_stale(*blocks);
+        }
         let node = self.node_ref(id);
         let frame = Frame::encode(msg, |payload| {
             let tags = node.tags(payload.buf);

@@ -4,7 +4,7 @@ use blkrepl_cluster::ClusterOp;
 use blkrepl_core::types::{Epoch, LineageId, NodeId};
 
 use crate::clock::{MS, S};
-use crate::fault::schedule;
+use crate::fault::{FaultKind, schedule};
 use crate::outcome::Invariant;
 use crate::services::Services;
 use crate::world::{Event, FIRST_VOLUME, Stage, World};
@@ -58,6 +58,11 @@ impl World {
         let mut rng = self.rng.fork();
         let (allowed, always) = (self.options.faults, self.options.always);
         let allowed = if self.options.snapshots { allowed } else { allowed.without_store() };
+        let allowed = if self.options.checksums {
+            allowed
+        } else {
+            allowed.without(FaultKind::SumsRot).without(FaultKind::ChecksumsOff)
+        };
         self.strikes = schedule(&mut rng, allowed, always, self.now + 10 * MS, until);
         self.struck = vec![false; self.strikes.len()];
         for (number, strike) in (0u32..).zip(self.strikes.clone()) {
@@ -70,6 +75,9 @@ impl World {
         }
         if self.options.snapshots {
             self.use_snapshots();
+        }
+        if self.options.checksums {
+            self.use_checksums();
         }
         self.tick_services();
     }
@@ -149,9 +157,11 @@ impl World {
                 .iter()
                 .filter_map(|n| n.replica.as_ref())
                 .all(|replica| !replica.status().comparing)
-            && self.snapshots_are_done();
+            && self.snapshots_are_done()
+            && self.is_scrubbed();
         if self.now >= at && quiet && self.all_in_sync() {
             self.check_end();
+            self.check_scrubbed();
             self.stage = Stage::Over;
         } else if self.now > by {
             let open: Vec<_> = self.clients.iter().map(|c| c.open.clone()).collect();

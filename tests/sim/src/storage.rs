@@ -1,13 +1,13 @@
 //! Disk requests from issue to completion, with what goes wrong in between.
 
 use blkrepl_core::replica::{
-    Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Stretch,
+    Crcs, Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Stretch, SumsOp,
 };
 use blkrepl_core::types::{BlockIndex, BlockRange, NodeId, STORE_START};
 use blkrepl_core::wire::Payload;
 
 use crate::clock::{Time, US};
-use crate::content::{ROT, SECTOR, SECTORS, Tags, at, crc, differ, hashes};
+use crate::content::{ROT, SECTOR, SECTORS, Tags, at, crc, crcs, differ, hashes};
 use crate::disk::{Disk, uses_store};
 use crate::node::Pending;
 use crate::outcome::Invariant;
@@ -20,19 +20,29 @@ fn written(op: &DiskOp) -> Option<BlockRange> {
     }
 }
 
-/// The blocks for which a request that failed did so: those that it could not read, or all that it was to write.
-fn refused(disk: &Disk, op: &DiskOp) -> Vec<BlockRange> {
+/// The blocks that a request reads, one by one.
+fn read(op: &DiskOp) -> Vec<BlockRange> {
     let single = |start| BlockRange { start, count: 1 };
-    let unreadable = |blocks: &BlockRange| !disk.is_readable(*blocks);
     match op {
-        DiskOp::Read { blocks, .. } => blocks.iter().map(single).filter(unreadable).collect(),
+        DiskOp::Read { blocks, .. } => blocks.iter().map(single).collect(),
         DiskOp::FillEdges { blocks, head, tail, .. } => {
             let (first, last) = (single(blocks.start), single(BlockIndex(blocks.end() - 1)));
             let read = [(*head > 0).then_some(first), (*tail > 0).then_some(last)];
-            read.into_iter().flatten().filter(unreadable).collect()
+            read.into_iter().flatten().collect()
         }
-        op => written(op).into_iter().collect(),
+        _ => Vec::new(),
     }
+}
+
+/// The blocks for which a request that failed did so: those that it could not read, or all that it was to write.
+fn refused(disk: &Disk, op: &DiskOp) -> Vec<BlockRange> {
+    read(op).into_iter().filter(|block| !disk.is_readable(*block)).chain(written(op)).collect()
+}
+
+/// The CRCs of the blocks that a request writes or reads.
+fn crcs_of(disk: &Disk, pending: &Pending) -> Crcs {
+    let on_disk = || read(&pending.request.op).into_iter().map(|block| crc(&disk.read(block))).collect();
+    pending.tags.as_ref().map_or_else(on_disk, |tags| crcs(tags))
 }
 
 impl World {
@@ -40,7 +50,7 @@ impl World {
         let max = self.shape.disk_max;
         let base = match op {
             DiskOp::ZeroBuffer { .. } => return US,
-            DiskOp::Flush => self.rng.skewed(50 * US, max * 3),
+            DiskOp::Flush | DiskOp::Sums { op: SumsOp::Flush, .. } => self.rng.skewed(50 * US, max * 3),
             DiskOp::MetaWrite { .. } => self.rng.skewed(30 * US, max * 2),
             _ => self.rng.skewed(15 * US, max),
         };
@@ -83,14 +93,15 @@ impl World {
         self.at_node(latency, id, NodeEvent::Disk(op));
     }
 
-    /// True of a write that changes only what a disk has falsified, in a run whose operator verifies. The repairs of a
-    /// verification set no intent bit, so that a failover cannot reverse them.
+    /// True of a write that changes only what a disk has falsified, in a run with verifications or checksums. Repairs
+    /// and heals set no intent bit, so that a failover cannot reverse them.
     fn is_repair(&self, id: NodeId, op: &DiskOp) -> bool {
         let n = self.node_ref(id);
         let held = written(op).map(|blocks| n.disk.read(blocks)).unwrap_or_default();
         let tags =
             if let DiskOp::Write { buf, .. } = op { n.tags(*buf) } else { Tags::new(vec![0; held.len()]) };
-        self.snapshots.has_verified() && !held.iter().zip(tags.iter()).any(|(old, new)| differ(*old, *new))
+        let repairs = self.snapshots.has_verified() || self.options.checksums;
+        repairs && !held.iter().zip(tags.iter()).any(|(old, new)| differ(*old, *new))
     }
 
     pub(crate) fn disk_done(&mut self, id: NodeId, op: DiskOpId) {
@@ -99,8 +110,12 @@ impl World {
         }
         let Some(pending) = self.node(id).take_pending(op) else { return };
         self.trace.mix(&[8, id.0, op.0]);
+        if self.options.checksums {
+            read(&pending.request.op).into_iter().for_each(|block| self.disk_reads(id, block));
+        }
         let result = self.carry_out(id, &pending);
         let n = self.node(id);
+        let crcs = if pending.request.wants_crcs { crcs_of(&n.disk, &pending) } else { Crcs::new() };
         if let DiskOp::Write { buf, .. } | DiskOp::FillEdges { buf, .. } = &pending.request.op {
             n.release(*buf);
         }
@@ -115,7 +130,7 @@ impl World {
             }
         }
         let must_go_on = failed && self.is_alone_with_broken_store(id, &pending.request.op);
-        self.input(id, |r, now| r.handle_disk(now, DiskDone { id: op, result }));
+        self.input(id, |r, now| r.handle_disk(now, DiskDone { id: op, result, crcs }));
         if must_go_on && self.node_ref(id).has_failed() {
             self.broke(
                 Invariant::Answered,
@@ -137,7 +152,9 @@ impl World {
                 let tags = Tags::new(n.disk.read(*blocks));
                 let all_zero = tags.iter().all(|t| *t == 0);
                 let hashes = if *digest == Digest::Hashes { hashes(&tags) } else { Vec::new() };
-                self.disk_gives(*blocks, &tags);
+                if !self.options.checksums || tags.iter().any(|tag| self.checksums.excuses(*tag)) {
+                    self.disk_gives(*blocks, &tags);
+                }
                 let payload = self.node(id).new_buf(tags);
                 let payload = if *digest == Digest::None { Payload { crc: 0, ..payload } } else { payload };
                 Ok(DiskResult::Read { payload, all_zero, hashes })
@@ -183,6 +200,16 @@ impl World {
                 Ok(DiskResult::Done)
             }
             DiskOp::Flush => self.flush(id, pending),
+            DiskOp::Sums { part, op } => {
+                let now = self.now;
+                let disk = &mut self.node(id).disk;
+                let needs_room =
+                    matches!(op, SumsOp::Create { .. } | SumsOp::Extend { .. } | SumsOp::Write { .. });
+                if needs_room && disk.defects.full_until > now {
+                    return Err(DiskErrorKind::NoSpace);
+                }
+                Ok(disk.sums_op(*part, op))
+            }
             DiskOp::MetaWrite { offset, bytes } => {
                 let now = self.now;
                 let n = self.node(id);
@@ -233,7 +260,7 @@ impl World {
     ) -> Result<DiskResult, DiskErrorKind> {
         let now = self.now;
         let mut rng = self.rng.fork();
-        let total = self.shape.geometry.blocks();
+        let (total, keeps_crc) = (self.shape.geometry.blocks(), self.options.checksums);
         let disk = &mut self.node(id).disk;
         if disk.defects.full_until > now && rng.chance(700) {
             disk.write_some(blocks, tags, durable, &mut rng);
@@ -250,14 +277,14 @@ impl World {
         }
         if disk.defects.lost_writes > 0 {
             disk.defects.lost_writes -= 1;
-            disk.lose_write(blocks, durable);
+            disk.lose_write(blocks, durable, keeps_crc);
         } else if disk.defects.misdirected > 0 && blocks.count * 2 <= total {
             disk.defects.misdirected -= 1;
             let to = rng.below(total - blocks.count + 1);
-            if BlockRange::between(to, to + blocks.count).overlaps(&blocks) {
-                disk.lose_write(blocks, durable);
-            } else {
-                disk.misdirect(blocks, to, tags, durable);
+            let target = BlockRange::between(to, to + blocks.count);
+            disk.lose_write(blocks, durable, keeps_crc);
+            if !target.overlaps(&blocks) {
+                disk.misdirect(target, tags, durable);
             }
         } else {
             disk.write(blocks, tags, durable);

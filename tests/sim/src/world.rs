@@ -15,6 +15,7 @@ use blkrepl_core::types::{
 use blkrepl_core::wire::PeerMsg;
 use blkrepl_snapshots::PointId;
 
+use crate::checksums::Checksums;
 use crate::client::{Client, ClientEvent};
 use crate::clock::{Clock, DRIFT_PPM_MAX, MS, NEVER, S, Time, US};
 use crate::content::{BLOCK, SECTORS, at};
@@ -70,6 +71,8 @@ pub(crate) enum Event {
     Snapshots,
     /// That operator ends the hold for a point in several volumes.
     Cut(NodeId, PointId),
+    /// The operator of checksums takes a turn.
+    Checksums,
     /// The nodes draw new turns for resyncs, until that time and from this seed.
     Turns(Time, u64),
 }
@@ -183,6 +186,7 @@ impl Shape {
             intent_regions_max: u32::try_from(rng.pick(&[1, 2, 4, 256])).expect("small"),
             resync_window_bytes: u32::try_from(rng.pick(&[4096, 65536, 4 << 20])).expect("small"),
             resync_latency_budget: ms(rng.pick(&[1, 10, 1000])),
+            checksums: options.checksums && rng.chance(850),
         };
         let clients = rng.between(1, 4);
         // A run of a service takes some seconds to lapse.
@@ -236,6 +240,7 @@ pub(crate) struct World {
     pub(crate) operator: Operator,
     pub(crate) services: Option<Services>,
     pub(crate) snapshots: Snapshots,
+    pub(crate) checksums: Checksums,
     /// Draws what a disk, a session or a sentry is like, apart from the schedule.
     pub(crate) traits: Rng,
     pub(crate) strikes: Vec<Strike>,
@@ -332,6 +337,7 @@ impl World {
             operator: Operator::default(),
             services: options.services.then(|| Services::new(seed)),
             snapshots: Snapshots::new(seed),
+            checksums: Checksums::new(seed),
             traits: Rng::new(!seed),
             strikes: Vec::new(),
             struck: Vec::new(),
@@ -473,6 +479,7 @@ impl World {
             Event::NoteWrites => self.note_writes(),
             Event::Restore => self.restore(),
             Event::Snapshots => self.use_snapshots(),
+            Event::Checksums => self.use_checksums(),
             Event::Cut(id, point) => self.cut(id, point),
             Event::Turns(until, seed) => self.draw_turns(until, seed),
             Event::Check => self.check(),

@@ -65,7 +65,7 @@ const FOUNDING: &[Step] = &[
         let create = ["volume", "create", "vol0", "--size", "4MiB", "--replicas", "n1,n2"];
         wait_for("a first volume", FAILOVER_LIMIT, || fleet.ask("n1", &create)?.ok()).map(drop)
     }),
-    Run("n1", &["volume create data"]),
+    Run("n1", &["volume create data", "volume create pg"]),
     Prepare(in_sync),
 ];
 

@@ -76,6 +76,8 @@ event_kinds! {
     ResyncStarted = "resync_started", Busy;
     ResyncFinished = "resync_finished", Good;
     Repaired = "repaired", Warn;
+    BadBlocks = "bad_blocks", Bad;
+    BlocksAccepted = "blocks_accepted", Warn;
     Grown = "grown", Good;
     Failed = "failed", Bad;
     MetadataDamaged = "metadata_damaged", Bad;

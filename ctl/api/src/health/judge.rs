@@ -188,6 +188,11 @@ impl Judge<'_> {
             let text = format!("the disk of volume {name} on {node} is failing: {failure}");
             self.add(K::ReplicaFailed, name, text, &why).node = Some(node.clone());
         }
+        for replica in &volume.replicas {
+            if let Some((kind, text, advice)) = super::checksums::of_disk(name, replica) {
+                self.add(kind, name, text, advice).node = Some(replica.node.clone());
+            }
+        }
         if volume.copies_differ() {
             let advice = format!("`blkrepl volume verify {name} --status` tells where, and what to do");
             self.add(K::CopiesDiffer, name, format!("the copies of volume {name} differ"), advice);
@@ -203,7 +208,9 @@ impl Judge<'_> {
         }
         let has_recovery_point = mirror_of(self.status, name)
             .is_some_and(|mirror| is_standby(mirror) && mirror.recovery.is_some());
-        for (kind, text, advice) in super::protection::of(volume, has_recovery_point) {
+        for (kind, text, advice) in
+            super::protection::of(volume, has_recovery_point).into_iter().chain(super::checksums::of(volume))
+        {
             self.add(kind, name, text, advice);
         }
         // A rollback has a finding of its own, and its primary keeps the copies in sync.

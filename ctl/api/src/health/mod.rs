@@ -2,10 +2,12 @@
 //!
 //! - `judge` is the only place that decides what is a finding. Every view shows its result;
 //! - `protection`: its rules for snapshots and backups;
+//! - `checksums`: its rules for checksums;
 //! - `mirrors`: its rules for mirrors;
 //! - `words`: that result as text;
 //! - `samples`: a status with each kind of finding, for the tests of the views.
 
+mod checksums;
 mod judge;
 mod mirrors;
 mod protection;

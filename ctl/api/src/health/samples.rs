@@ -6,6 +6,7 @@ use blkrepl_snapshots::{PointKind, Rollback};
 use serde_json::json;
 
 use super::{FindingKind as K, Loss, Losses, judge};
+use crate::checksums::{BadRange, ChecksumView};
 use crate::fixture::{backup, cluster, flawed, inventory, mirror, resync, schedule, snapshots};
 use crate::mirrors::{MirrorRole, MirrorView};
 use crate::protection::ScheduleStatus;
@@ -49,6 +50,9 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::ReplicaFailed => volume.replicas[1].state = ReplicaState::Failed,
         K::Degraded => resync(volume),
         K::CopiesDiffer => volume.verify = Some(flawed()),
+        K::BadBlocks | K::DiskRots | K::ChecksumsMissing => {
+            volume.replicas[0].checksums = Some(checksums(kind))
+        }
         K::ServiceNotReady => {
             (service.state, service.reason) = (ServiceState::Stopping, Some("s3cret".into()))
         }
@@ -97,6 +101,17 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::Demoted => (volume.serving, volume.demoted) = (false, true),
         K::Drained => nodes[1].duty = Some(Duty::Drained),
         K::ServicePaused => service.paused = true,
+    }
+}
+
+/// Checksums that cause a finding of this kind.
+fn checksums(kind: K) -> ChecksumView {
+    let sound = ChecksumView { total_bytes: 8192, covered_bytes: 8192, ..ChecksumView::default() };
+    let bad_ranges = vec![BadRange { offset: 4096, length: 4096, in_snapshot_space: false }];
+    match kind {
+        K::BadBlocks => ChecksumView { bad_blocks: 1, bad_ranges, ..sound },
+        K::DiskRots => ChecksumView { damaged_blocks: 3, healed_blocks: 3, damaged_age_s: Some(60), ..sound },
+        _ => ChecksumView { covered_bytes: 4096, ..sound },
     }
 }
 

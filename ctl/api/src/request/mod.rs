@@ -28,6 +28,7 @@ pub use self::pool::*;
 pub use self::schedule::*;
 pub use self::snapshot::*;
 pub use self::volume::*;
+use crate::checksums::AcceptView;
 use crate::events::EventRecord;
 use crate::facts::Survey;
 use crate::history::HistoryView;
@@ -165,9 +166,9 @@ requests! {
     ConfigFile {} -> std::path::PathBuf, Inspect, AnyNode;
     PoolAdd { pool, nodes, dir, lvm } -> Done, Change, FullNode;
     PoolRemove { pool, nodes } -> Done, Change, FullNode;
-    VolumeCreate { volume, size, replicas, durability, sharing, overwrite, pool, disks, copies, labels }
+    VolumeCreate { volume, size, replicas, durability, checksums, sharing, overwrite, pool, disks, copies, labels }
         -> Done, Change, FullNode;
-    VolumeAdopt { volume, size, adopt, disks, replicas, durability, sharing, overwrite, pool, labels }
+    VolumeAdopt { volume, size, adopt, disks, replicas, durability, checksums, sharing, overwrite, pool, labels }
         -> Done, Change, FullNode;
     VolumeRelease { volume, to_drbd } -> Done, Change, FullNode;
     VolumeSet { volume, sharing, change, allow, restore_after_s, labels } -> Done, Change, FullNode;
@@ -183,6 +184,7 @@ requests! {
     VolumeResize { volume, size } -> Done, Change, FullNode;
     SnapshotSpace { volume, size, dry_run } -> Done, Change, FullNode;
     Verify { volume, repair, from, restart, max_age_s } -> VerifyView, Change, FullNode;
+    VerifyAccept { volume, from } -> AcceptView, Change, FullNode;
     VerifyStop { volume } -> VerifyView, Change, FullNode;
     VerifyShow { volume } -> VerifyView, Look(Nowhere), FullNode;
     SnapshotCreate { volumes, name, bookmark, freeze, origin: _, id: _, time: _ } -> Done, Change, FullNode;

@@ -39,6 +39,9 @@ pub struct VolumeCreate {
     /// `flush` or `always`.
     #[serde(default)]
     pub durability: Durability,
+    /// Keep checksums at rest; `null`: the cluster's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<bool>,
     /// `exclusive` or `shared`.
     #[serde(default)]
     pub sharing: SharingWord,
@@ -79,6 +82,9 @@ pub struct VolumeAdopt {
     /// `flush` or `always`.
     #[serde(default)]
     pub durability: Durability,
+    /// Keep checksums at rest; `null`: the cluster's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<bool>,
     /// `exclusive` or `shared`.
     #[serde(default)]
     pub sharing: SharingWord,
@@ -216,6 +222,17 @@ pub struct Verify {
     /// If a run has ended within this many seconds, return its result and start none.
     #[serde(default)]
     pub max_age_s: Option<u64>,
+}
+
+/// Make the present content of the blocks that no copy can vouch for the volume's content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VerifyAccept {
+    /// Name of the volume.
+    pub volume: String,
+    /// Name of the node whose content is accepted, and which becomes primary for that. `null`: the primary.
+    #[serde(default)]
+    pub from: Option<String>,
 }
 
 /// Stop a verification.

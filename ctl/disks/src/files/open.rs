@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_core::meta::Superblock;
-use blkrepl_core::replica::{Boot, Replica};
+use blkrepl_core::replica::{Boot, Replica, SumsContext};
 use blkrepl_core::types::{ConfigView, Epoch, Member, Nanos, ReplicaSlot, Written};
 use blkrepl_core::wire::BaseContent;
 use blkrepl_reactor::{ReactorError, ReactorOptions, VolumeHandle};
@@ -141,9 +141,11 @@ fn doubt_if_touched(
     }
     doubt(volume, place)?;
     let data = place.paths.data.display();
+    let has_checksums = volume.image.superblock.sums.is_used();
+    let rule = if has_checksums { "the checksums decide" } else { "the primary's content counts" };
     opened.notes.push(format!(
         "{data} was written to while the node was down, past the replication. All of it is compared, and where \
-         replicas differ the primary's content counts"
+         replicas differ {rule}"
     ));
     Ok(opened)
 }
@@ -291,22 +293,33 @@ fn new_superblock(wanted: &ReplicaContext<'_>) -> Result<Superblock, FilesError>
     Ok(NewReplica { cluster, volume, geometry, lineage, slot, me, os_boot }.superblock_of_non_member())
 }
 
-/// Starts the replica on the opened files. `store`: where its snapshot space lies. `failed`: the
-/// reason, if this replica has already failed since the node started.
+/// What a starting replica gets from its node.
+pub struct NodeContext {
+    /// This node's id and incarnation.
+    pub me: Member,
+    /// Boot id of the operating system.
+    pub os_boot: u128,
+    /// The reason, if this replica has already failed since the node started.
+    pub failed: Option<String>,
+    /// After how long an idle client connection is closed.
+    pub idle_max: Option<Duration>,
+    /// What checksums need.
+    pub sums: SumsContext,
+}
+
+/// Starts the replica on the opened files. `store`: where its snapshot space lies.
 ///
 /// # Errors
 /// [`ReactorError`].
 pub fn start(
     opened: OpenReplica,
     store: Arc<dyn StoreSite>,
-    me: Member,
-    os_boot: u128,
-    failed: Option<String>,
-    idle_max: Option<Duration>,
+    NodeContext { me, os_boot, failed, idle_max, sums }: NodeContext,
     hooks: Box<impl blkrepl_reactor::VolumeHooks + 'static>,
 ) -> Result<VolumeHandle, ReactorError> {
     let OpenReplica { name, mut volume, write_count, .. } = opened;
     volume.attach_store(store);
+    volume.attach_sums().map_err(|source| ReactorError::Io { action: "open the checksums", source })?;
     let OpenVolume { files, image, identity_changed, reverted } = volume;
     // A rolled-back disk is trusted as little as a replaced disk.
     let data_replaced = identity_changed || reverted;
@@ -314,7 +327,7 @@ pub fn start(
     let hooks = Box::new(HooksWithWriteCount { hooks, count: write_count });
     let writes_through = files.data.writes_through();
     let core = move |now: Nanos| {
-        Replica::new(Boot { me, os_boot, image, data_replaced, failed, writes_through, now })
+        Replica::new(Boot { me, os_boot, image, data_replaced, failed, writes_through, sums, now })
     };
     blkrepl_reactor::spawn(core, files, hooks, ReactorOptions { idle_max, ..ReactorOptions::new(&name) })
 }

@@ -3,8 +3,9 @@
 use std::io;
 use std::path::Path;
 
+use blkrepl_core::meta::Part;
 use blkrepl_core::types::VolumeId;
-use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT};
+use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT, sums_path};
 
 use crate::drbd;
 use crate::error::FilesError;
@@ -13,13 +14,14 @@ use crate::place::Place;
 use crate::place::store::is_store;
 
 /// Removes what this node keeps about a replica whose volume is gone: its metadata, its recorded path and write count,
-/// its snapshot space, and its seal (the hash that detects writes by other programs). The data stays.
+/// its snapshot space, its checksums, and its seal (the hash that detects writes by other programs). The data stays.
 ///
 /// # Errors
 /// [`FilesError::Remove`].
 pub fn remove_all_but_data(place: &Place) -> Result<(), FilesError> {
     let failed = |source| FilesError::Remove { path: place.paths.meta.clone(), source };
     remove_store(place)?;
+    remove_sums(place)?;
     blkrepl_storage::remove_seal(&place.paths).map_err(failed)?;
     place.forget()?;
     remove_if_there(&place.paths.meta)?;
@@ -56,7 +58,7 @@ pub fn is_of(place: &Place, volume: VolumeId) -> bool {
     blkrepl_storage::superblock_of(&place.paths).is_ok_and(|found| found.volume == volume)
 }
 
-/// Removes the replica's metadata, data file and snapshot space. A block device is left untouched.
+/// Removes the replica's metadata, data file, snapshot space and checksums. A block device is left untouched.
 ///
 /// # Errors
 /// [`FilesError::Remove`].
@@ -66,6 +68,7 @@ pub fn remove(place: &Place) -> Result<(), FilesError> {
         doomed.push(&place.paths.data);
     }
     remove_store(place)?;
+    remove_sums(place)?;
     blkrepl_storage::remove_seal(&place.paths)
         .map_err(|source| FilesError::Remove { path: place.paths.meta.clone(), source })?;
     place.forget()?;
@@ -83,6 +86,10 @@ fn remove_store(place: &Place) -> Result<(), FilesError> {
         .filter(|path| path.is_file())
         .try_for_each(|path| remove_if_there(&path))?;
     remove_if_there(&blkrepl_storage::store_meta_path(&place.paths))
+}
+
+fn remove_sums(place: &Place) -> Result<(), FilesError> {
+    Part::ALL.into_iter().try_for_each(|part| remove_if_there(&sums_path(&place.paths.meta, part)))
 }
 
 pub(crate) fn remove_if_there(path: &Path) -> Result<(), FilesError> {

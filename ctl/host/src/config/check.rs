@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use blkrepl_api::size::parse_size;
+use blkrepl_core::replica::SUMS_CACHE_DEFAULT;
 use blkrepl_core::types::NodeId;
 use blkrepl_nbd::{ConnectionLimits, ServerOptions};
 use toml::Spanned;
@@ -84,6 +86,11 @@ pub fn parse(path: &Path, text: &str) -> Result<NodeConfig, ConfigError> {
         id,
         name: raw.node.name.get_ref().clone(),
         kind,
+        sums_cache: raw
+            .node
+            .sums_cache
+            .as_ref()
+            .map_or(Ok(SUMS_CACHE_DEFAULT), |size| at.size("node.sums_cache", size))?,
         control: at.addr("listen.control", &raw.listen.control)?,
         peer: at.addr("listen.peer", &raw.listen.peer)?,
         second: raw.listen.second.as_ref().map(|host| at.second(host, &me.control)).transpose()?,
@@ -130,6 +137,12 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
+    /// A size with a unit, or a number of bytes.
+    fn size(&self, key: &str, given: &Spanned<toml::Value>) -> Result<u64, ConfigError> {
+        let text = given.get_ref().as_str().map_or_else(|| given.get_ref().to_string(), str::to_owned);
+        parse_size(&text).or_else(|why| self.refuse(given, key, why.text))
+    }
+
     fn refuse<T, V>(&self, at: &Spanned<V>, key: &str, problem: String) -> Result<T, ConfigError> {
         let start = at.span().start.min(self.text.len());
         let line = self.text.as_bytes()[..start].iter().filter(|&&b| b == b'\n').count() + 1;

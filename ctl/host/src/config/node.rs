@@ -89,6 +89,8 @@ pub struct NodeConfig {
     pub kind: NodeKind,
     /// The node's directory, which holds its state.
     pub dir: PathBuf,
+    /// The bytes of checksums that the node keeps in memory.
+    pub sums_cache: u64,
     /// The listen address of the control plane.
     pub control: Address,
     /// The listen address for replication.

@@ -63,6 +63,9 @@ pub(super) struct RawNode {
     /// Holds the node's store (its copy of the cluster state) and the files of its volumes.
     /// Values: path. Default: the directory of this file.
     pub(super) dir: Option<Spanned<PathBuf>>,
+    /// Memory for the [checksums](docs/how-to/checksums.md#what-it-costs) that the node has read, for all volumes.
+    /// Values: size, such as `"1GiB"`. Default: `"256MiB"`.
+    pub(super) sums_cache: Option<Spanned<toml::Value>>,
 }
 
 #[derive(Deserialize)]

@@ -118,6 +118,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::VolumeResize(r) => reply(r, resize::resize(ops, &r.volume, r.size).await),
         Request::SnapshotSpace(r) => reply(r, snapshot_space::set(ops, r).await),
         Request::Verify(r) => reply(r, verify::begin(ops, r.clone()).await),
+        Request::VerifyAccept(r) => reply(r, verify::checksums::accept(ops, r).await),
         Request::VerifyStop(r) => reply(r, verify::stop(cluster, &r.volume).await),
         Request::VerifyShow(r) => reply(r, verify::show(cluster, &r.volume).await),
         Request::SnapshotCreate(r) => reply(r, snapshot::create(ops, r).await),

@@ -86,6 +86,7 @@ pub(crate) fn own(node: u64, serving: bool, peers: Vec<PeerStatus>) -> OwnReplic
         same_os_boot: true,
     };
     let status = ReplicaStatus {
+        checksums: None,
         node: NodeId(node),
         epoch: Epoch(4),
         reign: Reign(3),

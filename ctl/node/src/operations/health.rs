@@ -128,7 +128,7 @@ pub(crate) async fn accept(
     let risk = state.finding_key(kind, name, None);
     let risk = risk.ok_or_else(|| services::not_found(name, state.services.by_name.keys()))?;
     check_level(&state, Level::HEALTH, "accept risks")?;
-    check_level(&state, kind.level(), "make snapshots")?;
+    check_level(&state, kind.level(), "accept this risk")?;
     cluster.submit(ClusterOp::Health(HealthOp::Accept { risk, accepted })).await?;
     let risk = format!("{word} {name}");
     let risk = risk.trim_end();

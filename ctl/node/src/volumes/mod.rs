@@ -34,6 +34,7 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::protection::PointsSummary;
 use blkrepl_cluster::{ClusterState, LeaseSnapshot};
 use blkrepl_core::replica::Lease;
+use blkrepl_core::replica::{SumsCache, SumsContext};
 use blkrepl_core::types::{
     Health, NodeId, Proposal, ProposalOutcome, ReplicaReport, ReplicaStatus, VolumeId,
 };
@@ -48,7 +49,7 @@ use tokio::task::AbortHandle;
 use crate::cluster::Cluster;
 use crate::cluster::reports::OwnReplica;
 use crate::descriptors::{self, Descriptors};
-use crate::events::{EventLog, NewEvent, describe, wall_seconds};
+use crate::events::{EventLog, NewEvent, describe, is_routine, wall_seconds};
 use crate::lock;
 use crate::peers::dialer::Dialer;
 use crate::peers::redial::Redial;
@@ -91,6 +92,7 @@ pub(crate) struct Volumes {
     places: Arc<places::Places>,
     /// The open files of the replicas.
     pub descriptors: Arc<Descriptors>,
+    sums_cache: SumsCache,
     pub dialer: Arc<Dialer>,
     opening: Semaphore,
     /// Signals that a replica has begun to run.
@@ -202,6 +204,7 @@ impl Volumes {
     ) -> Arc<Self> {
         Arc::new(Self {
             compares: AtomicBool::new(cluster.config.dir.join(COMPARE_FILE).exists()),
+            sums_cache: SumsCache::new(cluster.config.sums_cache),
             cluster,
             trust,
             events,
@@ -356,8 +359,11 @@ impl Volumes {
         let record = state.volumes.get(&id).ok_or_else(|| anyhow::anyhow!("the volume is gone"))?;
         let name = record.name.clone();
         let (me, os_boot) = (self.cluster.me(), self.os_boot);
-        let files =
-            self.descriptors.take(descriptors::of_replica(&record.geometry, record.replicas.len()))?;
+        let files = self.descriptors.take(descriptors::of_replica(
+            &record.geometry,
+            record.replicas.len(),
+            record.settings.checksums,
+        ))?;
         let given_up = lock(&self.given_up).remove(&id);
         let provided = self.provide(id, record.file_stem(), given_up).await?;
         let place = self.place(record);
@@ -403,10 +409,11 @@ impl Volumes {
         let (to_node, from_volume) = mpsc::unbounded_channel();
         let hooks = Box::new(Hooks(to_node));
         let failed = self.lock().get(&id).and_then(|slot| slot.failed.clone());
-        let idle_max = self.cluster.config.nbd.idle_timeout;
+        let sums = SumsContext { cache: self.sums_cache.clone(), unix_time: wall_seconds() };
+        let node =
+            files::NodeContext { me, os_boot, failed, idle_max: self.cluster.config.nbd.idle_timeout, sums };
         let store = Arc::new(self.store_place(&state, record, self.neighbours(record.file_stem())));
-        let starting =
-            task::spawn_blocking(move || files::start(opened, store, me, os_boot, failed, idle_max, hooks));
+        let starting = task::spawn_blocking(move || files::start(opened, store, node, hooks));
         let handle = starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
         let ticket = self.resyncs.enrol(id, &handle);
         let redial = Redial::start(
@@ -453,6 +460,7 @@ impl Volumes {
                 FromVolume::Propose(proposal) => {
                     task::spawn(Arc::clone(&self).propose(proposal, handle.clone()));
                 }
+                FromVolume::Event(event) if is_routine(&event) => tracing::debug!(volume = name, ?event),
                 FromVolume::Event(event) => {
                     let state = self.cluster.state();
                     let name = state.volumes.get(&id).map_or(&name, |volume| &volume.name);

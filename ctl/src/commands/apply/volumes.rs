@@ -34,6 +34,12 @@ pub(super) fn create(draft: &mut Draft<'_>) {
             let why = "`copies`, `storage` and `restore_after` work only once all nodes run this release";
             draft.places.wrong_in(&["volume", name], why);
         }
+        if volume.checksums == Some(true) && draft.present.status.feature_level < u32::from(Level::CHECKSUMS)
+        {
+            draft
+                .places
+                .wrong(&["volume", name, "checksums"], "checksums work only once all nodes run this release");
+        }
         if !volume.labels.is_empty() && draft.present.status.feature_level < u32::from(Level::MANY_VOLUMES) {
             draft
                 .places
@@ -78,6 +84,7 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
         disks: replicas.iter().filter_map(|node| site(volume, node).1).collect(),
         replicas,
         durability: volume.durability,
+        checksums: volume.checksums,
         sharing: volume.sharing,
         overwrite: Vec::new(),
         pool,
@@ -87,7 +94,12 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
     set(
         draft,
         name,
-        &Volume { sharing: volume.sharing, labels: volume.labels.clone(), ..Volume::default() },
+        &Volume {
+            checksums: volume.checksums,
+            sharing: volume.sharing,
+            labels: volume.labels.clone(),
+            ..Volume::default()
+        },
         volume,
     );
     later.iter().for_each(|node| add_replica(draft, name, volume, node));
@@ -129,9 +141,13 @@ pub(super) fn change(draft: &mut Draft<'_>) {
             draft.places.wrong(&["volume", name, "size"], why);
         }
         set(draft, name, old, new);
+        let checksums = new.checksums.or(old.checksums).filter(|is_on| *is_on);
         // Replicas move before the volume grows, because the disk that is left may be too small.
         let replicas = move_replicas(draft, name, old, new);
-        draft.target.volumes.insert(name.clone(), new.clone().with_replicas(replicas));
+        draft
+            .target
+            .volumes
+            .insert(name.clone(), Volume { checksums, ..new.clone() }.with_replicas(replicas));
         if new.size > old.size {
             draft.step(Step::OnVolume(
                 name.clone(),
@@ -193,15 +209,10 @@ fn set(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume) {
     let sharing = (new.sharing != old.sharing).then_some(new.sharing);
     let restore_after_s = (new.restore_after_s != old.restore_after_s).then_some(new.restore_after_s);
     let labels = labels::difference(&old.labels, &new.labels);
-    if sharing.is_some() || restore_after_s.is_some() || !labels.is_empty() || new.settings != old.settings {
-        let request = VolumeSet {
-            volume: name.into(),
-            change: if new.settings == old.settings { Default::default() } else { new.settings_change() },
-            sharing,
-            allow: None,
-            restore_after_s,
-            labels,
-        };
+    let mut change = if new.settings == old.settings { Default::default() } else { new.settings_change() };
+    change.checksums = new.checksums.filter(|is_on| *is_on != (old.checksums == Some(true)));
+    let request = VolumeSet { volume: name.into(), change, sharing, allow: None, restore_after_s, labels };
+    if request.changes_more_than_labels() || !request.labels.is_empty() {
         draft.step(Step::Change(request.into()));
     }
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::overview::words::span;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, parse_volumes};
@@ -58,6 +59,9 @@ pub(crate) struct RestoreArgs {
     /// The file or disk for the replica of a node, in place of a pool. May be repeated.
     #[arg(long, value_name = "NODE:PATH")]
     disk: Vec<NodePath>,
+    /// Keep a checksum of each block of the new volumes [default: as for `volume create`].
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    checksums: Option<bool>,
     /// Print which backup would be restored, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -172,6 +176,7 @@ impl RestoreArgs {
             size: image.size,
             replicas: self.replicas.iter().map(|node| node.trim().into()).collect(),
             durability: Durability::default(),
+            checksums: self.checksums,
             sharing: SharingWord::default(),
             overwrite: Vec::new(),
             pool: self.pool.clone(),

@@ -57,6 +57,8 @@ pub(crate) struct Volume {
     /// Bytes; 0 is none. `None` if the file leaves it as it is, or the cluster's volume has none.
     pub(crate) snapshot_space: Option<u64>,
     pub(crate) durability: Durability,
+    /// `None` if the file leaves it as it is, or the cluster's volume has none.
+    pub(crate) checksums: Option<bool>,
     pub(crate) sharing: SharingWord,
     pub(crate) settings: SettingsView,
     pub(crate) labels: Labels,
@@ -98,6 +100,7 @@ impl Default for Volume {
             restore_after_s: 0,
             snapshot_space: None,
             durability: Durability::default(),
+            checksums: None,
             sharing: SharingWord::default(),
             settings: VolumeSettings::default().into(),
             labels: Labels::new(),
@@ -121,7 +124,7 @@ impl Volume {
         Self { replicas: replicas.into_keys().collect(), copies: None, pool, storage, ..self }
     }
 
-    /// The change that gives any volume the settings of this one.
+    /// The change that gives any volume the settings of this one, and leaves its checksums alone.
     pub(crate) fn settings_change(&self) -> SettingsChange {
         let settings = self.settings;
         SettingsChange {
@@ -130,6 +133,7 @@ impl Volume {
             intent_regions_max: Some(settings.intent_regions_max),
             resync_window_bytes: Some(settings.resync_window_bytes),
             resync_latency_ms: Some(settings.resync_latency_ms),
+            checksums: None,
         }
     }
 }

@@ -72,6 +72,7 @@ fn volume(view: &VolumeView, intent: &IntentView) -> Volume {
         restore_after_s: view.restore_after_s.unwrap_or(0),
         snapshot_space: intent.snapshot_space.get(&view.name).copied(),
         durability: view.durability,
+        checksums: view.checksums.then_some(true),
         sharing: if migrates { SharingWord::Exclusive } else { view.sharing },
         settings: view.settings.unwrap_or_else(|| Volume::default().settings),
         labels: view.labels.clone(),

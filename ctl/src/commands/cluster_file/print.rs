@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use blkrepl_api::checksums::switch_word;
 use blkrepl_api::security::Access;
 use blkrepl_api::verify::date;
 use blkrepl_api::word;
@@ -112,6 +113,7 @@ pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
         restore_after_s,
         snapshot_space,
         durability,
+        checksums,
         sharing,
         settings,
         labels,
@@ -127,6 +129,7 @@ pub(super) fn volume_keys(volume: &Volume) -> Vec<(&'static str, Value)> {
         ("restore_after", time(restore_after_s.saturating_mul(1000))),
         ("snapshot_space", snapshot_space.map(space).unwrap_or_default().into()),
         ("durability", word(durability).into()),
+        ("checksums", checksums.map(switch_word).unwrap_or_default().into()),
         ("sharing", word(sharing).into()),
         ("peer_timeout", time(settings.peer_timeout_ms)),
         ("disk_timeout", time(settings.disk_timeout_ms)),

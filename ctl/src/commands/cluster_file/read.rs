@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use blkrepl_api::Refusal;
+use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::labels::{self, Labels};
 use blkrepl_api::request::{parse_restore_after, parse_snapshot_space};
 use blkrepl_api::security::parse_grants;
@@ -273,6 +274,7 @@ fn volume(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Volume> 
             "restore_after" => volume.restore_after_s = parse_restore_after(&text(value))?,
             "snapshot_space" => volume.snapshot_space = Some(parse_snapshot_space(&text(value))?),
             "durability" => volume.durability = one_of(value, "\"flush\" or \"always\"")?,
+            "checksums" => volume.checksums = Some(parse_switch(&text(value))?),
             "sharing" => volume.sharing = one_of(value, "\"exclusive\" or \"shared\"")?,
             "peer_timeout" => volume.settings.peer_timeout_ms = time(value)?,
             "disk_timeout" => volume.settings.disk_timeout_ms = time(value)?,

@@ -209,6 +209,7 @@ impl DevCluster {
             size,
             replicas: Vec::new(),
             durability,
+            checksums: None,
             sharing: SharingWord::Exclusive,
             overwrite: Vec::new(),
             pool: None,

@@ -1,6 +1,7 @@
 //! The flags that say where a new volume lies and how it is used, for every command that creates one.
 
 use anyhow::bail;
+use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::labels::{Labels, parse_new};
 use blkrepl_api::{Durability, NodePath, SharingWord, request};
 use blkrepl_host::args::durability;
@@ -25,6 +26,10 @@ pub(crate) struct PlacementArgs {
     /// When a write is on stable storage.
     #[arg(long, value_parser = durability(), default_value = "flush")]
     durability: Durability,
+    /// Keep a checksum of each block, so that a block that a disk returns wrong is healed and never served [default:
+    /// off].
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    checksums: Option<bool>,
     /// How many client hosts may be attached at once.
     #[arg(long, value_enum, default_value_t = SharingWord::Exclusive)]
     sharing: SharingWord,
@@ -45,6 +50,7 @@ impl PlacementArgs {
             size,
             replicas: self.replicas.clone(),
             durability: self.durability,
+            checksums: self.checksums,
             sharing: self.sharing,
             overwrite: self.overwrite.clone(),
             pool: self.pool.clone(),

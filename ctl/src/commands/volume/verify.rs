@@ -3,11 +3,11 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use blkrepl_api::verify::{RunState, VerifyView};
+use blkrepl_api::verify::{FlawWord, RangeView, RunState, VerifyView};
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request};
 use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
-use clap::Args;
+use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
 use crate::help::examples;
@@ -22,8 +22,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Compare the copies of a volume, and repair them on request.
 ///
-/// The volume stays in service meanwhile. The exit code is 1 if the copies differ.
+/// The volume stays in service meanwhile. With checksums, a wrong block is healed without --repair. The exit code is 1
+/// if a flaw remains.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("writes").args(["repair", "accept"]).multiple(true))]
 #[command(after_help = examples(&[
     ("Compare the copies of vol0", "blkrepl volume verify vol0"),
     (
@@ -40,13 +42,17 @@ pub(crate) struct VolumeVerifyArgs {
     #[arg(long)]
     all: bool,
     /// Make the copies equal. With three or more copies, the majority decides for each block. With two copies, the
-    /// primary decides.
+    /// primary decides, unless the volume has checksums.
     #[arg(long)]
     repair: bool,
-    /// With --repair: treat the copy on this node as right, even against a majority. The node becomes primary first,
-    /// and remains primary.
-    #[arg(long, value_name = "NODE", requires = "repair", conflicts_with_all = ["all", "max_age", "status", "stop"])]
+    /// With --repair or --accept: treat the copy on this node as right, even against a majority. The node becomes
+    /// primary first, and remains primary.
+    #[arg(long, value_name = "NODE", requires = "writes", conflicts_with_all = ["all", "max_age", "status", "stop"])]
     from: Option<String>,
+    /// Make the blocks that fail their checksum on every copy readable again, with their wrong content, and print their
+    /// offsets. A run begins only if --repair is given too.
+    #[arg(long, conflicts_with_all = ["all", "max_age", "status", "stop"])]
+    accept: bool,
     /// Begin at the first block, even if an earlier run is unfinished.
     #[arg(long)]
     restart: bool,
@@ -124,6 +130,13 @@ fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<V
     if let Some(from) = &args.from {
         tell_move(&invocation.status()?, name, from);
     }
+    let accept = request::VerifyAccept { volume: volume.clone(), from: args.from.clone() };
+    if let Some(accepted) = args.accept.then(|| invocation.ask(&accept)).transpose()? {
+        if !args.repair {
+            return Ok(VerifyOutput { value: json!(accepted), text: accepted.text(), failure: None });
+        }
+        console::err(format_args!("{}", accepted.text().trim_end()));
+    }
     let view = if args.status {
         invocation.ask(&request::VerifyShow { volume })
     } else if args.stop {
@@ -144,12 +157,22 @@ fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<V
             .status()
             .is_ok_and(|all| all.volumes.iter().any(|v| v.name == name && v.replicas.len() > 2))
     };
+    let is_bad =
+        |range: &RangeView| range.flaw == FlawWord::Corrupt && !range.repaired && range.node == range.primary;
     let failure = view.run.as_ref().filter(|_| waits || args.status).and_then(|run| match run.state {
         RunState::Running if waits => Some(format!(
             "the run on {name} makes no progress, and goes on by itself when it can; see `blkrepl status`"
         )),
         RunState::Stopped if waits => Some(format!("the run on {name} was stopped before its end")),
         _ if !run.found.remains() => None,
+        _ if run.found.corrupt_bytes > 0 && !run.ranges.iter().any(is_bad) => Some(format!(
+            "the disk of the node that is named does not keep what is written to it; replace it, then verify \
+             {name} again"
+        )),
+        _ if run.found.corrupt_bytes > 0 => Some(format!(
+            "{name} has blocks of which no copy is right, and reading them is an I/O error. Overwrite or restore them, \
+             or take them as they are: `blkrepl volume verify {name} --accept`. Then verify again"
+        )),
         _ if run.by_majority && run.found.differing_bytes > 0 => Some(format!(
             "blocks of {name} without a majority are left as they are. Find out which copy is right, then: `blkrepl \
              volume verify {name} --repair --from NODE`"

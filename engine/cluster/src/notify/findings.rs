@@ -80,7 +80,9 @@ pub(crate) fn repeat_open(state: &mut ClusterState) {
 fn beginning(OpenFinding { key, name, text, advice }: &OpenFinding) -> Notice {
     let kind = match (key.kind, key.kind.severity()) {
         (FindingKind::Degraded, _) => NoticeKind::Degraded,
-        (FindingKind::ReplicaFailed | FindingKind::CopiesDiffer, _) => NoticeKind::DiskFailing,
+        (FindingKind::ReplicaFailed | FindingKind::CopiesDiffer | FindingKind::DiskRots, _) => {
+            NoticeKind::DiskFailing
+        }
         (FindingKind::ServiceGivenUp, _) => NoticeKind::ServiceGivenUp,
         (_, Severity::Bad) => NoticeKind::Critical,
         (_, Severity::Warn) => NoticeKind::Warning,

@@ -9,7 +9,9 @@ use thiserror::Error;
 
 use super::bitmap::PagedBitmap;
 use super::layout::{Area, AreaLayout, Layout};
+use super::part::Part;
 use super::split::StoreShape;
+use super::sums::{SumsFileId, SumsImage};
 use super::superblock::{SUPERBLOCK_LEN, Superblock, SuperblockCopy, SuperblockError, read_pair};
 use crate::mutation::{Mutation, mutated};
 use crate::types::{CHANGE_SLOT, Epoch, ReplicaSlot, SlotSet, SuperblockTrust, Written};
@@ -54,6 +56,8 @@ pub struct Image {
     pub dirty: BTreeMap<ReplicaSlot, PagedBitmap>,
     /// The bitmaps of the store, once [`Image::read_store`] has read them. Without them, the store counts as lost.
     pub store: Option<StoreImage>,
+    /// Each part's file of sums, once [`Image::read_sums`] has found it usable. Without it, the sums count as lost.
+    pub sums: [Option<SumsImage>; 2],
     /// The number of bitmap pages that were found damaged, and whose bits therefore count as set.
     pub damaged_pages: u32,
     /// Descriptions of the damage that was found, for the log; one line each.
@@ -83,6 +87,7 @@ impl Image {
             intent: PagedBitmap::new_clear(Area::Intent, regions, volume, &layout),
             dirty,
             store: None,
+            sums: [None, None],
             damaged_pages: 0,
             notes: Vec::new(),
             superblock,
@@ -120,7 +125,9 @@ impl Image {
         slots: &[ReplicaSlot],
         may_hold: impl Fn(AreaLayout) -> bool,
     ) -> Result<Self, ImageError<E>> {
-        let (superblock, trust, note) = read_superblock(read_at)?;
+        let (mut superblock, trust, note) = read_superblock(read_at)?;
+        // Decided here, since a broken seal clears the clean mark later. What has changed at rest is not in doubt.
+        superblock.sums.is_settled &= superblock.clean.is_some();
         let (layout, volume) = (superblock.layout(), superblock.volume);
         let (regions, blocks) = (superblock.geometry.regions(), superblock.geometry.blocks());
         let mut notes: Vec<String> = note.into_iter().collect();
@@ -148,7 +155,7 @@ impl Image {
                 }
             }
         }
-        Ok(Self { superblock, trust, intent, dirty, store: None, damaged_pages, notes })
+        Ok(Self { superblock, trust, intent, dirty, store: None, sums: [None, None], damaged_pages, notes })
     }
 
     /// Reads the bitmaps of the store that the superblock names, if it names one, from the store's metadata file.
@@ -173,6 +180,30 @@ impl Image {
         let dirty = slots.map(|slot| Ok((*slot, read(Area::Dirty(*slot))?))).collect::<Result<_, E>>()?;
         self.store = Some(StoreImage { intent, dirty });
         Ok(())
+    }
+
+    /// Reads the record of a part's file of sums, which has `file_len` bytes. Returns true if the file is usable.
+    pub fn read_sums<E>(&mut self, part: Part, file_len: u64, read_at: ReadAt<'_, E>) -> bool {
+        let id =
+            SumsFileId { volume: self.superblock.volume, generation: self.superblock.sums.generation(part) };
+        self.sums[part as usize] = SumsImage::read(id, file_len, read_at).filter(|_| id.generation != 0);
+        self.sums[part as usize].is_some()
+    }
+
+    /// Takes the files of sums that still apply, and removes the others from the superblock in memory. The replica
+    /// begins those anew, without any sum.
+    pub(crate) fn take_sums(&mut self, is_data_replaced: bool) -> [Option<SumsImage>; 2] {
+        Part::ALL.map(|part| {
+            let applies = self.superblock.sums.generation(part) != 0 && !is_data_replaced;
+            let image = self.sums[part as usize].take().filter(|_| applies);
+            if image.is_none() {
+                self.superblock.sums.end(part);
+            }
+            if image.is_none() && applies {
+                self.notes.push("a file of checksums is missing or damaged, and is made anew".into());
+            }
+            image
+        })
     }
 
     /// Treats the store as lost. The replica makes it anew, and a resync fills it. If all members have restarted, a

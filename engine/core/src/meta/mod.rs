@@ -1,4 +1,4 @@
-//! Metadata of one replica: superblock, intent map, dirty bitmaps - in memory and as bytes.
+//! Metadata of one replica: superblock, intent map, dirty bitmaps and checksums - in memory and as bytes.
 //!
 //! This module does no I/O, and uses no clock, random number or thread. The caller passes in the bytes that it has
 //! read, and performs the writes that the module returns. Each write is a multiple of 4 KiB at a 4 KiB offset.
@@ -28,7 +28,9 @@ mod grow;
 mod image;
 mod layout;
 mod page;
+mod part;
 mod split;
+mod sums;
 mod superblock;
 
 pub use bitmap::{PagedBitmap, RunOutside};
@@ -36,12 +38,15 @@ pub(crate) use coarse::coarse_runs;
 pub use grow::GrowthWrites;
 pub use image::{Image, ImageError, ReadAt, StoreImage};
 pub use layout::{Area, AreaLayout, GROUP_BITS, Layout, META_GROUP_LEN, META_PAGE_LEN, PAGES_PER_GROUP};
+pub use part::Part;
 pub use split::STORE_META_START;
-pub(crate) use split::{Part, SplitBitmap, StoreShape};
+pub(crate) use split::{SplitBitmap, StoreShape};
+pub use sums::{BAD_RUNS_MAX, SUMS_START, SumsFill, SumsImage, sums_file_len};
+pub(crate) use sums::{GROUP_SUMS, GroupSums, PAGE_SUMS, RECORD_ROOM, SumsFileId, SumsRecord, group_offset};
 pub(crate) use superblock::CHAIN_MAX;
 #[cfg(test)]
 pub(crate) use superblock::tests::blank;
 pub use superblock::{
-    CleanMark, DataIdentity, SUPERBLOCK_LEN, SUPERBLOCK_VERSION, SUPERBLOCKS_END, StoreMark, Superblock,
-    SuperblockCopy, SuperblockError, read_pair,
+    CleanMark, DataIdentity, SUPERBLOCK_LEN, SUPERBLOCK_VERSION, SUPERBLOCKS_END, StoreMark, SumsMark,
+    Superblock, SuperblockCopy, SuperblockError, read_pair,
 };

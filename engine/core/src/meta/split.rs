@@ -3,6 +3,7 @@
 //! Each part is a [`PagedBitmap`] in a metadata file of its own. The numbers between and after the parts have no bits:
 //! they read as clear, and setting them does nothing.
 
+use super::part::Part;
 use super::{Area, Layout, PagedBitmap, coarse_runs};
 use crate::types::{Epoch, Geometry, STORE_START, Store, VolumeId};
 use crate::wire::Run;
@@ -36,13 +37,6 @@ impl StoreShape {
     fn base(&self, area: Area) -> u64 {
         if area == Area::Intent { STORE_START / self.blocks_per_region } else { STORE_START }
     }
-}
-
-/// Names one of the two parts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Part {
-    Volume,
-    Store,
 }
 
 /// The intent map or a dirty bitmap of a replica.

@@ -13,6 +13,7 @@ use std::fmt;
 use thiserror::Error;
 
 use super::layout::Layout;
+use super::part::Part;
 use crate::types::{
     ClusterId, Epoch, Geometry, Incarnation, LineageId, Member, NodeId, REPLICAS_MAX, Reign, ReplicaSlot,
     Store, SuperblockTrust, VolumeId,
@@ -27,6 +28,8 @@ pub const SUPERBLOCKS_END: u64 = 8192;
 pub const SUPERBLOCK_VERSION: u32 = 1;
 /// The version for a volume with a store. An older release, which would write past the snapshots, refuses it.
 const VERSION_WITH_STORE: u32 = 2;
+/// The version for a volume with checksums. An older release, which would write without updating them, refuses it.
+const VERSION_WITH_SUMS: u32 = 3;
 
 const MAGIC: [u8; 8] = *b"BLKREPSB";
 /// [`SUPERBLOCK_LEN`] as the `u32` that is stored in the superblock.
@@ -67,7 +70,9 @@ const AT_CHAIN_LEN: usize = AT_PRESENT + 1;
 const AT_CHAIN: usize = AT_CHAIN_LEN + 5;
 const AT_STORE: usize = AT_CHAIN + 16 * CHAIN_MAX;
 const AT_STORE_IDENTITY: usize = AT_STORE + 24;
-const AT_END: usize = AT_STORE_IDENTITY + 32;
+const AT_SUMS: usize = AT_STORE_IDENTITY + 32;
+const AT_SUMS_SETTLED: usize = AT_SUMS + 24;
+const AT_END: usize = AT_SUMS_SETTLED + 1;
 /// This field ends the first 512-byte sector, which a disk writes atomically. The bytes from `AT_END` to here are free.
 const AT_GROWN_FROM: usize = 504;
 
@@ -149,6 +154,44 @@ pub struct StoreMark {
     pub identity: DataIdentity,
 }
 
+/// What a replica records about its files of sums; all zeroes if it has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct SumsMark {
+    /// The epoch of the config under which the replica last began a file. An older config does not end the files.
+    pub(crate) epoch: Epoch,
+    /// For each part, the number that tells its file from every earlier file; 0 if the part has no sums.
+    generations: [u64; 2],
+    /// At the stop that the clean mark records, all sums were stable and no block was in doubt [C2].
+    pub(crate) is_settled: bool,
+}
+
+impl SumsMark {
+    /// The generation of a part's file; 0 if the part has no sums.
+    #[must_use]
+    pub fn generation(&self, part: Part) -> u64 {
+        self.generations[part as usize]
+    }
+
+    /// True if any part has sums.
+    #[must_use]
+    pub fn is_used(&self) -> bool {
+        self.generations != [0; 2]
+    }
+
+    /// Records a new file for a part. `generation` is not 0.
+    pub fn begin(&mut self, part: Part, generation: u64, epoch: Epoch) {
+        (self.generations[part as usize], self.epoch) = (generation, epoch);
+    }
+
+    /// Records that a part has no sums.
+    pub fn end(&mut self, part: Part) {
+        self.generations[part as usize] = 0;
+        if !self.is_used() {
+            *self = Self::default();
+        }
+    }
+}
+
 /// The identity and state of a replica, as stored in its metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
@@ -167,6 +210,8 @@ pub struct Superblock {
     pub grown_from: Option<u64>,
     /// What is recorded about the store of `geometry`.
     pub store_mark: StoreMark,
+    /// What is recorded about the checksums.
+    pub sums: SumsMark,
     /// Counts the writes of the superblock; [`Superblock::advance`] raises it.
     pub seq: u64,
     /// Newest epoch that the replica followed.
@@ -221,7 +266,7 @@ pub enum SuperblockError {
     Checksum(SuperblockCopy),
     /// The checksum matches, but the copy has another format version.
     #[error(
-        "the metadata file has format version {found}, this program reads versions up to {VERSION_WITH_STORE}: \
+        "the metadata file has format version {found}, this program reads versions up to {VERSION_WITH_SUMS}: \
          start the release that wrote it; nothing was changed"
     )]
     Version {
@@ -280,8 +325,11 @@ impl Superblock {
         self.geometry = geometry.with_store(self.geometry.store());
     }
 
-    /// Records the store, or that there is none.
+    /// Records the store, or that there is none. The sums of an earlier store end.
     pub fn set_store(&mut self, store: Option<(Store, StoreMark)>) {
+        if store.map(|(store, _)| store.id) != self.geometry.store().map(|store| store.id) {
+            self.sums.end(Part::Store);
+        }
         self.geometry = self.geometry.with_store(store.map(|(store, _)| store));
         self.store_mark = store.map(|(_, mark)| mark).unwrap_or_default();
     }
@@ -314,6 +362,12 @@ impl Superblock {
             put(AT_VERSION, &VERSION_WITH_STORE.to_le_bytes());
             put(AT_STORE, [id, size, self.store_mark.epoch.0].map(u64::to_le_bytes).as_flattened());
             put(AT_STORE_IDENTITY, &self.store_mark.identity.0);
+        }
+        if self.sums.is_used() {
+            let SumsMark { epoch, generations: [volume, store], is_settled } = self.sums;
+            put(AT_VERSION, &VERSION_WITH_SUMS.to_le_bytes());
+            put(AT_SUMS, [epoch.0, volume, store].map(u64::to_le_bytes).as_flattened());
+            put(AT_SUMS_SETTLED, &[u8::from(is_settled)]);
         }
         put(AT_LENGTH, &LENGTH.to_le_bytes());
         put(AT_ADDRESS, &copy.offset().to_le_bytes());
@@ -382,14 +436,14 @@ impl Superblock {
             return Err(SuperblockError::Checksum(copy));
         }
         let version = u32_at(bytes, AT_VERSION);
-        if version != SUPERBLOCK_VERSION && version != VERSION_WITH_STORE {
+        if !(SUPERBLOCK_VERSION..=VERSION_WITH_SUMS).contains(&version) {
             return Err(SuperblockError::Version { found: version });
         }
         if u64_at(bytes, AT_ADDRESS) != copy.offset() {
             return Err(SuperblockError::Address(copy));
         }
         let mut superblock = Self::decode_fields(bytes, copy)?;
-        if version == VERSION_WITH_STORE {
+        if version == VERSION_WITH_STORE || version == VERSION_WITH_SUMS && u64_at(bytes, AT_STORE + 8) != 0 {
             let [id, size, epoch] = [0, 8, 16].map(|at| u64_at(bytes, AT_STORE + at));
             let mark =
                 StoreMark { epoch: Epoch(epoch), identity: DataIdentity(array_at(bytes, AT_STORE_IDENTITY)) };
@@ -398,6 +452,14 @@ impl Superblock {
                 .geometry
                 .check()
                 .map_err(|_| SuperblockError::Field { copy, field: "snapshot space" })?;
+        }
+        if version == VERSION_WITH_SUMS {
+            let [epoch, volume, store] = [0, 8, 16].map(|at| u64_at(bytes, AT_SUMS + at));
+            let is_settled = bytes[AT_SUMS_SETTLED] != 0;
+            superblock.sums = SumsMark { epoch: Epoch(epoch), generations: [volume, store], is_settled };
+            if store != 0 && superblock.geometry.store().is_none() {
+                return Err(SuperblockError::Field { copy, field: "checksums" });
+            }
         }
         // Re-encoding detects anything that this version does not write: nonzero reserved bytes, unknown flags, and
         // values in fields that are marked absent.
@@ -457,6 +519,7 @@ impl Superblock {
             geometry,
             grown_from,
             store_mark: StoreMark::default(),
+            sums: SumsMark::default(),
             seq,
             epoch: Epoch(u64_at(bytes, AT_EPOCH)),
             reign: Reign(u64_at(bytes, AT_REIGN)),

@@ -88,6 +88,18 @@ impl Replica {
         Ok(())
     }
 
+    /// Begins to make the present content of the primary's bad blocks the volume's content, unless another replica can
+    /// heal them. Returns these blocks. The work is over when [`Replica::status`] no longer counts them as bad.
+    ///
+    /// # Errors
+    /// If this replica does not serve.
+    pub fn begin_accept(&mut self, now: Nanos) -> Result<Vec<BlockRange>, CommandError> {
+        self.advance(now, true);
+        let blocks = self.primary.as_mut().ok_or(CommandError::NotServing)?.accept(&self.local)?;
+        self.maintain();
+        Ok(blocks)
+    }
+
     /// Suspends new resyncs into this copy for a forced promotion, and returns the copy's report.
     /// `discard_inconsistent` also accepts a copy whose resync did not finish. The suspension ends with
     /// [`Self::end_force`], with a newer epoch, or after 30 s.

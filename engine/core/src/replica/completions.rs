@@ -1,26 +1,48 @@
 //! Routes each completed disk operation to the work that asked for it.
 
 use super::Replica;
-use super::io::{DiskDone, DiskErrorKind, DiskResult};
+use super::io::{DiskDone, DiskErrorKind, DiskResult, Event};
 use super::local::disk::{DiskLockOwner, DiskPurpose};
 use super::local::range_lock::LockId;
+use super::sums::{FileNews, SumsPurpose};
 use crate::mutation::{Mutation, mutated};
+use crate::types::BlockSums;
 
 impl Replica {
+    /// Handles the completion of a disk operation, unless the layer of sums holds it back.
+    pub(super) fn disk_done(&mut self, done: DiskDone) {
+        let Some(watch) = self.local.disk.watch(done.id) else { return self.complete(done, &[]) };
+        if let Some((done, checks)) = self.local.sums.handle_done(watch, done) {
+            self.complete(done, &checks);
+        }
+    }
+
+    /// Handles the completions that the layer of sums no longer holds back.
+    pub(super) fn release_completions(&mut self) {
+        while let Some((done, checks)) = self.local.sums.poll_held(self.local.failure.is_some()) {
+            self.complete(done, &checks);
+        }
+    }
+
     /// Routes the completion of a disk operation, and releases the operation's disk lock. The operation may outlive the
     /// request that caused it; the buffer of a read is then released too.
-    pub(super) fn disk_done(&mut self, done: DiskDone) {
-        let DiskDone { id, result } = done;
+    fn complete(&mut self, done: DiskDone, checks: &[BlockSums]) {
+        let DiskDone { id, result, .. } = done;
         let (purpose, lock) = self.local.disk.complete(id);
         self.local.news |= result.is_err() || !purpose.is_routine();
         // A failed replica acknowledges nothing more, but still releases its locks.
-        self.route(purpose, result);
+        self.route(purpose, result, checks);
         if let Some(lock) = lock {
             self.drop_disk_lock(lock);
         }
     }
 
-    fn route(&mut self, purpose: DiskPurpose, result: Result<DiskResult, DiskErrorKind>) {
+    fn route(
+        &mut self,
+        purpose: DiskPurpose,
+        result: Result<DiskResult, DiskErrorKind>,
+        checks: &[BlockSums],
+    ) {
         match purpose {
             DiskPurpose::Meta(what) => match result {
                 Ok(_) => {
@@ -29,10 +51,9 @@ impl Replica {
                     }
                     self.secondary.intents_changed(&mut self.local);
                 }
-                Err(kind) => self.fail(format!(
-                    "writing metadata failed: {kind}; mend the disk (or free space) and restart the node"
-                )),
+                Err(kind) => self.metadata_failed(kind),
             },
+            DiskPurpose::Sums(purpose) => self.sums_done(purpose, result),
             DiskPurpose::Flush => match result {
                 Ok(_) => self.local.flusher.handle_done(),
                 Err(_) if mutated(Mutation::IgnoreFlushError) => self.local.flusher.handle_done(),
@@ -43,16 +64,38 @@ impl Replica {
                 )),
             },
             DiskPurpose::Incoming(id) => {
-                if let Err(kind) = self.secondary.incoming_done(&mut self.local, id, result) {
+                if let Err(kind) = self.secondary.incoming_done(&mut self.local, id, result, checks) {
                     self.incoming_failed(kind);
                 }
             }
             DiskPurpose::Growing => self.growing_done(result),
             DiskPurpose::StoreRoom => self.store_room_done(result),
             DiskPurpose::Primary(purpose) => match &mut self.primary {
-                Some(primary) => primary.disk_done(&mut self.local, purpose, result),
+                Some(primary) => primary.disk_done(&mut self.local, purpose, result, checks),
                 None => self.local.discard_read(result), // this replica is no longer primary
             },
+        }
+    }
+
+    fn metadata_failed(&mut self, kind: DiskErrorKind) {
+        self.fail(format!(
+            "writing metadata failed: {kind}; mend the disk (or free space) and restart the node"
+        ));
+    }
+
+    fn sums_done(&mut self, purpose: SumsPurpose, result: Result<DiskResult, DiskErrorKind>) {
+        match self.local.sums.handle_io(purpose, result, self.local.now) {
+            FileNews::Nothing => {}
+            FileNews::Damaged(pages) => self.local.event(Event::MetadataDamaged(format!(
+                "{pages} damaged page(s) of checksums; `blkrepl volume verify` covers their blocks again"
+            ))),
+            FileNews::NoRoom(part) => self.local.end_sums(part),
+            FileNews::WriteFailed(kind) => self.metadata_failed(kind),
+        }
+        // A round of saving ends here, so that all who wait for it go on after this input.
+        self.local.pump_sums();
+        if self.local.now < self.local.drains_until && !self.local.stop.is_closing() {
+            self.clear_intents(true);
         }
     }
 

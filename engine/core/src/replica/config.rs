@@ -48,6 +48,7 @@ impl Replica {
             );
         }
         self.follow_membership(old.as_ref(), &config);
+        self.local.follow_sums(false);
         self.local.record_config(&config);
         self.local.event(Event::ConfigFollowed { epoch: config.epoch, reign: config.reign });
         if config.primary.is_some_and(|p| self.local.is_me(p)) && self.primary.is_none() {

@@ -20,7 +20,7 @@ impl Replica {
     /// True while the replica needs no ticks, except for a rare ping, as long as its lease is renewed.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.local.now >= self.local.last_active.after(IDLE_AFTER)
+        self.has_rested()
             && self.local.is_member()
             && self.local.config_usable()
             && !self.is_changing()
@@ -28,12 +28,18 @@ impl Replica {
             && !self.room.is_under_way()
             && self.local.broken_store.is_none()
             && self.local.disk.is_idle()
+            && self.local.sums.is_idle()
             && self.secondary.is_idle()
             && self.local.store.intent().is_empty()
             && !self.local.store.has_unsaved_clears()
             && self.local.intents.touched() < self.local.recorded
             && self.local.peers.values().all(|peer| !peer.echo.waits())
             && self.primary.as_ref().is_none_or(|primary| primary.may_idle(&self.local))
+    }
+
+    /// True if no client, peer or config has given the replica work for a while.
+    pub(super) fn has_rested(&self) -> bool {
+        self.local.now >= self.local.last_active.after(IDLE_AFTER)
     }
 
     /// The time between pings. An idle secondary waits twice as long as an idle primary, so normally only the primary

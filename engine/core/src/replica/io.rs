@@ -13,7 +13,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::meta::{DataIdentity, Image};
+use smallvec::SmallVec;
+
+use super::sums_cache::SumsCache;
+use crate::meta::{DataIdentity, Image, Part};
 use crate::rising_map::rising;
 use crate::types::{
     BlockRange, Epoch, Extent, Geometry, Incarnation, Member, Nanos, NodeId, Proposal, Reign, ResyncProgress,
@@ -131,6 +134,8 @@ pub enum Digest {
     Checksum,
     /// The checksum, and a hash of each block.
     Hashes,
+    /// No digest, but the core wants the result of each block's check.
+    Sums,
 }
 
 /// A disk operation with its id.
@@ -140,10 +145,12 @@ pub struct DiskRequest {
     pub id: DiskOpId,
     /// The operation to perform.
     pub op: DiskOp,
+    /// The completion must carry [`DiskDone::crcs`].
+    pub wants_crcs: bool,
 }
 
 /// A disk operation. Block ranges refer to the data object or, from [`STORE_START`](crate::types::STORE_START) on, to
-/// the store. Only `MetaWrite` goes to a metadata file.
+/// the store. Only `MetaWrite` and `Sums` go to other files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskOp {
     /// Read into a new buffer; completes with [`DiskResult::Read`].
@@ -223,7 +230,60 @@ pub enum DiskOp {
         /// The bytes to write.
         bytes: Vec<u8>,
     },
+    /// An operation on a file of sums.
+    Sums {
+        /// Which of the two files.
+        part: Part,
+        /// The operation.
+        op: SumsOp,
+    },
 }
+
+/// An operation on a file of sums. Offsets and lengths are multiples of 4 KiB.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SumsOp {
+    /// Replace any earlier file, durably and with all space reserved. No other operation on the file is in flight.
+    Create {
+        /// The length of the file.
+        len: u64,
+        /// The first bytes of the file, to be written when the rest is stable.
+        head: Vec<u8>,
+        /// What the file holds from [`SUMS_START`](crate::meta::SUMS_START) on.
+        fill: crate::meta::SumsFill,
+    },
+    /// Add groups, durably and with all space reserved.
+    Extend {
+        /// The offset of the first new group. The file may be longer already.
+        from: u64,
+        /// The least length of the file.
+        len: u64,
+        /// What the new groups hold.
+        fill: crate::meta::SumsFill,
+    },
+    /// Remove the file. No other operation on the file is in flight.
+    Remove,
+    /// Read; completes with [`DiskResult::Bytes`].
+    Read {
+        /// The offset in the file.
+        offset: u64,
+        /// The number of bytes.
+        len: usize,
+    },
+    /// Write.
+    Write {
+        /// The offset in the file.
+        offset: u64,
+        /// The bytes to write.
+        bytes: Vec<u8>,
+        /// The bytes must be on stable storage before the operation completes.
+        durable: bool,
+    },
+    /// Make all completed writes to the file stable.
+    Flush,
+}
+
+/// The CRC-32 of each of some blocks.
+pub type Crcs = SmallVec<[u32; 4]>;
 
 /// Why a disk operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -269,6 +329,17 @@ pub struct DiskDone {
     pub id: DiskOpId,
     /// The result of the operation.
     pub result: Result<DiskResult, DiskErrorKind>,
+    /// If the request wants them and has succeeded: the CRC of each block that was read or written. For `FillEdges`,
+    /// those of the first block as the disk had it if `head` is not 0, and then of the last block if `tail` is not 0.
+    pub crcs: Crcs,
+}
+
+impl DiskDone {
+    /// A completion without CRCs.
+    #[must_use]
+    pub fn new(id: DiskOpId, result: Result<DiskResult, DiskErrorKind>) -> Self {
+        Self { id, result, crcs: Crcs::new() }
+    }
 }
 
 /// Result of a disk operation that succeeded.
@@ -300,6 +371,8 @@ pub enum DiskResult {
         /// CRC-32 of the whole buffer.
         crc: u32,
     },
+    /// What was read from a file of sums.
+    Bytes(Vec<u8>),
 }
 
 /// Input from peers.
@@ -437,6 +510,13 @@ pub enum Event {
         /// The repaired blocks.
         blocks: BlockRange,
     },
+    /// Blocks have failed their checksum on this replica.
+    Mismatch {
+        /// The blocks.
+        blocks: BlockRange,
+        /// What has become of them.
+        outcome: Mismatch,
+    },
     /// The volume has grown, and this replica with it.
     Grown {
         /// The new size of the volume in bytes.
@@ -444,8 +524,23 @@ pub enum Event {
     },
     /// This replica failed.
     Failed(String),
-    /// Damage was found in the metadata at start: a bad superblock copy, or bitmap pages whose bits now count as set.
+    /// Damage was found in the metadata: a bad superblock copy, bitmap pages whose bits now count as set, or sums.
     MetadataDamaged(String),
+}
+
+/// What has become of a block that failed its checksum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mismatch {
+    /// The disk was at fault, and another replica has made the block or its sum right.
+    Healed,
+    /// The block was in doubt, and another replica has vouched for its content.
+    Settled,
+    /// The block was in doubt, and was kept although no replica could vouch for it [C3].
+    Adopted,
+    /// No replica could heal the block, so reading it is an error [C7].
+    Bad,
+    /// An operator has made the content of a bad block the volume's content.
+    Accepted,
 }
 
 /// The interval at which the core needs `handle_tick`, unless it is [idle](super::Replica::is_idle).
@@ -474,18 +569,30 @@ pub struct Boot {
     /// The data object has no volatile cache, so a durable write costs no more than a plain write. The replica then
     /// makes every write durable. If this is wrong, writes are slower, but no promise is broken.
     pub writes_through: bool,
+    /// What checksums need from the node.
+    pub sums: SumsContext,
     /// The present time.
     pub now: Nanos,
+}
+
+/// What a replica's checksums need from its node.
+#[derive(Clone, Debug, Default)]
+pub struct SumsContext {
+    /// The node's limit on the sums in memory.
+    pub cache: SumsCache,
+    /// The time at which the replica starts, in seconds since 1970.
+    pub unix_time: u64,
 }
 
 /// What a verification pass does with blocks in which the replicas differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VerifyMode {
-    /// The pass only reports the differing blocks, and writes nothing.
+    /// The pass only reports the differing blocks. It writes nothing, except to heal what checksums show to be wrong.
     Look,
     /// The other members get the primary's content.
     Primary,
-    /// Like `Primary`, except that a vote decides for blocks in which most replicas differ from the primary.
+    /// Like `Primary`, except that a vote decides for blocks in which most replicas differ from the primary. With
+    /// checksums, a tie changes nothing.
     Majority,
 }
 
@@ -496,6 +603,8 @@ pub enum Flaw {
     Differs,
     /// The disk reports a read error for the blocks.
     Unreadable,
+    /// The checksums show that this copy is the wrong one.
+    Corrupt,
 }
 
 /// Adjacent blocks of one copy with the same flaw.

@@ -70,6 +70,8 @@ impl Replica {
             | PeerMsg::Copy { .. }
             | PeerMsg::CopyZero { .. }
             | PeerMsg::JoinFlush { .. }
+            | PeerMsg::SumsRequest { .. }
+            | PeerMsg::CopyBad { .. }
             | PeerMsg::ReadRequest { .. }) => self.follow_msg(session, node, msg),
             PeerMsg::Runs { reign, kind, runs, last } => {
                 self.runs_msg(session, node, (reign, kind), runs, last)
@@ -104,6 +106,8 @@ impl Replica {
             | PeerMsg::Copy { reign, .. }
             | PeerMsg::CopyZero { reign, .. }
             | PeerMsg::JoinFlush { reign, .. }
+            | PeerMsg::SumsRequest { reign, .. }
+            | PeerMsg::CopyBad { reign, .. }
             | PeerMsg::ReadRequest { reign, .. } => *reign,
             _ => return self.local.release_msg(msg),
         };

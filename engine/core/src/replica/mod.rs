@@ -6,7 +6,8 @@
 //!   `handle_proposal`, `handle_tick`, `set_resync_turns`, each with `now`, read by the driver after the completion was
 //!   reaped [R27];
 //! - operator commands: [`Replica::begin_move`], [`Replica::begin_demote`], [`Replica::begin_removal`],
-//!   [`Replica::begin_force`], [`Replica::begin_grow`], [`Replica::begin_verify`], [`Replica::begin_stop`];
+//!   [`Replica::begin_force`], [`Replica::begin_grow`], [`Replica::begin_verify`], [`Replica::begin_accept`],
+//!   [`Replica::begin_stop`];
 //! - outputs: [`Replica::poll_output`] until `None`, and [`Replica::poll_deadline`].
 //!
 //! It has no clock, socket, file, thread or randomness of its own, and payload bytes never pass
@@ -26,6 +27,7 @@
 //! | `secondary/` | carrying out what the primary sends, as a member or as the target of a resync |
 //! | `walker/` | background work on blocks, in chunks, within the clients' latency budget |
 //! | `local/` | what every role uses: config, disk, metadata, sessions, outputs |
+//! | `sums/`, `sums_cache` | checksums at rest, and the memory that the replicas of a node share for them |
 //! | `peer/` | what is known of one other replica |
 //! | `stall`, `zeroing` | tells a disk that hangs from a disk that is slow; paces the zeroing of new space |
 //! | `io` | inputs and outputs, as plain data |
@@ -52,6 +54,8 @@ mod stall;
 mod status;
 mod stop;
 mod store_room;
+mod sums;
+mod sums_cache;
 #[cfg(test)]
 mod testing;
 mod walker;
@@ -68,10 +72,12 @@ use crate::types::{ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, Reign
 pub use copier_port::Served;
 pub use error::CommandError;
 pub use io::{
-    Boot, ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskDone, DiskErrorKind,
-    DiskOp, DiskOpId, DiskRequest, DiskResult, EXTENTS_MAX, Event, Flaw, FlawedRange, HANDOVER_TIMEOUT,
-    Lease, Output, PeerInput, ReplyData, Stretch, TICK, Verified, VerifyMode,
+    Boot, ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Crcs, Digest, DiskDone,
+    DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, EXTENTS_MAX, Event, Flaw, FlawedRange,
+    HANDOVER_TIMEOUT, Lease, Mismatch, Output, PeerInput, ReplyData, Stretch, SumsContext, SumsOp, TICK,
+    Verified, VerifyMode,
 };
+pub use sums_cache::{SUMS_CACHE_DEFAULT, SumsCache};
 
 /// The state machine of one replica of one volume. It does no I/O: a driver feeds it inputs and polls its outputs.
 #[derive(Debug)]
@@ -216,6 +222,8 @@ impl Replica {
             primary.tick_resync(&mut self.local);
         }
         self.local.tick_store();
+        let rests = self.has_rested();
+        self.local.sums.tick(self.local.now, rests);
     }
 
     /// Runs the fixed list of steps after each input. Each step is idempotent, and cheap when it has nothing to do.
@@ -224,14 +232,17 @@ impl Replica {
     /// the steps for membership, resyncs and planned changes are skipped. These steps run after any input of another
     /// kind, including each tick, so that no step can be forgotten.
     fn maintain(&mut self) {
+        self.release_completions();
         let news = std::mem::take(&mut self.local.news) || self.is_changing();
         if news {
+            self.local.follow_sums(false);
             self.secondary.intents_changed(&mut self.local);
         }
         self.secondary.pump(&mut self.local);
         if let Some(primary) = &mut self.primary {
             if news {
                 primary.pump_takeover(&mut self.local);
+                primary.pump_heals(&mut self.local);
                 primary.pump_intent_queue(&mut self.local);
             }
             primary.pump_clients(&mut self.local);
@@ -240,6 +251,7 @@ impl Replica {
                 primary.pump_membership(&mut self.local);
                 primary.pump_resync(&mut self.local);
                 primary.pump_verify(&mut self.local);
+                primary.pump_sweep(&mut self.local);
             }
         }
         if news {
@@ -252,6 +264,7 @@ impl Replica {
         }
         self.local.pump_flusher();
         self.local.pump_store();
+        self.local.pump_sums();
         if let Some(primary) = &mut self.primary {
             primary.release_held(&mut self.local);
         }

@@ -66,7 +66,7 @@ impl Replica {
                     // the next start would trust that superblock [R16].
                     let is_sound = self.local.store.trust == SuperblockTrust::Sound;
                     let clean = idle && is_sound && self.local.disk.locks.is_empty();
-                    self.local.stop = Stop::Flushing { flush, clean };
+                    self.local.stop = Stop::Flushing { flush, sums: self.local.sums.save_all(), clean };
                 }
             }
             // A disk that fails now may lack acknowledged writes, or may never complete the metadata: no clean mark.
@@ -75,7 +75,10 @@ impl Replica {
             {
                 self.stopped();
             }
-            Stop::Flushing { flush, clean } if self.local.flusher.redeemed(*flush) => {
+            Stop::Flushing { flush, sums, clean }
+                if self.local.flusher.redeemed(*flush)
+                    && sums.iter().all(|t| self.local.sums.redeemed(*t)) =>
+            {
                 let clean = *clean;
                 self.clear_intents(true);
                 let tickets = self.local.store.save_all();
@@ -84,7 +87,9 @@ impl Replica {
             Stop::Saving { clean: false, .. } => self.stopped(),
             Stop::Saving { tickets, .. } if tickets.iter().all(|t| self.local.store.redeemed(*t)) => {
                 let (incarnation, epoch) = (self.local.incarnation(), self.local.store.superblock().epoch);
+                let has_doubt = self.local.sums.has_doubt();
                 let version = self.local.store.change_superblock(|sb| {
+                    sb.sums.is_settled = sb.sums.is_used() && !has_doubt;
                     sb.clean = Some(CleanMark { incarnation, epoch });
                 });
                 self.local.stop = Stop::Marking { version };

@@ -129,6 +129,7 @@ impl Replica {
             .is_some_and(|own| !is_named(own) || is_spoiled && !mutated(Mutation::P15))
         {
             self.local.change_sizes(|superblock| superblock.set_store(None));
+            self.local.follow_sums(false);
             (self.room.ready, self.room.wanted, self.room.failure) = (None, None, None);
         }
         let Some(named) = named.filter(|_| self.local.lacks_store()) else {
@@ -176,6 +177,7 @@ impl Replica {
             let tickets = self.local.store.save_all();
             self.local.store.hold_superblock_until(tickets);
         }
+        self.local.follow_sums(is_new);
         self.local.geometry = self.local.geometry.with_store(Some(store));
         self.local.intents.resize(&self.local.store);
     }

@@ -46,6 +46,9 @@ pub struct VolumeSettings {
     /// At most one client request in a hundred should take longer than this during a resync. Otherwise the resync slows
     /// down.
     pub resync_latency_budget: Duration,
+    /// Each replica keeps a checksum for each block, and checks what it reads.
+    #[serde(default, with = "later", skip_serializing_if = "std::ops::Not::not")]
+    pub checksums: bool,
 }
 
 impl VolumeSettings {
@@ -65,6 +68,7 @@ impl Default for VolumeSettings {
             intent_regions_max: Self::ALL_INTENT_REGIONS,
             resync_window_bytes: 4 << 20,
             resync_latency_budget: Duration::from_millis(10),
+            checksums: false,
         }
     }
 }

@@ -222,6 +222,14 @@ pub struct ByteRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct BlockIndex(pub u64);
 
+impl BlockIndex {
+    /// The range of just this block.
+    #[must_use]
+    pub fn range(self) -> BlockRange {
+        BlockRange { start: self, count: 1 }
+    }
+}
+
 /// Number of a region, from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct RegionIndex(pub u64);

@@ -4,6 +4,8 @@
 //! Nothing here does I/O, reads a clock or draws a random number. The control plane and `replica` exchange only these
 //! types.
 
+mod block_set;
+mod checksums;
 mod config;
 mod extent;
 mod fingerprint;
@@ -14,6 +16,8 @@ mod proposal;
 mod status;
 mod store;
 
+pub use block_set::BlockSet;
+pub use checksums::{BlockSums, ChecksumStatus, DamageCounts, Sum, ZERO_BLOCK_CRC};
 pub use config::{
     ConfigView, ConfiguredReplica, Durability, LineageFork, Member, VolumeSettings, shared_epoch,
 };

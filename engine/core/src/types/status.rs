@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Epoch, Incarnation, LineageId, NodeId, Reign, StoreGrowth};
+use super::{ChecksumStatus, Epoch, Incarnation, LineageId, NodeId, Reign, StoreGrowth};
 
 /// A replica's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,6 +225,9 @@ pub struct ReplicaStatus {
     /// The replica is primary and is still comparing other members with itself, so their content may differ [R11].
     #[serde(default)]
     pub comparing: bool,
+    /// What the replica's checksums cover and have found; `None` for a volume without checksums.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksums: Option<ChecksumStatus>,
     /// Why the replica failed, if it did.
     pub failure: Option<String>,
 }

@@ -7,7 +7,9 @@ use super::cursor::{Cursor, put_incarnation, put_member};
 use super::kind::RUN_LEN;
 use super::message::{BLOCK_HASH_LEN, BaseContent, BlockHash, InconsistentMark, PeerReport, Run, RunsKind};
 use super::{FrameKind, REGIONS_MAX, VOLUME_BLOCKS_MAX, WireError};
-use crate::types::{Epoch, Incarnation, Member, NodeId, REPLICAS_MAX, Reign, ReplicaSlot, SuperblockTrust};
+use crate::types::{
+    BlockSums, Epoch, Incarnation, Member, NodeId, REPLICAS_MAX, Reign, ReplicaSlot, Sum, SuperblockTrust,
+};
 
 const SELECT_INTENT: u8 = 0;
 const SELECT_FOREIGN: u8 = 1;
@@ -78,6 +80,19 @@ pub(super) fn decode_hashes(body: &[u8]) -> Result<Vec<BlockHash>, WireError> {
         (hashes, []) => Ok(hashes.to_vec()),
         _ => Err(WireError::BodyLength { what: FrameKind::Compare.name(), len: body.len() }),
     }
+}
+
+pub(super) fn encode_sums(sums: impl IntoIterator<Item = Sum>, out: &mut Vec<u8>) {
+    out.extend(sums.into_iter().flat_map(|sum| sum.0.to_le_bytes()));
+}
+
+/// The header's check has made sure that `body` holds whole sums.
+pub(super) fn decode_sums(body: &[u8]) -> Vec<Sum> {
+    body.as_chunks().0.iter().map(|bytes| Sum(u32::from_le_bytes(*bytes))).collect()
+}
+
+pub(super) fn decode_sum_pairs(body: &[u8]) -> Vec<BlockSums> {
+    decode_sums(body).as_chunks().0.iter().map(|&[found, stored]| BlockSums { found, stored }).collect()
 }
 
 /// Packs flags into bytes: flag `i` is bit `i % 8` of byte `i / 8`, counted from the least significant bit.

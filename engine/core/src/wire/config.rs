@@ -22,6 +22,8 @@ const REPLICA_LEN: usize = 32;
 const FORK_LEN: usize = 24;
 /// Set in the byte of the durability if the id and the size of a store follow the fixed part.
 const HAS_STORE: u8 = 0x80;
+/// Set in the same byte if the volume has checksums.
+const HAS_CHECKSUMS: u8 = 0x40;
 /// The encoded length of the epoch at which a replica was given its slot. The first release sends zeroes in these
 /// bytes.
 const SINCE_LEN: usize = 6;
@@ -52,8 +54,9 @@ pub(super) fn encode_config(view: &ConfigView, out: &mut Vec<u8>) {
         Durability::Flush => 0,
         Durability::Always => 1,
     };
+    let checksums = if view.settings.checksums { HAS_CHECKSUMS } else { 0 };
     out.extend_from_slice(&[
-        durability | view.geometry.store().map_or(0, |_| HAS_STORE),
+        durability | checksums | view.geometry.store().map_or(0, |_| HAS_STORE),
         u8::from(view.primary.is_some()),
         small(view.in_sync.len()),
         small(view.replicas.len()),
@@ -121,7 +124,7 @@ fn decode_fixed(c: &mut Cursor<'_>) -> Result<(ConfigView, ListLengths), WireErr
     let [durability, has_primary, in_sync, replicas] = c.array::<4>()?;
     let history = c.u32()? as usize;
     let settings = VolumeSettings {
-        durability: match durability & !HAS_STORE {
+        durability: match durability & !(HAS_STORE | HAS_CHECKSUMS) {
             0 => Durability::Flush,
             1 => Durability::Always,
             _ => return Err(wrong("durability", u64::from(durability))),
@@ -131,6 +134,7 @@ fn decode_fixed(c: &mut Cursor<'_>) -> Result<(ConfigView, ListLengths), WireErr
         intent_regions_max: c.u32()?,
         resync_window_bytes: c.u32()?,
         resync_latency_budget: Duration::from_nanos(c.u64()?),
+        checksums: durability & HAS_CHECKSUMS != 0,
     };
     let primary = optional(KIND, "primary", has_primary, c.member()?, NO_MEMBER)?;
     let store = if durability & HAS_STORE == 0 { None } else { Some(Store { id: c.u64()?, size: c.u64()? }) };

@@ -6,14 +6,14 @@
 //! larger than the input justifies. docs/internals/protocol.md specifies the layout.
 
 use super::body::{
-    cut, decode_bits, decode_hashes, decode_report, decode_runs, decode_text, encode_bits, encode_hashes,
-    encode_report, encode_runs, runs_kind_of, selector_of,
+    cut, decode_bits, decode_hashes, decode_report, decode_runs, decode_sum_pairs, decode_sums, decode_text,
+    encode_bits, encode_hashes, encode_report, encode_runs, encode_sums, runs_kind_of, selector_of,
 };
 use super::config::{decode_config, encode_config};
 use super::cursor::Cursor;
 use super::kind::{
     BlocksUse, BodyRule, FAILED_REASON_MAX, FLAG_CONTENT, FLAG_DRAIN, FLAG_DURABLE, FLAG_EVERYTHING,
-    FLAG_FOREIGN, FLAG_LAST, FrameKind, RUN_LEN,
+    FLAG_FOREIGN, FLAG_LAST, FLAG_SAME_BOOT, FrameKind, RUN_LEN,
 };
 use super::message::{BufId, PAYLOAD_BYTES_MAX, Payload, PeerMsg, WriteSeq};
 use super::{CONTENT_BLOCKS_MAX, INLINE_BYTES_MAX, RUNS_MAX, VOLUME_BLOCKS_MAX, WireError};
@@ -311,7 +311,8 @@ impl FrameHeader {
     fn check_items(&self, rule: BodyRule) -> Result<(), WireError> {
         let fits = match rule {
             BodyRule::Runs => self.items <= RUNS_MAX,
-            BodyRule::Hashes => u64::from(self.items) == self.count,
+            BodyRule::Hashes | BodyRule::Sums => u64::from(self.items) == self.count,
+            BodyRule::SumPairs => self.items <= CONTENT_BLOCKS_MAX,
             BodyRule::Bits => (1..=CONTENT_BLOCKS_MAX).contains(&self.items),
             _ => self.items == 0,
         };
@@ -326,6 +327,8 @@ impl FrameHeader {
             BodyRule::Inline { min, max } => (u64::from(min)..=u64::from(max)).contains(&len),
             BodyRule::Runs | BodyRule::Hashes => len == u64::from(self.items) * RUN_LEN as u64,
             BodyRule::Bits => len == u64::from(self.items.div_ceil(8)),
+            BodyRule::Sums => len == u64::from(self.items) * 4,
+            BodyRule::SumPairs => len == u64::from(self.items) * 8,
             BodyRule::Content => len == self.count * block,
             BodyRule::MaybeContent => {
                 let some = self.flags & FLAG_CONTENT != 0;
@@ -439,6 +442,12 @@ impl FrameHeader {
             FrameKind::ReadRequest => PeerMsg::ReadRequest { reign, id, blocks },
             FrameKind::ReadReply => PeerMsg::ReadReply { reign, id, payload: None },
             FrameKind::Failed => PeerMsg::Failed { reign, reason: decode_text("a Failed frame", body)? },
+            FrameKind::SumsRequest => PeerMsg::SumsRequest { reign, id, blocks },
+            FrameKind::SumsReply => {
+                let same_boot = self.flags & FLAG_SAME_BOOT != 0;
+                PeerMsg::SumsReply { reign, id, same_boot, sums: decode_sum_pairs(body) }
+            }
+            FrameKind::CopyBad => PeerMsg::CopyBad { reign, id, blocks, sums: decode_sums(body) },
             FrameKind::Ping => PeerMsg::Ping,
             FrameKind::Pong => PeerMsg::Pong,
             FrameKind::Write | FrameKind::Copy => {
@@ -489,7 +498,14 @@ fn header_of(msg: &PeerMsg) -> FrameHeader {
         PeerMsg::CompareResult { reign, id, differ } => blank.numbered(*reign, *id).listing(differ.len()),
         PeerMsg::Copy { reign, id, blocks, .. }
         | PeerMsg::CopyZero { reign, id, blocks }
+        | PeerMsg::SumsRequest { reign, id, blocks }
         | PeerMsg::ReadRequest { reign, id, blocks } => blank.numbered(*reign, *id).at(*blocks),
+        PeerMsg::SumsReply { reign, id, same_boot, sums } => {
+            blank.numbered(*reign, *id).flag(FLAG_SAME_BOOT, *same_boot).listing(sums.len())
+        }
+        PeerMsg::CopyBad { reign, id, blocks, sums } => {
+            blank.numbered(*reign, *id).at(*blocks).listing(sums.len())
+        }
         PeerMsg::ReadReply { reign, id, payload } => {
             blank.numbered(*reign, *id).flag(FLAG_CONTENT, payload.is_some())
         }
@@ -504,6 +520,10 @@ fn encode_inline(msg: &PeerMsg, out: &mut Vec<u8>) {
         PeerMsg::Runs { runs, .. } => encode_runs(runs, out),
         PeerMsg::Compare { hashes, .. } => encode_hashes(hashes, out),
         PeerMsg::CompareResult { differ, .. } => encode_bits(differ, out),
+        PeerMsg::SumsReply { sums, .. } => {
+            encode_sums(sums.iter().flat_map(|one| [one.found, one.stored]), out)
+        }
+        PeerMsg::CopyBad { sums, .. } => encode_sums(sums.iter().copied(), out),
         PeerMsg::Failed { reason, .. } => {
             out.extend_from_slice(cut(reason, FAILED_REASON_MAX as usize).as_bytes());
         }

@@ -90,6 +90,7 @@ fn a_config() {
             intent_regions_max: 256,
             resync_window_bytes: 4 << 20,
             resync_latency_budget: Duration::from_millis(10),
+            checksums: false,
         },
     };
     let expected = bytes(&[

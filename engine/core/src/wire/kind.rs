@@ -23,6 +23,8 @@ pub(super) const FLAG_FOREIGN: u8 = 1 << 3;
 pub(super) const FLAG_CONTENT: u8 = 1 << 4;
 /// `ResyncStart`: the resync compares or copies the whole volume.
 pub(super) const FLAG_EVERYTHING: u8 = 1 << 5;
+/// `SumsReply`: the sender's machine has kept its caches.
+pub(super) const FLAG_SAME_BOOT: u8 = 1 << 6;
 
 /// Longest reason of a `Failed` message in bytes.
 pub const FAILED_REASON_MAX: u32 = 1024;
@@ -99,6 +101,9 @@ kinds! {
     Failed = 22,
     Ping = 23,
     Pong = 24,
+    SumsRequest = 25,
+    SumsReply = 26,
+    CopyBad = 27,
 }
 
 impl fmt::Display for FrameKind {
@@ -136,6 +141,10 @@ pub(super) enum BodyRule {
     Hashes,
     /// As many bits as the item count says, padded to whole bytes with zeroes.
     Bits,
+    /// One sum per block of the range; the item count equals the block count.
+    Sums,
+    /// As many pairs of sums as the item count says.
+    SumPairs,
     /// The content of the block range.
     Content,
     /// Whole blocks if the content flag is set, else nothing.
@@ -205,6 +214,9 @@ impl FrameKind {
             PeerMsg::Failed { .. } => Self::Failed,
             PeerMsg::Ping => Self::Ping,
             PeerMsg::Pong => Self::Pong,
+            PeerMsg::SumsRequest { .. } => Self::SumsRequest,
+            PeerMsg::SumsReply { .. } => Self::SumsReply,
+            PeerMsg::CopyBad { .. } => Self::CopyBad,
         }
     }
 
@@ -243,7 +255,15 @@ impl FrameKind {
                 ..HeaderShape::NUMBERED
             },
             Self::CopyZero => HeaderShape { blocks: BlocksUse::Any, ..HeaderShape::NUMBERED },
-            Self::ReadRequest => HeaderShape { blocks: BlocksUse::OnePayload, ..HeaderShape::NUMBERED },
+            Self::ReadRequest | Self::SumsRequest => {
+                HeaderShape { blocks: BlocksUse::OnePayload, ..HeaderShape::NUMBERED }
+            }
+            Self::SumsReply => {
+                HeaderShape { flags: FLAG_SAME_BOOT, body: BodyRule::SumPairs, ..HeaderShape::NUMBERED }
+            }
+            Self::CopyBad => {
+                HeaderShape { blocks: BlocksUse::OnePayload, body: BodyRule::Sums, ..HeaderShape::NUMBERED }
+            }
             Self::ReadReply => {
                 HeaderShape { flags: FLAG_CONTENT, body: BodyRule::MaybeContent, ..HeaderShape::NUMBERED }
             }
@@ -264,6 +284,6 @@ mod tests {
             assert_eq!(FrameKind::from_number(kind.number()), Some(*kind));
         }
         assert_eq!(FrameKind::from_number(0), None);
-        assert_eq!(FrameKind::from_number(25), None);
+        assert_eq!(FrameKind::from_number(28), None);
     }
 }

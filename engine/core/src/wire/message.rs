@@ -5,8 +5,8 @@
 
 use crate::rising_map::rising;
 use crate::types::{
-    BlockRange, ConfigView, Epoch, Incarnation, LineageId, LogIndex, Member, Reign, ReplicaSlot, SlotSet,
-    SuperblockTrust,
+    BlockRange, BlockSums, ConfigView, Epoch, Incarnation, LineageId, LogIndex, Member, Reign, ReplicaSlot,
+    SlotSet, Sum, SuperblockTrust,
 };
 
 /// Largest bulk payload of one frame in bytes: the largest client request (32 MiB) widened to whole blocks.
@@ -21,6 +21,10 @@ pub const STOPPING: &str = "its node stops";
 /// Set in the request number of a [`PeerMsg::Copy`] or [`PeerMsg::CopyZero`] that repairs a member. A version that does
 /// not know this flag treats the message as an ordinary copy.
 pub const REPAIR: u64 = 1 << 63;
+
+/// Set in the request number of a [`PeerMsg::ReadRequest`] whose sender checks the content itself. The receiver then
+/// also sends content that fails its own checksum [C5].
+pub const UNCHECKED: u64 = 1 << 62;
 
 /// 128-bit hash of one block's content (BLAKE3 cut to 16 bytes).
 pub type BlockHash = [u8; BLOCK_HASH_LEN];
@@ -309,6 +313,38 @@ pub enum PeerMsg {
         id: u64,
         /// The content of the blocks; `None` if the sender cannot supply them.
         payload: Option<Payload>,
+    },
+    /// Asks the receiver to read blocks and check them, and to answer with `SumsReply`.
+    SumsRequest {
+        /// The sender's reign, as the fencing token.
+        reign: Reign,
+        /// Request number.
+        id: u64,
+        /// The range of blocks.
+        blocks: BlockRange,
+    },
+    /// The answer to `SumsRequest`.
+    SumsReply {
+        /// The sender's reign, as the fencing token.
+        reign: Reign,
+        /// Request number.
+        id: u64,
+        /// The sender's machine has not rebooted between the sender's last membership and its start.
+        same_boot: bool,
+        /// The result for each block; empty if the sender cannot read them all.
+        sums: Vec<BlockSums>,
+    },
+    /// Like `Copy`, for blocks that the primary cannot supply. The receiver takes these sums for its own, so that any
+    /// other content fails there too [C9].
+    CopyBad {
+        /// The sender's reign, as the fencing token.
+        reign: Reign,
+        /// Request number.
+        id: u64,
+        /// The range of blocks.
+        blocks: BlockRange,
+        /// The sum that each block should have.
+        sums: Vec<Sum>,
     },
     /// The sender's replica failed, or is about to stop ([`STOPPING`]). The primary should propose to remove that
     /// replica from the in-sync set.

@@ -10,8 +10,8 @@ use proptest::test_runner::TestRunner;
 
 use super::*;
 use crate::types::{
-    BlockIndex, BlockRange, ClusterId, ConfigView, ConfiguredReplica, Durability, Epoch, Geometry,
-    Incarnation, LineageFork, LineageId, LogIndex, Member, NodeId, Reign, ReplicaSlot, SlotSet,
+    BlockIndex, BlockRange, BlockSums, ClusterId, ConfigView, ConfiguredReplica, Durability, Epoch, Geometry,
+    Incarnation, LineageFork, LineageId, LogIndex, Member, NodeId, Reign, ReplicaSlot, SlotSet, Sum,
     SuperblockTrust, VolumeId, VolumeSettings,
 };
 
@@ -62,16 +62,17 @@ fn geometry() -> impl Strategy<Value = Geometry> {
 }
 
 fn settings() -> impl Strategy<Value = VolumeSettings> {
-    any::<(bool, u64, u64, u32, u32, u64)>().prop_map(|(always, peer, disk, regions, window, budget)| {
-        VolumeSettings {
+    any::<([bool; 2], u64, u64, u32, u32, u64)>().prop_map(
+        |([always, checksums], peer, disk, regions, window, budget)| VolumeSettings {
             durability: if always { Durability::Always } else { Durability::Flush },
             peer_timeout: Duration::from_nanos(peer),
             disk_timeout: Duration::from_nanos(disk),
             intent_regions_max: regions,
             resync_window_bytes: window,
             resync_latency_budget: Duration::from_nanos(budget),
-        }
-    })
+            checksums,
+        },
+    )
 }
 
 fn replicas() -> impl Strategy<Value = Vec<ConfiguredReplica>> {
@@ -205,6 +206,19 @@ fn message_of(kind: FrameKind) -> BoxedStrategy<(PeerMsg, Vec<u8>)> {
         FrameKind::CompareResult => (numbered, vec(any::<bool>(), 1..70))
             .prop_map(move |((reign, id), differ)| bare(PeerMsg::CompareResult { reign, id, differ }))
             .boxed(),
+        FrameKind::SumsReply => (numbered, any::<bool>(), vec(any::<(u32, u32)>(), 0..40))
+            .prop_map(move |((reign, id), same_boot, sums)| {
+                let sums =
+                    sums.iter().map(|(found, stored)| BlockSums { found: Sum(*found), stored: Sum(*stored) });
+                bare(PeerMsg::SumsReply { reign, id, same_boot, sums: sums.collect() })
+            })
+            .boxed(),
+        FrameKind::CopyBad => (numbered, blocks(40), any::<u32>())
+            .prop_map(move |((reign, id), blocks, sum)| {
+                let sums = (0..).zip(blocks.iter()).map(|(n, _)| Sum(sum ^ n)).collect();
+                bare(PeerMsg::CopyBad { reign, id, blocks, sums })
+            })
+            .boxed(),
         FrameKind::Failed => (fence, ".{0,200}")
             .prop_map(move |(reign, reason)| bare(PeerMsg::Failed { reign, reason }))
             .boxed(),
@@ -272,6 +286,7 @@ fn small_message_of(kind: FrameKind) -> BoxedStrategy<(PeerMsg, Vec<u8>)> {
                 FrameKind::JoinFlush => PeerMsg::JoinFlush { reign, id, through: WriteSeq(epoch) },
                 FrameKind::JoinFlushAck => PeerMsg::JoinFlushAck { reign, id },
                 FrameKind::ReadRequest => PeerMsg::ReadRequest { reign, id, blocks: few_blocks },
+                FrameKind::SumsRequest => PeerMsg::SumsRequest { reign, id, blocks: few_blocks },
                 FrameKind::Ping => PeerMsg::Ping,
                 FrameKind::Pong => PeerMsg::Pong,
                 other => panic!("{other} has a body"),

@@ -5,8 +5,8 @@ use std::fmt;
 /// Lowest protocol version that this build speaks.
 pub const PROTOCOL_VERSION_MIN: u16 = 1;
 /// Highest protocol version that this build speaks. Version 2 adds only what a volume with a store sends, and a volume
-/// gets a store only when every node speaks that version.
-pub const PROTOCOL_VERSION_MAX: u16 = 4;
+/// gets a store only when every node speaks that version. The same holds for version 5 and checksums.
+pub const PROTOCOL_VERSION_MAX: u16 = 5;
 /// From this version on, a `WriteAck` says whether the write is stable.
 pub(crate) const VERSION_WITH_STABLE_ACKS: u16 = 3;
 /// From this version on, sessions can share a link.

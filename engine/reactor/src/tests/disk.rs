@@ -2,6 +2,8 @@
 
 use std::os::fd::AsRawFd;
 
+use blkrepl_core::meta::Part;
+use blkrepl_core::replica::SumsOp;
 use blkrepl_core::replica::{DiskErrorKind, EXTENTS_MAX};
 use blkrepl_core::wire::Payload;
 use blkrepl_storage::{OpenFile, VolumeFiles};
@@ -14,6 +16,8 @@ struct Bench {
     io: Io,
     disk: Disk,
     next: u64,
+    /// The CRCs of the last operation that was run.
+    crcs: Vec<u32>,
     /// If set, replaces the kernel's result in the next completion.
     inject: Option<i32>,
 }
@@ -24,6 +28,7 @@ impl Bench {
             io: Io::new(16, 1 << 20).unwrap(),
             disk: Disk::new(files, Arc::new(|| ())),
             next: 0,
+            crcs: Vec::new(),
             inject: None,
         }
     }
@@ -31,7 +36,7 @@ impl Bench {
     fn start(&mut self, op: DiskOp) -> DiskOpId {
         self.next += 1;
         let id = DiskOpId(self.next);
-        self.disk.start(&mut self.io, DiskRequest { id, op });
+        self.disk.start(&mut self.io, DiskRequest { id, op, wants_crcs: true });
         id
     }
 
@@ -63,6 +68,7 @@ impl Bench {
         for _ in 0..1000 {
             if let Some(done) = self.turn(Duration::from_secs(5)) {
                 assert_eq!(done.id, id);
+                self.crcs = done.crcs.to_vec();
                 return done.result;
             }
         }
@@ -373,4 +379,42 @@ fn a_search_for_holes_ends_after_a_bounded_number() {
     assert_eq!(found.len(), EXTENTS_MAX);
     assert!(found.iter().enumerate().all(|(n, s)| s.hole == (n % 2 == 0)));
     assert!(found.iter().skip(1).step_by(2).all(|s| s.count == 1));
+}
+
+#[test]
+fn completions_carry_the_crcs_of_the_blocks_as_the_disk_has_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut bench = Bench::new(files(&dir, 8 << 20, true));
+    let bytes: Vec<u8> = (1..=3).flat_map(|fill| [fill; 4096]).collect();
+    let crcs: Vec<u32> = bytes.chunks(4096).map(crc32fast::hash).collect();
+    bench.write(0, &bytes, false);
+    assert_eq!(bench.crcs, crcs);
+    bench.read(1, 3);
+    assert_eq!(bench.crcs, crcs[1..]);
+    for (count, head, tail) in (1..=3).flat_map(|count| [(count, 9, 0), (count, 0, 9), (count, 9, 9)]) {
+        let (buf, blocks) = (bench.buffer(&vec![7; count * 4096]), BlockRange::between(0, count as u64));
+        bench.run(DiskOp::FillEdges { buf, blocks, head, tail }).unwrap();
+        let edges = [(head > 0).then_some(crcs[0]), (tail > 0).then_some(crcs[count - 1])];
+        assert_eq!(bench.crcs, edges.into_iter().flatten().collect::<Vec<_>>(), "{count} {head} {tail}");
+        bench.io.buffers.release(buf);
+    }
+}
+
+#[test]
+fn a_file_of_sums_is_made_extended_written_read_and_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut bench = Bench::new(files(&dir, 8 << 20, true));
+    let mut run = |op| bench.run(DiskOp::Sums { part: Part::Store, op });
+    let before = std::fs::read_dir(dir.path()).unwrap().count();
+    let (fill, start) = (blkrepl_core::meta::SumsFill::new(VolumeId(1), 5, 0), 64 << 10);
+    assert_eq!(run(SumsOp::Create { len: 1 << 60, head: vec![], fill }), Err(DiskErrorKind::NoSpace));
+    run(SumsOp::Create { len: start + 4096, head: vec![1; 4096], fill }).unwrap();
+    run(SumsOp::Extend { from: start + 4096, len: start + 12_288, fill }).unwrap();
+    run(SumsOp::Write { offset: start + 8192, bytes: vec![2; 4096], durable: false }).unwrap();
+    run(SumsOp::Flush).unwrap();
+    let expected = [fill.bytes(start, start + 8192), vec![2; 4096]].concat();
+    assert_eq!(run(SumsOp::Read { offset: 0, len: 4096 }), Ok(DiskResult::Bytes(vec![1; 4096])));
+    assert_eq!(run(SumsOp::Read { offset: start, len: 12_288 }), Ok(DiskResult::Bytes(expected)));
+    run(SumsOp::Remove).unwrap();
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), before);
 }

@@ -103,7 +103,7 @@ impl TestCore {
         self.next += 1;
         let id = DiskOpId(self.next);
         self.doing.insert(id, doing);
-        self.outputs.push_back(Output::Disk(DiskRequest { id, op }));
+        self.outputs.push_back(Output::Disk(DiskRequest { id, op, wants_crcs: false }));
     }
 
     fn blocks(&self, request: &ClientRequest) -> BlockRange {
@@ -335,6 +335,7 @@ impl Core for TestCore {
 
     fn status(&self) -> ReplicaStatus {
         ReplicaStatus {
+            checksums: None,
             node: NodeId(1),
             epoch: Epoch(1),
             reign: Reign(1),

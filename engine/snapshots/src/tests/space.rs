@@ -98,6 +98,7 @@ fn a_chunk_that_cannot_be_read_holds_up_no_write() {
     rig.disk.bad.insert(7);
     rig.write(2..6, 2);
     rig.disk.bad.clear();
+    assert!(matches!(std::mem::take(&mut rig.notices)[..], [Notice::Damaged(_)]));
     assert_eq!((rig.read(1, 0..4), rig.read(1, 4..5)), (Ok(vec![1; 4]), Err(ClientError::Io)));
     rig.command(Command::Rollback(PointId(1))).unwrap();
     assert_eq!(rig.notices, [Notice::RolledBack { name: "p1".into(), unreadable_bytes: SLOT }]);

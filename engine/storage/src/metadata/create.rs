@@ -158,6 +158,7 @@ fn make_locked(
         writes: Arc::new(AtomicU64::new(image.writes())),
         store_place: StorePlace::beside(paths),
         store: None,
+        sums: [None, None],
     };
     Ok(OpenVolume { files, image, identity_changed: false, reverted: false })
 }

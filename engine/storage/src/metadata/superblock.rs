@@ -36,6 +36,7 @@ impl NewReplica {
             geometry: self.geometry.with_store(None),
             grown_from: None,
             store_mark: Default::default(),
+            sums: Default::default(),
             seq: 0,
             epoch: Epoch(0),
             reign: Reign(0),

@@ -245,6 +245,30 @@ table! {
     P23: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P24: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P25: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    C1: Test("a schedule on one block"), [
+        "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
+    C2: Test("a schedule on one block"), [
+        "scenarios_sums::c2_a_block_that_was_written_just_before_a_crash_is_no_damage"];
+    C3: Test("a schedule on one block"), [
+        "scenarios_sums::c3_rot_in_a_region_in_doubt_is_healed_by_a_member_at_the_crash"];
+    C4: Test("a schedule on one block"), [
+        "scenarios_sums::c4_a_write_ends_the_doubt_so_that_old_content_cannot_come_back"];
+    C5: Test("a schedule on one block"), [
+        "scenarios_sums::c5_a_replica_that_was_away_heals_only_what_it_has_not_missed"];
+    C6: Test("a schedule on one block"), [
+        "scenarios_sums::c6_a_resync_copies_no_rot"];
+    C7: Test("a schedule on one block"), [
+        "scenarios_sums::c7_a_bad_block_stays_bad_through_a_crash"];
+    C8: Test("a schedule on one block"), [
+        "scenarios_sums::c8_a_write_mends_a_bad_block_for_good"];
+    C9: Test("a schedule on one block"), [
+        "scenarios_sums::c9_a_block_that_was_bad_at_a_resync_fails_on_the_target_too"];
+    C10: Test("a schedule on one block"), [
+        "scenarios_sums::c10_a_partial_write_heals_its_edges_first"];
+    C11: Test("a schedule on one block"), [
+        "scenarios_sums::c11_a_lost_extent_is_no_hole_and_a_scrub_finds_it_between_its_ranges"];
+    C12: Test("a schedule on one block"), [
+        "scenarios_sums::c12_turning_checksums_on_blesses_no_difference"];
     AckBeforeSecondary: Seeds(Aim::ANY), [
         "scenarios::a_new_volume_gets_its_second_replica_without_copying_zeroes"];
     RemoveBeforeCommit: Seeds(Aim::ANY), [

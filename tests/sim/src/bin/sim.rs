@@ -11,8 +11,8 @@ use std::time::Instant;
 
 use anyhow::{Context, bail};
 use blkrepl_sim::{
-    COVERAGE_KNOWN, COVERAGE_LINKS, COVERAGE_SNAPSHOTS, FaultKind, FaultSet, OPS_DEFAULT, Options, Outcome,
-    Scenario, Stats, minimise, run, run_lockstep,
+    COVERAGE_CHECKSUMS, COVERAGE_KNOWN, COVERAGE_LINKS, COVERAGE_SNAPSHOTS, FaultKind, FaultSet, OPS_DEFAULT,
+    Options, Outcome, Scenario, Stats, minimise, run, run_lockstep,
 };
 use clap::Parser;
 
@@ -53,6 +53,9 @@ struct Cli {
     /// An operator takes, reads, deletes and rolls back snapshots.
     #[arg(long)]
     snapshots: bool,
+    /// The volume has checksums, so falsified content is excused only within their stated gaps.
+    #[arg(long)]
+    checksums: bool,
     /// Threads; one per processor unless told otherwise.
     #[arg(long)]
     jobs: Option<usize>,
@@ -97,6 +100,7 @@ fn main() -> anyhow::Result<ExitCode> {
         lulls: cli.lulls,
         restores: cli.restores,
         snapshots: cli.snapshots,
+        checksums: cli.checksums,
         ..Options::default()
     };
     if let Some(names) = &cli.faults {
@@ -263,6 +267,7 @@ fn print_stats(runs: u64, seconds: f64, stats: &Stats, options: &Options) {
     }
     let known = COVERAGE_KNOWN.iter().chain(COVERAGE_SNAPSHOTS.iter().filter(|_| options.snapshots));
     let known = known.chain(COVERAGE_LINKS.iter().filter(|_| options.volumes > 1));
+    let known = known.chain(COVERAGE_CHECKSUMS.iter().filter(|_| options.checksums));
     let never: Vec<_> = known.filter(|name| !stats.coverage.contains_key(**name)).collect();
     println!("never seen: {never:?}");
 }

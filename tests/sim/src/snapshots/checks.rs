@@ -158,9 +158,10 @@ impl World {
         if self.store_served(id).is_none() {
             return;
         }
-        // No backup can hold a block that the primary could not read.
-        let findings =
-            verified.findings.iter().filter(|found| found.node != id || found.flaw != Flaw::Unreadable);
+        // No backup can hold a block that the primary could not read, or that has failed its checksum.
+        let findings = verified.findings.iter().filter(|found| {
+            found.flaw != Flaw::Corrupt && (found.node != id || found.flaw != Flaw::Unreadable)
+        });
         for found in findings.filter(|found| found.repaired && found.blocks.start.0 < STORE_START) {
             self.snapshots.repairs.push((self.snapshots.verified_at, self.now, found.blocks));
         }

@@ -51,6 +51,7 @@ fn some_seeds_of_each_simulator_are_clean() -> Result<()> {
     seeds(SIM, "--services --ops 50", 5)?;
     seeds(SIM, "--restores", 20)?;
     seeds(SIM, "--snapshots", 10)?;
+    seeds(SIM, "--checksums", 20)?;
     seeds(SIM, "--volumes 3 --ops 300", 10)?;
     seeds(SIM, "--lockstep", 10)?;
     seeds(SIM_CONTROL, "", 10)
@@ -88,6 +89,15 @@ fn snapshots() -> Result<()> {
     many_seeds(SIM, "--snapshots --restores --ops 300", 28)?;
     many_seeds(SIM, "--snapshots --blocks 1024 --ops 300", 6)?;
     many_seeds(SIM, "--snapshots --lockstep --ops 300", 6)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn checksums() -> Result<()> {
+    let lies = "--checksums --always data_rot,lost_write,misdirected_write";
+    many_seeds(SIM, lies, 400)?;
+    many_seeds(SIM, &format!("{lies} --snapshots --ops 300"), 30)?;
+    many_seeds(SIM, &format!("{lies} --blocks 1024 --restores --ops 300"), 40)
 }
 
 #[test]

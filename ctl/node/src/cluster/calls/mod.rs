@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use blkrepl_api::Refusal;
+use blkrepl_api::checksums::BadRange;
 use blkrepl_api::events::EventRecord;
 use blkrepl_api::facts::Facts;
 use blkrepl_api::request::Verify;
@@ -338,6 +339,13 @@ calls! {
     VerifyKeep { volume: VolumeId, record: Box<VerifyRecord> } -> Option<Box<VerifyRecord>> {
         call: [NodeCall::Verify(volume, VerifyCall::Keep(record))],
         answer: |record| [NodeAnswer::Verify(Ok(VerifyAnswer::Record(record)))],
+        refusal: InVerify,
+    }
+
+    /// As the primary, accept your bad blocks as they are.
+    VerifyAccept { volume: VolumeId } -> Vec<BadRange> {
+        call: [NodeCall::Verify(volume, VerifyCall::Accept)],
+        answer: |ranges| [NodeAnswer::Verify(Ok(VerifyAnswer::Accepted(ranges)))],
         refusal: InVerify,
     }
 

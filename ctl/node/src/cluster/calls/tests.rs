@@ -284,6 +284,11 @@ fn calls_of_a_verification_keep_their_lines() {
     );
     check(VerifyStop { volume }, r#"{"Verify":[$VOLUME,"Stop"]}"#, record);
     check(VerifyShow { volume }, r#"{"Verify":[$VOLUME,"Show"]}"#, none);
+    check(
+        VerifyAccept { volume },
+        r#"{"Verify":[$VOLUME,"Accept"]}"#,
+        r#"{"Verify":{"Ok":{"Accepted":[{"offset":8192,"length":4096}]}}}"#,
+    );
     check(VerifyKeep { volume, record: value("$RECORD") }, r#"{"Verify":[$VOLUME,{"Keep":$RECORD}]}"#, none);
     check(
         VerifyAllocation { volume, from: 5 },

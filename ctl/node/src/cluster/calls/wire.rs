@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use blkrepl_api::checksums::BadRange;
 use blkrepl_api::events::EventRecord;
 use blkrepl_api::facts::Facts;
 use blkrepl_api::request::Verify;
@@ -196,10 +197,12 @@ pub(crate) enum VerifyCall {
     Show,
     Keep(Box<VerifyRecord>),
     Allocation(u64),
+    Accept,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum VerifyAnswer {
     Record(Option<Box<VerifyRecord>>),
     Allocation(Allocation),
+    Accepted(Vec<BadRange>),
 }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use blkrepl_api::checksums::ChecksumView;
 use blkrepl_api::{ReplicaState, VolumeView, word};
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::tally::{Durations, Histogram};
@@ -70,6 +71,7 @@ pub(super) fn fill(
             let help = "1 for the state that this node's replica is in.";
             sheet.flag("replica_state", &[volume, ("state", &word(state))], here.state == state, help);
         }
+        here.checksums.iter().for_each(|sums| checksums(sheet, volume, sums));
         let failovers = counts.failovers.get(&record.id).copied().unwrap_or_default();
         let help = "Unplanned changes of primary that gave the volume to this node.";
         sheet.counter("failovers", &[volume], failovers as f64, help);
@@ -112,10 +114,28 @@ fn whole(sheet: &mut Sheet, volume: VolumeLabel<'_>, view: &VolumeView) {
     // Only the serving node reports this, because another node may have missed a later result.
     if let Some(last) = view.verify.and_then(|verify| verify.last).filter(|_| view.serving) {
         sheet.gauge("verify_timestamp_seconds", labels, last.time as f64, "End of the last verification.");
-        let flawed = last.found.differing_bytes.saturating_add(last.found.unreadable_bytes);
-        let help = "Bytes that the last verification has left different or unreadable.";
-        sheet.gauge("verify_flawed_bytes", labels, flawed as f64, help);
+        let help = "Bytes that the last verification has left different, unreadable or corrupt.";
+        sheet.gauge("verify_flawed_bytes", labels, last.found.remaining() as f64, help);
     }
+}
+
+fn checksums(sheet: &mut Sheet, volume: VolumeLabel<'_>, sums: &ChecksumView) {
+    let labels = &[volume];
+    let share = sums.covered_bytes as f64 / sums.total_bytes.max(1) as f64;
+    sheet.gauge("checksum_covered_ratio", labels, share, "Share of this node's replica that has checksums.");
+    let help = "Blocks that the replica's disk has returned wrong.";
+    sheet.counter("checksum_damaged_blocks", labels, sums.damaged_blocks as f64, help);
+    let help = "Blocks that were made right from another replica.";
+    sheet.counter("checksum_healed_blocks", labels, sums.healed_blocks as f64, help);
+    let help =
+        "Blocks that were being written at a crash, and were kept although no replica could vouch for them.";
+    sheet.counter("checksum_adopted_blocks", labels, sums.adopted_blocks as f64, help);
+    sheet.gauge(
+        "checksum_bad_blocks",
+        labels,
+        sums.bad_blocks as f64,
+        "Blocks that are wrong and not healed.",
+    );
 }
 
 /// The primary's metrics about the other replicas.

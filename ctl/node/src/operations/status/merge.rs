@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blkrepl_api::checksums::ChecksumView;
 use blkrepl_api::protection::{BackupStatus, ScheduleStatus, SnapshotStatus};
 use blkrepl_api::security::{self, TlsView};
 use blkrepl_api::services::ServiceView;
@@ -136,6 +137,7 @@ impl Gathered<'_> {
             size: v.geometry.size(),
             block_size: v.geometry.block_size(),
             durability: v.settings.durability,
+            checksums: v.settings.checksums,
             settings: Some(v.settings.into()),
             sharing: if v.shared { SharingWord::Shared } else { SharingWord::Exclusive },
             restore_after_s: self.state.pools.restores.get(&v.id).map(|restore| restore.after_s),
@@ -240,6 +242,7 @@ impl Gathered<'_> {
             intent_hits: own_status.map(|s| s.intent_hits),
             intent_misses: own_status.map(|s| s.intent_misses),
             place: self.place(v, node),
+            checksums: own_status.and_then(|s| Some(ChecksumView::of(s.checksums.as_ref()?, self.now))),
             traffic: own.and_then(|o| o.traffic),
             failure,
         }

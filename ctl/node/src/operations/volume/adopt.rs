@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::VolumeAdopt;
 use blkrepl_api::size::bytes;
-use blkrepl_api::{Done, Durability, NodePath, Refusal, RefusalKind};
+use blkrepl_api::{Done, NodePath, Refusal, RefusalKind};
 use blkrepl_cluster::ClusterState;
-use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, NodeId};
+use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, NodeId, VolumeSettings};
 use blkrepl_disks::drbd::{Relation, Side};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
@@ -59,6 +59,7 @@ struct AdoptionPlan<'a> {
 pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeAdopt) -> Result<Done, Refusal> {
     let name = &wanted.volume;
     let state = create::free_name(&ops.cluster, name).await?;
+    let settings = create::new_settings(&state, wanted.durability, wanted.checksums)?;
     let first = find_node(&state, &wanted.adopt.node)?;
     let (_, nodes) = create::replicas(&state, &wanted.replicas)?;
     let overwrite = create::overwritten(&state, &wanted.overwrite, first, &nodes)?;
@@ -88,7 +89,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeAdopt) -> Resul
     plan.judge(&found).await?;
     let _hold = reservation::reserve(ops, &mut plan.new).await?;
     let id = plan.new.id;
-    let is_served = match plan.carry_out(&found, wanted.durability).await {
+    let is_served = match plan.carry_out(&found, settings).await {
         Ok(is_served) => is_served,
         Err(refusal) => return Err(plan.end(&found, refusal).await),
     };
@@ -305,13 +306,13 @@ impl AdoptionPlan<'_> {
     async fn carry_out(
         &self,
         found: &BTreeMap<NodeId, Inspection>,
-        durability: Durability,
+        settings: VolumeSettings,
     ) -> Result<bool, Refusal> {
         for (&id, findings) in found {
             let (side, overwrite) = (findings.drbd.clone(), self.overwrite.contains(&id));
             self.call(id, calls::AdoptTake { location: self.location(id), side, overwrite }).await?;
         }
-        create::make(self.ops, self.new.clone(), self.first, durability).await
+        create::make(self.ops, self.new.clone(), self.first, settings).await
     }
 
     /// Undoes the creation after a refusal, unless the volume may still appear. Adds to the refusal which disks DRBD

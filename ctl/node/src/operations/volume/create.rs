@@ -20,7 +20,7 @@ use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Durability, Refusal, RefusalKind};
 use blkrepl_cluster::pools::Site;
-use blkrepl_cluster::{ClusterOp, ClusterState, NodeKind};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind};
 use blkrepl_core::types::{
     BLOCK_SIZE_DEFAULT, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, REPLICAS_MAX, VolumeId,
     VolumeSettings,
@@ -38,7 +38,7 @@ use super::reservation::{self, Plan};
 use super::sites::{self, Wish};
 use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::find_node;
+use crate::cluster::lookup::{check_level, find_node};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::descriptors;
 use crate::events::NewEvent;
@@ -83,6 +83,7 @@ struct DiskSurvey<'a> {
 }
 
 pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Done, Refusal> {
+    let settings = new_settings(&ops.state(), wanted.durability, wanted.checksums)?;
     let plan = match ops.reservations.resume(wanted, &ops.state()) {
         Some(plan) => plan,
         None => plan(ops, wanted).await?,
@@ -96,7 +97,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
         ops.reservations.pause(plan);
         return Ok(Done::of_cluster(text).going());
     }
-    let made = make(ops, plan.new.clone(), plan.first, wanted.durability).await;
+    let made = make(ops, plan.new.clone(), plan.first, settings).await;
     let is_served = made.map_err(|refusal| match refusal.kind {
         RefusalKind::Uncertain => refusal.reworded(|why| {
             format!("{why}. The volume may still appear in `blkrepl volume list`; if it does not, repeat the command")
@@ -201,13 +202,26 @@ pub(crate) fn new_volume(
     Ok(NewVolume { id, name, geometry, replicas, lineage, adopted: false, home, sites, known: None })
 }
 
+/// The settings of a new volume.
+pub(crate) fn new_settings(
+    state: &ClusterState,
+    durability: Durability,
+    checksums: Option<bool>,
+) -> Result<VolumeSettings, Refusal> {
+    if checksums == Some(true) {
+        check_level(state, Level::CHECKSUMS, "keep checksums")?;
+    }
+    let usual = state.default_settings();
+    Ok(VolumeSettings { durability, checksums: checksums.unwrap_or(usual.checksums), ..usual })
+}
+
 /// Creates the first member's files, commits the volume, and returns whether it is served in time. After
 /// [`RefusalKind::Uncertain`] the volume may still be committed. After any other refusal it never will be.
 pub(crate) async fn make(
     ops: &Arc<Operations>,
     new: NewVolume,
     first: NodeId,
-    durability: Durability,
+    settings: VolumeSettings,
 ) -> Result<bool, Refusal> {
     let state = ops.state();
     let extra = time_to_create(new.geometry.size());
@@ -221,7 +235,6 @@ pub(crate) async fn make(
         refused => Refusal::from(refused).reworded(|why| format!("{}: {why}", state.node_label(first))),
     })?;
     ops.cluster.wait_registered(first).await;
-    let settings = VolumeSettings { durability, ..state.default_settings() };
     let (id, name, geometry) = (new.id, new.name.clone(), new.geometry);
     let op = ClusterOp::CreateVolume {
         id,
@@ -430,7 +443,7 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
         return refused(&why.text);
     }
     if let Err(why) =
-        ops.volumes.descriptors.check_new(descriptors::of_replica(&new.geometry, new.replicas.len()))
+        ops.volumes.descriptors.check_new(descriptors::of_replica(&new.geometry, new.replicas.len(), false))
     {
         return refused(&why.to_string());
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::verify::date;
-use blkrepl_api::{Refusal, RefusalKind, size};
+use blkrepl_api::{Refusal, RefusalKind, VolumeView, size};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_snapshots::PointKind;
@@ -50,10 +50,18 @@ pub(crate) async fn check_equal(
     })
 }
 
-/// Describes the differences that verifications have found and not repaired in these volumes, with advice; `None` if
-/// there are none.
+/// Describes the bad blocks of these volumes, or the differences that verifications have found and not repaired, with
+/// advice; `None` if there are none.
 pub(crate) async fn flaws(ops: &Arc<Operations>, volumes: &[&VolumeRecord]) -> Option<String> {
     let all = partial_status(ops, &Vec::from_iter(volumes.iter().map(|volume| volume.id))).await.volumes;
+    let is_meant = |view: &&VolumeView| volumes.iter().any(|volume| volume.name == view.name);
+    let has_bad =
+        |view: &&VolumeView| view.replicas.iter().flat_map(|r| &r.checksums).any(|sums| sums.bad_blocks > 0);
+    if let Some(name) = all.iter().filter(is_meant).find(has_bad).map(|view| &view.name) {
+        return Some(format!(
+            "{name} has blocks that fail their checksum. `blkrepl volume verify {name}` heals them if a copy is right"
+        ));
+    }
     let flawed = all.iter().filter_map(|view| Some((&view.name, view.verify?.flaws()?)));
     let flawed: Vec<_> =
         flawed.filter(|(name, _)| volumes.iter().any(|volume| volume.name == **name)).collect();

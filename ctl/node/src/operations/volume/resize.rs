@@ -18,7 +18,7 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::pools::Site;
 use blkrepl_cluster::{ClusterOp, Level, Prepared, VolumeRecord};
-use blkrepl_core::meta::{Area, GrowthWrites as MetaGrowth, SUPERBLOCKS_END};
+use blkrepl_core::meta::{Area, GrowthWrites as MetaGrowth, SUPERBLOCKS_END, sums_file_len};
 use blkrepl_core::types::{Epoch, Geometry, Growth, NodeId, ReplicaSlot, VolumeId};
 use blkrepl_disks::drbd;
 use blkrepl_disks::files::{self, Place};
@@ -342,6 +342,8 @@ fn look(
         let areas = others.iter().map(|(slot, _)| Area::Dirty(*slot)).chain([Area::Intent]);
         let used: u64 = areas.map(|area| from.area(area).byte_len()).sum();
         let left = metadata.saturating_sub(has.saturating_sub(used + SUPERBLOCKS_END));
+        let sums = sums_file_len(to.blocks()) - sums_file_len(superblock.geometry.blocks());
+        let left = left + if superblock.sums.is_used() { sums } else { 0 };
         check_free(&paths.meta, left + inspect::ROOM_MIN).map_err(|why| Obstacle::Room(why.text))?;
     }
     let data = blkrepl_storage::data_path_now(&paths.data, &superblock, &inspect::places(neighbours))

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use blkrepl_api::checksums::{blocks, switch_word};
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::VolumeSet;
 use blkrepl_api::{Done, Refusal, RefusalKind, SettingsChange, SettingsView, SharingWord};
@@ -15,6 +16,7 @@ use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 use crate::operations::security::certificates;
+use crate::operations::status::partial_status;
 
 /// Changes a volume's settings and, if given, its sharing and its allowed clients. Fails if another change of the
 /// volume came first.
@@ -66,6 +68,7 @@ async fn set_and_share(
 ) -> Result<Done, Refusal> {
     // Validate the settings, then change the sharing, and commit the settings last. Sharing may be refused because of
     // connected clients, whereas valid settings are not, so such a refusal leaves everything unchanged.
+    check_checksums(ops, name, change).await?;
     let op = command(&ops.state(), name, change)?;
     let changes_settings = op.is_some();
     op.map_or(Ok(()), |op| judge(&ops.state(), ops.cluster.me(), op))?;
@@ -92,9 +95,54 @@ async fn set_settings(ops: &Arc<Operations>, name: &str, change: SettingsChange)
     if !ops.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.settings == settings).await {
         return Err(not_shown(name, "the change of settings"));
     }
-    let text = format!("volume {name} has its new settings: {}", SettingsView::from(settings));
+    let (view, checksums) = (SettingsView::from(settings), switch_word(settings.checksums));
+    let mut text = format!("volume {name} has its new settings: {view}, checksums {checksums}");
+    if settings.checksums && !record.settings.checksums {
+        text += &format!(
+            "; a verification computes them while all replicas are in sync, and `blkrepl volume show {name}` tells \
+             how far it is"
+        );
+    }
     ops.events.record(Some(name), NewEvent::new(EventKind::SettingsChanged, text.clone()));
     Ok(done(&ops.cluster, id, text))
+}
+
+/// Fails if checksums cannot be turned on yet, or if turning them off would make bad blocks readable unnoticed.
+async fn check_checksums(ops: &Arc<Operations>, name: &str, change: SettingsChange) -> Result<(), Refusal> {
+    let state = ops.state();
+    let record = find_volume(&state, name)?;
+    if change.checksums == Some(true) {
+        check_level(&state, Level::CHECKSUMS, "keep checksums")?;
+    }
+    if change.checksums != Some(false) || !record.settings.checksums {
+        return Ok(());
+    }
+    let status = partial_status(ops, &[record.id]).await;
+    let volumes = status.volumes.iter().filter(|volume| volume.name == name);
+    for volume in volumes {
+        for replica in volume.replicas.iter().filter(|replica| volume.in_sync.contains(&replica.node)) {
+            let (node, bad) = (&replica.node, replica.checksums.as_ref().map(|sums| sums.bad_blocks));
+            let Some(bad) = bad else {
+                let text = format!(
+                    "{node} does not say whether volume {name} has bad blocks; try again when it runs"
+                );
+                return Err(RefusalKind::NotInSync.with(text));
+            };
+            if bad > 0 {
+                return Err(RefusalKind::Invalid.with(bad_blocks_text(name, node, bad)));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Why a replica with bad blocks cannot do without its checksums.
+pub(super) fn bad_blocks_text(name: &str, node: &str, count: u64) -> String {
+    format!(
+        "volume {name} on {node} has no good copy of {}, and would serve wrong content without checksums. Run `blkrepl \
+         volume verify {name}`; overwrite what stays bad, or add `--accept`",
+        blocks(count)
+    )
 }
 
 /// The command that makes the change; `None` if the volume has these settings already.

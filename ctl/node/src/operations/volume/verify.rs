@@ -3,6 +3,7 @@
 //! Only the primary changes a volume's verification record, and only after it has asked the other replicas' nodes for a
 //! newer record. The module `drive` runs the verification.
 
+pub(crate) mod checksums;
 pub(crate) mod drive;
 
 use std::collections::BTreeMap;
@@ -109,7 +110,11 @@ fn view(volume: &VolumeRecord, record: Option<Box<VerifyRecord>>) -> VerifyView 
 }
 
 fn shape(volume: &VolumeRecord) -> VolumeLayout {
-    VolumeLayout { size: volume.geometry.size(), replicas: volume.replicas.len() }
+    VolumeLayout {
+        size: volume.geometry.size(),
+        replicas: volume.replicas.len(),
+        has_checksums: volume.settings.checksums,
+    }
 }
 
 fn primary_of(volume: &VolumeRecord) -> Result<NodeId, Refusal> {
@@ -207,6 +212,13 @@ impl Handler<calls::VerifyAllocation> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::VerifyAllocation) -> Result<Allocation, Refusal> {
         let state = self.state();
         let volume = replica_here(&self.cluster, &state, call.volume)?;
+        // Holes need checksums too, and only reading them gives them any.
+        if volume.settings.checksums
+            && checksums::status_here(self, volume.id).is_none_or(|sums| sums.uncovered > 0)
+        {
+            let until = volume.geometry.blocks();
+            return Ok(Allocation { data: vec![(call.from, until)], until });
+        }
         let (path, geometry) = (self.volumes.place(volume).paths().data.clone(), volume.geometry);
         let found = task::spawn_blocking(move || Allocation::of(&path, geometry, call.from)).await;
         Ok(found.map_err(|error| error.to_string())?)

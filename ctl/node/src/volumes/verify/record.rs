@@ -33,6 +33,16 @@ pub(crate) struct VolumeLayout {
     pub size: u64,
     /// The number of the volume's replicas.
     pub replicas: usize,
+    /// The volume has checksums.
+    pub has_checksums: bool,
+}
+
+impl VolumeLayout {
+    /// True if a repair without a named source does not simply copy the primary. With checksums, two copies that differ
+    /// and are both sound stay as they are.
+    pub(crate) fn has_votes(self) -> bool {
+        self.replicas > 2 || self.has_checksums
+    }
 }
 
 /// The run that a request begins or resumes on the node `primary`. `None` if the run `before` stays as it is.
@@ -47,7 +57,7 @@ pub(crate) fn next_run(
     now: u64,
 ) -> Result<Option<VerifyRun>, Refusal> {
     let (name, source) = (&wanted.volume, wanted.repair.then(|| primary.to_owned()));
-    let by_majority = wanted.repair && wanted.from.is_none() && shape.replicas > 2;
+    let by_majority = wanted.repair && wanted.from.is_none() && shape.has_votes();
     let new = VerifyRun { by_majority, ..VerifyRun::new(source, shape.size, now) };
     let Some(run) = before.filter(|_| !wanted.restart) else { return Ok(Some(new)) };
     let is_same = if run.by_majority { by_majority } else { run.repair_from == new.repair_from };
@@ -102,7 +112,7 @@ mod tests {
         assert_eq!((run.ranges.len(), run.more_ranges), (RANGES_MAX, true));
         assert_eq!(
             run.found,
-            FlawedBytes { differing_bytes: 50_040, unreadable_bytes: 0, repaired_bytes: 10 }
+            FlawedBytes { differing_bytes: 50_040, repaired_bytes: 10, ..FlawedBytes::default() }
         );
     }
 
@@ -122,7 +132,8 @@ mod tests {
         let repair = Verify { repair: true, ..Verify::default() };
         let named = Verify { from: Some("n2".into()), ..repair.clone() };
         let next = |before: Option<&VerifyRun>, wanted: &Verify, replicas| {
-            let next = next_run(before, wanted, "n2", VolumeLayout { size: 9, replicas }, 150);
+            let next =
+                next_run(before, wanted, "n2", VolumeLayout { size: 9, replicas, has_checksums: false }, 150);
             next.map(|run| run.map(|run| (run.by_majority, run.done_bytes))).map_err(|refusal| refusal.kind)
         };
         assert_eq!(next(None, &repair, 3), Ok(Some((true, 0))));
@@ -144,7 +155,13 @@ mod tests {
         let next = |state, from: Option<&str>, wanted: &Verify| {
             let before =
                 VerifyRun { state, done_bytes: 7, ..VerifyRun::new(from.map(str::to_owned), 9, 100) };
-            let next = next_run(Some(&before), wanted, "n2", VolumeLayout { size: 9, replicas: 2 }, 150);
+            let next = next_run(
+                Some(&before),
+                wanted,
+                "n2",
+                VolumeLayout { size: 9, replicas: 2, has_checksums: false },
+                150,
+            );
             next.map(|run| run.map(|run| run.done_bytes)).map_err(|refusal| refusal.kind)
         };
         let (look, repair) = (Verify::default(), Verify { repair: true, ..Verify::default() });

@@ -72,6 +72,7 @@ finding_kinds! {
     NotFormed = "not_formed", Bad, Cluster, Leaderless, "not formed";
     NoQuorum = "no_quorum", Bad, Cluster, Leaderless, "no quorum";
     NotServed = "not_served", Bad, Volume, Fact, "not served";
+    BadBlocks = "bad_blocks", Bad, Volume, Fact, "bad blocks";
     RollbackStuck = "rollback_stuck", Bad, Volume, Fact, "rollback stuck";
     MirrorSplit = "mirror_split", Bad, Mirror, Fact, "both sites promoted";
     ServiceGivenUp = "service_given_up", Bad, Service, Fact, "service given up";
@@ -85,6 +86,8 @@ finding_kinds! {
     ReplicaFailed = "replica_failed", Warn, Replica, Fact, "replica failed";
     Degraded = "degraded", Warn, Replica, Fact, "degraded";
     CopiesDiffer = "copies_differ", Warn, Volume, Fact, "copies differ";
+    DiskRots = "disk_rots", Warn, Replica, Risk, "disk returns wrong data";
+    ChecksumsMissing = "checksums_missing", Warn, Volume, Risk, "checksums missing";
     ServiceNotReady = "service_not_ready", Warn, Service, Fact, "service not ready";
     ServiceForced = "service_forced", Warn, Service, Risk, "ended by force";
     QuorumAtRisk = "quorum_at_risk", Warn, Cluster, Fact, "quorum at risk";
@@ -159,6 +162,9 @@ impl FindingKind {
     /// The feature level from which the cluster state may name this kind.
     #[must_use]
     pub fn level(self) -> Level {
+        if matches!(self, Self::BadBlocks | Self::DiskRots | Self::ChecksumsMissing) {
+            return Level::CHECKSUMS;
+        }
         if self == Self::NoSentry {
             return Level::MANY_VOLUMES;
         }

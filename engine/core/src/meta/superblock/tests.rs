@@ -14,6 +14,7 @@ pub(crate) fn sample() -> Superblock {
         geometry: Geometry::new(1 << 30, 4096, 1 << 20).unwrap(),
         grown_from: None,
         store_mark: Default::default(),
+        sums: Default::default(),
         seq: 7,
         epoch: Epoch(12),
         reign: Reign(11),
@@ -43,6 +44,7 @@ pub(crate) fn blank(slot: ReplicaSlot, geometry: Geometry) -> Superblock {
         geometry,
         grown_from: None,
         store_mark: Default::default(),
+        sums: Default::default(),
         seq: 0,
         epoch: Epoch(1),
         reign: Reign(1),
@@ -100,6 +102,7 @@ prop_compose! {
             geometry: Geometry::new(blocks * 4096, 4096, 1 << region).unwrap(),
             grown_from: Some(grown * 4096).filter(|from| (1..blocks).contains(&(from / 4096))),
             store_mark: Default::default(),
+            sums: Default::default(),
             seq,
             epoch: Epoch(epoch),
             reign: Reign(reign),
@@ -264,12 +267,35 @@ fn a_copy_in_the_place_of_the_other_is_misdirected() {
 }
 
 #[test]
+fn only_a_superblock_with_sums_has_version_3() {
+    let store = (Store { id: 4, size: 1 << 20 }, StoreMark::default());
+    let mut superblock = sample();
+    let version = |superblock: &Superblock| superblock.encode(A)[AT_VERSION];
+    superblock.sums.begin(Part::Volume, 77, Epoch(9));
+    superblock.sums.is_settled = true;
+    assert_eq!(version(&superblock), 3);
+    assert_eq!(
+        superblock.encode(A)[464..489],
+        [&[9, 77, 0].map(u64::to_le_bytes).concat()[..], &[1]].concat()
+    );
+    let mut without_store = superblock.encode(A);
+    without_store[480] = 1;
+    assert!(Superblock::decode(&resealed(without_store), A).is_err());
+    superblock.set_store(Some(store));
+    superblock.sums.begin(Part::Store, 78, Epoch(10));
+    superblock.sums.end(Part::Volume);
+    assert_eq!(version(&superblock), 3);
+    superblock.set_store(None);
+    assert_eq!(superblock.encode(A), sample().encode(A));
+}
+
+#[test]
 fn a_newer_version_is_refused_even_beside_a_copy_of_ours() {
     let mut newer = sample().encode(A);
-    newer[AT_VERSION] = 3;
+    newer[AT_VERSION] = 4;
     let newer = resealed(newer);
     let error = read_pair(&newer, &sample().encode(B)).unwrap_err();
-    assert_eq!(error, SuperblockError::Version { found: 3 });
+    assert_eq!(error, SuperblockError::Version { found: 4 });
     // A corrupted version byte is reported as a checksum error, not as another version.
     let mut damaged = sample().encode(A);
     damaged[AT_VERSION] = 2;

@@ -12,6 +12,7 @@ use super::range_lock::{LockId, RangeLocks};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Output};
 use crate::replica::stall::{CEILING_FACTOR, Owes, Stall, is_long_zero};
+use crate::replica::sums::{SumsPurpose, Watch};
 use crate::rising_map::RisingMap;
 use crate::types::{BlockRange, Nanos, NodeId, STORE_START};
 use crate::wire::WriteSeq;
@@ -29,6 +30,7 @@ pub(crate) enum DiskLockOwner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DiskPurpose {
     Meta(MetaWrite),
+    Sums(SumsPurpose),
     Flush,
     Incoming(IncomingId),
     /// A step in preparing the data object or the metadata for a larger volume.
@@ -45,6 +47,8 @@ pub(crate) enum PrimaryIo {
     Extents(OpId),
     /// A read that checks whether the next blocks of a repair are readable after all.
     RepairRead(OpId),
+    /// A read of blocks that have failed their checksum.
+    Heal(OpId),
     /// A zeroed buffer for a partial block of a zero request. The `usize` is the index in the request's plan.
     ZeroBuffer(OpId, usize),
     FillEdges(OpId, usize),
@@ -53,7 +57,7 @@ pub(crate) enum PrimaryIo {
     Chunk(NodeId, ChunkId),
     /// A read of one run of a resync chunk that differs on the target.
     ChunkRun(NodeId, ChunkId, BlockRange),
-    /// A read of blocks for a verification.
+    /// A read of blocks for a verification, or its search for holes that should hold data.
     Piece(ChunkId),
 }
 
@@ -66,7 +70,13 @@ impl DiskPurpose {
             Self::Flush
                 | Self::Incoming(_)
                 | Self::Primary(ClientRead(_) | Extents(_) | ZeroBuffer(..) | FillEdges(..) | LocalWrite(_))
-        )
+        ) || matches!(self, Self::Sums(purpose) if purpose.is_routine())
+    }
+
+    /// True if the operation prepares space, which may take longer than any timeout.
+    fn prepares(self) -> bool {
+        matches!(self, Self::Growing | Self::StoreRoom)
+            || matches!(self, Self::Sums(purpose) if purpose.is_long())
     }
 }
 
@@ -77,11 +87,12 @@ struct InFlight {
     lock: Option<LockId>,
     /// The operation may take long on a healthy disk, because of its range.
     is_long: bool,
+    watch: Option<Watch>,
 }
 
 impl InFlight {
     fn is_meta(&self) -> bool {
-        matches!(self.purpose, DiskPurpose::Meta(_))
+        matches!(self.purpose, DiskPurpose::Meta(_) | DiskPurpose::Sums(_))
     }
 }
 
@@ -114,6 +125,11 @@ impl DiskBook {
         self.locks.is_empty() || mutated(Mutation::R7)
     }
 
+    /// What the layer of sums has to do when this operation completes.
+    pub(crate) fn watch(&self, id: DiskOpId) -> Option<Watch> {
+        self.ops.get(&id)?.watch
+    }
+
     /// Removes a completed operation. Returns its purpose, and the disk lock to release after the result is handled.
     pub(crate) fn complete(&mut self, id: DiskOpId) -> (DiskPurpose, Option<LockId>) {
         let waits_for_meta = self.ops.values().next().is_some_and(InFlight::is_meta);
@@ -138,15 +154,14 @@ impl DiskBook {
     /// True if any disk operation has been in flight for longer than `limit`. Operations that grow the volume are
     /// exempt, since they may take long.
     pub(crate) fn overdue(&self, now: Nanos, limit: Duration) -> bool {
-        let oldest =
-            self.ops.values().find(|op| !matches!(op.purpose, DiskPurpose::Growing | DiskPurpose::StoreRoom));
+        let oldest = self.ops.values().find(|op| !op.purpose.prepares());
         oldest.is_some_and(|op| now.since(op.since) > limit)
     }
 }
 
 impl Local {
     /// Submits a disk operation. `lock` is released when the operation completes.
-    pub(crate) fn put_disk(&mut self, op: DiskOp, purpose: DiskPurpose, lock: Option<LockId>) {
+    pub(crate) fn put_disk(&mut self, mut op: DiskOp, purpose: DiskPurpose, lock: Option<LockId>) {
         debug_assert_eq!(
             lock.is_some(),
             matches!(purpose, DiskPurpose::Incoming(_) | DiskPurpose::Primary(PrimaryIo::LocalWrite(_))),
@@ -155,12 +170,15 @@ impl Local {
         let id = DiskOpId(self.disk.next);
         self.disk.next += 1;
         let is_long = matches!(op, DiskOp::Zero { blocks, .. } if is_long_zero(blocks, self.geometry))
-            || matches!(
-                purpose,
-                DiskPurpose::Growing | DiskPurpose::StoreRoom | DiskPurpose::Primary(PrimaryIo::Extents(_))
-            );
-        self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long });
-        self.out.push_back(Output::Disk(DiskRequest { id, op }));
+            || matches!(op, DiskOp::Extents { .. })
+            || purpose.prepares();
+        let watch = if purpose.prepares() { None } else { self.sums.watch(&mut op) };
+        self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long, watch });
+        self.out.push_back(Output::Disk(DiskRequest {
+            id,
+            op,
+            wants_crcs: watch.is_some_and(Watch::needs_crcs),
+        }));
     }
 
     /// True if a durable write of these blocks costs no more than a plain write. The store may lie on another disk.

@@ -4,7 +4,8 @@
 //! - no block is written or sent before its region's bit is durable on this replica (design invariant 5).
 //!   [`IntentBook::begin`] sets the bits, and [`IntentBook::durable`] tells when they are durable;
 //! - only [`IntentBook::clear_idle`] clears a bit. It and its caller ensure [R5]: this replica is a member, the whole
-//!   ack set has flushed, and the dirty bitmaps for all missing replicas are durable;
+//!   ack set has flushed, and the dirty bitmaps for all missing replicas are durable. The region's sums are stable
+//!   too, and no block is in doubt [C1];
 //! - a bit is cleared in memory first. If the bit is set again, [`MetaStore`] orders that metadata write after the
 //!   write that cleared the bit [R22].
 //!
@@ -18,6 +19,7 @@ use std::collections::BTreeMap;
 use super::meta_store::{MetaStore, MetaTicket};
 use crate::meta::SplitBitmap;
 use crate::mutation::{Mutation, mutated};
+use crate::replica::sums::{Sums, SumsTicket};
 use crate::types::{BlockRange, Geometry, Nanos, RegionIndex};
 use crate::wire::{Run, WriteSeq};
 
@@ -72,11 +74,12 @@ impl Writes {
     }
 }
 
-/// Regions whose intent bits are cleared once the missing replicas' dirty bitmaps are durable for them.
+/// Regions whose intent bits are cleared once the missing replicas' dirty bitmaps and the sums are durable for them.
 #[derive(Debug)]
 struct Clearing {
     regions: Vec<Run>,
     tickets: Vec<MetaTicket>,
+    sums: Vec<SumsTicket>,
 }
 
 /// Tracks the writes to the regions of the intent map, to decide when a bit is durable and when it may be cleared.
@@ -263,6 +266,7 @@ impl IntentBook {
     pub(super) fn clear_idle(
         &mut self,
         store: &mut MetaStore,
+        sums: &mut Sums,
         stable: Option<WriteSeq>,
         idle_before: Nanos,
         keep_max: u64,
@@ -276,15 +280,16 @@ impl IntentBook {
             self.begin_age();
         }
         let mut room = if self.earlier.begun <= idle_before { CLEARS_MAX } else { excess.min(CLEARS_MAX) };
-        if room == 0 || !self.earlier.covered(stable) {
+        if room == 0 || !self.earlier.covered(stable) || sums.has_doubt() {
             return false;
         }
         let begun = self.clearing.take();
         let any_old = |run: &Run| self.next_old(store, run.start, run.start + run.count, 1).is_some();
         let begun = begun.filter(|clearing| clearing.regions.iter().any(any_old));
-        let mut clearing = begun.unwrap_or_else(|| self.next_clearing(store, room, save_bitmaps));
+        let mut clearing = begun.unwrap_or_else(|| self.next_clearing(store, sums, room, save_bitmaps));
         clearing.tickets.retain(|ticket| !store.redeemed(*ticket) && !mutated(Mutation::R5));
-        if !clearing.tickets.is_empty() {
+        clearing.sums.retain(|ticket| !sums.redeemed(*ticket));
+        if !clearing.tickets.is_empty() || !clearing.sums.is_empty() {
             self.clearing = Some(clearing);
             return false;
         }
@@ -299,19 +304,22 @@ impl IntentBook {
         !clearing.regions.is_empty()
     }
 
-    /// Picks up to `room` old regions to clear, and requests that their dirty bitmaps be saved. The search starts at
-    /// `hand` and skips regions with a write in flight. If it finds nothing, it starts again at region 0.
+    /// Picks up to `room` old regions to clear, and requests that their dirty bitmaps and sums be saved. The search
+    /// starts at `hand` and skips regions with a write in flight. If it finds nothing, it starts again at region 0.
     fn next_clearing(
         &mut self,
         store: &mut MetaStore,
+        sums: &mut Sums,
         mut room: u64,
         mut save_bitmaps: impl FnMut(&mut MetaStore, BlockRange) -> Vec<MetaTicket>,
     ) -> Clearing {
-        let (mut regions, mut tickets) = (Vec::new(), Vec::new());
+        let (mut regions, mut tickets, mut sums_tickets) = (Vec::new(), Vec::new(), Vec::new());
         for from in [self.hand, 0] {
             self.hand = from;
             while let Some(run) = self.next_old(store, self.hand, self.young.end(), room) {
-                tickets.extend(save_bitmaps(store, self.geometry.blocks_of_regions(run.start, run.count)));
+                let blocks = self.geometry.blocks_of_regions(run.start, run.count);
+                tickets.extend(save_bitmaps(store, blocks));
+                sums_tickets.extend(sums.save_for_clearing(blocks));
                 (room, self.hand) = (room - run.count, run.start + run.count);
                 regions.push(run);
             }
@@ -319,7 +327,8 @@ impl IntentBook {
                 break;
             }
         }
-        Clearing { regions, tickets }
+        sums_tickets.dedup();
+        Clearing { regions, tickets, sums: sums_tickets }
     }
 
     /// The next run of at most `max` old regions in `from..end` that have no write in flight.

@@ -14,6 +14,8 @@ pub(crate) const INTENT_IDLE: Duration = Duration::from_millis(1000);
 /// it. With a shorter period, random writes to a large volume would often wait for a metadata write. With a longer
 /// period, more would be compared after a crash.
 const INTENT_IDLE_BUSY: Duration = Duration::from_secs(60);
+/// A secondary that is told to drain its intent map keeps trying for so long, while it waits for its sums [C1].
+pub(crate) const DRAIN_TIME: Duration = Duration::from_secs(1);
 
 impl Local {
     /// Marks all blocks of the set intent regions as dirty for every other replica [R3]. The change map is left alone,
@@ -81,10 +83,14 @@ impl Local {
         let keep_max = if room_wanted { u64::from(max.saturating_sub((max / 4).max(1))) } else { u64::MAX };
         let missing = self.marked_slots();
         loop {
-            let more =
-                self.intents.clear_idle(&mut self.store, stable, idle_before, keep_max, |store, blocks| {
-                    missing.iter().flat_map(|slot| store.save_dirty(slot, blocks)).collect()
-                });
+            let more = self.intents.clear_idle(
+                &mut self.store,
+                &mut self.sums,
+                stable,
+                idle_before,
+                keep_max,
+                |store, blocks| missing.iter().flat_map(|slot| store.save_dirty(slot, blocks)).collect(),
+            );
             // A drain clears batch after batch, because the next primary would have to compare each region left set.
             if !drain || !more {
                 return;

@@ -283,6 +283,22 @@ impl MetaStore {
         self.wanted.extend(keys);
     }
 
+    /// A bitmap of the blocks in the set intent regions. It is never saved.
+    pub(super) fn intent_blocks(&self) -> SplitBitmap {
+        let Superblock { geometry, volume, .. } = self.superblock;
+        let (layout, area) = (self.superblock.layout(), Area::Dirty(ReplicaSlot(0)));
+        let mut bitmap = SplitBitmap::new(PagedBitmap::new_clear(area, geometry.blocks(), volume, &layout));
+        if let Some(shape) = &self.shape {
+            bitmap
+                .put_store(shape, PagedBitmap::new_clear(area, shape.bits(area), shape.salt, &shape.layout));
+        }
+        for run in self.intent.runs() {
+            let blocks = geometry.blocks_of_regions(run.start, run.count);
+            bitmap.set_range(blocks.start.0, blocks.count);
+        }
+        bitmap
+    }
+
     /// Marks all blocks of the set intent regions in the dirty bitmap for `slot`.
     pub(super) fn mark_intents(&mut self, slot: ReplicaSlot) {
         let Some(bitmap) = self.dirty.get_mut(&slot) else { return };

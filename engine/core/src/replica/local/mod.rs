@@ -8,16 +8,18 @@
 //! | `meta_store`, `superblock` | the metadata, the order of its writes, and what the superblock records |
 //! | `intent`, `marks`, `suspects` | the intent map and the dirty bitmaps |
 //! | `changes` | the store and the change map, which snapshots need |
+//! | `checksums` | turning checksums on and off, and reporting what they find |
 //! | `sessions` | the sessions to the other replicas |
 //! | `force`, `stop_phase` | a forced promotion or a clean stop that is under way |
 
 mod changes;
+mod checksums;
 pub(super) mod disk;
 pub(super) mod flusher;
 pub(super) mod force;
 pub(super) mod ids;
 mod intent;
-mod marks;
+pub(super) mod marks;
 pub(super) mod meta_store;
 pub(super) mod range_lock;
 mod sessions;
@@ -37,6 +39,7 @@ use self::stop_phase::Stop;
 use self::suspects::Suspects;
 use super::io::{Boot, ClientOp, ClientRequest, Event, Lease, Output};
 use super::peer::Peer;
+use super::sums::Sums;
 use crate::meta::CHAIN_MAX;
 use crate::mutation::{Mutation, mutated};
 use crate::types::{
@@ -69,6 +72,9 @@ pub(super) struct Local {
     pub(super) store: MetaStore,
     pub(super) intents: IntentBook,
     pub(super) suspects: Suspects,
+    pub(super) sums: Sums,
+    /// Until this time, a drain of the intent map goes on whenever sums have become stable [C1].
+    pub(super) drains_until: Nanos,
     pub(super) disk: DiskBook,
     /// See [`Boot::writes_through`].
     writes_through: bool,
@@ -91,6 +97,8 @@ pub(super) struct Local {
     /// nor been the source of a resync.
     pub(super) never_served: bool,
     pub(super) same_os_boot: bool,
+    /// The machine is known to have rebooted between this copy's last membership and this start.
+    pub(super) has_rebooted: bool,
     pub(super) writes_acked: u64,
     pub(super) next_proposal: ProposalId,
     pub(super) next_request: u64,
@@ -112,11 +120,13 @@ impl Local {
         if boot.image.store.is_none() {
             boot.image.forget_store();
         }
+        let sums = boot.image.take_sums(boot.data_replaced);
         let superblock = &boot.image.superblock;
         let (slot, geometry) = (superblock.slot, superblock.geometry);
         let was_clean =
             superblock.clean.is_some_and(|c| c.epoch == superblock.epoch && superblock.member.is_some());
         let same_os_boot = superblock.os_boot == boot.os_boot;
+        let has_rebooted = !same_os_boot && superblock.os_boot != 0;
         let notes = boot.image.notes.clone();
         let mut store = MetaStore::new(boot.image);
         let intents = IntentBook::new(&store);
@@ -147,6 +157,8 @@ impl Local {
             store,
             intents,
             suspects: Suspects::default(),
+            sums: Sums::new(boot.sums, boot.now),
+            drains_until: boot.now,
             disk: DiskBook::new(),
             writes_through: boot.writes_through,
             flusher: Flusher::new(),
@@ -161,6 +173,7 @@ impl Local {
             was_clean,
             never_served,
             same_os_boot,
+            has_rebooted,
             writes_acked: 0,
             // Start the ids at the current time. One incarnation may open a replica more than once (when it is
             // recreated), and the control plane treats a known id as a retry: it would return the older proposal's
@@ -174,30 +187,8 @@ impl Local {
             news: true,
             out: VecDeque::new(),
         };
-        for slot in local.store.slots() {
-            if local.store.dirty(slot).is_some_and(|b| !b.is_empty()) {
-                local.suspects.suspect_all(slot);
-            }
-        }
-        local.mark_intents_for_all();
-        // The change map lacks the bits that were only in memory when the last incarnation ended [P9].
-        if local.snapshot_store().is_some() && !mutated(Mutation::P9) {
-            local.store.mark_intents(CHANGE_SLOT);
-        }
-        // The clean mark is durably removed before the first data write: no data is written until the superblock
-        // version of the first config or resync mark is durable, and that version includes this change. A doubtful
-        // superblock is left as it is until it matches the committed config [R16].
-        if local.store.trust == SuperblockTrust::Sound {
-            let me = local.me.incarnation;
-            local.config_version = local.store.change_superblock(|sb| {
-                sb.clean = None;
-                sb.current = me;
-                sb.chain.push(me);
-                let excess = sb.chain.len().saturating_sub(CHAIN_MAX);
-                sb.chain.drain(..excess);
-            });
-            local.opened_version = local.config_version;
-        }
+        local.open_sums(sums);
+        local.record_start();
         for note in notes {
             local.event(Event::MetadataDamaged(note));
         }
@@ -205,6 +196,34 @@ impl Local {
             local.fail(reason);
         }
         local
+    }
+
+    /// Marks what the last incarnation may have left unequal, and records this incarnation in the superblock.
+    fn record_start(&mut self) {
+        for slot in self.store.slots() {
+            if self.store.dirty(slot).is_some_and(|b| !b.is_empty()) {
+                self.suspects.suspect_all(slot);
+            }
+        }
+        self.mark_intents_for_all();
+        // The change map lacks the bits that were only in memory when the last incarnation ended [P9].
+        if self.snapshot_store().is_some() && !mutated(Mutation::P9) {
+            self.store.mark_intents(CHANGE_SLOT);
+        }
+        // The clean mark is durably removed before the first data write: no data is written until the superblock
+        // version of the first config or resync mark is durable, and that version includes this change. A doubtful
+        // superblock is left as it is until it matches the committed config [R16].
+        if self.store.trust == SuperblockTrust::Sound {
+            let me = self.me.incarnation;
+            self.config_version = self.store.change_superblock(|sb| {
+                sb.clean = None;
+                sb.current = me;
+                sb.chain.push(me);
+                let excess = sb.chain.len().saturating_sub(CHAIN_MAX);
+                sb.chain.drain(..excess);
+            });
+            self.opened_version = self.config_version;
+        }
     }
 
     /// Rewrites the superblock periodically while data is written. A rolled-back disk is detected by the count of its

@@ -2,6 +2,7 @@
 
 use super::flusher::FlushTicket;
 use super::meta_store::MetaTicket;
+use crate::replica::sums::SumsTicket;
 use crate::types::Nanos;
 
 /// The current phase of a clean stop.
@@ -17,9 +18,11 @@ pub(crate) enum Stop {
     Draining {
         until: Nanos,
     },
-    /// The local data is being flushed. `clean` is true if no write is pending, so that the clean mark may be set.
+    /// The local data and its sums are being flushed. `clean` is true if no write is pending, so that the clean mark
+    /// may be set.
     Flushing {
         flush: FlushTicket,
+        sums: Vec<SumsTicket>,
         clean: bool,
     },
     Saving {

@@ -6,29 +6,49 @@ use crate::replica::io::{DiskErrorKind, DiskResult, Output};
 use crate::replica::local::Local;
 use crate::replica::local::disk::PrimaryIo;
 use crate::replica::local::meta_store::RUNS_MAX;
-use crate::types::NodeId;
-use crate::wire::{PeerMsg, Run, RunsKind, SessionId};
+use crate::types::{BlockSums, NodeId};
+use crate::wire::{PeerMsg, Run, RunsKind, SessionId, UNCHECKED};
 
 impl Primary {
     /// Handles the result of a disk operation that a primary asked for, in this reign or in an earlier one.
+    /// `checks` is what the layer of sums says about the blocks that were read.
     pub(crate) fn disk_done(
         &mut self,
         local: &mut Local,
         purpose: PrimaryIo,
         result: Result<DiskResult, DiskErrorKind>,
+        checks: &[BlockSums],
     ) {
+        let is_unchecked = mutated(Mutation::C6)
+            && matches!(purpose, PrimaryIo::Chunk(..) | PrimaryIo::ChunkRun(..) | PrimaryIo::Piece(_));
+        let checks = if is_unchecked { &[] } else { checks };
+        let fails = checks.iter().any(BlockSums::fails);
         match purpose {
+            PrimaryIo::ClientRead(op) if fails => {
+                local.discard_read(result);
+                self.heal_read(local, op);
+            }
             PrimaryIo::ClientRead(op) => self.client_read_done(local, op, result),
+            PrimaryIo::Heal(op) => self.heal_read_done(local, op, result, checks),
             PrimaryIo::Extents(op) => self.extents_done(local, op, result),
             PrimaryIo::RepairRead(op) => self.repair_read_done(local, op, result),
             PrimaryIo::ZeroBuffer(op, part) => self.zero_buffer_done(local, op, part, result),
-            PrimaryIo::FillEdges(op, part) => self.edges_filled(local, op, part, result),
+            PrimaryIo::FillEdges(op, part) => self.edges_filled(local, op, part, result, fails),
             PrimaryIo::LocalWrite(seq) => self.local_write_done(local, seq, result),
             // A failed replica may read data that is older than what it acknowledged, so it sends no copies.
             PrimaryIo::Chunk(..) | PrimaryIo::ChunkRun(..) if local.failure.is_some() => {
                 local.discard_read(result)
             }
-            PrimaryIo::Piece(id) => self.piece_read(local, id, result),
+            PrimaryIo::Piece(id) => self.piece_read(local, id, result, checks),
+            PrimaryIo::Chunk(node, chunk) if fails => {
+                local.discard_read(result);
+                self.chunk_fails(local, node, chunk, checks);
+            }
+            // The blocks have passed a moment ago. They stay dirty, and the next round heals them.
+            PrimaryIo::ChunkRun(node, chunk, _) if fails => {
+                local.discard_read(result);
+                self.end_chunk(local, node, chunk);
+            }
             PrimaryIo::Chunk(node, chunk) => self.chunk_read(local, node, chunk, result),
             PrimaryIo::ChunkRun(node, chunk, run) => self.chunk_run_read(local, node, chunk, run, result),
         }
@@ -60,6 +80,7 @@ impl Primary {
             | PeerMsg::CompareResult { reign, .. }
             | PeerMsg::CopyAck { reign, .. }
             | PeerMsg::JoinFlushAck { reign, .. }
+            | PeerMsg::SumsReply { reign, .. }
             | PeerMsg::ReadReply { reign, .. } => *reign,
             _ => return local.release_msg(msg),
         };
@@ -91,6 +112,12 @@ impl Primary {
             PeerMsg::CompareResult { id, differ, .. } => self.compared(local, node, id, &differ),
             PeerMsg::CopyAck { id, .. } => self.copied(local, node, id),
             PeerMsg::JoinFlushAck { id, .. } => self.join_flushed(node, id),
+            PeerMsg::SumsReply { id, same_boot, sums, .. } => {
+                self.sums_answered(local, node, id, same_boot, sums)
+            }
+            PeerMsg::ReadReply { id, payload, .. } if id & UNCHECKED != 0 => {
+                self.heal_fetched(local, id, payload)
+            }
             PeerMsg::ReadReply { id, payload, .. } => self.repair_answered(local, id, payload),
             other => local.release_msg(other),
         }

@@ -211,6 +211,23 @@ impl Primary {
         }
     }
 
+    /// Exchanges the range lock of a read, if it has one, for an exclusive lock. Requests that already wait go first.
+    pub(super) fn lock_exclusively(&mut self, local: &mut Local, id: OpId) {
+        let op = self.ops.get_mut(&id).expect("the request of a read exists");
+        let let_in = op.lock.take().map(|lock| self.locks.release(lock)).unwrap_or_default();
+        let blocks = op.blocks;
+        let (lock, granted) = self.locks.acquire(blocks, true, LockOwner::Op(id));
+        (op.lock, op.stage) = (Some(lock), Stage::Lock);
+        for owner in let_in {
+            self.range_granted(local, owner);
+        }
+        if granted {
+            self.op_granted(local, id);
+        } else {
+            self.waits_for_range(local, blocks);
+        }
+    }
+
     pub(super) fn range_granted(&mut self, local: &mut Local, owner: LockOwner) {
         match owner {
             LockOwner::Op(id) => self.op_granted(local, id),
@@ -225,6 +242,7 @@ impl Primary {
         let Some(op) = self.ops.get(&id) else { return };
         debug_assert_eq!(op.stage, Stage::Lock, "a range lock was granted to a request that waits for none");
         match op.request.op {
+            ClientOp::Read if op.heal.is_some() => self.begin_heal(local, id),
             ClientOp::Read if op.repair.is_some() => self.begin_take(local, id),
             ClientOp::Read => self.begin_read(local, id),
             ClientOp::Write(_) | ClientOp::Zero => self.begin_write(local, id),

@@ -68,7 +68,8 @@ fn wanted(op: &ClientOp) -> usize {
 /// The ranges of the writes in flight that overlap `blocks`, sorted by start. The ranges may overlap each other.
 fn busy(primary: &Primary, blocks: BlockRange) -> Vec<BlockRange> {
     let writes = |op: &ClientOp| matches!(op, ClientOp::Write(_) | ClientOp::Zero);
-    let started = primary.ops.values().filter(|op| writes(&op.request.op) || op.repair.is_some());
+    let started =
+        primary.ops.values().filter(|op| writes(&op.request.op) || op.repair.is_some() || op.heal.is_some());
     let mut busy: Vec<_> = started.map(|op| op.blocks).filter(|b| b.overlaps(&blocks)).collect();
     busy.sort_unstable_by_key(|b| b.start);
     busy

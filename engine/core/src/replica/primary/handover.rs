@@ -40,6 +40,11 @@ impl Handover {
         matches!(self, Self::None)
     }
 
+    /// True until the requests have drained.
+    pub(super) fn lets_requests_run(&self) -> bool {
+        matches!(self, Self::None | Self::Draining { .. })
+    }
+
     pub(super) fn is_proposed(&self) -> bool {
         matches!(self, Self::Proposed)
     }

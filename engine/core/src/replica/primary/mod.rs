@@ -12,7 +12,8 @@
 //! | `takeover`, `handover`, `membership` | the beginning and the planned end of a reign; who is in sync |
 //! | `hang` | a disk that hangs while another replica's disk works |
 //! | `resync/` | bringing a replica in sync, and making the members equal after a promotion |
-//! | `verify` | comparing and repairing the copies of members, for an operator |
+//! | `heal`, `remedy`, `sweep` | blocks that fail their checksum |
+//! | `verify/` | comparing and repairing the copies of members, for an operator |
 //! | `store` | the change map and the store, for snapshots |
 //! | `answers` | routing of peers' answers and of disk results |
 
@@ -23,11 +24,14 @@ mod flush;
 mod habit;
 mod handover;
 mod hang;
+mod heal;
 mod membership;
 mod node_set;
 mod read;
+mod remedy;
 pub(super) mod resync;
 mod store;
+mod sweep;
 mod takeover;
 pub(super) mod verify;
 mod write;
@@ -39,12 +43,14 @@ use smallvec::SmallVec;
 use self::habit::FlushHabit;
 use self::handover::Handover;
 use self::hang::Probe;
+use self::heal::Heal;
 use self::membership::Removal;
 use self::node_set::NodeSet;
 use self::read::Repair;
 use self::resync::ResyncTarget;
+use self::sweep::Sweep;
 use self::verify::Pass;
-use super::io::{ClientError, ClientRequest, ConnId, Cookie, ReplyData};
+use super::io::{ClientError, ClientRequest, ConnId, Cookie, Flaw, ReplyData};
 use super::local::Local;
 use super::local::flusher::FlushTicket;
 use super::local::ids::{ChunkId, OpId};
@@ -105,6 +111,8 @@ enum Stage {
     Flush,
     /// Blocks that cannot be read locally are being fetched from a member; see `read`.
     Repair,
+    /// Blocks that have failed their checksum are being judged; see `heal`.
+    Heal,
 }
 
 /// A client request in progress.
@@ -127,10 +135,12 @@ struct Op {
     /// No reply is sent: the connection is gone, or the primary issued this read itself for a repair.
     orphan: bool,
     repair: Option<Repair>,
-    /// The indices of the parts whose partial blocks could not be read, and must be repaired [R20].
-    unfilled: Vec<usize>,
-    /// How many repairs were begun for this request.
+    heal: Option<Box<Heal>>,
+    /// The indices of the parts whose partial blocks are unreadable [R20] or corrupt [C10].
+    unfilled: Vec<(usize, Flaw)>,
+    /// How many repairs were begun for this request, and how many heals.
     repairs: usize,
+    heals: usize,
     error: Option<ClientError>,
 }
 
@@ -200,6 +210,8 @@ enum TakeoverPhase {
 #[derive(Debug)]
 pub(super) struct Primary {
     pub(super) reign: Reign,
+    /// When the reign began.
+    began: Nanos,
     phase: TakeoverPhase,
     handover: Handover,
     /// Members whose content may differ from this replica's, in the blocks that their dirty bitmaps mark [R11].
@@ -240,6 +252,9 @@ pub(super) struct Primary {
     /// The ack set without this replica: the other members, and the replicas that are joining.
     pub(super) acks: BTreeMap<NodeId, Incarnation>,
     pub(super) targets: BTreeMap<NodeId, ResyncTarget>,
+    /// The requests whose heals have their lock.
+    healing: Vec<OpId>,
+    sweep: Sweep,
     pass: Option<Pass>,
     /// When the previous verification pass began its last piece, so that the next pass keeps the same pace.
     verify_pace: Option<Pace>,
@@ -258,6 +273,7 @@ impl Primary {
     pub(super) fn new(reign: Reign, others: BTreeSet<NodeId>, now: Nanos) -> Self {
         Self {
             reign,
+            began: now,
             phase: TakeoverPhase::TakingOver { since: now, flush: None },
             handover: Handover::None,
             unequal: others,
@@ -285,6 +301,8 @@ impl Primary {
             undecided: false,
             acks: BTreeMap::new(),
             targets: BTreeMap::new(),
+            healing: Vec::new(),
+            sweep: Sweep::new(),
             pass: None,
             verify_pace: None,
             budget: Budget::new(now),
@@ -310,9 +328,9 @@ impl Primary {
             || self.pending.is_some()
     }
 
-    /// True while a resync, comparison or verification is running, all of which the latency budget limits.
+    /// True while a resync, comparison, verification or sweep is running, all of which the latency budget limits.
     fn has_budgeted_work(&self) -> bool {
-        !self.targets.is_empty() || self.pass.is_some()
+        !self.targets.is_empty() || self.pass.is_some() || self.sweep.is_running()
     }
 
     /// Puts a request at the end of the queue.
@@ -330,8 +348,10 @@ impl Primary {
             last_seq: None,
             orphan: false,
             repair: None,
+            heal: None,
             unfilled: Vec::new(),
             repairs: 0,
+            heals: 0,
             error: None,
         };
         self.ops.insert(id, op);

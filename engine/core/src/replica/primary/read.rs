@@ -22,7 +22,7 @@ use crate::types::{BlockRange, Nanos, NodeId};
 use crate::wire::{Payload, PeerMsg};
 
 /// How often a range that was repaired piece by piece is read again before this replica is failed.
-const READ_AGAIN_MAX: usize = 3;
+pub(super) const READ_AGAIN_MAX: usize = 3;
 
 /// A read repair in progress: blocks are fetched from another replica, and rewritten on the local disk.
 #[derive(Debug)]
@@ -77,20 +77,23 @@ impl Repair {
 }
 
 impl Primary {
-    /// When the oldest repair read that `node` has not answered was sent, if there is one.
+    /// When the oldest request of a repair or heal that `node` has not answered was sent, if there is one.
     pub(super) fn repair_asked(&self, node: NodeId) -> Option<Nanos> {
         let owed = |op: &Op| {
             let repair = op.repair.as_ref().filter(|r| r.tried.last() == Some(&node))?;
             repair.request.map(|(_, asked)| asked)
         };
-        self.ops.values().filter(|op| op.stage == Stage::Repair).filter_map(owed).min()
+        let repairs = self.ops.values().filter(|op| op.stage == Stage::Repair).filter_map(owed);
+        let heals = self.healing.iter().filter_map(|id| self.ops.get(id)?.heal.as_ref()?.waits_for(node));
+        repairs.chain(heals).min()
     }
 }
 
 impl Op {
     /// Releases the buffers of a write that waits for a repair. Returns false if this request is not such a write.
     pub(super) fn release_saved_plan(&self, local: &mut Local) -> bool {
-        let Some(plan) = self.repair.as_ref().and_then(|r| r.resume.as_ref()) else { return false };
+        let saved = self.repair.as_ref().and_then(|r| r.resume.as_ref());
+        let Some(plan) = saved.or_else(|| self.heal.as_ref()?.resume.as_ref()) else { return false };
         for payload in plan.iter().filter_map(|p| p.payload) {
             local.release(payload.buf);
         }
@@ -137,11 +140,17 @@ impl Primary {
     }
 
     fn read_as_orphan(&mut self, local: &mut Local, blocks: BlockRange, repair: Option<Repair>) {
-        let id = OpId(local.request_id());
-        let block_size = u64::from(local.geometry.block_size());
         if self.acks.is_empty() || self.ops.values().any(|op| op.orphan && op.blocks == blocks) {
             return;
         }
+        let id = self.add_orphan(local, blocks);
+        self.ops.get_mut(&id).expect("it was just added").repair = repair;
+    }
+
+    /// Queues a read that no client waits for.
+    pub(super) fn add_orphan(&mut self, local: &mut Local, blocks: BlockRange) -> OpId {
+        let id = OpId(local.request_id());
+        let block_size = u64::from(local.geometry.block_size());
         let request = ClientRequest {
             conn: ConnId(0),
             cookie: Cookie(0),
@@ -151,9 +160,8 @@ impl Primary {
             fua: false,
         };
         self.enqueue(id, request, blocks, local.now);
-        if let Some(op) = self.ops.get_mut(&id) {
-            (op.orphan, op.repair) = (true, repair);
-        }
+        self.ops.get_mut(&id).expect("it was just queued").orphan = true;
+        id
     }
 
     pub(super) fn client_read_done(
@@ -187,7 +195,7 @@ impl Primary {
         let op = self.ops.get_mut(&id).expect("the request of a read exists");
         let blocks = op.blocks;
         if op.repairs > READ_AGAIN_MAX {
-            return self.not_kept(local, id, Repair::new(blocks, None));
+            return self.read_not_kept(local, id);
         }
         op.stage = Stage::Repair;
         op.repair = Some(Repair::new(blocks, None));
@@ -229,6 +237,11 @@ impl Primary {
         op.repair = Some(repair);
         // With two partial blocks, either may be the unreadable block, so read each separately first.
         if edges.len() > 1 { self.read_for_repair(local, id) } else { self.ask_for_repair(local, id) }
+    }
+
+    /// Gives up a read whose blocks fail again after each repair or heal.
+    pub(super) fn read_not_kept(&mut self, local: &mut Local, id: OpId) {
+        self.not_kept(local, id, Repair::new(self.ops[&id].blocks, None));
     }
 
     /// Handles blocks that are unreadable again after a repair. A disk that loses written data is as bad as a disk that
@@ -450,7 +463,7 @@ impl Primary {
         self.begin_read(local, id);
     }
 
-    fn resume_write(&mut self, local: &mut Local, id: OpId, plan: WritePlan) {
+    pub(super) fn resume_write(&mut self, local: &mut Local, id: OpId, plan: WritePlan) {
         let op = self.ops.get_mut(&id).expect("a repaired request exists");
         op.plan = plan;
         op.stage = Stage::Fill;
@@ -466,7 +479,7 @@ impl Primary {
 }
 
 /// The partial blocks at the start and the end of a part, whose remaining bytes must be read from disk.
-fn edges(part: &Planned) -> Vec<BlockRange> {
+pub(super) fn edges(part: &Planned) -> Vec<BlockRange> {
     debug_assert!(part.is_partial(), "a part of whole blocks has no edges");
     let block = |index| BlockRange::between(index, index + 1);
     let (first, last) = (part.blocks.start.0, part.blocks.end() - 1);

@@ -10,10 +10,11 @@
 
 use smallvec::{SmallVec, smallvec};
 
+use super::heal::Heal;
 use super::node_set::NodeSet;
 use super::{Planned, Primary, Stage, WritePart, WritePlan};
 use crate::mutation::{Mutation, mutated};
-use crate::replica::io::{ClientError, ClientOp, DiskErrorKind, DiskOp, DiskResult, ReplyData};
+use crate::replica::io::{ClientError, ClientOp, DiskErrorKind, DiskOp, DiskResult, Flaw, ReplyData};
 use crate::replica::local::Local;
 use crate::replica::local::disk::{DiskLockOwner, DiskPurpose, PrimaryIo};
 use crate::replica::local::ids::OpId;
@@ -95,29 +96,24 @@ impl Primary {
         id: OpId,
         n: usize,
         result: Result<DiskResult, DiskErrorKind>,
+        fails: bool,
     ) {
         let Some(op) = self.ops.get_mut(&id) else { return };
         debug_assert!(op.stage == Stage::Fill && op.left > 0, "edges came for a write that waits for none");
         match result {
+            Ok(DiskResult::Filled { .. }) if fails => op.unfilled.push((n, Flaw::Corrupt)),
             Ok(DiskResult::Filled { crc }) => {
-                let payload = op.plan[n].payload.as_mut().expect("the part has a buffer");
-                payload.crc = crc;
-                op.left -= 1;
-                if op.left == 0 {
-                    self.fill_complete(local, id);
-                }
+                op.plan[n].payload.as_mut().expect("the part has a buffer").crc = crc
             }
             Ok(other) => panic!("filling edges completed with {other:?}"),
             // A partial block cannot be read. When the reads of all parts have completed, that block is repaired from a
             // member's copy, and then the write continues [R20].
-            Err(_) if mutated(Mutation::R20) => self.part_failed(local, id, ClientError::Io),
-            Err(_) => {
-                op.unfilled.push(n);
-                op.left -= 1;
-                if op.left == 0 {
-                    self.fill_complete(local, id);
-                }
-            }
+            Err(_) if mutated(Mutation::R20) => op.error = Some(ClientError::Io),
+            Err(_) => op.unfilled.push((n, Flaw::Unreadable)),
+        }
+        op.left -= 1;
+        if op.left == 0 {
+            self.fill_complete(local, id);
         }
     }
 
@@ -136,7 +132,8 @@ impl Primary {
         let unfilled = std::mem::take(&mut op.unfilled);
         match (op.error, unfilled.first()) {
             (Some(error), _) => self.finish(local, id, Err(error)),
-            (None, Some(part)) => self.begin_edge_repair(local, id, *part),
+            (None, Some((part, Flaw::Corrupt))) => self.heal_edges(local, id, *part),
+            (None, Some((part, _))) => self.begin_edge_repair(local, id, *part),
             (None, None) => self.queue_for_intent(local, id),
         }
     }
@@ -190,14 +187,17 @@ impl Primary {
         let op = self.ops.get_mut(&id).expect("a request waiting for its intent exists");
         // A verification's repair with the majority's content sets no intent bit. With the bit set, the next resync
         // would copy this replica's remaining bad blocks in the region to other replicas.
-        if op.repair.as_ref().is_some_and(|repair| repair.outvoted) {
+        if op.repair.as_ref().is_some_and(|repair| repair.outvoted)
+            || op.heal.as_deref().is_some_and(Heal::writes_locally)
+        {
             return true;
         }
         let (intents, store) = (&mut local.intents, &mut local.store);
         if !op.intent {
             // `intent_regions_max` does not apply until all members are equal: no intent bit is cleared before then,
-            // and a blocked write would hold its range lock, and so keep the members from becoming equal.
-            let full = store.intent().count() >= max && self.unequal.is_empty();
+            // and a blocked write would hold its range lock, and so keep the members from becoming equal. The same
+            // holds while blocks are in doubt [C1].
+            let full = store.intent().count() >= max && self.unequal.is_empty() && !local.sums.has_doubt();
             self.intent_full |= full && intents.new_regions(store, op.blocks) > 0;
             self.flush_wanted |= self.intent_full;
             if self.intent_full {
@@ -235,10 +235,10 @@ impl Primary {
         op.stage = Stage::Commit;
         op.left = op.plan.len();
         let awaits_flush = !op.request.fua && self.habit.write_starts() && is_lone;
-        op.durable = op.request.fua || always || alone || awaits_flush;
+        op.durable = op.request.fua || always || alone || awaits_flush || op.heal.is_some();
         let (plan, durable) = (op.plan.clone(), op.durable);
         // A repair writes only to the local disk, because its content came from another replica.
-        let repair = op.repair.is_some();
+        let repair = op.repair.is_some() || op.heal.as_deref().is_some_and(Heal::writes_locally);
         let waiting = if repair { NodeSet::default() } else { self.acks.keys().copied().collect() };
         let mut launched: SmallVec<[_; 1]> = SmallVec::new();
         for planned in plan {
@@ -415,11 +415,13 @@ impl Primary {
         let op = self.ops.get_mut(&id).expect("a committed request exists");
         let intended = std::mem::take(&mut op.intent);
         let (blocks, last, error, durable) = (op.blocks, op.last_seq, op.error, op.durable);
-        let repair = op.repair.is_some();
+        let (repair, heal) = (op.repair.is_some(), op.heal.is_some());
         if intended {
             local.intents.end(&local.store, blocks, last, false);
         }
-        if let Some(error) = error {
+        if heal {
+            self.heal_written(local, id);
+        } else if let Some(error) = error {
             self.finish(local, id, Err(error));
         } else if repair {
             self.repaired(local, id);

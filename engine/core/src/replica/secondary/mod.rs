@@ -9,21 +9,24 @@
 //! - A new session or reign first discards the previous session's or reign's requests that have not begun. Operations
 //!   already in the kernel finish under their disk locks before the new reign is confirmed [R7, R11].
 
+mod checksums;
 mod join;
 
 use std::collections::VecDeque;
 
 use self::join::{Joining, ResyncRequest};
-use super::io::{Digest, DiskErrorKind, DiskOp, DiskResult, Output};
+use super::io::{Digest, DiskErrorKind, DiskOp, DiskResult, Mismatch, Output};
 use super::local::Local;
 use super::local::disk::{DiskLockOwner, DiskPurpose};
 use super::local::flusher::FlushTicket;
 use super::local::ids::IncomingId;
+use super::local::marks::DRAIN_TIME;
 use super::local::range_lock::LockId;
+use super::sums::SumsTicket;
 use crate::mutation::{Mutation, mutated};
 use crate::rising_map::RisingMap;
-use crate::types::{BlockRange, LogIndex, Reign, STORE_START, SlotSet};
-use crate::wire::{BlockHash, Payload, PeerMsg, REPAIR, RunsKind, SessionId, WriteSeq};
+use crate::types::{BlockRange, BlockSums, LogIndex, Reign, STORE_START, SlotSet, Sum};
+use crate::wire::{BlockHash, Payload, PeerMsg, REPAIR, RunsKind, SessionId, UNCHECKED, WriteSeq};
 
 /// Most runs (32 MiB) in which an intent map is reported to a new primary, which cannot serve until it has them. A more
 /// scattered map is coarsened, so the report then includes some regions that are not set.
@@ -36,6 +39,8 @@ enum IncomingWork {
     Copy { id: u64, payload: Option<Payload> },
     Compare { id: u64, hashes: Vec<BlockHash> },
     Read { id: u64 },
+    Sums { id: u64 },
+    Bad { id: u64, sums: Vec<Sum> },
 }
 
 impl IncomingWork {
@@ -61,6 +66,8 @@ struct Incoming {
     lock: LockId,
     granted: bool,
     started: bool,
+    /// The bad blocks that a copy overwrites.
+    healed: Vec<BlockRange>,
 }
 
 /// What a replica keeps in order to follow a primary.
@@ -75,6 +82,8 @@ pub(super) struct Secondary {
     /// Answers that are held until the superblock that records the config is durable.
     answers: VecDeque<(SessionId, Reign, PeerMsg)>,
     flushes: VecDeque<(SessionId, Reign, u64, FlushTicket)>,
+    /// The repairs and `CopyBad` requests that are answered when their sums are stable.
+    saving: Vec<(SessionId, Reign, u64, Option<SumsTicket>)>,
     /// The primary has announced that the writes of this reign up to this number are stable on the whole ack set.
     pub(super) stable: Option<WriteSeq>,
     joining: Joining,
@@ -158,12 +167,24 @@ impl Secondary {
             PeerMsg::ReadRequest { id, blocks, .. } => {
                 self.incoming(local, session, reign, blocks, IncomingWork::Read { id });
             }
+            PeerMsg::SumsRequest { id, blocks, .. } if !holds_the_content(local) => {
+                local.send(session, checksums::nothing_to_say(reign, id, blocks));
+            }
+            PeerMsg::SumsRequest { id, blocks, .. } => {
+                self.incoming(local, session, reign, blocks, IncomingWork::Sums { id });
+            }
+            PeerMsg::CopyBad { id, blocks, sums, .. } => {
+                self.incoming(local, session, reign, blocks, IncomingWork::Bad { id, sums });
+            }
             PeerMsg::Flush { id, .. } => {
                 let ticket = local.flusher.request();
                 self.flushes.push_back((session, reign, id, ticket));
             }
             PeerMsg::Stable { through, drain, .. } => {
                 self.stable = self.stable.max(Some(through));
+                if drain {
+                    local.drains_until = local.now.after(DRAIN_TIME);
+                }
                 // Normally the next tick clears intent bits, because scanning a large map after each flush would cost
                 // too much.
                 if drain || local.intents_over_limit() {
@@ -200,7 +221,8 @@ impl Secondary {
         if work.needs_intent() {
             local.intents.begin(&mut local.store, blocks, local.now);
         }
-        let incoming = Incoming { session, reign, blocks, work, lock, granted, started: false };
+        let incoming =
+            Incoming { session, reign, blocks, work, lock, granted, started: false, healed: Vec::new() };
         self.incoming.insert(id, incoming);
         self.try_start(local, id);
     }
@@ -229,17 +251,27 @@ impl Secondary {
         }
         incoming.started = true;
         let (blocks, lock) = (incoming.blocks, incoming.lock);
+        if matches!(incoming.work, IncomingWork::Copy { .. }) {
+            incoming.healed = local.sums.bad_within(blocks);
+        }
         let op = match &incoming.work {
             IncomingWork::Write { payload: Some(p), durable, .. } => {
                 DiskOp::Write { blocks, buf: p.buf, durable: *durable }
             }
             IncomingWork::Write { payload: None, durable, .. } => DiskOp::Zero { blocks, durable: *durable },
-            IncomingWork::Copy { payload: Some(p), .. } => {
-                DiskOp::Write { blocks, buf: p.buf, durable: false }
+            IncomingWork::Copy { id, payload } => {
+                let durable = is_repair(*id) && local.sums.keeps(blocks);
+                payload.map_or(DiskOp::Zero { blocks, durable }, |p| DiskOp::Write {
+                    blocks,
+                    buf: p.buf,
+                    durable,
+                })
             }
-            IncomingWork::Copy { payload: None, .. } => DiskOp::Zero { blocks, durable: false },
             IncomingWork::Compare { .. } => DiskOp::Read { blocks, digest: Digest::Hashes },
             IncomingWork::Read { .. } => DiskOp::Read { blocks, digest: Digest::Checksum },
+            IncomingWork::Sums { .. } | IncomingWork::Bad { .. } => {
+                DiskOp::Read { blocks, digest: Digest::Sums }
+            }
         };
         local.put_disk(op, DiskPurpose::Incoming(id), Some(lock));
     }
@@ -251,10 +283,11 @@ impl Secondary {
         local: &mut Local,
         id: IncomingId,
         result: Result<DiskResult, DiskErrorKind>,
+        checks: &[BlockSums],
     ) -> Result<(), DiskErrorKind> {
         let incoming = self.incoming.remove(&id).expect("something begun stays until it completes");
         debug_assert!(incoming.started && incoming.granted, "a disk operation ran without its disk lock");
-        let Incoming { session, reign, blocks, work, .. } = incoming;
+        let Incoming { session, reign, blocks, work, healed, .. } = incoming;
         let same_reign = reign == local.reign();
         let outside = !local.is_member();
         let answer = match work {
@@ -270,18 +303,38 @@ impl Secondary {
                 }
                 local.release_payload(payload);
                 result?;
+                healed.into_iter().for_each(|blocks| local.report_mismatch(blocks, Mismatch::Healed));
+                // No intent bit would put a repaired block in doubt after a crash, so its sum has to be stable [C8].
+                if let Some(ticket) = is_repair(id).then(|| local.sums.save(blocks)).flatten() {
+                    self.saving.push((session, reign, id, Some(ticket)));
+                    return Ok(());
+                }
                 PeerMsg::CopyAck { reign, id }
             }
             IncomingWork::Compare { id, hashes } => {
                 // Blocks that cannot be read here are reported as different, so that the primary sends a good copy.
-                let differ = match &result {
+                let differ: Vec<bool> = match &result {
                     Ok(DiskResult::Read { hashes: mine, .. }) => {
                         hashes.iter().zip(mine).map(|(a, b)| a != b).collect()
                     }
                     _ => vec![true; hashes.len()],
                 };
                 local.discard_read(result);
+                checksums::compared(local, blocks, checks, &differ);
                 PeerMsg::CompareResult { reign, id, differ }
+            }
+            IncomingWork::Sums { id } => {
+                local.discard_read(result);
+                PeerMsg::SumsReply { reign, id, same_boot: local.same_os_boot, sums: checks.to_vec() }
+            }
+            IncomingWork::Bad { id, sums } => {
+                local.discard_read(result);
+                self.saving.push((session, reign, id, checksums::take_sums(local, blocks, checks, &sums)?));
+                return Ok(());
+            }
+            IncomingWork::Read { id } if id & UNCHECKED == 0 && checks.iter().any(BlockSums::fails) => {
+                local.discard_read(result);
+                PeerMsg::ReadReply { reign, id, payload: None }
             }
             IncomingWork::Read { id } => {
                 self.read_for_repair_done(local, session, reign, id, result);
@@ -320,6 +373,7 @@ impl Secondary {
         self.discard_where(local, |i| i.session == session);
         self.flushes.retain(|f| f.0 != session);
         self.answers.retain(|a| a.0 != session);
+        self.saving.retain(|s| s.0 != session);
         if self.takeover.is_some_and(|t| t.0 == session) {
             self.takeover = None;
         }
@@ -333,6 +387,7 @@ impl Secondary {
         self.discard_where(local, |_| true);
         self.flushes.clear();
         self.answers.clear();
+        self.saving.clear();
         self.joining = Joining::default();
     }
 
@@ -350,7 +405,10 @@ impl Secondary {
                 IncomingWork::Write { payload, .. } | IncomingWork::Copy { payload, .. } => {
                     local.release_payload(payload)
                 }
-                IncomingWork::Compare { .. } | IncomingWork::Read { .. } => {}
+                IncomingWork::Compare { .. }
+                | IncomingWork::Read { .. }
+                | IncomingWork::Sums { .. }
+                | IncomingWork::Bad { .. } => {}
             }
         }
         for lock in locks {
@@ -371,6 +429,10 @@ impl Secondary {
             return;
         }
         self.confirm_takeover(local);
+        let is_saved = |ticket: Option<SumsTicket>| ticket.is_none_or(|ticket| local.sums.redeemed(ticket));
+        for (session, reign, id, _) in self.saving.extract_if(.., |(.., ticket)| is_saved(*ticket)) {
+            self.answers.push_back((session, reign, PeerMsg::CopyAck { reign, id }));
+        }
         while local.config_durable()
             && let Some((session, reign, answer)) = self.answers.pop_front()
         {
@@ -421,7 +483,11 @@ fn answer_without_store(local: &Local, reign: Reign, msg: &PeerMsg) -> Option<Pe
         PeerMsg::Write { seq, blocks, .. } | PeerMsg::Zero { seq, blocks, .. } if is_gone(blocks) => {
             Some(PeerMsg::WriteAck { reign, seq: *seq, stable: false })
         }
-        PeerMsg::Copy { id, blocks, .. } | PeerMsg::CopyZero { id, blocks, .. } if is_gone(blocks) => {
+        PeerMsg::Copy { id, blocks, .. }
+        | PeerMsg::CopyZero { id, blocks, .. }
+        | PeerMsg::CopyBad { id, blocks, .. }
+            if is_gone(blocks) =>
+        {
             Some(PeerMsg::CopyAck { reign, id: *id })
         }
         PeerMsg::Compare { id, blocks, hashes, .. } if is_gone(blocks) => {
@@ -429,6 +495,9 @@ fn answer_without_store(local: &Local, reign: Reign, msg: &PeerMsg) -> Option<Pe
         }
         PeerMsg::ReadRequest { id, blocks, .. } if is_gone(blocks) => {
             Some(PeerMsg::ReadReply { reign, id: *id, payload: None })
+        }
+        PeerMsg::SumsRequest { id, blocks, .. } if is_gone(blocks) => {
+            Some(checksums::nothing_to_say(reign, *id, *blocks))
         }
         _ => None,
     }
@@ -444,7 +513,9 @@ fn is_sound(local: &Local, msg: &PeerMsg) -> bool {
         PeerMsg::Zero { blocks, .. } | PeerMsg::CopyZero { blocks, .. } => {
             local.geometry.contains_blocks(*blocks)
         }
-        PeerMsg::ReadRequest { blocks, .. } => {
+        PeerMsg::ReadRequest { blocks, .. }
+        | PeerMsg::SumsRequest { blocks, .. }
+        | PeerMsg::CopyBad { blocks, .. } => {
             local.geometry.contains_blocks(*blocks)
                 && bytes(blocks.count) <= u64::from(crate::wire::PAYLOAD_BYTES_MAX)
         }

@@ -89,6 +89,12 @@ impl World {
         self.config = next;
     }
 
+    pub(super) fn set_checksums(&mut self, is_on: bool) {
+        let mut next = self.config.clone();
+        next.settings.checksums = is_on;
+        self.commit(next);
+    }
+
     /// The volume gets one more replica, in the first slot that is free.
     pub(in crate::replica) fn add_replica(&mut self, id: NodeId) {
         let held: Vec<ReplicaSlot> = self.config.replicas.iter().map(|r| r.slot).collect();

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::meta::DataIdentity;
+use crate::meta::{DataIdentity, SUMS_START};
 use crate::types::{BlockIndex, BlockRange};
 
-use super::super::io::{DiskErrorKind, DiskResult, Stretch};
+use super::super::io::{DiskErrorKind, DiskResult, Stretch, SumsOp};
 use super::Rng;
 
 #[derive(Debug, Clone)]
@@ -15,6 +15,9 @@ pub(in crate::replica) struct TestDisk {
     pub(in crate::replica) data: Vec<u64>,
     pub(in crate::replica) stable: Vec<u64>,
     pub(in crate::replica) meta: BTreeMap<u64, Vec<u8>>,
+    /// The file of sums, and what a power loss leaves of it for certain.
+    pub(in crate::replica) sums: Vec<u8>,
+    pub(in crate::replica) stable_sums: Vec<u8>,
     /// Blocks that can't be read.
     pub(in crate::replica) bad: Vec<u64>,
     /// Writing the blocks in `bad` does not make them readable.
@@ -35,6 +38,8 @@ impl TestDisk {
             data: vec![0; blocks],
             stable: vec![0; blocks],
             meta: BTreeMap::new(),
+            sums: Vec::new(),
+            stable_sums: Vec::new(),
             bad: Vec::new(),
             bad_for_good: false,
             write_error: false,
@@ -60,6 +65,36 @@ impl TestDisk {
             tags.resize(to.max(tags.len()), anything);
         }
         Ok(DiskResult::Extended { identity: DataIdentity([0; 32]), zero: !self.is_device })
+    }
+
+    pub(super) fn sums_op(&mut self, op: &SumsOp) -> Result<DiskResult, DiskErrorKind> {
+        let at = |offset: &u64| usize::try_from(*offset).unwrap();
+        match op {
+            SumsOp::Create { .. } | SumsOp::Extend { .. } if self.is_full => {
+                return Err(DiskErrorKind::NoSpace);
+            }
+            SumsOp::Create { len, head, fill } => {
+                self.sums.clone_from(head);
+                self.sums.resize(at(&SUMS_START), 0);
+                self.sums.extend(fill.bytes(SUMS_START, *len));
+            }
+            SumsOp::Extend { from, len, fill } => _ = self.sums.splice(at(from).., fill.bytes(*from, *len)),
+            SumsOp::Remove => self.sums.clear(),
+            SumsOp::Read { offset, len } => {
+                return Ok(DiskResult::Bytes(self.sums[at(offset)..][..*len].to_vec()));
+            }
+            SumsOp::Write { .. } if self.meta_error => return Err(DiskErrorKind::Io),
+            SumsOp::Write { offset, bytes, durable } => {
+                self.sums[at(offset)..][..bytes.len()].copy_from_slice(bytes);
+                if *durable {
+                    self.stable_sums[at(offset)..][..bytes.len()].copy_from_slice(bytes);
+                }
+                return Ok(DiskResult::Done);
+            }
+            SumsOp::Flush => {}
+        }
+        self.stable_sums.clone_from(&self.sums);
+        Ok(DiskResult::Done)
     }
 
     pub(in crate::replica) fn write_meta(&mut self, offset: u64, bytes: &[u8]) {
@@ -101,6 +136,12 @@ impl TestDisk {
 
     /// Simulates a power loss: each unflushed block either keeps its new content or reverts, at random.
     pub(in crate::replica) fn lose_power(&mut self, rng: &mut Rng) {
+        for (page, stable) in self.sums.chunks_mut(512).zip(self.stable_sums.chunks(512)) {
+            if page != stable && rng.chance(50) {
+                page.copy_from_slice(stable);
+            }
+        }
+        self.stable_sums.clone_from(&self.sums);
         for n in 0..self.data.len() {
             if self.data[n] != self.stable[n] {
                 if rng.chance(50) {

@@ -8,6 +8,7 @@
 mod breaks;
 mod committed;
 mod disk;
+mod driver;
 mod history;
 mod intended;
 mod power;
@@ -29,6 +30,7 @@ mod scenarios_rules;
 mod scenarios_schedules;
 mod scenarios_sick;
 mod scenarios_stop;
+mod scenarios_sums;
 mod scenarios_turns;
 mod scenarios_verify;
 mod world;

@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use crate::types::{BlockRange, Nanos};
 
-use super::super::{Flaw, VerifyMode};
+use super::super::{Event, Flaw, Mismatch, VerifyMode};
 use super::world::BLOCK;
 use super::{Options, World, node};
 
 /// Most blocks that a volume grows to.
 const BLOCKS_MAX: u64 = 300;
+
+/// From this seed on, a volume begins with checksums.
+const SUMMED_FROM: u64 = 1 << 32;
 
 /// The parameters of one random run.
 struct Plan {
@@ -140,6 +143,7 @@ fn one_run(seed: u64, replicas: u64, steps: u32) -> u64 {
 fn run_with(seed: u64, replicas: u64, steps: u32, mut also: impl FnMut(&mut World)) -> u64 {
     let mut options = Options { replicas, seed, ..Options::default() };
     options.blocks = 48;
+    (options.settings.checksums, options.sums_cache) = (seed >= SUMMED_FROM, seed % 3 * 4096);
     let mut world = World::new(&options);
     let disk_errors = world.rng.chance(40);
     for id in 1..=replicas {
@@ -171,6 +175,10 @@ fn run_with(seed: u64, replicas: u64, steps: u32, mut also: impl FnMut(&mut Worl
         world.pass(Duration::from_millis(by));
     }
     world.converge();
+    for event in world.nodes.values().flat_map(|node| &node.events) {
+        let is_alarm = matches!(event, Event::Mismatch { outcome: Mismatch::Bad | Mismatch::Healed, .. });
+        assert!(!is_alarm, "{event:?}, although no disk has lied");
+    }
     world.acked_writes
 }
 
@@ -214,4 +222,19 @@ fn verify_under_random_faults_finds_no_difference_and_loses_nothing() {
         run_with(seed, 2 + seed % 2, 200, |world| passes += verify(world));
     }
     assert!(passes > (seeds.end - seeds.start) * 5, "{passes} passes got through in {seeds:?}");
+}
+
+#[test]
+fn checksums_under_random_faults_raise_no_false_alarm() {
+    for seed in range(SUMMED_FROM, 60) {
+        eprintln!("BLKREPL_SEED={seed}");
+        run_with(seed, 2 + seed % 2, 200, |world| {
+            if world.rng.chance(20) {
+                verify(world);
+            }
+            if seed % 5 == 0 && world.rng.chance(2) {
+                world.set_checksums(!world.config.settings.checksums);
+            }
+        });
+    }
 }

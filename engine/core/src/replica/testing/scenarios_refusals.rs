@@ -234,7 +234,7 @@ fn a_zero_request_for_whose_edges_there_is_no_buffer_is_answered_with_an_error_a
             if fails {
                 let id = world.nodes.get_mut(&node(1)).unwrap().pending.remove(at).unwrap().id;
                 let now = Nanos(world.now);
-                world.replica(node(1)).handle_disk(now, DiskDone { id, result: Err(DiskErrorKind::Io) });
+                world.replica(node(1)).handle_disk(now, DiskDone::new(id, Err(DiskErrorKind::Io)));
                 world.collect(node(1));
             } else {
                 world.complete_disk(node(1), at);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::meta::{DataIdentity, Image, Superblock};
+use crate::meta::{DataIdentity, Image, Part, Superblock};
 use crate::types::{
     BlockIndex, BlockRange, ClusterId, ConfigView, ConfiguredReplica, Epoch, Extent, Geometry, Incarnation,
     LineageId, LogIndex, Member, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome, Reign, ReplicaSlot,
@@ -12,12 +12,13 @@ use crate::types::{
 use crate::wire::{BaseContent, BufId, PROTOCOL_VERSION_MAX, Payload, PeerMsg, SessionId};
 
 use super::super::io::{
-    ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId,
-    DiskRequest, DiskResult, Event, Lease, Output, PeerInput, ReplyData,
+    ClientInput, ClientOp, ClientRequest, ConnId, Cookie, DiskOp, DiskRequest, Event, Lease, Output,
+    PeerInput, ReplyData, SumsContext,
 };
-use super::super::{Boot, Replica, Verified};
+use super::super::{Boot, Replica, SumsCache, Verified};
 use super::breaks::{is_large, kind_of};
-use super::history::{Change, Flushable, mixed};
+use super::driver::crc_of;
+use super::history::{Change, Flushable};
 use super::{History, Rng, TestDisk};
 
 pub(in crate::replica) const BLOCK: u64 = 4096;
@@ -37,6 +38,8 @@ pub(in crate::replica) struct Options {
     pub(in crate::replica) writes_through: &'static [u64],
     /// The protocol version of all sessions.
     pub(in crate::replica) version: u16,
+    /// The bytes of sums that each replica may keep in memory.
+    pub(in crate::replica) sums_cache: u64,
 }
 
 impl Default for Options {
@@ -49,6 +52,7 @@ impl Default for Options {
             settings,
             writes_through: &[],
             version: PROTOCOL_VERSION_MAX,
+            sums_cache: 1 << 20,
         }
     }
 }
@@ -79,7 +83,7 @@ impl Hang {
 
 #[derive(Debug)]
 pub(super) struct Buf {
-    tags: Vec<u64>,
+    pub(super) tags: Vec<u64>,
     refs: u32,
 }
 
@@ -174,6 +178,8 @@ pub(in crate::replica) struct World {
     pub(in crate::replica) extents: Vec<Extent>,
     /// An error reply to a client does not fail the test.
     pub(in crate::replica) errors_allowed: bool,
+    /// The number of error replies.
+    pub(super) errors: u64,
 }
 
 impl World {
@@ -228,6 +234,7 @@ impl World {
             acked_flushes: 0,
             extents: Vec::new(),
             errors_allowed: false,
+            errors: 0,
         };
         for n in 1..=options.replicas {
             world.add_node(node(n));
@@ -249,6 +256,7 @@ impl World {
             geometry,
             grown_from: None,
             store_mark: Default::default(),
+            sums: Default::default(),
             seq: 1,
             epoch: Epoch(0),
             reign: Reign(0),
@@ -313,7 +321,11 @@ impl World {
             disk.read_meta(offset, out);
             Ok(())
         };
-        let image = Image::read_written(&mut read, &slots, |_| true).expect("the superblock is readable");
+        let mut image = Image::read_written(&mut read, &slots, |_| true).expect("the superblock is readable");
+        image.read_sums(Part::Volume, disk.sums.len() as u64, &mut |offset, out: &mut [u8]| {
+            out.copy_from_slice(&disk.sums[usize::try_from(offset).unwrap()..][..out.len()]);
+            Ok::<(), ()>(())
+        });
         n.replica = Some(Replica::new(Boot {
             me,
             os_boot: n.os_boot,
@@ -321,6 +333,7 @@ impl World {
             data_replaced: self.replaced,
             failed: self.failed.take(),
             writes_through: self.options.writes_through.contains(&id.0),
+            sums: SumsContext { cache: SumsCache::new(self.options.sums_cache), unix_time: 1000 },
             now,
         }));
         n.seen = LogIndex(0);
@@ -458,6 +471,7 @@ impl World {
                 };
                 if let Some(asked) = n.asked.remove(&(conn, cookie)) {
                     assert!(result.is_ok() || self.errors_allowed, "{id} answers {asked:?} with {result:?}");
+                    self.errors += u64::from(result.is_err());
                     match (result, asked) {
                         (Ok(ReplyData::Extents(extents)), Asked::Extents { first }) => {
                             self.extents_answered(id, first, extents);
@@ -487,7 +501,7 @@ impl World {
         }
     }
 
-    fn release(n: &mut Node, buf: BufId) {
+    pub(super) fn release(n: &mut Node, buf: BufId) {
         let entry = n.bufs.get_mut(&buf.0).expect("released a buffer that does not exist");
         entry.refs -= 1;
         if entry.refs == 0 {
@@ -495,7 +509,7 @@ impl World {
         }
     }
 
-    fn new_buf(n: &mut Node, tags: Vec<u64>) -> Payload {
+    pub(super) fn new_buf(n: &mut Node, tags: Vec<u64>) -> Payload {
         let buf = BufId(n.next_buf);
         n.next_buf += 1;
         let len = u32::try_from(tags.len() as u64 * BLOCK).unwrap();
@@ -652,112 +666,6 @@ impl World {
 
     // Steps.
 
-    pub(super) fn land(&mut self, id: NodeId, op: &DiskOp) {
-        let n = self.nodes.get_mut(&id).unwrap();
-        let (blocks, tags, durable) = match op {
-            DiskOp::Write { blocks, buf, durable } => (*blocks, n.bufs[&buf.0].tags.clone(), *durable),
-            DiskOp::Zero { blocks, durable } => {
-                (*blocks, vec![0; usize::try_from(blocks.count).unwrap()], *durable)
-            }
-            _ => return,
-        };
-        for (block, tag) in blocks.iter().zip(tags) {
-            let at = usize::try_from(block.0).unwrap();
-            n.disk.data[at] = tag;
-            if durable {
-                n.disk.stable[at] = tag;
-            }
-        }
-    }
-
-    /// Completes the `at`-th disk request in flight.
-    pub(in crate::replica) fn complete_disk(&mut self, id: NodeId, at: usize) {
-        let n = self.nodes.get_mut(&id).unwrap();
-        let DiskRequest { id: op_id, op } = n.pending.remove(at).expect("a request in flight");
-        let result = self.carry_out(id, &op);
-        let n = self.nodes.get_mut(&id).unwrap();
-        if let DiskOp::Write { buf, .. } | DiskOp::FillEdges { buf, .. } = op {
-            Self::release(n, buf);
-        }
-        self.done(id, op_id, result);
-    }
-
-    fn done(&mut self, id: NodeId, op: DiskOpId, result: Result<DiskResult, DiskErrorKind>) {
-        let now = Nanos(self.now);
-        self.replica(id).handle_disk(now, DiskDone { id: op, result });
-        self.collect(id);
-    }
-
-    fn carry_out(&mut self, id: NodeId, op: &DiskOp) -> Result<DiskResult, DiskErrorKind> {
-        if let DiskOp::Write { blocks, .. } | DiskOp::Zero { blocks, .. } = op
-            && blocks.end() <= self.replica(id).geometry().blocks()
-        {
-            self.check_write_is_intended(id, *blocks);
-        }
-        let n = self.nodes.get_mut(&id).unwrap();
-        match op {
-            DiskOp::Read { blocks, digest } => {
-                if blocks.iter().any(|b| n.disk.bad.contains(&b.0)) {
-                    return Err(DiskErrorKind::Io);
-                }
-                let at = usize::try_from(blocks.start.0).unwrap();
-                let tags = n.disk.data[at..][..usize::try_from(blocks.count).unwrap()].to_vec();
-                let hashes = if *digest == Digest::Hashes {
-                    tags.iter().map(|t| u128::from(*t).to_le_bytes()).collect()
-                } else {
-                    vec![]
-                };
-                let all_zero = tags.iter().all(|t| *t == 0);
-                let payload = Self::new_buf(n, tags);
-                let payload = if *digest == Digest::None { Payload { crc: 0, ..payload } } else { payload };
-                Ok(DiskResult::Read { payload, all_zero, hashes })
-            }
-            DiskOp::FillEdges { buf, blocks, head, tail } => {
-                let tags = &mut n.bufs.get_mut(&buf.0).unwrap().tags;
-                for (edge, block) in [(*head, blocks.start.0), (*tail, blocks.end() - 1)] {
-                    if edge > 0 && n.disk.bad.contains(&block) {
-                        return Err(DiskErrorKind::Io);
-                    }
-                    if edge > 0 {
-                        let old = n.disk.data[usize::try_from(block).unwrap()];
-                        let tag = &mut tags[usize::try_from(block - blocks.start.0).unwrap()];
-                        *tag = mixed(old, *tag);
-                    }
-                }
-                Ok(DiskResult::Filled { crc: crc_of(tags) })
-            }
-            DiskOp::ZeroBuffer { len } => {
-                let tags = vec![0; usize::try_from(u64::from(*len) / BLOCK).unwrap()];
-                let payload = Self::new_buf(n, tags);
-                Ok(DiskResult::Read { payload, all_zero: true, hashes: vec![] })
-            }
-            DiskOp::Write { blocks, .. } | DiskOp::Zero { blocks, .. } => {
-                if n.disk.write_error {
-                    return Err(DiskErrorKind::Io);
-                }
-                let for_good = n.disk.bad_for_good;
-                n.disk.bad.retain(|b| for_good || !blocks.contains(BlockIndex(*b)));
-                self.land(id, op);
-                Ok(DiskResult::Done)
-            }
-            DiskOp::Extents { blocks, .. } => Ok(DiskResult::Extents(n.disk.stretches(*blocks))),
-            DiskOp::ProvideStore { .. } | DiskOp::RemoveStore => Err(DiskErrorKind::NoSpace),
-            DiskOp::Extend { from, to } => n.disk.extend(from / BLOCK, to.blocks()),
-            DiskOp::Flush => {
-                if n.disk.flush_error {
-                    return Err(DiskErrorKind::Io);
-                }
-                n.disk.stable = n.disk.data.clone();
-                Ok(DiskResult::Done)
-            }
-            DiskOp::MetaWrite { .. } if n.disk.meta_error => Err(DiskErrorKind::Io),
-            DiskOp::MetaWrite { offset, bytes } => {
-                n.disk.write_meta(*offset, bytes);
-                Ok(DiskResult::Done)
-            }
-        }
-    }
-
     /// Delivers the oldest message from `a` to `b`.
     pub(in crate::replica) fn deliver(&mut self, a: NodeId, b: NodeId) {
         let Some((mut msg, tags)) = self.wires.get_mut(&Link(a, b)).and_then(VecDeque::pop_front) else {
@@ -885,9 +793,4 @@ fn blocks_of(offset: u64, len: u64) -> impl Iterator<Item = (u64, bool)> {
     let end = offset + len;
     let whole = move |block: u64| offset <= block * BLOCK && (block + 1) * BLOCK <= end;
     (offset / BLOCK..end.div_ceil(BLOCK)).map(move |block| (block, whole(block)))
-}
-
-fn crc_of(tags: &[u64]) -> u32 {
-    tags.iter()
-        .fold(17u32, |crc, t| crc.wrapping_mul(31).wrapping_add(u32::try_from(t % 0xffff_fffb).unwrap()))
 }

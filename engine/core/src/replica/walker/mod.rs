@@ -110,6 +110,11 @@ impl Ranges {
         self.0.front()
     }
 
+    /// Queues blocks that lie before all others.
+    pub(super) fn prepend(&mut self, blocks: BlockRange) {
+        self.0.push_front(blocks);
+    }
+
     /// Takes the blocks of the next chunk.
     pub(super) fn next_chunk(&mut self) -> Option<BlockRange> {
         let range = self.0.pop_front()?;

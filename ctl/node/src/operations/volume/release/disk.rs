@@ -17,6 +17,7 @@ use crate::cluster::calls::{self, Handler};
 use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::operations::Operations;
 use crate::operations::volume::adopt::disk::clear_creation;
+use crate::operations::volume::settings::bad_blocks_text;
 
 /// How long a replica may take to close after its volume was deleted.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(15);
@@ -78,6 +79,9 @@ async fn on_disk(ops: &Arc<Operations>, volume: VolumeId, parting: Option<Partin
              If that was given up, restart the node",
             record.name
         )));
+    }
+    if let Some(bad) = status.checksums.as_ref().map(|sums| sums.bad).filter(|bad| *bad > 0) {
+        return Err(RefusalKind::Invalid.with(bad_blocks_text(&record.name, &ops.config.name, bad)));
     }
     let (place, size) = (ops.volumes.place(record), record.geometry.size());
     let neighbours = ops.volumes.neighbours(record.file_stem());

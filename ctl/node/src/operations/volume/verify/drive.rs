@@ -11,12 +11,13 @@ use blkrepl_api::Refusal;
 use blkrepl_api::verify::{FlawWord, RangeView, RunState, SpaceProgress, VerifyRun};
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::replica::{Flaw, FlawedRange, Verified, VerifyMode};
-use blkrepl_core::types::{BlockRange, Geometry, Reign, STORE_START, VolumeId};
+use blkrepl_core::types::{BlockIndex, BlockRange, BlockSet, Geometry, Reign, STORE_START, VolumeId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    RECORD_TIMEOUT, call_replicas, catch_up, change, check_in_sync, keep, publish, replica_here, take_turn,
+    RECORD_TIMEOUT, call_replicas, catch_up, change, check_in_sync, keep, publish, replica_here, shape,
+    take_turn,
 };
 use crate::cluster::calls;
 use crate::events::wall_seconds;
@@ -32,9 +33,13 @@ const REMIND_INTERVAL: Duration = Duration::from_secs(10);
 /// A pass that takes this long is reported as waiting for a disk.
 const PASS_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Starts a task for each running verification, and drops the records of replicas that are gone. Runs until the task is
-/// dropped.
+/// Drives the verifications, and begins those that checksums need. Runs until the task is dropped.
 pub(crate) async fn follow(ops: Arc<Operations>) {
+    tokio::join!(follow_runs(Arc::clone(&ops)), super::checksums::cover(&ops));
+}
+
+/// Starts a task for each running verification, and drops the records of replicas that are gone.
+async fn follow_runs(ops: Arc<Operations>) {
     let (mut states, records) = (ops.cluster.control.cluster_state(), &ops.verifications);
     let (mut tasks, mut driven) = (JoinSet::new(), BTreeSet::new());
     loop {
@@ -118,7 +123,7 @@ impl Driver {
         let run = before.as_ref().map(|record| record.run.clone());
         let Some(mut run) = run.filter(|run| run.state == RunState::Running) else { return Ok(()) };
         let (mut is_news, mut interrupted) = (true, None);
-        if run.by_majority && volume.replicas.len() > 2 {
+        if run.by_majority && shape(&volume).has_votes() {
             run.repair_from = Some(ops.config.name.clone());
         }
         if let Some(source) = run.repair_from.as_ref().filter(|source| **source != ops.config.name) {
@@ -130,7 +135,8 @@ impl Driver {
         } else {
             let pass = self.pass(&volume, &run).await?;
             let is_whole = advance(&mut run, &volume.geometry, pass.until);
-            run.note = (volume.replicas.len() == 1).then(|| "it has one replica, which was only read".into());
+            let is_only_read = volume.replicas.len() == 1 && !volume.settings.checksums;
+            run.note = is_only_read.then(|| "it has one replica, which was only read".into());
             run.add(pass.findings.iter().map(|finding| self.range(&volume, finding)).collect());
             if is_whole {
                 run.state = RunState::Finished;
@@ -159,7 +165,13 @@ impl Driver {
         let call = calls::VerifyAllocation { volume: self.id, from: from.min(end - 1) };
         let blocks = BlockRange::between(call.from, end);
         let answers = call_replicas(&self.ops.cluster, volume, call).await;
-        to_read(blocks, answers.into_values().map(Result::ok).collect())
+        let (mut ranges, until) = to_read(blocks, answers.into_values().map(Result::ok).collect());
+        if volume.settings.checksums {
+            // The core checks the holes between its ranges against their checksums, so the ranges must enclose them.
+            let ends = [blocks.start, BlockIndex(until - 1)].map(BlockIndex::range);
+            ranges = ranges.into_iter().chain(ends).collect::<BlockSet>().runs().collect();
+        }
+        (ranges, until)
     }
 
     /// Verifies the next blocks.
@@ -197,6 +209,7 @@ impl Driver {
             flaw: match finding.flaw {
                 Flaw::Differs => FlawWord::Differs,
                 Flaw::Unreadable => FlawWord::Unreadable,
+                Flaw::Corrupt => FlawWord::Corrupt,
             },
             primary: self.ops.config.name.clone(),
             repaired: finding.repaired,

@@ -180,7 +180,8 @@ impl Model {
             && self.rig.store.intent().volume.unsaved_groups().next().is_none()
             && SLOTS.iter().all(|slot| !self.rig.store.dirty(*slot).unwrap().volume.has_unsaved_sets(0));
         let (store, before) = (&mut self.rig.store, Nanos(idle_before));
-        self.book.clear_idle(store, stable.map(WriteSeq), before, keep as u64, |store, blocks| {
+        let mut sums = Sums::new(Default::default(), before);
+        self.book.clear_idle(store, &mut sums, stable.map(WriteSeq), before, keep as u64, |store, blocks| {
             SLOTS.iter().flat_map(|slot| store.save_dirty(*slot, blocks)).collect()
         });
         let left: BTreeSet<u64> = self.rig.store.intent_regions().map(|r| r.0).collect();

@@ -3,28 +3,32 @@
 //! A chunk holds the range lock of its blocks in shared mode, from before it reads them until the target has answered.
 //! No client write can come in between, so the chunk copies the newest content [R21]. If a write waits and the target
 //! does not answer, the chunk is abandoned (`stall_limit.rs`). Blocks that an intent map marks are compared by hash
-//! first, and only those that differ are sent. All-zero blocks are sent as a range, without content.
+//! first, and only those that differ are sent. All-zero blocks are sent as a range, without content. Blocks that
+//! fail their checksum are never sent [C6].
 
 use std::time::Duration;
 
 use super::turn::chunks_of;
 use super::{ChunkRequest, ResyncTarget, TargetPhase};
 use crate::mutation::{Mutation, mutated};
-use crate::replica::io::{Digest, DiskErrorKind, DiskOp, DiskResult, Event};
+use crate::replica::io::{Digest, DiskErrorKind, DiskOp, DiskResult, Event, TICK};
 use crate::replica::local::Local;
 use crate::replica::local::disk::{DiskPurpose, PrimaryIo};
 use crate::replica::local::ids::ChunkId;
 use crate::replica::local::range_lock::LockId;
+use crate::replica::primary::read::READ_AGAIN_MAX;
 use crate::replica::primary::{LockOwner, Primary};
 use crate::replica::walker::{CHUNK_BLOCKS, Pace, Room, lock_chunk};
-use crate::types::{BlockIndex, BlockRange, Nanos, NodeId};
+use crate::types::{BlockIndex, BlockRange, BlockSums, Nanos, NodeId};
 use crate::wire::{Payload, PeerMsg};
 
 /// A run of blocks that a resync is comparing or copying, under one range lock.
 #[derive(Debug)]
 pub(crate) struct Chunk {
-    /// The blocks that the range lock covers.
+    /// The blocks that this chunk is responsible for.
     pub(crate) range: BlockRange,
+    /// The blocks that the range lock covers: `range`, as it was before the chunk shrank.
+    pub(crate) locked: BlockRange,
     lock: LockId,
     granted: bool,
     /// The part of `range` that is compared or copied.
@@ -34,8 +38,18 @@ pub(crate) struct Chunk {
     payload: Option<(Payload, bool)>,
     /// The number of this chunk's `Copy` and `CopyZero` requests that the target has yet to acknowledge.
     left: usize,
+    /// How many heals were begun for the chunk's blocks.
+    heals: usize,
     /// Since when a client write has been waiting for this chunk's range lock.
     pub(crate) wanted: Option<Nanos>,
+}
+
+impl Chunk {
+    fn read(&self, local: &mut Local, node: NodeId, id: ChunkId) {
+        let digest = if self.compare { Digest::Hashes } else { Digest::Checksum };
+        let purpose = DiskPurpose::Primary(PrimaryIo::Chunk(node, id));
+        local.put_disk(DiskOp::Read { blocks: self.blocks, digest }, purpose, None);
+    }
 }
 
 impl ResyncTarget {
@@ -128,12 +142,14 @@ impl Primary {
         let compare = region.is_some_and(|r| target.compares(r));
         let chunk = Chunk {
             range,
+            locked: range,
             lock,
             granted: false,
             blocks: range,
             compare,
             payload: None,
             left: 0,
+            heals: 0,
             wanted: None,
         };
         target.walker.begin(id, chunk, Pace::at(local.now, &self.budget));
@@ -157,13 +173,56 @@ impl Primary {
         };
         let end = bitmap.next_clear(start).unwrap_or(u64::MAX).min(chunk.range.end());
         chunk.blocks = BlockRange::between(start, end);
-        let digest = if chunk.compare { Digest::Hashes } else { Digest::Checksum };
+        chunk.read(local, node, id);
+    }
+
+    /// Handles a chunk of which some blocks fail their checksum. They are healed first. If some still fail, the chunk
+    /// shrinks to its leading good blocks, or to its leading bad blocks, for which the target gets only the sums [C9].
+    pub(crate) fn chunk_fails(&mut self, local: &mut Local, node: NodeId, id: ChunkId, checks: &[BlockSums]) {
+        let (may_heal, drains) = (self.may_heal(local), !self.handover.is_none());
+        let Some(target) = self.targets.get_mut(&node) else { return };
+        let Some(chunk) = target.walker.chunks.get_mut(&id) else { return };
         let blocks = chunk.blocks;
-        local.put_disk(
-            DiskOp::Read { blocks, digest },
-            DiskPurpose::Primary(PrimaryIo::Chunk(node, id)),
-            None,
-        );
+        let good = checks.iter().take_while(|check| !check.fails()).count();
+        let is_bad = |(block, check): &(BlockIndex, &BlockSums)| {
+            check.fails() && local.sums.is_given_up(block.range())
+        };
+        let sums: Vec<_> =
+            blocks.iter().zip(checks).take_while(is_bad).map(|(_, check)| check.stored).collect();
+        if chunk.heals > 0 && good + sums.len() > 0 {
+            let blocks = BlockRange { start: blocks.start, count: (good + sums.len()) as u64 };
+            (chunk.range, chunk.blocks, chunk.left) = (blocks, blocks, 1);
+            target.cursor = target.cursor.min(blocks.end());
+            if good > 0 {
+                return chunk.read(local, node, id);
+            }
+            let reign = self.reign;
+            return self.ask_target(local, node, id, blocks, |id| PeerMsg::CopyBad {
+                reign,
+                id,
+                blocks,
+                sums,
+            });
+        }
+        if chunk.heals > READ_AGAIN_MAX {
+            return self.chunk_unreadable(local, node, id, DiskErrorKind::Io);
+        }
+        // A handover waits for heals, and only the requests that compare with a member wait for chunks.
+        if !may_heal || drains && !target.member {
+            (target.paused_until, target.cursor) = (local.now.after(TICK), blocks.start.0);
+            return self.end_chunk(local, node, id);
+        }
+        // The heal queues behind the chunk's lock, and the chunk's new lock behind the heal.
+        let range = chunk.locked;
+        self.heal_in_background(local, blocks, false);
+        let (lock, granted) = lock_chunk(&mut self.locks, range, LockOwner::Chunk(node, id));
+        debug_assert!(!granted, "a chunk overtakes its heal");
+        let chunk = self.chunk(node, id).expect("beginning a heal ends no chunk");
+        (chunk.granted, chunk.wanted, chunk.heals) = (false, None, chunk.heals + 1);
+        let old = std::mem::replace(&mut chunk.lock, lock);
+        for owner in self.locks.release(old) {
+            self.range_granted(local, owner);
+        }
     }
 
     pub(crate) fn chunk_read(
@@ -366,7 +425,7 @@ impl Primary {
         self.more_equal = true;
     }
 
-    pub(super) fn end_chunk(&mut self, local: &mut Local, node: NodeId, id: ChunkId) {
+    pub(crate) fn end_chunk(&mut self, local: &mut Local, node: NodeId, id: ChunkId) {
         let Some(target) = self.targets.get_mut(&node) else { return };
         let Some(chunk) = target.walker.chunks.remove(&id) else { return };
         target.requests.retain(|_, request| request.chunk != id);

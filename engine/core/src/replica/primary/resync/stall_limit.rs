@@ -73,7 +73,7 @@ impl Primary {
         let now = local.now;
         let chunks =
             self.targets.values_mut().filter(|t| !t.member).flat_map(|t| t.walker.chunks.values_mut());
-        for chunk in chunks.filter(|c| c.range.overlaps(&blocks)) {
+        for chunk in chunks.filter(|c| c.locked.overlaps(&blocks)) {
             chunk.wanted.get_or_insert(now);
         }
     }

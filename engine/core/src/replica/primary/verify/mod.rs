@@ -19,24 +19,29 @@
 //! members send their content, and the checksums show which members agree. If more than half of all replicas agree, the
 //! primary fetches their content as in a read repair, but sets no intent bit. Without such a majority, the block stays
 //! unchanged on every replica.
+//!
+//! With checksums, every pass heals the copies that they show to be wrong, and fills in the sums that are unknown
+//! [C12]. The caller leaves out the ranges that are holes on all replicas. The pass *surveys* the gaps between its
+//! ranges, and also verifies the holes whose sums say that they should hold data [C11].
 
-use std::collections::{BTreeMap, VecDeque};
+mod piece;
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::node_set::NodeSet;
+use self::piece::{Piece, Policy, RunningStep, VerifyQuery, VerifyStep};
 use super::{LockOwner, Primary};
 use crate::replica::error::CommandError;
 use crate::replica::io::{
-    Digest, DiskErrorKind, DiskOp, DiskResult, Flaw, FlawedRange, Output, Verified, VerifyMode,
+    Digest, DiskErrorKind, DiskOp, DiskResult, EXTENTS_MAX, FlawedRange, Output, Verified, VerifyMode,
 };
 use crate::replica::local::Local;
 use crate::replica::local::disk::{DiskPurpose, PrimaryIo};
-use crate::replica::local::flusher::FlushTicket;
 use crate::replica::local::ids::ChunkId;
 use crate::replica::local::range_lock::LockId;
 use crate::replica::walker::{Pace, Ranges, Walker, lock_chunk};
-use crate::types::{BlockRange, Nanos, NodeId};
-use crate::wire::{BlockHash, Payload, PeerMsg, REPAIR, SessionId};
+use crate::types::{BlockRange, BlockSums, Nanos, NodeId, STORE_START};
+use crate::wire::{BLOCK_HASH_LEN, BlockHash, Payload, PeerMsg, REPAIR, SessionId};
 
 /// A pass begins no new pieces once it has run for this long.
 const PASS_TIME_MAX: Duration = Duration::from_secs(1);
@@ -45,76 +50,21 @@ pub(crate) const FINDINGS_MAX: usize = 1024;
 /// If the previous pass began its last piece longer ago than this, a new pass resets the limit on pieces in flight. A
 /// piece is a range of at most one chunk.
 const BUDGET_KEPT: Duration = Duration::from_secs(10);
-/// The most repair attempts per piece. The first attempt can restore a block that the primary cannot read, and the
-/// second attempt can then copy that block to members.
-const REPAIRS_MAX: u8 = 2;
-
-#[derive(Clone, Copy, Debug)]
-enum VerifyStep {
-    /// Compares by hash. With `probe`, the members are also asked for the content, which shows whether they can read
-    /// it.
-    Compare {
-        blocks: BlockRange,
-        probe: bool,
-    },
-    Copy {
-        blocks: BlockRange,
-        to: NodeId,
-    },
-    /// Repairs blocks that are unreadable on the primary, by fetching them from a member [R20].
-    Mend(BlockRange),
-    /// A comparison in which the members also send their content, to find a majority.
-    Vote(BlockRange),
-    /// Overwrites the primary's blocks with the content of one of these members, which won the vote.
-    Take(BlockRange, NodeSet),
-    Flush,
-}
-
-/// The kind of a verification request to a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum VerifyQuery {
-    Compare,
-    Probe,
-    Copy,
-    Flush,
-}
-
-/// A verification step in progress.
-#[derive(Debug)]
-struct RunningStep {
-    step: VerifyStep,
-    /// The range lock, waited for or held, until the local read completes.
-    lock: Option<LockId>,
-    flush: Option<FlushTicket>,
-    open: BTreeMap<u64, (NodeId, VerifyQuery)>,
-    differ: BTreeMap<NodeId, Vec<bool>>,
-    unreadable: Vec<NodeId>,
-    /// The checksums of the content that members have sent.
-    checksums: BTreeMap<NodeId, u32>,
-}
-
-/// The flaws found, by replica and block.
-type Flaws = BTreeMap<(NodeId, u64), Flaw>;
-
-/// A range of at most one chunk that is being verified. Its steps run one at a time.
-#[derive(Debug)]
-struct Piece {
-    blocks: BlockRange,
-    doing: Option<RunningStep>,
-    steps: VecDeque<VerifyStep>,
-    /// What the last comparison found.
-    flaws: Flaws,
-    /// What the comparisons before a repair found.
-    earlier: Flaws,
-    repairs: u8,
-}
+/// The most blocks in one survey: 1 GiB.
+const SURVEY_BLOCKS_MAX: u64 = 1 << 18;
+/// Sent in place of the hash of a block that fails on the primary, so that no member takes that content for right [C6].
+const NO_HASH: BlockHash = [0xff; BLOCK_HASH_LEN];
 
 /// A verification pass in progress.
 #[derive(Debug)]
 pub(super) struct Pass {
-    mode: VerifyMode,
+    policy: Policy,
     members: BTreeMap<NodeId, SessionId>,
     left: Ranges,
+    /// Below this block, `left` and the pieces hold everything that is to be verified.
+    surveyed: u64,
+    /// The survey in flight.
+    survey: Option<(ChunkId, BlockRange)>,
     end: u64,
     /// When the first piece of the pass began.
     begun: Option<Nanos>,
@@ -128,100 +78,28 @@ impl Pass {
         in_time && !self.left.is_empty() && self.findings.len() < FINDINGS_MAX
     }
 
-    /// How many agreeing members overrule the primary: more than half of all replicas, and only in mode `Majority`.
-    fn quorum(&self) -> usize {
-        let replicas = self.members.len() + 1;
-        if self.mode == VerifyMode::Majority { replicas / 2 + 1 } else { usize::MAX }
-    }
-}
-
-impl Piece {
-    /// Evaluates the answers to a comparison: records the flaws that they prove, or queues a more precise comparison.
-    fn judge(&mut self, blocks: BlockRange, probed: bool, done: &RunningStep) {
-        let unreadable = !done.unreadable.is_empty();
-        if unreadable && blocks.count > 1 {
-            let alone = blocks.iter().map(|start| BlockRange { start, count: 1 });
-            return self.steps.extend(alone.map(|blocks| VerifyStep::Compare { blocks, probe: true }));
-        }
-        if !probed && done.differ.values().any(|flags| flags.iter().all(|differs| *differs)) {
-            return self.steps.push_back(VerifyStep::Compare { blocks, probe: true });
-        }
-        for (node, flags) in &done.differ {
-            let differing = blocks.iter().zip(flags).filter(|(_, differs)| **differs);
-            self.flaws.extend(differing.map(|(block, _)| ((*node, block.0), Flaw::Differs)));
-        }
-        self.flaws.extend(done.unreadable.iter().map(|node| ((*node, blocks.start.0), Flaw::Unreadable)));
+    /// The blocks to survey before the next piece begins. A store has no holes.
+    fn gap(&self) -> Option<BlockRange> {
+        let next = self.left.first()?.start.0;
+        let has_gap = self.policy.has_checksums && (self.surveyed + 1..STORE_START).contains(&next);
+        has_gap.then(|| BlockRange::between(self.surveyed, next.min(self.surveyed + SURVEY_BLOCKS_MAX)))
     }
 
-    /// Evaluates a vote: `quorum` members that agree overrule the primary. Without such a majority for the whole range,
-    /// each block gets its own vote.
-    fn count_votes(&mut self, blocks: BlockRange, me: NodeId, quorum: usize, done: &RunningStep) {
-        let mut parties: BTreeMap<u32, Vec<NodeId>> = BTreeMap::new();
-        for (node, checksum) in &done.checksums {
-            if done.differ.get(node).is_some_and(|flags| flags.iter().all(|differs| *differs)) {
-                parties.entry(*checksum).or_default().push(*node);
-            }
-        }
-        if let Some(majority) = parties.into_values().find(|party| party.len() >= quorum) {
-            self.steps.push_front(VerifyStep::Take(blocks, majority.into_iter().collect()));
-            self.earlier.extend(blocks.iter().map(|block| ((me, block.0), Flaw::Differs)));
-        } else if blocks.count > 1 {
-            blocks
-                .iter()
-                .for_each(|start| self.steps.push_front(VerifyStep::Vote(BlockRange { start, count: 1 })));
-        }
-    }
-
-    /// Queues the steps that repair the flaws found. A block in which `quorum` members differ gets a vote instead of a
-    /// copy.
-    fn plan_repair(&mut self, me: NodeId, quorum: usize) {
-        let mut flaws = std::mem::take(&mut self.flaws);
-        let against = |block: u64| {
-            flaws.iter().filter(|((_, at), flaw)| *at == block && **flaw == Flaw::Differs).count()
+    /// Adds those of the surveyed `blocks` to the pass that are not known to be true holes.
+    fn take_survey(&mut self, blocks: BlockRange, result: Result<DiskResult, DiskErrorKind>) {
+        let Ok(DiskResult::Extents(found)) = result else {
+            self.surveyed = blocks.end();
+            return self.left.prepend(blocks);
         };
-        let disputed = self.blocks.iter().filter(|block| against(block.0) >= quorum);
-        let disputed: Flaws = disputed.map(|block| ((me, block.0), Flaw::Differs)).collect();
-        flaws.retain(|(_, block), _| !disputed.contains_key(&(me, *block)));
-        self.steps.extend(findings(&disputed, false).into_iter().map(|run| VerifyStep::Vote(run.blocks)));
-        for FlawedRange { node, blocks, .. } in findings(&flaws, false) {
-            self.steps.push_back(if node == me {
-                VerifyStep::Mend(blocks)
-            } else {
-                VerifyStep::Copy { blocks, to: node }
-            });
-        }
-        self.steps.extend([VerifyStep::Flush, VerifyStep::Compare { blocks: self.blocks, probe: false }]);
-        self.earlier.extend(flaws);
-        self.repairs += 1;
-    }
-
-    fn into_findings(mut self, me: NodeId) -> Vec<FlawedRange> {
-        // An earlier flaw does not count as repaired if the block is still flawed on that replica or on the primary: a
-        // block that the primary cannot read was not compared with any member.
-        let stays =
-            |(node, block): (NodeId, u64)| [node, me].iter().any(|n| self.flaws.contains_key(&(*n, block)));
-        // If the primary was outvoted but did not get the majority's content, the members are reported as differing.
-        let is_disputed = |block: u64| self.flaws.keys().any(|(_, at)| *at == block);
-        self.earlier.retain(|&(node, block), flaw| {
-            !(stays((node, block)) || (node == me && *flaw == Flaw::Differs && is_disputed(block)))
-        });
-        [findings(&self.earlier, true), findings(&self.flaws, false)].concat()
-    }
-}
-
-fn findings(flaws: &Flaws, repaired: bool) -> Vec<FlawedRange> {
-    let mut all: Vec<FlawedRange> = Vec::new();
-    for (&(node, block), &flaw) in flaws {
-        match all.last_mut() {
-            Some(last) if (last.node, last.flaw, last.blocks.end()) == (node, flaw, block) => {
-                last.blocks.count += 1
+        self.surveyed += found.iter().map(|stretch| stretch.count).sum::<u64>();
+        let mut end = self.surveyed;
+        for stretch in found.iter().rev() {
+            if !stretch.hole {
+                self.left.prepend(BlockRange::between(end - stretch.count, end));
             }
-            _ => {
-                all.push(FlawedRange { node, blocks: BlockRange::between(block, block + 1), flaw, repaired })
-            }
+            end -= stretch.count;
         }
     }
-    all
 }
 
 impl Primary {
@@ -244,8 +122,21 @@ impl Primary {
             self.budget.begin(now);
         }
         let end = ranges.last().map_or(0, BlockRange::end);
+        let surveyed = ranges.first().map_or(0, |first| first.start.0);
+        let has_checksums = local.settings().checksums;
+        let policy = Policy { me: local.me.node, mode, replicas: members.len() + 1, has_checksums };
         let (left, walker) = (Ranges::new(ranges), Walker::new(self.verify_pace));
-        self.pass = Some(Pass { mode, members, left, end, begun: None, walker, findings: Vec::new() });
+        self.pass = Some(Pass {
+            policy,
+            members,
+            left,
+            surveyed,
+            survey: None,
+            end,
+            begun: None,
+            walker,
+            findings: Vec::new(),
+        });
         Ok(())
     }
 
@@ -255,7 +146,7 @@ impl Primary {
         if !self.may_start(local) || !local.stop.is_no() {
             return Err(CommandError::NotServing);
         }
-        if !self.unequal.is_empty() {
+        if !self.unequal.is_empty() || local.sums.has_doubt() {
             return Err(CommandError::Reconciling);
         }
         if local.missing_slots().iter().next().is_some() {
@@ -281,6 +172,9 @@ impl Primary {
     pub(crate) fn pump_verify(&mut self, local: &mut Local) {
         let Some(pass) = self.pass.as_ref() else { return };
         match self.members_to_verify(local) {
+            Ok(_) if pass.policy.has_checksums != local.settings().checksums => {
+                return self.end_pass(local, Some("checksums were turned on or off"));
+            }
             Ok(members) if members == pass.members => {}
             Ok(_) => return self.end_pass(local, Some("the connection to a replica was lost")),
             Err(why) => return self.end_pass(local, Some(&why.to_string())),
@@ -292,7 +186,9 @@ impl Primary {
             self.pump_piece(local, id);
         }
         let now = local.now;
-        if self.pass.as_ref().is_some_and(|pass| pass.walker.chunks.is_empty() && !pass.wants_more(now)) {
+        if self.pass.as_ref().is_some_and(|pass| {
+            pass.walker.chunks.is_empty() && pass.survey.is_none() && !pass.wants_more(now)
+        }) {
             self.end_pass(local, None);
         }
     }
@@ -300,15 +196,18 @@ impl Primary {
     /// Begins the next piece, if the resync window and the latency budget allow it.
     fn begin_piece(&mut self, local: &mut Local) -> Option<ChunkId> {
         let (now, window, id) = (local.now, local.chunk_window(), ChunkId(local.request_id()));
-        let pass = self.pass.as_mut().filter(|pass| pass.wants_more(now))?;
+        let pass = self.pass.as_mut().filter(|pass| pass.wants_more(now) && pass.survey.is_none())?;
+        if let Some(blocks) = pass.gap() {
+            (pass.survey, pass.begun) = (Some((id, blocks)), pass.begun.or(Some(now)));
+            let op = DiskOp::Extents { blocks, max: EXTENTS_MAX };
+            local.put_disk(op, DiskPurpose::Primary(PrimaryIo::Piece(id)), None);
+            return None;
+        }
         let room = pass.walker.room(now, &self.budget, self.budget.limit(window), window);
         let blocks = room.and_then(|_| pass.left.next_chunk())?;
-        let steps = [VerifyStep::Compare { blocks, probe: false }].into();
-        let (flaws, earlier) = (Flaws::new(), Flaws::new());
-        let piece = Piece { blocks, doing: None, steps, flaws, earlier, repairs: 0 };
-        pass.walker.begin(id, piece, Pace::at(now, &self.budget));
+        pass.surveyed = pass.surveyed.max(blocks.end());
+        pass.walker.begin(id, Piece::new(blocks), Pace::at(now, &self.budget));
         pass.begun.get_or_insert(now);
-
         Some(id)
     }
 
@@ -317,18 +216,20 @@ impl Primary {
         let me = local.me.node;
         while !self.piece_waits(local, id) {
             let Some(pass) = self.pass() else { return };
-            let quorum = pass.quorum();
+            let policy = pass.policy;
             let Some(piece) = pass.walker.chunks.get_mut(&id) else { return };
             if let Some(done) = piece.doing.take() {
                 match done.step {
-                    VerifyStep::Compare { blocks, probe } => piece.judge(blocks, probe, &done),
-                    VerifyStep::Vote(blocks) => piece.count_votes(blocks, me, quorum, &done),
+                    VerifyStep::Compare { blocks, probe } => {
+                        done.fill_sums(local, blocks);
+                        piece.judge(blocks, probe, policy, &done);
+                    }
+                    VerifyStep::Vote(blocks) => piece.count_votes(blocks, policy, &done),
                     _ => {}
                 }
             }
-            let may_repair = pass.mode != VerifyMode::Look && piece.repairs < REPAIRS_MAX;
-            if piece.steps.is_empty() && may_repair && !piece.flaws.is_empty() {
-                piece.plan_repair(me, quorum);
+            if piece.steps.is_empty() {
+                piece.plan_repair(policy);
             }
             let Some(step) = piece.steps.pop_front() else {
                 let ended = pass.walker.chunks.remove(&id);
@@ -341,12 +242,13 @@ impl Primary {
     fn piece_waits(&self, local: &Local, id: ChunkId) -> bool {
         let doing = self.pass.as_ref().and_then(|pass| pass.walker.chunks.get(&id)?.doing.as_ref());
         doing.is_some_and(|doing| match doing.step {
-            VerifyStep::Mend(blocks) | VerifyStep::Take(blocks, _) => {
+            VerifyStep::Mend(blocks) | VerifyStep::Heal(blocks) | VerifyStep::Take(blocks, _) => {
                 self.ops.values().any(|op| op.orphan && op.blocks == blocks)
             }
             _ => {
                 let flushes = doing.flush.is_some_and(|ticket| !local.flusher.redeemed(ticket));
-                flushes || doing.lock.is_some() || !doing.open.is_empty()
+                let saves = doing.sums.is_some_and(|ticket| !local.sums.redeemed(ticket));
+                flushes || saves || doing.lock.is_some() || !doing.open.is_empty()
             }
         })
     }
@@ -364,13 +266,16 @@ impl Primary {
                 (lock, granted) = (Some(held), at_once);
             }
             VerifyStep::Mend(blocks) => self.mend(local, blocks),
+            VerifyStep::Heal(blocks) => _ = self.heal_in_background(local, blocks, false),
             VerifyStep::Take(blocks, majority) => self.take_from(local, blocks, majority),
             VerifyStep::Flush => flush = Some(local.flusher.request()),
         }
         if let Some(piece) = self.piece(id) {
-            let (open, differ, unreadable, checksums) = Default::default();
+            let (open, differ, unreadable, checksums, checks) = Default::default();
             debug_assert!(piece.doing.is_none(), "a piece runs two steps at once");
-            piece.doing = Some(RunningStep { step, lock, flush, open, differ, unreadable, checksums });
+            let sums = flush.and_then(|_| local.sums.save(piece.blocks));
+            piece.doing =
+                Some(RunningStep { step, lock, flush, sums, open, differ, unreadable, checksums, checks });
         }
         if granted {
             self.piece_granted(local, id);
@@ -399,14 +304,25 @@ impl Primary {
         local: &mut Local,
         id: ChunkId,
         result: Result<DiskResult, DiskErrorKind>,
+        checks: &[BlockSums],
     ) {
+        if let Some(pass) = self.pass()
+            && let Some((_, blocks)) = pass.survey.take_if(|(survey, _)| *survey == id)
+        {
+            return pass.take_survey(blocks, result);
+        }
         let me = local.me.node;
         let Some(doing) = self.doing(id) else { return local.discard_read(result) };
         let (step, lock) = (doing.step, doing.lock.take());
         debug_assert!(lock.is_some(), "blocks to verify were read without their range lock");
         match result {
-            Ok(DiskResult::Read { payload, all_zero, hashes }) => {
-                self.send_step(local, id, step, (!all_zero).then_some(payload), &hashes);
+            Ok(DiskResult::Read { payload, all_zero, mut hashes }) => {
+                doing.checks.insert(me, checks.to_vec());
+                let failing = hashes.iter_mut().zip(checks).filter(|(_, check)| check.fails());
+                failing.for_each(|(hash, _)| *hash = NO_HASH);
+                if matches!(step, VerifyStep::Compare { .. }) || !checks.iter().any(BlockSums::fails) {
+                    self.send_step(local, id, step, (!all_zero).then_some(payload), &hashes);
+                }
                 local.release(payload.buf);
             }
             Ok(other) => panic!("a read completed with {other:?}"),
@@ -430,10 +346,13 @@ impl Primary {
                 let compare = |id| PeerMsg::Compare { reign, id, blocks, hashes: hashes.to_vec() };
                 self.ask_members(local, piece, None, VerifyQuery::Compare, compare);
                 if !matches!(step, VerifyStep::Compare { probe: false, .. }) {
-                    self.ask_members(local, piece, None, VerifyQuery::Probe, |id| PeerMsg::ReadRequest {
-                        reign,
-                        id,
-                        blocks,
+                    let wants_sums = local.settings().checksums && matches!(step, VerifyStep::Compare { .. });
+                    self.ask_members(local, piece, None, VerifyQuery::Probe, |id| {
+                        if wants_sums {
+                            PeerMsg::SumsRequest { reign, id, blocks }
+                        } else {
+                            PeerMsg::ReadRequest { reign, id, blocks }
+                        }
                     });
                 }
             }
@@ -443,7 +362,7 @@ impl Primary {
                     None => PeerMsg::CopyZero { reign, id, blocks },
                 })
             }
-            VerifyStep::Mend(_) | VerifyStep::Take(..) | VerifyStep::Flush => {}
+            VerifyStep::Mend(_) | VerifyStep::Heal(_) | VerifyStep::Take(..) | VerifyStep::Flush => {}
         }
     }
 
@@ -471,7 +390,7 @@ impl Primary {
         let Some(pass) = self.pass() else { return false };
         let (request, what) = match msg {
             PeerMsg::CompareResult { id, .. } => (id, VerifyQuery::Compare),
-            PeerMsg::ReadReply { id, .. } => (id, VerifyQuery::Probe),
+            PeerMsg::ReadReply { id, .. } | PeerMsg::SumsReply { id, .. } => (id, VerifyQuery::Probe),
             PeerMsg::CopyAck { id, .. } => (id, VerifyQuery::Copy),
             PeerMsg::FlushAck { id, .. } => (id, VerifyQuery::Flush),
             _ => return false,
@@ -495,6 +414,8 @@ impl Primary {
                     );
                 }
             }
+            (PeerMsg::SumsReply { sums, .. }, _) if sums.is_empty() => doing.unreadable.push(node),
+            (PeerMsg::SumsReply { sums, .. }, _) => _ = doing.checks.insert(node, sums.clone()),
             (PeerMsg::ReadReply { payload: None, .. }, _) => doing.unreadable.push(node),
             (PeerMsg::ReadReply { payload: Some(content), .. }, _) => {
                 _ = doing.checksums.insert(node, content.crc)
@@ -508,7 +429,9 @@ impl Primary {
     pub(crate) fn end_pass(&mut self, local: &mut Local, interrupted: Option<&str>) {
         let Some(pass) = self.pass.take() else { return };
         self.verify_pace = pass.walker.pace();
-        let undone = pass.walker.chunks.values().map(|piece| &piece.blocks).chain(pass.left.first());
+        let gap = pass.gap();
+        let undone =
+            pass.walker.chunks.values().map(|piece| &piece.blocks).chain(pass.left.first()).chain(&gap);
         let until = undone.map(|blocks| blocks.start.0).min().unwrap_or(pass.end);
         let mut findings = pass.findings;
         findings.retain(|finding| finding.repaired || finding.blocks.start.0 < until);

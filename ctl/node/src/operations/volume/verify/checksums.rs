@@ -1,0 +1,153 @@
+//! What verification does for checksums: it covers the blocks that have none, and accepts the blocks that are bad.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blkrepl_api::checksums::{AcceptView, BadRange};
+use blkrepl_api::request::{Verify, VerifyAccept};
+use blkrepl_api::verify::{RunState, VerifyRun};
+use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_cluster::VolumeRecord;
+use blkrepl_core::types::{ChecksumStatus, VolumeId};
+use tokio::time::{Instant, sleep};
+
+use super::{PRIMARY_TIMEOUT, check_in_sync, primary_of, refusal_of};
+use crate::cluster::calls::{self, Handler};
+use crate::cluster::lookup::{find_node, find_volume};
+use crate::operations::Operations;
+use crate::operations::volume::handover::move_to;
+
+/// How often a node looks whether its replicas lack checksums.
+const COVER_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the primary waits until it has no bad block left.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What the replica on this node reports about its checksums.
+pub(super) fn status_here(ops: &Operations, id: VolumeId) -> Option<ChecksumStatus> {
+    ops.volumes.handle(id)?.status().checksums.clone()
+}
+
+/// Accepts the bad blocks of the primary, or of the node that the request names.
+pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Result<AcceptView, Refusal> {
+    let (state, name) = (ops.state(), &wanted.volume);
+    let volume = find_volume(&state, name)?;
+    if !volume.settings.checksums {
+        return Err(
+            RefusalKind::Invalid.with(format!("volume {name} has no checksums, so it has no bad blocks"))
+        );
+    }
+    let mut primary = primary_of(volume)?;
+    if let Some(from) = &wanted.from {
+        primary = find_node(&state, from)?;
+        move_to(ops, name, from).await?;
+    } else if let Some(away) = volume.replicas.iter().find(|replica| volume.member(replica.node).is_none()) {
+        let [away, primary] = [away.node, primary].map(|node| state.node_label(node));
+        return Err(RefusalKind::NotInSync.with(format!(
+            "the replica on {away} is not in sync, and may hold the right content, which accepting would overwrite. \
+             Bring that replica back first. To accept all the same, add `--from {primary}`"
+        )));
+    }
+    let accepted =
+        ops.cluster.call(primary, calls::VerifyAccept { volume: volume.id }, PRIMARY_TIMEOUT).await;
+    let accepted = accepted.map_err(|error| refusal_of(&ops.cluster, primary, error))?;
+    Ok(AcceptView { volume: name.clone(), node: state.node_label(primary), accepted })
+}
+
+impl Handler<calls::VerifyAccept> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::VerifyAccept) -> Result<Vec<BadRange>, Refusal> {
+        let gone = || format!("the volume does not run on {}", self.config.name);
+        let ((reply, begun), until) = (tokio::sync::oneshot::channel(), Instant::now() + ACCEPT_TIMEOUT);
+        self.volumes.handle(call.volume).ok_or_else(gone)?.accept(move |blocks| _ = reply.send(blocks));
+        let blocks = begun.await.map_err(|_| gone())??;
+        let is_left =
+            |sums: ChecksumStatus| sums.bad_runs.iter().any(|run| blocks.iter().any(|b| b.overlaps(run)));
+        loop {
+            // The status may be older than the command.
+            sleep(COVER_INTERVAL / 10).await;
+            if !is_left(status_here(self, call.volume).ok_or_else(gone)?) {
+                return Ok(blocks.into_iter().map(BadRange::from).collect());
+            }
+            if Instant::now() >= until {
+                return Err(
+                    "some blocks are still bad; `blkrepl events` names those that were accepted. Try again"
+                        .into(),
+                );
+            }
+        }
+    }
+}
+
+/// What a node remembers about a replica that lacks checksums.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Lack {
+    /// When the lack was noticed, the newest run had this start and state.
+    Noticed(Option<(u64, RunState)>),
+    /// A run has begun since, or an operator has stopped one. So no further run is asked for: copies that differ would
+    /// be verified for ever.
+    Attended,
+}
+
+impl Lack {
+    /// Takes the newest run into account. Returns true if it is time to ask for a run.
+    fn needs_run(&mut self, newest: Option<&VerifyRun>) -> bool {
+        let Self::Noticed(before) = *self else { return false };
+        let Some(run) = newest else { return true };
+        let is_new = before.is_none_or(|(started, _)| started != run.started);
+        let is_stopped = run.state == RunState::Stopped;
+        // A new run would make a stopped repair forget how far it has come.
+        if is_new || is_stopped && (run.repair_from.is_some() || before != Some((run.started, run.state))) {
+            *self = Self::Attended;
+        }
+        *self != Self::Attended && run.state != RunState::Running
+    }
+}
+
+/// Has a volume verified once whenever its replica on this node lacks checksums [C12]. Runs until it is dropped.
+pub(crate) async fn cover(ops: &Arc<Operations>) {
+    let (mut states, mut lacks) = (ops.cluster.control.cluster_state(), BTreeMap::new());
+    loop {
+        let state = states.borrow_and_update().clone();
+        let is_summed =
+            |volume: &&VolumeRecord| volume.settings.checksums && volume.replica(ops.config.id).is_some();
+        let (mut before, mut has_any) = (std::mem::take(&mut lacks), false);
+        for volume in state.volumes.values().filter(is_summed) {
+            has_any = true;
+            if status_here(ops, volume.id).is_none_or(|sums| sums.uncovered == 0 || sums.trouble.is_some()) {
+                continue;
+            }
+            let newest = ops.verifications.get(volume.id).map(|record| record.run);
+            let noticed = Lack::Noticed(newest.as_ref().map(|run| (run.started, run.state)));
+            let mut lack = before.remove(&volume.id).unwrap_or(noticed);
+            let is_due = lack.needs_run(newest.as_ref()) && check_in_sync(&state, volume).is_ok();
+            let wanted = Verify { volume: volume.name.clone(), restart: true, ..Verify::default() };
+            if is_due && super::begin(ops, wanted).await.is_ok() {
+                lack = Lack::Attended;
+            }
+            lacks.insert(volume.id, lack);
+        }
+        if has_any {
+            sleep(COVER_INTERVAL).await;
+        } else if states.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_run_is_asked_for_unless_an_operator_has_stopped_one() {
+        use RunState::{Finished, Running, Stopped};
+        let needs = |before, started, state| {
+            Lack::Noticed(before).needs_run(Some(&VerifyRun { state, ..VerifyRun::new(None, 9, started) }))
+        };
+        assert!(Lack::Noticed(None).needs_run(None) && !Lack::Attended.needs_run(None));
+        assert!(needs(Some((5, Finished)), 5, Finished) && needs(Some((5, Stopped)), 5, Stopped));
+        assert!(needs(Some((5, Running)), 5, Finished), "that run may have passed the blocks before");
+        assert!(!needs(Some((5, Running)), 5, Running) && !needs(Some((5, Running)), 5, Stopped));
+        assert!(!needs(Some((5, Finished)), 6, Finished) && !needs(None, 6, Finished));
+    }
+}

@@ -1,0 +1,140 @@
+//! Carries out a replica's disk operations on its test disk.
+
+use super::super::io::{Crcs, Digest, DiskDone, DiskErrorKind, DiskOp, DiskRequest, DiskResult};
+use super::history::mixed;
+use super::world::{BLOCK, Node, World};
+use crate::types::{BlockIndex, Nanos, NodeId, ZERO_BLOCK_CRC};
+use crate::wire::Payload;
+
+/// Stands for the CRC-32 of blocks with these tags.
+pub(super) fn crc_of(tags: &[u64]) -> u32 {
+    let fold =
+        |crc: u32, tag: &u64| crc.wrapping_mul(31).wrapping_add(u32::try_from(tag % 0xffff_fffb).unwrap());
+    if tags == [0] { ZERO_BLOCK_CRC } else { tags.iter().fold(17, fold) }
+}
+
+impl Node {
+    /// The CRCs of the blocks that an operation is about to read or write.
+    fn crcs(&self, op: &DiskOp) -> Crcs {
+        let on_disk = |block: u64| crc_of(&[self.disk.data[usize::try_from(block).unwrap()]]);
+        match op {
+            DiskOp::Read { blocks, .. } => blocks.iter().map(|block| on_disk(block.0)).collect(),
+            DiskOp::Write { buf, .. } => self.bufs[&buf.0].tags.chunks(1).map(crc_of).collect(),
+            DiskOp::FillEdges { blocks, head, tail, .. } => {
+                let edges = [(*head, blocks.start.0), (*tail, blocks.end() - 1)];
+                edges.into_iter().filter(|(edge, _)| *edge > 0).map(|(_, block)| on_disk(block)).collect()
+            }
+            other => panic!("{other:?} has no CRCs"),
+        }
+    }
+}
+
+impl World {
+    pub(super) fn land(&mut self, id: NodeId, op: &DiskOp) {
+        let n = self.nodes.get_mut(&id).unwrap();
+        let (blocks, tags, durable) = match op {
+            DiskOp::Write { blocks, buf, durable } => (*blocks, n.bufs[&buf.0].tags.clone(), *durable),
+            DiskOp::Zero { blocks, durable } => {
+                (*blocks, vec![0; usize::try_from(blocks.count).unwrap()], *durable)
+            }
+            _ => return,
+        };
+        for (block, tag) in blocks.iter().zip(tags) {
+            let at = usize::try_from(block.0).unwrap();
+            n.disk.data[at] = tag;
+            if durable {
+                n.disk.stable[at] = tag;
+            }
+        }
+    }
+
+    /// Completes the `at`-th disk request in flight.
+    pub(in crate::replica) fn complete_disk(&mut self, id: NodeId, at: usize) {
+        let n = self.nodes.get_mut(&id).unwrap();
+        let DiskRequest { id: op_id, op, wants_crcs } = n.pending.remove(at).expect("a request in flight");
+        let crcs = if wants_crcs { n.crcs(&op) } else { Crcs::new() };
+        let result = self.carry_out(id, &op);
+        let n = self.nodes.get_mut(&id).unwrap();
+        if let DiskOp::Write { buf, .. } | DiskOp::FillEdges { buf, .. } = op {
+            Self::release(n, buf);
+        }
+        let now = Nanos(self.now);
+        self.replica(id).handle_disk(now, DiskDone { id: op_id, result, crcs });
+        self.collect(id);
+    }
+
+    fn carry_out(&mut self, id: NodeId, op: &DiskOp) -> Result<DiskResult, DiskErrorKind> {
+        if let DiskOp::Write { blocks, .. } | DiskOp::Zero { blocks, .. } = op
+            && blocks.end() <= self.replica(id).geometry().blocks()
+        {
+            self.check_write_is_intended(id, *blocks);
+        }
+        let n = self.nodes.get_mut(&id).unwrap();
+        match op {
+            DiskOp::Read { blocks, digest } => {
+                if blocks.iter().any(|b| n.disk.bad.contains(&b.0)) {
+                    return Err(DiskErrorKind::Io);
+                }
+                let at = usize::try_from(blocks.start.0).unwrap();
+                let tags = n.disk.data[at..][..usize::try_from(blocks.count).unwrap()].to_vec();
+                let hashes = if *digest == Digest::Hashes {
+                    tags.iter().map(|t| u128::from(*t).to_le_bytes()).collect()
+                } else {
+                    vec![]
+                };
+                let all_zero = tags.iter().all(|t| *t == 0);
+                let payload = Self::new_buf(n, tags);
+                let payload = if matches!(digest, Digest::None | Digest::Sums) {
+                    Payload { crc: 0, ..payload }
+                } else {
+                    payload
+                };
+                Ok(DiskResult::Read { payload, all_zero, hashes })
+            }
+            DiskOp::FillEdges { buf, blocks, head, tail } => {
+                let tags = &mut n.bufs.get_mut(&buf.0).unwrap().tags;
+                for (edge, block) in [(*head, blocks.start.0), (*tail, blocks.end() - 1)] {
+                    if edge > 0 && n.disk.bad.contains(&block) {
+                        return Err(DiskErrorKind::Io);
+                    }
+                    if edge > 0 {
+                        let old = n.disk.data[usize::try_from(block).unwrap()];
+                        let tag = &mut tags[usize::try_from(block - blocks.start.0).unwrap()];
+                        *tag = mixed(old, *tag);
+                    }
+                }
+                Ok(DiskResult::Filled { crc: crc_of(tags) })
+            }
+            DiskOp::ZeroBuffer { len } => {
+                let tags = vec![0; usize::try_from(u64::from(*len) / BLOCK).unwrap()];
+                let payload = Self::new_buf(n, tags);
+                Ok(DiskResult::Read { payload, all_zero: true, hashes: vec![] })
+            }
+            DiskOp::Write { blocks, .. } | DiskOp::Zero { blocks, .. } => {
+                if n.disk.write_error {
+                    return Err(DiskErrorKind::Io);
+                }
+                let for_good = n.disk.bad_for_good;
+                n.disk.bad.retain(|b| for_good || !blocks.contains(BlockIndex(*b)));
+                self.land(id, op);
+                Ok(DiskResult::Done)
+            }
+            DiskOp::Extents { blocks, .. } => Ok(DiskResult::Extents(n.disk.stretches(*blocks))),
+            DiskOp::ProvideStore { .. } | DiskOp::RemoveStore => Err(DiskErrorKind::NoSpace),
+            DiskOp::Extend { from, to } => n.disk.extend(from / BLOCK, to.blocks()),
+            DiskOp::Flush => {
+                if n.disk.flush_error {
+                    return Err(DiskErrorKind::Io);
+                }
+                n.disk.stable = n.disk.data.clone();
+                Ok(DiskResult::Done)
+            }
+            DiskOp::Sums { op, .. } => n.disk.sums_op(op),
+            DiskOp::MetaWrite { .. } if n.disk.meta_error => Err(DiskErrorKind::Io),
+            DiskOp::MetaWrite { offset, bytes } => {
+                n.disk.write_meta(*offset, bytes);
+                Ok(DiskResult::Done)
+            }
+        }
+    }
+}

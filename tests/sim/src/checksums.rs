@@ -1,0 +1,253 @@
+//! The promises of checksums at rest, and an operator who uses them.
+//!
+//! With checksums, falsified content may be served only within a gap that docs/internals/checksums.md states. The
+//! simulator *excuses* the tags that fall into such a gap. Rot in any other answer breaks the run. Any other stale
+//! sector loses its mark when it is served, so that the history judges it like all content.
+
+use std::collections::BTreeSet;
+
+use blkrepl_cluster::ClusterOp;
+use blkrepl_core::replica::{Mismatch, Verified, VerifyMode};
+use blkrepl_core::types::{BlockRange, ChecksumStatus, NodeId, VolumeSettings};
+use blkrepl_core::wire::BufId;
+
+use crate::client::Client;
+use crate::clock::{MS, S, Time};
+use crate::content::{ROT, STALE, stale, unmarked};
+use crate::outcome::Invariant;
+use crate::rng::Rng;
+use crate::world::{Event, Stage, World};
+
+/// What a run knows of checksums, beside what its nodes do.
+#[derive(Debug)]
+pub(crate) struct Checksums {
+    rng: Rng,
+    excused: BTreeSet<u64>,
+    /// The blocks that the operator has last accepted, and at which node.
+    accepted: Option<(NodeId, Vec<BlockRange>)>,
+    /// The last scrub begins when the clients have stopped. It has come up to this block.
+    scrubbed: u64,
+    /// A pass of that scrub is running.
+    is_scrubbing: bool,
+}
+
+impl Checksums {
+    pub(crate) fn new(seed: u64) -> Self {
+        let rng = Rng::new(seed ^ 0x7375_6d73);
+        Self { rng, excused: BTreeSet::new(), accepted: None, scrubbed: 0, is_scrubbing: false }
+    }
+
+    pub(crate) fn excuses(&self, tag: u64) -> bool {
+        self.excused.contains(&tag)
+    }
+}
+
+// The gaps.
+impl World {
+    fn excuse(&mut self, gap: &'static str, tags: Vec<u64>) {
+        for tag in tags.into_iter().filter(|tag| tag & ROT != 0) {
+            if self.checksums.excused.insert(tag) {
+                self.note("ATLAS", format_args!("{gap}: {tag:#x}"));
+                self.stats.saw(gap);
+            }
+        }
+    }
+
+    fn sums_status(&self, id: NodeId) -> Option<ChecksumStatus> {
+        self.node_ref(id).replica.as_ref()?.status().checksums
+    }
+
+    fn may_lack_sums(&self, id: NodeId) -> bool {
+        self.node_ref(id).disk.have_sums_rotted()
+            || self.sums_status(id).is_none_or(|sums| sums.uncovered > 0)
+    }
+
+    /// A disk gives a block to its replica.
+    pub(crate) fn disk_reads(&mut self, id: NodeId, block: BlockRange) {
+        let (now, disk) = (self.now, &self.node_ref(id).disk);
+        // A block that was bad stays bad if a power cut or a failed heal leaves older content there.
+        let is_listed =
+            || self.sums_status(id).is_some_and(|sums| sums.bad_runs.iter().any(|run| run.overlaps(&block)));
+        if !(disk.is_wrong(block.start.0) || disk.has_harmed(block.start.0) && is_listed()) {
+            return;
+        }
+        let disk = &mut self.node(id).disk;
+        disk.refuses(block, now);
+        let tags = disk.read(block);
+        let mut accepted =
+            self.checksums.accepted.iter().filter(|(at, _)| *at == id).flat_map(|(_, runs)| runs);
+        if accepted.any(|run| run.overlaps(&block)) {
+            self.excuse("gap: accepted", tags);
+        } else if self.may_lack_sums(id) {
+            self.excuse("gap: no sum", tags);
+        }
+    }
+
+    /// The falsified content on all disks, and whether the disk's intent map names it.
+    fn wrong_content(&self) -> impl Iterator<Item = (u64, bool)> {
+        self.nodes.iter().map(|n| &n.disk).flat_map(|disk| {
+            disk.wrong_blocks()
+                .flat_map(move |block| disk.block(block).map(move |tag| (tag, disk.intends_block(block))))
+        })
+    }
+
+    /// A read that is under way when checksums are turned off is no longer checked.
+    pub(crate) fn checksums_switched(&mut self) {
+        self.stats.saw("checksums switched");
+        self.excuse("gap: no sum", self.wrong_content().map(|(tag, _)| tag).collect());
+    }
+
+    /// A node becomes primary that was no member in its present run.
+    pub(crate) fn all_have_crashed(&mut self) {
+        let lost = self.wrong_content().filter(|(tag, is_intended)| *is_intended && tag & STALE != 0);
+        self.excuse("gap: write lost before all crashed", lost.map(|(tag, _)| tag).collect());
+    }
+}
+
+// The checks.
+impl World {
+    /// A replica answers a read of a client or of its copier with this buffer.
+    pub(crate) fn check_served(&mut self, id: NodeId, buf: BufId) {
+        let is_wrong = |world: &Self, tag: u64| tag & ROT != 0 && !world.checksums.excuses(tag);
+        let tags = self.node_ref(id).tags(buf);
+        if !self.options.checksums || !tags.iter().any(|tag| is_wrong(self, *tag)) {
+            return;
+        }
+        if self.may_lack_sums(id) {
+            return self.excuse("gap: no sum", tags.to_vec());
+        }
+        let judged: Vec<u64> =
+            tags.iter().map(|tag| if is_wrong(self, *tag) { unmarked(*tag) } else { *tag }).collect();
+        if let Some(tag) = judged.iter().find(|tag| is_wrong(self, **tag)) {
+            self.broke(Invariant::WrongBlocksHealed, format!("{id} serves {}", self.history.describe(*tag)));
+        }
+        *self.node(id).tags_mut(buf) = judged;
+    }
+
+    /// A replica reports blocks that have failed their checksum.
+    pub(crate) fn check_mismatch(&mut self, id: NodeId, blocks: BlockRange, outcome: Mismatch) {
+        for block in blocks.iter().map(|block| block.0) {
+            // A heal may bring back, from a replica that is out of date, the same old content that a gap has let in.
+            if self
+                .node_ref(id)
+                .disk
+                .block(block)
+                .any(|tag| tag & ROT == 0 && self.checksums.excuses(stale(tag)))
+                && outcome == Mismatch::Healed
+                && self.node_ref(id).disk.has_harmed(block)
+            {
+                self.node(id).disk.mark_stale(BlockRange::between(block, block + 1));
+            }
+            let disk = &self.node_ref(id).disk;
+            let is_shared =
+                |other: NodeId| other != id && self.node_ref(other).disk.block(block).eq(disk.block(block));
+            match outcome {
+                Mismatch::Healed | Mismatch::Bad if !disk.has_harmed(block) => {
+                    self.broke(Invariant::NoFalseAlarm, format!("{id} reports block {block} as {outcome:?}"));
+                }
+                Mismatch::Settled if !self.ids().any(is_shared) => {}
+                Mismatch::Adopted | Mismatch::Settled => {
+                    self.excuse("gap: in doubt without a witness", disk.block(block).collect());
+                }
+                Mismatch::Healed | Mismatch::Bad | Mismatch::Accepted => {}
+            }
+        }
+    }
+
+    /// After the last scrub, a block is wrong on a replica only if it is wrong on all of them.
+    pub(crate) fn check_scrubbed(&mut self) {
+        for id in self.ids().filter(|_| self.options.checksums).collect::<Vec<_>>() {
+            let disk = &self.node_ref(id).disk;
+            let is_left = |block: &u64| {
+                let is_right_elsewhere = self.nodes.iter().any(|other| {
+                    !other.disk.is_wrong(*block)
+                        && other.disk.block(*block).ne(disk.block(*block).map(unmarked))
+                });
+                let is_there = self.geometry().contains_blocks(BlockRange::between(*block, block + 1));
+                is_there && is_right_elsewhere && !disk.block(*block).any(|tag| self.checksums.excuses(tag))
+            };
+            let left = disk.wrong_blocks().find(is_left);
+            let counts = self.sums_status(id).map(|sums| sums.counts).unwrap_or_default();
+            if let Some(block) = left {
+                self.broke(
+                    Invariant::WrongBlocksHealed,
+                    format!("block {block} is wrong on {id} after a scrub"),
+                );
+            } else if counts.damaged > 0 && disk.is_blameless() {
+                self.broke(Invariant::NoFalseAlarm, format!("{id} counts {counts:?}"));
+            }
+        }
+    }
+}
+
+// The operator.
+impl World {
+    /// The operator takes a turn.
+    pub(crate) fn use_checksums(&mut self) {
+        let is_ending = matches!(self.stage, Stage::Ending { .. });
+        let longest: Time = if self.options.lulls && !is_ending { 30 * S } else { 2 * S };
+        let pause = self.checksums.rng.skewed(5 * MS, longest);
+        self.schedule(pause, Event::Checksums);
+        let choice = self.checksums.rng.below(10);
+        if self.volume().is_some_and(|v| !v.settings.checksums) {
+            _ = (is_ending || choice < 3) && self.switch_checksums(true);
+        } else if is_ending && self.clients.iter().all(Client::is_done) {
+            self.continue_last_scrub();
+        } else if is_ending || choice == 0 {
+            // A client repeats a partial write to a bad block until that block is accepted.
+            self.accept();
+        } else if choice < 3 {
+            self.scrub(0);
+        }
+    }
+
+    pub(crate) fn switch_checksums(&mut self, checksums: bool) -> bool {
+        let Some(v) = self.volume().filter(|v| v.settings.checksums != checksums) else { return false };
+        let (settings, at) = (VolumeSettings { checksums, ..v.settings }, v.in_sync[0].node);
+        let op = ClusterOp::ChangeSettings { volume: self.volume_id, expected_epoch: v.epoch, settings };
+        self.submit(at, "switch checksums", op);
+        true
+    }
+
+    fn accept(&mut self) {
+        let Some(primary) = self.volume().and_then(|v| v.primary) else { return };
+        let mut runs = Vec::new();
+        self.at_primary("accept", |r, now| r.begin_accept(now).map(|bad| runs = bad));
+        if !runs.is_empty() {
+            self.checksums.accepted = Some((primary.node, runs));
+        }
+    }
+
+    /// The blocks of the volume and of its store, from the block `from` on.
+    fn blocks_from(&self, from: u64) -> Vec<BlockRange> {
+        let parts = [self.geometry().all()].into_iter().chain(self.geometry().store_blocks());
+        parts
+            .filter(|part| part.end() > from)
+            .map(|part| BlockRange::between(part.start.0.max(from), part.end()))
+            .collect()
+    }
+
+    fn scrub(&mut self, from: u64) -> bool {
+        let ranges = self.blocks_from(from);
+        self.at_primary("scrub", |r, now| r.begin_verify(now, ranges, VerifyMode::Look))
+    }
+
+    fn continue_last_scrub(&mut self) {
+        let has_files = |id| self.sums_status(id).is_some_and(|sums| sums.trouble.is_none());
+        if !self.is_scrubbed() && !self.checksums.is_scrubbing && self.ids().all(has_files) {
+            self.checksums.is_scrubbing = true;
+            self.checksums.is_scrubbing &= self.scrub(self.checksums.scrubbed);
+        }
+    }
+
+    /// A pass of a verification has ended.
+    pub(crate) fn scrubbed(&mut self, verified: &Verified) {
+        if std::mem::take(&mut self.checksums.is_scrubbing) {
+            self.checksums.scrubbed = verified.until;
+        }
+    }
+
+    pub(crate) fn is_scrubbed(&self) -> bool {
+        !self.options.checksums || self.blocks_from(self.checksums.scrubbed).is_empty()
+    }
+}
