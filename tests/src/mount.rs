@@ -211,7 +211,10 @@ impl Mount {
 
 /// Unmounts `at`, also in the mount namespaces that other tests have made meanwhile. Their copies of the mount would
 /// keep the file system alive. Removing the mount point detaches them, so it is removed and made again.
-fn unmount_everywhere(at: &Path) -> Result<()> {
+///
+/// # Errors
+/// If it is busy.
+pub fn unmount_everywhere(at: &Path) -> Result<()> {
     run_ok("umount", &[at.as_os_str()], STEP_LIMIT)?;
     fs::remove_dir(at).and_then(|()| fs::create_dir(at)).with_context(|| format!("renew {}", at.display()))
 }

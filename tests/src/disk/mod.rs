@@ -4,14 +4,15 @@
 //! A write without FUA lies in the cache until a flush, sector by sector. [`Disk::cut_power`] keeps a
 //! random part of what lies there, any sector without its neighbours, so that writes are torn and out of
 //! order; what was flushed is never touched. Beside that: read, write and flush errors, no space, slow and
-//! hanging requests, each switched on and off at any time. It does not lie about flushes: that is outside the
-//! promise of the product.
+//! hanging requests, each switched on and off at any time. It can [falsify writes](Disk::falsify) in silence. It does
+//! not lie about flushes: that is outside the promise of the product.
 //!
 //! nbdkit's `error`, `delay` and `cache` filters do less: no failing flush, no switch for a delay, and a cut
 //! that loses all of the cache or nothing.
 
 mod cache;
 mod device;
+mod lies;
 mod loops;
 mod server;
 
@@ -27,6 +28,7 @@ use anyhow::{Context, Result};
 use crate::bits::Random;
 use cache::Cache;
 pub use device::{Device, Sick, unavailable};
+use lies::Lies;
 pub use loops::LoopDisk;
 
 /// Bytes of a sector: what a disk writes whole or not at all.
@@ -62,16 +64,29 @@ pub struct DiskCounts {
     pub lost: u64,
     /// Sectors in the cache that a cut of power kept.
     pub kept: u64,
+    /// Writes that were falsified.
+    pub falsified: u64,
 }
 
 struct State {
     cache: Cache,
     sickness: Sickness,
+    lies: Lies,
     counts: DiskCounts,
     random: Random,
     powered: bool,
     ended: bool,
     connections: Vec<UnixStream>,
+}
+
+impl State {
+    fn lose_cache(&mut self) {
+        // Sometimes nearly all is lost, sometimes nearly nothing.
+        let odds = self.random.below(9);
+        let (kept, lost) = self.cache.lose(|| self.random.below(8) < odds);
+        self.counts.kept += kept;
+        self.counts.lost += lost;
+    }
 }
 
 struct Inner {
@@ -111,6 +126,7 @@ impl Disk {
         let state = State {
             cache: Cache::new(file),
             sickness: Sickness::default(),
+            lies: Lies::default(),
             counts: DiskCounts::default(),
             random: Random::new(seed),
             powered: true,
@@ -167,14 +183,23 @@ impl Disk {
         for connection in std::mem::take(&mut state.connections) {
             let _ = connection.shutdown(std::net::Shutdown::Both);
         }
-        let State { cache, random, counts, .. } = &mut *state;
-        // Sometimes nearly all is lost, sometimes nearly nothing.
-        let odds = random.below(9);
-        let (kept, lost) = cache.lose(|| random.below(8) < odds);
-        counts.kept += kept;
-        counts.lost += lost;
+        state.lose_cache();
         drop(state);
         self.inner.changed.notify_all();
+    }
+
+    /// Like [`Self::cut_power`], but the connections stay, and every request fails until [`Self::set`].
+    pub fn cut_power_and_fail(&self) {
+        let mut state = self.inner.lock();
+        state.sickness = Sickness { reads: true, writes: true, flushes: true, ..Sickness::default() };
+        state.lose_cache();
+        drop(state);
+        self.inner.changed.notify_all();
+    }
+
+    /// Of the next writes, so many get a flipped bit, are lost, or land elsewhere within the first `span` bytes.
+    pub fn falsify(&self, writes: u64, span: u64) {
+        self.inner.lock().lies = Lies { left: writes, span };
     }
 
     /// Serves again.

@@ -208,7 +208,7 @@ fn work(request: &Request, payload: &mut [u8], inner: &Inner) -> io::Result<Resu
     let fua = request.flags & FLAG_FUA != 0;
     let done = match request.kind {
         CMD_READ => state.cache.read(offset, payload),
-        CMD_WRITE => state.cache.write(offset, payload, fua),
+        CMD_WRITE => state.write(offset, payload, fua),
         CMD_TRIM | CMD_ZEROES => zero(&mut state.cache, offset, len, fua),
         CMD_FLUSH => {
             state.counts.flushes += 1;

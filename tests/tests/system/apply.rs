@@ -29,6 +29,7 @@ replicas = ["n1", "n2"]
 storage = { n1 = "fast", n2 = "slow" }
 restore_after = "30m"
 durability = "always"
+checksums = "on"
 peer_timeout = "5s"
 
 [volume."scratch.1"]
@@ -87,7 +88,7 @@ fn a_file_sets_up_an_empty_cluster_changes_it_and_deletes_only_with_the_flag() {
 
         let empty = export()?;
         ensure!(report(FILE, "--dry-run")?["changes"].as_array().map(Vec::len) == Some(9));
-        refused(&apply(&FILE.replace("[\"n1\"]", "[\"n9\"]"), "")?, &["line 20", "replicas", "n9"])?;
+        refused(&apply(&FILE.replace("[\"n1\"]", "[\"n9\"]"), "")?, &["line 21", "replicas", "n9"])?;
         ensure!(export()? == empty && !keys.exists(), "a dry run or a wrong file has changed something");
         let told = apply(&format!("\u{feff}{}", FILE.replace('\n', "\r\n")), "")?.ok()?.text();
         ensure!(told.contains("create volume db") && !told.contains("s3cret"), "{told}");

@@ -9,6 +9,7 @@ mod backup;
 mod bad_disk;
 mod block_devices;
 mod checks;
+mod checksums;
 mod clients;
 mod compatible;
 mod conformance;

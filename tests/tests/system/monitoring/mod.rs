@@ -2,6 +2,7 @@
 
 mod alerts;
 mod check;
+mod checksums;
 mod dashboard;
 mod metrics;
 mod prometheus;
