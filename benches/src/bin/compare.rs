@@ -39,6 +39,9 @@ struct Cli {
     /// Also measure this other blkrepl program, as `blkrepl-before`; --only does not leave it out.
     #[arg(long, value_name = "FILE")]
     against: Option<PathBuf>,
+    /// The nodes' cache of checksums, such as 256KiB; a small one imitates a volume that is larger than the cache.
+    #[arg(long, value_name = "SIZE")]
+    sums_cache: Option<String>,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -62,6 +65,7 @@ fn main() -> ExitCode {
         },
         json: cli.json,
         against: cli.against,
+        sums_cache: cli.sums_cache,
     };
     let sizes: Vec<u64> = cli.size.iter().map(|size| size << 20).collect();
     exit_code("compare", compare(&options, &sizes))

@@ -83,6 +83,8 @@ pub struct CompareOptions {
     pub json: Option<PathBuf>,
     /// Another blkrepl program to measure beside the one under test.
     pub against: Option<PathBuf>,
+    /// The nodes' `node.sums_cache`, if not the default.
+    pub sums_cache: Option<String>,
 }
 
 /// Measures at `sizes`, or at a small and a large one, printing what it does and the tables.
@@ -178,10 +180,10 @@ fn measure_place(place: Place, base: &Path, options: &CompareOptions) -> Result<
     Ok(results)
 }
 
-/// Copies of the exports that all chosen servers take together: two each, and one more of blkrepl's three volumes.
+/// Copies of the exports that all chosen servers take together: two each, and at least two.
 fn copies(options: &CompareOptions) -> u64 {
     let chosen = subject::names().filter(|name| is_wanted(name, &options.only)).map(|_| 1).sum::<u64>();
-    2 * (chosen + u64::from(options.against.is_some())) + 1
+    2 * (chosen + u64::from(options.against.is_some())).max(1)
 }
 
 fn chosen_jobs(only: &[String], fresh: bool) -> Vec<NamedJob> {

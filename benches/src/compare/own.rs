@@ -1,8 +1,9 @@
 //! The floor and blkrepl as subjects of `compare`.
 //!
-//! blkrepl is one cluster of three data nodes and a witness with three volumes, all with their primary on n1:
-//! on n1 and n2 (replicated), on n1 alone (single), on n1 and n3 with n3 stopped (degraded). Another blkrepl program
-//! has a cluster of its own with a replicated volume. None of these uses TLS; further clusters do.
+//! blkrepl is one cluster of three data nodes and a witness with four volumes, all with their primary on n1:
+//! on n1 and n2 (replicated, and the same with checksums), on n1 alone (single), on n1 and n3 with n3 stopped
+//! (degraded). Another blkrepl program has a cluster of its own with a replicated volume. None of these uses TLS;
+//! further clusters do.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,7 +24,8 @@ use super::{CompareOptions, Transport};
 /// The floor and its variants. The second has TLS between its two ends.
 pub(super) const FLOOR_NAMES: [&str; 4] = ["floor", "floor-tls", "floor-local", "floor-no-storage"];
 /// blkrepl's volumes; the names are also those of the volumes.
-pub(super) const BLKREPL_NAMES: [&str; 3] = ["blkrepl-replicated", "blkrepl-degraded", "blkrepl-single"];
+pub(super) const BLKREPL_NAMES: [&str; 4] =
+    ["blkrepl-replicated", "blkrepl-degraded", "blkrepl-single", "blkrepl-checksums"];
 /// Volumes like the first of [`BLKREPL_NAMES`]: with TLS between the nodes, with TLS to the client as well, and with
 /// kernel TLS between the nodes. The last has a cluster of its own.
 pub(super) const TLS_NAMES: [&str; 3] = ["blkrepl-tls-peers", "blkrepl-tls-all", "blkrepl-tls-kernel"];
@@ -92,21 +94,32 @@ fn cluster_dir(dir: &Path, name: &str) -> Result<PathBuf> {
     Ok(base)
 }
 
-/// Starts a cluster with the three volumes, of which those named in `wanted` become subjects; the first owns it.
+/// Starts a cluster with the four volumes, of which those named in `wanted` become subjects; the first owns it.
 pub(super) fn start_blkrepl(
     dir: &Path,
     options: &CompareOptions,
     wanted: &[&'static str],
 ) -> Result<Vec<Subject>> {
     let base = cluster_dir(dir, "blkrepl")?;
-    let mut cluster = Cluster::start(ClusterOptions {
+    let mut cluster = Cluster::prepare(ClusterOptions {
         create_volume: false,
         base: Some(base),
         ..ClusterOptions::plain(options.size, 3)
     })?;
+    if let Some(size) = &options.sums_cache {
+        for node in cluster.nodes()? {
+            let text = std::fs::read_to_string(&node.config)?;
+            std::fs::write(&node.config, text.replace("[node]", &format!("[node]\nsums_cache = {size:?}")))?;
+        }
+    }
+    cluster.start_all()?;
     for (volume, replicas) in BLKREPL_NAMES.into_iter().zip([&["n1", "n2"][..], &["n1", "n3"], &["n1"]]) {
         cluster.create_volume(volume, options.size, replicas)?;
     }
+    let size = options.size.to_string();
+    let create =
+        ["volume", "create", BLKREPL_NAMES[3], "--size", &size, "--replicas", "n1,n2", "--checksums", "on"];
+    wait_for("a volume with checksums", START_LIMIT, || cluster.cli(PRIMARY, &create)?.ok())?;
     cluster.wait_volumes_in_sync(PRIMARY, &BLKREPL_NAMES, SYNC_LIMIT)?;
     cluster.stop_node(STOPPED)?;
     cluster.wait_removed(PRIMARY, &BLKREPL_NAMES, STOPPED, SYNC_LIMIT)?;

@@ -87,6 +87,7 @@ pub fn resync(options: &ResyncOptions) -> Result<()> {
         transport: Transport::Unix,
         json: None,
         against: None,
+        sums_cache: None,
     };
     let mut floor = own::start_floor("floor", dir.path(), &servers)?;
     fill(&floor.uri, options.size)?;

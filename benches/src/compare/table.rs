@@ -94,7 +94,7 @@ impl PlaceResults {
 
     /// IOPS of a volume whose other replica is away, by those of one that never had another.
     fn degraded_by_single(&self, job: usize) -> Option<f64> {
-        let [_, degraded, single] = BLKREPL_NAMES;
+        let [_, degraded, single, _] = BLKREPL_NAMES;
         let iops = |name| {
             let at = self.servers.iter().position(|(known, _)| *known == name)?;
             self.median(job, at).map(|cell| cell.iops)
@@ -192,7 +192,7 @@ pub(super) fn text(results: &PlaceResults) -> String {
             degraded.join(", ")
         );
     }
-    out += &price_of_tls(results);
+    out += &prices(results);
     for (name, calls) in &results.enters {
         let _ = writeln!(
             out,
@@ -202,13 +202,14 @@ pub(super) fn text(results: &PlaceResults) -> String {
     out
 }
 
-/// Job by job: what TLS costs the floor and blkrepl, and what blkrepl costs beyond a floor with the same cipher. A pair
+/// Job by job: what TLS and checksums cost, and what blkrepl costs beyond a floor with the same cipher. A pair
 /// is left out unless both of its servers were measured.
-fn price_of_tls(results: &PlaceResults) -> String {
+fn prices(results: &PlaceResults) -> String {
     let floor_tls = FLOOR_NAMES[1];
     let with_floors = [(floor_tls, FLOOR), (TLS_NAMES[0], floor_tls)];
     let mut out = String::new();
-    for (name, base) in with_floors.into_iter().chain(TLS_NAMES.map(|name| (name, BLKREPL_NAMES[0]))) {
+    let variants = TLS_NAMES.into_iter().chain([BLKREPL_NAMES[3]]).map(|name| (name, BLKREPL_NAMES[0]));
+    for (name, base) in with_floors.into_iter().chain(variants) {
         let row = |(job, job_name): (usize, &&str)| {
             let [iops, p50, cpu] = results.ratios(job, name, base)?.map(|value| shown(value, 2));
             Some(format!("{job_name:<20} {iops:>9} {p50:>7} {cpu:>7}\n"))
@@ -322,7 +323,7 @@ mod tests {
     #[test]
     fn a_volume_with_tls_is_compared_to_one_without() {
         let mut results = results();
-        assert_eq!(price_of_tls(&results), "");
+        assert_eq!(prices(&results), "");
         results.servers[2] = ("blkrepl-tls-all", false);
         results.runs[0][2] = vec![Cell { cpu_us: Some(2.5), ..cell(124.0) }];
         let text = text(&results);
@@ -339,7 +340,7 @@ mod tests {
         results.servers = vec![("floor", false), ("floor-tls", false), ("blkrepl-tls-peers", false)];
         results.runs[0][1] = vec![cell(160.0)];
         results.runs[0][2] = vec![Cell { cpu_us: Some(3.0), ..cell(80.0) }];
-        let words = price_of_tls(&results).split_whitespace().collect::<Vec<_>>().join(" ");
+        let words = prices(&results).split_whitespace().collect::<Vec<_>>().join(" ");
         assert_eq!(
             words,
             "floor-tls by floor IOPS p50 us CPU us job 0.80 1.25 1.00 \
