@@ -373,7 +373,9 @@ impl World {
         }
         // An answer may wait for a lease. A member that joins meanwhile comes too late to help.
         let elsewhere = |block, at| {
-            let is_wrong = |o: &Node| self.options.checksums && o.disk.is_wrong(block);
+            // A write may have mended the other copy while the answer has waited.
+            let was_wrong = |o: &Node| o.disk.is_wrong(block) || o.disk.refused_at(block, op.asked).is_some();
+            let is_wrong = |o: &Node| self.options.checksums && was_wrong(o);
             let has_it = |o: &Node| o.disk.is_readable(BlockRange::between(block, block + 1)) && !is_wrong(o);
             living.iter().any(|o| o.joined_at <= at && has_it(o))
         };

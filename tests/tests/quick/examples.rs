@@ -65,7 +65,7 @@ const FOUNDING: &[Step] = &[
         let create = ["volume", "create", "vol0", "--size", "4MiB", "--replicas", "n1,n2"];
         wait_for("a first volume", FAILOVER_LIMIT, || fleet.ask("n1", &create)?.ok()).map(drop)
     }),
-    Run("n1", &["volume create data", "volume create pg"]),
+    Run("n1", &["volume create data"]),
     Prepare(in_sync),
 ];
 
@@ -75,7 +75,7 @@ const OF_VOLUMES: &[Step] = &[
         let dir = fleet.home("work").to_string_lossy().into_owned();
         fleet.ask("n1", &["pool", "add", "bulk", "--node", "n1", "--dir", &dir])?.ok().map(drop)
     }),
-    Run("n1", &["pool list", "pool remove", "volume create mail"]),
+    Run("n1", &["pool list", "pool remove", "volume create mail", "volume create pg"]),
     Run("n1", &["volume verify", "volume rename", "volume delete"]),
     Run("n1", &["volume move", "move", "volume demote", "demote", "volume promote", "promote", "bench"]),
     Attached("n1", "volume detach", "vol0"),

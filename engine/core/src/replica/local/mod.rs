@@ -99,6 +99,8 @@ pub(super) struct Local {
     pub(super) same_os_boot: bool,
     /// The machine is known to have rebooted between this copy's last membership and this start.
     pub(super) has_rebooted: bool,
+    /// This incarnation was a member before it opened the replica, so that membership has not ended in a crash.
+    pub(super) is_reopened: bool,
     pub(super) writes_acked: u64,
     pub(super) next_proposal: ProposalId,
     pub(super) next_request: u64,
@@ -127,6 +129,7 @@ impl Local {
             superblock.clean.is_some_and(|c| c.epoch == superblock.epoch && superblock.member.is_some());
         let same_os_boot = superblock.os_boot == boot.os_boot;
         let has_rebooted = !same_os_boot && superblock.os_boot != 0;
+        let is_reopened = superblock.member == Some(boot.me.incarnation);
         let notes = boot.image.notes.clone();
         let mut store = MetaStore::new(boot.image);
         let intents = IntentBook::new(&store);
@@ -174,6 +177,7 @@ impl Local {
             never_served,
             same_os_boot,
             has_rebooted,
+            is_reopened,
             writes_acked: 0,
             // Start the ids at the current time. One incarnation may open a replica more than once (when it is
             // recreated), and the control plane treats a known id as a retry: it would return the older proposal's

@@ -348,7 +348,8 @@ impl Primary {
         let lacks_block = local.lacks_any(node, block);
         // A replica that has lost its store has made a blank one, whose zeroes pass there.
         let may_be_blank = block.start.0 >= STORE_START && found == Sum::ZEROES;
-        if was_member && !may_be_blank && (same_boot || local.has_rebooted) && !mutated(Mutation::C3) {
+        let all_crashed = was_member && !local.is_reopened;
+        if all_crashed && !may_be_blank && (same_boot || local.has_rebooted) && !mutated(Mutation::C3) {
             Standing::MemberAtCrash { lacks_block }
         } else {
             Standing::Outsider { lacks_block }
