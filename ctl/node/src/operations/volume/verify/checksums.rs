@@ -9,6 +9,7 @@ use blkrepl_api::request::{Verify, VerifyAccept};
 use blkrepl_api::verify::{RunState, VerifyRun};
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::VolumeRecord;
+use blkrepl_core::replica::CommandError;
 use blkrepl_core::types::{ChecksumStatus, VolumeId};
 use tokio::time::{Instant, sleep};
 
@@ -20,7 +21,7 @@ use crate::operations::volume::handover::move_to;
 
 /// How often a node looks whether its replicas lack checksums.
 const COVER_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the primary waits until it has no bad block left.
+/// How long the primary waits until it serves, and has no bad block left.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What the replica on this node reports about its checksums.
@@ -57,9 +58,16 @@ pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Resu
 impl Handler<calls::VerifyAccept> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::VerifyAccept) -> Result<Vec<BadRange>, Refusal> {
         let gone = || format!("the volume does not run on {}", self.config.name);
-        let ((reply, begun), until) = (tokio::sync::oneshot::channel(), Instant::now() + ACCEPT_TIMEOUT);
-        self.volumes.handle(call.volume).ok_or_else(gone)?.accept(move |blocks| _ = reply.send(blocks));
-        let blocks = begun.await.map_err(|_| gone())??;
+        let until = Instant::now() + ACCEPT_TIMEOUT;
+        let blocks = loop {
+            let (reply, begun) = tokio::sync::oneshot::channel();
+            self.volumes.handle(call.volume).ok_or_else(gone)?.accept(move |blocks| _ = reply.send(blocks));
+            match begun.await.map_err(|_| gone())? {
+                // A node that has just become primary may still wait for its lease or its superblock.
+                Err(CommandError::NotServing) if Instant::now() < until => sleep(COVER_INTERVAL / 10).await,
+                begun => break begun?,
+            }
+        };
         let is_left =
             |sums: ChecksumStatus| sums.bad_runs.iter().any(|run| blocks.iter().any(|b| b.overlaps(run)));
         loop {
