@@ -140,7 +140,7 @@ fn risks_are_accepted(cluster: &Cluster) -> Result<()> {
     cluster.create_volume("once", 1 << 20, &["n1"])?;
     check(1, "one copy: once")?;
     for (line, words) in [
-        ("not_served once", "these are: service_forced, no_witness, one_copy"),
+        ("not_served once", "disk_rots, checksums_missing, service_forced, no_witness"),
         ("one_copy", "name of the volume"),
         ("one_copy none", "no volume is named"),
         ("no_standby none", "no service is named"),
