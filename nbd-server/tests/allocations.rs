@@ -128,7 +128,8 @@ fn replica(dir: &tempfile::TempDir, n: u8, replicas: u8) -> VolumeHandle {
         })
     };
     let handle =
-        blkrepl_reactor::spawn(core, open.files, Box::new(Quiet), ReactorOptions::new("test")).unwrap();
+        blkrepl_reactor::spawn(Box::new(core), open.files, Box::new(Quiet), ReactorOptions::new("test"))
+            .unwrap();
     handle.config(config(replicas));
     handle.lease(Lease { until: Nanos(u64::MAX / 2) });
     handle

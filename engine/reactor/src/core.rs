@@ -11,7 +11,7 @@ use blkrepl_snapshots::Engine;
 /// The sans-IO core as the reactor sees it. The core is used only on the reactor's thread, so it need not be `Send`.
 /// The reactor reads each `now` from the clock after it has reaped the accompanying input [R27], and `now` never
 /// decreases. After each call, the reactor calls [`Self::poll_output`] until it returns `None`.
-pub trait Core {
+pub(crate) trait Core {
     /// Handles a client's request, or the end of a client connection.
     fn handle_client(&mut self, now: Nanos, input: ClientInput);
     /// Handles the completion of a disk operation.

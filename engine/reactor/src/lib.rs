@@ -63,7 +63,6 @@ mod volume;
 #[cfg(test)]
 mod tests;
 
-pub use self::core::Core;
 pub use client::{
     ClientFrame, ClientGuard, ClientKey, ClientProtocol, ClientReply, ClientSession, CloseReason, FrontOp,
     FrontRequest, NegotiatedClient, Permission,

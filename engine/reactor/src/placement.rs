@@ -12,6 +12,7 @@ use std::num::NonZero;
 use std::sync::mpsc::{Sender, channel, sync_channel};
 use std::sync::{Arc, LazyLock, Mutex};
 
+use blkrepl_core::replica::Replica;
 use blkrepl_core::types::Nanos;
 use blkrepl_storage::VolumeFiles;
 
@@ -46,13 +47,25 @@ struct Running {
     arrivals: Sender<Arrival>,
 }
 
-/// Starts one volume in a reactor. The reactor creates the core by calling `make_core` with the current time, and
-/// drives the core until it has stopped. This function blocks until the core's first status is published, so do not
-/// call it from async code.
+/// Starts one volume in a reactor. The reactor creates the replica by calling `make_replica` with the current time, and
+/// drives the replica until it has stopped. This function blocks until the replica's first status is published, so do
+/// not call it from async code.
 ///
 /// # Errors
 /// [`ReactorError`]: io_uring is forbidden or not available, or a thread could not be started.
-pub fn spawn<C, F>(
+// Neither generic nor inlined: the event loop would be compiled in the caller's crate, which is optimised less.
+#[inline(never)]
+pub fn spawn(
+    make_replica: Box<dyn FnOnce(Nanos) -> Replica + Send>,
+    files: VolumeFiles,
+    hooks: Box<dyn VolumeHooks>,
+    options: ReactorOptions,
+) -> Result<VolumeHandle, ReactorError> {
+    spawn_core(make_replica, files, hooks, options)
+}
+
+/// The same for any core.
+pub(crate) fn spawn_core<C, F>(
     make_core: F,
     files: VolumeFiles,
     hooks: Box<dyn VolumeHooks>,

@@ -329,7 +329,12 @@ pub fn start(
     let core = move |now: Nanos| {
         Replica::new(Boot { me, os_boot, image, data_replaced, failed, writes_through, sums, now })
     };
-    blkrepl_reactor::spawn(core, files, hooks, ReactorOptions { idle_max, ..ReactorOptions::new(&name) })
+    blkrepl_reactor::spawn(
+        Box::new(core),
+        files,
+        hooks,
+        ReactorOptions { idle_max, ..ReactorOptions::new(&name) },
+    )
 }
 
 /// The slots of the other replicas, each with the epoch in which it was assigned.

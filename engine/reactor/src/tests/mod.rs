@@ -35,6 +35,8 @@ use blkrepl_storage::fixture::{geometry, make, paths};
 use blkrepl_testkit::report;
 
 use super::*;
+use crate::core::Core;
+use crate::placement::spawn_core;
 
 /// The state that a test shares with its [`TestCore`].
 #[derive(Default)]
@@ -560,7 +562,7 @@ impl Rig {
             for_core.thread.set(std::thread::current().id()).unwrap();
             TestCore::new(geometry(size), for_core)
         };
-        let volume = spawn(core, open.files, Box::new(hooks.clone()), options).unwrap();
+        let volume = spawn_core(core, open.files, Box::new(hooks.clone()), options).unwrap();
         Self { dir, volume, shared, hooks }
     }
 
