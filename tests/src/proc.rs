@@ -203,6 +203,18 @@ pub fn refused(done: &Finished, words: &[&str]) -> Result<()> {
 /// # Errors
 /// Where it cannot be started, or still runs after `limit` (it is killed then).
 pub fn run(command: &mut Command, limit: Duration) -> Result<Finished> {
+    run_signalled(command, limit, || None)
+}
+
+/// The same, but the command gets each signal that `signal` returns while it runs.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_signalled(
+    command: &mut Command,
+    limit: Duration,
+    mut signal: impl FnMut() -> Option<Signal>,
+) -> Result<Finished> {
     let shown = shown(command);
     let mut child = command
         .stdin(Stdio::null())
@@ -221,6 +233,9 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Finished> {
             let _ = child.kill();
             let _ = child.wait();
             bail!("{shown} still ran after {limit:?} and was killed");
+        }
+        if let Some(signal) = signal() {
+            kill_process(Pid::from_child(&child), signal).with_context(|| format!("signal {shown}"))?;
         }
         std::thread::sleep(Duration::from_millis(5));
     };
@@ -267,6 +282,34 @@ pub fn signal_pid(pid: u32, needle: &str, signal: Signal) -> Result<()> {
     }
     let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(|| anyhow!("{pid} is no pid"))?;
     kill_process(raw, signal).with_context(|| format!("send {signal:?} to pid {pid}"))
+}
+
+/// The process id of the sentry of the node with this process id, if the sentry runs.
+///
+/// # Errors
+/// If the processes cannot be listed.
+pub fn sentry_of(node: u32) -> Result<Option<u32>> {
+    let mut pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    let words = format!("\0sentry\0{node}\0");
+    Ok(pids.find(|pid| pid_runs(*pid, &words)))
+}
+
+/// Sends SIGKILL to that sentry, if it runs.
+///
+/// # Errors
+/// As [`sentry_of`].
+pub fn kill_sentry(node: u32) -> Result<()> {
+    if let Some(pid) = sentry_of(node)? {
+        let _has_ended = signal_pid(pid, "\0sentry\0", Signal::KILL);
+    }
+    Ok(())
+}
+
+/// The library that gives a process another wall clock, if it is installed.
+#[must_use]
+pub fn faketime() -> Option<String> {
+    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    Path::new(&library).exists().then_some(library)
 }
 
 /// Finds a program in PATH and in the system directories that users' PATHs lack.

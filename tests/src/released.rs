@@ -33,6 +33,8 @@ impl Release {
     pub const FIRST: Self = Self { commit: "81a4dd7", level: 0, setup: Setup::Listed };
     /// The one with services and TLS.
     pub const SECOND: Self = Self { commit: "182c743", level: 4, setup: Setup::Joined };
+    /// The one with snapshots, backups, mirrors, pools and checksums.
+    pub const THIRD: Self = Self { commit: "b9e88f4", level: 11, setup: Setup::Joined };
 
     /// Its file.
     ///
@@ -62,6 +64,9 @@ macro_rules! test_each_release {
         mod second_release {
             $(#[test] fn $test() { super::$test($crate::released::Release::SECOND) })+
         }
+        mod third_release {
+            $(#[test] fn $test() { super::$test($crate::released::Release::THIRD) })+
+        }
     };
 }
 
@@ -81,6 +86,20 @@ pub fn with_released(release: Release, name: &str, body: impl FnOnce(&mut Cluste
         scenario(&format!("{name}_{}", release.commit), || Cluster::prepare(options), start);
         Ok(())
     });
+}
+
+/// Makes the mirror `shop` of `vol0`, and returns its standby: a cluster of one node that runs a released program.
+///
+/// # Errors
+/// If a command fails.
+pub fn mirror_to_released(source: &Cluster, program: &Path) -> Result<Cluster> {
+    let mut standby =
+        Cluster::prepare(ClusterOptions { setup: Setup::Joined, ..crate::stored::standby_options() })?;
+    standby.install("n1", Some(program));
+    standby.start_all()?;
+    let token = source.must("mirror create shop --volumes vol0 --every 1s")?;
+    standby.must(&format!("mirror join {} --checksums on", token["token"].as_str().unwrap_or_default()))?;
+    Ok(standby)
 }
 
 /// Runs `body` with a released program. Says so if it is not here.

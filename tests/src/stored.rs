@@ -1,21 +1,25 @@
-//! What released programs left on their disks, as kept in `tests/stored`: the directories of three data nodes without
-//! TLS, so without any key. `system::stored` makes an archive, `quick::stored` opens each.
+//! What released programs left on their disks, as kept in `tests/stored`: the directories of three data nodes.
+//! `system::stored` makes an archive, `quick::stored` opens each.
 //!
 //! n3 was stopped, and lacks writes to `degraded`. Then n1 and n2 were killed, just after a write to `crashed`.
+//!
+//! From the third release on, the archive also has a [`POOL`], [`BACKUPS`] and [`STREAMS`], and a second archive has
+//! the standby of a mirror. A mirror needs TLS, so these two archives have keys, which no other cluster has ever had.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use rustix::fs::{AtFlags, StatxFlags};
 
 use crate::binary::workspace;
-use crate::cluster::{Cluster, ClusterOptions};
+use crate::cluster::{Cluster, ClusterOptions, FAILOVER_LIMIT};
 use crate::released::Release;
+use crate::verify::connect_any;
 
 /// Bytes of each volume when it was made.
 pub const SIZE: u64 = 4 << 20;
@@ -23,12 +27,25 @@ pub const SIZE: u64 = 4 << 20;
 pub const GROWN: u64 = 256 << 20;
 /// The file of an archive with what the released program answered before the crash.
 pub const ANSWERS: &str = "answers.json";
-const NODES: [&str; 3] = ["n1", "n2", "n3"];
+/// The directory of a pool. The cluster state has its path, so this is one that leads into each node's own directory.
+pub const POOL: &str = "/proc/self/cwd/pool";
+/// The directory of an archive with a full backup and an increment of the volume `pooled`.
+pub const BACKUPS: &str = "backups";
+/// The files of an archive with a full stream and an increment of that volume.
+pub const STREAMS: [&str; 2] = ["monday.stream", "tuesday.stream"];
+/// The states that the volume `pooled` has had. The snapshots of the first two have their names.
+pub const DAYS: [&str; 3] = ["monday", "tuesday", "wednesday"];
 
 /// The cluster that an archive is made of, and unpacked into.
 #[must_use]
 pub fn options() -> ClusterOptions {
     ClusterOptions { witness: false, create_volume: false, ..ClusterOptions::plain(SIZE, 3) }
+}
+
+/// The same for the standby of the mirror.
+#[must_use]
+pub fn standby_options() -> ClusterOptions {
+    ClusterOptions { data_nodes: 1, ..options() }
 }
 
 /// Where a volume of that size was written, and what: its first block, one in the middle, and its last.
@@ -38,28 +55,46 @@ pub fn content(volume: &str, size: u64) -> [(u64, Vec<u8>); 3] {
         .map(|at| (at, format!("{volume} at {at};").bytes().cycle().take(4096).collect()))
 }
 
-fn archive(release: Release) -> PathBuf {
-    workspace().join(format!("tests/stored/{}.tar.gz", release.commit))
+/// Checks that a volume or a snapshot has the [`content`] of that name.
+///
+/// # Errors
+/// The first block that it lacks.
+pub fn check_export(cluster: &Cluster, export: &str, name: &str) -> Result<()> {
+    let mut link = connect_any(&cluster.targets_of(export)?, FAILOVER_LIMIT)?;
+    for (at, block) in content(name, link.size()) {
+        ensure!(link.read(at, 4096)? == block, "{export} has lost the block at {at}");
+    }
+    Ok(())
 }
 
-/// Keeps what the nodes of a cluster that does not run have stored, and [`ANSWERS`].
+fn archive(cluster: &Cluster, release: Release) -> Result<PathBuf> {
+    let site = if cluster.nodes()?.len() == 1 { "-standby" } else { "" };
+    Ok(workspace().join(format!("tests/stored/{}{site}.tar.gz", release.commit)))
+}
+
+fn files(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+fn is_one_of(path: &Path, extensions: &[&str]) -> bool {
+    path.extension().is_some_and(|end| extensions.iter().any(|wanted| end == *wanted))
+}
+
+/// Keeps what the nodes of a cluster that does not run have stored, and what lies beside their directories.
 ///
 /// # Errors
 /// Where a file cannot be read or written.
 pub fn pack(cluster: &Cluster, release: Release) -> Result<()> {
-    let mut tar = tar::Builder::new(GzEncoder::new(File::create(archive(release))?, Compression::best()));
-    tar.mode(tar::HeaderMode::Deterministic);
-    tar.append_path_with_name(cluster.dir().join(ANSWERS), ANSWERS)?;
-    for node in NODES {
-        // Configs name directories of this machine, and no archive holds a socket.
-        for file in fs::read_dir(cluster.dir().join(node))? {
-            let path = file?.path();
-            if path.extension().is_some_and(|end| end == "toml" || end == "sock") {
-                fs::remove_file(path)?;
-            }
+    // Logs and configs name directories of this machine, and no archive holds a socket.
+    for file in files(cluster.dir()).flat_map(|path| files(&path).chain([path])) {
+        if is_one_of(&file, &["log", "toml", "sock"]) {
+            fs::remove_file(file)?;
         }
-        tar.append_dir_all(node, cluster.dir().join(node))?;
     }
+    let file = File::create(archive(cluster, release)?)?;
+    let mut tar = tar::Builder::new(GzEncoder::new(file, Compression::best()));
+    tar.mode(tar::HeaderMode::Deterministic);
+    tar.append_dir_all("", cluster.dir())?;
     tar.into_inner()?.finish()?;
     Ok(())
 }
@@ -69,18 +104,27 @@ pub fn pack(cluster: &Cluster, release: Release) -> Result<()> {
 /// # Errors
 /// Where a file cannot be read or written.
 pub fn unpack(cluster: &Cluster, release: Release) -> Result<()> {
-    let packed =
-        File::open(archive(release)).with_context(|| format!("the archive of {}", release.commit))?;
-    tar::Archive::new(GzDecoder::new(packed)).unpack(cluster.dir())?;
-    for node in NODES {
-        for file in fs::read_dir(cluster.dir().join(node))? {
-            let path = file?.path();
-            if path.extension().is_some_and(|end| end == "meta") {
-                bind(&path, &path.with_extension("data"))?;
-            }
+    let packed = File::open(archive(cluster, release)?)
+        .with_context(|| format!("the archive of {}", release.commit))?;
+    let mut tar = tar::Archive::new(GzDecoder::new(packed));
+    // Keys must not be readable for other users.
+    tar.set_mask(0o077);
+    tar.unpack(cluster.dir())?;
+    for dir in files(cluster.dir()) {
+        for meta in files(&dir).filter(|path| is_one_of(path, &["meta"])) {
+            bind(&meta, &data_file(&dir, &meta.file_stem().unwrap_or_default().to_string_lossy()))?;
         }
     }
     Ok(())
+}
+
+/// The data file of a replica, in the directory of its node or in the pool there. `stem` is the volume's first name.
+#[must_use]
+pub fn data_file(node_dir: &Path, stem: &str) -> PathBuf {
+    let is_its = |path: &PathBuf| {
+        path.to_string_lossy().contains(&format!("/blkrepl-{stem}-")) && is_one_of(path, &["data"])
+    };
+    files(&node_dir.join("pool")).find(is_its).unwrap_or_else(|| node_dir.join(format!("{stem}.data")))
 }
 
 /// Metadata names its data file by inode and time of birth, which no archive can keep, and the machine's boot. This

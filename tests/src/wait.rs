@@ -1,9 +1,11 @@
 //! Waiting for a condition of another process: polled, with a deadline and a text that says what was
 //! waited for. Never sleeps blindly for a fixed time.
 
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// The pause between two looks, at first and in the end. A look costs the nodes time that the tests beside us lack.
 const POLL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(200));
@@ -33,6 +35,12 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Result
 /// After `limit`, naming `what`.
 pub fn wait_until(what: &str, limit: Duration, mut look: impl FnMut() -> bool) -> Result<()> {
     wait_for(what, limit, || if look() { Ok(()) } else { bail!("not so") })
+}
+
+/// Waits until a listener has a connection, or for so short a time that its thread notices when it is to end.
+pub(crate) fn wait_readable(listener: &impl AsFd) {
+    let limit = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+    let _interrupted = poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&limit));
 }
 
 #[cfg(test)]

@@ -49,6 +49,29 @@ impl Cluster {
         proc::run(&mut command, limit)
     }
 
+    /// Runs `blkrepl LINE --json` against n1 until it succeeds, and returns what it has printed.
+    ///
+    /// # Errors
+    /// After [`FAILOVER_LIMIT`].
+    pub fn must(&self, line: &str) -> Result<serde_json::Value> {
+        let words: Vec<&str> = line.split(' ').chain(["--json"]).collect();
+        let done = wait_for(line, FAILOVER_LIMIT, || self.cli("n1", &words)?.ok())?;
+        serde_json::from_str(&done.stdout).with_context(|| done.text())
+    }
+
+    /// Waits until the standby of the mirror `shop`, which this cluster is, has all that was written before the call.
+    ///
+    /// # Errors
+    /// After [`SYNC_LIMIT`].
+    pub fn wait_caught_up(&self) -> Result<()> {
+        let now = std::time::UNIX_EPOCH.elapsed()?.as_secs();
+        wait_for("a new recovery point", SYNC_LIMIT, || {
+            let mirror = self.must("mirror show shop")?;
+            ensure!(mirror["recovery"]["time"].as_u64() > Some(now), "{mirror}");
+            Ok(())
+        })
+    }
+
     /// `status --json` as that node sees it.
     ///
     /// # Errors

@@ -198,11 +198,7 @@ impl Cluster {
     /// # Errors
     /// There is no such node.
     pub fn sentry(&self, node: &str) -> Result<Option<u32>> {
-        let Some(parent) = self.pid(&self.node(node)?) else { return Ok(None) };
-        let mut pids =
-            fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        let words = format!("\0sentry\0{parent}\0");
-        Ok(pids.find(|pid| proc::pid_runs(*pid, &words)))
+        self.pid(&self.node(node)?).map_or(Ok(None), proc::sentry_of)
     }
 
     /// Sends SIGKILL to a node's sentry, if it runs.
@@ -210,10 +206,7 @@ impl Cluster {
     /// # Errors
     /// There is no such node.
     pub fn kill_sentry(&self, node: &str) -> Result<()> {
-        if let Some(pid) = self.sentry(node)? {
-            let _has_ended = proc::signal_pid(pid, "\0sentry\0", Signal::KILL);
-        }
-        Ok(())
+        self.pid(&self.node(node)?).map_or(Ok(()), proc::kill_sentry)
     }
 
     /// Ends a node and its sentry with SIGKILL, as the loss of the machine does, and waits until the node is gone.
@@ -432,6 +425,8 @@ impl Cluster {
     fn spawn_serve(&mut self, entry: &NodeEntry, mut command: Command) -> Result<u32> {
         let log = self.log_path(&entry.name);
         command.arg("serve").arg("--config").arg(&entry.config);
+        // For `stored::POOL`.
+        command.current_dir(entry.config.with_file_name(""));
         let child = self.on_host(&entry.name, || Proc::spawn(&entry.name, &mut command, &log))?;
         let pid = child.pid();
         self.children.insert(entry.name.clone(), child);

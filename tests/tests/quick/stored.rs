@@ -3,11 +3,10 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::released::Release;
 use blkrepl_tests::status::{Status, numbers_named};
-use blkrepl_tests::stored::{self, ANSWERS, GROWN, SIZE, content};
-use blkrepl_tests::verify::connect_any;
+use blkrepl_tests::stored::{self, ANSWERS, DAYS, GROWN, SIZE, STREAMS};
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, files, scenario};
 use serde_json::Value;
@@ -38,15 +37,17 @@ fn check_content(cluster: &Cluster, status: &Status) -> Result<()> {
         let name = &volume.name;
         for node in &volume.in_sync {
             cluster.cli(node, &["move", name, "--to", node])?.ok()?;
-            let mut link = connect_any(&cluster.targets_of(name)?, FAILOVER_LIMIT)?;
-            for (at, block) in content(name, volume.size) {
-                ensure!(link.read(at, 4096)? == block, "{name} on {node} has lost the block at {at}");
+            stored::check_export(cluster, name, name).with_context(|| format!("on {node}"))?;
+            for day in DAYS[..2].iter().filter(|_| name == "pooled") {
+                stored::check_export(cluster, &format!("pooled@{day}"), day)
+                    .with_context(|| format!("on {node}"))?;
             }
         }
         // Its files have the name that it was made with.
-        let file = format!("{}.data", if name == "grown" { "small" } else { name });
+        let stem = if name == "grown" { "small" } else { name };
         for pair in volume.in_sync.windows(2) {
-            let [one, other] = [&pair[0], &pair[1]].map(|node| cluster.dir().join(node).join(&file));
+            let [one, other] =
+                [&pair[0], &pair[1]].map(|node| stored::data_file(&cluster.dir().join(node), stem));
             files::compare(&one, &other, volume.size).context(name.clone())?;
         }
     }
@@ -68,16 +69,26 @@ fn check_metadata_was_read(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// A command, and the places in its answer that must stay the same.
+type Kept = (&'static str, &'static [&'static str]);
+
 /// Services, notifications and the record of a verification.
-fn check_later_features(cluster: &Cluster, answers: &Value) -> Result<()> {
-    ensure!(cluster.status_of("n1")?.volume("grown")?.size == GROWN);
-    for (line, places) in [
-        ("service list", &["/0/spec", "/0/state", "/1/spec", "/1/paused"][..]),
-        ("notify show", &["/0/channel", "/0/to"]),
-        ("volume verify grown --status", &["/run"]),
-    ] {
-        let words: Vec<&str> = line.split(' ').chain(["--json"]).collect();
-        let now: Value = serde_json::from_str(&cluster.cli("n1", &words)?.ok()?.stdout)?;
+const OF_SECOND: [Kept; 3] = [
+    ("service list", &["/0/spec", "/0/state", "/1/spec", "/1/paused"]),
+    ("notify show", &["/0/channel", "/0/to"]),
+    ("volume verify grown --status", &["/run"]),
+];
+
+const OF_THIRD: [Kept; 4] = [
+    ("snapshot list pooled", &["/volumes/0/space_bytes", "/volumes/0/points/0", "/volumes/0/points/1"]),
+    ("pool list", &["/0/pool", "/0/path", "/1/node"]),
+    ("mirror show shop", &["/role", "/volumes", "/far_nodes", "/every_s", "/rate"]),
+    ("health", &["/accepted"]),
+];
+
+fn check_answers(cluster: &Cluster, answers: &Value, kept: &[Kept]) -> Result<()> {
+    for &(line, places) in kept {
+        let now = cluster.must(line)?;
         for place in places {
             let (before, mut found) = (answers[line].pointer(place), now.pointer(place).cloned());
             // A later release may add fields.
@@ -92,6 +103,44 @@ fn check_later_features(cluster: &Cluster, answers: &Value) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// The stored checksums cover the volume without a verification, and a scrub finds nothing.
+fn check_checksums(cluster: &Cluster) -> Result<()> {
+    let volume = cluster.must("volume show pooled")?;
+    ensure!(volume["labels"]["app"] == "shop" && volume["backup"]["last"].is_object(), "{volume}");
+    let (covered, total) = (numbers_named(&volume, "covered_bytes"), numbers_named(&volume, "total_bytes"));
+    ensure!(covered.len() == 2 && covered.iter().all(|bytes| total.contains(bytes)), "{volume}");
+    ensure!(
+        cluster.must("volume verify pooled")?["run"]["repaired_bytes"] == 0,
+        "a scrub has repaired something"
+    );
+    Ok(())
+}
+
+fn check_streams(cluster: &Cluster) -> Result<()> {
+    for (day, stream) in DAYS.iter().zip(STREAMS) {
+        cluster.must(&format!("snapshot receive copy --from {}/{stream}", cluster.dir().display()))?;
+        stored::check_export(cluster, &format!("copy@{day}"), day)?;
+    }
+    Ok(())
+}
+
+/// The standby has its recovery point, still knows the source, and gets no new copy of everything.
+fn check_mirror(cluster: &Cluster) -> Result<()> {
+    let mut standby = Cluster::prepare(stored::standby_options())?;
+    stored::unpack(&standby, Release::THIRD)?;
+    standby.start_all()?;
+    standby.must("snapshot create pooled@before")?;
+    stored::check_export(&standby, "pooled@before", DAYS[2])?;
+    let control = cluster.status_of("n1")?.nodes[0]["control"].clone();
+    standby.must(&format!("mirror set shop --dial {}", control.as_str().unwrap_or_default()))?;
+    standby.wait_caught_up()?;
+    standby.must("snapshot create pooled@after")?;
+    stored::check_export(&standby, "pooled@after", "pooled")?;
+    let written = standby.must("snapshot show pooled@before")?["written_since_bytes"].clone();
+    ensure!(written.as_u64() < Some(SIZE), "the standby has got {written} bytes");
+    standby.stop()
 }
 
 fn what_was_stored_opens_whole(release: Release) {
@@ -116,7 +165,15 @@ fn what_was_stored_opens_whole(release: Release) {
             check_state(&before, &now)?;
             check_metadata_was_read(cluster)?;
             check_content(cluster, &now)?;
-            if release == Release::FIRST { Ok(()) } else { check_later_features(cluster, &answers) }
+            if release != Release::FIRST {
+                ensure!(now.volume("grown")?.size == GROWN);
+                check_answers(cluster, &answers, &OF_SECOND)?;
+            }
+            if release == Release::THIRD {
+                check_answers(cluster, &answers, &OF_THIRD)?;
+                [check_checksums, check_streams, check_mirror].iter().try_for_each(|check| check(cluster))?;
+            }
+            Ok(())
         },
     );
 }

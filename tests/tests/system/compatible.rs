@@ -14,11 +14,13 @@ use blkrepl_tests::claims::free_ports;
 use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::{COMMAND_LIMIT, FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::proc::{self, Finished};
-use blkrepl_tests::released::{NODES, Release, SIZE, with_released, with_released_program};
+use blkrepl_tests::released::{
+    NODES, Release, SIZE, mirror_to_released, with_released, with_released_program,
+};
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{Cluster, ClusterOptions, scenario};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// What the help of a program names, of all its commands: ` volume create`, ` volume create --size VALUE`,
 /// ` volume create --durability VALUE flush`.
@@ -81,6 +83,16 @@ const SECTIONS: &str = "[admin]\ngroup = ''\nothers_may_look = true\n[tls]\nnbd 
                         names = ['db.example']\ncertificate_lifetime = '30d'\nkernel = false\n";
 const SERVICES: &str = "[services]\nwatchdog = '/dev/watchdog1'\n";
 
+/// What the third release added: each line, and the header of its section.
+const KEYS: [(&str, &str); 5] = [
+    ("[node]", "sums_cache = '64MiB'"),
+    ("[listen]", "advertise = '127.0.0.1'"),
+    ("[listen]", "second = '127.0.0.2'"),
+    ("[nbd]", "local_users = ['root']"),
+    ("[volume.vol0]", "store = 'other.store'"),
+];
+const LOG: &str = "[log]\nlevels = 'info'\n";
+
 /// A config with `listen.http`, and that address.
 fn with_http(config: &str) -> Result<(String, String)> {
     let address = format!("127.0.0.1:{}", free_ports::<1>()?[0]);
@@ -100,7 +112,7 @@ fn has_every_key(config: &Path, program: &Path) -> Result<()> {
         ("[[cluster]]", &whole["cluster"][0]),
         ("[volume.vol0]", &whole["volume"]["vol0"]),
     ];
-    let later = ["[admin]", "[tls]", "[services]"]
+    let later = ["[admin]", "[tls]", "[services]", "[log]"]
         .map(|header| Some((header, whole.get(header.trim_matches(['[', ']']))?)));
     for (header, table) in tables.into_iter().chain(later.into_iter().flatten()) {
         fs::write(config, text.replacen(header, &format!("{header}\nnone = 1\n"), 1))?;
@@ -131,6 +143,10 @@ fn a_config_with_every_released_key_starts_both_programs(release: Release) {
             if release != Release::FIRST {
                 text = with_http(&text)?.0 + SECTIONS;
                 only_read = SERVICES;
+            }
+            if release.level >= Release::THIRD.level {
+                let add = |text: String, (header, line)| text.replace(header, &format!("{header}\n{line}"));
+                text = KEYS.into_iter().fold(text, add) + LOG;
             }
             fs::write(&config, format!("{text}{only_read}"))?;
             has_every_key(&config, program)?;
@@ -375,9 +391,62 @@ fn answers_of_second(cluster: &Cluster, http: &str) -> Result<(Value, BTreeSet<S
     Ok((answers.into(), named))
 }
 
+/// Gives `vol0` all that the third release has added, and returns the standby of its mirror.
+fn use_third_features(cluster: &Cluster, program: &Path) -> Result<Cluster> {
+    cluster.must(&format!("pool add bulk --node n1 --dir {}", cluster.dir().display()))?;
+    cluster.must("volume set vol0 --checksums on --label app=shop")?;
+    cluster.must("snapshot create vol0@monday")?;
+    cluster.must("snapshot schedule vol0 --keep 2x1y")?;
+    mirror_to_released(cluster, program)
+}
+
+/// What programs ask of the third release beyond that. Each call leaves the cluster as it finds it.
+fn answers_of_third(cluster: &Cluster, standby: &Cluster, round: &str) -> Result<Value> {
+    standby.wait_caught_up()?;
+    let dir = cluster.dir().join(round).display().to_string();
+    let lines = [
+        "backup vol0 --to DIR",
+        "backup list DIR",
+        "backup check DIR",
+        "restore --from DIR --as restored --dry-run",
+        "snapshot create vol0@later",
+        "snapshot send vol0@later --since monday --to DIR/stream",
+        "snapshot show vol0@later",
+        "snapshot list",
+        "snapshot delete vol0@later --yes",
+        "snapshot schedule",
+        "mirror list",
+        "mirror set shop --rate 1GB",
+        "pool list",
+        "volume show vol0",
+        "health",
+        "events --cluster",
+        "export",
+    ];
+    let answers = lines.map(|line| Ok((line.to_owned(), cluster.must(&line.replace("DIR", &dir))?)));
+    Ok(Value::Object(answers.into_iter().collect::<Result<_>>()?))
+}
+
 #[test]
 fn what_monitors_read_of_the_second_release_is_still_there() {
-    with_released(Release::SECOND, "compatible_monitors", |cluster, _| {
+    what_monitors_read_is_still_there(Release::SECOND);
+}
+
+#[test]
+fn what_monitors_and_scripts_read_of_the_third_release_is_still_there() {
+    what_monitors_read_is_still_there(Release::THIRD);
+}
+
+fn what_monitors_read_is_still_there(release: Release) {
+    with_released(release, "compatible_monitors", |cluster, program| {
+        let standby =
+            (release == Release::THIRD).then(|| use_third_features(cluster, program)).transpose()?;
+        let answers = |cluster: &Cluster, http: &str, round: &str| -> Result<_> {
+            let later =
+                standby.as_ref().map(|standby| answers_of_third(cluster, standby, round)).transpose()?;
+            let (answers, named) = answers_of_second(cluster, http)?;
+            Ok((json!({"second": answers, "third": later}), named))
+        };
         let client = cluster.dir().join("client").display().to_string();
         cluster.cli("n1", &["client", "add", "web", "--volume", "vol0", "--dir", &client])?.ok()?;
         cluster.cli("n1", &["service", "create", "job", "--start", "exec:true", "--stopped"])?.ok()?;
@@ -387,13 +456,13 @@ fn what_monitors_read_of_the_second_release_is_still_there() {
         let (text, http) = with_http(&fs::read_to_string(&config)?)?;
         fs::write(config, text)?;
         cluster.start_all()?;
-        let (before, named) = answers_of_second(cluster, &http)?;
+        let (before, named) = answers(cluster, &http, "before")?;
         ensure!(named.contains("blkrepl_refusals_total{node=,reason=}"), "no refusal is counted: {named:#?}");
         ensure!(named.len() > 40, "the metrics are not read: {named:#?}");
         cluster.stop()?;
         NODES.iter().for_each(|node| cluster.install(node, None));
         cluster.start_all()?;
-        let (now, named_now) = answers_of_second(cluster, &http)?;
+        let (now, named_now) = answers(cluster, &http, "now")?;
         let mut lost: Vec<String> = named.difference(&named_now).cloned().collect();
         lost_fields("", &before, &now, &mut lost);
         ensure!(lost.is_empty(), "lost: {lost:#?}");

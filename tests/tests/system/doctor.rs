@@ -2,7 +2,6 @@
 //! `blkrepl config check` takes and refuses the files that `serve` does.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -113,9 +112,7 @@ fn faults_of_machines_are_found(cluster: &mut Cluster, bridge: &Bridge) -> Resul
         "problem mtu [n1] small packets reach n2",
     ];
     append(cluster, "n2", "[timing]\nheartbeat_ms = 150\n[services]\nwatchdog = '/dev/watchdog-gone'\n")?;
-    let library =
-        ["x86_64", "aarch64"].map(|arch| format!("/usr/lib/{arch}-linux-gnu/faketime/libfaketimeMT.so.1"));
-    let late = library.iter().find(|path| Path::new(path).exists());
+    let late = proc::faketime();
     match late {
         Some(_) => wanted.push("problem clock_offset []...s ahead of n2"),
         None => skipped_part("doctor_hosts", "no libfaketime, so no clock is wrong"),

@@ -1,66 +1,114 @@
 //! Makes the archives of `tests/stored` ([`blkrepl_tests::stored`]) with the released programs. Once for each release:
 //!
-//!     cargo test --test system -- --ignored stored::second_release
+//!     cargo test --test system -- --ignored stored::third_release
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use anyhow::{Result, ensure};
-use blkrepl_tests::Cluster;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::released::{NODES, Release, with_released_program};
-use blkrepl_tests::stored::{self, ANSWERS, GROWN, SIZE, content};
+use blkrepl_tests::status::numbers_named;
+use blkrepl_tests::stored::{self, ANSWERS, BACKUPS, DAYS, GROWN, POOL, SIZE, STREAMS, content};
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
+use blkrepl_tests::{Cluster, ClusterOptions};
 use serde_json::Value;
 
-fn must(cluster: &Cluster, line: &str) -> Result<Value> {
-    let words: Vec<&str> = line.split(' ').chain(["--json"]).collect();
-    Ok(serde_json::from_str(&wait_for(line, FAILOVER_LIMIT, || cluster.cli("n1", &words)?.ok())?.stdout)?)
-}
-
-fn fill(cluster: &Cluster, volume: &str) -> Result<()> {
+/// Writes the content that belongs to `name`.
+fn fill_as(cluster: &Cluster, volume: &str, name: &str) -> Result<()> {
     let mut link = connect_any(&cluster.targets_of(volume)?, FAILOVER_LIMIT)?;
-    content(volume, link.size()).iter().try_for_each(|(at, block)| link.write(*at, block))?;
+    content(name, link.size()).iter().try_for_each(|(at, block)| link.write(*at, block))?;
     link.flush()
 }
 
-/// What only the second release has. Gives the commands that show it.
+fn fill(cluster: &Cluster, volume: &str) -> Result<()> {
+    fill_as(cluster, volume, volume)
+}
+
+/// Starts a cluster of a released program.
+fn start(options: ClusterOptions, program: &Path) -> Result<Cluster> {
+    let mut cluster = Cluster::prepare_wired(options, |plans| {
+        // The stores keep these addresses, where no node of another test is.
+        plans.iter_mut().for_each(|plan| plan.listen = [127, 43, 0, 1].into());
+        Ok(())
+    })?;
+    NODES.iter().for_each(|node| cluster.install(node, Some(program)));
+    cluster.start_all().map(|()| cluster)
+}
+
+/// What the third release has added. The volume `pooled` has all of it: snapshots, backups and streams of the first two
+/// days, and a standby that has the third day, and lacks the last writes. Gives the commands that show it.
+fn use_third_features(cluster: &Cluster, program: &Path) -> Result<Vec<&'static str>> {
+    let mut standby = start(stored::standby_options(), program)?;
+    cluster.secure().and_then(|()| standby.secure())?;
+    NODES.iter().try_for_each(|node| fs::create_dir(cluster.dir().join(node).join("pool")))?;
+    cluster.must(&format!("pool add bulk --node n1,n2 --dir {POOL}"))?;
+    cluster.must(&format!(
+        "volume create pooled --size {SIZE} --replicas n1,n2 --checksums on --label app=shop"
+    ))?;
+    cluster.must("volume set pooled --snapshot-space 8MiB --sharing shared")?;
+    cluster.wait_volumes_in_sync("n1", &["pooled"], SYNC_LIMIT)?;
+    let dir = cluster.dir().display();
+    for ((day, stream), since) in DAYS.iter().zip(STREAMS).zip(["", " --since monday"]) {
+        fill_as(cluster, "pooled", day)?;
+        cluster.must(&format!("snapshot create pooled@{day}"))?;
+        cluster.must(&format!("snapshot send pooled@{day} --to {dir}/{stream}{since}"))?;
+        cluster.must(&format!("backup pooled --to {dir}/{BACKUPS}"))?;
+        // `restore --at` tells backups apart by their seconds.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+    }
+    cluster.must("snapshot create pooled@mark --bookmark")?;
+    fill_as(cluster, "pooled", DAYS[2])?;
+    let token = cluster.must("mirror create shop --volumes pooled --every 1s --rate 10MB")?;
+    standby.must(&format!("mirror join {} --checksums on", token["token"].as_str().unwrap_or_default()))?;
+    standby.wait_caught_up()?;
+    standby.stop()?;
+    stored::pack(&standby, Release::THIRD)?;
+    fill(cluster, "pooled")?;
+    cluster.must("health accept one_copy pooled")?;
+    wait_for("the checksums to be on the disks", SYNC_LIMIT, || {
+        let volume = cluster.must("volume show pooled")?;
+        ensure!(numbers_named(&volume, "intent_regions") == [0, 0], "{volume}");
+        Ok(())
+    })?;
+    Ok(vec!["snapshot list pooled", "pool list", "mirror show shop", "health"])
+}
+
+/// What the second release has added. Gives the commands that show it.
 fn use_later_features(cluster: &Cluster) -> Result<Vec<&'static str>> {
     cluster.create_volume("small", SIZE, &["n2", "n1"])?;
     cluster.wait_volumes_in_sync("n1", &["small"], SYNC_LIMIT)?;
-    must(cluster, &format!("volume resize small --size {GROWN}"))?;
-    must(cluster, "volume rename small --to grown")?;
+    cluster.must(&format!("volume resize small --size {GROWN}"))?;
+    cluster.must("volume rename small --to grown")?;
     fill(cluster, "grown")?;
-    must(cluster, "volume verify grown")?;
+    cluster.must("volume verify grown")?;
     let file = cluster.dir().join("db.toml");
     let db = "volume = 'grown'\nmount = '/srv/db'\naddress = '192.0.2.7/24'\nstart = 'postgresql.service'\n\
               check.tcp = '192.0.2.7:5432'\nnodes = ['n1', 'n2']\nrestarts = 2\n";
     fs::write(&file, db)?;
-    must(cluster, &format!("service create db --stopped --file {}", file.display()))?;
-    must(cluster, "service create web --start exec:true --with db --after db --stopped")?;
-    must(cluster, "service pause web")?;
+    cluster.must(&format!("service create db --stopped --file {}", file.display()))?;
+    cluster.must("service create web --start exec:true --with db --after db --stopped")?;
+    cluster.must("service pause web")?;
     // Nodes without `[services]` run no command.
-    must(cluster, "notify set --command true --interval 7")?;
+    cluster.must("notify set --command true --interval 7")?;
     Ok(vec!["service list", "notify show", "volume verify grown --status"])
 }
 
 fn make(release: Release) {
     with_released_program(release, "stored", |program| {
-        let mut cluster = Cluster::prepare_wired(stored::options(), |plans| {
-            // The stores keep these addresses, where no node of another test is.
-            plans.iter_mut().for_each(|plan| plan.listen = [127, 43, 0, 1].into());
-            Ok(())
-        })?;
-        NODES.iter().for_each(|node| cluster.install(node, Some(program)));
-        cluster.start_all()?;
+        let mut cluster = start(stored::options(), program)?;
         cluster.create_volume("crashed", SIZE, &["n1", "n2"])?;
         cluster.create_volume("degraded", SIZE, &["n2", "n3"])?;
-        must(&cluster, &format!("volume create three --size {SIZE} --durability always --sharing shared"))?;
-        must(&cluster, "volume set degraded --resync-latency 7 --peer-timeout 2500")?;
+        cluster.must(&format!("volume create three --size {SIZE} --durability always --sharing shared"))?;
+        cluster.must("volume set degraded --resync-latency 7 --peer-timeout 2500")?;
         cluster.wait_volumes_in_sync("n1", &["crashed", "degraded", "three"], SYNC_LIMIT)?;
         fill(&cluster, "three")?;
         let mut asked = if release == Release::FIRST { Vec::new() } else { use_later_features(&cluster)? };
+        if release == Release::THIRD {
+            asked.extend(use_third_features(&cluster, program)?);
+        }
         asked.push("status");
 
         cluster.stop_node("n3")?;
@@ -70,7 +118,7 @@ fn make(release: Release) {
             ensure!(status.volume("degraded")?.replica("n2")?.more["intent_regions"] == 0);
             Ok(())
         })?;
-        let answers = asked.into_iter().map(|line| Ok((line.to_owned(), must(&cluster, line)?)));
+        let answers = asked.into_iter().map(|line| Ok((line.to_owned(), cluster.must(line)?)));
         fs::write(cluster.dir().join(ANSWERS), Value::Object(answers.collect::<Result<_>>()?).to_string())?;
 
         fill(&cluster, "crashed")?;
@@ -94,4 +142,10 @@ fn first_release() {
 #[ignore = "writes tests/stored"]
 fn second_release() {
     make(Release::SECOND);
+}
+
+#[test]
+#[ignore = "writes tests/stored"]
+fn third_release() {
+    make(Release::THIRD);
 }

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_cluster::Level;
-use blkrepl_tests::Cluster;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT};
-use blkrepl_tests::released::{NODES, Release, SIZE, with_released};
-use blkrepl_tests::report::{human, measured, step};
-use blkrepl_tests::verify::{Running, Verifier, VerifierOptions};
+use blkrepl_tests::proc::{missing, run_ok};
+use blkrepl_tests::released::{NODES, Release, SIZE, mirror_to_released, with_released};
+use blkrepl_tests::report::{human, measured, skipped, step};
+use blkrepl_tests::stored::{self, BACKUPS, DAYS};
+use blkrepl_tests::verify::{Running, Verifier, VerifierOptions, connect_any};
 use blkrepl_tests::wait::wait_for;
+use blkrepl_tests::{Cluster, scenario};
 use rustix::process::Signal;
 
 /// Replaces a node's program as an operator does: stop, install, start.
@@ -193,6 +195,84 @@ fn a_node_that_was_away_when_the_level_rose_is_refused_with_the_released_program
         ensure!(!seen.contains("too old"), "{seen}");
         Ok(())
     });
+}
+
+/// Each site is the source once while the two run different releases.
+#[test]
+fn snapshots_checksums_and_a_mirror_go_on_while_both_sites_are_upgraded() {
+    with_released(Release::THIRD, "upgrade_features", |cluster, program| {
+        cluster.must("volume set vol0 --checksums on --sharing shared --snapshot-space 96MiB")?;
+        let mut standby = mirror_to_released(cluster, program)?;
+        let targets = [cluster.targets()?, standby.targets()?].concat();
+        let mut verifier = Verifier::new(targets, VerifierOptions::default());
+        let load = verifier.start();
+        let read = |cluster: &Cluster, export: &str| {
+            connect_any(&cluster.targets_of(export)?, FAILOVER_LIMIT)?.read(0, 8 << 20)
+        };
+        let mut snapshots = Vec::new();
+        for node in ["n3", "n2", "n1"] {
+            progress(&load)?;
+            let export = format!("vol0@before-{node}");
+            cluster.must(&format!("snapshot create {export}"))?;
+            snapshots.push((read(cluster, &export)?, export));
+            replace(cluster, node, None)?;
+            standby.wait_caught_up()?;
+        }
+        load.stop()?;
+        for (content, export) in &snapshots {
+            ensure!(read(cluster, export)? == *content, "{export} has changed");
+        }
+        cluster.must("mirror switch shop --yes")?;
+        verifier.verify().context("at the site of the released program")?;
+        let load = verifier.start();
+        progress(&load)?;
+        cluster.wait_caught_up()?;
+        standby.stop()?;
+        standby.install("n1", None);
+        standby.start_all()?;
+        progress(&load)?;
+        load.stop()?;
+        standby.must("mirror switch shop --yes")?;
+        verifier.verify()?;
+        for site in [cluster, &mut standby] {
+            ensure!(
+                site.must("volume verify vol0")?["run"]["repaired_bytes"] == 0,
+                "a scrub has repaired something"
+            );
+        }
+        Ok(())
+    });
+}
+
+/// The backups of `tests/stored` restore, and their chain goes on. `quick::stored` has no qemu-img for that.
+#[test]
+fn the_stored_backups_restore_and_get_another_increment() {
+    if let Some(reason) = missing(&["qemu-img", "qemu-nbd"]) {
+        return skipped("stored_backups", &reason);
+    }
+    scenario(
+        "stored_backups",
+        || Cluster::prepare(stored::options()),
+        |cluster| {
+            stored::unpack(cluster, Release::THIRD)?;
+            cluster.start_all()?;
+            let dir = cluster.dir().join(BACKUPS).display().to_string();
+            let made = cluster.must(&format!("backup pooled --to {dir}"))?;
+            ensure!(made["volumes"][0]["base"].is_string(), "it is no increment: {made}");
+            let backups = cluster.must(&format!("backup check {dir}"))?["backups"].clone();
+            for (number, name) in [DAYS[0], DAYS[1], "pooled"].into_iter().enumerate() {
+                let at = date(backups[number]["time"].as_u64().context("a backup is missing")?)?;
+                cluster.must(&format!("restore --from {dir} --at {at} --as of-{name} --replicas n3"))?;
+                stored::check_export(cluster, &format!("of-{name}"), name)?;
+            }
+            Ok(())
+        },
+    );
+}
+
+/// Seconds since 1970, as `restore --at` takes them.
+fn date(time: u64) -> Result<String> {
+    Ok(run_ok("date", &["-u", &format!("-d@{time}"), "+%FT%TZ"], START_LIMIT)?.stdout.trim().into())
 }
 
 blkrepl_tests::test_each_release!(
