@@ -21,6 +21,7 @@ mod resize;
 mod roles;
 mod sentry;
 mod spellings;
+mod stale;
 mod stored;
 mod three_replicas;
 mod tidy;

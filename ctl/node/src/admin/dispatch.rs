@@ -58,6 +58,9 @@ async fn check_answerable(dispatcher: &Dispatcher, request: &Request) -> Result<
     if needs_full_node && request.policy() != Policy::Inspect || matches!(request, Request::Why(_)) {
         cluster.check_reached().await?;
     }
+    if needs_full_node && request.policy() == Policy::Change {
+        cluster.catch_up().await?;
+    }
     Ok(())
 }
 

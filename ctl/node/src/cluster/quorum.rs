@@ -1,14 +1,21 @@
-//! Finds out whether a majority of the voters is reachable, sooner than a commit would.
+//! Finds out whether a majority of the voters is reachable, sooner than a commit would, and whether this node knows
+//! all that they have decided.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blkrepl_api::{MissingView, Refusal, RefusalKind};
 use blkrepl_cluster::forecast::is_quorum;
 
-use super::Cluster;
+use super::rpc::CallError;
+use super::{Cluster, calls};
 
 /// How long a request waits for the cluster to reach a node that has just joined.
 const REACHED_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a request waits for a leader, and for this node to apply what the leader has applied.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the leader may take to answer before this node looks for another one.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Cluster {
     /// Names the missing voters, if no majority of the voters is reachable.
@@ -45,6 +52,37 @@ impl Cluster {
     /// cluster state may then have changed without its knowledge. Takes no time while the node has a lease.
     pub(crate) async fn check_current(&self) -> Result<(), Refusal> {
         if self.has_lease() { Ok(()) } else { self.check_quorum().await }
+    }
+
+    /// Waits until this node has every change that was answered before the call, by whichever node. Otherwise a node
+    /// that has just started, or lags, would judge a request by an old state, and could find nothing to do.
+    ///
+    /// Without a quorum it returns at once, because each request has its own refusal for that.
+    pub(crate) async fn catch_up(&self) -> Result<(), Refusal> {
+        let end = Instant::now() + CATCH_UP_TIMEOUT;
+        while self.state().cluster.is_some() {
+            if let Some(leader) = self.control.leader() {
+                match self.call(leader, calls::LeadersIndex {}, LEADER_TIMEOUT).await {
+                    Ok(Some(index)) if self.applied(index, LEADER_TIMEOUT).await => break,
+                    // The leader runs an earlier release.
+                    Err(CallError::Unknown(_)) => break,
+                    _ => {}
+                }
+            }
+            if self.missing_quorum().await.is_some() {
+                break;
+            }
+            if Instant::now() >= end {
+                let name = &self.config.name;
+                return Err(RefusalKind::NoQuorum.with(format!(
+                    "{name} has not learned the present state of the cluster from a leader within {} s, so nothing was \
+                     changed. Repeat the command, or type it on another node",
+                    CATCH_UP_TIMEOUT.as_secs()
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// This node, if it has joined a cluster that has not sent it the cluster state yet. The leader opens the

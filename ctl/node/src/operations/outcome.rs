@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_core::types::{Member, VolumeId};
+use blkrepl_core::types::{LogIndex, Member, VolumeId};
 
 use super::Operations;
 use crate::cluster::calls::Handler;
@@ -43,6 +43,16 @@ pub(crate) async fn is_served(cluster: &Cluster, volume: VolumeId, primary: Memb
 impl Handler<calls::Serves> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Serves) -> Result<Option<bool>, Refusal> {
         Ok(self.volumes.serves(call.volume))
+    }
+}
+
+impl Handler<calls::LeadersIndex> for Operations {
+    async fn handle(self: &Arc<Self>, _: calls::LeadersIndex) -> Result<Option<LogIndex>, Refusal> {
+        // A leader grants leases only once it has applied what its predecessors have committed, and while it has a
+        // quorum.
+        let view = self.cluster.control.leader_view();
+        let is_current = view.is_some_and(|view| view.leases.iter().any(|lease| lease.until > view.now));
+        Ok(is_current.then(|| self.state().applied))
     }
 }
 

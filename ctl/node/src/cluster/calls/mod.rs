@@ -144,6 +144,13 @@ calls! {
         refusal: Never,
     }
 
+    /// Say up to which entry you have applied the log; `None` if you do not lead.
+    LeadersIndex {} -> Option<LogIndex> {
+        call: [NodeCall::LeadersIndex],
+        answer: |index| [NodeAnswer::Index(index)],
+        refusal: Never,
+    }
+
     /// Examine your machine and your links. The inner error says why the machine cannot be examined.
     DoctorFacts {} -> Result<Box<Facts>, String> {
         call: [NodeCall::Doctor(DoctorCall::Facts)],

@@ -189,6 +189,7 @@ fn calls_about_a_volume_keep_their_lines() {
     check(Prepare { new: value("$NEW") }, r#"{"Prepare":$NEW}"#, r#"{"Prepared":$MEMBER}"#);
     check(Discard { new: value("$NEW") }, r#"{"Discard":$NEW}"#, r#""Ok""#);
     check(Serves { volume }, r#"{"Serves":$VOLUME}"#, r#"{"Serves":true}"#);
+    check(LeadersIndex {}, r#""LeadersIndex""#, r#"{"Index":7}"#);
     check(Writers { volume }, r#"{"Writers":{"volume":$VOLUME}}"#, r#"{"Writers":["app"]}"#);
     check(
         Dismiss { volume, client: "app".into() },

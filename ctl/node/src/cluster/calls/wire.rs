@@ -33,6 +33,7 @@ pub(crate) enum NodeCall {
     ReportPage { of: NodeId, volumes: Vec<VolumeId> },
     Standing,
     Serves(VolumeId),
+    LeadersIndex,
     Doctor(DoctorCall),
     Events,
     Move { volume: VolumeId, to: NodeId },
@@ -65,7 +66,12 @@ impl NodeCall {
     pub(crate) fn only_looks(&self) -> bool {
         matches!(
             self,
-            Self::Replicas | Self::ReplicasOf(_) | Self::ReportPage { .. } | Self::Serves(_) | Self::Standing
+            Self::Replicas
+                | Self::ReplicasOf(_)
+                | Self::ReportPage { .. }
+                | Self::Serves(_)
+                | Self::Standing
+                | Self::LeadersIndex
         )
     }
 }
@@ -76,6 +82,7 @@ pub(crate) enum NodeAnswer {
     Replicas(OwnReplicas),
     Standing(Box<NodeStanding>),
     Serves(Option<bool>),
+    Index(Option<LogIndex>),
     Doctor(DoctorAnswer),
     Events(Vec<EventRecord>),
     Found(Inspection),

@@ -1,0 +1,40 @@
+//! A node that lags behind the cluster does not judge a command by its old state.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use blkrepl_tests::{ClusterOptions, with_cluster};
+use rustix::process::Signal;
+
+#[test]
+fn a_command_that_takes_back_a_change_which_its_node_has_missed_takes_effect() {
+    with_cluster("stale", ClusterOptions::sized(1 << 20), |cluster| {
+        let leader = cluster.status_of("n1")?.more["leader"].as_str().context("no leader")?.to_owned();
+        let behind = if leader == "n3" { "n2" } else { "n3" };
+        for (change, back, place, value) in [
+            ("--resync-latency 77", "--resync-latency 10", "/settings/resync_latency_ms", "10"),
+            ("--sharing shared", "--sharing exclusive", "/sharing", "\"exclusive\""),
+            ("--label a=b", "--remove-label a", "/labels/a", ""),
+        ] {
+            let set = |node: &str, flags: &str| {
+                cluster.cli(node, &Vec::from_iter("volume set vol0".split(' ').chain(flags.split(' '))))?.ok()
+            };
+            let signal = |signal| blkrepl_tests::proc::signal_pid(cluster.process(behind)?, "serve", signal);
+            signal(Signal::STOP)?;
+            set(&leader, change)?;
+            thread::scope(|scope| {
+                // The request waits in the node's socket, and is there before the node has stored the change.
+                let command = scope.spawn(|| set(behind, back));
+                thread::sleep(Duration::from_millis(300));
+                signal(Signal::CONT)?;
+                command.join().expect("the command's thread has not panicked")
+            })?;
+            let shown = cluster.cli(&leader, &["volume", "show", "vol0", "--json"])?.ok()?.stdout;
+            let found =
+                serde_json::from_str::<serde_json::Value>(&shown)?.pointer(place).map(ToString::to_string);
+            ensure!(found.unwrap_or_default() == value, "`{back}` has changed nothing: {shown}");
+        }
+        Ok(())
+    });
+}
