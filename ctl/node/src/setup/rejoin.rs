@@ -64,7 +64,7 @@ pub fn rejoin(token: &Token, starts: u64, site: &Site<'_>, compare: bool) -> any
         made => made,
     }?;
     if let Err(refusal) = ask(token, &config, store, &Files::of(&stage))? {
-        fs::remove_dir_all(&stage).with_context(|| format!("cannot remove {}", stage.display()))?;
+        remove_stage(&stage).with_context(|| format!("cannot remove {}", stage.display()))?;
         bail!("{refusal}");
     }
     new.iter().try_for_each(|text| write(site.config, text))?;
@@ -78,6 +78,12 @@ pub fn rejoin(token: &Token, starts: u64, site: &Site<'_>, compare: bool) -> any
     Ok(SetUp { node: config.name, dir: config.dir, config: config.file, store: store.to_string(), text })
 }
 
+/// Removes a staging directory so that a power cut does not bring its keys back.
+fn remove_stage(stage: &Path) -> std::io::Result<()> {
+    fs::remove_dir_all(stage)?;
+    durable::sync_directory_of(stage)
+}
+
 /// Removes all staging directories, including those of earlier tokens, which may hold the authority's key.
 fn remove_stages(dir: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)? {
@@ -86,7 +92,7 @@ fn remove_stages(dir: &Path) -> std::io::Result<()> {
         let is_stage =
             entry.file_name().to_str().and_then(|name| name.strip_prefix(STAGE)).is_some_and(is_token);
         if is_stage && entry.file_type()?.is_dir() {
-            fs::remove_dir_all(entry.path())?;
+            remove_stage(&entry.path())?;
         }
     }
     Ok(())
