@@ -541,10 +541,10 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
             }
         }
     }
-    if !users.is_empty() {
+    if let Some(user) = users.first() {
         return Err(RefusalKind::InUse.with(format!(
             "volume {name} is in use by {}. Type `blkrepl unmap {name}` there first. If that client is gone for good: \
-             `blkrepl detach {name} --client HOST`",
+             `blkrepl detach {name} --client {user}`",
             users.join(", ")
         )));
     }
