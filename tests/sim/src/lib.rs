@@ -12,7 +12,7 @@
 //! assert_eq!(outcome.hash, run(1, &Options { ops: 100, ..Options::default() }).hash);
 //! ```
 //!
-//! What is modelled and what is not: docs/internals/testing.md.
+//! What is modelled and what is not: docs/internals/simulator.md.
 
 mod checks;
 mod checksums;

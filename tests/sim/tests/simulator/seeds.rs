@@ -8,6 +8,7 @@ use blkrepl_tests::{depth, proc};
 
 const SIM: &str = env!("CARGO_BIN_EXE_sim");
 const SIM_CONTROL: &str = env!("CARGO_BIN_EXE_sim-control");
+const EVERYTHING: &str = "--volumes 3 --snapshots --checksums --lockstep --ops 300";
 /// They get what other tests leave of the processors.
 const LIMIT: Duration = Duration::from_secs(3600);
 
@@ -98,6 +99,12 @@ fn checksums() -> Result<()> {
     many_seeds(SIM, lies, 400)?;
     many_seeds(SIM, &format!("{lies} --snapshots --ops 300"), 30)?;
     many_seeds(SIM, &format!("{lies} --blocks 1024 --restores --ops 300"), 40)
+}
+
+#[test]
+#[ignore = "many seeds: tests/run"]
+fn everything_together() -> Result<()> {
+    many_seeds(SIM, EVERYTHING, 20)
 }
 
 #[test]
