@@ -23,6 +23,9 @@ fn commit_by_git() -> Option<String> {
 
 fn main() {
     println!("cargo::rerun-if-env-changed=BLKREPL_COMMIT");
-    let commit = std::env::var("BLKREPL_COMMIT").ok().or_else(commit_by_git);
+    // A build for tests names no commit: each commit would have the program and its tests built again.
+    let is_for_tests = std::env::var("PROFILE").is_ok_and(|profile| profile == "debug");
+    let by_git = || if is_for_tests { None } else { commit_by_git() };
+    let commit = std::env::var("BLKREPL_COMMIT").ok().or_else(by_git);
     println!("cargo::rustc-env=BUILT_FROM={}", commit.as_deref().unwrap_or("unknown"));
 }

@@ -1,5 +1,6 @@
 //! Where the `blkrepl` under test is: the one that cargo built with the test, which only `quick` has; else the one that
-//! `BLKREPL_BIN` names; else an optimised build of this workspace, brought up to date once per process.
+//! `BLKREPL_BIN` names, as `tests/run` does; else an optimised build of this workspace, brought up to date once per
+//! process.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -1,4 +1,4 @@
-//! How deep a run of the tests goes. Without these variables each run draws the same; `tests/run --long` sets both.
+//! How deep a run of the tests goes. Without these variables each run draws the same; the slices set them.
 
 fn number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
@@ -15,4 +15,10 @@ pub fn seed() -> u64 {
 #[must_use]
 pub fn rounds(usual: u64) -> u64 {
     usual * number("BLKREPL_ROUNDS").unwrap_or(1)
+}
+
+/// How long the fault test runs, if `BLKREPL_FAULT_SECONDS` says so.
+#[must_use]
+pub fn fault_time() -> Option<std::time::Duration> {
+    number("BLKREPL_FAULT_SECONDS").map(std::time::Duration::from_secs)
 }

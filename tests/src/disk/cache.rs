@@ -23,6 +23,11 @@ impl Cache {
     }
 
     /// Reads whole sectors.
+    /// Sectors that the medium does not have yet.
+    pub(super) fn len(&self) -> usize {
+        self.volatile.len()
+    }
+
     pub(super) fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.medium.read_exact_at(out, offset)?;
         let first = offset / SECTOR as u64;

@@ -15,6 +15,7 @@ mod device;
 mod lies;
 mod loops;
 mod server;
+mod tmpfs;
 
 use std::fs::File;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -26,15 +27,15 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use crate::bits::Random;
+use crate::wait::wait_readable;
 use cache::Cache;
 pub use device::{Device, Sick, unavailable};
 use lies::Lies;
 pub use loops::LoopDisk;
+pub use tmpfs::Tmpfs;
 
 /// Bytes of a sector: what a disk writes whole or not at all.
 pub const SECTOR: usize = 512;
-/// How often the acceptor looks whether it is to end.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(5);
 
 /// What is wrong with a disk as long as it lasts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -175,6 +176,12 @@ impl Disk {
         self.inner.lock().counts
     }
 
+    /// How many sectors lie in the cache only.
+    #[must_use]
+    pub fn unflushed(&self) -> usize {
+        self.inner.lock().cache.len()
+    }
+
     /// Nothing is answered any more, every connection ends, and what lies in the cache is kept or lost sector
     /// by sector, as chance has it.
     pub fn cut_power(&self) {
@@ -231,7 +238,7 @@ fn accept(listener: &UnixListener, inner: &Arc<Inner>) {
             return;
         }
         let Ok((stream, _)) = listener.accept() else {
-            std::thread::sleep(ACCEPT_PAUSE);
+            wait_readable(listener);
             continue;
         };
         let mut state = inner.lock();

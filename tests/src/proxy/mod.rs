@@ -10,6 +10,7 @@
 //! back: what a client cannot promise, a request that starts after its replay, is outside the promise (R24
 //! in docs/internals/rules.md says what the server does promise).
 
+mod mishap;
 mod pump;
 
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -20,14 +21,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+pub use self::mishap::Mishap;
 use crate::bits::Random;
+use crate::wait::wait_readable;
 
 /// Longest time to reach the server of a connection.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// Connections through one proxy at once; further ones are refused.
 const CONNECTIONS_MAX: usize = 256;
-/// How often the acceptor looks whether it is to end.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(5);
 
 /// What flows through a link; decides which faults it may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -291,7 +292,7 @@ fn accept(listener: &TcpListener, to: SocketAddr, shared: &Arc<Shared>) {
                 let shared = Arc::clone(shared);
                 std::thread::spawn(move || open(dialer, to, &shared));
             }
-            Err(_) => std::thread::sleep(ACCEPT_PAUSE),
+            Err(_) => wait_readable(listener),
         }
     }
 }

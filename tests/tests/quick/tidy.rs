@@ -3,8 +3,10 @@
 //!
 //! Plain text checks without a parser; they read the work tree and change nothing.
 
+mod commands;
 mod errors;
 mod imports;
+mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -105,28 +107,34 @@ fn only_test_modules_are_left_out_of_production() {
 }
 
 pub(super) fn sources() -> Vec<Source> {
+    let is_source = |path: &PathBuf| {
+        ["rs", "md", "toml", "sh"].iter().any(|e| path.extension().is_some_and(|x| x == *e))
+            || ["run", "coverage", "timed"].iter().any(|name| path.ends_with(name))
+    };
+    let read = |path: PathBuf| {
+        let text = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+        Source { path, text }
+    };
+    files().into_iter().filter(is_source).map(read).collect()
+}
+
+/// The files of the work tree, without what builds and fuzzers make.
+fn files() -> Vec<PathBuf> {
     let mut found = Vec::new();
     collect(workspace(), &mut found);
     assert!(found.len() > 20, "only {} files found under {}", found.len(), workspace().display());
     found
 }
 
-fn collect(dir: &Path, found: &mut Vec<Source>) {
+fn collect(dir: &Path, found: &mut Vec<PathBuf>) {
     let listed = fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     let mut entries: Vec<PathBuf> = listed.flatten().map(|entry| entry.path()).collect();
     entries.sort();
+    entries.retain(|path| {
+        !["target", ".git", "corpus", "artifacts", "node_modules"].iter().any(|name| path.ends_with(name))
+    });
     for path in entries {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if path.is_dir() {
-            if !["target", ".git", "corpus", "artifacts", "node_modules"].contains(&name.as_str()) {
-                collect(&path, found);
-            }
-        } else if ["rs", "md", "toml", "sh"].iter().any(|e| path.extension().is_some_and(|x| x == *e))
-            || ["run", "coverage"].contains(&name.as_str())
-        {
-            let text = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-            found.push(Source { path, text });
-        }
+        if path.is_dir() { collect(&path, found) } else { found.push(path) }
     }
 }
 

@@ -14,7 +14,7 @@ use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::proc::{Proc, is_root, missing, run};
 use blkrepl_tests::report::{human, measured, skipped_part, step};
 use blkrepl_tests::wait::wait_until;
-use blkrepl_tests::{Cluster, ClusterOptions, depth, with_cluster};
+use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
 use rustix::process::Signal;
 
 /// The example directory of the README.
@@ -69,8 +69,10 @@ fn readme() -> Result<Vec<String>> {
 /// What a command needs to be run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// By itself: builds, the demo.
-    Alone,
+    /// Builds the profile `release`.
+    Release,
+    /// Builds the profile `dist`, and makes the package.
+    Package,
     /// Installs the package: only in a machine, by `guest::package`.
     Install,
     /// Runs tests that `tests/run` runs, too.
@@ -91,9 +93,10 @@ enum Kind {
 
 fn kind(command: &str) -> Option<Kind> {
     let starts = |prefix: &str| command.starts_with(prefix);
-    if starts("cargo run --release -- demo") || starts("cargo build --release") || starts("ctl/dist/package")
-    {
-        Some(Kind::Alone)
+    if starts("cargo run --release -- demo") || starts("cargo build --release") {
+        Some(Kind::Release)
+    } else if starts("ctl/dist/package") {
+        Some(Kind::Package)
     } else if command == format!("dpkg -i target/{PACKAGE}") {
         Some(Kind::Install)
     } else if command == "cargo test" {
@@ -128,33 +131,46 @@ fn every_command_of_the_readme_is_known_here() -> Result<()> {
     Ok(())
 }
 
+/// Runs a command in the top directory. The demo must say that it has passed.
+fn run_alone(command: &str) -> Result<()> {
+    let (started, mut shell) = (Instant::now(), in_workspace("sh")?);
+    shell.args(["-c", command]).env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
+    let done = run(&mut shell, BUILD_LIMIT)?.ok()?;
+    measured("readme", &format!("`{command}` took {}", human(started.elapsed())));
+    ensure!(!command.ends_with(" demo") || done.stdout.contains("everything held"), "{}", done.text());
+    Ok(())
+}
+
+fn run_all(wanted: Kind) -> Result<()> {
+    let commands = Vec::from_iter(readme()?.into_iter().filter(|command| kind(command) == Some(wanted)));
+    ensure!(!commands.is_empty(), "README.md has no command of the kind {wanted:?}");
+    commands.iter().try_for_each(|command| run_alone(command))
+}
+
+#[test]
+fn the_demo_is_built_and_runs() -> Result<()> {
+    run_all(Kind::Release)
+}
+
+#[test]
+fn the_package_is_built() -> Result<()> {
+    run_all(Kind::Package)?;
+    ensure!(target_dir()?.join(PACKAGE).is_file(), "nothing has made {PACKAGE}");
+    Ok(())
+}
+
+/// With the program under test, since each build of the README takes minutes.
 #[test]
 fn commands_that_need_no_cluster_run() -> Result<()> {
-    let target = target_dir()?;
-    for command in readme()? {
-        match kind(&command) {
-            Some(Kind::Alone) => {
-                let started = Instant::now();
-                // Not where BLKREPL_BIN points: the README's user has cargo build it.
-                let mut shell = in_workspace("sh")?;
-                shell.args(["-c", &command]).env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
-                if command == "ctl/dist/package" && depth::rounds(1) == 1 {
-                    // Its own build takes a quarter of an hour: that is for `tests/run --long`.
-                    shell = in_workspace(workspace().join(&command))?;
-                    shell.arg("--program").arg(blkrepl()?).env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
-                }
-                let done = run(&mut shell, BUILD_LIMIT)?.ok()?;
-                measured("readme", &format!("`{command}` took {}", human(started.elapsed())));
-                if command.contains("demo") {
-                    ensure!(done.stdout.contains("everything held"), "{}", done.text());
-                }
-            }
-            Some(Kind::Install) => ensure!(target.join(PACKAGE).is_file(), "nothing has made {PACKAGE}"),
-            Some(Kind::TestsRun) => check_tests_run(&command)?,
-            _ => {}
+    let program = blkrepl()?.display();
+    readme()?.iter().try_for_each(|command| {
+        match (kind(command), command.strip_prefix("cargo run --release --")) {
+            (_, Some(words)) => run_alone(&format!("'{program}'{words}")),
+            (Some(Kind::Package), _) => run_alone(&format!("{command} --program '{program}'")),
+            (Some(Kind::TestsRun), _) => check_tests_run(command),
+            _ => Ok(()),
         }
-    }
-    Ok(())
+    })
 }
 
 /// It cannot run itself; `runner` tries it with a stand-in for cargo.
@@ -179,7 +195,7 @@ fn commands_against_a_cluster_run() {
                 .replace(EXAMPLE_DIR, &cluster.dir().display().to_string())
                 .replace(EXAMPLE_BINARY, &blkrepl()?.display().to_string());
             match kind {
-                Kind::Alone | Kind::Install | Kind::CargoTest | Kind::TestsRun => {}
+                Kind::Release | Kind::Package | Kind::Install | Kind::CargoTest | Kind::TestsRun => {}
                 Kind::Dev => check_dev(cluster, &command)?,
                 Kind::Plain => run_plain(&ready)?,
                 Kind::Nbdfuse => run_nbdfuse(cluster.dir(), &ready)?,

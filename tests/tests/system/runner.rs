@@ -16,6 +16,11 @@ const OK: &str = "echo '     Summary [   1.000s] 3 tests run: 3 passed (1 slow),
 /// Runs a script of the workspace with a cargo that does `build` to build, and `nextest` to run tests. Programs that
 /// are `hidden` are not in PATH.
 fn outcome(script: &str, build: &str, nextest: &str, hidden: &str) -> Result<Finished> {
+    outcome_of(&[script], build, nextest, hidden)
+}
+
+/// The same for a script with arguments.
+fn outcome_of(words: &[&str], build: &str, nextest: &str, hidden: &str) -> Result<Finished> {
     let scratch = tempfile::tempdir()?;
     let programs = scratch.path().join("bin");
     fs::create_dir(&programs)?;
@@ -35,7 +40,8 @@ fn outcome(script: &str, build: &str, nextest: &str, hidden: &str) -> Result<Fin
             let _first_wins = std::os::unix::fs::symlink(entry.path(), programs.join(entry.file_name()));
         }
     }
-    let mut command = Command::new(workspace().join(script));
+    let mut command = Command::new(workspace().join(words[0]));
+    command.args(&words[1..]).env_remove("BLKREPL_FAULT_SECONDS").env_remove("BLKREPL_SEED");
     command.arg("--no-install").env("PATH", programs).env("CARGO_TARGET_DIR", scratch.path().join("target"));
     run(command.env_remove("BLKREPL_ALLOWED_SKIPS"), LIMIT)
 }
@@ -103,6 +109,47 @@ fn a_missing_program_is_named_to_a_user_and_fails_ci() -> Result<()> {
     }
     ends(&by_user, 0, "3 passed, 0 failed, 0 skipped")?;
     ends(&in_ci, 1, "0 passed, 1 failed, 0 skipped")
+}
+
+#[test]
+fn slices_run_in_turn_with_a_fresh_seed_and_their_own_settings() -> Result<()> {
+    let nextest = format!("echo \"seconds=$BLKREPL_FAULT_SECONDS seed=${{BLKREPL_SEED:+drawn}}\"; {OK}");
+    let done = outcome_of(&["tests/run", "--long", "faults", "guests"], "true", &nextest, "")?;
+    let runs = Vec::from_iter(done.stdout.lines().filter(|line| line.starts_with("seconds=")));
+    ensure!(runs == ["seconds=1200 seed=drawn", "seconds= seed=drawn"], "{}", done.text());
+    ends(&done, 0, "6 passed, 0 failed, 0 skipped")
+}
+
+#[test]
+fn wrong_options_are_refused_before_anything_is_built() -> Result<()> {
+    for (words, hint) in [
+        (&["--long", "fault"][..], "there are: tutorial guests"),
+        (&["--long", "--changed"], "only one of"),
+        (&["--changed", "--since", "no-such-commit"], "takes a commit"),
+        (&["--changed", "kills::"], "--since kills::"),
+        (&["--hours=2"], "goes with --long"),
+    ] {
+        let done = outcome_of(&[&["tests/run"], words].concat(), "exit 101", OK, "")?;
+        ensure!(done.code() == 2 && done.stderr.contains(hint), "{words:?}: {}", done.text());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_changed_file_gets_the_tests_of_its_longest_path_and_of_its_package() -> Result<()> {
+    for (file, wanted) in [
+        ("ctl/src/commands/volume/verify.rs", "checksums verify rdeps(blkrepl) | none()"),
+        ("engine/stream/src/gone.rs", "seeds snapshot_stream rdeps(blkrepl-stream) | none()"),
+        ("tests/tests/system/mirror/life.rs", "mirror none()"),
+        ("tests/tests/guest/hidden.rs", "guest::hidden none()"),
+        ("docs/concepts.md", "none()"),
+    ] {
+        let script = r#". tests/select.sh; tests_of_files <<<"$0"; packages_of_files <<<"$0""#;
+        let done =
+            run(Command::new("bash").args(["-c", script, file]).current_dir(workspace()), LIMIT)?.ok()?;
+        ensure!(done.stdout.split_whitespace().eq(wanted.split(' ')), "{file}: {}", done.text());
+    }
+    Ok(())
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
-use blkrepl_tests::faults::Tmpfs;
+use blkrepl_tests::disk::Tmpfs;
 use blkrepl_tests::proc::{Proc, is_root, refused};
 use blkrepl_tests::report::skipped_part;
 use blkrepl_tests::wait::{wait_for, wait_until};

@@ -1,8 +1,7 @@
-//! Checksums at rest with real nodes: what an operator sees and does, disks that lie, and power cuts.
+//! Checksums at rest with real nodes: what an operator sees and does, and disks that lie.
 
 mod commands;
 mod lies;
-mod power;
 
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::cluster::{COMMAND_LIMIT, ClusterOptions, scratch_dir};
-use blkrepl_tests::faults::Tmpfs;
+use blkrepl_tests::disk::Tmpfs;
 use blkrepl_tests::netns::Bridge;
 use blkrepl_tests::report::{human, measured, skipped};
 use blkrepl_tests::services::{Hosts, SERVICE_LIMIT, host_of, with_hosts};

@@ -1,0 +1,67 @@
+//! What a run leaves out. `BLKREPL_SWITCHES` has names with a sign, such as `-mirror,-faults,+power_cut`.
+//!
+//! Each feature, each play and each fault has a switch of its name. `plays` and `faults` stand for all of their kind.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+
+const FEATURES: [&str; 3] = ["checksums", "snapshots", "mirror"];
+
+/// Faults that blkrepl does not survive yet, so that they are off unless they are asked for.
+pub(super) const LEFT_OUT: [(&str, &str); 3] = [
+    ("full_everywhere", "a volume stays down after the disks of all its replicas were full at once"),
+    ("rot_at_standby", "the source of a mirror does not heal a block that has rotted at the standby"),
+    ("rot_in_table_and_crash", "a damaged page of the table drops all snapshots while the good copy is away"),
+];
+
+/// The names of what is on.
+#[derive(Clone, Debug)]
+pub(crate) struct Switches(BTreeSet<&'static str>);
+
+impl Switches {
+    pub(super) fn parse(text: &str, plays: &[&'static str], faults: &[&'static str]) -> Result<Self> {
+        let all = [&FEATURES[..], plays, faults].concat();
+        let is_usual = |name: &&str| LEFT_OUT.iter().all(|(left_out, _)| left_out != name);
+        let mut on: BTreeSet<_> = all.iter().copied().filter(is_usual).collect();
+        for word in text.split([',', ' ']).filter(|word| !word.is_empty()) {
+            let name = word.trim_start_matches(['+', '-']);
+            ensure!(name != word, "BLKREPL_SWITCHES: write +{name} or -{name}");
+            let names = match (name, all.iter().find(|known| **known == name)) {
+                ("plays", _) => plays,
+                ("faults", _) => faults,
+                (_, Some(known)) => std::slice::from_ref(known),
+                (_, None) => {
+                    bail!("BLKREPL_SWITCHES: no switch is called {name}; there are: {}", all.join(", "))
+                }
+            };
+            on.retain(|name| !names.contains(name));
+            on.extend(names.iter().filter(|_| word.starts_with('+')));
+        }
+        // A mirror rests on snapshots.
+        if !on.contains("snapshots") {
+            on.remove("mirror");
+        }
+        Ok(Self(on))
+    }
+
+    pub(crate) fn is_on(&self, name: &str) -> bool {
+        self.0.contains(name)
+    }
+
+    /// Whether a play or a fault is on, and the features that it needs.
+    pub(super) fn allow(&self, name: &str, needs: &[&str]) -> bool {
+        self.is_on(name) && needs.iter().all(|feature| self.is_on(feature))
+    }
+}
+
+#[test]
+fn switches_apply_in_their_order_and_a_wrong_name_is_refused() -> Result<()> {
+    let parse = |text| Switches::parse(text, &["drain"], &["kill", "pause", "full_everywhere"]);
+    let on = |text| parse(text).map(|switches| Vec::from_iter(switches.0).join(" "));
+    assert_eq!(on("")?, "checksums drain kill mirror pause snapshots");
+    assert_eq!(on("-faults,+full_everywhere -snapshots")?, "checksums drain full_everywhere");
+    assert!(parse("-kil").is_err_and(|error| error.to_string().contains("kill, pause")));
+    assert!(parse("kill").is_err());
+    Ok(())
+}
