@@ -223,6 +223,18 @@ pub struct ReplicaStatus {
     pub more: BTreeMap<String, Value>,
 }
 
+/// The items of a JSON list; none if it is no list.
+#[must_use]
+pub fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// A JSON text; empty if it is no text.
+#[must_use]
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
 /// All numbers under the key `key`, anywhere in `value`.
 #[must_use]
 pub fn numbers_named(value: &Value, key: &str) -> Vec<u64> {

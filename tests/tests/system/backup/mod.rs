@@ -17,6 +17,7 @@ use blkrepl_tests::client::Request;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT, scratch_dir};
 use blkrepl_tests::proc::{Finished, Proc, missing, run};
 use blkrepl_tests::report::skipped;
+use blkrepl_tests::status::{items, text};
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::{wait_for, wait_until};
 use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
@@ -104,14 +105,6 @@ fn finish(command: Result<Command>) -> Result<Finished> {
 fn json(command: Result<Command>) -> Result<Value> {
     let mut command = command?;
     Ok(serde_json::from_str(&run(command.arg("--json"), SYNC_LIMIT)?.ok()?.stdout)?)
-}
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 /// The name of the file of a backup's first volume.

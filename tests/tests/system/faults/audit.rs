@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use blkrepl_tests::status::{items, text};
 use serde_json::Value;
 
 use super::locked;
 use super::operator::{self, Operator};
 use super::oracle::{Group, Image, Trouble};
 use super::plays::{BACKUPS, check_backup, check_recovery_point};
-use super::world::{Site, World, entries, read_file, text};
+use super::world::{Site, World, read_file};
 
 /// More points of one volume are a leak: the kept snapshots, the schedule's, and those of the backup and the mirror.
 const POINTS_MAX: usize = 14;
@@ -23,7 +24,7 @@ fn points(
     let mut points = BTreeMap::new();
     for (place, volume) in group.volumes.iter().enumerate() {
         let listed = operator.must(site, &format!("snapshot list {volume}"))?;
-        for point in entries(&listed["volumes"][0]["points"]) {
+        for point in items(&listed["volumes"][0]["points"]) {
             let id = text(&point["id"]).to_owned();
             points.entry(id).or_insert_with(|| (point.clone(), Vec::new())).1.push(place);
         }
@@ -76,7 +77,7 @@ fn check_snapshots(operator: &mut Operator<'_>, site: Site, group: &Group) -> Re
 fn check_backups(operator: &mut Operator<'_>) -> Result<()> {
     let world = operator.world;
     let listed = operator.must(Site::Near, &format!("backup list {}", world.path(BACKUPS).display()))?;
-    let (backups, last) = (entries(&listed["backups"]), locked(&world.backup).clone());
+    let (backups, last) = (items(&listed["backups"]), locked(&world.backup).clone());
     ensure!(backups.iter().any(|backup| backup["id"].as_str() == last.as_deref()), "backup {last:?} is gone");
     backups.iter().try_for_each(|backup| check_backup(world, backup, world.shop.since_audit()))
 }

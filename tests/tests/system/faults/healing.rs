@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_tests::status::Status;
+use blkrepl_tests::status::{Status, items, text};
 use serde_json::Value;
 
 use super::locked;
 use super::operator::{Operator, Trouble, advised};
-use super::world::{Counted, Site, World, entries, text};
+use super::world::{Counted, Site, World};
 
 /// How long the operator waits before following advice.
 pub(super) const SELF_HEAL_LIMIT: Duration = Duration::from_secs(20);
@@ -22,7 +22,7 @@ const OF_OPERATOR: [&str; 2] = ["one_copy", "snapshot_space_low"];
 
 /// The findings that are neither accepted nor lasting.
 fn findings(status: &Status) -> impl Iterator<Item = &Value> {
-    let all = entries(&status.more["health"]["findings"]).iter();
+    let all = items(&status.more["health"]["findings"]).iter();
     all.filter(|finding| finding["accepted"] == false && !LASTING.contains(&text(&finding["kind"])))
 }
 
@@ -47,13 +47,17 @@ fn check_whole(world: &World, site: Site, status: &Status) -> Result<()> {
     Ok(())
 }
 
+fn asks_for_restart(finding: &Value) -> bool {
+    finding.to_string().contains("restart the node")
+}
+
 /// Does what a finding says: restarts the node if it says so, or else types its command of that `number`.
 fn follow(world: &World, site: Site, status: &Status, finding: &Value, number: usize) -> Result<()> {
     let (kind, advice) = (text(&finding["kind"]), text(&finding["advice"]));
     let mut operator = Operator::new(world, "advice", Trouble::Anything, number as u64);
     world.story.tell(&format!("follows the advice on {kind}: {} -> {advice}", text(&finding["text"])));
     world.story.count(Counted::Advice, kind);
-    if finding.to_string().contains("restart the node") {
+    if asks_for_restart(finding) {
         return operator.restart(world.machine(text(&finding["node"]))?);
     }
     let Some(line) = advised(advice).nth(number) else { return Ok(()) };
@@ -91,9 +95,9 @@ pub(super) fn heal(world: &World) -> Result<bool> {
             };
             let key =
                 |finding: &Value| format!("{} {} {}", finding["kind"], finding["subject"], finding["node"]);
-            let due = findings(&status).filter(is_due).min_by_key(|finding| {
-                (!finding.to_string().contains("restart the node"), followed.get(&key(finding)).copied())
-            });
+            let due = findings(&status)
+                .filter(is_due)
+                .min_by_key(|finding| (!asks_for_restart(finding), followed.get(&key(finding)).copied()));
             if let Some(finding) = due.filter(|_| last_advice.is_none_or(|at| at.elapsed() > ADVICE_PAUSE)) {
                 let number = followed.entry(key(finding)).or_default();
                 if let Err(error) = follow(world, site, &status, finding, *number) {

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_tests::status::Status;
+use blkrepl_tests::status::{Status, text};
 use blkrepl_tests::usage::Memory;
 use blkrepl_tests::wait::wait_for;
 
 use super::healing;
 use super::operator::{Operator, Trouble};
-use super::world::{Machine, Site, World, text, volume_of};
+use super::world::{Machine, Site, World, volume_of};
 
 /// How long a node may take to remove what it does not need any more.
 const TIDY_LIMIT: Duration = Duration::from_secs(30);

@@ -10,13 +10,13 @@ use anyhow::{Context, Result, bail, ensure};
 use blkrepl_tests::bits::Random;
 use blkrepl_tests::commands;
 use blkrepl_tests::proc::Finished;
-use blkrepl_tests::status::{Status, VolumeStatus};
+use blkrepl_tests::status::{Status, VolumeStatus, text};
 use blkrepl_tests::wait::wait_for;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::locked;
-use super::world::{CLIENT, Counted, End, LIMIT, Machine, Site, World, text};
+use super::world::{CLIENT, Counted, End, LIMIT, Machine, Site, World};
 
 /// Kinds of refusals that a fault can be the reason of. A client that has left stays attached if its primary dies.
 const PASSING: [&str; 7] =

@@ -7,11 +7,12 @@ use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_tests::client::Link;
 use blkrepl_tests::cluster::COMMAND_LIMIT;
 use blkrepl_tests::proc::run_ok;
+use blkrepl_tests::status::{items, text};
 
 use super::operator::{Operator, Trouble};
 use super::oracle::{connect, read_all};
 use super::plays::{self, BACKUPS};
-use super::world::{Site, World, entries, flip_bit, read_file, text};
+use super::world::{Site, World, flip_bit, read_file};
 use super::{audit, founding, locked, with_world};
 
 /// The unit in which a snapshot keeps old content.
@@ -49,7 +50,7 @@ fn plant_in_snapshot(world: &World) -> Result<()> {
 fn plant_in_backup(operator: &mut Operator<'_>) -> Result<()> {
     let dir = operator.world.path(BACKUPS);
     let listed = operator.must(Site::Near, &format!("backup list {}", dir.display()))?;
-    let file = dir.join(text(&entries(&listed["backups"])[0]["volumes"][0]["file"]));
+    let file = dir.join(text(&items(&listed["backups"])[0]["volumes"][0]["file"]));
     let raw = operator.world.path("planted.raw");
     run_ok("qemu-img", &[Path::new("convert"), &file, &raw], COMMAND_LIMIT)?;
     let write = format!("write -P {} 70001 1", !fs::read(raw)?[70_001]);

@@ -5,6 +5,7 @@ use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use blkrepl_tests::status::{items, text};
 use serde_json::Value;
 
 use super::healing::{self, SELF_HEAL_LIMIT};
@@ -13,7 +14,7 @@ use super::oracle::Group;
 use super::plan::{Planned, Round};
 use super::plays::Changes;
 use super::strikes::Reach;
-use super::world::{Machine, Site, VOLUMES, World, entries, text};
+use super::world::{Machine, Site, VOLUMES, World};
 
 /// How long a client that has left may stay attached before the operator detaches it.
 const ATTACHED_LIMIT: Duration = Duration::from_secs(8);
@@ -121,7 +122,7 @@ fn detach_gone(world: &World, group: &Group) -> Result<()> {
 fn history(world: &World, after: u64) -> Result<Vec<Value>> {
     let leader = world.wait("a leader", || world.machine(text(&world.status(Site::Near)?.more["leader"])))?;
     let line = format!("events --cluster --after {after}");
-    Ok(entries(&Operator::new(world, "history", Trouble::Anything, 0).must_on(leader, &line)?).to_vec())
+    Ok(items(&Operator::new(world, "history", Trouble::Anything, 0).must_on(leader, &line)?).to_vec())
 }
 
 /// What the rounds remember.

@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use blkrepl_tests::cluster::COMMAND_LIMIT;
 use blkrepl_tests::proc::run_ok;
+use blkrepl_tests::status::{items, text};
 use serde_json::Value;
 
 use super::checksums;
@@ -15,7 +16,7 @@ use crate::faults::locked;
 use crate::faults::operator::Operator;
 use crate::faults::oracle::Image;
 use crate::faults::world::Site::Near;
-use crate::faults::world::{World, entries, text};
+use crate::faults::world::World;
 
 /// The name of their directory.
 pub(crate) const BACKUPS: &str = "backups";
@@ -24,7 +25,7 @@ pub(crate) const BACKUPS: &str = "backups";
 pub(crate) fn check_backup(world: &World, backup: &Value, steps: RangeInclusive<usize>) -> Result<()> {
     let (raw, mut images) = (world.path("backup.raw"), Vec::new());
     for (place, name) in world.shop.volumes.iter().enumerate() {
-        let volume = entries(&backup["volumes"]).iter().find(|volume| volume["volume"] == *name);
+        let volume = items(&backup["volumes"]).iter().find(|volume| volume["volume"] == *name);
         let file = world
             .path(BACKUPS)
             .join(text(&volume.with_context(|| format!("{backup} lacks {name}"))?["file"]));

@@ -1,6 +1,7 @@
 //! Plays with the mirror `shop` of the volumes `db` and `wal`.
 
 use anyhow::{Context, Result};
+use blkrepl_tests::status::{items, text};
 use serde_json::Value;
 
 use super::nodes::VALID;
@@ -8,7 +9,7 @@ use super::{checksums, snapshots};
 use crate::faults::locked;
 use crate::faults::operator::Operator;
 use crate::faults::world::Site::{Far, Near};
-use crate::faults::world::{End, Site, World, entries, text};
+use crate::faults::world::{End, Site, World};
 
 /// Makes the mirror, and lets the far site join it with these flags.
 pub(crate) fn pair(operator: &mut Operator<'_>, flags: &str) -> Result<()> {
@@ -112,7 +113,7 @@ pub(super) fn disaster(operator: &mut Operator<'_>) -> Result<()> {
     operator.must(Near, "mirror follow shop --yes")?;
     operator.must(Far, "mirror set shop --rate none")?;
     let listed = operator.must(Near, "snapshot list db")?;
-    let mut names = entries(&listed["volumes"][0]["points"]).iter().map(|point| text(&point["name"]));
+    let mut names = items(&listed["volumes"][0]["points"]).iter().map(|point| text(&point["name"]));
     let kept =
         names.rfind(|name| name.starts_with("before-follow-")).context("the old content is not kept")?;
     shop.check(&world.read_group(Near, shop, &format!("@{kept}"))?, last..=last).context(kept.to_owned())?;

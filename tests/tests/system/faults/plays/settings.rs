@@ -3,13 +3,13 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_tests::status::Status;
+use blkrepl_tests::status::{Status, text};
 
 use super::is;
 use super::volumes::one_of;
 use crate::faults::operator::Operator;
 use crate::faults::world::Site::Near;
-use crate::faults::world::{VOLUMES, text};
+use crate::faults::world::VOLUMES;
 
 fn must_all(operator: &mut Operator<'_>, lines: &[&str]) -> Result<()> {
     lines.iter().try_for_each(|line| operator.must(Near, line).map(drop))

@@ -3,13 +3,14 @@
 use std::fs;
 
 use anyhow::{Context, Result};
+use blkrepl_tests::status::text;
 
 use super::{checksums, is, placement};
 use crate::faults::locked;
 use crate::faults::operator::Operator;
 use crate::faults::oracle::{Group, Snapshot};
+use crate::faults::world::Site;
 use crate::faults::world::Site::{Far, Near};
-use crate::faults::world::{Site, text};
 
 /// The schedule of the mirrored volumes.
 pub(crate) const SCHEDULE: &str = "snapshot schedule db,wal --keep 2x5s";

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use blkrepl_tests::cluster::{COMMAND_LIMIT, scratch_dir};
 use blkrepl_tests::netns::Bridge;
 use blkrepl_tests::proc::run_ok;
-use blkrepl_tests::status::Status;
+use blkrepl_tests::status::{Status, text};
 use blkrepl_tests::wait::wait_for;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -47,16 +47,6 @@ pub(crate) enum Site {
     Near,
     /// One node; the standby.
     Far,
-}
-
-/// The entries of a JSON list.
-pub(crate) fn entries(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// A JSON text.
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 /// A directory whose mounts reach the nodes' mount namespaces, as a disk does that is mounted late.
