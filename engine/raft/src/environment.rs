@@ -276,6 +276,6 @@ impl StoreDir for OsDir {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.path(name))
+        durable::remove(&self.path(name))
     }
 }

@@ -1,6 +1,6 @@
-//! File operations that survive a power loss: whatever is renamed or created here is flushed, together with its
-//! directory, before the call returns. Without these flushes, a power loss could leave the new name with an empty file,
-//! or lose the name.
+//! File operations that survive a power loss: whatever is created, renamed or removed here is flushed, together with
+//! its directory, before the call returns. Without these flushes, a power loss could leave the new name with an empty
+//! file, lose the name, or bring a removed file back.
 //!
 //! Never does: deciding what is in a file.
 
@@ -54,6 +54,17 @@ fn replace_with(path: &Path, bytes: &[u8], permissions: Option<fs::Permissions>)
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync_directory_of(to)
+}
+
+/// Removes a file if it is there, and flushes the directory.
+///
+/// # Errors
+/// Any file system error. The file may then be there or not.
+pub fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| sync_directory_of(path)),
+    }
 }
 
 /// Creates a directory and its missing parents, and flushes the parent of each, so that they survive a power loss.
@@ -115,6 +126,17 @@ mod tests {
         replace(&path, b"text").unwrap_err();
         assert!(path.join("inner").is_dir());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_file_may_be_removed_twice_but_a_directory_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        fs::write(&path, "").unwrap();
+        remove(&path).unwrap();
+        assert!(!path.exists());
+        remove(&path).unwrap();
+        remove(dir.path()).unwrap_err();
     }
 
     #[test]

@@ -363,7 +363,7 @@ pub fn remove_lone_metadata(paths: &VolumePaths, lock_wait: Duration) -> Result<
     if paths.data.symlink_metadata().is_ok() {
         return Err(OpenError::Exists { part: ReplicaFile::Data, path: paths.data.clone() });
     }
-    std::fs::remove_file(&paths.meta).map_err(failed("removing", &paths.meta))
+    crate::durable::remove(&paths.meta).map_err(failed("removing", &paths.meta))
 }
 
 /// Marks the content as unknown, because it is not what the metadata describes [R15].

@@ -1,6 +1,6 @@
 //! Files whose space is reserved in full, so that a full disk cannot fail a write to them.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -8,17 +8,12 @@ use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, IFlags};
 
-use crate::content;
 use crate::open::ReplicaFile;
 use crate::open::file::{lock, open_existing};
+use crate::{content, durable};
 
 /// Space is refused if it would leave less than this many bytes free, because the live volume may need them.
 const ROOM_LEFT_MIN: u64 = 4 << 20;
-
-pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
-    fs::remove_file(path)
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
 
 /// Makes sure that `len` bytes at `offset` of a file exist and can be written. A file system that cannot reserve space
 /// only gets a longer file.
@@ -52,7 +47,7 @@ pub(crate) fn extend(file: &File, len: u64) -> io::Result<()> {
 }
 
 pub(crate) fn create_file(path: &Path) -> io::Result<()> {
-    remove_if_there(path)?;
+    durable::remove(path)?;
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     // On btrfs, an overwrite needs new space unless the file is made without copy-on-write. Others refuse the flag.
     let _refused = rustix::fs::ioctl_getflags(&file)

@@ -17,7 +17,7 @@ use blkrepl_core::types::{CHANGE_SLOT, Geometry, Store};
 
 use crate::open::file::{finish, read_or_zero};
 use crate::open::{LOCK_WAIT_DEFAULT, OpenFile, OpenVolume, ReplicaFile, VolumePaths};
-use crate::reserved::{create_file, extend, open_locked, remove_if_there, reserve};
+use crate::reserved::{create_file, extend, open_locked, reserve};
 use crate::{content, durable};
 
 /// The bytes of the object before the first block of the store.
@@ -61,7 +61,7 @@ impl StoreSite for StoreFile {
     }
 
     fn remove(&self) -> io::Result<()> {
-        if may_be_store(&self.0) { remove_if_there(&self.0) } else { Ok(()) }
+        if may_be_store(&self.0) { durable::remove(&self.0) } else { Ok(()) }
     }
 }
 
@@ -176,7 +176,7 @@ impl StorePlace {
     /// A file stays.
     pub fn remove(&self) -> io::Result<()> {
         self.site.remove()?;
-        remove_if_there(&self.meta)
+        durable::remove(&self.meta)
     }
 }
 

@@ -10,7 +10,7 @@ use blkrepl_core::meta::{Part, SUMS_START, SumsFill};
 
 use crate::open::file::{finish, read_or_zero};
 use crate::open::{LOCK_WAIT_DEFAULT, OpenFile, OpenVolume, ReplicaFile};
-use crate::reserved::{create_file, extend, open_locked, remove_if_there};
+use crate::reserved::{create_file, extend, open_locked};
 use crate::{content, durable};
 
 /// So many bytes of a new file are written between two flushes, so that they do not flood the page cache.
@@ -72,7 +72,7 @@ fn fill_groups(file: &File, from: u64, len: u64, fill: SumsFill) -> io::Result<(
 /// # Errors
 /// The file stays.
 pub fn remove_sums(path: &Path) -> io::Result<()> {
-    remove_if_there(path)
+    durable::remove(path)
 }
 
 impl OpenVolume {

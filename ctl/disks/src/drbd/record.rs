@@ -168,11 +168,7 @@ impl RecordFile {
     /// # Errors
     /// An error of the file system.
     pub fn forget(&self) -> Result<(), FilesError> {
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(FilesError::Drbd(format!("cannot remove {}: {error}", self.path.display())))
-            }
-            _ => Ok(()),
-        }
+        durable::remove(&self.path)
+            .map_err(|error| FilesError::Drbd(format!("cannot remove {}: {error}", self.path.display())))
     }
 }

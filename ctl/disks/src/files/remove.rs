@@ -1,11 +1,10 @@
 //! Removes the files of a replica that an operator gave up, or whose volume is gone.
 
-use std::io;
 use std::path::Path;
 
 use blkrepl_core::meta::Part;
 use blkrepl_core::types::VolumeId;
-use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT, sums_path};
+use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT, durable, sums_path};
 
 use crate::drbd;
 use crate::error::FilesError;
@@ -93,12 +92,7 @@ fn remove_sums(place: &Place) -> Result<(), FilesError> {
 }
 
 pub(crate) fn remove_if_there(path: &Path) -> Result<(), FilesError> {
-    match std::fs::remove_file(path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(FilesError::Remove { path: path.to_owned(), source })
-        }
-        _ => Ok(()),
-    }
+    durable::remove(path).map_err(|source| FilesError::Remove { path: path.to_owned(), source })
 }
 
 /// Removes the files of a replica whose volume was never committed. Data that is a block device, or that an operator
@@ -114,14 +108,10 @@ pub(crate) fn remove_made(place: &Place, expected: &Expected) -> Result<(), File
     }
     // Remove the metadata last: while it exists, no other volume creates files at this place.
     if !is_block_device(&place.paths.data) && !place.is_given {
-        remove_file(&place.paths.data)?;
+        remove_if_there(&place.paths.data)?;
     }
     place.forget()?;
-    remove_file(&place.paths.meta)?;
+    remove_if_there(&place.paths.meta)?;
     drop(open);
     Ok(())
-}
-
-fn remove_file(path: &Path) -> Result<(), FilesError> {
-    std::fs::remove_file(path).map_err(|source| FilesError::Remove { path: path.to_owned(), source })
 }

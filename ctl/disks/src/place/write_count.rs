@@ -54,11 +54,7 @@ impl WriteCountFile {
     /// # Errors
     /// An error of the file system.
     pub(crate) fn forget(&self) -> io::Result<()> {
-        match fs::remove_file(&self.path) {
-            Ok(()) => durable::sync_directory_of(&self.path),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(error),
-        }
+        durable::remove(&self.path)
     }
 
     fn write(&self, volume: VolumeId, newest: Written) -> bool {

@@ -215,8 +215,7 @@ fn take_back(token: &Token, site: &Site<'_>) -> anyhow::Result<()> {
         join::remove_unused(&old.dir, old.id)?;
     }
     if old.id <= token.node {
-        std::fs::remove_file(site.config)
-            .with_context(|| format!("cannot remove {}", site.config.display()))?;
+        durable::remove(site.config).with_context(|| format!("cannot remove {}", site.config.display()))?;
     }
     Ok(())
 }
@@ -317,7 +316,7 @@ pub fn join(token: &Token, site: &Site<'_>) -> anyhow::Result<SetUp> {
             if join::remove_unused(&config.dir, config.id)? {
                 keys.remove()?;
                 if is_ours {
-                    std::fs::remove_file(&config.file).with_context(|| format!("cannot remove {file}"))?;
+                    durable::remove(&config.file).with_context(|| format!("cannot remove {file}"))?;
                 }
             }
             bail!("{refusal}");

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use blkrepl_host::config::NodeConfig;
+use blkrepl_storage::durable;
 use blkrepl_supervisor::exchange::Exchange;
 use blkrepl_supervisor::watchdog::choice::WatchdogChoice;
 
@@ -68,7 +69,7 @@ pub(super) fn forget(config: &NodeConfig) -> Result<()> {
     if !fs::read_to_string(&file).is_ok_and(|text| text.starts_with(HEAD)) {
         return Ok(());
     }
-    fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
+    durable::remove(&file).with_context(|| format!("cannot remove {}", file.display()))?;
     if let Some(dir) = file.parent().filter(|_| unit::is_for(&config.file)) {
         fs::remove_dir(dir)
             .or_else(|e| if e.kind() == ErrorKind::DirectoryNotEmpty { Ok(()) } else { Err(e) })?;

@@ -94,7 +94,7 @@ impl Volumes {
         if self.compares.load(Ordering::Relaxed) && is_current && !stopping && is_open() {
             self.compares.store(false, Ordering::Relaxed);
             let file = self.cluster.config.dir.join(COMPARE_FILE);
-            task::spawn_blocking(move || std::fs::remove_file(file));
+            task::spawn_blocking(move || blkrepl_storage::durable::remove(&file));
         }
     }
 

@@ -116,7 +116,7 @@ impl Verifications {
         let (dir, record) = (self.dir.clone(), self.get(volume));
         let write = move || {
             let path = dir.join(format!("{volume}.json"));
-            let written = record.map_or_else(|| fs::remove_file(&path), |record| write(&dir, &path, &record));
+            let written = record.map_or_else(|| durable::remove(&path), |record| write(&dir, &path, &record));
             if let Err(error) = written {
                 tracing::warn!(file = %path.display(), %error, "the record of a verification is not saved");
             }

@@ -32,7 +32,7 @@ pub(super) fn add(admin: &Path, request: &ClientAdd, dir: &Path) -> anyhow::Resu
         }
     })?;
     add::write(dir, &files)
-        .and_then(|()| fs::remove_file(&mark))
+        .and_then(|()| blkrepl_storage::durable::remove(&mark))
         .with_context(|| format!("cannot write to {shown}"))?;
     Ok(format!("wrote {shown}; move it to the machine of {}, and to no other", request.client))
 }

@@ -109,12 +109,7 @@ fn record_data_object(image: &mut Image, data: &Path, meta: &Path) -> io::Result
 }
 
 fn remove_if_there(path: &Path) -> Result<(), OpenError> {
-    match fs::remove_file(path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(OpenError::Remove { path: path.to_owned(), source })
-        }
-        _ => Ok(()),
-    }
+    durable::remove(path).map_err(|source| OpenError::Remove { path: path.to_owned(), source })
 }
 
 #[cfg(test)]

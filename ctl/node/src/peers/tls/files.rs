@@ -214,10 +214,7 @@ impl Files {
 
     fn remove_file(&self, name: &str) -> anyhow::Result<()> {
         let path = self.0.join(name);
-        match fs::remove_file(&path).and_then(|()| durable::sync_directory_of(&path)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed.with_context(|| format!("cannot remove {}", path.display())),
-        }
+        durable::remove(&path).with_context(|| format!("cannot remove {}", path.display()))
     }
 }
 
