@@ -12,6 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fmt, io};
 
+use blkrepl_core::zeroes::is_zero;
 use blkrepl_host::child;
 use serde::Deserialize;
 
@@ -127,7 +128,7 @@ fn has_blank_ends(path: &Path) -> io::Result<bool> {
     for from in [0, len.saturating_sub(ENDS)] {
         for at in (from..len.min(from + ENDS)).step_by(piece.len()) {
             let count = file.read_at(&mut piece, at)?;
-            if piece[..count].iter().any(|byte| *byte != 0) {
+            if !is_zero(&piece[..count]) {
                 return Ok(false);
             }
         }

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use anyhow::Result;
 use blkrepl_api::snapshots::PointView;
+use blkrepl_core::zeroes::is_zero;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::{Handle, NbdError, Request, StatusRun};
 use blkrepl_stream::{BLOCK_LEN, DATA_LEN_MAX};
@@ -188,10 +189,9 @@ fn plan(from: u64, status: &[StatusRun], planned: &mut VecDeque<Piece>) -> u64 {
 
 /// Adds data as runs of data and of zeroes.
 fn split_zeroes(mut offset: u64, data: &[u8], runs: &mut VecDeque<Run>) {
-    static ZEROES: [u8; ZERO_GRAIN] = [0; ZERO_GRAIN];
     for part in data.chunks(ZERO_GRAIN) {
         let size = part.len() as u64;
-        match (part == &ZEROES[..part.len()], runs.back_mut()) {
+        match (is_zero(part), runs.back_mut()) {
             (true, Some(Run::Zeroes { len, .. })) => *len += size,
             (true, _) => runs.push_back(Run::Zeroes { offset, len: size }),
             (false, Some(Run::Data { data, .. })) => data.extend_from_slice(part),

@@ -4,7 +4,7 @@
 //! module may use the modules to its right, never those to its left:
 //!
 //! ```text
-//! link, replica -> meta -> wire -> types -> mutation, rising_map, tally
+//! link, replica -> meta -> wire -> types -> mutation, rising_map, tally, zeroes
 //! ```
 //!
 //! - [`link`]: how the sessions of many volumes share one connection.
@@ -14,6 +14,7 @@
 //! - [`types`]: ids, sizes, the committed config, status.
 //! - [`mutation`]: deliberate faults that show whether the tests find bugs; never active in production builds.
 //! - [`rising_map`], [`tally`]: containers.
+//! - [`zeroes`]: tells zeroes from data.
 
 #![forbid(unsafe_code)]
 
@@ -25,3 +26,4 @@ pub mod rising_map;
 pub mod tally;
 pub mod types;
 pub mod wire;
+pub mod zeroes;

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use blkrepl_core::replica::ClientOp;
+use blkrepl_core::zeroes::is_zero;
 
 use crate::catalog::{Catalog, Record};
 use crate::interface::{Notice, Output, PointId, PointKind};
@@ -91,10 +92,6 @@ fn ranges(chunks: impl Iterator<Item = u64>, chunk_len: u64, volume_size: u64) -
         }
     }
     ranges
-}
-
-pub(crate) fn is_zero(bytes: &[u8]) -> bool {
-    bytes.chunks(4096).all(|block| *block == [0; 4096][..block.len()])
 }
 
 /// True of a snapshot that is neither the target of a rollback nor `spared`.

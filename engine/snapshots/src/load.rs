@@ -6,10 +6,10 @@
 use std::collections::VecDeque;
 
 use blkrepl_core::mutation::{Mutation, mutated};
+use blkrepl_core::zeroes::is_zero;
 
 use crate::catalog::Catalog;
 use crate::interface::{Notice, Output, PointKind};
-use crate::keep::is_zero;
 use crate::layout::{BLOCK, BLOCK_ENTRIES, Layout, SECTION_SLOTS};
 use crate::state::{Loaded, Work};
 use crate::table::{ContentHash, Entry, Kind, PAGE_ENTRIES, PAGE_LEN, decode_page};

@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use blkrepl_core::mutation::{Mutation, mutated};
+use blkrepl_core::zeroes::is_zero;
 
 use crate::catalog::Record;
 use crate::interface::{Answer, Notice, Output, PointId, PointKind, SnapshotError};
-use crate::keep::is_zero;
 use crate::points::Outcome;
 use crate::state::Work;
 use crate::table::Kind;

@@ -12,9 +12,10 @@ use blkrepl_core::replica::{
 };
 use blkrepl_core::types::{Nanos, STORE_OFFSET, Store};
 use blkrepl_core::wire::{BufId, Payload, Run};
+use blkrepl_core::zeroes::is_zero;
 
 use crate::interface::{Answer, Command, Inventory, Output, PointId, SnapshotError, Ticket};
-use crate::keep::{Streams, is_zero, next_batch};
+use crate::keep::{Streams, next_batch};
 use crate::points::{TURN_TIMEOUT, cut_group};
 use crate::sets::RUNS_PER_SLICE;
 use crate::state::{Action, Group, Loaded, Reply, State, View, Work};

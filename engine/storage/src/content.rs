@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 
+use blkrepl_core::zeroes::is_zero;
 use rustix::fs::SeekFrom;
 
 /// The alignment of memory, offsets and lengths that O_DIRECT needs on any disk.
@@ -42,7 +43,7 @@ pub fn is_blank(data: &File, mut from: u64) -> io::Result<bool> {
             Err(_) => {}
         }
         let read = rustix::io::pread(data, &mut *bytes, from)?;
-        if read == 0 || bytes[..read].iter().any(|byte| *byte != 0) {
+        if read == 0 || !is_zero(&bytes[..read]) {
             return Ok(read == 0);
         }
         from += read as u64;

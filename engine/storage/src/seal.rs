@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use blkrepl_core::meta::Superblock;
 use blkrepl_core::types::VolumeId;
+use blkrepl_core::zeroes::is_zero;
 
 use crate::durable;
 use crate::open::identity::volume_on;
@@ -84,9 +85,8 @@ pub fn bears_seal(data: &Path, paths: &VolumePaths, volume: VolumeId) -> bool {
         return false;
     };
     // A beginning of only zeroes proves nothing, because it matches any blank disk.
-    let is_left = |beginning: Vec<u8>| {
-        beginning.iter().any(|byte| *byte != 0) && text.contains(&format!(" {}", hash_of(&beginning)))
-    };
+    let is_left =
+        |beginning: Vec<u8>| !is_zero(&beginning) && text.contains(&format!(" {}", hash_of(&beginning)));
     beginning_of(data).is_ok_and(is_left)
 }
 
@@ -127,10 +127,7 @@ fn hash_of(beginning: &[u8]) -> String {
 /// # Errors
 /// The file cannot be removed.
 pub fn remove_seal(paths: &VolumePaths) -> io::Result<()> {
-    match fs::remove_file(seal_at(paths)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    durable::remove(&seal_at(paths))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 use anyhow::Result;
 use blkrepl_api::request;
 use blkrepl_api::snapshots::{Origin, PointId, PointKind, PointView};
+use blkrepl_core::zeroes::is_zero;
 use blkrepl_host::random::random_id;
 use blkrepl_snapshots::ChangeSet;
 use blkrepl_stream::{BLOCK_LEN, DATA_LEN_MAX};
@@ -77,7 +78,7 @@ fn compare(
                 let len = (end.min(next_spared).min(edge) - at).min(DATA_LEN_MAX as u64) as u32;
                 let is_equal = match &mut then {
                     // What a volume has grown by began as zeroes.
-                    _ if at >= base.size => run.zero || now.read(at, len)?.iter().all(|byte| *byte == 0),
+                    _ if at >= base.size => run.zero || is_zero(&now.read(at, len)?),
                     Some(then) => then.read(at, len)? == now.read(at, len)?,
                     None => false,
                 };
