@@ -175,11 +175,23 @@ impl<'a> Operator<'a> {
         })
     }
 
-    /// A creation that was cut short has left files, which go when their node restarts.
-    fn follow(&self, refusal: &Refusal) -> Result<()> {
-        let mut machines = self.world.machines.iter();
-        let named = machines.find(|machine| refusal.text.contains(&format!("restart node {}", machine.name)));
-        named.map_or(Ok(()), |machine| self.restart(machine))
+    /// Does what a refusal asks for, where no repetition would help.
+    fn follow(&mut self, refusal: &Refusal) -> Result<()> {
+        let world = self.world;
+        for machine in &world.machines {
+            // A creation that was cut short has left files, which go when their node restarts.
+            if refusal.text.contains(&format!("restart node {}", machine.name)) {
+                return self.restart(machine);
+            }
+            // The primary is lost, and its secondary has restarted before it took over [R6]. No loss is excused.
+            let is_for_it = |line: &&str| refusal.text.contains(&format!("{line}` on {} ", machine.name));
+            let forced = advised(&refusal.text).filter(|line| line.starts_with("promote ")).find(is_for_it);
+            if let Some(line) = forced.filter(|_| refusal.text.contains("no replica can take over")) {
+                world.story.count(Counted::Advice, "promote --force");
+                return self.type_on(machine, line).map(drop);
+            }
+        }
+        Ok(())
     }
 
     /// Ends the attachment of a client that has left. It stays on record for 4 s, and for 60 s after a failover.

@@ -188,7 +188,7 @@ pub(crate) async fn pass_on(
         let mut text = format!("volume {name} cannot leave {old_name} while no node serves it");
         text.extend(note.map(|note| format!(": {note}")));
         if lost && successor(state, record, old).is_none() {
-            text += &format!(". {}", after_loss(record, &old_name));
+            text += &format!(". {}", after_loss(state, record, old));
         }
         held.push((record, text.into()));
     }
@@ -217,15 +217,18 @@ pub(crate) fn none_held_up<'a>(
 }
 
 /// What to do with a volume whose last good copy was on a node that is lost.
-fn after_loss(record: &VolumeRecord, lost: &str) -> String {
-    let name = &record.name;
+fn after_loss(state: &ClusterState, record: &VolumeRecord, lost: NodeId) -> String {
+    // No write is acknowledged without a member, so one that has restarted has the newest of the other copies.
+    let restarted = record.in_sync.iter().find(|member| member.node != lost);
+    let other = restarted.map_or_else(|| "another node".into(), |member| state.node_label(member.node));
+    let (name, lost) = (&record.name, state.node_label(lost));
     if record.replicas.len() == 1 {
         return format!(
             "If {lost} is gone for good, so is the volume: `blkrepl volume delete {name} --lost`"
         );
     }
     format!(
-        "If {lost} is gone for good, `blkrepl promote {name} --force` on another node continues with that node's copy"
+        "If {lost} is gone for good, `blkrepl promote {name} --force` on {other} continues with that node's copy"
     )
 }
 
@@ -417,7 +420,7 @@ pub(crate) fn check_removable(
         RefusalKind::NotInSync.with(format!(
             "{on_name} has the last good copy of volume {name}. Wait until another replica is in sync, or add one: \
              `blkrepl volume add-replica {name} --on NODE`. {}",
-            after_loss(record, &on_name)
+            after_loss(state, record, on)
         ))
     })?;
     let Some(primary) = record.primary else {
@@ -578,4 +581,20 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
     }
     ops.events.record(Some(name), NewEvent::new(EventKind::Deleted, text.clone()));
     Ok(Done { volume: Some(name.to_owned()), ..Done::of_cluster(text) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::fixture::{VOLUME, cluster};
+
+    #[test]
+    fn the_advice_after_a_loss_names_a_member_that_has_restarted() {
+        let advice = |in_sync: &[u64]| {
+            let state = cluster(in_sync);
+            after_loss(&state, &state.volumes[&VOLUME], NodeId(1))
+        };
+        assert!(advice(&[1, 2]).contains("`blkrepl promote vol0 --force` on n2 continues"));
+        assert!(advice(&[1]).contains("`blkrepl promote vol0 --force` on another node continues"));
+    }
 }

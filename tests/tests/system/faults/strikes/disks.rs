@@ -21,19 +21,20 @@ fn sicken(strike: &Strike<'_>, sickness: Sickness) {
     strike.machines.iter().for_each(|machine| machine.pool.disk().set(sickness));
 }
 
-pub(super) fn slow(strike: &mut Strike<'_>) -> Result<()> {
-    let delay = Duration::from_millis(1 + strike.random.below(60));
-    sicken(strike, Sickness { delay, ..Sickness::default() });
+fn sicken_for_a_while(strike: &Strike<'_>, sickness: Sickness) -> Result<()> {
+    sicken(strike, sickness);
     strike.last();
     sicken(strike, Sickness::default());
     Ok(())
 }
 
+pub(super) fn slow(strike: &mut Strike<'_>) -> Result<()> {
+    let delay = Duration::from_millis(1 + strike.random.below(60));
+    sicken_for_a_while(strike, Sickness { delay, ..Sickness::default() })
+}
+
 pub(super) fn hung(strike: &mut Strike<'_>) -> Result<()> {
-    sicken(strike, Sickness { hung: true, ..Sickness::default() });
-    strike.last();
-    sicken(strike, Sickness::default());
-    Ok(())
+    sicken_for_a_while(strike, Sickness { hung: true, ..Sickness::default() })
 }
 
 /// Reads, writes or flushes fail. ext4 gives up then, so the machine is switched off and on.
