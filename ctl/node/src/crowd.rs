@@ -1,6 +1,6 @@
 //! Runs the same job for many volumes, a limited number at a time.
 
-use tokio::task::JoinSet;
+use blkrepl_host::task::JoinSet;
 
 /// How many jobs run at the same time. A job may need a TLS handshake with another node, and many of those at once
 /// would delay the renewal of the lease.

@@ -21,11 +21,11 @@ use blkrepl_host::config::live::LiveConfig;
 use blkrepl_host::log::levels;
 use blkrepl_host::memory;
 use blkrepl_host::node_dir::{DirLock, PID_FILE};
+use blkrepl_host::task::JoinSet;
 use blkrepl_nbd::{ListenAddr, Misbehaviour, Server, ServerOptions};
 use blkrepl_raft::{Control, ControlError, ControlOptions, Founder};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::JoinSet;
 
 use crate::access::AccessGate;
 use crate::admin::dispatch::Dispatcher;

@@ -21,6 +21,7 @@ use blkrepl_core::types::LogIndex;
 use blkrepl_host::config;
 use blkrepl_host::sandbox;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_host::task::JoinSet;
 use blkrepl_raft::{EndNotice, NoticeReceiver, names};
 use blkrepl_tls::Purpose;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -29,7 +30,6 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::{ChildStdin, ChildStdout};
-use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
 use crate::peers::tls::Trust;

@@ -13,11 +13,11 @@ use anyhow::{Context, Result, ensure};
 use blkrepl_device::access::NbdAccess;
 use blkrepl_device::locator::target_of;
 use blkrepl_host::config;
+use blkrepl_host::task::JoinSet;
 use blkrepl_nbd::{ClientOptions, Membership, ServerAddress, WithoutTls, is_local, keepalive, proto};
 use blkrepl_tls::{Expect, Purpose, TlsError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes as copy};
 use tokio::net::{TcpStream, UnixListener, UnixSocket, UnixStream};
-use tokio::task::JoinSet;
 
 use crate::TICK;
 use crate::job::{Job, Timeout};

@@ -14,11 +14,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use blkrepl_api::health::FEW_VOLUMES_MAX;
 use blkrepl_api::{Policy, REQUEST_BYTES_MAX, Refusal, RefusalKind, Reply, Request, request};
+use blkrepl_host::task::JoinSet;
 use serde_json::{Map, Value};
 use thiserror::Error;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 
 use super::audit::{Audit, describe};
 use super::secrets;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blkrepl_cluster::Level;
 use blkrepl_core::types::{NodeId, VolumeId};
-use tokio::task::JoinSet;
+use blkrepl_host::task::JoinSet;
 
 use super::reports::OwnReplicas;
 use super::rpc::{CallError, answered};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::Level;
 use blkrepl_core::types::{NodeId, VolumeId};
+use blkrepl_host::task::JoinSet;
 use blkrepl_raft::Delivery;
-use tokio::task::JoinSet;
 
 use super::Cluster;
 use super::calls::wire::{AdoptAnswer, NodeAnswer, NodeCall, RefusalForm, ReleaseAnswer};

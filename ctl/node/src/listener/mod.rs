@@ -10,8 +10,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use blkrepl_host::log::Throttle;
+use blkrepl_host::task::JoinSet;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Limit of concurrent handshakes on one port. Further connections wait in the listen queue.

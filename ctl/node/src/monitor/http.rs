@@ -11,10 +11,11 @@ use blkrepl_api::services::ServiceView;
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::service::Service;
 use blkrepl_core::types::NodeId;
+use blkrepl_host::task::JoinSet;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 
 use super::metrics::Metrics;
 use super::response::{HttpResponse, JSON, NOT_FOUND, OK, UNAVAILABLE};

@@ -18,10 +18,9 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::{Refusal, notify};
 use blkrepl_cluster::ClusterOp;
 use blkrepl_cluster::notify::{Notice, NoticeOp, NotifyChannel};
-use blkrepl_host::task;
+use blkrepl_host::task::{self, JoinSet};
 use blkrepl_raft::{SubmitError, boot_time};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
 use crate::events::{EventLog, NewEvent};

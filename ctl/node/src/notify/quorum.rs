@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use blkrepl_cluster::notify::{Notice, NoticeKind, NotifyChannel};
 use blkrepl_core::types::NodeId;
+use blkrepl_host::task::JoinSet;
 use tokio::sync::mpsc::Sender;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::message::Notification;

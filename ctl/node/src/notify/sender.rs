@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blkrepl_cluster::notify::{NoticeOp, NotifyChannel};
 use blkrepl_cluster::{Applied, ClusterOp};
-use tokio::task::JoinSet;
+use blkrepl_host::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::message::Notification;

@@ -13,7 +13,7 @@ use blkrepl_api::Refusal;
 use blkrepl_api::facts::{Facts, Survey, Unexamined};
 use blkrepl_core::types::NodeId;
 use blkrepl_host::config::NodeConfig;
-use tokio::task::JoinSet;
+use blkrepl_host::task::JoinSet;
 
 use super::Operations;
 use super::status::patient_status;

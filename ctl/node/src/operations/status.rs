@@ -20,8 +20,7 @@ use blkrepl_api::{MissingView, Refusal, StatusView};
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::health::FindingKey;
 use blkrepl_core::types::{NodeId, VolumeId};
-use blkrepl_host::task;
-use tokio::task::JoinSet;
+use blkrepl_host::task::{self, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Operations;

@@ -11,11 +11,11 @@ use std::time::Instant;
 use blkrepl_api::facts::{LinkFacts, micros};
 use blkrepl_cluster::{NodeKind, NodeRecord};
 use blkrepl_core::types::NodeId;
+use blkrepl_host::task::JoinSet;
 use blkrepl_raft::names;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::ECHO_TIMEOUT;

@@ -14,12 +14,12 @@ use blkrepl_api::mirrors::MirrorRole;
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::mirrors::{Mirror, Pairing, Role};
 use blkrepl_core::types::{Fingerprint, NodeId};
+use blkrepl_host::task::JoinSet;
 use blkrepl_mirror::{Knock, Release, Trouble, TroubleKind};
 use blkrepl_raft::names;
 use blkrepl_tls::TlsStream;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::link::TcpLink;

@@ -8,8 +8,8 @@ use blkrepl_api::request::SnapshotChanged;
 use blkrepl_api::snapshots::{ChangedView, SnapshotsView, UnknownSnapshots, VolumeSnapshots};
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::VolumeRecord;
+use blkrepl_host::task::JoinSet;
 use blkrepl_snapshots::{Inventory, PointId};
-use tokio::task::JoinSet;
 
 use super::primary::{FAILOVER_TIMEOUT, call, call_each};
 use crate::cluster::lookup::find_volume;

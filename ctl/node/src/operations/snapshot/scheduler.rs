@@ -13,8 +13,8 @@ use blkrepl_api::verify::date;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{Retention, Schedule, VolumeRecord};
 use blkrepl_core::types::VolumeId;
+use blkrepl_host::task::JoinSet;
 use blkrepl_snapshots::{Origin, Point, PointId, PointKind};
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::create::create;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use blkrepl_api::paths::Carries;
 use blkrepl_core::types::{Nanos, NodeId};
-use blkrepl_host::task;
+use blkrepl_host::task::{self, JoinSet};
 use blkrepl_raft::{
     BoxFuture, ControlListener, Environment, IncomingConnection, StoreDir, StoreWorker, Stream, System, names,
 };
@@ -20,7 +20,6 @@ use blkrepl_tls::{Proof, Purpose, TlsError};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::enrol::{self, EnrollingNode};

@@ -14,7 +14,7 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::security::Owner;
 use blkrepl_cluster::{NodeAddrs, StoreId};
 use blkrepl_core::types::{Fingerprint, NodeId};
-use blkrepl_host::task;
+use blkrepl_host::task::{self, JoinSet};
 use blkrepl_mirror::Knock;
 use blkrepl_raft::join::Token;
 use blkrepl_raft::{names, removed};
@@ -24,7 +24,6 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::files::{Authorities, Files, Members};

@@ -12,7 +12,7 @@ use blkrepl_api::verify::{FlawWord, RangeView, RunState, SpaceProgress, VerifyRu
 use blkrepl_cluster::VolumeRecord;
 use blkrepl_core::replica::{Flaw, FlawedRange, Verified, VerifyMode};
 use blkrepl_core::types::{BlockIndex, BlockRange, BlockSet, Geometry, Reign, STORE_START, VolumeId};
-use tokio::task::JoinSet;
+use blkrepl_host::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
