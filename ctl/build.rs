@@ -24,7 +24,7 @@ fn commit_by_git() -> Option<String> {
 fn main() {
     println!("cargo::rerun-if-env-changed=BLKREPL_COMMIT");
     // A build for tests names no commit: each commit would have the program and its tests built again.
-    let is_for_tests = std::env::var("PROFILE").is_ok_and(|profile| profile == "debug");
+    let is_for_tests = std::env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_some();
     let by_git = || if is_for_tests { None } else { commit_by_git() };
     let commit = std::env::var("BLKREPL_COMMIT").ok().or_else(by_git);
     println!("cargo::rustc-env=BUILT_FROM={}", commit.as_deref().unwrap_or("unknown"));

@@ -116,7 +116,7 @@ choose() {
 # Names the tests that have not run, by program and module.
 print_left_out() {
     echo "left out; the gate or a slice has them:"
-    cargo nextest list "${targets[@]}" --cargo-quiet --run-ignored all -E "not ($no_tests)" --message-format oneline |
+    nextest list --run-ignored all -E "not ($no_tests)" --message-format oneline |
         awk '
             FILENAME != "-" { has_run[$1, $2]; next }
             !(($1, $2) in has_run) {

@@ -68,11 +68,27 @@ fn find() -> Result<PathBuf> {
 /// If the build fails.
 pub fn optimised(package: &str, program: &str) -> Result<PathBuf> {
     let target = target_dir()?;
-    let profile = if std::env::current_exe()?.starts_with(target.join("dist")) { "dist" } else { "release" };
+    let profile = if own_profile()? == "dist" { "dist" } else { "release" };
     let mut build = in_workspace("cargo")?;
     build.args(["build", "--profile", profile, "--package", package, "--bin", program]);
     proc::run(&mut build, BUILD_LIMIT)?.ok()?;
     Ok(target.join(profile).join(program))
+}
+
+/// A command of cargo that builds, with the profile of this very executable, so that nothing is built twice.
+///
+/// # Errors
+/// As [`target_dir`].
+pub fn cargo(command: &str) -> Result<Command> {
+    let mut cargo = in_workspace("cargo")?;
+    cargo.args([command, "--locked", "--profile", &own_profile()?]);
+    Ok(cargo)
+}
+
+fn own_profile() -> Result<String> {
+    let exe = std::env::current_exe()?;
+    let dir = exe.strip_prefix(target_dir()?)?.iter().next().and_then(OsStr::to_str).context("no profile")?;
+    Ok(if dir == "debug" { "dev" } else { dir }.into())
 }
 
 /// A command in the workspace's top directory that runs cargo, or is cargo.

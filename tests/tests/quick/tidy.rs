@@ -106,10 +106,22 @@ fn only_test_modules_are_left_out_of_production() {
     assert_eq!(numbers, [1, 2, 3, 4, 5, 10, 11, 12, 13]);
 }
 
+/// `dist` inherits from `release`, which optimises some packages little so that it builds sooner.
+#[test]
+fn the_package_is_optimised_fully() {
+    const SELDOM_RUN: [&str; 5] = ["chrono", "clap_complete", "clap_mangen", "rust_decimal", "time"];
+    let manifest: toml::Table = fs::read_to_string(workspace().join("Cargo.toml")).unwrap().parse().unwrap();
+    let packages = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap().clone();
+    let mut inherited = packages("release");
+    inherited.extend(packages("dist"));
+    inherited.retain(|name, settings| settings["opt-level"] != 3.into() && !SELDOM_RUN.contains(&name));
+    assert!(inherited.is_empty(), "add these to [profile.dist.package]: {inherited}");
+}
+
 pub(super) fn sources() -> Vec<Source> {
     let is_source = |path: &PathBuf| {
         ["rs", "md", "toml", "sh"].iter().any(|e| path.extension().is_some_and(|x| x == *e))
-            || ["run", "coverage", "timed"].iter().any(|name| path.ends_with(name))
+            || ["run", "coverage", "timed", "rustc"].iter().any(|name| path.ends_with(name))
     };
     let read = |path: PathBuf| {
         let text = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));

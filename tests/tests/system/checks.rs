@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use blkrepl_tests::binary::{in_workspace, workspace};
+use blkrepl_tests::binary::{self, in_workspace, workspace};
 use blkrepl_tests::depth;
 use blkrepl_tests::proc::{Finished, run};
 use blkrepl_tests::report::{skipped, skipped_part};
@@ -14,6 +14,11 @@ const LIMIT: Duration = Duration::from_secs(3 * 3600);
 
 fn cargo(words: &str) -> Result<Finished> {
     run(in_workspace("cargo")?.args(words.split(' ')), LIMIT)
+}
+
+/// Runs a command of cargo that builds, and has to succeed.
+fn build(command: &str, words: &str) -> Result<()> {
+    run(binary::cargo(command)?.args(words.split(' ')), LIMIT)?.ok().map(drop)
 }
 
 #[test]
@@ -26,14 +31,14 @@ fn clippy() -> Result<()> {
     // `--all-targets` leaves out the tests that `cargo test` does.
     ["--all-targets", "--test=*"]
         .into_iter()
-        .try_for_each(|targets| cargo(&format!("clippy --locked {targets} -- -D warnings"))?.ok().map(drop))
+        .try_for_each(|targets| build("clippy", &format!("{targets} -- -D warnings")))
 }
 
 /// The replication core uses no clock, socket, file, thread or unordered map.
 #[test]
 fn core_lints() -> Result<()> {
-    let mut clippy = in_workspace("cargo")?;
-    clippy.args("clippy --locked -p blkrepl-core --lib -- -D warnings".split(' '));
+    let mut clippy = binary::cargo("clippy")?;
+    clippy.args("-p blkrepl-core --lib -- -D warnings".split(' '));
     run(clippy.env("CLIPPY_CONF_DIR", workspace().join("engine/core/lints")), LIMIT)?.ok().map(drop)
 }
 
@@ -89,11 +94,11 @@ fn deny() -> Result<()> {
 
 #[test]
 fn every_mutation_is_found() -> Result<()> {
-    cargo(&format!("run --locked --example mutants -- --first {}", depth::seed()))?.ok().map(drop)
+    build("run", &format!("--example mutants -- --first {}", depth::seed()))
 }
 
 /// The bench `failover` judges a time, so nothing runs beside this.
 #[test]
 fn the_benches_run() -> Result<()> {
-    cargo("test --locked --bench nbd --bench failover")?.ok().map(drop)
+    build("test", "--bench nbd --bench failover")
 }

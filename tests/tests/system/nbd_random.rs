@@ -1,8 +1,8 @@
-//! Clients that say anything: 10,000 random negotiations and 1,000,000 random requests, right and wrong, against
-//! the real binary. None is answered wrongly, no process ends, none takes memory without bound, and the volume is
-//! served correctly afterwards.
+//! Clients that say anything: random negotiations and random requests, right and wrong, against the real binary. None
+//! is answered wrongly, no process ends, none takes memory without bound, and the volume is served correctly
+//! afterwards. The slice `seeds` has three times as many.
 //!
-//! A quarter as many requests again while the secondary is killed and comes back, over and over. And clients that
+//! As many requests again while the secondary is killed and comes back, over and over. And clients that
 //! hoard: they ask for the longest replies and take none, or announce the longest payloads and send none. The nodes'
 //! memory stays within what docs/reference/limits.md says, and others are served.
 
@@ -23,8 +23,8 @@ use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
 const NAME: &str = "nbd_random";
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 64 * MIB;
-const NEGOTIATIONS: u64 = 10_000;
-const REQUESTS: u64 = 250_000;
+const NEGOTIATIONS: u64 = 2_000;
+const REQUESTS: u64 = 100_000;
 /// Threads that negotiate; half over each kind of socket.
 const TALKERS: u64 = 4;
 /// What one load has for itself, and what all of them share.

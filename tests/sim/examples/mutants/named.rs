@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use blkrepl_tests::binary::in_workspace;
+use blkrepl_tests::binary::cargo;
 
 use super::table::Row;
 
@@ -34,8 +34,8 @@ impl Verdict {
 impl TestBinaries {
     pub(crate) fn build() -> Result<Self> {
         // Of all packages, as `cargo test` has built them: a single package would get other features.
-        let output = in_workspace("cargo")?
-            .args(["test", "--locked", "--lib", "--no-run"])
+        let output = cargo("test")?
+            .args(["--lib", "--no-run"])
             .args(["--message-format", "json-render-diagnostics"])
             .stderr(Stdio::inherit())
             .output()
