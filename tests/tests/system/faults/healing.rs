@@ -1,6 +1,6 @@
 //! When the faults are over, the cluster heals by itself. If it does not, the advice of `health` has to heal it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -113,9 +113,13 @@ pub(super) fn heal(world: &World) -> Result<bool> {
     Ok(last_advice.is_some())
 }
 
-/// How many wrong blocks each replica has counted, by volume and node.
+/// The wrong blocks that the replicas have counted. A replica goes by its volume and its node.
 #[derive(Default)]
-pub(super) struct Damage(BTreeMap<(String, String), u64>);
+pub(super) struct Damage {
+    counts: BTreeMap<(String, String), u64>,
+    /// The replicas that the last round has scrubbed. The status may not have had all of their counts then.
+    scrubbed: BTreeSet<(String, String)>,
+}
 
 impl Damage {
     /// Scrubs the volumes that have rotted. Fails if any other replica has found damage, as after a power cut.
@@ -132,17 +136,19 @@ impl Damage {
                     let Some(sums) = replica.more.get("checksums") else { continue };
                     let key = (volume.name.clone(), replica.node.clone());
                     let found = sums["damaged_blocks"].as_u64().context("no count")?;
-                    let known = self.0.entry(key.clone()).or_default();
-                    ensure!(found <= *known || rotten.contains(&key), "a false alarm at {key:?}: {sums}");
+                    let known = self.counts.entry(key.clone()).or_default();
+                    let has_rotted = rotten.contains(&key) || self.scrubbed.contains(&key);
+                    ensure!(found <= *known || has_rotted, "a false alarm at {key:?}: {sums}");
                     *known = found.max(*known);
                 }
             }
         }
+        self.scrubbed = rotten;
         Ok(())
     }
 
     /// The wrong blocks that the nodes have found.
     pub(super) fn total(&self) -> u64 {
-        self.0.values().sum()
+        self.counts.values().sum()
     }
 }
