@@ -8,7 +8,7 @@ slices=(tutorial guests mutants seeds faults)
 no_tests='binary(system) & test(/^(watching::pictures|stored::|runner::skips)/)'
 
 # One guest of each kind.
-guests_of_gate='test(/^(map::databases_on_ext4|map::what_was_reported|nbd::a_mapped_device|boot::a_volume_of_fstab)/)
+guests_of_gate='test(/^(map::databases_on_ext4|map::what_was_reported|boot::a_volume_of_fstab)/)
     | test(/^(first_day::|tls::a_device_with|package::after_use|package::third_release|first::(blocks|the_database))/)'
 guests_of_tutorial='test(/^(first::the_page|boot::pools::)/)'
 

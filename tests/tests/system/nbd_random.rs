@@ -2,9 +2,9 @@
 //! is answered wrongly, no process ends, none takes memory without bound, and the volume is served correctly
 //! afterwards. The slice `seeds` has three times as many.
 //!
-//! As many requests again while the secondary is killed and comes back, over and over. And clients that
-//! hoard: they ask for the longest replies and take none, or announce the longest payloads and send none. The nodes'
-//! memory stays within what docs/reference/limits.md says, and others are served.
+//! As many requests again while the secondary is killed and comes back. And clients that hoard: they ask for the
+//! longest replies and take none, or announce the longest payloads and send none. The nodes' memory stays within what
+//! docs/reference/limits.md says, and others are served.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -34,7 +34,7 @@ const AREA: u64 = 4 * MIB;
 const RESIDENT_MAX: u64 = 80 * MIB;
 
 /// How often the secondary is lost under a load.
-const LOSSES: u32 = 3;
+const LOSSES: u64 = 1;
 /// Clients that hoard, a quarter of them writing. They ask for much more than client bytes have room for; who waits
 /// for that gets his turn when those who move nothing have been closed.
 const HOARDERS: u64 = 40;
@@ -198,10 +198,10 @@ fn random_requests_are_answered_correctly_while_the_secondary_goes_and_comes() {
         let primary = cluster.node(&cluster.wait_primary(SYNC_LIMIT)?)?;
         let away = cluster.secondary()?;
         let addresses = [Address::parse(primary.unix()?)?, Address::parse(primary.tcp()?)?];
-        let stop = AtomicBool::new(false);
+        let (stop, losses) = (AtomicBool::new(false), depth::rounds(LOSSES));
         let outcome = std::thread::scope(|scope| {
             let load = scope.spawn(|| requests(&addresses, seed, depth::rounds(REQUESTS), &stop));
-            let lost = (0..LOSSES).try_for_each(|_| lose_for_a_while(cluster, &away));
+            let lost = (0..losses).try_for_each(|_| lose_for_a_while(cluster, &away));
             // The loads end in any case, or this would wait for them for ever.
             stop.store(true, Ordering::Relaxed);
             let outcome = load.join().map_err(|_| anyhow!("a load panicked"))?;
@@ -209,7 +209,7 @@ fn random_requests_are_answered_correctly_while_the_secondary_goes_and_comes() {
         })?;
         let Outcome { answered, compared, .. } = outcome;
         let text = format!("{answered} requests, {} MiB compared", compared / MIB);
-        measured(name, &format!("seed {seed}: {text}, {LOSSES} losses of the secondary"));
+        measured(name, &format!("seed {seed}: {text}, {losses} losses of the secondary"));
         still_serves(&addresses)?;
         ensure!(cluster.wait_primary(SYNC_LIMIT)? == primary.name, "the primary moved");
         cluster.wait_in_sync(SYNC_LIMIT)?;

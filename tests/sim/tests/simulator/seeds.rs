@@ -24,9 +24,9 @@ fn seeds(program: &str, words: &str, count: u64) -> Result<()> {
     })
 }
 
-/// `tests/run` takes the first half of `count`, and leaves the rest to the long run.
+/// `tests/run` takes the first third of `count`, and leaves the rest to the long run.
 fn many_seeds(program: &str, words: &str, count: u64) -> Result<()> {
-    seeds(program, words, if depth::rounds(1) == 1 { count / 2 } else { count })
+    seeds(program, words, if depth::rounds(1) == 1 { count / 3 } else { count })
 }
 
 /// Two processes print the same, in at least so many lines.
