@@ -415,7 +415,7 @@ fn control_values() -> Vec<Seed> {
     let body = |control: u8, bytes: &[u8]| [&[control], &bytes[HEADER_LEN..]].concat();
     let state = codec::encode(&control::founded()).expect("a small state");
     // With what the first release does not know: the body has names.
-    let raise = ClusterOp::RaiseLevel(Level::NEWEST);
+    let raise = ClusterOp::RaiseLevel(Level::CHECKSUMS);
     let drop = propose(ProposalKind::Drop(control::member(2)));
     let (volume, from, to) = (control::VOLUME, "vol0".into(), "db".into());
     let rename = ClusterOp::RenameVolume { volume, from, to };

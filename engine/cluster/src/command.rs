@@ -156,12 +156,15 @@ pub enum ClusterOp {
         #[serde(default, with = "codec::later")]
         home: Option<String>,
     },
-    /// Remove a volume from the cluster state. This command does not delete the data on the nodes.
+    /// Remove a volume from the cluster state.
     DeleteVolume {
         /// The volume.
         volume: VolumeId,
         /// The command is refused unless the volume is at this epoch.
         expected_epoch: Epoch,
+        /// Replicas without a site become [leftovers](crate::pools::Leftover), too.
+        #[serde(default, with = "codec::later")]
+        clears: bool,
     },
     /// Add an empty replica; it is resynced.
     AddReplica {
@@ -432,6 +435,7 @@ impl ClusterOp {
             Self::Backup(_) => Level::SNAPSHOTS,
             Self::Mirror(_) => Level::MIRRORS,
             Self::Label(_) | Self::Batch(_) => Level::MANY_VOLUMES,
+            Self::DeleteVolume { clears: true, .. } => Level::LEFTOVERS,
             Self::History(_) => Level::HEALTH,
             Self::Pool(_) => Level::HEALTH,
             Self::SetStore { .. } | Self::Propose(Proposal { kind: ProposalKind::DropStore(_), .. }) => {

@@ -217,8 +217,11 @@ fn volume_op() -> BoxedStrategy<ClusterOp> {
             from,
             to
         }),
-        volume_and_epoch()
-            .prop_map(|(volume, expected_epoch)| ClusterOp::DeleteVolume { volume, expected_epoch }),
+        volume_and_epoch().prop_map(|(volume, expected_epoch)| ClusterOp::DeleteVolume {
+            volume,
+            expected_epoch,
+            clears: false
+        }),
         (volume_and_epoch(), node(), any::<bool>()).prop_map(|((volume, expected_epoch), node, add)| {
             if add {
                 ClusterOp::AddReplica { volume, expected_epoch, node }

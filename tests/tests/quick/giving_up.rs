@@ -1,6 +1,6 @@
 //! Commands that give up a copy of a volume: they judge first, tell what they would do, and are done when they end.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Result, ensure};
@@ -8,7 +8,9 @@ use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::fleet::{Fleet, VOLUME, volumes, with_fleet};
 use blkrepl_tests::neighbours::NEIGHBOURS;
 use blkrepl_tests::proc::{Finished, refused};
+use blkrepl_tests::wait::wait_for;
 use blkrepl_tests::{ClusterOptions, with_cluster};
+use rustix::process::Signal;
 
 fn ask(fleet: &Fleet, line: &str) -> Result<Finished> {
     fleet.ask("wit3", &line.split(' ').collect::<Vec<_>>())
@@ -94,6 +96,53 @@ fn what_was_given_up_can_be_made_again_at_once() {
 }
 
 #[test]
+fn a_node_that_was_away_removes_its_own_files_of_deleted_volumes_but_not_a_last_copy() {
+    with_fleet("deleted_while_away", |fleet| {
+        fleet.found_three()?;
+        let (home, content) = (fleet.home("db2"), vec![0xbd; 1 << 20]);
+        let adopted = home.with_file_name("adopted.img");
+        fs::write(&adopted, &content)?;
+        ask(fleet, &format!("volume create x-adopted --adopt db2:{}", adopted.display()))?.ok()?;
+        ask(fleet, "volume create x-lost --size 1MiB --replicas db2")?.ok()?;
+        for name in ["x-plain", "x-replaced", "x-again"] {
+            ask(fleet, &format!("volume create {name} --size 1MiB --checksums on"))?.ok()?;
+        }
+        let in_sync =
+            |fleet: &Fleet| fleet.status("wit3")?.volumes.iter().try_for_each(|one| one.all_in_sync());
+        wait_for("all copies", SYNC_LIMIT, || in_sync(fleet))?;
+        ask(fleet, "move x-adopted --to db1")?.ok()?;
+        fleet.end("db2", Signal::TERM)?;
+        fs::remove_file(home.join("x-replaced.data"))?;
+        fs::write(home.join("x-replaced.data"), &content)?;
+
+        for name in ["x-adopted", "x-plain", "x-replaced", "x-again"] {
+            let deleted =
+                wait_for("a leader", SYNC_LIMIT, || ask(fleet, &format!("volume delete {name}"))?.ok())?;
+            ensure!(
+                deleted.stdout.contains("on db2 is removed when that node is back"),
+                "{}",
+                deleted.stdout
+            );
+        }
+        let told = ask(fleet, "volume delete x-lost --lost")?.ok()?.stdout;
+        ensure!(told.contains("its files stay on db2"), "{told}");
+        ask(fleet, "volume create x-again --size 2MiB --replicas db1,db2")?.ok()?;
+        fleet.serve("db2")?;
+        wait_for("db2 to tidy up", SYNC_LIMIT, || {
+            in_sync(fleet)?;
+            let names = fs::read_dir(&home)?.flatten().flat_map(|entry| entry.file_name().into_string());
+            let is_gone =
+                |name: &String| ["x-adopted", "x-plain", "x-replaced"].iter().any(|x| name.starts_with(x));
+            let left = Vec::from_iter(names.filter(is_gone));
+            ensure!(left == ["x-replaced.data"], "db2 has {left:?}");
+            Ok(())
+        })?;
+        ensure!(fs::read(&adopted)? == content && home.join("x-lost.data").exists(), "a file is gone");
+        ask(fleet, &format!("volume create x-adopted --adopt db2:{}", adopted.display()))?.ok().map(drop)
+    });
+}
+
+#[test]
 fn delete_names_the_node_that_keeps_the_files_of_a_replica_that_it_cannot_open() {
     let options = ClusterOptions { neighbours: false, ..ClusterOptions::sized(4 << 20).long_lease() };
     with_cluster("delete_unopened", options, |cluster| {
@@ -105,7 +154,7 @@ fn delete_names_the_node_that_keeps_the_files_of_a_replica_that_it_cannot_open()
         cluster.restart("n2")?;
         cluster.wait_failed("n2", "old", &[])?;
         let told = cluster.cli("n2", &["volume", "delete", "old"])?.ok()?.stdout;
-        ensure!(told.contains("its files stay on n2, which could not open them"), "{told}");
+        ensure!(told.contains("its files may stay on n2, which could not open them"), "{told}");
         ensure!(meta.exists() && !cluster.node("n1")?.meta()?.with_file_name("old.meta").exists());
         Ok(())
     });

@@ -1,16 +1,18 @@
 //! Removes the files of a replica that an operator gave up, or whose volume is gone.
 
+use std::fs::File;
 use std::path::Path;
 
 use blkrepl_core::meta::Part;
 use blkrepl_core::types::VolumeId;
 use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT, durable, sums_path};
 
+use super::check_own;
 use crate::drbd;
 use crate::error::FilesError;
 use crate::paths::is_block_device;
-use crate::place::Place;
 use crate::place::store::is_store;
+use crate::place::{Neighbours, Place};
 
 /// Removes what this node keeps about a replica whose volume is gone: its metadata, its recorded path and write count,
 /// its snapshot space, its checksums, and its seal (the hash that detects writes by other programs). The data stays.
@@ -27,19 +29,46 @@ pub fn remove_all_but_data(place: &Place) -> Result<(), FilesError> {
     place.given.forget().map_err(failed)
 }
 
-/// Removes the files of a replica that no longer belongs to its volume, and returns a text that says what was done. A
-/// file or disk that an operator named stays, because its content may be older than the volume. The record of DRBD's
-/// metadata stays too: it is the only copy, and the disk may become a volume again.
+/// [Retires](retire) the files at a place if they are those of a replica of `volume`, and returns a text that says what
+/// was done. After an interruption, it can be repeated.
 ///
 /// # Errors
 /// [`FilesError::Remove`].
-pub fn retire(place: &Place, volume: VolumeId) -> Result<&'static str, FilesError> {
-    if let Ok(found) = blkrepl_storage::superblock_of(&place.paths)
+pub fn clear(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result<String, FilesError> {
+    if goes_to_drbd(place, volume) {
+        return Ok("`blkrepl volume release` gives its disk to DRBD".into());
+    }
+    if place.paths.meta.symlink_metadata().is_err() {
+        let failed = |source| FilesError::Remove { path: place.given.path().into(), source };
+        return place.take_from(volume).map_err(failed).map(|()| "it has no metadata here".into());
+    }
+    // Another volume may have been created under this name, and so use the same file paths.
+    if !is_of(place, volume) {
+        return Ok(format!("its files stay: {} is damaged, or another volume's", place.paths.meta.display()));
+    }
+    match check_own(place, volume, neighbours) {
+        Ok(()) => retire(place, volume).map(String::from),
+        Err(why) => Ok(format!("its files stay: {why}")),
+    }
+}
+
+/// Removes the files of a replica that no longer belongs to its volume, and returns a text that says what was done. A
+/// file or disk that an operator named stays, because its content may be older than the volume. So does a file that
+/// has taken the place of the replica's. The record of DRBD's metadata stays too: it is the only copy, and the disk may
+/// become a volume again.
+///
+/// # Errors
+/// [`FilesError::Remove`].
+pub(crate) fn retire(place: &Place, volume: VolumeId) -> Result<&'static str, FilesError> {
+    let (found, data) = (blkrepl_storage::superblock_of(&place.paths).ok(), &place.paths.data);
+    let identity = || File::open(data).and_then(|file| blkrepl_storage::identity_of(&file)).ok();
+    let is_replaced = data.is_file() && found.as_ref().map(|found| found.identity) != identity();
+    if let Some(found) = found
         && let Err(why) = drbd::note_deleted(&place.drbd, volume, found.geometry.size())
     {
         tracing::warn!(volume = place.name, "{why}");
     }
-    if place.is_given {
+    if place.is_given || is_replaced {
         remove_all_but_data(place).map(|()| "its metadata is removed, and its data stays")
     } else {
         remove(place).map(|()| "its files are removed")
@@ -62,16 +91,16 @@ pub fn is_of(place: &Place, volume: VolumeId) -> bool {
 /// # Errors
 /// [`FilesError::Remove`].
 pub fn remove(place: &Place) -> Result<(), FilesError> {
-    let mut doomed = vec![&place.paths.meta];
-    if !is_block_device(&place.paths.data) {
-        doomed.push(&place.paths.data);
-    }
     remove_store(place)?;
     remove_sums(place)?;
     blkrepl_storage::remove_seal(&place.paths)
         .map_err(|source| FilesError::Remove { path: place.paths.meta.clone(), source })?;
     place.forget()?;
-    doomed.into_iter().try_for_each(|path| remove_if_there(path))
+    if !is_block_device(&place.paths.data) {
+        remove_if_there(&place.paths.data)?;
+    }
+    // Last, because only the metadata says whose the other files are.
+    remove_if_there(&place.paths.meta)
 }
 
 /// Removes the files of the snapshot space, also from where it was before node.toml named a place. A block device

@@ -124,8 +124,10 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &PoolRemove) -> Resul
     let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();
     let mut text = format!("pool {name} is no longer used on {}", on.join(" and "));
     for left in &state.pools.leftovers {
-        if nodes.contains(&left.node) && left.site.pool() == Some(name) {
-            let (volume, node, home, site) = (left.volume, left.node, left.home.clone(), left.site.clone());
+        if let Some(site) = left.site.as_ref().filter(|site| site.pool() == Some(name))
+            && nodes.contains(&left.node)
+        {
+            let (volume, node, home, site) = (left.volume, left.node, left.home.clone(), site.clone());
             let path = pool::SitedReplica { volume, node, home, site }.path();
             text +=
                 &format!("; {} may be left on {}: remove it by hand", path.display(), state.node_label(node));

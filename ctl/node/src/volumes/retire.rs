@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_core::types::VolumeId;
-use blkrepl_disks::files;
+use blkrepl_disks::files::{self, FilesError};
 use blkrepl_host::task;
 use blkrepl_reactor::VolumeHandle;
 
@@ -20,6 +20,11 @@ use crate::events::NewEvent;
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Volumes {
+    /// Removes a former replica's files from where this node's config or records say. This call blocks.
+    pub(super) fn clear_unplaced(&self, id: VolumeId, home: &str) -> Result<String, FilesError> {
+        files::clear(&files::Place::of(&self.cluster.config, home, id), id, &self.neighbours(home))
+    }
+
     /// Waits for a retired replica to stop, and removes its files. Only then can its volume get a new replica on this
     /// node.
     pub(super) async fn remove_files(
@@ -29,29 +34,18 @@ impl Volumes {
         home: String,
         replica: VolumeHandle,
     ) {
-        let place = files::Place::of(&self.cluster.config, &home, id);
-        let neighbours = self.neighbours(&home);
         let has_stopped =
             task::spawn_blocking(move || replica.wait_stopped(STOP_TIMEOUT)).await.unwrap_or(false);
-        let retire = move || {
-            if files::goes_to_drbd(&place, id) {
-                return Ok("`blkrepl volume release` gives its disk to DRBD");
-            }
-            // Another volume may have been created under this name, and so use the same file paths.
-            if !files::is_of(&place, id) {
-                return Err("another volume's are in their place".to_string());
-            }
-            let removed = files::check_own(&place, id, &neighbours).and_then(|()| files::retire(&place, id));
-            removed.map_err(|e| e.to_string())
-        };
+        let (this, stem) = (Arc::clone(&self), home.clone());
+        let retire = move || this.clear_unplaced(id, &stem).map_err(|error| error.to_string());
         let removed = async {
             if !has_stopped {
                 return Err("it does not stop".to_string());
             }
-            // A replica with a site goes as a leftover, unless node.toml has put it elsewhere.
+            // Not every replica becomes a leftover, and node.toml may have put one elsewhere than at its site.
             let cleared = self.clear(id).await.map_err(|why| format!("{why}; the node tries again"))?;
             let retired = task::spawn_blocking(retire).await.unwrap_or_else(|e| Err(e.to_string()));
-            cleared.map_or_else(|| retired.map(String::from), Ok)
+            cleared.map_or_else(|| retired, Ok)
         };
         let text = match removed.await {
             Ok(end) => format!("the replica here is no longer of its volume; {end}"),

@@ -1,4 +1,5 @@
-//! Provides and clears the storage of this node's replicas that a command has placed, as the cluster state says.
+//! Provides the storage of this node's replicas that a command has placed, and clears leftovers, as the cluster state
+//! says.
 //!
 //! One step runs at a time, and reads the state only once it has its turn. So a step never acts on an older state than
 //! the step before it, and the storage of a replica that was added again is never taken for a leftover.
@@ -179,7 +180,11 @@ impl Volumes {
         let cleared = self.in_turn(move |this, state| {
             let left = state.pools.leftover(volume, this.cluster.config.id).cloned();
             let Some(Leftover { node, volume, home, site }) = left else { return Ok(None) };
-            SitedReplica { volume, node, home, site }.clear(&this.cluster.config).map(Some)
+            match site {
+                Some(site) => SitedReplica { volume, node, home, site }.clear(&this.cluster.config),
+                None => this.clear_unplaced(volume, &home),
+            }
+            .map(Some)
         });
         let Some(text) = cleared.await? else { return Ok(None) };
         // If the cluster does not hear of it, the leftover is cleared once more.

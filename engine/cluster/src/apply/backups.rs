@@ -68,7 +68,7 @@ mod tests {
         c.must(record(1, None, None));
         c.must(ClusterOp::RenameVolume { volume: VOL, from: "vol0".into(), to: "db".into() });
         assert_eq!(c.state.backups.len(), 1);
-        c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch() });
+        c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears: false });
         c.refused(record(2, None, None));
         assert!(c.state.backups.is_empty());
     }

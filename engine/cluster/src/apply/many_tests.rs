@@ -110,7 +110,7 @@ fn volumes_are_found_by_name_whether_or_not_the_index_is_current() {
     let found = |state: &ClusterState, name| state.volume_by_name(name).map(|volume| volume.id);
     c.must(ClusterOp::RenameVolume { volume: id(1), from: "v1".into(), to: "db".into() });
     c.must(ClusterOp::RenameVolume { volume: id(2), from: "v2".into(), to: "v1".into() });
-    c.must(ClusterOp::DeleteVolume { volume: id(3), expected_epoch: Epoch(2) });
+    c.must(ClusterOp::DeleteVolume { volume: id(3), expected_epoch: Epoch(2), clears: false });
     let decoded = codec::decode_state(&codec::encode_state(&c.state).unwrap()).unwrap();
     for state in [&c.state, &decoded] {
         assert_eq!(
@@ -153,7 +153,7 @@ fn results_and_write_counts_go_with_their_replica_and_their_volume() {
     propose(&mut c, id(0), 1, ProposalKind::Drop(member(1, 1)));
     assert!(c.state.written[&id(0)].keys().eq([&NodeId(2)]));
     assert!(c.state.proposed[&id(0)].iter().map(|(request, _)| request.node).eq([NodeId(2)]));
-    c.must(ClusterOp::DeleteVolume { volume: id(0), expected_epoch: Epoch(4) });
+    c.must(ClusterOp::DeleteVolume { volume: id(0), expected_epoch: Epoch(4), clears: false });
     assert!(c.state.written.is_empty() && c.state.proposed.is_empty());
 }
 
@@ -175,7 +175,7 @@ fn a_risk_goes_with_its_volume_also_if_a_recovery_has_dropped_that() {
         let risk = FindingKey { kind: FindingKind::OneCopy, subject: Subject::Volume(id(number)) };
         c.must(ClusterOp::Health(HealthOp::Accept { risk, accepted: true }));
     }
-    c.must(ClusterOp::DeleteVolume { volume: id(0), expected_epoch: Epoch(2) });
+    c.must(ClusterOp::DeleteVolume { volume: id(0), expected_epoch: Epoch(2), clears: false });
     assert_eq!(c.state.findings.accepted.len(), 1);
     c.state.volumes.remove(&id(1));
     c.register(1, 2);

@@ -166,7 +166,7 @@ mod tests {
     fn a_volume_is_in_one_mirror_and_outlasts_it() {
         let mut c = mirrored();
         assert!(c.refused(create_mirror("other")).contains("exists"));
-        let delete = ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch() };
+        let delete = ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears: false };
         assert!(c.refused(delete.clone()).contains("belongs to mirror shop"));
         c.refused(change(Change::Adjust(Adjustment { every_s: Some(0), ..Adjustment::default() })));
         c.must(change(Change::Delete));

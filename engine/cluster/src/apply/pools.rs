@@ -86,7 +86,7 @@ fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), 
             )));
         }
     }
-    state.pools.leftovers.retain(|left| !is_in(&left.node, &left.site));
+    state.pools.leftovers.retain(|left| !left.site.as_ref().is_some_and(|site| is_in(&left.node, site)));
     state.pools.by_node.retain(|node, pools| {
         pools.retain(|pool, _| pool != name || !nodes.contains(node));
         !pools.is_empty()
@@ -166,6 +166,25 @@ fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64
     Ok(())
 }
 
+/// Turns the replicas without a site into leftovers, because their volume is about to be deleted.
+pub(super) fn leave_unplaced(state: &mut ClusterState, volume: VolumeId) -> Result<(), Refused> {
+    if state.level < Level::LEFTOVERS {
+        return Err(NOT_YET.into());
+    }
+    let Some(record) = state.volumes.get(&volume) else { return Ok(()) };
+    for node in record.replicas.iter().map(|replica| replica.node) {
+        if state.pools.site(volume, node).is_none() && state.pools.leftovers.len() < LEFTOVERS_MAX {
+            state.pools.leftovers.push(Leftover {
+                node,
+                volume,
+                home: record.file_stem().into(),
+                site: None,
+            });
+        }
+    }
+    Ok(())
+}
+
 /// Runs after each command. Turns the sites of replicas that are gone into leftovers, and forgets what concerns nodes
 /// and volumes that are gone. Looks only at the volumes in `touched`.
 pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, lost_node: bool) {
@@ -185,7 +204,7 @@ pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, los
         {
             *reserved_by = None;
             for (node, site) in sites.extract_if(.., |node, _| !has(*node)) {
-                pools.leftovers.push(Leftover { node, volume, home: home.clone(), site });
+                pools.leftovers.push(Leftover { node, volume, home: home.clone(), site: Some(site) });
             }
             if sites.is_empty() {
                 pools.placed.remove(&volume);
@@ -289,7 +308,7 @@ mod tests {
         let remove = || ClusterOp::Pool(PoolOp::Remove { name: "fast".into(), nodes: vec![NODES[1]] });
         assert!(c.refused(remove()).contains("holds a replica of db"));
         let expected_epoch = c.state.volumes[&VolumeId(21)].epoch;
-        c.must(ClusterOp::DeleteVolume { volume: VolumeId(21), expected_epoch });
+        c.must(ClusterOp::DeleteVolume { volume: VolumeId(21), expected_epoch, clears: false });
         c.must(ClusterOp::Pool(PoolOp::Cleared { volume: VolumeId(20) }));
         assert_eq!(left(&c), [(20, 2), (21, 1), (21, 2)], "a node clears only its own");
         c.must(remove());
@@ -315,6 +334,20 @@ mod tests {
         c.must(remove(&c));
         c.must(ClusterOp::RemoveNode { node: NODES[2] });
         assert_eq!((left(&c), c.state.pools.of(NODES[2]).count()), (vec![], 0));
+    }
+
+    #[test]
+    fn a_deletion_leaves_each_replica_once_and_those_without_a_site_only_if_it_says_so() {
+        for (clears, nodes) in [(false, &[4][..]), (true, &[1, 2, 4])] {
+            let mut c = pooled();
+            c.must(add_replica(&c, None));
+            let delete = |clears| ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears };
+            let (too_early, delete) = (delete(true), delete(clears));
+            assert!(c.refused(too_early).contains("every node"));
+            c.must(ClusterOp::RaiseLevel(Level::LEFTOVERS));
+            c.must(delete);
+            assert_eq!(left(&c), Vec::from_iter(nodes.iter().map(|node| (VOL.0, *node))));
+        }
     }
 
     #[test]

@@ -57,7 +57,7 @@ fn r13_a_node_leaves_without_replicas_and_its_id_is_gone_for_good() {
     let mut c = Cluster::pair();
     says(&mut c, ClusterOp::RemoveNode { node: NodeId(8) }, "not in this cluster");
     says(&mut c, ClusterOp::RemoveNode { node: NodeId(2) }, "holds a replica");
-    c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch() });
+    c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears: false });
     for node in [2, 3] {
         c.must(ClusterOp::RemoveNode { node: NodeId(node) });
     }
@@ -84,7 +84,7 @@ fn a_cluster_is_founded_once_and_by_somebody() {
 fn a_volume_is_deleted_at_the_epoch_that_was_seen_and_alone() {
     let mut c = Cluster::pair();
     c.must(volume(8, "vol1", &[1, 2]));
-    let delete = |epoch| ClusterOp::DeleteVolume { volume: VOL, expected_epoch: Epoch(epoch) };
+    let delete = |epoch| ClusterOp::DeleteVolume { volume: VOL, expected_epoch: Epoch(epoch), clears: false };
     says(&mut c, delete(1), "look again");
     let epoch = c.epoch().0;
     let Applied::Done { epoch: None, .. } = c.apply(delete(epoch)) else { panic!("not deleted") };

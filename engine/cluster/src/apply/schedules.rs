@@ -67,7 +67,7 @@ mod tests {
         let overdue = [None, Some(1), Some(100)].map(|newest| c.state.schedules[0].overdue_at(newest));
         assert_eq!(overdue, [3902, 3902, 4000]);
         assert!(c.refused(set(&[WAL], "2x1d", 4)).contains("have one schedule"));
-        c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch() });
+        c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears: false });
         assert_eq!(c.state.schedule_of(WAL).unwrap().volumes, [WAL]);
         c.must(ClusterOp::Schedule(ScheduleOp::Remove(vec![WAL])));
         assert_eq!(*c.state.schedules, []);

@@ -259,7 +259,7 @@ mod tests {
         c.refused(allow("nobody"));
         c.must(allow("backup"));
         assert_eq!([11, 12].map(|key| access(&c, key)), [Some(Access::ReadOnly), None]);
-        c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.vol().epoch });
+        c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.vol().epoch, clears: false });
         assert_eq!(access(&c, 11), None);
         c.must(ClusterOp::Security(SecurityOp::RemoveClient("backup".into())));
         assert_eq!(c.state.security.unwrap().owner(key(11)), None);

@@ -6,8 +6,8 @@ use blkrepl_core::types::{
     ProposalKind, REPLICAS_MAX, Reign, ReplicaSlot, SlotSet, Store, VolumeId, VolumeSettings,
 };
 
-use super::Effect;
 use super::nodes::check_name;
+use super::{Effect, pools};
 use crate::command::{ClusterOp, NOT_YET, Prepared};
 use crate::level::Level;
 use crate::refused::Refused;
@@ -22,12 +22,15 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
             let new = New { id, name, geometry, settings, replicas, first, lineage, home };
             create(state, index, new)
         }
-        ClusterOp::DeleteVolume { volume, expected_epoch } => {
+        ClusterOp::DeleteVolume { volume, expected_epoch, clears } => {
             let record = expect(state, volume, expected_epoch)?;
             state.services.refusal(&record.name).map_or(Ok(()), Err)?;
             state.check_not_mirrored(volume)?;
             if let Some(client) = record.holder().filter(|_| state.level >= Level::REPLACING) {
                 return Err(Refused(format!("volume {} is in use by {client}; end that first", record.name)));
+            }
+            if clears {
+                pools::leave_unplaced(state, volume)?;
             }
             state.volumes.remove(&volume);
             let clients = state.security.as_mut().map(|security| &mut security.clients);

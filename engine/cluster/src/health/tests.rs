@@ -197,7 +197,7 @@ fn only_a_risk_is_accepted_and_it_is_forgotten_with_its_subject() {
     }
     let present = [finding(&c, FindingKind::NotServed)];
     lead(&mut c, &present, SETTLING_TIMEOUT);
-    c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch() });
+    c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears: false });
     assert!(c.state.findings.is_empty());
     assert_eq!(notices(&c)[5..], [(NoticeKind::Resolved, Some(FindingKind::NotServed))]);
 }

@@ -436,7 +436,7 @@ fn what_does_not_fit_is_refused_with_the_reason() {
     rig.after(ServiceOp::Enable { name: "db".into(), enabled: false });
     rig.refuses(update, "cannot start after it");
     rig.refuses(ServiceOp::Delete { name: "db".into() }, "web names db");
-    let delete = ClusterOp::DeleteVolume { volume: VOL, expected_epoch: rig.c.epoch() };
+    let delete = ClusterOp::DeleteVolume { volume: VOL, expected_epoch: rig.c.epoch(), clears: false };
     for op in [delete, ClusterOp::RenameVolume { volume: VOL, from: "vol0".into(), to: "v".into() }] {
         assert!(rig.c.refused(op).contains("service db uses"));
     }

@@ -154,7 +154,7 @@ pub struct Placement {
     pub reserved_by: Option<NodeId>,
 }
 
-/// The site of a replica that no longer exists, until its node has cleared it.
+/// A replica that no longer exists, until its node has cleared its storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leftover {
     /// The node.
@@ -163,8 +163,9 @@ pub struct Leftover {
     pub volume: VolumeId,
     /// The stem of the volume's file names.
     pub home: String,
-    /// Where the replica was.
-    pub site: Site,
+    /// Where the replica was; `None`: where its node's config or records say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Site>,
 }
 
 /// A volume's wish that a copy on a node that stays away is restored on another node.
@@ -238,7 +239,7 @@ impl Pools {
     pub(super) fn check(&self) -> Result<(), Refused> {
         self.by_node.values().flat_map(BTreeMap::values).try_for_each(Backing::check)?;
         let placed = self.placed.values().flat_map(|placement| placement.sites.values());
-        placed.chain(self.leftovers.iter().map(|left| &left.site)).try_for_each(Site::check)
+        placed.chain(self.leftovers.iter().flat_map(|left| &left.site)).try_for_each(Site::check)
     }
 }
 

@@ -148,7 +148,9 @@ async fn leave(cluster: &Cluster, name: &str, id: VolumeId, equal: Reign) -> Res
         let leave = calls::ReleaseLeave { volume: id, parting: parting.clone() };
         cluster.call(id_of_node, leave, CALL_TIMEOUT).await.map_err(refusal_of(&state, id_of_node))?;
     }
-    cluster.submit(ClusterOp::DeleteVolume { volume: id, expected_epoch: record.epoch }).await?;
+    cluster
+        .submit(ClusterOp::DeleteVolume { volume: id, expected_epoch: record.epoch, clears: false })
+        .await?;
     Ok(record.primary_last.map(|member| member.node))
 }
 

@@ -105,8 +105,8 @@ pub(crate) async fn with_points(cluster: &Cluster, volume: &VolumeRecord) -> Str
     }
 }
 
-/// A remark, which begins with a semicolon, about the replicas that their nodes cannot open. Such a node cannot tell
-/// whose the files are, and keeps them unless a command has placed them. Empty if there is no such replica.
+/// A remark, which begins with a semicolon, about the replicas that their nodes cannot open. Such a node keeps
+/// the files unless it can tell whose they are, or a command has placed them. Empty if there is no such replica.
 pub(crate) async fn unopened(cluster: &Cluster, volume: &VolumeRecord, nodes: &[NodeId]) -> String {
     let mut keep = Vec::new();
     for &id in nodes.iter().filter(|id| cluster.state().pools.site(volume.id, **id).is_none()) {
@@ -119,7 +119,10 @@ pub(crate) async fn unopened(cluster: &Cluster, volume: &VolumeRecord, nodes: &[
     if keep.is_empty() {
         return String::new();
     }
-    format!("; its files stay on {}, which could not open them: remove them by hand", keep.join(", "))
+    format!(
+        "; its files may stay on {}, which could not open them: if so, remove them by hand",
+        keep.join(", ")
+    )
 }
 
 /// Waits until the nodes that answer have removed their replicas, so that the next command finds their paths and disks

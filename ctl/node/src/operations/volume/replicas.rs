@@ -9,7 +9,7 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::request::{NodeReplace, ReplicaAdd, ReplicaRemove, VolumeDelete, VolumeRecreate};
 use blkrepl_api::{Done, Refusal, RefusalKind, ReplicaState, ReplicaView, StatusView, size};
 use blkrepl_cluster::pools::{PoolOp, Site};
-use blkrepl_cluster::{ClusterOp, ClusterState, VolumeRecord};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
@@ -563,11 +563,15 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
     let (away, present): (Vec<NodeId>, Vec<NodeId>) =
         nodes.iter().partition(|id| answers.nodes.iter().any(|n| n.id == id.0 && !n.reachable));
     let unopened = removal::unopened(&ops.cluster, record, &present).await;
+    // If a lost node comes back after all, its operator may be glad of the last copy.
+    let clears = !lost && state.level >= Level::LEFTOVERS;
     let (later, away): (Vec<NodeId>, Vec<NodeId>) =
-        away.iter().partition(|id| state.pools.site(record.id, **id).is_some());
+        away.iter().partition(|id| clears || state.pools.site(record.id, **id).is_some());
     let [later, away] =
         [later, away].map(|ids| ids.into_iter().map(|id| state.node_label(id)).collect::<Vec<_>>());
-    ops.cluster.submit(ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch }).await?;
+    ops.cluster
+        .submit(ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch, clears })
+        .await?;
     let mut text = format!(
         "volume {name} is deleted{with_points}{}{unopened}",
         removal::wait_gone(&ops.cluster, record.id, &nodes).await

@@ -21,6 +21,7 @@ use crate::operations::Operations;
 impl Handler<calls::AdoptMeasure> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::AdoptMeasure) -> Result<(AdoptedSize, PathBuf), Refusal> {
         let calls::AdoptMeasure { file_stem, data } = call;
+        self.volumes.clear_home(&file_stem).await;
         self.blocking(move |ops| {
             let place = Place::at(&ops.config, &file_stem, Some(&data));
             check_agrees(&ops.cluster, &file_stem, &data)?;
@@ -42,6 +43,7 @@ impl Handler<calls::AdoptMeasure> for Operations {
 impl Handler<calls::AdoptLook> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::AdoptLook) -> Result<Inspection, Refusal> {
         let calls::AdoptLook { location } = call;
+        self.volumes.clear_home(location.new.file_stem()).await;
         self.blocking(move |ops| {
             let refused = |why| Inspection { refusal: Some(why), ..Inspection::default() };
             Ok(look(ops, &place(ops, &location), &location).unwrap_or_else(|why| refused(why.text)))
