@@ -129,7 +129,7 @@ pub trait StoreDir {
     /// # Errors
     /// The file system reports an error.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Removes a file.
+    /// Removes a file durably, if it is there.
     ///
     /// # Errors
     /// The file system reports an error.

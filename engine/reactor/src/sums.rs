@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use blkrepl_core::meta::{Part, SumsFill};
 use blkrepl_core::replica::{DiskDone, DiskErrorKind, DiskOpId, DiskResult};
-use blkrepl_storage::{OpenFile, create_sums, extend_sums, remove_sums, sums_path};
+use blkrepl_storage::{OpenFile, create_sums, durable, extend_sums, sums_path};
 
 use crate::disk::kind_of;
 use crate::holes::Waker;
@@ -46,7 +46,7 @@ impl SumsKeeper {
                     create_sums(&path, len, &head, fill).map(|file| Some((part, file)))
                 }
                 SumsJob::Extend { from, len, fill } => extend_sums(&path, from, len, fill).map(|()| None),
-                SumsJob::Remove => remove_sums(&path).map(|()| None),
+                SumsJob::Remove => durable::remove(&path).map(|()| None),
             };
             let answer = match result {
                 Ok(opened) => (DiskDone::new(id, Ok(DiskResult::Done)), opened),

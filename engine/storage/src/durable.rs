@@ -47,7 +47,7 @@ fn replace_with(path: &Path, bytes: &[u8], permissions: Option<fs::Permissions>)
     done
 }
 
-/// Renames a file within its directory, and flushes the directory. The caller must flush the file's content first.
+/// Renames a file, and flushes the directory of its new name. The caller must flush the file's content first.
 ///
 /// # Errors
 /// Any file system error. The file may then have the old or the new name.

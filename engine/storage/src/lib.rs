@@ -40,4 +40,4 @@ pub use store::{
     OpenStore, STORE_HEADER_LEN, STORE_MAGIC, StoreFile, StorePlace, StoreSite, default_store_path,
     reserve_change_map, store_meta_path,
 };
-pub use sums::{create_sums, extend_sums, remove_sums, reserve_sums, sums_path};
+pub use sums::{create_sums, extend_sums, reserve_sums, sums_path};

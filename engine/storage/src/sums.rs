@@ -35,7 +35,7 @@ pub fn create_sums(path: &Path, len: u64, head: &[u8], fill: SumsFill) -> io::Re
         file.sync_all()?;
         finish(file, path).map_err(io::Error::other)
     };
-    create().or_else(|error| remove_sums(path).and(Err(error)))
+    create().or_else(|error| durable::remove(path).and(Err(error)))
 }
 
 /// Reserves the room for a file of sums with `len` bytes, durably.
@@ -67,14 +67,6 @@ fn fill_groups(file: &File, from: u64, len: u64, fill: SumsFill) -> io::Result<(
     Ok(())
 }
 
-/// Removes a file of sums, if there is one.
-///
-/// # Errors
-/// The file stays.
-pub fn remove_sums(path: &Path) -> io::Result<()> {
-    durable::remove(path)
-}
-
 impl OpenVolume {
     /// Opens the files of sums that the superblock names, and removes all others. A file that is missing or has no
     /// valid record counts as lost, and the replica makes it anew. Call this after [`Self::attach_store`].
@@ -88,7 +80,7 @@ impl OpenVolume {
                 self.image.superblock.sums.generation(part) != 0 && !self.identity_changed && !self.reverted;
             let opened = if applies && path.try_exists()? { self.open_sums(part, &path)? } else { None };
             if opened.is_none()
-                && let Err(error) = remove_sums(&path)
+                && let Err(error) = durable::remove(&path)
             {
                 tracing::warn!(file = %path.display(), %error, "an unused file of checksums cannot be removed");
             }

@@ -18,6 +18,7 @@ use super::layout::{Area, Layout, META_GROUP_LEN, META_PAGE_LEN, PAGE_WORDS, PAG
 use super::page::{PageAddress, PageWords, Stamp};
 use crate::mutation::{Mutation, mutated};
 use crate::types::{Epoch, VolumeId};
+use crate::zeroes::is_zero;
 
 /// Bytes of both slots of a group.
 const PAIR_LEN: usize = 2 * META_GROUP_LEN;
@@ -123,7 +124,7 @@ impl PagedBitmap {
 
     /// Loads a group from `pair`, the bytes of its two disk slots; returns the number of damaged pages.
     fn decode_group(&mut self, group: u32, pair: &[u8]) -> u32 {
-        if self.area != Area::Intent && pair.iter().all(|byte| *byte == 0) {
+        if self.area != Area::Intent && is_zero(pair) {
             return 0;
         }
         let mut judged = self.judge(group, pair);
@@ -156,7 +157,7 @@ impl PagedBitmap {
         // the second slot.
         let is_half_made = self.area != Area::Intent
             && (judged.seq, judged.slots_bad) == (1, 0b10)
-            && pair[META_GROUP_LEN..].iter().all(|byte| *byte == 0);
+            && is_zero(&pair[META_GROUP_LEN..]);
         if is_half_made { 0 } else { u32::try_from(damaged).expect("pages of a group") }
     }
 

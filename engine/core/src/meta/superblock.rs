@@ -19,6 +19,7 @@ use crate::types::{
     Store, SuperblockTrust, VolumeId,
 };
 use crate::wire::{BaseContent, InconsistentMark};
+use crate::zeroes::is_zero;
 
 /// Length of one copy of the superblock in bytes.
 pub const SUPERBLOCK_LEN: usize = 4096;
@@ -426,7 +427,7 @@ impl Superblock {
         let found = bytes.len();
         let bytes: &[u8; SUPERBLOCK_LEN] =
             bytes.try_into().map_err(|_| SuperblockError::Length { copy, found })?;
-        if bytes.iter().all(|byte| *byte == 0) {
+        if is_zero(bytes) {
             return Err(SuperblockError::Blank(copy));
         }
         if bytes[AT_MAGIC..AT_VERSION] != MAGIC {

@@ -129,8 +129,7 @@ pub(super) fn replace_by(dir: &Path, from: &Path) -> Result<(), ControlError> {
     let (new, path) = (from.join(STORE_FILE), dir.join(STORE_FILE));
     std::fs::read(from.join(boot::FILE))
         .and_then(|bytes| durable::replace(&dir.join(boot::FILE), &bytes))
-        .and_then(|()| std::fs::rename(&new, &path))
-        .and_then(|()| durable::sync_directory_of(&path))
+        .and_then(|()| durable::rename(&new, &path))
         .map_err(ControlError::io(format!("cannot replace {}", path.display())))
 }
 
@@ -150,9 +149,8 @@ pub(super) fn remove(env: &dyn Environment, dir: &Path) -> Result<(), ControlErr
     let files = env.store_dir(dir);
     // Remove `boot` last. If a crash leaves only `boot` and that file counts a start, `create` refuses to make a new
     // store, which could vote a second time.
-    [STORE_FILE, boot::FILE].into_iter().try_for_each(|name| match files.remove(name) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(ControlError::io(format!("cannot remove {}", files.path(name).display()))),
+    [STORE_FILE, boot::FILE].into_iter().try_for_each(|name| {
+        files.remove(name).map_err(ControlError::io(format!("cannot remove {}", files.path(name).display())))
     })
 }
 

@@ -231,7 +231,8 @@ impl StoreDir for Dir {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut s = lock(&self.disk.0);
         s.spend(self.run)?;
-        s.files.remove(name).map(drop).ok_or_else(|| io::ErrorKind::NotFound.into())
+        s.files.remove(name);
+        Ok(())
     }
 }
 
