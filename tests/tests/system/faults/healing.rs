@@ -1,6 +1,6 @@
 //! When the faults are over, the cluster heals by itself. If it does not, the advice of `health` has to heal it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -15,6 +15,8 @@ use super::world::{Counted, Site, World};
 pub(super) const SELF_HEAL_LIMIT: Duration = Duration::from_secs(20);
 /// How long one piece of advice gets before the next one is followed.
 const ADVICE_PAUSE: Duration = Duration::from_secs(10);
+/// How long the status may lack what a scrub has counted. A busy replica publishes its status every 50 ms.
+const STATUS_LAG_MAX: Duration = Duration::from_secs(1);
 /// Findings that nothing heals: rot is remembered for a week, and a slow flush comes from the machine of the tests.
 const LASTING: [&str; 2] = ["disk_rots", "slow_store"];
 /// Findings that only an operator can end.
@@ -115,10 +117,22 @@ pub(super) fn heal(world: &World) -> Result<bool> {
 
 /// The wrong blocks that the replicas have counted. A replica goes by its volume and its node.
 #[derive(Default)]
-pub(super) struct Damage {
-    counts: BTreeMap<(String, String), u64>,
-    /// The replicas that the last round has scrubbed. The status may not have had all of their counts then.
-    scrubbed: BTreeSet<(String, String)>,
+pub(super) struct Damage(Counts);
+
+type Counts = BTreeMap<(String, String), u64>;
+
+fn counts(world: &World) -> Result<Counts> {
+    let mut counts = Counts::new();
+    for site in world.sites() {
+        for volume in world.wait("a status", || world.status(*site))?.volumes {
+            for replica in &volume.replicas {
+                let Some(sums) = replica.more.get("checksums") else { continue };
+                let found = sums["damaged_blocks"].as_u64().context("no count")?;
+                counts.insert((volume.name.clone(), replica.node.clone()), found);
+            }
+        }
+    }
+    Ok(counts)
 }
 
 impl Damage {
@@ -130,25 +144,19 @@ impl Damage {
             let site = if *node == world.far().name { Site::Far } else { Site::Near };
             operator.must(site, &format!("volume verify {volume} --restart"))?;
         }
-        for site in world.sites() {
-            for volume in world.wait("a status", || world.status(*site))?.volumes {
-                for replica in &volume.replicas {
-                    let Some(sums) = replica.more.get("checksums") else { continue };
-                    let key = (volume.name.clone(), replica.node.clone());
-                    let found = sums["damaged_blocks"].as_u64().context("no count")?;
-                    let known = self.counts.entry(key.clone()).or_default();
-                    let has_rotted = rotten.contains(&key) || self.scrubbed.contains(&key);
-                    ensure!(found <= *known || has_rotted, "a false alarm at {key:?}: {sums}");
-                    *known = found.max(*known);
-                }
-            }
+        if !rotten.is_empty() {
+            std::thread::sleep(STATUS_LAG_MAX);
         }
-        self.scrubbed = rotten;
+        for (key, found) in counts(world)? {
+            let known = self.0.entry(key.clone()).or_default();
+            ensure!(found <= *known || rotten.contains(&key), "a false alarm at {key:?}: {found} blocks");
+            *known = found.max(*known);
+        }
         Ok(())
     }
 
     /// The wrong blocks that the nodes have found.
     pub(super) fn total(&self) -> u64 {
-        self.counts.values().sum()
+        self.0.values().sum()
     }
 }
