@@ -23,7 +23,6 @@ use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
 const NAME: &str = "nbd_random";
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 64 * MIB;
-const NEGOTIATIONS: u64 = 2_000;
 const REQUESTS: u64 = 100_000;
 /// Threads that negotiate; half over each kind of socket.
 const TALKERS: u64 = 4;
@@ -44,6 +43,11 @@ const HOARDED: u64 = 64;
 const PAYLOAD_MAX: u64 = 32 * MIB;
 /// Client bytes of a volume, free buffers, and the rest of the node.
 const HOARD_MAX: u64 = (256 + 64) * MIB + RESIDENT_MAX;
+
+/// Twice as many in each round of a slice as in the gate.
+fn negotiation_count() -> u64 {
+    depth::rounds(if depth::rounds(1) == 1 { 2_000 } else { 4_000 })
+}
 
 /// Runs `body` for each number below `count`, each on a thread of its own.
 fn at_once<T: Send>(count: u64, body: impl Fn(u64) -> Result<T> + Sync) -> Result<Vec<T>> {
@@ -86,7 +90,7 @@ fn check_processes(cluster: &Cluster, before: &[(String, u32, u64)], when: &str,
 }
 
 fn negotiations(addresses: &[(Address, String); 2], seed: u64) -> Result<()> {
-    let count = depth::rounds(NEGOTIATIONS) / TALKERS;
+    let count = negotiation_count() / TALKERS;
     at_once(TALKERS, |number| {
         let (address, export) = &addresses[(number % 2) as usize];
         let mut random = Random::new(mix(seed ^ number));
@@ -151,7 +155,7 @@ fn whatever_clients_say_the_volume_is_served_correctly() {
 
         let started = Instant::now();
         negotiations(&addresses, seed)?;
-        let count = depth::rounds(NEGOTIATIONS);
+        let count = negotiation_count();
         measured(NAME, &format!("seed {seed}: {count} negotiations in {}", human(started.elapsed())));
         // Noise may turn out to be a request for 32 MiB, in all of them at once.
         let most = RESIDENT_MAX + TALKERS * PAYLOAD_MAX;
