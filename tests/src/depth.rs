@@ -11,10 +11,10 @@ pub fn seed() -> u64 {
     number("BLKREPL_SEED").unwrap_or(1)
 }
 
-/// So many rounds, times `BLKREPL_ROUNDS`.
+/// So many rounds, times `BLKREPL_ROUNDS`, which `tests/run` sets. Without it, as in `cargo test`, a third of them.
 #[must_use]
 pub fn rounds(usual: u64) -> u64 {
-    usual * number("BLKREPL_ROUNDS").unwrap_or(1)
+    number("BLKREPL_ROUNDS").map_or(usual.div_ceil(3), |factor| usual * factor)
 }
 
 /// How long the fault test runs, if `BLKREPL_FAULT_SECONDS` says so.

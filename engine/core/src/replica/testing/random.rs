@@ -183,10 +183,11 @@ fn run_with(seed: u64, replicas: u64, steps: u32, mut also: impl FnMut(&mut Worl
 }
 
 /// The range of `count` seeds from `first`. `BLKREPL_SEED` overrides `first`, and `BLKREPL_ROUNDS` multiplies `count`.
+/// Without that variable, as in `cargo test`, the range has a third of the seeds.
 pub(super) fn range(first: u64, count: u64) -> std::ops::Range<u64> {
-    let number = |name, usual| std::env::var(name).map_or(usual, |n| n.parse().expect("a number"));
-    let first = number("BLKREPL_SEED", first);
-    first..first + count * number("BLKREPL_ROUNDS", 1)
+    let number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
+    let first = number("BLKREPL_SEED").unwrap_or(first);
+    first..first + number("BLKREPL_ROUNDS").map_or(count.div_ceil(3), |factor| count * factor)
 }
 
 fn seeds(first: u64, count: u64, replicas: u64, steps: u32) {
