@@ -280,7 +280,6 @@ impl Replica {
 
     /// Asserts the invariants that are cheap to check. Most of the checks run only in debug builds.
     fn check_invariants(&self) {
-        debug_assert!(self.local.disk.locks.is_consistent(), "two disk writes on one block [R7]");
         debug_assert!(self.local.intents.is_consistent(&self.local.store), "intent map and book differ");
         if let Some(primary) = &self.primary {
             primary.check_invariants(&self.local);

@@ -79,6 +79,7 @@ impl<O: Copy> RangeLocks<O> {
     /// Requests a lock on `range`. Returns its id, and true if the lock is granted at once.
     pub(crate) fn acquire(&mut self, range: BlockRange, exclusive: bool, owner: O) -> (LockId, bool) {
         let granted = !self.may_overlap(&range) || !self.all().any(|e| e.conflicts(&range, exclusive));
+        debug_assert!(!granted || !self.is_held(&range, exclusive), "two locks on one block [R7]");
         let number = self.next;
         self.next += 1;
         self.count(&range, true);
@@ -126,6 +127,7 @@ impl<O: Copy> RangeLocks<O> {
         if self.all().filter(earlier).any(|e| e.conflicts(&entry.range, entry.exclusive)) {
             return None;
         }
+        debug_assert!(!self.is_held(&entry.range, entry.exclusive), "two locks on one block [R7]");
         let entry = self.entries[at].as_mut()?;
         debug_assert!(!entry.granted, "a lock is granted twice");
         entry.granted = true;
@@ -138,21 +140,9 @@ impl<O: Copy> RangeLocks<O> {
         self.entries.len() == self.vacant.len()
     }
 
-    /// Checks, for an assertion, that no two granted entries conflict and that the counters match the entries.
-    pub(crate) fn is_consistent(&self) -> bool {
-        const ZEROS: &[u32] = &[0; 128];
-        let granted = || self.all().filter(|e| e.granted);
-        let apart = granted()
-            .enumerate()
-            .all(|(n, a)| granted().skip(n + 1).all(|b| !a.conflicts(&b.range, b.exclusive)));
-        let long = self.all().filter(|e| e.range.count > COUNTED_MAX).count();
-        let blocks: u64 = self.all().map(|e| e.range.count).filter(|count| *count <= COUNTED_MAX).sum();
-        // Tests run this after each input. Nearly all counters are zero, so skip zero chunks instead of summing them.
-        let in_use = self.counts.chunks(ZEROS.len()).filter(|part| *part != ZEROS);
-        apart
-            && self.waiting == self.all().filter(|e| !e.granted).count()
-            && self.uncounted == long
-            && in_use.flatten().map(|n| u64::from(*n)).sum::<u64>() == blocks
+    /// True if a granted entry conflicts with a lock on `range`.
+    fn is_held(&self, range: &BlockRange, exclusive: bool) -> bool {
+        self.all().any(|e| e.granted && e.conflicts(range, exclusive))
     }
 
     fn all(&self) -> impl Iterator<Item = &LockEntry<O>> {
@@ -182,6 +172,22 @@ mod tests {
 
     fn range(start: u64, end: u64) -> BlockRange {
         BlockRange::between(start, end)
+    }
+
+    impl<O: Copy> RangeLocks<O> {
+        /// True if no two granted entries conflict, and the counters match the entries.
+        fn is_consistent(&self) -> bool {
+            let granted = || self.all().filter(|e| e.granted);
+            let apart = granted()
+                .enumerate()
+                .all(|(n, a)| granted().skip(n + 1).all(|b| !a.conflicts(&b.range, b.exclusive)));
+            let long = self.all().filter(|e| e.range.count > COUNTED_MAX).count();
+            let blocks: u64 = self.all().map(|e| e.range.count).filter(|count| *count <= COUNTED_MAX).sum();
+            apart
+                && self.waiting == self.all().filter(|e| !e.granted).count()
+                && self.uncounted == long
+                && self.counts.iter().map(|n| u64::from(*n)).sum::<u64>() == blocks
+        }
     }
 
     #[test]

@@ -393,7 +393,6 @@ impl Primary {
             config.primary
         );
         assert_eq!(config.reign, self.reign, "serving in a reign that is over");
-        debug_assert!(self.locks.is_consistent(), "range locks conflict");
         debug_assert!(self.queue.len() <= self.ops.len(), "a request is queued that does not exist");
         debug_assert!(self.clearable <= self.stable, "intents may be cleared for writes that are not stable");
         debug_assert!(self.stable <= Some(self.last_seq()), "a write is stable that was never sent");
