@@ -2,7 +2,7 @@
 #
 # The gate is every test that no slice has taken from it, so no test is in neither.
 
-slices=(tutorial guests mutants seeds faults)
+slices=(tutorial guests mutants models seeds faults)
 
 # What these tests make or run is no test: pictures, the archives of releases, and a part of another test.
 no_tests='binary(system) & test(/^(watching::pictures|stored::|runner::skips)/)'
@@ -17,8 +17,9 @@ declare -A taken=(
     [tutorial]="binary(guest) & ($guests_of_tutorial) | test(=readme::the_package_is_built)"
     [guests]="binary(guest) - ($guests_of_gate | $guests_of_tutorial)
         | binary(system) & test(/^(pacemaker::device|filesystem::.*_xfs_)/)"
-    [mutants]='test(/^checks::(every_mutation|the_benches)/) | test(in_wide_bounds)
-        | test(/model_of_the_(data_path_fails_without|control_plane_with_a_crash)/)'
+    [mutants]='test(/^checks::(every_mutation|the_benches)/)
+        | test(/model_of_the_data_path_(fails_without|with_three_nodes_in_wide)/)'
+    [models]='test(/in_wide_bounds|control_plane_with_a_crash/) - test(three_nodes_in_wide)'
     [seeds]='test(=readme::the_demo_is_built_and_runs)'
     [faults]='none()'
 )
@@ -28,6 +29,7 @@ declare -A again=(
     [tutorial]='binary(system) & test(/^(plain_links|hanging_disk|shared_sends|filesystem::(sqlite|postgresql))/)'
     [guests]='none()'
     [mutants]='none()'
+    [models]='none()'
     [seeds]='binary(simulator) | binary(replay) | binary(system) & test(/^nbd_random::/)
         | kind(lib) & test(/random|propert|seeds_are_clean/)'
     [faults]='binary(system) & test(/^(faults::nothing_is_lost|scale::)/)'

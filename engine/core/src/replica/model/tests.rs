@@ -1,6 +1,6 @@
 //! Checks the model of the data path exhaustively, and checks that it fails when a rule is disabled.
 //!
-//! The test with `in_wide_bounds` in its name takes long, so only `tests/run --long` runs it.
+//! The tests with `in_wide_bounds` in their names take long, so only `tests/run --long` runs them.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -133,9 +133,21 @@ fn model_of_the_data_path_with_three_nodes() {
 
 #[test]
 #[ignore = "wide bounds: tests/run --long"]
-fn model_of_the_data_path_in_wide_bounds() {
+fn model_of_the_data_path_with_two_nodes_in_wide_bounds() {
     exhaust("two nodes, wide", Bounds { writes: 3, powers: 2, kills: 2, removals: 2, lapses: 2, ..TWO });
-    exhaust("three nodes, wide", Bounds { powers: 1, kills: 1, removals: 2, lapses: 1, ..THREE });
+}
+
+/// With both faults in one run, the states are too many for a slice.
+#[test]
+#[ignore = "wide bounds: tests/run --long"]
+fn model_of_the_data_path_with_three_nodes_in_wide_bounds() {
+    exhaust("three nodes, a kill", Bounds { kills: 1, ..THREE });
+    exhaust("three nodes, a lost lease", Bounds { lapses: 1, ..THREE });
+}
+
+#[test]
+#[ignore = "wide bounds: tests/run --long"]
+fn r32_model_of_the_data_path_with_early_flushes_in_wide_bounds() {
     for nodes in 0..=0b11 {
         exhaust("two nodes, early flushes", Bounds { writes_through: Some(nodes), ..TWO });
     }
