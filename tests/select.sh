@@ -10,7 +10,7 @@ no_tests='binary(system) & test(/^(watching::pictures|stored::|runner::skips)/)'
 # One guest of each kind.
 guests_of_gate='test(/^(map::databases_on_ext4|map::what_was_reported|boot::a_volume_of_fstab)/)
     | test(/^(first_day::|tls::a_device_with|package::after_use|package::third_release|first::(blocks|the_database))/)'
-guests_of_tutorial='test(/^(first::the_page|boot::pools::)/)'
+guests_of_tutorial='test(/^first::the_page/)'
 
 # The tests that each slice takes from the gate, as filters of cargo-nextest.
 declare -A taken=(
