@@ -26,6 +26,6 @@ pub use open::{
     start,
 };
 pub use properties::DiskProperties;
-pub(crate) use remove::retire;
 pub use remove::{clear, goes_to_drbd, is_of, remove, remove_all_but_data};
+pub(crate) use remove::{flush_removal, retire};
 pub(crate) use remove::{remove_if_there, remove_made};

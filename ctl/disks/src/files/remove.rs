@@ -1,6 +1,7 @@
 //! Removes the files of a replica that an operator gave up, or whose volume is gone.
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use blkrepl_core::meta::Part;
@@ -38,7 +39,8 @@ pub fn clear(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result
     if goes_to_drbd(place, volume) {
         return Ok("`blkrepl volume release` gives its disk to DRBD".into());
     }
-    if place.paths.meta.symlink_metadata().is_err() {
+    if place.paths.meta.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        flush_removal(&place.paths.meta)?;
         let failed = |source| FilesError::Remove { path: place.given.path().into(), source };
         return place.take_from(volume).map_err(failed).map(|()| "it has no metadata here".into());
     }
@@ -98,6 +100,7 @@ pub fn remove(place: &Place) -> Result<(), FilesError> {
     place.forget()?;
     if !is_block_device(&place.paths.data) {
         remove_if_there(&place.paths.data)?;
+        flush_removal(&place.paths.data)?;
     }
     // Last, because only the metadata says whose the other files are.
     remove_if_there(&place.paths.meta)
@@ -122,6 +125,13 @@ fn remove_sums(place: &Place) -> Result<(), FilesError> {
 
 pub(crate) fn remove_if_there(path: &Path) -> Result<(), FilesError> {
     durable::remove(path).map_err(|source| FilesError::Remove { path: path.to_owned(), source })
+}
+
+/// Flushes the directory of a file that seems gone. An earlier try may have removed the file and failed to flush, and
+/// the file would be back after the next mount.
+pub(crate) fn flush_removal(path: &Path) -> Result<(), FilesError> {
+    let failure = durable::sync_directory_of(path).err().filter(|error| error.kind() != ErrorKind::NotFound);
+    failure.map_or(Ok(()), |source| Err(FilesError::Remove { path: path.to_owned(), source }))
 }
 
 /// Removes the files of a replica whose volume was never committed. Data that is a block device, or that an operator

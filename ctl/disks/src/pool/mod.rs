@@ -18,7 +18,7 @@ use blkrepl_api::storage::Room;
 use blkrepl_cluster::pools::{Backing, Site};
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::config::NodeConfig;
-use blkrepl_storage::{content, durable};
+use blkrepl_storage::content;
 use rustix::fs::FallocateFlags;
 
 use crate::error::FilesError;
@@ -300,6 +300,8 @@ impl SitedReplica {
             } else {
                 files::retire(&place, self.volume)?;
             }
+        } else {
+            files::flush_removal(place.given.path())?;
         }
         let end = if removed? { "is removed" } else { "stays" };
         Ok(format!("{} {end}", self.path().display()))
@@ -311,12 +313,12 @@ impl SitedReplica {
             None => Ok(false),
             Some(Backing::Dir(dir)) => {
                 for path in [self.path().with_extension("store"), self.path()] {
-                    match fs::remove_file(&path).and_then(|()| durable::sync_directory_of(&path)) {
+                    match fs::remove_file(&path) {
                         Err(error) if error.kind() == io::ErrorKind::NotFound => dir::check(dir)?,
                         removed => removed.map_err(|source| FilesError::Remove { path, source })?,
                     }
                 }
-                Ok(true)
+                files::flush_removal(&self.path()).map(|()| true)
             }
             Some(Backing::Lvm { group, .. }) => {
                 let all = lvm::volumes(group)?;
