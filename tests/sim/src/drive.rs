@@ -407,7 +407,11 @@ impl World {
                     if power { self.rng.between(200 * MS, 2 * S) } else { self.rng.skewed(5 * US, MS) };
                 self.tell_closed(id, conn, client, late);
             }
-            self.node(id).forget();
+            let n = self.node(id);
+            if n.replica.as_ref().is_some_and(|replica| replica.report().inconsistent) {
+                n.unjoined_boots.insert(n.incarnation.boot);
+            }
+            n.forget();
         }
         if power {
             let (now, mut rng) = (self.now, self.rng.fork());

@@ -526,8 +526,10 @@ impl World {
         // nor is one that lost power before it could note that it had joined, or had been forced [R6].
         let refused = |m: &&Member| {
             let n = self.node_ref(m.node);
-            // Nor one whose disk failed before it could.
-            let well = n.holds_all_of(**m) && !n.superblock_rotted && n.failed_boot < m.incarnation.boot;
+            // Nor one whose disk failed before it could, or that was killed before it heard of its join.
+            let boot = m.incarnation.boot;
+            let has_noted = n.failed_boot < boot && !n.unjoined_boots.contains(&boot);
+            let well = n.holds_all_of(**m) && !n.superblock_rotted && has_noted;
             let (Some(replica), false) = (&n.replica, well) else {
                 return false;
             };

@@ -115,6 +115,8 @@ pub(crate) struct Node {
     pub(crate) emptied_boot: u64,
     /// The newest run whose replica failed: it may have noted nothing since.
     pub(crate) failed_boot: u64,
+    /// The runs that ended as targets of a resync. Such a run has not heard that its join was committed.
+    pub(crate) unjoined_boots: BTreeSet<u64>,
     /// A copy of its superblock was damaged once.
     pub(crate) superblock_rotted: bool,
     /// Replicas that were ended while the process went on.
@@ -168,6 +170,7 @@ impl Node {
             lost_boot: 0,
             emptied_boot: 0,
             failed_boot: 0,
+            unjoined_boots: BTreeSet::new(),
             superblock_rotted: false,
             replicas_made: 0,
             failed_before: None,
