@@ -228,8 +228,10 @@ impl World {
         if new.lineage != old.lineage {
             self.forced(&new);
         }
-        if self.options.checksums && new.primary.is_some_and(|primary| !old.in_sync.contains(&primary)) {
-            self.all_have_crashed();
+        if let Some(primary) =
+            new.primary.filter(|primary| self.options.checksums && !old.in_sync.contains(primary))
+        {
+            self.all_have_crashed(primary.node, &old.in_sync);
         }
         self.check_change(&old, &new);
         self.follow_stores(&old, &new);

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use blkrepl_cluster::ClusterOp;
 use blkrepl_core::replica::{Mismatch, Verified, VerifyMode};
-use blkrepl_core::types::{BlockRange, ChecksumStatus, NodeId, VolumeSettings};
+use blkrepl_core::types::{BlockRange, ChecksumStatus, Member, NodeId, VolumeSettings};
 use blkrepl_core::wire::BufId;
 
 use crate::client::Client;
@@ -23,6 +23,8 @@ use crate::world::{Event, Stage, World};
 pub(crate) struct Checksums {
     rng: Rng,
     excused: BTreeSet<u64>,
+    /// The sectors in which the members differed when all had crashed, each with the new primary's tag.
+    in_doubt: BTreeSet<(u64, u64)>,
     /// The blocks that the operator has last accepted, and at which node.
     accepted: Option<(NodeId, Vec<BlockRange>)>,
     /// The last scrub begins when the clients have stopped. It has come up to this block.
@@ -34,11 +36,17 @@ pub(crate) struct Checksums {
 impl Checksums {
     pub(crate) fn new(seed: u64) -> Self {
         let rng = Rng::new(seed ^ 0x7375_6d73);
-        Self { rng, excused: BTreeSet::new(), accepted: None, scrubbed: 0, is_scrubbing: false }
+        let (excused, in_doubt) = Default::default();
+        Self { rng, excused, in_doubt, accepted: None, scrubbed: 0, is_scrubbing: false }
     }
 
     pub(crate) fn excuses(&self, tag: u64) -> bool {
         self.excused.contains(&tag)
+    }
+
+    /// True if the first read of this sector may still replace this tag by another replica's content [C3].
+    pub(crate) fn is_in_doubt(&self, sector: u64, tag: u64) -> bool {
+        self.in_doubt.contains(&(sector, tag))
     }
 }
 
@@ -98,7 +106,14 @@ impl World {
     }
 
     /// A node becomes primary that was no member in its present run.
-    pub(crate) fn all_have_crashed(&mut self) {
+    pub(crate) fn all_have_crashed(&mut self, primary: NodeId, members: &[Member]) {
+        let disk = &self.node_ref(primary).disk;
+        let differs = |(sector, tag): &(u64, u64)| {
+            members.iter().any(|m| self.node_ref(m.node).disk.seen(*sector) != *tag)
+        };
+        let in_doubt =
+            Vec::from_iter((0..disk.sectors()).map(|sector| (sector, disk.seen(sector))).filter(differs));
+        self.checksums.in_doubt.extend(in_doubt);
         let lost = self.wrong_content().filter(|(tag, is_intended)| *is_intended && tag & STALE != 0);
         self.excuse("gap: write lost before all crashed", lost.map(|(tag, _)| tag).collect());
     }

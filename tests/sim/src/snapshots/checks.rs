@@ -44,10 +44,12 @@ impl World {
         self.geometry().store().map(|store| store.id).filter(|named| *named == own.id && self.reigns(id))
     }
 
+    /// What a node's disk holds. A sector in doubt may yet change without a write, so it matches any content.
     fn state(&self, id: NodeId) -> State {
         let n = self.node_ref(id);
         let blocks = n.replica.as_ref().map_or(0, |replica| replica.geometry().blocks());
-        n.disk.read(BlockRange::between(0, blocks))
+        let judged = |(sector, tag)| if self.checksums.is_in_doubt(sector, tag) { tag | ROT } else { tag };
+        (0..).zip(n.disk.read(BlockRange::between(0, blocks))).map(judged).collect()
     }
 
     /// Notes what the volume holds, for each command that may take this instant.
