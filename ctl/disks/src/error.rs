@@ -28,7 +28,7 @@ pub enum FilesError {
     /// The replica cannot use this place, for example because the device is missing or belongs to another volume.
     #[error("{0}")]
     Unfit(String),
-    /// A pool cannot be used at the moment, for example because it is full, or not mounted or active.
+    /// A pool or a directory cannot be used at the moment, for example because it is full, or not mounted or active.
     #[error("{0}")]
     Pool(String),
     /// DRBD's metadata, its config or blkrepl's saved copy of the metadata cannot be read or changed.

@@ -143,6 +143,42 @@ fn a_node_that_was_away_removes_its_own_files_of_deleted_volumes_but_not_a_last_
 }
 
 #[test]
+fn the_files_of_a_deleted_volume_go_when_their_file_system_is_mounted_late() {
+    with_fleet("deleted_and_late", |fleet| {
+        fleet.found_three()?;
+        let (home, keys) = (fleet.home("db2"), ["data", "meta"]);
+        let (mount, aside) = (home.with_file_name("mount"), home.with_file_name("aside"));
+        fs::create_dir(&mount)?;
+        let sections = keys.map(|key| format!("\n[volume.{key}]\n{key} = '{}/{key}'\n", mount.display()));
+        fs::write(home.join("node.toml"), fs::read_to_string(home.join("node.toml"))? + &sections.concat())?;
+        fleet.ask("db2", &["reload"])?.ok()?;
+        for name in keys {
+            ask(fleet, &format!("volume create {name} --size 1MiB"))?.ok()?;
+        }
+        let in_sync = || fleet.status("wit3")?.volumes.iter().try_for_each(|one| one.all_in_sync());
+        wait_for("all copies", SYNC_LIMIT, in_sync)?;
+        fleet.end("db2", Signal::TERM)?;
+        for name in keys {
+            wait_for("a leader", SYNC_LIMIT, || ask(fleet, &format!("volume delete {name}"))?.ok())?;
+        }
+        fs::rename(&mount, &aside)?;
+        fs::create_dir(&mount)?;
+        fleet.serve("db2")?;
+        wait_for("db2 to miss both files", SYNC_LIMIT, || {
+            let told = fleet.ask("db2", &["events", "--local"])?.ok()?.stdout;
+            ensure!(told.matches("mount its file system").count() == 2, "{told}");
+            Ok(())
+        })?;
+        fs::rename(&aside, &mount)?;
+        wait_for("db2 to tidy up", SYNC_LIMIT, || {
+            let at_home = ["data.meta", "meta.data"].iter().any(|name| home.join(name).exists());
+            ensure!(!at_home && fs::read_dir(&mount)?.next().is_none(), "files are left");
+            Ok(())
+        })
+    });
+}
+
+#[test]
 fn delete_names_the_node_that_keeps_the_files_of_a_replica_that_it_cannot_open() {
     let options = ClusterOptions { neighbours: false, ..ClusterOptions::sized(4 << 20).long_lease() };
     with_cluster("delete_unopened", options, |cluster| {

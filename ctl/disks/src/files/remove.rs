@@ -2,11 +2,11 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use blkrepl_core::meta::Part;
 use blkrepl_core::types::VolumeId;
-use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT, durable, sums_path};
+use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT, VolumePaths, durable, sums_path};
 
 use super::check_own;
 use crate::drbd;
@@ -34,22 +34,30 @@ pub fn remove_all_but_data(place: &Place) -> Result<(), FilesError> {
 /// was done. After an interruption, it can be repeated.
 ///
 /// # Errors
-/// [`FilesError::Remove`].
+/// [`FilesError::Remove`], or [`FilesError::Pool`] if a file system seems not to be mounted. A later try may succeed.
 pub fn clear(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result<String, FilesError> {
     if goes_to_drbd(place, volume) {
         return Ok("`blkrepl volume release` gives its disk to DRBD".into());
     }
-    if place.paths.meta.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-        flush_removal(&place.paths.meta)?;
+    let VolumePaths { data, meta } = &place.paths;
+    // A removal forgets the write count first. So while the count is there, a missing file has not been removed here.
+    let is_late = |path: &&PathBuf| is_missing(path) && path.parent() != place.given.path().parent();
+    let late = [meta].into_iter().chain((!place.is_given).then_some(data)).find(is_late);
+    if let Some(late) = late.filter(|_| place.write_count.read(volume).is_some()) {
+        return Err(FilesError::Pool(format!("there is no {}; mount its file system", late.display())));
+    }
+    if is_missing(meta) {
+        flush_removal(meta)?;
         let failed = |source| FilesError::Remove { path: place.given.path().into(), source };
-        return place.take_from(volume).map_err(failed).map(|()| "it has no metadata here".into());
+        place.take_from(volume).map_err(failed)?;
+        return Ok(format!("there is no {}, so nothing is removed", meta.display()));
     }
     // Another volume may have been created under this name, and so use the same file paths.
     if !is_of(place, volume) {
-        return Ok(format!("its files stay: {} is damaged, or another volume's", place.paths.meta.display()));
+        return Ok(format!("its files stay: {} is damaged, or another volume's", meta.display()));
     }
     match check_own(place, volume, neighbours) {
-        Ok(()) => retire(place, volume).map(String::from),
+        Ok(()) => retire(place, volume),
         Err(why) => Ok(format!("its files stay: {why}")),
     }
 }
@@ -61,7 +69,7 @@ pub fn clear(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result
 ///
 /// # Errors
 /// [`FilesError::Remove`].
-pub(crate) fn retire(place: &Place, volume: VolumeId) -> Result<&'static str, FilesError> {
+pub(crate) fn retire(place: &Place, volume: VolumeId) -> Result<String, FilesError> {
     let (found, data) = (blkrepl_storage::superblock_of(&place.paths).ok(), &place.paths.data);
     let identity = || File::open(data).and_then(|file| blkrepl_storage::identity_of(&file)).ok();
     let is_replaced = data.is_file() && found.as_ref().map(|found| found.identity) != identity();
@@ -70,11 +78,15 @@ pub(crate) fn retire(place: &Place, volume: VolumeId) -> Result<&'static str, Fi
     {
         tracing::warn!(volume = place.name, "{why}");
     }
-    if place.is_given || is_replaced {
-        remove_all_but_data(place).map(|()| "its metadata is removed, and its data stays")
-    } else {
-        remove(place).map(|()| "its files are removed")
+    if !place.is_given && !is_replaced {
+        return remove(place).map(|()| "its files are removed".into());
     }
+    let why = if place.is_given { "" } else { ", because it is not the file that the replica had" };
+    remove_all_but_data(place).map(|()| format!("its metadata is removed, and {} stays{why}", data.display()))
+}
+
+fn is_missing(path: &Path) -> bool {
+    path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 /// True if the disk of a replica whose volume is deleted is going back to DRBD, or has gone back.
