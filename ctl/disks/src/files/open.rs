@@ -225,7 +225,9 @@ fn is_anothers(volume: &OpenVolume, sealed: Option<&Sealed>) -> bool {
 /// # Errors
 /// As [`blkrepl_storage::seal`].
 pub fn seal(place: &Place) -> io::Result<()> {
-    blkrepl_storage::seal(&place.paths, inspect::marks_of_device)
+    blkrepl_storage::seal(&place.paths, inspect::marks_of_device)?;
+    // The volume may have been deleted meanwhile.
+    if place.paths.meta.try_exists()? { Ok(()) } else { blkrepl_storage::remove_seal(&place.paths) }
 }
 
 /// Fails if the replica's paths belong to another volume, or if the block device `data` holds content that may still be

@@ -21,13 +21,11 @@ use crate::place::{Neighbours, Place};
 /// # Errors
 /// [`FilesError::Remove`].
 pub fn remove_all_but_data(place: &Place) -> Result<(), FilesError> {
-    let failed = |source| FilesError::Remove { path: place.paths.meta.clone(), source };
     remove_store(place)?;
     remove_sums(place)?;
-    blkrepl_storage::remove_seal(&place.paths).map_err(failed)?;
     place.forget()?;
-    remove_if_there(&place.paths.meta)?;
-    place.given.forget().map_err(failed)
+    remove_metadata(place)?;
+    place.given.forget().map_err(|source| FilesError::Remove { path: place.given.path().into(), source })
 }
 
 /// [Retires](retire) the files at a place if they are those of a replica of `volume`, and returns a text that says what
@@ -107,15 +105,21 @@ pub fn is_of(place: &Place, volume: VolumeId) -> bool {
 pub fn remove(place: &Place) -> Result<(), FilesError> {
     remove_store(place)?;
     remove_sums(place)?;
-    blkrepl_storage::remove_seal(&place.paths)
-        .map_err(|source| FilesError::Remove { path: place.paths.meta.clone(), source })?;
     place.forget()?;
     if !is_block_device(&place.paths.data) {
         remove_if_there(&place.paths.data)?;
         flush_removal(&place.paths.data)?;
     }
     // Last, because only the metadata says whose the other files are.
-    remove_if_there(&place.paths.meta)
+    remove_metadata(place)
+}
+
+fn remove_metadata(place: &Place) -> Result<(), FilesError> {
+    let failed = |source| FilesError::Remove { path: place.paths.meta.clone(), source };
+    blkrepl_storage::remove_seal(&place.paths).map_err(failed)?;
+    remove_if_there(&place.paths.meta)?;
+    // A node that is stopping may have sealed the replica in between.
+    blkrepl_storage::remove_seal(&place.paths).map_err(failed)
 }
 
 /// Removes the files of the snapshot space, also from where it was before node.toml named a place. A block device
