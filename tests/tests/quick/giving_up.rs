@@ -151,7 +151,9 @@ fn the_files_of_a_deleted_volume_go_when_their_file_system_is_mounted_late() {
         fs::create_dir(&mount)?;
         let sections = keys.map(|key| format!("\n[volume.{key}]\n{key} = '{}/{key}'\n", mount.display()));
         fs::write(home.join("node.toml"), fs::read_to_string(home.join("node.toml"))? + &sections.concat())?;
-        fleet.ask("db2", &["reload"])?.ok()?;
+        fleet.end("db2", Signal::TERM)?;
+        fleet.serve("db2")?;
+        fleet.wait_whole("db1")?;
         for name in keys {
             ask(fleet, &format!("volume create {name} --size 1MiB"))?.ok()?;
         }
