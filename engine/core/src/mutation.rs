@@ -248,7 +248,7 @@ mutations! {
     StartsUnasked = "starts-unasked",
     /// A leader that lacks committed entries is followed (`contradicts`).
     ForgetfulLeaderFollowed = "forgetful-leader-followed",
-    /// Log entries are dropped although the stored cluster state still needs them (`Db::compact`).
+    /// Log entries are dropped before the snapshot that replaces them is stored (`LogStore::purge`).
     PurgeUnsaved = "purge-unsaved",
     /// The leader adds a node's changed reports to whichever earlier reports it has (`HeardReports::take`).
     ChangesOnAnyReports = "changes-on-any-reports",

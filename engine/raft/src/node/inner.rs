@@ -26,7 +26,7 @@ use crate::network::Peers;
 use crate::pieces::Pieces;
 use crate::rpc::{ADMIN_BYTES_MAX, Attempt, HEALTH_TEXT_MAX, ReplyBody, RequestBody, Sender, only_votes};
 use crate::runtime::{Instant, TaskSet, sleep, timeout_at};
-use crate::store::{Closed, OpenStore, StateMachine, StoreHandle};
+use crate::store::{Closed, LogStore, OpenStore, StateMachine, StoreHandle};
 use crate::type_config::{Raft, Vote};
 
 /// Timeouts for commands allow for this many consecutive flushes: the flushes needed to commit and apply a command,
@@ -154,7 +154,8 @@ impl Inner {
             .map_err(ControlError::io(format!("cannot read the store in {}", options.dir.display())))?;
         let contacts = options.founders.iter().map(|f| (f.id, f.addrs.control.clone())).collect();
         let peers = Peers::new(Arc::clone(&env), sender, contacts, state.clone());
-        let raft = Raft::new(me.0, Arc::new(config), peers.clone(), store.clone(), machine)
+        let log = LogStore { store: store.clone(), state: state.clone() };
+        let raft = Raft::new(me.0, Arc::new(config), peers.clone(), log, machine)
             .await
             .map_err(|e| ControlError::Raft(e.to_string()))?;
         Ok(Arc::new_cyclic(|this| Self {

@@ -7,11 +7,10 @@
 
 use blkrepl_cluster::codec;
 use blkrepl_cluster::level::Level;
-use blkrepl_core::mutation::{Mutation, mutated};
 
 use super::db::{AppliedState, Db, DbError, Progress};
 use super::machine::apply_offline;
-use crate::type_config::{LogId, SnapshotMeta};
+use crate::type_config::SnapshotMeta;
 
 impl AppliedState {
     /// The description of a snapshot of this state.
@@ -39,23 +38,17 @@ impl Db {
         Ok(machine)
     }
 
+    /// The index of the last entry that the state, as it was last written whole, has applied.
+    pub(super) fn saved_index(&self) -> Result<u64, DbError> {
+        self.progress()?.map_or_else(|| Ok(self.saved_machine()?.index()), |progress| Ok(progress.saved))
+    }
+
     /// Makes it durable that the log is applied up to `machine`.
     pub(super) fn keep_applied(&self, machine: AppliedState) -> Result<(), DbError> {
-        let purged = self.purged()?.map_or(0, |id| id.index);
-        match self.progress()?.filter(|progress| purged <= progress.saved) {
+        match self.progress()? {
             Some(progress) => self.set_progress(Progress { applied: machine.index(), ..progress }),
             None => self.set_machine(machine),
         }
-    }
-
-    /// Drops the entries up to and including `log_id`. When a snapshot arrives from the leader, openraft may ask for
-    /// this before that snapshot is stored.
-    pub(super) fn compact(&self, log_id: &LogId) -> Result<(), DbError> {
-        let needs_them = |progress: Progress| progress.saved < progress.applied.min(log_id.index);
-        if self.progress()?.is_some_and(needs_them) && !mutated(Mutation::PurgeUnsaved) {
-            self.set_machine(self.machine()?)?;
-        }
-        self.purge(log_id)
     }
 
     /// Stores a snapshot of `machine`.
@@ -92,7 +85,7 @@ mod tests {
     use super::super::{create, open};
     use super::*;
     use crate::environment::System;
-    use crate::type_config::Entry;
+    use crate::type_config::{Entry, LogId};
 
     struct Rig {
         dir: tempfile::TempDir,
@@ -166,23 +159,10 @@ mod tests {
         let db = rig.db();
         db.keep_snapshot(earlier.clone()).unwrap();
         db.keep_snapshot(overtaken).unwrap();
-        db.compact(&id(13)).unwrap();
+        db.purge(&id(13)).unwrap();
         assert_eq!(db.machine().unwrap(), rig.machine);
         let (meta, data) = db.snapshot().unwrap().unwrap();
         assert_eq!((meta, codec::decode_state(&data)), (earlier.snapshot_meta(), Ok(earlier.state)));
-    }
-
-    #[test]
-    fn r13_the_applied_state_outlives_the_entries_that_made_it() {
-        let mut rig = Rig::new(Level::MANY_VOLUMES);
-        rig.apply(3);
-        let db = rig.db();
-        let late = rig.append(&db);
-        db.compact(&id(50)).unwrap();
-        assert_eq!(db.machine().unwrap(), rig.machine);
-        apply_offline(&mut rig.machine, vec![late]);
-        db.keep_applied(rig.machine.clone()).unwrap();
-        assert_eq!(db.machine().unwrap(), rig.machine);
     }
 
     #[test]

@@ -30,6 +30,7 @@ use crate::error::ControlError;
 use crate::type_config::{LogId, Vote};
 use backend::Backend;
 pub(super) use db::{AppliedState, Db, DbError};
+pub(super) use log::LogStore;
 pub(super) use machine::{StateMachine, apply_offline, decode_snapshot};
 pub use worker::StoreWorker;
 pub(super) use worker::{Closed, StoreHandle};
@@ -201,6 +202,13 @@ pub(super) fn open(env: &dyn Environment, dir: &Path, me: NodeId) -> Result<Open
     let failed = |e: DbError| e.at(&path);
     if let Some(newest) = db.outdated().map_err(failed)? {
         return Err(ControlError::Outdated { path, newest });
+    }
+    // Earlier releases dropped the log before they had stored the leader's snapshot, and may have crashed in between.
+    if let Some(purged) = db.purged().map_err(failed)?
+        && purged.index > db.saved_index().map_err(failed)?
+    {
+        let what = format!("it has neither the log up to entry {}, nor a snapshot of it", purged.index);
+        return Err(ControlError::Damaged { path, what });
     }
     let boot = boot.checked_add(1).ok_or_else(|| failed(DbError::Value("boot counter".into())))?;
     // Count the start in the store first. If the process dies before the file `boot` is written, that file lags behind,

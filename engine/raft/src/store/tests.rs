@@ -7,9 +7,10 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use blkrepl_cluster::state::StoreId;
+use blkrepl_cluster::state::{ClusterState, StoreId};
 use blkrepl_core::types::{ClusterId, LogIndex, Nanos, NodeId};
 use openraft::entry::RaftEntry;
+use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite};
 use proptest::prelude::*;
 use redb::{BackendError, StorageBackend};
@@ -48,16 +49,22 @@ fn entry(term: u64, index: u64) -> (u64, Vec<u8>) {
     (index, blkrepl_cluster::codec::encode(&entry).unwrap())
 }
 
+/// openraft's suite purges entries that it has never applied, so this log takes all entries for applied.
+fn log_of_suite(store: StoreHandle) -> LogStore {
+    let state = ClusterState { applied: LogIndex(u64::MAX), ..ClusterState::default() };
+    LogStore { store, state: tokio::sync::watch::channel(Arc::new(state)).1 }
+}
+
 struct Builder;
 
-impl StoreBuilder<TypeConfig, StoreHandle, StateMachine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, StoreHandle, StateMachine), StorageError> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
+    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError> {
         let dir = tempfile::tempdir().unwrap();
         create(dir.path(), NodeId(1)).unwrap();
         let opened = open(dir.path(), NodeId(1)).unwrap();
         let (handle, _) = StoreHandle::start(&system(), opened.db).unwrap();
         let (machine, _) = StateMachine::load(Arc::new(system()), handle.clone()).await.unwrap();
-        Ok((dir, handle, machine))
+        Ok((dir, log_of_suite(handle), machine))
     }
 }
 
@@ -69,8 +76,8 @@ fn the_store_passes_openrafts_suite() {
 /// Builds a store on the simulated `Disk`, with its worker as a task instead of a thread, as the simulator runs it.
 struct OnDisk;
 
-impl StoreBuilder<TypeConfig, StoreHandle, StateMachine, ()> for OnDisk {
-    async fn build(&self) -> Result<((), StoreHandle, StateMachine), StorageError> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for OnDisk {
+    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError> {
         let identity = StoreIdentity { store: StoreId(1), node: NodeId(1) };
         let backend = FaultBackend::default();
         drop(Db::create_on(backend.clone(), identity).unwrap());
@@ -78,7 +85,7 @@ impl StoreBuilder<TypeConfig, StoreHandle, StateMachine, ()> for OnDisk {
         backend.0.lock().unwrap().crash(|_| false);
         let (handle, _) = StoreHandle::start(&TaskEnv::default(), Db::open_on(backend).unwrap()).unwrap();
         let (machine, _) = StateMachine::load(Arc::new(TaskEnv::default()), handle.clone()).await.unwrap();
-        Ok(((), handle, machine))
+        Ok(((), log_of_suite(handle), machine))
     }
 }
 
@@ -589,6 +596,45 @@ fn r13_a_store_that_was_rolled_back_damaged_or_mixed_up_is_refused() {
     fs::copy(boot_path(other.path()), boot_path(dir.path())).unwrap();
     assert!(matches!(open(dir.path(), NodeId(1)), Err(ControlError::Damaged { .. })));
     fs::remove_file(boot_path(dir.path())).unwrap();
+    assert!(matches!(open(dir.path(), NodeId(1)), Err(ControlError::Damaged { .. })));
+}
+
+#[tokio::test]
+async fn r13_the_log_is_dropped_only_after_the_leaders_snapshot_is_stored() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), NodeId(1)).unwrap();
+    let (store, _) = StoreHandle::start(&system(), open(dir.path(), NodeId(1)).unwrap().db).unwrap();
+    let (mut machine, state) = StateMachine::load(Arc::new(system()), store.clone()).await.unwrap();
+    let purge = |index| {
+        let mut log = LogStore { store: store.clone(), state: state.clone() };
+        tokio::spawn(async move { log.purge(log_id(1, index)).await.is_ok() })
+    };
+    let purged = async || {
+        tokio::task::yield_now().await;
+        store.run(|db| db.purged()).await.unwrap()
+    };
+
+    let purging = purge(50);
+    assert_eq!(purged().await, None);
+    let state = ClusterState { applied: LogIndex(50), ..ClusterState::default() };
+    let leaders = AppliedState { last_applied: Some(log_id(1, 50)), state, ..AppliedState::default() };
+    let bytes = blkrepl_cluster::codec::encode_state(&leaders.state).unwrap();
+    machine.install_snapshot(&leaders.snapshot_meta(), Box::new(io::Cursor::new(bytes))).await.unwrap();
+    assert!(purging.await.unwrap());
+    assert_eq!(purged().await, Some(log_id(1, 50)));
+
+    // openraft drops the state machine when an installation fails.
+    let purging = purge(90);
+    drop(machine);
+    assert!(!purging.await.unwrap());
+    assert_eq!(purged().await, Some(log_id(1, 50)));
+}
+
+#[test]
+fn r13_a_store_with_neither_the_log_nor_its_snapshot_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), NodeId(1)).unwrap();
+    open(dir.path(), NodeId(1)).unwrap().db.purge(&log_id(1, 50)).unwrap();
     assert!(matches!(open(dir.path(), NodeId(1)), Err(ControlError::Damaged { .. })));
 }
 

@@ -329,7 +329,7 @@ table! {
     ForgetfulLeaderFollowed: Test("a cluster with one voter, in lockstep/restored.rs"), [
         "raft::node::arrival::tests::r13_no_leader_has_a_later_entry_in_the_place_of_an_applied_one"];
     PurgeUnsaved: Test("a crash between two writes of the store, while a snapshot is installed"), [
-        "raft::store::checkpoint::tests::r13_the_applied_state_outlives_the_entries_that_made_it"];
+        "raft::store::tests::r13_the_log_is_dropped_only_after_the_leaders_snapshot_is_stored"];
     ChangesOnAnyReports: Test("a renewal that a later one overtakes"), [
         "raft::node::reports::tests::r1_no_lease_rests_on_changes_to_reports_that_the_leader_lacks"];
     ForeignWriteForgotten: Test("the metadata file, which the simulator has not"), [
