@@ -1,7 +1,7 @@
 //! Why the files of a replica cannot be used or changed.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use blkrepl_api::{Refusal, RefusalKind};
 use thiserror::Error;
@@ -61,6 +61,13 @@ pub enum FilesError {
     /// According to the committed config, this node has no replica of the volume.
     #[error("this node holds no replica of the volume by the committed config")]
     NotHere,
+}
+
+impl FilesError {
+    /// Makes [`Self::Remove`] of the cause.
+    pub(crate) fn of_removal(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Remove { path: path.to_owned(), source }
+    }
 }
 
 impl From<FilesError> for Refusal {

@@ -27,5 +27,4 @@ pub use open::{
 };
 pub use properties::DiskProperties;
 pub use remove::{clear, goes_to_drbd, is_of, remove, remove_all_but_data};
-pub(crate) use remove::{flush_removal, retire};
-pub(crate) use remove::{remove_if_there, remove_made};
+pub(crate) use remove::{remove_if_there, remove_made, retire};

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::config::NodeConfig;
-use blkrepl_storage::VolumePaths;
+use blkrepl_storage::{VolumePaths, durable};
 
 use self::given::PlaceFile;
 pub use self::neighbours::{Neighbour, Neighbours};
@@ -109,8 +109,10 @@ impl Place {
     ///
     /// # Errors
     /// An error of the file system.
-    pub fn take_from(&self, volume: VolumeId) -> io::Result<()> {
-        if self.was_given_to(volume) { self.given.forget() } else { Ok(()) }
+    pub fn take_from(&self, volume: VolumeId) -> Result<(), FilesError> {
+        let path = self.given.path();
+        let taken = if self.was_given_to(volume) { self.given.forget() } else { durable::sync_removal(path) };
+        taken.map_err(FilesError::of_removal(path))
     }
 
     /// True if the operator named a place for this node's replica of `volume`, wherever the replica is now.
@@ -158,8 +160,7 @@ impl Place {
 
     /// Removes the recorded count of metadata writes, because the metadata is about to be removed or recreated.
     pub(crate) fn forget(&self) -> Result<(), FilesError> {
-        let path = || self.paths.meta.clone();
-        self.write_count.forget().map_err(|source| FilesError::Remove { path: path(), source })
+        self.write_count.forget().map_err(FilesError::of_removal(&self.paths.meta))
     }
 }
 

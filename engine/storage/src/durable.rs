@@ -56,15 +56,26 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     sync_directory_of(to)
 }
 
-/// Removes a file if it is there, and flushes the directory.
+/// Removes a file if it is there, and [flushes the removal](sync_removal).
 ///
 /// # Errors
 /// Any file system error. The file may then be there or not.
 pub fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| sync_directory_of(path)),
-    }
+    unless_missing(fs::remove_file(path))?;
+    sync_removal(path)
+}
+
+/// Flushes the directory of a file that seems gone, if that directory exists. An earlier try may have removed the file
+/// and failed to flush, and the file would be back after the next mount.
+///
+/// # Errors
+/// Any file system error.
+pub fn sync_removal(path: &Path) -> io::Result<()> {
+    unless_missing(sync_directory_of(path))
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Creates a directory and its missing parents, and flushes the parent of each, so that they survive a power loss.
@@ -136,6 +147,7 @@ mod tests {
         remove(&path).unwrap();
         assert!(!path.exists());
         remove(&path).unwrap();
+        remove(&dir.path().join("no directory/file")).unwrap();
         remove(dir.path()).unwrap_err();
     }
 

@@ -80,6 +80,7 @@ impl OpenVolume {
                 self.image.superblock.sums.generation(part) != 0 && !self.identity_changed && !self.reverted;
             let opened = if applies && path.try_exists()? { self.open_sums(part, &path)? } else { None };
             if opened.is_none()
+                && path.exists()
                 && let Err(error) = durable::remove(&path)
             {
                 tracing::warn!(file = %path.display(), %error, "an unused file of checksums cannot be removed");

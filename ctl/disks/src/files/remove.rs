@@ -25,7 +25,7 @@ pub fn remove_all_but_data(place: &Place) -> Result<(), FilesError> {
     remove_sums(place)?;
     place.forget()?;
     remove_metadata(place)?;
-    place.given.forget().map_err(|source| FilesError::Remove { path: place.given.path().into(), source })
+    place.given.forget().map_err(FilesError::of_removal(place.given.path()))
 }
 
 /// [Retires](retire) the files at a place if they are those of a replica of `volume`, and returns a text that says what
@@ -45,9 +45,8 @@ pub fn clear(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result
         return Err(FilesError::Pool(format!("there is no {}; mount its file system", late.display())));
     }
     if is_missing(meta) {
-        flush_removal(meta)?;
-        let failed = |source| FilesError::Remove { path: place.given.path().into(), source };
-        place.take_from(volume).map_err(failed)?;
+        durable::sync_removal(meta).map_err(FilesError::of_removal(meta))?;
+        place.take_from(volume)?;
         return Ok(format!("there is no {}, so nothing is removed", meta.display()));
     }
     // Another volume may have been created under this name, and so use the same file paths.
@@ -108,18 +107,18 @@ pub fn remove(place: &Place) -> Result<(), FilesError> {
     place.forget()?;
     if !is_block_device(&place.paths.data) {
         remove_if_there(&place.paths.data)?;
-        flush_removal(&place.paths.data)?;
     }
     // Last, because only the metadata says whose the other files are.
     remove_metadata(place)
 }
 
 fn remove_metadata(place: &Place) -> Result<(), FilesError> {
-    let failed = |source| FilesError::Remove { path: place.paths.meta.clone(), source };
-    blkrepl_storage::remove_seal(&place.paths).map_err(failed)?;
+    let remove_seal =
+        || blkrepl_storage::remove_seal(&place.paths).map_err(FilesError::of_removal(&place.paths.meta));
+    remove_seal()?;
     remove_if_there(&place.paths.meta)?;
     // A node that is stopping may have sealed the replica in between.
-    blkrepl_storage::remove_seal(&place.paths).map_err(failed)
+    remove_seal()
 }
 
 /// Removes the files of the snapshot space, also from where it was before node.toml named a place. A block device
@@ -140,14 +139,7 @@ fn remove_sums(place: &Place) -> Result<(), FilesError> {
 }
 
 pub(crate) fn remove_if_there(path: &Path) -> Result<(), FilesError> {
-    durable::remove(path).map_err(|source| FilesError::Remove { path: path.to_owned(), source })
-}
-
-/// Flushes the directory of a file that seems gone. An earlier try may have removed the file and failed to flush, and
-/// the file would be back after the next mount.
-pub(crate) fn flush_removal(path: &Path) -> Result<(), FilesError> {
-    let failure = durable::sync_directory_of(path).err().filter(|error| error.kind() != ErrorKind::NotFound);
-    failure.map_or(Ok(()), |source| Err(FilesError::Remove { path: path.to_owned(), source }))
+    durable::remove(path).map_err(FilesError::of_removal(path))
 }
 
 /// Removes the files of a replica whose volume was never committed. Data that is a block device, or that an operator

@@ -18,7 +18,7 @@ use blkrepl_api::storage::Room;
 use blkrepl_cluster::pools::{Backing, Site};
 use blkrepl_core::types::{NodeId, VolumeId};
 use blkrepl_host::config::NodeConfig;
-use blkrepl_storage::content;
+use blkrepl_storage::{content, durable};
 use rustix::fs::FallocateFlags;
 
 use crate::error::FilesError;
@@ -292,16 +292,12 @@ impl SitedReplica {
             return Ok("`blkrepl volume release` gives its disk to DRBD".into());
         }
         let removed = self.remove_storage();
-        if place.was_given_to(self.volume) {
-            let found = blkrepl_storage::superblock_of(&place.paths);
-            if found.is_ok_and(|found| found.volume != self.volume) {
-                let failed = |source| FilesError::Remove { path: place.given.path().into(), source };
-                place.take_from(self.volume).map_err(failed)?;
-            } else {
-                files::retire(&place, self.volume)?;
-            }
+        let is_anothers =
+            || blkrepl_storage::superblock_of(&place.paths).is_ok_and(|found| found.volume != self.volume);
+        if place.was_given_to(self.volume) && !is_anothers() {
+            files::retire(&place, self.volume)?;
         } else {
-            files::flush_removal(place.given.path())?;
+            place.take_from(self.volume)?;
         }
         let end = if removed? { "is removed" } else { "stays" };
         Ok(format!("{} {end}", self.path().display()))
@@ -318,7 +314,8 @@ impl SitedReplica {
                         removed => removed.map_err(|source| FilesError::Remove { path, source })?,
                     }
                 }
-                files::flush_removal(&self.path()).map(|()| true)
+                durable::sync_removal(&self.path()).map_err(FilesError::of_removal(&self.path()))?;
+                Ok(true)
             }
             Some(Backing::Lvm { group, .. }) => {
                 let all = lvm::volumes(group)?;
