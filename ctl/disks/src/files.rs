@@ -26,5 +26,5 @@ pub use open::{
     start,
 };
 pub use properties::DiskProperties;
-pub use remove::{clear, goes_to_drbd, is_of, remove, remove_all_but_data};
-pub(crate) use remove::{remove_if_there, remove_made, retire};
+pub use remove::{clear, is_of, remove, remove_all_but_data};
+pub(crate) use remove::{goes_to_drbd, remove_if_there, remove_made, retire, superblock_at};

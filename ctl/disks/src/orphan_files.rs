@@ -112,7 +112,8 @@ mod tests {
     use blkrepl_host::config;
 
     use super::*;
-    use crate::files::create_first;
+    use crate::files::{self, create_first};
+    use crate::place::Neighbours;
 
     const CLUSTER: ClusterId = ClusterId(5);
 
@@ -190,6 +191,23 @@ mod tests {
         File::create(&place.paths().data).unwrap().set_len(1 << 20).unwrap();
         remove(&place, CLUSTER, NodeId(1), &state(run(2))).unwrap_err();
         assert!(place.paths().meta.exists() && place.paths().data.exists());
+    }
+
+    #[test]
+    fn the_files_of_a_deleted_volume_are_cleared_once_they_can_be_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let (place, aside) = (place(dir.path()), dir.path().join("aside"));
+        create_first(&place, &new_volume(), CLUSTER, run(1), 0).unwrap();
+        let clear = || files::clear(&place, new_volume().id, &Neighbours::default());
+        for file in [&place.paths().meta, &place.paths().data] {
+            // Even root gets an error from a link to itself.
+            std::fs::rename(file, &aside).unwrap();
+            std::os::unix::fs::symlink(file, file).unwrap();
+            clear().unwrap_err();
+            std::fs::rename(&aside, file).unwrap();
+        }
+        assert_eq!(clear().unwrap(), "its files are removed");
+        assert!(!place.paths().data.exists() && !place.paths().meta.exists());
     }
 
     #[test]

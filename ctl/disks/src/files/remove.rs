@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use blkrepl_core::meta::Part;
+use blkrepl_core::meta::{DataIdentity, Part, Superblock};
 use blkrepl_core::types::VolumeId;
-use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT, VolumePaths, durable, sums_path};
+use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT, OpenError, VolumePaths, durable, sums_path};
 
 use super::check_own;
 use crate::drbd;
@@ -32,11 +32,9 @@ pub fn remove_all_but_data(place: &Place) -> Result<(), FilesError> {
 /// was done. After an interruption, it can be repeated.
 ///
 /// # Errors
-/// [`FilesError::Remove`], or [`FilesError::Pool`] if a file system seems not to be mounted. A later try may succeed.
+/// A file cannot be read or removed, a file system seems not to be mounted, or node.toml leads to another disk. A later
+/// try may succeed.
 pub fn clear(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result<String, FilesError> {
-    if goes_to_drbd(place, volume) {
-        return Ok("`blkrepl volume release` gives its disk to DRBD".into());
-    }
     let VolumePaths { data, meta } = &place.paths;
     // A removal forgets the write count first. So while the count is there, a missing file has not been removed here.
     let is_late = |path: &&PathBuf| is_missing(path) && path.parent() != place.given.path().parent();
@@ -44,18 +42,31 @@ pub fn clear(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result
     if let Some(late) = late.filter(|_| place.write_count.read(volume).is_some()) {
         return Err(FilesError::Pool(format!("there is no {}; mount its file system", late.display())));
     }
+    let found = superblock_at(place)?;
+    if let Some(text) = goes_to_drbd(place, volume, found.as_ref()) {
+        return Ok(text);
+    }
     if is_missing(meta) {
         durable::sync_removal(meta).map_err(FilesError::of_removal(meta))?;
         place.take_from(volume)?;
         return Ok(format!("there is no {}, so nothing is removed", meta.display()));
     }
     // Another volume may have been created under this name, and so use the same file paths.
-    if !is_of(place, volume) {
+    if found.as_ref().is_none_or(|found| found.volume != volume) {
         return Ok(format!("its files stay: {} is damaged, or another volume's", meta.display()));
     }
-    match check_own(place, volume, neighbours) {
-        Ok(()) => retire(place, volume),
-        Err(why) => Ok(format!("its files stay: {why}")),
+    check_own(place, volume, neighbours)?;
+    retire(place, volume, found.as_ref())
+}
+
+/// The superblock at a place; `None` if the metadata is missing or damaged.
+///
+/// # Errors
+/// The metadata cannot be read. That may pass, so it says nothing about whose the files are.
+pub(crate) fn superblock_at(place: &Place) -> Result<Option<Superblock>, FilesError> {
+    match blkrepl_storage::superblock_of(&place.paths) {
+        Err(error @ OpenError::Io { .. }) => Err(error.into()),
+        found => Ok(found.ok()),
     }
 }
 
@@ -65,11 +76,15 @@ pub fn clear(place: &Place, volume: VolumeId, neighbours: &Neighbours) -> Result
 /// become a volume again.
 ///
 /// # Errors
-/// [`FilesError::Remove`].
-pub(crate) fn retire(place: &Place, volume: VolumeId) -> Result<String, FilesError> {
-    let (found, data) = (blkrepl_storage::superblock_of(&place.paths).ok(), &place.paths.data);
-    let identity = || File::open(data).and_then(|file| blkrepl_storage::identity_of(&file)).ok();
-    let is_replaced = data.is_file() && found.as_ref().map(|found| found.identity) != identity();
+/// The data file cannot be identified, or a file cannot be removed.
+pub(crate) fn retire(
+    place: &Place,
+    volume: VolumeId,
+    found: Option<&Superblock>,
+) -> Result<String, FilesError> {
+    let data = &place.paths.data;
+    let is_replaced = !place.is_given
+        && file_identity(data)?.is_some_and(|identity| found.is_none_or(|found| found.identity != identity));
     if let Some(found) = found
         && let Err(why) = drbd::note_deleted(&place.drbd, volume, found.geometry.size())
     {
@@ -82,14 +97,23 @@ pub(crate) fn retire(place: &Place, volume: VolumeId) -> Result<String, FilesErr
     remove_all_but_data(place).map(|()| format!("its metadata is removed, and {} stays{why}", data.display()))
 }
 
+/// The identity of a regular file; `None` if there is no such file.
+fn file_identity(path: &Path) -> Result<Option<DataIdentity>, OpenError> {
+    let identify = || File::open(path).and_then(|file| blkrepl_storage::identity_of(&file));
+    match path.metadata().and_then(|found| found.is_file().then(identify).transpose()) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        found => found.map_err(|source| OpenError::Io { action: "examining", path: path.to_owned(), source }),
+    }
+}
+
 fn is_missing(path: &Path) -> bool {
     path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
-/// True if the disk of a replica whose volume is deleted is going back to DRBD, or has gone back.
-pub fn goes_to_drbd(place: &Place, volume: VolumeId) -> bool {
-    let found = blkrepl_storage::superblock_of(&place.paths).ok().filter(|found| found.volume == volume);
-    place.drbd.is_leaving(volume, found.map(|found| found.reign))
+/// The text that says so, if the disk of a replica whose volume is deleted is going back to DRBD, or has gone back.
+pub(crate) fn goes_to_drbd(place: &Place, volume: VolumeId, found: Option<&Superblock>) -> Option<String> {
+    let reign = found.filter(|found| found.volume == volume).map(|found| found.reign);
+    place.drbd.is_leaving(volume, reign).then(|| "`blkrepl volume release` gives its disk to DRBD".into())
 }
 
 /// True if the metadata at a place is that of a replica of `volume`.

@@ -284,18 +284,18 @@ impl SitedReplica {
     /// stays. Returns a text that says what was done.
     ///
     /// # Errors
-    /// The storage is not removed. The metadata is removed all the same, so that a new volume can have the name.
+    /// The metadata cannot be read, or the storage is not removed. In the second case the metadata is removed all the
+    /// same, so that a new volume can have the name.
     pub fn clear(&self, config: &NodeConfig) -> Result<String, FilesError> {
         let place = self.place(config);
-        if files::goes_to_drbd(&place, self.volume) {
+        let found = files::superblock_at(&place)?;
+        if let Some(text) = files::goes_to_drbd(&place, self.volume, found.as_ref()) {
             self.lvm().map_or(Ok(()), |_| self.remove_store())?;
-            return Ok("`blkrepl volume release` gives its disk to DRBD".into());
+            return Ok(text);
         }
         let removed = self.remove_storage();
-        let is_anothers =
-            || blkrepl_storage::superblock_of(&place.paths).is_ok_and(|found| found.volume != self.volume);
-        if place.was_given_to(self.volume) && !is_anothers() {
-            files::retire(&place, self.volume)?;
+        if place.was_given_to(self.volume) && found.as_ref().is_none_or(|found| found.volume == self.volume) {
+            files::retire(&place, self.volume, found.as_ref())?;
         } else {
             place.take_from(self.volume)?;
         }
