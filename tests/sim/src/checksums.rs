@@ -13,7 +13,7 @@ use blkrepl_core::wire::BufId;
 
 use crate::client::Client;
 use crate::clock::{MS, S, Time};
-use crate::content::{ROT, STALE, stale, unmarked};
+use crate::content::{ROT, SECTORS, STALE, stale, unmarked};
 use crate::outcome::Invariant;
 use crate::rng::Rng;
 use crate::world::{Event, Stage, World};
@@ -47,6 +47,13 @@ impl Checksums {
     /// True if the first read of this sector may still replace this tag by another replica's content [C3].
     pub(crate) fn is_in_doubt(&self, sector: u64, tag: u64) -> bool {
         self.in_doubt.contains(&(sector, tag))
+    }
+
+    /// These blocks are written or settled, so no read changes them any more.
+    pub(crate) fn end_doubt(&mut self, blocks: BlockRange) {
+        self.in_doubt.retain(|(sector, _)| {
+            !blocks.overlaps(&BlockRange::between(sector / SECTORS, sector / SECTORS + 1))
+        });
     }
 }
 
@@ -141,6 +148,9 @@ impl World {
 
     /// A replica reports blocks that have failed their checksum.
     pub(crate) fn check_mismatch(&mut self, id: NodeId, blocks: BlockRange, outcome: Mismatch) {
+        if matches!(outcome, Mismatch::Adopted | Mismatch::Settled) {
+            self.checksums.end_doubt(blocks);
+        }
         for block in blocks.iter().map(|block| block.0) {
             // A heal may bring back, from a replica that is out of date, the same old content that a gap has let in.
             if self

@@ -288,6 +288,7 @@ impl World {
             }
         } else {
             disk.write(blocks, tags, durable);
+            self.checksums.end_doubt(blocks);
         }
         debug_assert!(tags.is_none_or(|t| t.iter().all(|t| *t != u64::MAX >> 1 || t & ROT != 0)));
         Ok(DiskResult::Done)
