@@ -107,9 +107,7 @@ fn a_node_that_was_away_removes_its_own_files_of_deleted_volumes_but_not_a_last_
         for name in ["x-plain", "x-replaced", "x-again"] {
             ask(fleet, &format!("volume create {name} --size 1MiB --checksums on"))?.ok()?;
         }
-        let in_sync =
-            |fleet: &Fleet| fleet.status("wit3")?.volumes.iter().try_for_each(|one| one.all_in_sync());
-        wait_for("all copies", SYNC_LIMIT, || in_sync(fleet))?;
+        fleet.wait_whole("wit3")?;
         ask(fleet, "move x-adopted --to db1")?.ok()?;
         fleet.end("db2", Signal::TERM)?;
         fs::remove_file(home.join("x-replaced.data"))?;
@@ -128,8 +126,8 @@ fn a_node_that_was_away_removes_its_own_files_of_deleted_volumes_but_not_a_last_
         ensure!(told.contains("its files stay on db2"), "{told}");
         ask(fleet, "volume create x-again --size 2MiB --replicas db1,db2")?.ok()?;
         fleet.serve("db2")?;
+        fleet.wait_whole("wit3")?;
         wait_for("db2 to tidy up", SYNC_LIMIT, || {
-            in_sync(fleet)?;
             let names = fs::read_dir(&home)?.flatten().flat_map(|entry| entry.file_name().into_string());
             let is_gone =
                 |name: &String| ["x-adopted", "x-plain", "x-replaced"].iter().any(|x| name.starts_with(x));
@@ -157,8 +155,7 @@ fn the_files_of_a_deleted_volume_go_when_their_file_system_is_mounted_late() {
         for name in keys {
             ask(fleet, &format!("volume create {name} --size 1MiB"))?.ok()?;
         }
-        let in_sync = || fleet.status("wit3")?.volumes.iter().try_for_each(|one| one.all_in_sync());
-        wait_for("all copies", SYNC_LIMIT, in_sync)?;
+        fleet.wait_whole("wit3")?;
         fleet.end("db2", Signal::TERM)?;
         for name in keys {
             wait_for("a leader", SYNC_LIMIT, || ask(fleet, &format!("volume delete {name}"))?.ok())?;
