@@ -12,20 +12,27 @@ fn a_command_that_takes_back_a_change_which_its_node_has_missed_takes_effect() {
     with_cluster("stale", ClusterOptions::sized(1 << 20), |cluster| {
         let leader = cluster.status_of("n1")?.more["leader"].as_str().context("no leader")?.to_owned();
         let behind = if leader == "n3" { "n2" } else { "n3" };
+        let file = cluster.dir().join("cluster.toml");
+        std::fs::write(&file, cluster.cli(&leader, &["export"])?.ok()?.stdout)?;
+        let apply = format!("apply {} --yes", file.display());
         for (change, back, place, value) in [
-            ("--resync-latency 77", "--resync-latency 10", "/settings/resync_latency_ms", "10"),
-            ("--sharing shared", "--sharing exclusive", "/sharing", "\"exclusive\""),
-            ("--label a=b", "--remove-label a", "/labels/a", ""),
+            (
+                "--resync-latency 77",
+                "volume set vol0 --resync-latency 10",
+                "/settings/resync_latency_ms",
+                "10",
+            ),
+            ("--sharing shared", "volume set vol0 --sharing exclusive", "/sharing", "\"exclusive\""),
+            ("--label a=b", "volume set vol0 --remove-label a", "/labels/a", ""),
+            ("--sharing shared", &apply, "/sharing", "\"exclusive\""),
         ] {
-            let set = |node: &str, flags: &str| {
-                cluster.cli(node, &Vec::from_iter("volume set vol0".split(' ').chain(flags.split(' '))))?.ok()
-            };
+            let run = |node: &str, line: &str| cluster.cli(node, &Vec::from_iter(line.split(' ')))?.ok();
             let signal = |signal| blkrepl_tests::proc::signal_pid(cluster.process(behind)?, "serve", signal);
             signal(Signal::STOP)?;
-            set(&leader, change)?;
+            run(&leader, &format!("volume set vol0 {change}"))?;
             thread::scope(|scope| {
                 // The request waits in the node's socket, and is there before the node has stored the change.
-                let command = scope.spawn(|| set(behind, back));
+                let command = scope.spawn(|| run(behind, back));
                 thread::sleep(Duration::from_millis(300));
                 signal(Signal::CONT)?;
                 command.join().expect("the command's thread has not panicked")

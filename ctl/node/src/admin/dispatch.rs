@@ -64,6 +64,12 @@ async fn check_answerable(dispatcher: &Dispatcher, request: &Request) -> Result<
     Ok(())
 }
 
+/// `apply` and `export` begin with this request, and must not build on an old state.
+async fn intent(cluster: &Cluster) -> IntentView {
+    let outdated = cluster.why_outdated().await;
+    IntentView::of(&cluster.state(), outdated)
+}
+
 async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
     let Dispatcher { cluster, operations: ops, historian, .. } = dispatcher;
     if let Err(refusal) = check_answerable(dispatcher, &request).await {
@@ -89,7 +95,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::Maintenance(r) => reply(r, maintenance::set(ops, r.on).await),
         Request::NotifySet(r) => reply(r, notify::set(cluster, r.settings.clone()).await),
         Request::NotifyShow(r) => reply(r, Ok(channels(&cluster.state()))),
-        Request::Intent(r) => reply(r, Ok(IntentView::of(&cluster.state(), cluster.no_quorum().await))),
+        Request::Intent(r) => reply(r, Ok(intent(cluster).await)),
         Request::EventsOf(r) => reply(r, events::of_node(cluster, &r.node).await),
         Request::NotifyOff(r) => reply(r, notify::off(cluster).await),
         Request::NotifyTest(r) => reply(r, notify::test(ops).await),

@@ -57,8 +57,8 @@ impl Cluster {
     /// Waits until this node has every change that was answered before the call, by whichever node. Otherwise a node
     /// that has just started, or lags, would judge a request by an old state, and could find nothing to do.
     ///
-    /// Without a quorum it returns at once, because each request has its own refusal for that.
-    pub(crate) async fn catch_up(&self) -> Result<(), Refusal> {
+    /// Without a quorum it returns at once, with the reason, because each request has its own refusal for that.
+    pub(crate) async fn catch_up(&self) -> Result<Option<String>, Refusal> {
         let end = Instant::now() + CATCH_UP_TIMEOUT;
         while self.state().cluster.is_some() {
             if let Some(leader) = self.control.leader() {
@@ -69,8 +69,8 @@ impl Cluster {
                     _ => {}
                 }
             }
-            if self.missing_quorum().await.is_some() {
-                break;
+            if let Some(why) = self.no_quorum().await {
+                return Ok(Some(why));
             }
             if Instant::now() >= end {
                 let name = &self.config.name;
@@ -82,7 +82,16 @@ impl Cluster {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(())
+        Ok(None)
+    }
+
+    /// Catches up, and says why this node's state may be out of date all the same; `None` if it is current.
+    pub(crate) async fn why_outdated(&self) -> Option<String> {
+        match self.catch_up().await {
+            Ok(None) => self.no_quorum().await,
+            Ok(why) => why,
+            Err(refusal) => Some(refusal.text),
+        }
     }
 
     /// This node, if it has joined a cluster that has not sent it the cluster state yet. The leader opens the
