@@ -14,6 +14,7 @@ use std::{fmt, io};
 
 use blkrepl_core::zeroes::is_zero;
 use blkrepl_host::child;
+use blkrepl_host::system_text::parse_json;
 use serde::Deserialize;
 
 use crate::error::FilesError;
@@ -117,7 +118,7 @@ fn search(path: &Path, program: &str) -> io::Result<Signatures> {
     if !said.status.success() {
         return Err(io::Error::other(format!("wipefs failed ({}): {}", said.status, said.err.trim())));
     }
-    if said.out.trim().is_empty() { Ok(Signatures::default()) } else { Ok(serde_json::from_str(&said.out)?) }
+    if said.out.trim().is_empty() { Ok(Signatures::default()) } else { Ok(parse_json(&said.out)?) }
 }
 
 /// True if both ends of the disk, where signatures may lie, hold only zeroes.

@@ -7,6 +7,8 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
+use serde::de::DeserializeOwned;
+
 /// Reads a file, and escapes bytes that are not UTF-8 in the form that [`unescape`] reads.
 ///
 /// # Errors
@@ -42,6 +44,23 @@ pub fn unescape(text: &str) -> OsString {
     OsString::from_vec(out)
 }
 
+/// Parses the JSON that a tool has printed. Tools copy names and labels into it byte by byte. [`escape`] or the tool
+/// then writes escapes that JSON does not have, such as `\351` and `\xe9`. These stay in the strings as text.
+///
+/// # Errors
+/// The text is no JSON of this type.
+pub fn parse_json<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
+    let (mut json, mut chars) = (String::with_capacity(text.len()), text.chars());
+    while let Some(next) = chars.next() {
+        json.push(next);
+        if let Some(escaped) = (next == '\\').then(|| chars.next()).flatten() {
+            json.extend((!r#""\/bfnrtu"#.contains(escaped)).then_some('\\'));
+            json.push(escaped);
+        }
+    }
+    serde_json::from_str(&json)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -54,6 +73,14 @@ mod tests {
             let of_kernel = |byte: &u8| if *byte == b'\\' { br"\134".to_vec() } else { vec![*byte] };
             let field: Vec<u8> = name.iter().flat_map(of_kernel).collect();
             prop_assert_eq!(unescape(&escape(&field)).into_vec(), name);
+        }
+
+        #[test]
+        fn json_with_any_bytes_in_a_string_is_read(text: String, byte in 0x80..=0xffu8) {
+            let json = serde_json::to_vec(&text).unwrap();
+            prop_assert_eq!(&parse_json::<String>(&escape(&json)).unwrap(), &text);
+            let with_byte = escape(&[&json[..json.len() - 1], &[byte, b'"']].concat());
+            prop_assert_eq!(parse_json::<String>(&with_byte).unwrap(), format!("{text}\\{byte:o}"));
         }
     }
 

@@ -1,7 +1,9 @@
 //! Files and disks that have content become volumes in place, and former disks of DRBD's do, which get back what DRBD
 //! needs. DRBD's metadata is made here, as its tools make it; DRBD itself is in `guest::drbd`.
 
+use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -79,9 +81,13 @@ fn write(cluster: &Cluster, at: u64, byte: u8) -> Result<()> {
     link.flush()
 }
 
-fn mkfs(disk: &LoopDisk, label: &str) -> Result<()> {
+fn mkfs(disk: &LoopDisk, label: &[u8]) -> Result<()> {
     let device = disk.device()?;
-    run_ok("mkfs.ext4", &["-q".as_ref(), "-L".as_ref(), label.as_ref(), device.as_os_str()], STEP_LIMIT)?;
+    run_ok(
+        "mkfs.ext4",
+        &["-q".as_ref(), "-L".as_ref(), OsStr::from_bytes(label), device.as_os_str()],
+        STEP_LIMIT,
+    )?;
     Ok(File::open(device)?.sync_all()?)
 }
 
@@ -177,8 +183,9 @@ fn a_file_outlives_the_volume_that_was_made_of_it() {
 fn a_disk_becomes_a_volume_and_another_one_is_overwritten_only_if_its_node_is_named() {
     with_disks("adopted_disk", |cluster, disks| {
         let [first, second] = &*disks;
-        mkfs(first, "client")?;
-        mkfs(second, "precious")?;
+        // One label is Latin-1, and one ends in half a character.
+        mkfs(first, b"caf\xe9")?;
+        mkfs(second, b"precious \xc3")?;
         let kept = first.image().with_extension("kept");
         keep(&first.device()?, &kept)?;
         let (source, other) = (on("n1", &first.device()?), on("n2", &second.device()?));
@@ -257,7 +264,7 @@ fn a_place_that_node_toml_contradicts_is_told_of() {
         refused(&adopt(cluster, "n2", &source, &[])?, &["node.toml puts vol0 on", "not on"])?;
         fs::write(&config, &text)?;
         again(cluster)?;
-        mkfs(first, "client")?;
+        mkfs(first, b"client")?;
         adopt(cluster, "n2", &source, &[])?.ok()?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
         fs::write(&config, &with_second)?;
@@ -308,7 +315,7 @@ fn side(disk: &LoopDisk) -> Result<Option<(u64, bool)>> {
 
 /// A pair whose second side lacks one megabyte, or nothing.
 fn make_pair(disks: &[LoopDisk; 2], generations: [(u64, u64); 2], lacks: bool) -> Result<()> {
-    mkfs(&disks[0], "client")?;
+    mkfs(&disks[0], b"client")?;
     std::io::copy(
         &mut File::open(disks[0].device()?)?,
         &mut OpenOptions::new().write(true).open(disks[1].device()?)?,
@@ -434,7 +441,7 @@ fn a_volume_goes_back_only_whole_and_unused() {
 #[test]
 fn disks_that_were_never_drbds_are_left_with_what_to_type() {
     with_disks("never_drbds", |cluster, disks| {
-        mkfs(&disks[0], "client")?;
+        mkfs(&disks[0], b"client")?;
         let [first, second] = sources(disks)?;
         let kept = disks[0].image().with_extension("kept");
         keep(&disks[0].device()?, &kept)?;

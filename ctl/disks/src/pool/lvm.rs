@@ -118,7 +118,7 @@ fn report<Row: DeserializeOwned>(command: &str, fields: &str, group: &str) -> Re
 }
 
 fn rows<Row: DeserializeOwned>(text: &str) -> Result<Vec<Row>, FilesError> {
-    let read: Reports<Row> = serde_json::from_str(text)
+    let read: Reports<Row> = blkrepl_host::system_text::parse_json(text)
         .map_err(|error| FilesError::Pool(format!("the report of LVM cannot be read: {error}")))?;
     Ok(read.report.into_iter().flat_map(|report| report.lv).collect())
 }

@@ -90,7 +90,7 @@ pub(super) struct Header {
 /// The headers of `file`, of its backing file, and so on.
 pub(super) fn headers(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Vec<Header>> {
     let json = qemu_img(dir, &["info", "--backing-chain", "--output=json", "-f", "qcow2", file], interrupt)?;
-    serde_json::from_str(&json).context("the output of `qemu-img info` is not understood")
+    blkrepl_host::system_text::parse_json(&json).context("the output of `qemu-img info` is not understood")
 }
 
 /// Ascending ranges of bytes that do not touch.
