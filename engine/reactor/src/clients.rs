@@ -47,7 +47,7 @@ use crate::staging::{SHARED_LEN, STAGING_LEN};
 use sharing::Shares;
 
 /// Most client connections of one volume; further connections are closed at once.
-pub(super) const CONNECTIONS_MAX: usize = 1024;
+pub const CONNECTIONS_MAX: usize = 1024;
 /// Longest read or write in bytes.
 pub(super) const CLIENT_LEN_MAX: u64 = 32 << 20;
 /// A trim or write-zeroes request is passed to the core in pieces of at most this many bytes, one after the other.

@@ -67,6 +67,7 @@ pub use client::{
     ClientFrame, ClientGuard, ClientKey, ClientProtocol, ClientReply, ClientSession, CloseReason, FrontOp,
     FrontRequest, NegotiatedClient, Permission,
 };
+pub use clients::CONNECTIONS_MAX as VOLUME_CONNECTIONS_MAX;
 pub use clock::boot_time;
 pub use error::ReactorError;
 pub use handle::{

@@ -41,7 +41,7 @@ use blkrepl_nbd::{
     Admission, Applicant, Attached, ConnectionLimits, ExportRefusal, Grant, Replies, WriteGate,
 };
 use blkrepl_raft::SubmitError;
-use blkrepl_reactor::{ClientKey, CloseReason, NegotiatedClient, Permission};
+use blkrepl_reactor::{ClientKey, CloseReason, NegotiatedClient, Permission, VOLUME_CONNECTIONS_MAX};
 use blkrepl_snapshots::{ChangeSet, PointId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -175,30 +175,40 @@ impl Attachments {
         })
     }
 
-    /// Fails if one more read-only connection would exceed a limit. The read-only connections of one client may use
-    /// half of the per-client connection limit, and those of all clients three quarters of the node's limit. The rest
-    /// is reserved for writers.
-    fn check_place_to_read(&self, client: &str, limits: ConnectionLimits) -> Result<(), Refusal> {
+    /// Fails if one more read-only connection would take a place that is kept for writers, at the node or the volume.
+    fn check_place_to_read(&self, volume: VolumeId, client: &str) -> Result<(), ExportRefusal> {
         let volumes = self.lock();
-        let readers = || volumes.values().flat_map(Connected::readers);
-        let (own_max, all_max) = (limits.per_client.div_ceil(2), limits.all - limits.all / 4);
-        if readers().filter(|reader| *reader == client).count() >= own_max {
-            return Err(Refusal::failed(format!(
-                "{client} has {own_max} connections that only read; close one of them first"
-            )));
-        }
-        if readers().count() >= all_max {
-            return Err(Refusal::failed(format!(
-                "{all_max} connections only read here, and the other places are kept for writers"
-            )));
-        }
-        Ok(())
+        let of_node = volumes.values().flat_map(Connected::readers);
+        check_share(of_node, client, self.cluster.config.nbd.connections, "here")?;
+        let of_volume = volumes.get(&volume).into_iter().flat_map(Connected::readers);
+        let limits = ConnectionLimits { all: VOLUME_CONNECTIONS_MAX, per_client: VOLUME_CONNECTIONS_MAX };
+        check_share(of_volume, client, limits, "this volume")
     }
 
     /// A copy of the connection `key`; `None` if it has been closed or revoked.
     fn connection(&self, volume: VolumeId, key: ClientKey) -> Option<ClientConnection> {
         self.of(volume, |connected| connected.get(key).cloned())
     }
+}
+
+/// Fails if `client` may not be one more of the `readers`. The read-only connections of one client may use half of the
+/// limit for a client, and those of all clients three quarters of the whole limit.
+fn check_share<'a>(
+    readers: impl Iterator<Item = &'a str>,
+    client: &str,
+    limits: ConnectionLimits,
+    what: &str,
+) -> Result<(), ExportRefusal> {
+    let (own, all) = readers.fold((0, 0), |(own, all), it| (own + usize::from(it == client), all + 1));
+    let (own_max, all_max) = (limits.per_client.div_ceil(2), limits.all - limits.all / 4);
+    let why = if own >= own_max {
+        format!("{client} has {own_max} connections that only read {what}; close one of them first")
+    } else if all >= all_max {
+        format!("{all_max} connections only read {what}, and the other places are kept for writers")
+    } else {
+        return Ok(());
+    };
+    Err(ExportRefusal::Policy(why))
 }
 
 /// The right of one connection of a client to be served, from its admission to its end.
@@ -431,9 +441,7 @@ fn let_read(
     client: String,
     why: String,
 ) -> Result<Ticket, ExportRefusal> {
-    attachments
-        .check_place_to_read(&client, attachments.cluster.config.nbd.connections)
-        .map_err(|why| ExportRefusal::Policy(why.text))?;
+    attachments.check_place_to_read(volume, &client)?;
     let session = applicant.session.map(|session| session.id);
     let needs = applicant.key.map(|key| (key, Access::ReadOnly));
     let key = attachments.register(

@@ -272,3 +272,22 @@ fn a_client_that_only_reads_leaves_places_for_the_writer() {
         Link::connect(&uri(VOLUME, &writer), LIMIT)?.write(0, &[1; 4096])
     });
 }
+
+#[test]
+fn clients_that_only_read_cannot_fill_a_volume() {
+    with_remote_node("security_volume_places", &[], |fleet, _| {
+        let writer = add(fleet, "db", &["--volume", VOLUME])?;
+        let mut idle = Vec::new();
+        for (name, count, words) in [
+            ("backup", 512, "backup has 512 connections that only read this volume"),
+            ("report", 256, "768 connections only read this volume"),
+        ] {
+            let reader = uri(VOLUME, &add(fleet, name, &["--volume", VOLUME, "--read-only"])?);
+            for _ in 0..count {
+                idle.push(wait_for("a reader", FAILOVER_LIMIT, || Ok(Link::connect(&reader, LIMIT)?))?);
+            }
+            is_refused(&reader, words)?;
+        }
+        Link::connect(&uri(VOLUME, &writer), LIMIT)?.write(0, &[1; 4096])
+    });
+}
