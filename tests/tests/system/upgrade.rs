@@ -2,12 +2,14 @@
 //! together, upgraded node by node under load, and back again until the cluster uses what the old one does not know.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_cluster::Level;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT};
-use blkrepl_tests::proc::{missing, run_ok};
+use blkrepl_tests::fleet::Fleet;
+use blkrepl_tests::proc::{missing, run, run_ok};
 use blkrepl_tests::released::{NODES, Release, SIZE, mirror_to_released, with_released};
 use blkrepl_tests::report::{human, measured, skipped, step};
 use blkrepl_tests::stored::{self, BACKUPS, DAYS};
@@ -268,6 +270,32 @@ fn the_stored_backups_restore_and_get_another_increment() {
             Ok(())
         },
     );
+}
+
+/// The first release leaves the replicas of the lost nodes in the state, and their ids are given out again.
+#[test]
+fn a_node_that_joins_after_a_recovery_by_the_first_release_makes_no_replica() {
+    with_released(Release::FIRST, "upgrade_recovered", |cluster, program| {
+        cluster.stop()?;
+        let config = cluster.node("n1")?.config;
+        run(
+            Command::new(program).args(["cluster", "recover", "--force", "--config"]).arg(config),
+            START_LIMIT,
+        )?
+        .ok()?;
+        cluster.install("n1", None);
+        cluster.restart("n1")?;
+        let mut fleet = Fleet::new()?;
+        let token = wait_for("a token", FAILOVER_LIMIT, || {
+            cluster.cli("n1", &["node", "add", "w2", "--witness"])?.ok()
+        })?;
+        fleet.set_up("w2", &["join", token.stdout.trim()])?.ok()?;
+        fleet.serve("w2")?;
+        fleet.wait_part("w2")?;
+        fleet.end("w2", Signal::TERM)?;
+        ensure!(!fleet.home("w2").join("vol0.meta").exists(), "the witness has files of a replica");
+        Ok(())
+    });
 }
 
 /// Seconds since 1970, as `restore --at` takes them.

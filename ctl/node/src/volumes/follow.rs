@@ -6,14 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use blkrepl_api::events::EventKind;
-use blkrepl_cluster::{ClusterState, LeaseSnapshot, Level, VolumeRecord};
+use blkrepl_cluster::{ClusterState, LeaseSnapshot, VolumeRecord};
 use blkrepl_core::replica::Lease;
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::task;
 
 use super::{COMPARE_FILE, Opening, ReplicaEntry, SlotPhase, Volumes, forward};
-use crate::events::NewEvent;
 use crate::lock;
 
 type Slots = BTreeMap<VolumeId, ReplicaEntry>;
@@ -21,8 +19,8 @@ type Slots = BTreeMap<VolumeId, ReplicaEntry>;
 /// What [`Volumes::follow`] has seen.
 #[derive(Default)]
 pub(super) struct Followed {
-    /// The conditions that hold for all replicas: this incarnation is registered, and replicas may be opened.
-    standing: (bool, bool),
+    /// Replicas may be opened.
+    may_open: bool,
     /// The last lease that all replicas were given.
     lease: LeaseSnapshot,
     /// The replicas that their volumes no longer have, but that still have an entry here.
@@ -45,16 +43,12 @@ impl Volumes {
         lease: &LeaseSnapshot,
     ) {
         let stopping = self.cluster.is_stopping();
-        // Once this incarnation is registered, the state is at least as recent as the start of this process.
-        let is_current = state.is_newest(self.cluster.me());
-        // Open nothing until then: an older state may lack the latest count of metadata writes, which detects a
-        // rolled-back disk [R29].
-        let standing = (is_current, !stopping && (is_current || state.level < Level::REJOINING));
+        let may_open = self.may_open(state);
         self.creations.follow(state);
         let (mut followed, mut slots) = (lock(&self.followed), self.lock());
         let mut concerned = std::mem::take(&mut followed.outgoing);
         concerned.extend(changed);
-        if std::mem::replace(&mut followed.standing, standing) != standing {
+        if std::mem::replace(&mut followed.may_open, may_open) != may_open {
             concerned.extend(state.volumes.keys());
         }
         for id in concerned {
@@ -68,12 +62,11 @@ impl Volumes {
                 continue;
             };
             let Some(slot) = slots.get_mut(&id) else {
-                if standing.1 {
-                    self.begin_opening(&mut slots, record, is_current);
+                if may_open {
+                    self.begin_opening(&mut slots, record);
                 }
                 continue;
             };
-            slot.is_current |= is_current;
             slot.name.clone_from(&record.name);
             if let SlotPhase::Running(running) = &slot.phase {
                 forward(&running.handle, state, id, Some(lease));
@@ -91,11 +84,18 @@ impl Volumes {
             }
         }
         let is_open = || !slots.values().any(|slot| matches!(slot.phase, SlotPhase::Opening));
-        if self.compares.load(Ordering::Relaxed) && is_current && !stopping && is_open() {
+        if self.compares.load(Ordering::Relaxed) && may_open && is_open() {
             self.compares.store(false, Ordering::Relaxed);
             let file = self.cluster.config.dir.join(COMPARE_FILE);
             task::spawn_blocking(move || blkrepl_storage::durable::remove(&file));
         }
+    }
+
+    /// Once this incarnation is registered, the state is at least as recent as the start of this process. An older
+    /// state may lack the latest count of metadata writes, which detects a rolled-back disk [R29]. And a new node that
+    /// replays the log would take the replicas of a lost node with the same id for its own.
+    fn may_open(&self, state: &ClusterState) -> bool {
+        state.is_newest(self.cluster.me()) && !self.cluster.is_stopping()
     }
 
     /// Drops the entry of a replica whose files are gone. Opens a new replica if the volume has one here again.
@@ -103,15 +103,15 @@ impl Volumes {
         let (state, mut slots) = (self.cluster.state(), self.lock());
         slots.remove(&id);
         let record = state.volumes.get(&id).filter(|v| v.replica(self.cluster.config.id).is_some());
-        if let Some(record) = record.filter(|_| !self.cluster.is_stopping()) {
-            self.begin_opening(&mut slots, record, state.is_newest(self.cluster.me()));
+        if let Some(record) = record.filter(|_| self.may_open(&state)) {
+            self.begin_opening(&mut slots, record);
         }
     }
 
-    fn begin_opening(self: &Arc<Self>, slots: &mut Slots, record: &VolumeRecord, is_current: bool) {
+    fn begin_opening(self: &Arc<Self>, slots: &mut Slots, record: &VolumeRecord) {
         let (name, home) = (record.name.clone(), record.file_stem().to_owned());
         let (phase, failed, lacks_room) = (SlotPhase::Opening, None, false);
-        slots.insert(record.id, ReplicaEntry { name, home, phase, failed, lacks_room, is_current });
+        slots.insert(record.id, ReplicaEntry { name, home, phase, failed, lacks_room });
         task::spawn(Arc::clone(self).open(record.id, Opening::AsFound));
     }
 
@@ -136,14 +136,8 @@ impl Volumes {
         tracing::info!(volume = slot.name, "no replica here any more; stopping");
         running.end();
         running.pump.abort();
-        if slot.is_current {
-            let (name, home) = (slot.name.clone(), slot.home.clone());
-            task::spawn(Arc::clone(self).remove_files(id, name, home, running.handle));
-        } else {
-            let text =
-                "the replica here was taken out of its volume while this node was away; its files stay";
-            self.events.record(Some(&slot.name), NewEvent::new(EventKind::ReplicaGone, text.to_string()));
-        }
-        slot.is_current
+        let (name, home) = (slot.name.clone(), slot.home.clone());
+        task::spawn(Arc::clone(self).remove_files(id, name, home, running.handle));
+        true
     }
 }

@@ -111,9 +111,6 @@ struct ReplicaEntry {
     failed: Option<String>,
     /// The replica could not be opened because there was no space left.
     lacks_room: bool,
-    /// The replica has belonged to the volume at some time since the cluster state recorded this incarnation. Only then
-    /// are the replica's files deleted when it is removed from the volume.
-    is_current: bool,
 }
 
 enum SlotPhase {
