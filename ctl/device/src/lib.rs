@@ -12,6 +12,7 @@
 //! device               the mapped devices, as sysfs shows them
 //! record               the files in /run in which a keeper reports its state
 //! shutdown             unmounts a device while the machine shuts down
+//! thaw                 ends a freeze before a device is given up
 //! ```
 //!
 //! The device belongs to the kernel. Its requests pass through no local helper process, and the keeper may end and
@@ -32,6 +33,7 @@ mod nbd;
 pub mod record;
 pub mod shutdown;
 mod stall;
+mod thaw;
 mod unmap;
 
 pub use args::{MapArgs, MappedArgs, UnmapArgs};
@@ -39,4 +41,5 @@ pub use map::map;
 pub use mapped::{MappedView, mapped, table, volume_of};
 pub use nbd::kernel::wait_for_udev;
 pub use nbd::kernel_tls;
+pub use thaw::thaw;
 pub use unmap::{Unmapped, claim, end, unmap};

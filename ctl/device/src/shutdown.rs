@@ -23,6 +23,7 @@ use rustix::process::Signal;
 
 use crate::device::Mapped;
 use crate::front_end::{RequestCounters, progress};
+use crate::thaw::thaw;
 
 /// Longest wait for systemd to stop the services: each service has its own timeout, and some have none.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(600);
@@ -192,6 +193,7 @@ impl Machine for ThisMachine {
     }
 
     fn unmount(&mut self, at: &Path) -> UnmountOutcome {
+        thaw(&self.device);
         let look = || progress(self.device.index);
         let mut seen = (look(), Instant::now());
         // The timeout restarts with each request that the device completes.

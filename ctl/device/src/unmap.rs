@@ -11,6 +11,7 @@ use crate::device::{self, Mapped};
 use crate::nbd::kernel::{self, KernelNbd};
 use crate::record::{self, RUN_DIR};
 use crate::shutdown::{self, ThisMachine, UnmountError};
+use crate::thaw::thaw;
 
 /// Ends a mapping. During a shutdown of the machine, it first terminates the device's remaining users and unmounts it.
 ///
@@ -21,6 +22,8 @@ pub fn unmap(args: &UnmapArgs) -> Result<Unmapped> {
     // Hold the claim until the device is disconnected, so that nothing starts to use it meanwhile.
     let _claim = if args.force { None } else { Some(unused(&mapped)?) };
     end(&mapped)?;
+    // Only after the end, because a thaw would wait for the primary.
+    thaw(&mapped);
     let (volume, device) = (mapped.identity.volume.clone(), mapped.node());
     let text = format!("volume {volume} is no longer mapped as {}", device.display());
     Ok(Unmapped { volume, device, text })

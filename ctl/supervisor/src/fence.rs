@@ -50,6 +50,7 @@ pub(super) fn end(job: &Job) {
         while job.may_be_frozen() && fenced.elapsed() < EXIT_TIMEOUT {
             std::thread::sleep(TICK);
         }
+        volumes::thaw(job.spec());
         wait_empty(&job.cgroup, EXIT_TIMEOUT);
         domain::clear(job.spec());
         volumes::clear(job.spec());

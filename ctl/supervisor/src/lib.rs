@@ -10,6 +10,7 @@
 //! fence      a thread that ends a run by force
 //! freeze     threads that freeze a run for a snapshot, and thaw it
 //! volumes, relay, address, domain, steps, unit, ocf   the parts of a service
+//! file_systems, eviction                              checks its file systems; takes a busy one from its users
 //! step_name                                           what a step is called in the reason for a failure
 //! paths                                               where its programs find its volumes
 //! neighbours                                          probes for an address, and announces it
@@ -23,8 +24,10 @@
 mod address;
 mod cgroup;
 mod domain;
+mod eviction;
 pub mod exchange;
 mod fence;
+mod file_systems;
 mod freeze;
 mod job;
 #[allow(unsafe_code, reason = "calls of the kernel that rustix has no safe form of")]

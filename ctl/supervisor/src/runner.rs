@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use blkrepl_cluster::service::{Probe, Progress};
 use blkrepl_device::shutdown;
 
+use crate::file_systems::FileSystems;
 use crate::job::{Job, Timeout};
 use crate::steps::Steps;
 use crate::volumes::{self, VolumeAccess};
@@ -35,7 +36,8 @@ pub(super) fn run(job: &Arc<Job>) {
     if let Err(error) = free {
         return job.refuse(format!("{error:#}"));
     }
-    let mut runner = Runner { job, volumes: VolumeAccess::default(), steps: Steps::default() };
+    let (volumes, file_systems, steps) = Default::default();
+    let mut runner = Runner { job, volumes, file_systems, steps };
     let end = runner.start().and_then(|()| runner.watch()).unwrap_or_else(|error| {
         // Report no failure during a shutdown: the machine ends programs itself, and its node is about to hand the
         // service over.
@@ -70,6 +72,7 @@ fn wait_thawed(job: &Job) -> Result<()> {
 struct Runner<'j> {
     job: &'j Arc<Job>,
     volumes: VolumeAccess,
+    file_systems: FileSystems,
     steps: Steps,
 }
 
@@ -87,7 +90,7 @@ impl Runner<'_> {
         domain::start(job, timeout)?;
         self.steps.start(job, timeout)?;
         // Retry only the service's own check, which may take a while to pass. Any other failure ends the start at once.
-        job.retry(timeout, || match self.processes_run().and_then(|()| parts_are_up(job)) {
+        job.retry(timeout, || match self.processes_run().and_then(|()| self.parts_are_up()) {
             Ok(()) => probe(job).map(Ok),
             broken => Ok(broken),
         })??;
@@ -98,6 +101,15 @@ impl Runner<'_> {
     /// Checks that the run's processes are alive, without running any tool.
     fn processes_run(&mut self) -> Result<()> {
         self.volumes.are_kept().and_then(|()| domain::runs(self.job.spec())).and_then(|()| self.steps.run())
+    }
+
+    fn parts_are_up(&mut self) -> Result<()> {
+        let spec = self.job.spec();
+        self.file_systems.check(spec)?;
+        address::check(spec)?;
+        domain::check(spec)?;
+        spec.units().try_for_each(unit::check)?;
+        ocf::agents(self.job).try_for_each(|agent| agent.monitor())
     }
 
     /// Runs the periodic checks until the run is ordered to stop or has migrated, and returns which of the two
@@ -129,7 +141,7 @@ impl Runner<'_> {
             }
             self.processes_run()?;
             if checked.elapsed() >= Duration::from_millis(check.every_ms) && !job.may_be_frozen() {
-                match parts_are_up(job).and_then(|()| probe(job)) {
+                match self.parts_are_up().and_then(|()| probe(job)) {
                     // A check that writes hangs during a freeze.
                     Err(_) if job.may_be_frozen() => {}
                     Err(error) if !is_paused() => {
@@ -153,6 +165,7 @@ impl Runner<'_> {
         let (job, timeout_ms) = (self.job, self.job.order(|order| order.spec.stop_timeout_ms));
         job.unless_aborted(|| Ok(()))?;
         wait_thawed(job)?;
+        volumes::thaw(job.spec());
         let timeout = Timeout::firm(timeout_ms);
         let killed = self.steps.stop(job, timeout)?;
         let switched_off = domain::stop(job, timeout)?;
@@ -166,15 +179,6 @@ impl Runner<'_> {
         // Fail if the run was aborted meanwhile: `fence::end` then reports the end of the run.
         job.unless_aborted(|| Ok(killed.or(switched_off)))
     }
-}
-
-fn parts_are_up(job: &Job) -> Result<()> {
-    let spec = job.spec();
-    volumes::check(spec)?;
-    address::check(spec)?;
-    domain::check(spec)?;
-    spec.units().try_for_each(unit::check)?;
-    ocf::agents(job).try_for_each(|agent| agent.monitor())
 }
 
 /// Runs the health check that the service's description configures.

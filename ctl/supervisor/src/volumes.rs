@@ -1,7 +1,7 @@
 //! The volumes of a service: mapped, checked and mounted, or behind a socket.
 
-use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -14,9 +14,10 @@ use blkrepl_device::device::{self, Mapped};
 use blkrepl_device::record::{self, RUN_DIR};
 use blkrepl_device::shutdown::{Machine, ThisMachine};
 use blkrepl_host::mounts;
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 use crate::TICK;
+use crate::eviction::{Eviction, unmounts_elsewhere};
 use crate::job::{Job, KEEPERS, Program, Timeout, ask};
 use crate::paths::{DEVICE_DIR, device_link};
 use crate::relay::{self, Relay};
@@ -43,7 +44,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 /// it.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn find(volume: &str) -> Result<Option<Mapped>> {
+pub(super) fn find(volume: &str) -> Result<Option<Mapped>> {
     Ok(device::all()?.into_iter().find(|mapped| mapped.identity.volume == volume))
 }
 
@@ -71,35 +72,9 @@ fn end(mapped: &Mapped) -> Result<()> {
     Ok(())
 }
 
-/// Kills the remaining users of a device, such as a shell in its file system, or a process that has a file mapped.
-fn kill_users(mapped: &Mapped) {
-    let (mut machine, tree) = (ThisMachine::new(mapped), mapped.tree());
-    let shown = mounts::everywhere().into_iter().filter(|mount| tree.shows(mount));
-    let numbers: BTreeSet<String> = shown.map(|mount| mount.number).collect();
-    let mut users = machine.users();
-    let others = mounts::processes().filter(|(pid, _)| ![1, std::process::id()].contains(pid));
-    let mappers = others
-        .filter(|(_, process)| !numbers.is_empty() && !mounts::mapped_from(process).is_disjoint(&numbers));
-    users.extend(mappers.map(|(pid, process)| (pid, mounts::name_of(&process))));
-    for (pid, name) in users {
-        tracing::warn!("process {pid} ({name}) still uses the volume of a service that ends, and is killed");
-        machine.signal(pid, Signal::KILL);
-    }
-}
-
-/// The arguments of `umount` that unmount a device in other mount namespaces. Each namespace that was made while the
-/// service ran may have a copy of the mount, which keeps the file system alive.
-fn unmounts_elsewhere(mapped: &Mapped) -> Vec<Vec<OsString>> {
-    let tree = mapped.tree();
-    let copies = mounts::elsewhere().into_iter().rev().filter(|(_, mount)| tree.shows(mount));
-    let words = |(pid, mount): (u32, mounts::Mount)| {
-        vec!["--namespace".into(), pid.to_string().into(), "--no-canonicalize".into(), mount.at.into()]
-    };
-    copies.map(words).collect()
-}
-
 /// Tries once to unmount a device in all mount namespaces, and to unmap it.
 fn release(job: &Job, timeout: Timeout, mapped: &Mapped) -> Result<()> {
+    blkrepl_device::thaw(mapped);
     let own = ThisMachine::new(mapped).mounts();
     // Sync first: an unmount writes nothing out while anything else holds the file system.
     for at in &own {
@@ -207,12 +182,12 @@ impl VolumeAccess {
     pub(super) fn detach(&mut self, job: &Job, timeout: Timeout) -> Result<()> {
         self.relays.clear();
         for mapped in devices(job.spec())? {
-            let mut busy_since = None;
+            let (mut busy_since, mut eviction) = (None, Eviction::default());
             job.retry(timeout, || {
                 release(job, timeout, &mapped).inspect_err(|_| {
                     let busy_for = busy_since.get_or_insert_with(Instant::now).elapsed();
                     if busy_for >= BUSY_TIMEOUT && job.aborted().is_none() {
-                        kill_users(&mapped)
+                        eviction.press(&mapped);
                     }
                 })
             })?;
@@ -228,23 +203,9 @@ impl VolumeAccess {
     }
 }
 
-/// Checks that the service's file systems are still mounted, and have not become read-only.
-pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
-    for used in spec.volumes.iter().filter(|used| used.mount.is_some()) {
-        let tree = find(&used.name)?.map(|mapped| mapped.tree());
-        let mount = tree.and_then(|tree| mounts::own().into_iter().find(|mount| tree.shows(mount)));
-        let mount = mount.with_context(|| format!("volume {} was unmounted", used.name))?;
-        let is_wanted =
-            used.options.iter().flat_map(|options| options.split(',')).any(|option| option == "ro");
-        // These file systems are always read-only.
-        let can_write = !matches!(mount.kind.as_str(), "squashfs" | "erofs" | "iso9660");
-        ensure!(
-            !mount.read_only || is_wanted || !can_write,
-            "the file system of volume {} has become read-only; see `dmesg`",
-            used.name
-        );
-    }
-    Ok(())
+/// Thaws the service's file systems, if another program has frozen them.
+pub(super) fn thaw(spec: &ServiceSpec) {
+    devices(spec).iter().flatten().for_each(blkrepl_device::thaw);
 }
 
 /// The mounts in `table` of those of a service's volumes that are `named`, and of what is built on them.
@@ -288,7 +249,7 @@ pub(super) fn cut(spec: &ServiceSpec) -> Result<()> {
 }
 
 /// Waits until the disconnected devices are gone, since the next run would take them for another user's mappings.
-fn wait_gone(spec: &ServiceSpec, goes_on: impl Fn() -> bool) {
+fn wait_gone(spec: &ServiceSpec, mut goes_on: impl FnMut() -> bool) {
     let begun = Instant::now();
     while devices(spec).is_ok_and(|left| !left.is_empty()) && begun.elapsed() < REMOVAL_TIMEOUT && goes_on() {
         // Disconnect again: requests that arrived after the first disconnect may hold a device, too.
@@ -301,18 +262,13 @@ fn wait_gone(spec: &ServiceSpec, goes_on: impl Fn() -> bool) {
 /// this node refuse to start, with the reason.
 pub(super) fn clear(spec: &ServiceSpec) {
     spec.volumes.iter().filter(|_| !spec.map).for_each(|used| relay::remove(&used.name));
-    for mapped in devices(spec).unwrap_or_default() {
-        kill_users(&mapped);
-        let unmount = |words: Vec<OsString>| {
-            if let Err(error) = ask("umount", &[vec!["--lazy".into()], words].concat()) {
-                tracing::warn!("{error:#}");
-            }
-        };
-        let own = ThisMachine::new(&mapped).mounts().into_iter().rev();
-        own.for_each(|at| unmount(vec!["--no-canonicalize".into(), at.into()]));
-        unmounts_elsewhere(&mapped).into_iter().for_each(unmount);
-    }
-    wait_gone(spec, || true);
+    let mut evictions = BTreeMap::<u32, Eviction>::new();
+    wait_gone(spec, || {
+        for mapped in devices(spec).iter().flatten() {
+            evictions.entry(mapped.index).or_default().press(mapped);
+        }
+        true
+    });
 }
 
 #[cfg(test)]

@@ -11,4 +11,5 @@ mod map;
 mod nbd;
 mod package;
 mod power;
+mod stops;
 mod tls;
