@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use blkrepl_cluster::service::{ServiceAddress, ServiceSpec};
+use blkrepl_host::system_text::parse_json;
 use serde::Deserialize;
 
 use crate::job::{Job, Timeout, ask};
@@ -15,6 +16,7 @@ use crate::neighbours::EthernetInterface;
 #[serde(default)]
 struct IpEntry {
     dev: String,
+    gateway: Option<String>,
     ifindex: i32,
     ifname: String,
     link_type: String,
@@ -30,20 +32,68 @@ struct IpEntry {
 struct InterfaceAddress {
     local: Option<IpAddr>,
     prefixlen: u8,
+    scope: String,
 }
 
-impl InterfaceAddress {
-    /// Whether this address's subnet is wider than that of `address`, and contains `address`.
-    fn surrounds(&self, address: ServiceAddress) -> bool {
-        let (Some(IpAddr::V4(own)), IpAddr::V4(other)) = (self.local, address.ip) else { return false };
-        let common = (own.to_bits() ^ other.to_bits()).leading_zeros();
-        self.prefixlen < address.prefix && common >= self.prefixlen.into()
+impl IpEntry {
+    fn is_up(&self) -> bool {
+        self.flags.iter().any(|flag| flag == "LOWER_UP")
+    }
+
+    /// The prefix length of the interface's narrowest subnet that contains `ip`.
+    fn nearness(&self, ip: IpAddr) -> Option<u8> {
+        self.addr_info.iter().filter(|own| own.contains(ip)).map(|own| own.prefixlen).max()
+    }
+
+    /// Whether the interface is down, and has no address like `ip`: network managers take them away with the carrier.
+    fn may_have_lost(&self, ip: IpAddr) -> bool {
+        let is_alike = |own: &InterfaceAddress| {
+            own.scope == "global" && own.local.is_some_and(|own| own.is_ipv4() == ip.is_ipv4())
+        };
+        self.link_type == "ether" && !self.is_up() && !self.addr_info.iter().any(is_alike)
     }
 }
 
+impl InterfaceAddress {
+    fn contains(&self, ip: IpAddr) -> bool {
+        let common = match (self.local, ip) {
+            (Some(IpAddr::V4(own)), IpAddr::V4(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
+            (Some(IpAddr::V6(own)), IpAddr::V6(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
+            _ => return false,
+        };
+        common >= self.prefixlen.into()
+    }
+
+    /// Whether this address's subnet is wider than that of `address`, and contains `address`.
+    fn surrounds(&self, address: ServiceAddress) -> bool {
+        self.prefixlen < address.prefix && self.contains(address.ip)
+    }
+}
+
+/// The interface for an address of a service that names none: that of its `route`. But an interface that is down has no
+/// routes, and the route then leads to another network, where no client would reach the address.
+fn choose(address: ServiceAddress, route: Option<IpEntry>, interfaces: &[IpEntry]) -> Result<String> {
+    let ip = address.ip;
+    let nearest = interfaces.iter().filter_map(|it| Some(((it.nearness(ip)?, it.is_up()), it)));
+    if let Some(((_, false), down)) = nearest.max_by_key(|(rank, _)| *rank) {
+        bail!("{}, which is on the network of {address}, is down or has no carrier", down.ifname);
+    }
+    let route = route.with_context(|| format!("no route leads to {address}; name an `interface`"))?;
+    // An address without a network may be one that a router sends here.
+    let has_network = address.prefix < if ip.is_ipv4() { 32 } else { 128 };
+    let down = interfaces.iter().find(|it| it.may_have_lost(ip));
+    if let Some(down) = down.filter(|_| has_network && route.gateway.is_some()) {
+        bail!(
+            "no interface is on the network of {address}, and {} is down or has no carrier; bring it up, or name an \
+             `interface`",
+            down.ifname
+        );
+    }
+    Ok(route.dev)
+}
+
 fn show(args: &[&str]) -> Result<Vec<IpEntry>> {
-    serde_json::from_str(&ask("ip", &[&["-json"], args].concat())?)
-        .context("cannot parse the output of `ip -json`")
+    parse_json(&ask("ip", &[&["-json"], args].concat())?).context("cannot parse the output of `ip -json`")
 }
 
 /// The interface that has the address `ip`, if any.
@@ -65,9 +115,11 @@ pub(super) fn check_free(spec: &ServiceSpec) -> Result<()> {
 pub(super) fn add(job: &Arc<Job>, timeout: Timeout) -> Result<()> {
     for address in &job.spec().addresses {
         let (ip, text) = (address.ip, address.to_string());
-        let routed = || Some(show(&["route", "get", &ip.to_string()]).ok()?.pop()?.dev);
-        let name = job.spec().interface.clone().or_else(routed);
-        let name = name.with_context(|| format!("no route leads to {address}; name an `interface`"))?;
+        let route = || show(&["route", "get", &ip.to_string()]).ok()?.pop();
+        let name = match job.spec().interface.clone() {
+            Some(name) => name,
+            None => choose(*address, route(), &show(&["address", "show"])?)?,
+        };
         let shown = show(&["address", "show", "dev", &name])?.pop().unwrap_or_default();
         let link =
             EthernetInterface::new(shown.ifindex, &shown.address).filter(|_| shown.link_type == "ether");
@@ -98,12 +150,8 @@ pub(super) fn add(job: &Arc<Job>, timeout: Timeout) -> Result<()> {
 
 pub(super) fn check(spec: &ServiceSpec) -> Result<()> {
     for address in &spec.addresses {
-        let IpEntry { ifname, flags, .. } =
-            holder(address.ip)?.with_context(|| format!("address {address} was removed"))?;
-        ensure!(
-            flags.iter().any(|flag| flag == "LOWER_UP"),
-            "{ifname}, which has {address}, is down or has no carrier"
-        );
+        let holder = holder(address.ip)?.with_context(|| format!("address {address} was removed"))?;
+        ensure!(holder.is_up(), "{}, which has {address}, is down or has no carrier", holder.ifname);
     }
     Ok(())
 }
@@ -115,4 +163,50 @@ pub(super) fn remove(spec: &ServiceSpec) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn interface(name: &str, is_up: bool, addresses: &[&str]) -> IpEntry {
+        let own = |text: &&str| {
+            let ServiceAddress { ip, prefix } = text.parse().unwrap();
+            InterfaceAddress { local: Some(ip), prefixlen: prefix, scope: "global".into() }
+        };
+        IpEntry {
+            ifname: name.into(),
+            link_type: "ether".into(),
+            flags: Vec::from_iter(is_up.then(|| "LOWER_UP".into())),
+            addr_info: addresses.iter().map(own).collect(),
+            ..IpEntry::default()
+        }
+    }
+
+    #[test]
+    fn an_address_does_not_follow_a_route_past_an_interface_that_is_down() {
+        for (address, has_gateway, is_up, addresses, is_refused) in [
+            ("10.1.0.9/24", true, false, &["10.1.0.1/24"][..], true),
+            ("10.1.0.9", true, false, &["10.1.0.1/24"], true),
+            // The route leads to a wider network that is up.
+            ("10.0.7.9/24", false, false, &["10.0.7.1/24"], true),
+            ("10.1.0.9/24", true, false, &[], true),
+            ("fd01::9/64", true, false, &["10.1.0.1/24"], true),
+            // A spare interface on the same network, an unused one, and an idle bridge.
+            ("10.0.0.9/16", false, false, &["10.0.0.2/16"], false),
+            ("10.0.0.9/16", false, false, &[], false),
+            ("10.1.0.9/24", true, false, &["172.17.0.1/16"], false),
+            // An address that is routed here, and a second network on one cable.
+            ("10.1.0.9", true, false, &[], false),
+            ("10.1.0.9/24", true, true, &[], false),
+        ] {
+            let all = [interface("eth0", true, &["10.0.0.1/16"]), interface("eth1", is_up, addresses)];
+            let gateway = has_gateway.then(|| "10.0.0.254".into());
+            let route = IpEntry { dev: "eth0".into(), gateway, ..IpEntry::default() };
+            match choose(address.parse().unwrap(), Some(route), &all) {
+                Ok(name) => assert!(!is_refused && name == "eth0", "{address} beside {addresses:?}: {name}"),
+                Err(why) => assert!(is_refused && why.to_string().contains("eth1"), "{address}: {why}"),
+            }
+        }
+    }
 }

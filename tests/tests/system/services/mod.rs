@@ -272,6 +272,12 @@ fn a_service_leaves_a_node_without_carrier_and_one_whose_run_is_full() {
         let moved = hosts.wait_on("web", "n2")?;
         ensure!(moved["history"][0]["reason"].to_string().contains("no carrier"), "{moved}");
 
+        // Without an `interface`, the default route would take the address to the wrong network.
+        hosts.sh("n1", "ip address add 10.85.0.1/24 dev front && ip link set front down")?;
+        hosts.sh("n1", "ip route replace default via 10.83.0.3")?;
+        let lost = hosts.create("lost", "address = '10.85.0.100/24'\nnodes = 'n1'\nrestarts = 0")?;
+        refused(&lost, &["front, which is on the network of 10.85.0.100/24, is down"])?;
+
         hosts.create("job", NOTING)?.ok()?;
         hosts.must("move job --to n1")?;
         // The node lives on, and can write no orders any more.
