@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use blkrepl_api::client::{self, ADMIN_SOCKET_DEFAULT, ANSWER_TIMEOUT};
@@ -33,6 +34,14 @@ pub(crate) struct ExitWith(pub(crate) u8);
 impl Invocation {
     pub(crate) fn ask<R: TypedRequest>(&self, request: &R) -> Result<R::Reply, Refusal> {
         Ok(client::ask(&self.socket, request, ANSWER_TIMEOUT)?)
+    }
+
+    /// Waits until the node knows every change from before this command, so that the command builds on no old status.
+    /// Only the first call asks. If the node cannot catch up, the request that changes something is refused.
+    pub(crate) fn catch_up(&self) {
+        static CAUGHT_UP: Once = Once::new();
+        // The node catches up with the leader before it answers this request.
+        CAUGHT_UP.call_once(|| drop(self.ask(&request::Intent {})));
     }
 
     pub(crate) fn status(&self) -> Result<StatusView, Refusal> {

@@ -50,6 +50,7 @@ pub(crate) fn wait_unused(invocation: &Invocation, volume: &str, interrupt: &Int
 
 /// The points of one volume.
 pub(crate) fn points_of(invocation: &Invocation, volume: &str) -> Result<VolumeSnapshots, Refusal> {
+    invocation.catch_up();
     let listed = invocation.ask(&request::SnapshotList { volume: Some(volume.into()) })?.volumes;
     let none = || VolumeSnapshots { volume: volume.into(), ..VolumeSnapshots::default() };
     Ok(listed.into_iter().next().unwrap_or_else(none))

@@ -66,6 +66,7 @@ impl<'a> NewVolume<'a> {
         let tag = name.bytes().fold(content.0 as u32, |tag, byte| tag.rotate_left(5) ^ u32::from(byte));
         let working_name = format!("{prefix}{tag:08x}");
         let mut new = Self { invocation, interrupt, request, working_name, found: Found::Nothing };
+        invocation.catch_up();
         for volume in invocation.status()?.volumes {
             let other = &volume.name;
             let text = if *other == name {

@@ -17,19 +17,20 @@ fn a_command_that_takes_back_a_change_which_its_node_has_missed_takes_effect() {
         let apply = format!("apply {} --yes", file.display());
         for (change, back, place, value) in [
             (
-                "--resync-latency 77",
+                "set vol0 --resync-latency 77",
                 "volume set vol0 --resync-latency 10",
                 "/settings/resync_latency_ms",
                 "10",
             ),
-            ("--sharing shared", "volume set vol0 --sharing exclusive", "/sharing", "\"exclusive\""),
-            ("--label a=b", "volume set vol0 --remove-label a", "/labels/a", ""),
-            ("--sharing shared", &apply, "/sharing", "\"exclusive\""),
+            ("set vol0 --sharing shared", "volume set vol0 --sharing exclusive", "/sharing", "\"exclusive\""),
+            ("set vol0 --label a=b", "volume set vol0 --remove-label a", "/labels/a", ""),
+            ("set vol0 --sharing shared", &apply, "/sharing", "\"exclusive\""),
+            ("resize vol0 --size 2MiB", "volume resize vol0 --size +1MiB", "/size", "3145728"),
         ] {
             let run = |node: &str, line: &str| cluster.cli(node, &Vec::from_iter(line.split(' ')))?.ok();
             let signal = |signal| blkrepl_tests::proc::signal_pid(cluster.process(behind)?, "serve", signal);
             signal(Signal::STOP)?;
-            run(&leader, &format!("volume set vol0 {change}"))?;
+            run(&leader, &format!("volume {change}"))?;
             thread::scope(|scope| {
                 // The request waits in the node's socket, and is there before the node has stored the change.
                 let command = scope.spawn(|| run(behind, back));
@@ -40,7 +41,7 @@ fn a_command_that_takes_back_a_change_which_its_node_has_missed_takes_effect() {
             let shown = cluster.cli(&leader, &["volume", "show", "vol0", "--json"])?.ok()?.stdout;
             let found =
                 serde_json::from_str::<serde_json::Value>(&shown)?.pointer(place).map(ToString::to_string);
-            ensure!(found.unwrap_or_default() == value, "`{back}` has changed nothing: {shown}");
+            ensure!(found.unwrap_or_default() == value, "`{back}` has built on an old state: {shown}");
         }
         Ok(())
     });

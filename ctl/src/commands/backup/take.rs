@@ -106,6 +106,7 @@ struct Plan<'a> {
 
 impl Job<'_> {
     pub(super) fn run(&self, invocation: &Invocation) -> Result<()> {
+        invocation.catch_up();
         let (begun, status) = (when::now(), invocation.status()?);
         let skip = |text| {
             let taken = Taken { skipped: true, text, ..Taken::default() };

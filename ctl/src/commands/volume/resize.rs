@@ -28,7 +28,10 @@ impl VolumeResizeArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let size = match self.size {
             NewSize::To(size) => size,
-            NewSize::By(more) => invocation.volume(&self.volume)?.size.saturating_add(more),
+            NewSize::By(more) => {
+                invocation.catch_up();
+                invocation.volume(&self.volume)?.size.saturating_add(more)
+            }
         };
         invocation.change_volume(&self.volume, &request::VolumeResize { volume: self.volume.clone(), size })
     }

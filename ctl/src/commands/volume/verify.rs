@@ -93,6 +93,9 @@ fn outcome(invocation: &Invocation, args: &VolumeVerifyArgs) -> Result<VerifyOut
     if let Some(volume) = &args.volume {
         return one(invocation, args, volume);
     }
+    if !args.status {
+        invocation.catch_up();
+    }
     let (mut values, mut text, mut failures) = (Vec::new(), String::new(), Vec::new());
     for VolumeView { name, demoted, .. } in invocation.status()?.volumes {
         if demoted && !args.status {

@@ -77,6 +77,7 @@ impl SnapshotReceiveArgs {
         let interrupt = Interrupt::install().context("cannot handle signals")?;
         let (mut input, header) = Input::begin(file, self.spool.clone(), &interrupt).map_err(untouched)?;
         check_point_name(&header.name)?;
+        invocation.catch_up();
         let status = invocation.status()?;
         if status.cluster.is_some() && status.feature_level < u32::from(Level::SNAPSHOTS) {
             let text =

@@ -85,6 +85,7 @@ impl ContentArgs {
         check_wish(wanted, kind)?;
         let source = self.from_dir.as_deref().map(Source::survey).transpose()?;
         source.iter().try_for_each(|source| source.check_fits(wanted.size))?;
+        invocation.catch_up();
         let status = invocation.status()?;
         let existing = existing(&status, wanted)?;
         let config = invocation.ask(&request::ConfigFile {})?;
