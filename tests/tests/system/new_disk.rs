@@ -5,7 +5,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, START_LIMIT, SYNC_LIMIT, scratch_dir};
@@ -557,5 +557,28 @@ fn a_replica_without_space_goes_on_by_itself_when_there_is_some() {
         measured(NAME, &format!("resync of {bytes:?} bytes"));
         ensure!(bytes.is_some_and(|bytes| bytes < SIZE), "everything was compared: {last:?}");
         Ok(())
+    });
+}
+
+/// The pause between two commands seeks the moment at which the resync ends.
+#[test]
+fn a_replica_that_is_recreated_while_it_joins_does_not_fail() {
+    with_cluster("recreated_often", ClusterOptions::sized(MIB).long_lease(), |cluster| {
+        let (primary, node) = (cluster.wait_primary(SYNC_LIMIT)?, cluster.secondary()?);
+        let (mut pause, mut joins) = (Duration::from_millis(100), 0);
+        for round in 0..80 {
+            cluster.cli(&node, &["volume", "recreate", "vol0", "--discard-data"])?.ok()?;
+            let (begun, step) = (Instant::now(), Duration::from_millis((40 / (round + 1)).max(2)));
+            let events = cluster.volume_events(&primary)?;
+            let now = events.iter().filter(|event| event["kind"] == "resync_finished").count();
+            pause = if now > joins { pause.saturating_sub(step) } else { pause + step };
+            joins = now;
+            std::thread::sleep(pause.saturating_sub(begun.elapsed()));
+        }
+        let log = cluster.log(&node);
+        let failure = log.lines().find(|line| line.contains("this replica failed"));
+        ensure!(failure.is_none(), "{failure:?}");
+        cluster.wait_in_sync(SYNC_LIMIT)?;
+        cluster.compare_replicas()
     });
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::{ClusterState, VolumeRecord};
+use blkrepl_cluster::{ClusterOp, ClusterState, Refused, VolumeRecord};
 use blkrepl_core::types::{Health, ReplicaReport, VolumeId};
 use blkrepl_disks::{files, inspect};
 use blkrepl_host::task;
@@ -16,6 +16,8 @@ use super::{Opening, SlotPhase, Volumes};
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the old replica may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a new epoch is proposed while other changes of the volume come first.
+const EPOCH_TRIES_MAX: usize = 10;
 
 /// How the existing data of a replica is treated when the replica is recreated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +162,40 @@ impl Volumes {
             Health::Unhealthy(why.to_string()),
             ReplicaReport::of_nothing(),
         );
-        self.await_removal(id, name).await
+        self.await_removal(id, name).await?;
+        if matches!(old, SlotPhase::Running(ended) if ended.handle.status().failure.is_none()) {
+            self.forestall_join(id, name).await?;
+        }
+        Ok(())
+    }
+
+    /// The primary may have proposed the old replica's join just before that replica stopped. A proposal holds for one
+    /// epoch, so this commits a new epoch that changes nothing.
+    async fn forestall_join(&self, id: VolumeId, name: &str) -> Result<(), Refusal> {
+        for _ in 0..EPOCH_TRIES_MAX {
+            let state = self.cluster.state();
+            let Some(&VolumeRecord { epoch, settings, ref in_sync, .. }) = state.volumes.get(&id) else {
+                return Ok(());
+            };
+            if in_sync.contains(&self.cluster.me()) {
+                self.await_removal(id, name).await?;
+                continue;
+            }
+            match self
+                .cluster
+                .submit(ClusterOp::ChangeSettings { volume: id, expected_epoch: epoch, settings })
+                .await
+            {
+                Err(refusal) if !Refused::is_overtaken(&refusal.text) => return Err(refusal),
+                ended => {
+                    self.cluster.wait_for(id, REMOVAL_TIMEOUT, |now| now.epoch != epoch).await;
+                    if ended.is_ok() {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        Err(format!("volume {name} keeps changing, so the files here stay; try again").into())
     }
 
     /// Puts the old replica back, with its previous failure if it had one.
