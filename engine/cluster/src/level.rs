@@ -55,7 +55,7 @@ impl Level {
     pub const MANY_VOLUMES: Self = Self(10);
     /// Volumes have checksums at rest.
     pub const CHECKSUMS: Self = Self(11);
-    /// A node that was away removes its files of a deleted volume, also if no command has placed them.
+    /// A node that was away removes the files of its former replicas, also if no command has placed them.
     pub const LEFTOVERS: Self = Self(12);
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::LEFTOVERS;

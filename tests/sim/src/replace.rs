@@ -5,6 +5,7 @@
 //! it some time later, or only that there is a replica again.
 
 use blkrepl_cluster::ClusterOp;
+use blkrepl_cluster::pools::PoolOp;
 use blkrepl_core::types::{Health, Member, NodeId, ReplicaReport};
 
 use crate::clock::{MS, Time};
@@ -92,6 +93,13 @@ impl World {
     }
 
     fn add_again(&mut self, id: NodeId, rng: &mut Rng) {
+        if self.committed.pools.leftover(self.volume_id, id).is_some() {
+            // The files stay, as they do if the node cannot remove them.
+            if self.is_able(id) {
+                self.submit(id, "cleared", ClusterOp::Pool(PoolOp::Cleared { volume: self.volume_id }));
+            }
+            return;
+        }
         let Some(v) = self.volume() else { return };
         let op = ClusterOp::AddReplica { volume: self.volume_id, expected_epoch: v.epoch, node: id };
         let ended = matches!(self.node_ref(id).phase, Phase::Down | Phase::Waiting);
@@ -102,11 +110,13 @@ impl World {
         self.submit_anywhere("add replica", op);
     }
 
+    fn is_able(&self, id: NodeId) -> bool {
+        let n = self.node_ref(id);
+        n.is_up() && n.paused_until <= self.now
+    }
+
     pub(crate) fn submit_anywhere(&mut self, what: &'static str, op: ClusterOp) {
-        let able = self.ids().find(|id| {
-            let n = self.node_ref(*id);
-            n.is_up() && n.paused_until <= self.now
-        });
+        let able = self.ids().find(|id| self.is_able(*id));
         if let Some(at) = able {
             self.submit(at, what, op);
         }

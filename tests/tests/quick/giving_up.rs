@@ -178,6 +178,42 @@ fn the_files_of_a_deleted_volume_go_when_their_file_system_is_mounted_late() {
 }
 
 #[test]
+fn a_replica_that_was_removed_while_its_node_was_away_goes_unless_it_may_be_the_last_copy() {
+    with_fleet("removed_while_away", |fleet| {
+        fleet.found_three()?;
+        let data = fleet.home("db2").join(format!("{VOLUME}.data"));
+        fleet.end("db2", Signal::TERM)?;
+        wait_for("a leader", SYNC_LIMIT, || {
+            ask(fleet, &format!("volume remove-replica {VOLUME} --on db2"))?.ok()
+        })?;
+        // The disk of db1 is missing when db2 returns.
+        let (only, aside) = (fleet.home("db1").join(format!("{VOLUME}.data")), fleet.home("aside"));
+        fleet.end("db1", Signal::TERM)?;
+        fs::rename(&only, &aside)?;
+        ["db1", "db2"].into_iter().try_for_each(|node| fleet.serve(node))?;
+        wait_for("db2 to keep its copy", SYNC_LIMIT, || {
+            let events = fleet.ask("db2", &["events", "--local"])?.ok()?.stdout;
+            ensure!(events.contains("may be the last copy"), "{events}");
+            Ok(())
+        })?;
+        let examined = fleet.ask("db2", &["doctor"])?.stdout;
+        ensure!(data.exists() && examined.contains(&data.display().to_string()), "{examined}");
+
+        fleet.end("db1", Signal::TERM)?;
+        fs::rename(&aside, &only)?;
+        fleet.serve("db1")?;
+        wait_for("db2 to remove its copy", SYNC_LIMIT, || {
+            ensure!(!data.exists(), "it is still there");
+            Ok(())
+        })?;
+        ask(fleet, &format!("volume add-replica {VOLUME} --on db2"))?.ok()?;
+        let examined = fleet.ask("db2", &["doctor"])?.stdout;
+        ensure!(!examined.contains("no longer has"), "{examined}");
+        fleet.compare("db1", "db2")
+    });
+}
+
+#[test]
 fn delete_names_the_node_that_keeps_the_files_of_a_replica_that_it_cannot_open() {
     let options = ClusterOptions { neighbours: false, ..ClusterOptions::sized(4 << 20).long_lease() };
     with_cluster("delete_unopened", options, |cluster| {

@@ -13,6 +13,7 @@ use blkrepl_disks::files::{self, FilesError};
 use blkrepl_host::task;
 use blkrepl_reactor::VolumeHandle;
 
+use super::sites::LAST_COPY;
 use super::{Opening, Volumes};
 use crate::events::NewEvent;
 
@@ -41,6 +42,9 @@ impl Volumes {
         let removed = async {
             if !has_stopped {
                 return Err("it does not stop".to_string());
+            }
+            if self.may_be_last_copy(id).await {
+                return Err(format!("{LAST_COPY}; the node tries again"));
             }
             // Not every replica becomes a leftover, and node.toml may have put one elsewhere than at its site.
             let cleared = self.clear(id).await.map_err(|why| format!("{why}; the node tries again"))?;

@@ -13,7 +13,7 @@ use blkrepl_api::Refusal;
 use blkrepl_api::events::EventKind;
 use blkrepl_cluster::pools::{Leftover, PoolOp};
 use blkrepl_cluster::{Applied, ClusterOp, ClusterState, VolumeRecord};
-use blkrepl_core::types::VolumeId;
+use blkrepl_core::types::{ReplicaStatus, VolumeId};
 use blkrepl_disks::files::{FilesError, NewVolume};
 use blkrepl_disks::inspect::Neighbours;
 use blkrepl_disks::pool::{Provided, SitedReplica};
@@ -22,6 +22,7 @@ use blkrepl_host::task;
 use tokio::time::Instant;
 
 use super::{CONFIG_TIMEOUT, Opening, SlotPhase, Volumes};
+use crate::cluster::rpc::STATUS_CALL_TIMEOUT;
 use crate::events::NewEvent;
 use crate::lock;
 
@@ -29,6 +30,9 @@ use crate::lock;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a step has failed for the first time, and the longest pause.
 const RETRY_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
+
+/// Why a leftover stays for the time being.
+pub(super) const LAST_COPY: &str = "no node serves its volume, so it may be the last copy";
 
 /// The work on the sites of this node.
 #[derive(Default)]
@@ -187,12 +191,33 @@ impl Volumes {
             .map(Some)
         });
         let Some(text) = cleared.await? else { return Ok(None) };
-        // If the cluster does not hear of it, the leftover is cleared once more.
+        self.end_leftover(volume).await;
+        Ok(Some(text))
+    }
+
+    /// Has the cluster forget this node's leftover of a volume. If the cluster does not hear of that, the leftover is
+    /// cleared once more.
+    async fn end_leftover(&self, volume: VolumeId) {
         let told = self.cluster.control.submit(ClusterOp::Pool(PoolOp::Cleared { volume })).await;
         if let Ok(Applied::Done { index, .. }) = told {
             self.cluster.applied(index, CONFIG_TIMEOUT).await;
         }
-        Ok(Some(text))
+    }
+
+    /// Whether this node has a leftover of a volume that still exists, and may have lost its other copies since.
+    pub(super) async fn may_be_last_copy(&self, volume: VolumeId) -> bool {
+        let state = self.cluster.state();
+        let is_left = state.pools.leftover(volume, self.cluster.config.id).is_some();
+        let Some(record) = state.volumes.get(&volume).filter(|_| is_left) else { return false };
+        let is_good =
+            |status: &ReplicaStatus| status.failure.is_none() && (status.serving || record.primary.is_none());
+        for member in &record.in_sync {
+            let report = self.cluster.report_on(member.node, volume, STATUS_CALL_TIMEOUT).await.ok();
+            if report.as_ref().and_then(|report| report.of(volume)?.status.as_ref()).is_some_and(is_good) {
+                return false;
+            }
+        }
+        true
     }
 
     /// The volumes and file stems of the leftovers that nothing here uses any more.
@@ -208,23 +233,43 @@ impl Volumes {
         mine.map(|left| (left.volume, left.home.clone())).collect()
     }
 
-    async fn clear_idle(self: &Arc<Self>, volume: VolumeId, home: &str) {
-        let (kind, text) = match self.clear(volume).await {
+    /// Returns true if the leftover could not be removed, although it may go.
+    async fn clear_idle(self: &Arc<Self>, volume: VolumeId, home: &str) -> bool {
+        let is_kept = self.may_be_last_copy(volume).await;
+        let cleared =
+            if is_kept { Err(FilesError::Unfit(LAST_COPY.into())) } else { self.clear(volume).await };
+        let record = |kind, text| self.events.record(Some(home), NewEvent::new(kind, text));
+        match &cleared {
             Ok(Some(end)) => {
-                (EventKind::ReplicaGone, format!("this node has no such replica any more; {end}"))
+                record(EventKind::ReplicaGone, format!("this node has no such replica any more; {end}"));
             }
             Err(why) if self.site_work.failed(volume) => {
-                (EventKind::PoolFailed, format!("a former replica is not removed yet: {why}"))
+                record(EventKind::PoolFailed, format!("a former replica is not removed yet: {why}"));
             }
-            Ok(None) | Err(_) => return,
-        };
-        self.events.record(Some(home), NewEvent::new(kind, text));
+            Ok(None) | Err(_) => {}
+        }
+        cleared.is_err() && !is_kept
     }
 
     /// Clears the leftovers of volumes whose files were named `home`, because a new replica needs that name.
     pub(crate) async fn clear_home(self: &Arc<Self>, home: &str) {
-        for (volume, _) in self.idle_leftovers().into_iter().filter(|(_, of)| of == home) {
-            self.clear_idle(volume, home).await;
+        let leftovers = Vec::from_iter(self.idle_leftovers().into_iter().filter(|(_, of)| of == home));
+        for &(volume, _) in &leftovers {
+            let has_failed = self.clear_idle(volume, home).await;
+            let state = self.cluster.state();
+            let left = state.pools.leftover(volume, self.cluster.config.id);
+            // After the change of a broken disk, the old files are never found. That must not keep the volume from this
+            // node: a new replica examines what is in its way.
+            if has_failed
+                && left.is_some_and(|left| left.site.is_none())
+                && state.volumes.contains_key(&volume)
+            {
+                self.end_leftover(volume).await;
+            }
+        }
+        if !leftovers.is_empty() {
+            // A step that has begun before the leftover ended would take the new replica's files for the old ones.
+            drop(self.site_work.turn.lock().await);
         }
     }
 

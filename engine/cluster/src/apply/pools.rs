@@ -167,22 +167,35 @@ fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64
 }
 
 /// Turns the replicas without a site into leftovers, because their volume is about to be deleted.
-pub(super) fn leave_unplaced(state: &mut ClusterState, volume: VolumeId) -> Result<(), Refused> {
+pub(super) fn leave_all_unplaced(state: &mut ClusterState, volume: VolumeId) -> Result<(), Refused> {
     if state.level < Level::LEFTOVERS {
         return Err(NOT_YET.into());
     }
-    let Some(record) = state.volumes.get(&volume) else { return Ok(()) };
-    for node in record.replicas.iter().map(|replica| replica.node) {
-        if state.pools.site(volume, node).is_none() && state.pools.leftovers.len() < LEFTOVERS_MAX {
-            state.pools.leftovers.push(Leftover {
-                node,
-                volume,
-                home: record.file_stem().into(),
-                site: None,
-            });
+    leave_unplaced(state, volume, |_| false);
+    Ok(())
+}
+
+/// Keeps the files of a volume's former replicas without a site, because they may be the last copy.
+pub(super) fn spare_unplaced(state: &mut ClusterState, volume: VolumeId) {
+    let is_spared = |left: &Leftover| left.volume == volume && left.site.is_none();
+    if state.pools.leftovers.iter().any(is_spared) {
+        state.pools.leftovers.retain(|left| !is_spared(left));
+    }
+}
+
+/// Turns the replicas without a site into leftovers, except on the nodes where a replica `stays`.
+pub(super) fn leave_unplaced(state: &mut ClusterState, volume: VolumeId, stays: impl Fn(NodeId) -> bool) {
+    let Some(record) = state.volumes.get(&volume).filter(|_| state.level >= Level::LEFTOVERS) else { return };
+    for node in record.replicas.iter().map(|replica| replica.node).filter(|node| !stays(*node)) {
+        let has_files = volumes::check_data_node(state, node).is_ok();
+        if has_files
+            && state.pools.site(volume, node).is_none()
+            && state.pools.leftovers.len() < LEFTOVERS_MAX
+        {
+            let home = record.file_stem().into();
+            state.pools.leftovers.push(Leftover { node, volume, home, site: None });
         }
     }
-    Ok(())
 }
 
 /// Runs after each command. Turns the sites of replicas that are gone into leftovers, and forgets what concerns nodes
@@ -227,7 +240,7 @@ pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, los
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_core::types::{Incarnation, LineageId};
+    use blkrepl_core::types::{Incarnation, LineageId, ProposalKind};
 
     use super::*;
     use crate::command::RequestId;
@@ -348,6 +361,18 @@ mod tests {
             c.must(delete);
             assert_eq!(left(&c), Vec::from_iter(nodes.iter().map(|node| (VOL.0, *node))));
         }
+    }
+
+    #[test]
+    fn a_removed_replica_is_a_leftover_until_its_volume_is_deleted_as_lost() {
+        let mut c = pooled();
+        c.must(ClusterOp::RaiseLevel(Level::LEFTOVERS));
+        c.must(ClusterOp::AddReplica { volume: VOL, expected_epoch: c.epoch(), node: NODES[2] });
+        c.must(ClusterOp::RemoveReplica { volume: VOL, expected_epoch: c.epoch(), node: NODES[2] });
+        c.propose_ok(member(1, 1), ProposalKind::Drop(member(2, 1)));
+        assert_eq!(left(&c), [(VOL.0, 4), (VOL.0, 2)]);
+        c.must(ClusterOp::DeleteVolume { volume: VOL, expected_epoch: c.epoch(), clears: false });
+        assert_eq!(left(&c), []);
     }
 
     #[test]

@@ -30,7 +30,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
                 return Err(Refused(format!("volume {} is in use by {client}; end that first", record.name)));
             }
             if clears {
-                pools::leave_unplaced(state, volume)?;
+                pools::leave_all_unplaced(state, volume)?;
+            } else {
+                pools::spare_unplaced(state, volume);
             }
             state.volumes.remove(&volume);
             let clients = state.security.as_mut().map(|security| &mut security.clients);
@@ -137,6 +139,7 @@ pub(super) fn change(
         record.primary_last = record.primary;
     }
     let epoch = record.epoch;
+    pools::leave_unplaced(state, volume, |node| record.replica(node).is_some());
     state.volumes.insert(volume, record);
     Ok(Some(epoch))
 }
@@ -304,7 +307,10 @@ fn add_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Resu
     }
     if state.pools.leftover(v.id, node).is_some() {
         let node = state.node_label(node);
-        return Err(Refused(format!("{node} is still removing its last replica of {}; try again", v.name)));
+        return Err(Refused(format!(
+            "{node} still has to remove its last replica of {}, and does so while the volume is served; try again",
+            v.name
+        )));
     }
     let Some((slot, since)) = v.free_slot(state.level) else {
         return Err(if v.geometry.store().is_some() {
