@@ -142,6 +142,19 @@ pub struct Storage {
     pub disks: Vec<DiskFacts>,
     /// The path that was being examined when the examination timed out.
     pub stuck_at: Option<PathBuf>,
+    /// The replicas on these disks that the cluster no longer counts as this node's.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub strays: Vec<StrayReplica>,
+}
+
+/// The files of a replica that its node no longer has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StrayReplica {
+    /// Its metadata file.
+    pub meta: PathBuf,
+    /// The file or disk with its blocks.
+    pub data: PathBuf,
 }
 
 /// A file system with files of a node, or the block device of a replica.

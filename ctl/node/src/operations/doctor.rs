@@ -84,8 +84,9 @@ impl Handler<calls::DoctorFacts> for Operations {
         let mut replicas: Vec<_> = here.map(|v| (v.name.clone(), v.file_stem().to_owned(), v.id)).collect();
         replicas.sort();
         let replica_files = self.volumes.descriptors.taken();
-        let running =
-            RunningFacts { replicas, replica_files, store_flush: self.cluster.control.flush_time() };
+        let (is_current, store_flush) =
+            (state.is_newest(self.cluster.me()), self.cluster.control.flush_time());
+        let running = RunningFacts { replicas, is_current, replica_files, store_flush };
         let machine = machine::machine(Some(NodeConfig::clone(&self.config)), Some(running));
         let (facts, links) = tokio::join!(machine, links::look(self));
         let facts = facts.map(|facts| Box::new(Facts { links, ..facts }));

@@ -39,6 +39,7 @@ pub(super) enum Subject {
     DiskRoom,
     DiskFlush,
     RawReplica,
+    StrayReplica,
     Network,
     Latency,
     Mtu,

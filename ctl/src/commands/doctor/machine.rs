@@ -1,7 +1,7 @@
 //! Judges the facts of one machine. Pure.
 
 use blkrepl_api::SLOW_FLUSH_MS;
-use blkrepl_api::facts::{Config, DeviceContent, DiskFacts, Facts, Module, Process};
+use blkrepl_api::facts::{Config, DeviceContent, DiskFacts, Facts, Module, Process, StrayReplica};
 use blkrepl_api::size::bytes;
 use blkrepl_device::kernel_tls::{XFS_WARNING, release_harms_xfs};
 
@@ -39,6 +39,7 @@ pub(super) fn judge(facts: &Facts, used: &MachineUse, found: &mut Findings) {
             config(said, found);
         }
         facts.storage.disks.iter().for_each(|said| disk(facts, said, found));
+        facts.storage.strays.iter().for_each(|said| stray_replica(said, found));
         if let Some(path) = &facts.storage.stuck_at {
             let text = format!("the examination of the disks ran out of time at {}", path.display());
             found.problem(
@@ -220,6 +221,14 @@ fn disk(facts: &Facts, disk: &DiskFacts, found: &mut Findings) {
     if let Some(content) = &disk.content {
         raw_replica(disk, content, found);
     }
+}
+
+fn stray_replica(StrayReplica { meta, data }: &StrayReplica, found: &mut Findings) {
+    let (meta, data) = (meta.display(), data.display());
+    let text = format!("{meta} and {data} are of a replica that this node no longer has");
+    let fix =
+        "the data is a raw image, and may be the only copy of a volume; delete it only if you do not need it";
+    found.note(Subject::StrayReplica, text, fix);
 }
 
 fn raw_replica(disk: &DiskFacts, content: &DeviceContent, found: &mut Findings) {

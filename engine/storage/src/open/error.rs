@@ -99,8 +99,8 @@ pub enum OpenError {
     },
     /// The metadata belongs to another volume, node or cluster, or has another block size or region size.
     #[error(
-        "metadata file {path} belongs to {what} {found}, expected is {expected}. Correct the path in the \
-         node config; nothing was changed"
+        "metadata file {path} belongs to {what} {found}, expected is {expected}. Either the files are left \
+         from an earlier replica, or the path in the node config is wrong; nothing was changed"
     )]
     Foreign {
         /// The path of the metadata file.

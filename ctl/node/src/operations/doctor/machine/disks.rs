@@ -138,7 +138,7 @@ mod tests {
         look(dir.path(), &[("a".into(), a.clone()), ("b".into(), b)], |change| {
             change(&mut last.borrow_mut())
         });
-        let Storage { disks, stuck_at } = last.into_inner();
+        let Storage { disks, stuck_at, .. } = last.into_inner();
         let [home, gone] = &disks[..] else { panic!("{disks:?}") };
         assert!(home.control_store && home.flush_us.is_some() && stuck_at.is_none());
         assert_eq!((home.volumes.join(" "), home.promised_bytes), ("a b".into(), 1 << 30));

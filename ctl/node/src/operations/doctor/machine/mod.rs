@@ -7,10 +7,11 @@ mod disks;
 mod kernel;
 mod settings;
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use blkrepl_api::facts::{Facts, Process, micros};
+use blkrepl_api::facts::{Facts, Process, StrayReplica, micros};
 use blkrepl_cluster::NodeKind;
 use blkrepl_core::types::VolumeId;
 use blkrepl_disks::files::Place;
@@ -34,6 +35,8 @@ static UNDER_WAY: Mutex<Option<watch::Receiver<Facts>>> = Mutex::new(None);
 pub struct RunningFacts {
     /// The node's replicas: the volume's name, the name of its files, and its id.
     pub replicas: Vec<(String, String, VolumeId)>,
+    /// The node has heard from the cluster since it started, so `replicas` lacks none.
+    pub is_current: bool,
     /// How many files and sessions these replicas keep open.
     pub replica_files: u64,
     /// The flush latency of the node's control store.
@@ -77,6 +80,20 @@ fn look(config: Option<&NodeConfig>, running: Option<&RunningFacts>, tell: &watc
     tell.send_modify(|facts| facts.config = Some(said));
     let replicas = running.map_or_else(|| found_replicas(config), |running| replicas(config, running));
     disks::look(&config.dir, &replicas, |change| tell.send_modify(|facts| change(&mut facts.storage)));
+    if let Some(running) = running.filter(|running| running.is_current) {
+        let strays = strays(config, running);
+        tell.send_modify(|facts| facts.storage.strays = strays);
+    }
+}
+
+/// The replicas on the node's disks that are not the node's any more, as on a machine that was restored from a backup.
+fn strays(config: &NodeConfig, running: &RunningFacts) -> Vec<StrayReplica> {
+    let own = BTreeSet::from_iter(running.replicas.iter().map(|(.., id)| *id));
+    let is_stray = |paths: &VolumePaths| {
+        blkrepl_storage::superblock_of(paths).is_ok_and(|found| !own.contains(&found.volume))
+    };
+    let strays = found_replicas(config).into_iter().map(|(_, paths)| paths).filter(is_stray);
+    strays.map(|VolumePaths { data, meta }| StrayReplica { meta, data }).collect()
 }
 
 fn replicas(config: &NodeConfig, running: &RunningFacts) -> Vec<(String, VolumePaths)> {
@@ -92,7 +109,7 @@ fn replicas(config: &NodeConfig, running: &RunningFacts) -> Vec<(String, VolumeP
     running.replicas.iter().flat_map(files).collect()
 }
 
-/// Finds the replicas of a stopped node by their metadata files.
+/// Finds the replicas on the node's disks by their metadata files.
 fn found_replicas(config: &NodeConfig) -> Vec<(String, VolumePaths)> {
     let mut found = inspect::placed(config);
     for entry in std::fs::read_dir(&config.dir).into_iter().flatten().flatten() {
