@@ -239,7 +239,7 @@ fn the_leader_dies_with_the_primary_and_each_event_arrives_once() {
 
             fs::File::options().write(true).open(cluster.node(&leader)?.data()?)?.set_len(4096)?;
             cluster.restart(&leader)?;
-            wait_mail(format!("the disk of volume vol0 on {leader} is failing: "))?;
+            wait_mail(format!("the replica of volume vol0 on {leader} has failed: "))?;
             cluster.cli(&leader, &["volume", "recreate", "vol0", "--discard-data"])?.ok()?;
             cluster.wait_in_sync(SYNC_LIMIT)?;
             wait_mail(format!("volume vol0 is in sync on {leader}"))?;

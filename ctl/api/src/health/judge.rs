@@ -185,7 +185,7 @@ impl Judge<'_> {
         let why = format!("see `blkrepl why {name}`");
         for replica in volume.replicas.iter().filter(|replica| replica.state == ReplicaState::Failed) {
             let (node, failure) = (&replica.node, replica.failure.as_deref().unwrap_or("it has failed"));
-            let text = format!("the disk of volume {name} on {node} is failing: {failure}");
+            let text = format!("the replica of volume {name} on {node} has failed: {failure}");
             self.add(K::ReplicaFailed, name, text, &why).node = Some(node.clone());
         }
         for replica in &volume.replicas {

@@ -62,13 +62,14 @@ pub(super) async fn watch(notifier: Arc<Notifier>, volumes: Arc<Volumes>, posts:
         told.retain(|_, last: &mut Instant| last.elapsed() < REPEAT_INTERVAL);
         for (volume, trouble, why) in troubles {
             if told.insert((volume.clone(), trouble), Instant::now()).is_none() {
+                let node = &notifier.cluster.config.name;
                 let text = match trouble {
                     // The text blames no disk: when copies differ, it is unknown which node's disk is at fault.
                     Trouble::Differs => why,
-                    _ => format!(
-                        "the disk of volume {volume} on {} is failing: {why}",
-                        notifier.cluster.config.name
-                    ),
+                    Trouble::Failed => format!("the replica of volume {volume} on {node} has failed: {why}"),
+                    Trouble::Damaged | Trouble::Hangs => {
+                        format!("the disk of volume {volume} on {node} is failing: {why}")
+                    }
                 };
                 if begins_finding(&notifier, &volume, trouble, &text).await {
                     continue;
