@@ -3,12 +3,12 @@
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Once;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use blkrepl_api::client::{self, ADMIN_SOCKET_DEFAULT, ANSWER_TIMEOUT};
 use blkrepl_api::snapshots::VolumeSnapshots;
-use blkrepl_api::{Refusal, Reply, StatusView, TypedRequest, VolumeView, request};
+use blkrepl_api::{Refusal, RefusalKind, Reply, StatusView, TypedRequest, VolumeView, request};
 use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use serde::Serialize;
@@ -37,11 +37,23 @@ impl Invocation {
     }
 
     /// Waits until the node knows every change from before this command, so that the command builds on no old status.
-    /// Only the first call asks. If the node cannot catch up, the request that changes something is refused.
-    pub(crate) fn catch_up(&self) {
-        static CAUGHT_UP: Once = Once::new();
-        // The node catches up with the leader before it answers this request.
-        CAUGHT_UP.call_once(|| drop(self.ask(&request::Intent {})));
+    /// Says why the node's view may be out of date all the same. Only the first call asks.
+    pub(crate) fn catch_up(&self) -> Option<&'static str> {
+        static OUTDATED: OnceLock<Option<String>> = OnceLock::new();
+        // An earlier release does not know the request. Any other error meets the command's next request, too.
+        OUTDATED.get_or_init(|| self.ask(&request::CatchUp {}).ok()?.outdated).as_deref()
+    }
+
+    /// [Catches up](Self::catch_up) for a command that computes a change from the status.
+    pub(crate) fn catch_up_or_fail(&self) -> Result<(), Refusal> {
+        self.catch_up().map_or(Ok(()), |why| Err(RefusalKind::NoQuorum.with(why)))
+    }
+
+    /// [Catches up](Self::catch_up) for a command that only shows the cluster, which is of use also without a quorum.
+    pub(crate) fn catch_up_or_warn(&self) {
+        if let Some(why) = self.catch_up() {
+            console::err(format_args!("blkrepl: what this node knows may be out of date: {why}"));
+        }
     }
 
     pub(crate) fn status(&self) -> Result<StatusView, Refusal> {

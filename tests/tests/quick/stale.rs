@@ -4,7 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use blkrepl_tests::{ClusterOptions, with_cluster};
+use blkrepl_tests::cluster::FAILOVER_LIMIT;
+use blkrepl_tests::wait::wait_for;
+use blkrepl_tests::{Cluster, ClusterOptions, with_cluster};
 use rustix::process::Signal;
 
 #[test]
@@ -42,6 +44,24 @@ fn a_command_that_takes_back_a_change_which_its_node_has_missed_takes_effect() {
             let found =
                 serde_json::from_str::<serde_json::Value>(&shown)?.pointer(place).map(ToString::to_string);
             ensure!(found.unwrap_or_default() == value, "`{back}` has built on an old state: {shown}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_node_without_a_quorum_says_that_its_lists_may_be_old() {
+    with_cluster("stale_lists", ClusterOptions::sized(1 << 20), |cluster| {
+        let lists = ["volume list", "volume show vol0", "node list", "pool list", "snapshot schedule"];
+        let run = |cluster: &Cluster, line: &str| cluster.cli("n1", &Vec::from_iter(line.split(' ')));
+        ensure!(run(cluster, lists[0])?.ok()?.stderr.is_empty(), "it warns with a quorum");
+        ["n2", "n3"].into_iter().try_for_each(|node| cluster.kill(node))?;
+        for line in lists {
+            wait_for(line, FAILOVER_LIMIT, || {
+                let warning = run(cluster, line)?.ok()?.stderr;
+                ensure!(warning.contains("may be out of date") && warning.contains("majority"), "{warning}");
+                Ok(())
+            })?;
         }
         Ok(())
     });

@@ -61,9 +61,10 @@ fn strangers_are_refused_logged_and_counted(cluster: &Cluster) -> Result<()> {
     proc::refused(&ask(cluster, STRANGER, "n1", "events --follow")?, &["uid 54321 may not"])?;
     let status = answer(cluster, ROOT, "n1", "status")?;
     ensure!(cluster.volume_status()?.more["demoted"] == false, "a refused command was carried out: {status}");
-    ensure!(status["nodes"][0]["refusals"]["admin_denied"] == 19, "refusals are not counted: {status}");
+    // `notify show` sends two requests.
+    ensure!(status["nodes"][0]["refusals"]["admin_denied"] == 22, "refusals are not counted: {status}");
     let logged = cluster.log("n1").matches("uid 54321").count();
-    ensure!((1..19).contains(&logged), "19 refusals left {logged} lines in the log");
+    ensure!((1..19).contains(&logged), "22 refusals left {logged} lines in the log");
     // Where the file system refuses, the kind is the same.
     let dir = cluster.node("n3")?.admin.with_file_name("");
     fs::set_permissions(dir, PermissionsExt::from_mode(0o700))?;

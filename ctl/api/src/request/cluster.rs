@@ -77,6 +77,18 @@ pub struct NotifyShow {}
 #[serde(deny_unknown_fields)]
 pub struct Intent {}
 
+/// Waits until the node knows every change that was answered before, by whichever node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CatchUp {}
+
+/// The reply to [`CatchUp`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaughtUp {
+    /// Why the node's view may be out of date all the same; `null` if it is current.
+    pub outdated: Option<String>,
+}
+
 /// The last events of any node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

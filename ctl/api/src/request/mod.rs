@@ -155,6 +155,7 @@ requests! {
     Maintenance { on } -> Done, Change, FullNode;
     NotifySet { settings: _ } -> Done, Change, FullNode;
     NotifyShow {} -> Vec<ChannelView>, Inspect, AnyNode;
+    CatchUp {} -> CaughtUp, Look(Nowhere), AnyNode;
     Intent {} -> IntentView, Inspect, AnyNode;
     EventsOf { node } -> Vec<EventRecord>, Inspect, FullNode;
     NotifyOff {} -> Done, Change, FullNode;

@@ -94,6 +94,14 @@ impl Cluster {
         }
     }
 
+    /// As [`Self::why_outdated`], for a reader: gives no advice, and probes no voter if the leader has answered.
+    pub(crate) async fn why_behind(&self) -> Option<String> {
+        if let Ok(None) = self.catch_up().await {
+            return None;
+        }
+        Some(self.missing_quorum().await.unwrap_or_else(|| "it has not heard from a leader".into()))
+    }
+
     /// This node, if it has joined a cluster that has not sent it the cluster state yet. The leader opens the
     /// connection for that, so a node can join from behind a firewall and then never hear of the cluster.
     pub(crate) fn unreached(&self) -> Option<MissingView> {

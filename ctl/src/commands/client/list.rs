@@ -16,6 +16,7 @@ pub(crate) struct ClientListArgs;
 
 impl ClientListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let clients = invocation.ask(&request::Clients {})?;
         invocation.print(&clients, || security::list(&clients))
     }

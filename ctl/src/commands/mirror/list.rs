@@ -13,6 +13,7 @@ pub(crate) struct MirrorListArgs {}
 
 impl MirrorListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let all = invocation.partial_status(&[])?.mirrors;
         invocation.print(&all, || mirrors::list(&all))
     }

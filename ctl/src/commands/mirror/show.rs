@@ -16,6 +16,7 @@ pub(crate) struct MirrorShowArgs {
 
 impl MirrorShowArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let view = find(invocation, &self.mirror)?;
         invocation.print(&view, || view.text())
     }

@@ -15,6 +15,7 @@ pub(crate) struct NodeListArgs;
 
 impl NodeListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let view = invocation.partial_status(&[])?;
         invocation.print(&view.nodes, || render::nodes(&view.nodes))
     }

@@ -18,6 +18,7 @@ pub(crate) struct NodeShowArgs {
 
 impl NodeShowArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let view = invocation.status()?;
         let node = view.nodes.iter().find(|node| node.name == self.node).ok_or_else(|| {
             Refusal::unknown_node(&self.node, view.nodes.iter().map(|node| node.name.as_str()))

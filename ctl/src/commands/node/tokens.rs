@@ -16,6 +16,7 @@ pub(crate) struct NodeTokensArgs;
 
 impl NodeTokensArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let tokens = invocation.ask(&request::Tokens {})?;
         invocation.print(&tokens, || security::tokens(&tokens))
     }

@@ -16,6 +16,7 @@ pub(crate) struct NotifyShowArgs;
 
 impl NotifyShowArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let channels = invocation.ask(&request::NotifyShow {})?;
         invocation.print(&channels, || notify::render(&channels))
     }

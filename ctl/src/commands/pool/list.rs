@@ -17,6 +17,7 @@ pub(crate) struct PoolListArgs;
 
 impl PoolListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let mut pools = render::storage_of(&invocation.partial_status(&[])?.nodes);
         pools.retain(|one| one.storage.pool.is_some());
         pools.sort_by(|a, b| a.storage.pool.cmp(&b.storage.pool));

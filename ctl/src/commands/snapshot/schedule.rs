@@ -42,6 +42,7 @@ impl SnapshotScheduleArgs {
         if self.off {
             return invocation.change(&request::SnapshotUnschedule { volumes });
         }
+        invocation.catch_up_or_warn();
         let all = invocation.ask(&request::SnapshotSchedules { volumes })?;
         invocation.print(&all, || schedules::list(&all))
     }

@@ -21,6 +21,7 @@ pub(crate) struct VolumeListArgs {
 
 impl VolumeListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let mut view = invocation.status()?;
         self.filter.check(&view)?;
         self.filter.apply(&mut view);

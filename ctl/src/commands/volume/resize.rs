@@ -29,7 +29,7 @@ impl VolumeResizeArgs {
         let size = match self.size {
             NewSize::To(size) => size,
             NewSize::By(more) => {
-                invocation.catch_up();
+                invocation.catch_up_or_fail()?;
                 invocation.volume(&self.volume)?.size.saturating_add(more)
             }
         };

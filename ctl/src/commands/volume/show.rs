@@ -19,6 +19,7 @@ pub(crate) struct VolumeShowArgs {
 
 impl VolumeShowArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        invocation.catch_up_or_warn();
         let volume = invocation.volume(&self.volume)?;
         invocation.print(&volume, || render::volume(&volume))
     }
