@@ -77,7 +77,10 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
                     self.pass.cursor = end;
                 }
                 Message::Hashes { volume, runs, hashes } => self.compare(volume, &runs, &hashes).await?,
-                Message::Progress(progress) => self.session.note_progress(progress),
+                Message::Progress(progress) => {
+                    self.session.note_progress(progress);
+                    self.session.note_unsent().await?;
+                }
                 Message::End { is_exact } => return self.flush().await.map(|()| is_exact),
                 _ => return Err(unexpected("blocks")),
             }

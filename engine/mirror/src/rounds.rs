@@ -229,6 +229,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         if is_old || self.far_time != record.far_time {
             self.note_contact().await?;
         }
+        self.note_unsent().await?;
         Ok((own, *far))
     }
 }

@@ -73,6 +73,17 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         self.commit(Step::Hear { contact, far_time: self.far_time }).await
     }
 
+    /// Records the contact at a standby if the source has more unsent bytes than the record says. A promotion tells the
+    /// operator that amount, also after this node has died.
+    pub(crate) async fn note_unsent(&self) -> Result<()> {
+        let (record, heard) = (self.record()?, self.site.report(|report| report.heard));
+        let [recorded, heard] = [record.contact, heard].map(|contact| contact?.unsent);
+        if matches!(record.role, Role::Standby { .. }) && heard > recorded {
+            self.note_contact().await?;
+        }
+        Ok(())
+    }
+
     /// The bytes that this source has changed since the far site's recovery point, as of some seconds ago.
     pub(crate) async fn count_unsent(&mut self) -> Option<u64> {
         let now = self.site.now();

@@ -166,7 +166,10 @@ fn a_site_that_returns_after_a_promotion_waits_for_its_operator() {
         NEAR.must(fleet, "mirror set shop --rate 128KiB")?;
         NEAR.must(fleet, "mirror resume shop")?;
         FAR.wait(fleet, "half a pass", |mirror| mirror["link"]["received_bytes"].as_u64() > Some(half))?;
+        // The standby dies first, so only its record tells what is missing.
+        FAR.kill(fleet)?;
         NEAR.kill(fleet)?;
+        FAR.start(fleet)?;
 
         refused(&FAR.ask(fleet, "mirror promote shop")?, &["--force", "had not sent 1"])?;
         FAR.must(fleet, "mirror promote shop --force --yes")?;

@@ -183,6 +183,7 @@ async fn loss(ops: &Arc<Operations>, name: &str, mirror: &Mirror) -> Result<Stri
     };
     let unsent = match view.unsent_bytes {
         _ if view.role == MirrorRole::HandedOver => ", and may have taken over since".into(),
+        Some(0) => ", and had nothing to send at its last count".into(),
         Some(unsent) => format!(", and had not sent {} by then", bytes(unsent)),
         None => "; how much it had not sent is not known".to_owned(),
     };
