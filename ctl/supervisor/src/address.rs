@@ -23,6 +23,22 @@ struct IpEntry {
     address: String,
     flags: Vec<String>,
     addr_info: Vec<InterfaceAddress>,
+    /// The bond or bridge of which the interface is a port. The key is that of `ip`.
+    #[serde(rename = "mas\u{74}er")]
+    owner: Option<String>,
+    stats64: Traffic,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Traffic {
+    rx: Received,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Received {
+    packets: u64,
 }
 
 /// An address of an interface, as `ip -json` prints it. All fields have defaults, because `ip` prints an empty object
@@ -46,11 +62,13 @@ impl IpEntry {
     }
 
     /// Whether the interface is down, and has no address like `ip`: network managers take them away with the carrier.
+    /// A spare port, which has never received anything, had none. Neither has the port of a bond or a bridge.
     fn may_have_lost(&self, ip: IpAddr) -> bool {
         let is_alike = |own: &InterfaceAddress| {
             own.scope == "global" && own.local.is_some_and(|own| own.is_ipv4() == ip.is_ipv4())
         };
-        self.link_type == "ether" && !self.is_up() && !self.addr_info.iter().any(is_alike)
+        let was_in_use = self.link_type == "ether" && self.stats64.rx.packets > 0 && self.owner.is_none();
+        was_in_use && !self.is_up() && !self.addr_info.iter().any(is_alike)
     }
 }
 
@@ -118,7 +136,7 @@ pub(super) fn add(job: &Arc<Job>, timeout: Timeout) -> Result<()> {
         let route = || show(&["route", "get", &ip.to_string()]).ok()?.pop();
         let name = match job.spec().interface.clone() {
             Some(name) => name,
-            None => choose(*address, route(), &show(&["address", "show"])?)?,
+            None => choose(*address, route(), &show(&["-stats", "address", "show"])?)?,
         };
         let shown = show(&["address", "show", "dev", &name])?.pop().unwrap_or_default();
         let link =
@@ -179,7 +197,30 @@ mod tests {
             link_type: "ether".into(),
             flags: Vec::from_iter(is_up.then(|| "LOWER_UP".into())),
             addr_info: addresses.iter().map(own).collect(),
+            stats64: Traffic { rx: Received { packets: 1 } },
             ..IpEntry::default()
+        }
+    }
+
+    #[test]
+    fn a_spare_port_or_that_of_a_bond_refuses_no_address() {
+        let down = r#""ifname":"eth1","link_type":"ether","flags":["NO-CARRIER","UP"],"addr_info":[]"#;
+        for (more, is_refused) in [
+            (r#""stats64":{"rx":{"bytes":420,"packets":7}}"#, true),
+            (r#""stats64":{"rx":{"bytes":0,"packets":0}}"#, false),
+            (concat!(r#""stats64":{"rx":{"bytes":420,"packets":7}},"mas"#, r#"ter":"bond0""#), false),
+        ] {
+            let all = [
+                interface("eth0", true, &["10.0.0.1/16"]),
+                parse_json(&format!("{{{down},{more}}}")).unwrap(),
+            ];
+            let route =
+                IpEntry { dev: "eth0".into(), gateway: Some("10.0.0.254".into()), ..IpEntry::default() };
+            assert_eq!(
+                choose("10.1.0.9/24".parse().unwrap(), Some(route), &all).is_err(),
+                is_refused,
+                "{more}"
+            );
         }
     }
 
