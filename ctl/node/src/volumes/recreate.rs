@@ -163,7 +163,7 @@ impl Volumes {
             ReplicaReport::of_nothing(),
         );
         self.await_removal(id, name).await?;
-        if matches!(old, SlotPhase::Running(ended) if ended.handle.status().failure.is_none()) {
+        if matches!(old, SlotPhase::Running(_)) {
             self.forestall_join(id, name).await?;
         }
         Ok(())
@@ -180,6 +180,10 @@ impl Volumes {
             if in_sync.contains(&self.cluster.me()) {
                 self.await_removal(id, name).await?;
                 continue;
+            }
+            // No join commits while the set names an earlier incarnation, which a new epoch may leave ineligible [R6].
+            if in_sync.iter().any(|member| member.node == self.cluster.config.id) {
+                return Ok(());
             }
             match self
                 .cluster
