@@ -41,6 +41,7 @@ pub mod services;
 pub mod sites;
 pub mod status;
 pub mod stored;
+mod sweep;
 pub mod usage;
 pub mod verify;
 pub mod vm;

@@ -97,6 +97,7 @@ impl Mount {
             bail!("nbdfuse ended at once: {}", proc::tail(&fuse.output()));
         }
         let done = run_ok("losetup", &["--find".as_ref(), "--show".as_ref(), file.as_os_str()], STEP_LIMIT)?;
+        crate::sweep::enter_loop(done.stdout.trim());
         mount.device = Some(done.stdout.trim().to_owned());
         Ok(mount)
     }

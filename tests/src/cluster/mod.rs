@@ -451,9 +451,13 @@ pub fn scratch_dir() -> Result<TempDir> {
 }
 
 fn scratch_dir_in(base: &Path) -> Result<TempDir> {
-    tempfile::Builder::new().prefix("blkrepl-").tempdir_in(base).with_context(|| {
-        format!("make a directory under {}; set BLKREPL_TEST_DIR to one that is writable", base.display())
-    })
+    tempfile::Builder::new()
+        .prefix("blkrepl-")
+        .tempdir_in(base)
+        .inspect(|dir| crate::sweep::enter_directory(dir.path()))
+        .with_context(|| {
+            format!("make a directory under {}; set BLKREPL_TEST_DIR to one that is writable", base.display())
+        })
 }
 
 fn needle(entry: &NodeEntry) -> String {

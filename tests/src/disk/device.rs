@@ -64,6 +64,7 @@ impl Device {
         }
         let args = ["--find", "--show", "--direct-io=on"].map(AsRef::as_ref);
         let done = run_ok("losetup", &[args[0], args[1], args[2], file.as_os_str()], STEP_LIMIT)?;
+        crate::sweep::enter_loop(done.stdout.trim());
         device.device = Some(done.stdout.trim().to_owned());
         Ok(device)
     }

@@ -136,6 +136,35 @@ fn wrong_options_are_refused_before_anything_is_built() -> Result<()> {
 }
 
 #[test]
+fn wrong_variables_and_names_are_refused() -> Result<()> {
+    for (line, hint) in [
+        ("BLKREPL_FAULT_SECONDS=30s tests/run", "without a unit"),
+        ("BLKREPL_MUTATION=r0 tests/run", "no mutation is called r0"),
+        ("tests/run nothing::", "no test has 'nothing::'"),
+    ] {
+        let done = outcome_of(
+            &["/bin/sh", "-c", &format!("cd \"$0\" && {line} \"$@\""), &workspace().to_string_lossy()],
+            "true",
+            OK,
+            "",
+        )?;
+        ensure!(done.code() == 2 && done.stderr.contains(hint), "{line}: {}", done.text());
+    }
+    Ok(())
+}
+
+#[test]
+fn the_directory_of_a_test_that_was_killed_is_removed() -> Result<()> {
+    let base = tempfile::tempdir()?;
+    let [left, other] = ["blkrepl-left", "blkrepl-other"].map(|name| base.path().join(name));
+    [&left, &other].into_iter().try_for_each(fs::create_dir)?;
+    let nextest = format!("echo directory {} >>$BLKREPL_SWEEP_LIST; {OK}", left.display());
+    ends(&outcome("tests/run", "true", &nextest, "")?, 0, "3 passed, 0 failed, 0 skipped")?;
+    ensure!(!left.exists() && other.exists());
+    Ok(())
+}
+
+#[test]
 fn a_changed_file_gets_the_tests_of_its_longest_path_and_of_its_package() -> Result<()> {
     for (file, wanted) in [
         ("ctl/src/commands/volume/verify.rs", "checksums verify rdeps(blkrepl) | none()"),

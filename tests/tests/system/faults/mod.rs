@@ -58,13 +58,23 @@ fn unavailable() -> Option<String> {
     netns::unavailable().or_else(disk::unavailable).or_else(programs).or_else(no_faketime)
 }
 
-/// Keeps the story, each site's status, and the nodes' logs and files.
-fn keep_evidence(name: &str, world: &World) -> Result<std::path::PathBuf> {
+/// Keeps the error, the story, each site's status, and the nodes' logs and files.
+fn keep_evidence(name: &str, world: &World, error: &str) -> Result<std::path::PathBuf> {
+    fs::write(world.path("error.txt"), error)?;
     fs::write(world.path("story.txt"), world.story.text())?;
     for site in world.sites() {
         fs::write(world.path(&format!("status-{site:?}.txt")), format!("{:#?}", world.status(*site)))?;
     }
     evidence::keep_tree(&format!("{name}_{}", depth::seed()), &world.path(""))
+}
+
+/// The variables that make a run like this one.
+fn settings(switched: &str) -> String {
+    let given = ["BLKREPL_FAULT_SECONDS", "BLKREPL_MUTATION"].map(|name| (name, std::env::var(name).ok()));
+    let given = given.into_iter().chain([("BLKREPL_SWITCHES", Some(switched.to_owned()))]);
+    let given =
+        given.filter_map(|(name, value)| Some(format!(" {name}='{}'", value.filter(|v| !v.is_empty())?)));
+    format!("BLKREPL_SEED={}{}", depth::seed(), String::from_iter(given))
 }
 
 /// Runs `body` with machines that have no nodes yet.
@@ -78,8 +88,8 @@ fn with_world(name: &str, switched: &str, body: impl FnOnce(&World) -> Result<()
         let Some(first) = world.first_failure() else { return Ok(()) };
         // A panic explains most other failures.
         let panic = leaks::check_panics(&world).err().map(|panic| format!("{panic}\n")).unwrap_or_default();
-        let evidence = keep_evidence(name, &world)?;
-        anyhow::bail!("{panic}{first}\nevidence: {}", evidence.display())
+        let error = format!("{panic}{first}\nto repeat it: {} tests/run faults::", settings(switched));
+        anyhow::bail!("{error}\nevidence: {}", keep_evidence(name, &world, &error)?.display())
     };
     // A thread of its own: it moves into a network namespace, and does not come back.
     match std::thread::scope(|scope| scope.spawn(run).join()) {

@@ -32,7 +32,12 @@ impl Switches {
                 ("faults", _) => faults,
                 (_, Some(known)) => std::slice::from_ref(known),
                 (_, None) => {
-                    bail!("BLKREPL_SWITCHES: no switch is called {name}; there are: {}", all.join(", "))
+                    let [features, plays, faults] =
+                        [&FEATURES[..], plays, faults].map(|names| names.join(", "));
+                    bail!(
+                        "BLKREPL_SWITCHES: no switch is called {name}. The features: {features}. The `plays`: {plays}. \
+                         The `faults`: {faults}"
+                    )
                 }
             };
             on.retain(|name| !names.contains(name));
