@@ -5,6 +5,7 @@
 //! then), and never touches a loop device or a mount that it did not make.
 
 use std::fs;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -275,6 +276,29 @@ impl SmallDisk {
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.at
+    }
+
+    /// Writes to a new file until the disk takes no further block.
+    ///
+    /// # Errors
+    /// If the disk still has room afterwards.
+    pub fn fill(&self) -> Result<()> {
+        let mut file = fs::File::create(self.at.join("filler"))?;
+        for len in [1 << 20, 1024] {
+            while file.write_all(&vec![1; len]).and_then(|()| file.sync_data()).is_ok() {}
+        }
+        let error = fs::write(self.at.join("more"), [1; 1 << 16]).err().context("the disk is not full")?;
+        ensure!(error.kind() == ErrorKind::StorageFull, "{error}");
+        Ok(())
+    }
+
+    /// Frees what [`Self::fill`] has taken.
+    ///
+    /// # Errors
+    /// If the disk was not filled.
+    pub fn free(&self) -> Result<()> {
+        fs::remove_file(self.at.join("filler")).context("remove the filler")?;
+        Ok(rustix::fs::syncfs(fs::File::open(&self.at)?)?)
     }
 }
 

@@ -186,6 +186,10 @@ pub(crate) fn describe(event: &Event, name: impl Fn(blkrepl_core::types::NodeId)
             json!({"size": size}),
         ),
         Event::Failed(reason) => NewEvent::new(EventKind::Failed, format!("this replica failed: {reason}")),
+        Event::Ailing(why) => NewEvent::new(
+            EventKind::DiskErrors,
+            format!("requests may wait until the disk works again: {why}"),
+        ),
         Event::MetadataDamaged(what) => {
             NewEvent::new(EventKind::MetadataDamaged, format!("damaged metadata: {what}"))
         }

@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R35], [P1] to [P25] and [C1] to [C12], and some more that a careless change could
+//! of the rules [R1] to [R36], [P1] to [P25] and [C1] to [C12], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -117,6 +117,8 @@ mutations! {
     R34 = "r34",
     /// R35: the comparison of the members, and a target in the ack set, wait for a turn (`ResyncTarget::shares`).
     R35 = "r35",
+    /// R36: a member fails at its first disk error, whether another member is well or not (`must_hold_out`).
+    R36 = "r36",
     /// P1: a point is cut while earlier writes are still under way (`hold`).
     P1 = "p1",
     /// P2: the catalog names a point before the volume is flushed (`record`).
@@ -221,7 +223,7 @@ mutations! {
     SendBeforeIntent = "send-before-intent",
     /// Some messages to peers are lost while their session goes on (`Local::send`).
     DropFrame = "drop-frame",
-    /// A failed primary returns errors to its clients although other replicas are in sync (`fail_requests_if_alone`).
+    /// A primary whose disk fails returns errors to its clients although other replicas are in sync (`is_last`).
     FailedTellsClients = "failed-tells-clients",
     /// A new primary reads blocks that are not equal on all members yet (`may_differ`).
     ReadBeforeEqual = "read-before-equal",
@@ -343,7 +345,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 35 + 25 + 12 + 33);
+        assert_eq!(Mutation::ALL.len(), 36 + 25 + 12 + 33);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

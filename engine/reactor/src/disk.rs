@@ -729,7 +729,9 @@ impl Zero {
                 step => step,
             },
             ZeroStep::Flush if result < 0 => {
-                StepOutcome::Failed(data.failure(-result, "flush after punching a hole", self.at))
+                // Whatever the cause, this flush may have lost other writes, which a lack of space does not imply.
+                data.failure(-result, "flush after punching a hole", self.at);
+                StepOutcome::Failed(DiskErrorKind::Io)
             }
             ZeroStep::Flush => StepOutcome::Finished,
         }

@@ -336,6 +336,12 @@ impl Disk {
         self.sums.iter_mut().flatten().for_each(|file| file.lose_cache(keep, rng));
     }
 
+    /// True if the cache holds blocks that are not stable.
+    pub(crate) fn has_unflushed(&self) -> bool {
+        let mut sectors = self.sectors.iter().chain(self.store.iter().flat_map(|object| &object.sectors));
+        sectors.any(|s| s.version != s.stable_version)
+    }
+
     // Metadata.
 
     /// A metadata write has completed: it is durable.

@@ -103,10 +103,8 @@ impl World {
                     let text = format!("{id} proposes {:?}, which nobody asked for", proposal.kind);
                     self.broke(Invariant::NoFailback, text);
                 }
-                match proposal.kind {
-                    ProposalKind::Join(_) => self.node(id).driver.awaits_join = true,
-                    ProposalKind::DropStore(_) => self.check_drop_store(id),
-                    _ => {}
+                if matches!(proposal.kind, ProposalKind::DropStore(_)) {
+                    self.check_drop_store(id);
                 }
                 self.control().propose(self.now, id, proposal);
             }
@@ -237,9 +235,6 @@ impl World {
                     ProposalOutcome::Refused(_) => "outcome refused",
                     ProposalOutcome::Unknown => "outcome unknown",
                 });
-                if matches!(proposal.kind, ProposalKind::Join(_)) && outcome != ProposalOutcome::Unknown {
-                    self.node(id).driver.awaits_join = false;
-                }
                 self.forward(id, false);
                 self.input(id, |r, now| r.handle_proposal(now, proposal.id, outcome));
                 self.report(id);

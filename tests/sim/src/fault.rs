@@ -130,6 +130,10 @@ kinds! {
     SumsRot = "sums_rot",
     /// An operator turns checksums off, and on again later.
     ChecksumsOff = "checksums_off",
+    /// The disks of all replicas have no space left, from the same moment on.
+    AllDisksFull = "all_disks_full",
+    /// The next writes fail on the disks of all replicas.
+    AllWritesFail = "all_writes_fail",
 }
 
 /// A set of kinds.
@@ -229,6 +233,8 @@ pub(crate) fn schedule(
             out.push(Strike { at, kind: *kind, seed: own.next() });
         }
     }
-    out.sort_by_key(|s| (s.kind == FaultKind::ResyncQueue, s.kind == FaultKind::Resize, s.at, s.seed));
+    let added =
+        [FaultKind::Resize, FaultKind::ResyncQueue, FaultKind::AllDisksFull, FaultKind::AllWritesFail];
+    out.sort_by_key(|s| (added.iter().position(|kind| *kind == s.kind), s.at, s.seed));
     out
 }

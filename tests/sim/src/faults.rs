@@ -70,6 +70,8 @@ impl World {
             | K::DiskFull
             | K::LostWrite
             | K::MisdirectedWrite => self.strike_disk(kind, id, rng),
+            K::AllDisksFull => self.strike_disks(K::DiskFull, rng),
+            K::AllWritesFail => self.strike_disks(K::WriteError, rng),
             K::ReadError | K::DataRot | K::MetaRot | K::SuperblockRot => self.damage_disk(kind, id, rng),
             K::StoreLoss | K::StoreError | K::StoreReadError | K::StoreRot => {
                 self.strike_store(kind, id, rng)
@@ -234,6 +236,11 @@ impl World {
     }
 
     // Disks.
+
+    fn strike_disks(&mut self, kind: FaultKind, rng: &mut Rng) -> bool {
+        let ids: Vec<NodeId> = self.ids().collect();
+        ids.into_iter().filter(|id| self.strike_disk(kind, *id, rng)).count() > 1
+    }
 
     fn strike_disk(&mut self, kind: FaultKind, id: NodeId, rng: &mut Rng) -> bool {
         let now = self.now;

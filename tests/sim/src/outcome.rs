@@ -34,6 +34,8 @@ pub enum Invariant {
     ProgramsHaveRun,
     /// [R7]: one disk write per block at a time.
     OneDiskWrite,
+    /// [R36]: a member does not fail for a disk error that may pass.
+    MembersHoldOut,
     /// [R16]: the superblock is durable before a reign is used.
     SuperblockFirst,
     /// A snapshot is a state that the volume had between the command and its answer, and never changes.
@@ -76,6 +78,7 @@ impl fmt::Display for Invariant {
             Self::OneServiceNode => "11 (one node runs a service)",
             Self::ProgramsHaveRun => "R28 (no program outlives its run)",
             Self::OneDiskWrite => "R7 (one disk write per block)",
+            Self::MembersHoldOut => "R36 (members outlast a disk error)",
             Self::SuperblockFirst => "R16 (superblock first)",
             Self::SnapshotContent => "a snapshot keeps its content",
             Self::PointsStay => "points stay until they are deleted",

@@ -3,7 +3,7 @@
 use blkrepl_core::replica::{
     Crcs, Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Stretch, SumsOp,
 };
-use blkrepl_core::types::{BlockIndex, BlockRange, NodeId, STORE_START};
+use blkrepl_core::types::{BlockIndex, BlockRange, ConfigView, NodeId, STORE_START};
 use blkrepl_core::wire::Payload;
 
 use crate::clock::{Time, US};
@@ -129,17 +129,30 @@ impl World {
                 disk.refuses(blocks, now);
             }
         }
-        let must_go_on = failed && self.is_alone_with_broken_store(id, &pending.request.op);
+        let must_go_on = result.as_ref().is_err_and(|kind| self.must_outlast(id, &pending.request.op, *kind));
         self.input(id, |r, now| r.handle_disk(now, DiskDone { id: op, result, crcs }));
         if must_go_on && self.node_ref(id).has_failed() {
-            self.broke(
-                Invariant::Answered,
-                format!("{id} is the only member, and fails because of its store"),
-            );
+            let text = format!("{id} is in sync, and gives up because of {:?}", pending.request.op);
+            self.broke(Invariant::MembersHoldOut, text);
         }
         if failed {
             self.report(id);
         }
+    }
+
+    /// True if an error of this request must not fail the replica: a write of a member that runs on [R36].
+    fn must_outlast(&self, id: NodeId, op: &DiskOp, kind: DiskErrorKind) -> bool {
+        let n = self.node_ref(id);
+        let Some(replica) = n.replica.as_ref().filter(|replica| !replica.stopping()) else { return false };
+        let is_member =
+            |config: &ConfigView| config.in_sync.contains(&n.me()) && config.geometry == replica.geometry();
+        let writes = written(op).is_some()
+            || matches!(op, DiskOp::MetaWrite { .. } | DiskOp::Sums { op: SumsOp::Write { .. }, .. });
+        let is_durable =
+            matches!(op, DiskOp::Write { durable: true, .. } | DiskOp::Zero { durable: true, .. });
+        let is_alone = replica.config().is_some_and(|config| config.in_sync.len() == 1);
+        let may_be_a_flush = is_durable && kind == DiskErrorKind::Io && !is_alone;
+        writes && !may_be_a_flush && !n.has_failed() && replica.config().is_some_and(is_member)
     }
 
     fn carry_out(&mut self, id: NodeId, pending: &Pending) -> Result<DiskResult, DiskErrorKind> {
@@ -300,8 +313,10 @@ impl World {
         if n.disk.defects.flush_errors > 0 {
             n.disk.defects.flush_errors -= 1;
             // The kernel may have dropped what it could not write.
+            if n.disk.has_unflushed() {
+                n.lost_boot = n.incarnation.boot;
+            }
             n.disk.lose_cache(&mut rng);
-            n.lost_boot = n.incarnation.boot;
             self.copies_changed();
             return Err(DiskErrorKind::Io);
         }

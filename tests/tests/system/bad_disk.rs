@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use blkrepl_tests::client::{Link, Request};
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
 use blkrepl_tests::mount::{self, SmallDisk};
 use blkrepl_tests::report::{measured, skipped};
@@ -212,37 +213,47 @@ fn damage_all_pages(meta: &Path) -> Result<usize> {
     Ok(damaged)
 }
 
-/// A cluster in which `node`'s data file lies on a disk that is much smaller than the volume, or all that `node` has
-/// (`whole`).
-fn on_a_small_disk(name: &str, node: &str, whole: bool, body: impl FnOnce(&mut Cluster) -> Result<()>) {
+/// A cluster with a volume of `size` bytes, in which each of `nodes` has a small disk for its data file, or for all
+/// that it has (`whole`).
+fn on_small_disks(
+    name: &str,
+    nodes: &[&str],
+    size: u64,
+    whole: bool,
+    body: impl FnOnce(&mut Cluster, &[SmallDisk]) -> Result<()>,
+) {
     if let Some(reason) = mount::unavailable() {
-        skipped(name, &reason);
-        return;
+        return skipped(name, &reason);
     }
-    // Outlives the cluster, and is unmounted before its directory goes.
-    let scratch = match blkrepl_tests::cluster::scratch_dir() {
-        Ok(scratch) => scratch,
-        Err(reason) => panic!("{reason:#}"),
+    // The disks outlive the cluster, and are unmounted before their directory goes.
+    let scratch = blkrepl_tests::cluster::scratch_dir().expect("a directory for the disks");
+    let mount = |node: &&str| {
+        let at = scratch.path().join(node);
+        SmallDisk::mount(&at.with_extension("image"), 48 * MIB, &at).expect("a small disk")
     };
-    let mut small = None;
+    let disks: Vec<SmallDisk> = nodes.iter().map(mount).collect();
     let make = || {
-        let disk = SmallDisk::mount(&scratch.path().join("image"), 48 * MIB, &scratch.path().join("small"))?;
-        let dir = disk.path().to_owned();
-        small = Some(disk);
-        Cluster::prepare_wired(ClusterOptions::sized(256 * MIB), |plans| {
-            let plan = plans.iter_mut().find(|plan| plan.name == node).context("no such node")?;
-            if whole {
-                plan.dir = dir;
-            } else {
-                plan.data_path = Some(dir.join("vol0.data"));
+        Cluster::prepare_wired(ClusterOptions::sized(size), |plans| {
+            for (node, disk) in nodes.iter().zip(&disks) {
+                let plan = plans.iter_mut().find(|plan| plan.name == *node).context("no such node")?;
+                if whole {
+                    disk.path().clone_into(&mut plan.dir);
+                } else {
+                    plan.data_path = Some(disk.path().join("vol0.data"));
+                }
             }
             Ok(())
         })
     };
     scenario(name, make, |cluster| {
         cluster.start_all()?;
-        body(cluster)
+        body(cluster, &disks)
     });
+}
+
+/// The volume is much larger than the disk of `node`.
+fn on_a_small_disk(name: &str, node: &str, whole: bool, body: impl FnOnce(&mut Cluster) -> Result<()>) {
+    on_small_disks(name, &[node], 256 * MIB, whole, |cluster, _| body(cluster));
 }
 
 /// Writes more than the small disk holds, through the current primary; everything acknowledged must be
@@ -288,6 +299,39 @@ fn a_full_disk_makes_the_primary_hand_over() {
             cluster.cli("n2", &["move", "vol0", "--to", "n1"])?.ok()?;
         }
         fill_up(cluster, "n1")
+    });
+}
+
+/// Expects of the volume what a full disk does, whose first MiB is written.
+fn behaves_like_a_full_disk(cluster: &Cluster, content: u8) -> Result<Link> {
+    let mut link = connect_any(&cluster.targets()?, FAILOVER_LIMIT)?;
+    let error = link.write(8 * MIB, &vec![content; 1 << 20]).err().context("a full disk took a new MiB")?;
+    ensure!(error.to_string().contains("ENOSPC"), "{error:#}");
+    link.write(4096, &[content; 4096])?;
+    link.flush()?;
+    ensure!(link.read(0, 8192)? == [[1; 4096], [content; 4096]].concat(), "other content");
+    Ok(link)
+}
+
+/// [R36]. The client keeps its connection, and the volume needs no restart.
+#[test]
+fn disks_that_fill_together_behave_like_one_full_disk() {
+    on_small_disks("full_disks", &["n1", "n2"], 16 * MIB, true, |cluster, disks| {
+        cluster.cli("n1", &["volume", "set", "vol0", "--checksums", "on"])?.ok()?;
+        write_blocks(cluster, 0, 256, 1)?;
+        cluster.wait_in_sync(SYNC_LIMIT)?;
+        disks.iter().try_for_each(SmallDisk::fill)?;
+        let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        behaves_like_a_full_disk(cluster, 2)?;
+        cluster.wait_failed(&secondary, "vol0", &["no space left"])?;
+        cluster.kill(&primary)?;
+        cluster.restart(&primary)?;
+        let mut link = behaves_like_a_full_disk(cluster, 3)?;
+        link.call(&Request::Trim { offset: MIB / 2, len: 1 << 19 })?;
+        disks.iter().try_for_each(SmallDisk::free)?;
+        link.write(8 * MIB, &vec![4; 1 << 20])?;
+        cluster.wait_in_sync(SYNC_LIMIT)?;
+        cluster.compare_replicas()
     });
 }
 

@@ -1,7 +1,7 @@
 //! The life of a volume's snapshot space: reserved, enlarged, lost, verified and given up, and on a disk that is full.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -215,17 +215,6 @@ fn giving_up(fleet: &mut Fleet) -> Result<()> {
     no_store_in(&[&one, &two])
 }
 
-/// Writes to a new file until the disk takes no further block.
-fn fill_up(dir: &Path) -> Result<()> {
-    let mut file = File::create(dir.join("filler"))?;
-    for len in [1 << 20, 1024] {
-        while file.write_all(&vec![1; len]).and_then(|()| file.sync_data()).is_ok() {}
-    }
-    let error = fs::write(dir.join("more"), [1; 1 << 16]).err().context("the disk is not full")?;
-    ensure!(error.kind() == ErrorKind::StorageFull, "{error}");
-    Ok(())
-}
-
 /// Only the snapshot space is on the small disk: a volume in a sparse file would need room for its own writes.
 #[test]
 fn a_client_sees_no_error_with_the_space_and_its_disk_full() {
@@ -253,7 +242,7 @@ fn a_client_sees_no_error_with_the_space_and_its_disk_full() {
         let mut verifier = Verifier::new(fleet.targets_of("db", &["n1"]), options);
         let load = verifier.start();
         load.wait_progress(2000, SYNC_LIMIT)?;
-        fill_up(disk.path())?;
+        disk.fill()?;
         for round in 1..=2 {
             must(fleet, &format!("snapshot create db@round{round}"))?;
             wait_for("an eviction", SYNC_LIMIT, || {

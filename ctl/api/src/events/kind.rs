@@ -80,6 +80,7 @@ event_kinds! {
     BlocksAccepted = "blocks_accepted", Warn;
     Grown = "grown", Good;
     Failed = "failed", Bad;
+    DiskErrors = "disk_errors", Bad;
     MetadataDamaged = "metadata_damaged", Bad;
     VolumeFailed = "volume_failed", Bad;
     ReplicaGone = "replica_gone", Good;

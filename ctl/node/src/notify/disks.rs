@@ -38,7 +38,7 @@ pub(super) async fn watch(notifier: Arc<Notifier>, volumes: Arc<Volumes>, posts:
         for event in notifier.events.after(read) {
             read = event.seq;
             let trouble = match event.kind {
-                EventKind::Repaired | EventKind::MetadataDamaged => Trouble::Damaged,
+                EventKind::Repaired | EventKind::MetadataDamaged | EventKind::DiskErrors => Trouble::Damaged,
                 // Detect a failure from its event: polling alone would miss a replica that recovers between two checks.
                 EventKind::Failed => Trouble::Failed,
                 EventKind::CopiesDiffer => Trouble::Differs,

@@ -1,9 +1,9 @@
 //! Restarts a replica that failed for lack of space, once there is space again.
 //!
 //! The replica continues as after a restart of its node. That is safe only when the committed in-sync set no longer
-//! names it: its unflushed writes may be lost, and the other replicas then have them on record [R10]. So the only
-//! in-sync replica is never restarted. Retries come at growing intervals, because space may be short for a reason that
-//! the check cannot see.
+//! names this incarnation: its unflushed writes may be lost, and the other replicas then have them on record [R10]. A
+//! member needs no restart, because it does not fail for lack of space [R36]. Retries come at growing intervals,
+//! because space may be short for a reason that the check cannot see.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -59,13 +59,12 @@ impl Volumes {
         }
     }
 
-    /// The volumes whose replica here has failed for lack of space, and that have an in-sync replica on another node.
+    /// The volumes whose replica here has failed for lack of space, and is no member. The in-sync set may still name an
+    /// earlier incarnation of this node.
     fn without_room(&self) -> Vec<VolumeId> {
-        let state = self.cluster.state();
-        let is_elsewhere = |id: &VolumeId| {
-            let members = state.volumes.get(id).map(|volume| volume.in_sync.as_slice()).unwrap_or_default();
-            members.iter().any(|member| member.node != self.cluster.config.id)
-        };
+        let (state, me) = (self.cluster.state(), self.cluster.me());
+        let is_outside =
+            |id: &VolumeId| state.volumes.get(id).is_some_and(|volume| !volume.in_sync.contains(&me));
         let volumes = self.lock();
         let failed = volumes.iter().filter(|(id, slot)| {
             let lacks = match &slot.phase {
@@ -75,7 +74,7 @@ impl Volumes {
                     running.handle.status().failure.as_deref().is_some_and(is_for_want_of_room)
                 }
             };
-            lacks && is_elsewhere(id)
+            lacks && is_outside(id)
         });
         failed.map(|(id, _)| *id).collect()
     }

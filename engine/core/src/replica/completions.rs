@@ -9,8 +9,18 @@ use crate::mutation::{Mutation, mutated};
 use crate::types::BlockSums;
 
 impl Replica {
-    /// Handles the completion of a disk operation, unless the layer of sums holds it back.
+    /// Handles the completion of a disk operation, unless it is to be repeated, or the layer of sums holds it back.
     pub(super) fn disk_done(&mut self, done: DiskDone) {
+        if let Err(kind) = done.result {
+            if self.local.repeats_later(done.id, kind) {
+                return;
+            }
+            // The only member has made each write stable before it has acknowledged it [R14].
+            let may_have_lost = kind == DiskErrorKind::Io && self.local.disk.may_have_lost_blocks(done.id);
+            if may_have_lost && !self.local.is_only_member() {
+                self.fail(kind.of_writing("data"));
+            }
+        }
         let Some(watch) = self.local.disk.watch(done.id) else { return self.complete(done, &[]) };
         if let Some((done, checks)) = self.local.sums.handle_done(watch, done) {
             self.complete(done, &checks);
@@ -51,13 +61,13 @@ impl Replica {
                     }
                     self.secondary.intents_changed(&mut self.local);
                 }
-                Err(kind) => self.metadata_failed(kind),
+                Err(kind) => self.fail(kind.of_writing("metadata")),
             },
             DiskPurpose::Sums(purpose) => self.sums_done(purpose, result),
             DiskPurpose::Flush => match result {
                 Ok(_) => self.local.flusher.handle_done(),
                 Err(_) if mutated(Mutation::IgnoreFlushError) => self.local.flusher.handle_done(),
-                // A failed flush is never retried: the kernel may have dropped the dirty pages that it could not write.
+                // This flush is never retried: the kernel may have dropped the dirty pages that it could not write.
                 Err(kind) => self.fail(format!(
                     "flushing the data failed: {kind}; what was unflushed may be gone: mend the disk and restart \
                      the node, it will be resynced"
@@ -65,7 +75,7 @@ impl Replica {
             },
             DiskPurpose::Incoming(id) => {
                 if let Err(kind) = self.secondary.incoming_done(&mut self.local, id, result, checks) {
-                    self.incoming_failed(kind);
+                    self.local.ail(kind, kind.of_writing("data"));
                 }
             }
             DiskPurpose::Growing => self.growing_done(result),
@@ -77,12 +87,6 @@ impl Replica {
         }
     }
 
-    fn metadata_failed(&mut self, kind: DiskErrorKind) {
-        self.fail(format!(
-            "writing metadata failed: {kind}; mend the disk (or free space) and restart the node"
-        ));
-    }
-
     fn sums_done(&mut self, purpose: SumsPurpose, result: Result<DiskResult, DiskErrorKind>) {
         match self.local.sums.handle_io(purpose, result, self.local.now) {
             FileNews::Nothing => {}
@@ -90,7 +94,7 @@ impl Replica {
                 "{pages} damaged page(s) of checksums; `blkrepl volume verify` covers their blocks again"
             ))),
             FileNews::NoRoom(part) => self.local.end_sums(part),
-            FileNews::WriteFailed(kind) => self.metadata_failed(kind),
+            FileNews::WriteFailed(kind) => self.fail(kind.of_writing("metadata")),
         }
         // A round of saving ends here, so that all who wait for it go on after this input.
         self.local.pump_sums();
@@ -115,9 +119,5 @@ impl Replica {
             }
             DiskLockOwner::Incoming(id) => self.secondary.incoming_granted(&mut self.local, id),
         }
-    }
-
-    fn incoming_failed(&mut self, kind: DiskErrorKind) {
-        self.fail(format!("writing data failed: {kind}; this replica is taken out, {}", kind.remedy()));
     }
 }

@@ -295,12 +295,13 @@ pub enum DiskErrorKind {
 }
 
 impl DiskErrorKind {
-    /// What an operator has to do for a replica that has left the in-sync set because a write failed in this way.
-    pub(super) fn remedy(self) -> &'static str {
-        match self {
+    /// The failure of a replica that could not write `what`, with what an operator has to do about it.
+    pub(super) fn of_writing(self, what: &str) -> String {
+        let remedy = match self {
             Self::Io => "mend the disk and restart the node, it will be resynced",
             Self::NoSpace => "free some space, and it will be resynced by itself",
-        }
+        };
+        format!("writing {what} failed: {self}; {remedy}")
     }
 }
 
@@ -526,6 +527,8 @@ pub enum Event {
     Failed(String),
     /// Damage was found in the metadata: a bad superblock copy, bitmap pages whose bits now count as set, or sums.
     MetadataDamaged(String),
+    /// The replica repeats operations that have failed for this reason, because the volume needs it [R36].
+    Ailing(String),
 }
 
 /// What has become of a block that failed its checksum.

@@ -22,6 +22,7 @@
 //! |---|---|
 //! | `commands`, `completions`, `messages`, `config` | inputs from operators, the disk, peers and the control plane |
 //! | `grow`, `stop`, `idle`, `status` | in every role: a larger volume, a clean stop, no ticks while idle, status |
+//! | `ailing` | in every role: how a series of disk errors ends |
 //! | `store_room`, `copier_port` | for snapshots: the life of the store, and what the copier may ask |
 //! | `primary/` | client requests, takeover, handover, the in-sync set, resync and verification |
 //! | `secondary/` | carrying out what the primary sends, as a member or as the target of a resync |
@@ -35,6 +36,7 @@
 // Lengths are bounded by Geometry and PAYLOAD_BYTES_MAX; a silent truncation would corrupt data.
 #![deny(clippy::cast_possible_truncation)]
 
+mod ailing;
 mod commands;
 mod completions;
 mod config;
@@ -235,6 +237,7 @@ impl Replica {
         self.release_completions();
         let news = std::mem::take(&mut self.local.news) || self.is_changing();
         if news {
+            self.pump_ailment();
             self.local.follow_sums(false);
             self.secondary.intents_changed(&mut self.local);
         }
@@ -274,6 +277,7 @@ impl Replica {
     /// True while a role, the in-sync set or a replica's state is changing. Any input may then advance that change.
     fn is_changing(&self) -> bool {
         self.local.failure.is_some()
+            || self.local.ailment.is_some()
             || !self.local.stop.is_no()
             || self.primary.as_ref().is_some_and(|primary| primary.is_changing())
     }

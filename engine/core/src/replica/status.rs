@@ -16,8 +16,8 @@ impl Replica {
     /// Whether this replica is healthy enough to be promoted.
     #[must_use]
     pub fn health(&self) -> Health {
-        if let Some(reason) = &self.local.failure {
-            return Health::Unhealthy(reason.clone());
+        if let Some(reason) = self.local.failure.as_deref().or_else(|| self.local.why_unfit()) {
+            return Health::Unhealthy(reason.into());
         }
         // Report unhealthy until the superblock records this incarnation. Until then the replica's report is
         // incomplete, and the failover controller could prefer a worse replica that started sooner [R6].

@@ -203,6 +203,10 @@ table! {
     R35: Test("the simulator gives every turn in the end, and a delay breaks no invariant"), [
         "scenarios_turns::r35_the_comparison_after_a_failover_needs_no_turn",
         "scenarios_turns::r35_a_target_that_clients_wait_for_needs_no_turn"];
+    R36: Seeds(Aim::at(&[K::AllDisksFull])), [
+        "scenarios_ailing::r36_disks_that_fill_together_behave_like_one_full_disk",
+        "scenarios_ailing::r36_a_secondary_that_could_not_write_takes_over_from_a_dead_primary",
+        "scenarios_ailing::r36_the_only_member_repeats_a_write_of_metadata_and_is_read_meanwhile"];
     P1: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p1_a_cut_waits_for_the_writes_that_have_started"];
     P2: Seeds(Aim::SNAPSHOTS), [

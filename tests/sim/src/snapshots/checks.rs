@@ -5,7 +5,7 @@
 //! excuses wrong content.
 
 use blkrepl_cluster::VolumeRecord;
-use blkrepl_core::replica::{ClientError, DiskOp, Flaw, ReplyData, Verified};
+use blkrepl_core::replica::{ClientError, Flaw, ReplyData, Verified};
 use blkrepl_core::types::{BlockRange, NodeId, STORE_START};
 use blkrepl_snapshots::{Answer, ChangeSet, Command, NewPoint, Notice, PointId, PointKind, SnapshotError};
 
@@ -266,15 +266,6 @@ impl World {
         self.snapshots.book.allow(SNAPSHOT, EVICTED);
         self.snapshots.book.allow(ANY, ABSENT);
         self.snapshots.rolling_back = None;
-    }
-
-    /// True if this request, which has failed, was to write the store of a primary that serves as the only member.
-    pub(crate) fn is_alone_with_broken_store(&self, id: NodeId, op: &DiskOp) -> bool {
-        let n = self.node_ref(id);
-        let is_alone =
-            n.replica.as_ref().and_then(|r| r.config()).is_some_and(|config| config.in_sync == [n.me()]);
-        let writes_store = matches!(op, DiskOp::Write { blocks, .. } if blocks.start.0 >= STORE_START);
-        writes_store && is_alone && n.serves() && !n.driver.awaits_join
     }
 
     /// A primary proposes to give its store up.

@@ -31,8 +31,6 @@ pub(crate) struct Driver {
     pub(super) listed_in: u64,
     /// The disk has refused to make or to write a store.
     pub(crate) store_failed: bool,
-    /// The primary has proposed a join that may still commit.
-    pub(crate) awaits_join: bool,
 }
 
 /// A command that is not answered yet.

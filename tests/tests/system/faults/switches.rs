@@ -9,8 +9,7 @@ use anyhow::{Result, bail, ensure};
 const FEATURES: [&str; 3] = ["checksums", "snapshots", "mirror"];
 
 /// Faults that blkrepl does not survive yet, so that they are off unless they are asked for.
-pub(super) const LEFT_OUT: [(&str, &str); 3] = [
-    ("full_everywhere", "a volume stays down after the disks of all its replicas were full at once"),
+pub(super) const LEFT_OUT: [(&str, &str); 2] = [
     ("rot_at_standby", "the source of a mirror does not heal a block that has rotted at the standby"),
     ("rot_in_table_and_crash", "a damaged page of the table drops all snapshots while the good copy is away"),
 ];
@@ -62,10 +61,10 @@ impl Switches {
 
 #[test]
 fn switches_apply_in_their_order_and_a_wrong_name_is_refused() -> Result<()> {
-    let parse = |text| Switches::parse(text, &["drain"], &["kill", "pause", "full_everywhere"]);
+    let parse = |text| Switches::parse(text, &["drain"], &["kill", "pause", "rot_at_standby"]);
     let on = |text| parse(text).map(|switches| Vec::from_iter(switches.0).join(" "));
     assert_eq!(on("")?, "checksums drain kill mirror pause snapshots");
-    assert_eq!(on("-faults,+full_everywhere -snapshots")?, "checksums drain full_everywhere");
+    assert_eq!(on("-faults,+rot_at_standby -snapshots")?, "checksums drain rot_at_standby");
     assert!(parse("-kil").is_err_and(|error| error.to_string().contains("kill, pause")));
     assert!(parse("kill").is_err());
     Ok(())

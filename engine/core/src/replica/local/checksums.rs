@@ -5,7 +5,7 @@ use super::disk::DiskPurpose;
 use super::stop_phase::Stop;
 use crate::meta::{Part, SumsFileId, SumsImage};
 use crate::mutation::{Mutation, mutated};
-use crate::replica::io::{Event, Mismatch, Output};
+use crate::replica::io::{DiskOp, Event, Mismatch, Output, SumsOp};
 use crate::types::{BlockRange, SuperblockTrust};
 use crate::wire::BaseContent;
 
@@ -71,7 +71,11 @@ impl Local {
 
     pub(crate) fn pump_sums(&mut self) {
         let may_write = self.failure.is_none() && !matches!(self.stop, Stop::Marking { .. } | Stop::Done);
-        while let Some((purpose, op)) = self.sums.poll_io(may_write) {
+        while let Some((purpose, mut op)) = self.sums.poll_io(may_write) {
+            // The only member leaves nothing in a cache, so that it outlasts a failed flush [R36].
+            if let DiskOp::Sums { op: SumsOp::Write { durable, .. }, .. } = &mut op {
+                *durable |= self.is_only_member();
+            }
             self.put_disk(op, DiskPurpose::Sums(purpose), None);
         }
     }

@@ -10,12 +10,15 @@ use super::ids::{ChunkId, IncomingId, OpId};
 use super::meta_store::{MetaIo, MetaWrite};
 use super::range_lock::{LockId, RangeLocks};
 use crate::mutation::{Mutation, mutated};
-use crate::replica::io::{DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Output};
+use crate::replica::io::{DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Output, SumsOp};
 use crate::replica::stall::{CEILING_FACTOR, Owes, Stall, is_long_zero};
 use crate::replica::sums::{SumsPurpose, Watch};
 use crate::rising_map::RisingMap;
 use crate::types::{BlockRange, Nanos, NodeId, STORE_START};
 use crate::wire::WriteSeq;
+
+/// The time between two attempts of an operation that has failed [R36].
+const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The owner of a disk lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +91,10 @@ struct InFlight {
     /// The operation may take long on a healthy disk, because of its range.
     is_long: bool,
     watch: Option<Watch>,
+    /// For a write of blocks: whether it is durable.
+    durable: Option<bool>,
+    /// A copy of an operation on metadata or sums, to repeat it after an error.
+    again: Option<Box<DiskOp>>,
 }
 
 impl InFlight {
@@ -102,12 +109,35 @@ pub(crate) struct DiskBook {
     next: u64,
     ops: RisingMap<DiskOpId, InFlight>,
     stall: Stall,
+    /// A volatile write has completed since the last flush began. It may be one of the previous incarnation.
+    is_unflushed: bool,
+    /// The value of `is_unflushed` when the flush in flight began.
+    was_unflushed: bool,
+    /// For each file of sums: a volatile write has begun since its last flush.
+    unflushed_sums: [bool; 2],
+    /// The operations that have failed and wait to be repeated, and when that is due.
+    repeats: Vec<(DiskPurpose, DiskOp)>,
+    repeat_at: Nanos,
+    /// The ids under which operations were last repeated.
+    repeated: Vec<DiskOpId>,
     pub(crate) locks: RangeLocks<DiskLockOwner>,
 }
 
 impl DiskBook {
-    pub(crate) fn new() -> Self {
-        Self { next: 1, ops: RisingMap::new(), stall: Stall::default(), locks: RangeLocks::new() }
+    /// `is_unflushed`: the previous incarnation may have left writes in a cache.
+    pub(crate) fn new(is_unflushed: bool) -> Self {
+        Self {
+            next: 1,
+            ops: RisingMap::new(),
+            stall: Stall::default(),
+            is_unflushed,
+            was_unflushed: false,
+            unflushed_sums: [is_unflushed; 2],
+            repeats: Vec::new(),
+            repeat_at: Nanos(0),
+            repeated: Vec::new(),
+            locks: RangeLocks::new(),
+        }
     }
 
     /// Enters the queue for the disk lock of `blocks`; true if it is granted at once [R7].
@@ -138,7 +168,28 @@ impl DiskBook {
         if op.is_meta() == waits_for_meta {
             self.stall.answer();
         }
+        self.is_unflushed |= op.durable == Some(false);
+        self.was_unflushed &= op.purpose != DiskPurpose::Flush;
+        if let Some(DiskOp::Sums { part, op: SumsOp::Flush }) = op.again.as_deref() {
+            self.unflushed_sums[*part as usize] = false;
+        }
         (op.purpose, op.lock)
+    }
+
+    /// True if a flush that fails now may have lost blocks.
+    fn has_unflushed_blocks(&self) -> bool {
+        self.was_unflushed || self.is_unflushed || self.ops.values().any(|op| op.durable == Some(false))
+    }
+
+    /// True if the I/O error of this operation may be that of a flush which has lost blocks. A disk carries a durable
+    /// write out as a write and a flush.
+    pub(crate) fn may_have_lost_blocks(&self, id: DiskOpId) -> bool {
+        self.ops.get(&id).is_some_and(|op| op.durable == Some(true)) && self.has_unflushed_blocks()
+    }
+
+    /// True if an operation has failed, and has not succeeded since.
+    pub(super) fn has_repeats(&self) -> bool {
+        !self.repeats.is_empty() || self.repeated.iter().any(|id| self.ops.contains_key(id))
     }
 
     /// True if no disk operation is in flight.
@@ -173,7 +224,20 @@ impl Local {
             || matches!(op, DiskOp::Extents { .. })
             || purpose.prepares();
         let watch = if purpose.prepares() { None } else { self.sums.watch(&mut op) };
-        self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long, watch });
+        let (mut durable, mut is_kept) = (None, false);
+        match &op {
+            DiskOp::Write { durable: is, .. } | DiskOp::Zero { durable: is, .. } => durable = Some(*is),
+            DiskOp::Sums { part, op: SumsOp::Write { durable: is, .. } } => {
+                self.disk.unflushed_sums[*part as usize] |= !is;
+                is_kept = true;
+            }
+            DiskOp::Sums { op: SumsOp::Flush, .. } | DiskOp::MetaWrite { .. } => {
+                is_kept = !purpose.prepares()
+            }
+            _ => {}
+        }
+        let again = is_kept.then(|| Box::new(op.clone()));
+        self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long, watch, durable, again });
         self.out.push_back(Output::Disk(DiskRequest {
             id,
             op,
@@ -181,13 +245,67 @@ impl Local {
         }));
     }
 
+    /// Keeps an operation that has failed, to repeat it [R36]. Whatever waits for it goes on waiting, as for a slow
+    /// disk. False if the operation cannot be repeated, or if this replica need not hold out.
+    pub(crate) fn repeats_later(&mut self, id: DiskOpId, kind: DiskErrorKind) -> bool {
+        if self.failure.is_some() || !self.must_hold_out() {
+            return false;
+        }
+        // Sums and blocks may share the cache of one disk.
+        let [of_volume, of_store] = self.disk.unflushed_sums;
+        let has_sums =
+            self.settings().checksums && (of_volume || of_store && self.snapshot_store().is_some());
+        let may_lose = self.disk.has_unflushed_blocks() || has_sums;
+        let failed = self.disk.ops.get_mut(&id).expect("a disk operation completes exactly once");
+        let is_repeatable =
+            |op: &mut Box<DiskOp>| !(may_lose && matches!(**op, DiskOp::Sums { op: SumsOp::Flush, .. }));
+        let (op, what) = match failed.again.take_if(is_repeatable) {
+            Some(op) => (*op, "metadata"),
+            None if failed.purpose == DiskPurpose::Flush && !may_lose => (DiskOp::Flush, "data"),
+            None => return false,
+        };
+        let (purpose, _) = self.disk.complete(id);
+        if self.disk.repeats.is_empty() {
+            self.disk.repeat_at = self.now.after(REPEAT_INTERVAL);
+        }
+        self.disk.repeats.push((purpose, op));
+        self.ail(kind, kind.of_writing(what));
+        true
+    }
+
+    fn repeat_failed(&mut self) {
+        if self.disk.repeats.is_empty() || self.now < self.disk.repeat_at || self.failure.is_some() {
+            return;
+        }
+        self.report_ailment();
+        let ops = &self.disk.ops;
+        self.disk.repeated.retain(|id| ops.contains_key(id));
+        for (purpose, op) in std::mem::take(&mut self.disk.repeats) {
+            match purpose {
+                // The file of a store that was given up meanwhile is gone, or is that of another store.
+                DiskPurpose::Meta(what @ MetaWrite::Group(key)) if self.store.is_dropped(key) => {
+                    self.store.handle_done(what);
+                }
+                DiskPurpose::Sums(purpose) if self.sums.is_stale(purpose) => {
+                    self.sums.handle_io(purpose, Ok(DiskResult::Done), self.now);
+                }
+                _ => {
+                    self.disk.repeated.push(DiskOpId(self.disk.next));
+                    self.put_disk(op, purpose, None);
+                }
+            }
+        }
+    }
+
     /// True if a durable write of these blocks costs no more than a plain write. The store may lie on another disk.
     pub(crate) fn writes_through(&self, blocks: BlockRange) -> bool {
         self.writes_through && blocks.start.0 < STORE_START
     }
 
-    /// Counts the stalls of the local disk. A secondary does so too, so that it knows its disk when it becomes primary.
+    /// Repeats failed operations, and counts the stalls of the local disk. A secondary counts them too, so that it
+    /// knows its disk when it becomes primary.
     pub(crate) fn tick_disk(&mut self) {
+        self.repeat_failed();
         let owes = if self.disk.is_due() { Owes::Alone } else { Owes::Nothing };
         let peer_timeout = self.settings().peer_timeout;
         self.disk.stall.tick(self.now, owes, peer_timeout);
@@ -208,6 +326,7 @@ impl Local {
 
     pub(crate) fn pump_flusher(&mut self) {
         if self.failure.is_none() && self.flusher.poll_start() {
+            self.disk.was_unflushed = std::mem::take(&mut self.disk.is_unflushed);
             self.put_disk(DiskOp::Flush, DiskPurpose::Flush, None);
         }
     }

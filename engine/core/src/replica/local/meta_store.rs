@@ -368,8 +368,12 @@ impl MetaStore {
 
     /// True if the group write that `ticket` waits for is durable.
     pub(crate) fn redeemed(&self, ticket: MetaTicket) -> bool {
-        let is_dropped = ticket.key.store != 0 && ticket.key.store != self.stores;
-        is_dropped || self.groups.get(&ticket.key).map_or(0, |g| g.durable) >= ticket.number
+        self.is_dropped(ticket.key) || self.groups.get(&ticket.key).map_or(0, |g| g.durable) >= ticket.number
+    }
+
+    /// True of a group of a store that was given up.
+    pub(super) fn is_dropped(&self, key: GroupKey) -> bool {
+        key.store != 0 && key.store != self.stores
     }
 
     /// The next metadata write to submit, if there is one.

@@ -5,6 +5,7 @@
 //! | file | concern |
 //! |---|---|
 //! | `disk`, `flusher`, `range_lock`, `ids` | disk operations in flight, shared flushes, locks on blocks |
+//! | `ailment` | disk errors that may pass |
 //! | `meta_store`, `superblock` | the metadata, the order of its writes, and what the superblock records |
 //! | `intent`, `marks`, `suspects` | the intent map and the dirty bitmaps |
 //! | `changes` | the store and the change map, which snapshots need |
@@ -12,6 +13,7 @@
 //! | `sessions` | the sessions to the other replicas |
 //! | `force`, `stop_phase` | a forced promotion or a clean stop that is under way |
 
+mod ailment;
 mod changes;
 mod checksums;
 pub(super) mod disk;
@@ -30,6 +32,7 @@ pub(super) mod suspects;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use self::ailment::Ailment;
 use self::disk::DiskBook;
 use self::flusher::Flusher;
 use self::force::PendingForce;
@@ -85,6 +88,8 @@ pub(super) struct Local {
     pub(super) stop: Stop,
     pub(super) pending_force: Option<PendingForce>,
     pub(super) failure: Option<String>,
+    /// Never present together with `failure`.
+    pub(super) ailment: Option<Ailment>,
     /// The id of a store that this replica cannot make or write, and that it gives up if it is primary.
     pub(super) broken_store: Option<u64>,
     /// How many repairs of a verification have marked the change map.
@@ -162,7 +167,7 @@ impl Local {
             suspects: Suspects::default(),
             sums: Sums::new(boot.sums, boot.now),
             drains_until: boot.now,
-            disk: DiskBook::new(),
+            disk: DiskBook::new(!was_clean && !has_rebooted),
             writes_through: boot.writes_through,
             flusher: Flusher::new(),
             peers: BTreeMap::new(),
@@ -170,6 +175,7 @@ impl Local {
             stop: Stop::No,
             pending_force: None,
             failure: None,
+            ailment: None,
             broken_store: None,
             repairs: 0,
             belongs,
@@ -329,13 +335,16 @@ impl Local {
             return false;
         }
         self.event(Event::Failed(reason.clone()));
-        self.failure = Some(reason.clone());
+        self.tell_failure(&reason);
+        (self.failure, self.ailment) = (Some(reason), None);
+        true
+    }
+
+    fn tell_failure(&mut self, reason: &str) {
         let reign = self.reign();
         for session in self.sessions() {
-            let reason = for_peers(&reason);
-            self.send(session, PeerMsg::Failed { reign, reason });
+            self.send(session, PeerMsg::Failed { reign, reason: for_peers(reason) });
         }
-        true
     }
 
     pub(super) fn incarnation(&self) -> Incarnation {

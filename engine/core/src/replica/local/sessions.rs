@@ -54,8 +54,8 @@ impl Local {
         }
     }
 
-    /// Sends a peer this replica's config, any failure, and a ping. A primary, which passes `own_reign`, adds
-    /// `Takeover`.
+    /// Sends a peer this replica's config, any failure or ailment, and a ping. A primary, which passes `own_reign`,
+    /// adds `Takeover`.
     pub(crate) fn introduce(&mut self, node: NodeId, own_reign: Option<Reign>) {
         let Some(session) = self.peers.get(&node).and_then(|p| p.session) else { return };
         if let Some(config) = self.config.clone() {
@@ -64,7 +64,8 @@ impl Local {
         if let Some(reign) = own_reign {
             self.send(session.id, PeerMsg::Takeover { reign });
         }
-        if let Some(reason) = self.failure.as_deref().map(super::for_peers) {
+        let failure = self.failure.as_deref().or(self.ailment.as_ref().map(|ailment| &*ailment.reason));
+        if let Some(reason) = failure.map(super::for_peers) {
             let reign = self.reign();
             self.send(session.id, PeerMsg::Failed { reign, reason });
         }

@@ -142,18 +142,16 @@ impl Primary {
     }
 
     /// A failed replica that is the only member cannot hand over, so its clients get an error instead of waiting
-    /// forever. The exception is a pending join, because the joiner has all data and may take over. Without a lease,
-    /// another replica may already serve after a forced promotion: then the connections are closed unanswered, and the
-    /// clients look for the new primary [R26].
+    /// forever. Without a lease, another replica may already serve after a forced promotion: then the connections are
+    /// closed unanswered, and the clients look for the new primary [R26]. A stop closes them, too.
     fn fail_requests_if_alone(&mut self, local: &mut Local) {
-        let (alone, lease) = (local.is_only_member(), local.lease_valid() || mutated(Mutation::R26));
-        let alone = (alone && self.member_joining().is_none()) || mutated(Mutation::FailedTellsClients);
-        if !alone || (self.ops.is_empty() && self.held.is_empty()) {
+        let lease = local.lease_valid() || mutated(Mutation::R26);
+        if !self.is_last(local) || (self.ops.is_empty() && self.held.is_empty()) {
             return;
         }
-        if !lease {
+        if !lease || !local.stop.is_no() {
             self.drop_requests(local);
-            let reason = "this replica failed, and has no lease to say so";
+            let reason = "this replica failed, and stops or has no lease to say so";
             local.out.push_back(Output::CloseClients(reason.into()));
             return;
         }
@@ -310,6 +308,7 @@ impl Primary {
         let parts = std::mem::take(&mut self.parts);
         let held = std::mem::take(&mut self.held);
         self.queue.clear();
+        self.refused.clear();
         self.unequal_reads.clear();
         self.intent_queue.clear();
         self.solo_queue.clear();

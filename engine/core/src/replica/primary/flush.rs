@@ -121,7 +121,7 @@ impl Primary {
         let equal = self.unequal.is_empty() || mutated(Mutation::ClearBeforeEqual);
         // If no client waits for a flush, skip a round that would make no further write stable.
         self.flush_wanted &= self.flushed() != Some(through);
-        if self.flush_queue.is_empty() && !self.flush_wanted {
+        if self.flush_queue.is_empty() && !self.flush_wanted && !self.must_flush_to_yield(local) {
             return;
         }
         self.flush_wanted = false;

@@ -142,6 +142,10 @@ impl Primary {
         if local.failure.is_some() {
             return self.hand_over(local);
         }
+        if self.yields(local) {
+            return;
+        }
+        self.removal.take_if(|removal| local.counts_on(removal.member));
         if let Some(removal) = &self.removal {
             let (member, replica) = (removal.member, removal.replica);
             // Do not drop a replica from the volume while a read repair waits for its answer: that replica may hold the
@@ -152,8 +156,8 @@ impl Primary {
             }
             return;
         }
-        let gone =
-            local.other_members().into_iter().find_map(|m| self.gone(local, m).map(|reason| (m, reason)));
+        let mut spare = local.other_members().into_iter().filter(|m| !local.counts_on(*m));
+        let gone = spare.find_map(|m| self.gone(local, m).map(|reason| (m, reason)));
         if let Some((member, reason)) = gone {
             return self.begin_to_remove(local, member, false, reason);
         }
@@ -283,15 +287,15 @@ impl Primary {
     }
 
     fn repeat_pending(&mut self, local: &mut Local) {
-        let (now, failed) = (local.now, local.failure.is_some());
+        let (now, failed) = (local.now, local.failure.is_some() || local.ailment.is_some());
         let Some(pending) = self.pending.as_mut().filter(|p| p.again.is_some_and(|at| at <= now)) else {
             return;
         };
         pending.again = None;
         let proposal = pending.proposal;
         if failed && matches!(proposal.kind, ProposalKind::Drop(_)) {
-            // This replica has failed, so the copy that was to be dropped is needed. An epoch bump voids the drop: only
-            // one proposal per epoch takes effect.
+            // This replica has failed or ails, so the copy that was to be dropped is needed. An epoch bump voids the
+            // drop: only one proposal per epoch takes effect.
             self.pending = None;
             return self.propose(local, ProposalKind::Bump);
         }

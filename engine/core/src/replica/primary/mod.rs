@@ -10,13 +10,14 @@
 //! | `client`, `write`, `read`, `extents`, `flush` | a client's request from its arrival to its answer |
 //! | `habit` | whether a flush is likely to follow a write |
 //! | `takeover`, `handover`, `membership` | the beginning and the planned end of a reign; who is in sync |
-//! | `hang` | a disk that hangs while another replica's disk works |
+//! | `hang`, `ailing` | a disk that hangs while another replica's disk works; a disk that refuses a write |
 //! | `resync/` | bringing a replica in sync, and making the members equal after a promotion |
 //! | `heal`, `remedy`, `sweep` | blocks that fail their checksum |
 //! | `verify/` | comparing and repairing the copies of members, for an operator |
 //! | `store` | the change map and the store, for snapshots |
 //! | `answers` | routing of peers' answers and of disk results |
 
+mod ailing;
 mod answers;
 mod client;
 mod extents;
@@ -50,7 +51,7 @@ use self::read::Repair;
 use self::resync::ResyncTarget;
 use self::sweep::Sweep;
 use self::verify::Pass;
-use super::io::{ClientError, ClientRequest, ConnId, Cookie, Flaw, ReplyData};
+use super::io::{ClientError, ClientRequest, ConnId, Cookie, DiskErrorKind, Flaw, ReplyData};
 use super::local::Local;
 use super::local::flusher::FlushTicket;
 use super::local::ids::{ChunkId, OpId};
@@ -229,6 +230,8 @@ pub(super) struct Primary {
     locks: RangeLocks<LockOwner>,
     next_seq: WriteSeq,
     parts: RisingMap<WriteSeq, WritePart>,
+    /// The parts that the local disk has refused while another replica may take over [R36].
+    refused: Vec<(WriteSeq, DiskErrorKind)>,
     /// Every write up to this number is stable on the whole ack set.
     stable: Option<WriteSeq>,
     /// Like `stable`, but only from flushes that began when all members were equal. This lets intents be cleared [R5].
@@ -287,6 +290,7 @@ impl Primary {
             locks: RangeLocks::new(),
             next_seq: WriteSeq(1),
             parts: RisingMap::new(),
+            refused: Vec::new(),
             stable: None,
             clearable: None,
             clearable_untold: false,

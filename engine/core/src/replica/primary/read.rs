@@ -255,6 +255,10 @@ impl Primary {
         if alone {
             return self.repair_impossible(local, id);
         }
+        // The last member must not be one that has failed [R36].
+        if self.may_be_alone(local) {
+            return self.repair_waits(id);
+        }
         self.fail(
             local,
             "a block that was rewritten cannot be read again; the role is handed over, mend the disk and \

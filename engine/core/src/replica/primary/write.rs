@@ -210,7 +210,7 @@ impl Primary {
     }
 
     /// True if this replica is the only member, or will be if the pending removal commits [R14].
-    fn may_be_alone(&self, local: &Local) -> bool {
+    pub(super) fn may_be_alone(&self, local: &Local) -> bool {
         if mutated(Mutation::R14) {
             return false;
         }
@@ -221,7 +221,8 @@ impl Primary {
 
     fn launch(&mut self, local: &mut Local, id: OpId) {
         let always = local.settings().durability == Durability::Always;
-        let alone = self.may_be_alone(local);
+        // A successor of an ailing primary may be alone [R9].
+        let alone = self.may_be_alone(local) || local.ailment.is_some();
         // A durable write spares the next flush its round only if no other write needs that round.
         let is_lone = self.parts.is_empty() && self.is_all_stable();
         let op = self.ops.get_mut(&id).expect("a request with its intent set exists");
@@ -344,38 +345,12 @@ impl Primary {
         seq: WriteSeq,
         result: Result<DiskResult, DiskErrorKind>,
     ) {
-        let alone = local.is_only_member();
         let Some(part) = self.parts.get_mut(&seq) else { return };
-        match result {
-            Ok(_) => part.local_done = true,
-            Err(kind) if alone && self.member_joining().is_none() => self.only_copy_failed(local, seq, kind),
-            Err(kind) => {
-                return self.fail(
-                    local,
-                    format!("writing data failed: {kind}; the role is handed over, {}", kind.remedy()),
-                );
-            }
+        if let Err(kind) = result {
+            return self.write_refused(local, seq, kind);
         }
+        part.local_done = true;
         self.part_progress(local, seq);
-    }
-
-    /// The only member could not write, and no replica can take over, so the client gets the error. The content of the
-    /// blocks is then undefined. A resync target may have received the write and had its dirty bits cleared for it, so
-    /// its resync restarts with these blocks marked dirty.
-    fn only_copy_failed(&mut self, local: &mut Local, seq: WriteSeq, kind: DiskErrorKind) {
-        self.drop_all_targets(local);
-        let part = self.parts.get_mut(&seq).expect("a write in flight exists");
-        (part.local_done, part.is_volatile) = (true, true);
-        part.waiting.clear();
-        let blocks = part.blocks;
-        let error = match kind {
-            DiskErrorKind::NoSpace => ClientError::NoSpace,
-            DiskErrorKind::Io => ClientError::Io,
-        };
-        if let Some(op) = self.ops.get_mut(&part.op) {
-            op.error = Some(error);
-        }
-        local.mark_missing(blocks);
     }
 
     /// Handles a `WriteAck` from `node`.
@@ -389,7 +364,7 @@ impl Primary {
         }
     }
 
-    fn part_progress(&mut self, local: &mut Local, seq: WriteSeq) {
+    pub(super) fn part_progress(&mut self, local: &mut Local, seq: WriteSeq) {
         let part = self.parts.get(&seq).expect("a write in flight exists");
         let others = part.waiting.is_empty() || mutated(Mutation::AckBeforeSecondary);
         if !part.local_done || !others {

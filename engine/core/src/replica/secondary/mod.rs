@@ -276,8 +276,8 @@ impl Secondary {
         local.put_disk(op, DiskPurpose::Incoming(id), Some(lock));
     }
 
-    /// Handles the disk result of a request from the primary. Returns an error if a write failed, which must fail this
-    /// replica.
+    /// Handles the disk result of a request from the primary. Returns an error if a write failed, which then gets no
+    /// answer.
     pub(super) fn incoming_done(
         &mut self,
         local: &mut Local,

@@ -147,6 +147,11 @@ impl Sums {
         })
     }
 
+    /// True if the table that has asked for this operation is gone.
+    pub(crate) fn is_stale(&self, SumsPurpose { part, generation, .. }: SumsPurpose) -> bool {
+        self.files[part as usize].table.as_ref().is_none_or(|table| table.id.generation != generation)
+    }
+
     /// Handles the completion of an operation on a file.
     pub(crate) fn handle_io(
         &mut self,

@@ -47,10 +47,11 @@ impl World {
         n.os_boot += 1;
     }
 
-    /// True if no disk has an injected error, and no replica has failed.
+    /// True if no disk has an injected error, and no replica has failed or ails.
     pub(in crate::replica) fn disks_work(&self) -> bool {
         self.nodes.values().all(|n| {
-            let failed = n.replica.as_ref().is_some_and(|r| r.status().failure.is_some());
+            let failed =
+                n.replica.as_ref().is_some_and(|r| r.local.failure.is_some() || r.local.ailment.is_some());
             !n.disk.write_error && !n.disk.flush_error && n.disk.bad.is_empty() && !failed
         })
     }

@@ -29,6 +29,8 @@ pub(in crate::replica) struct TestDisk {
     pub(in crate::replica) is_device: bool,
     /// There is no room for a larger volume.
     pub(in crate::replica) is_full: bool,
+    /// There is no room for data in a block that holds zeroes.
+    pub(in crate::replica) lacks_blocks: bool,
 }
 
 impl TestDisk {
@@ -47,6 +49,7 @@ impl TestDisk {
             meta_error: false,
             is_device: false,
             is_full: false,
+            lacks_blocks: false,
         }
     }
 

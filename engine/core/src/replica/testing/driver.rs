@@ -114,6 +114,10 @@ impl World {
                 if n.disk.write_error {
                     return Err(DiskErrorKind::Io);
                 }
+                let is_hole = |block: BlockIndex| n.disk.data[usize::try_from(block.0).unwrap()] == 0;
+                if n.disk.lacks_blocks && matches!(op, DiskOp::Write { .. }) && blocks.iter().any(is_hole) {
+                    return Err(DiskErrorKind::NoSpace);
+                }
                 let for_good = n.disk.bad_for_good;
                 n.disk.bad.retain(|b| for_good || !blocks.contains(BlockIndex(*b)));
                 self.land(id, op);

@@ -14,6 +14,7 @@ mod intended;
 mod power;
 mod random;
 mod scenarios;
+mod scenarios_ailing;
 mod scenarios_budget;
 mod scenarios_equal;
 mod scenarios_extents;

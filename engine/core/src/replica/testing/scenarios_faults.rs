@@ -456,7 +456,7 @@ fn r26_a_failed_replica_tells_no_error_without_a_lease() {
     world.crash(node(2));
     world.run(60);
     assert_eq!(world.config.in_sync.len(), 1, "{:#?}", world.summary());
-    world.nodes.get_mut(&node(1)).unwrap().disk.flush_error = true;
+    world.replica(node(1)).fail("its disk is gone".into());
     world.errors_allowed = true;
     world.flush(node(1));
     world.settle();
@@ -474,6 +474,8 @@ fn r26_a_failed_replica_tells_no_error_without_a_lease() {
 #[test]
 fn r10_a_copy_that_failed_does_not_come_back_in_the_same_run() {
     let mut world = two();
+    world.write(node(1), 1, false);
+    world.run(1);
     world.hold_proposals = true;
     world.nodes.get_mut(&node(2)).unwrap().disk.flush_error = true;
     world.flush(node(1));

@@ -107,8 +107,8 @@ impl Primary {
     /// The next blocks to compare for a client read that waits until they are equal on all members. The range may
     /// extend past the read, and is compared at once, regardless of the latency budget [R11].
     fn awaited_range(&self, local: &Local, node: NodeId) -> Option<BlockRange> {
-        let target =
-            self.targets.get(&node).filter(|t| t.member && t.walker.chunks.len() < local.chunk_window())?;
+        let target = self.targets.get(&node).filter(|t| t.member && local.now >= t.paused_until);
+        let target = target.filter(|t| t.walker.chunks.len() < local.chunk_window())?;
         let blocks = self.unequal_reads.iter().filter_map(|id| self.ops.get(id)).map(|op| op.blocks);
         let first = blocks
             .filter_map(|blocks| target.lacking_run(local, blocks.start.0, blocks.end()))
@@ -263,16 +263,19 @@ impl Primary {
 
     /// Handles a read error at the source: leaves the dirty bits set, reports the error, repairs the blocks from
     /// another member [R20], and retries later. If the target is a member that is being compared, no repair is
-    /// possible, because each member may still hold different content. Then this replica fails, so that another member
-    /// becomes primary.
+    /// possible, because each member may still hold different content. Then this replica ails, so that another member
+    /// becomes primary [R36].
     fn chunk_unreadable(&mut self, local: &mut Local, node: NodeId, id: ChunkId, kind: DiskErrorKind) {
         let until = local.now.after(Duration::from_secs(1));
         let target = self.targets.get_mut(&node).expect("a replica in resync is a target");
         if target.member {
-            return self.fail(local, format!(
-                "a block that has to be compared with the other members can't be read: {kind}; the role is handed \
-                 over, mend the disk and restart the node, it will be resynced"
-            ));
+            target.paused_until = until;
+            let what = "a block that has to be compared with the other members can't be read";
+            local.ail(
+                kind,
+                format!("{what}: {kind}; mend the disk and restart the node, it will be resynced"),
+            );
+            return self.end_chunk(local, node, id);
         }
         let blocks = target.walker.chunks[&id].blocks;
         (target.paused_until, target.unreadable) = (until, Some(blocks));
