@@ -68,6 +68,7 @@ pub(crate) fn seeds() -> Vec<Seed> {
         nodes: Vec::new(),
         dials: Dials::Never,
         secret: 5,
+        is_for_far_site: false,
     };
     let settings = serde_json::to_string(&SETTINGS).expect("plain data");
     let role = serde_json::to_string(&Role::Source).expect("plain data");

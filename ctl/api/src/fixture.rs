@@ -130,6 +130,7 @@ pub fn mirror(role: MirrorRole, age_s: Option<u64>) -> MirrorView {
             ..LinkView::default()
         },
         blocked: None,
+        diverged: None,
         trouble: None,
     }
 }

@@ -44,6 +44,9 @@ pub struct MirrorView {
     pub link: LinkView,
     /// Why the standby has no room for the pass.
     pub blocked: Option<String>,
+    /// Why the standby takes no pass until an operator has chosen between the data of the two sites.
+    #[serde(default)]
+    pub diverged: Option<String>,
     /// Why the last pass or change of role has failed, or what the change of role waits for.
     pub trouble: Option<String>,
 }
@@ -120,6 +123,9 @@ pub struct MirrorInvited {
     pub token: String,
     /// Seconds until the token expires.
     pub expires_s: u64,
+    /// What the token means for the present far site, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
 }
 
 impl From<Role> for MirrorRole {
@@ -167,6 +173,11 @@ impl MirrorView {
         self.age_s().is_some_and(|age| age > self.alert_after_s)
     }
 
+    /// Why the standby takes no pass.
+    pub fn refusal(&self) -> Option<&String> {
+        self.diverged.as_ref().or(self.blocked.as_ref())
+    }
+
     /// The recovery point in a few words, such as "45 s old".
     pub fn age_words(&self) -> String {
         self.age_s().map_or_else(|| "none yet".into(), |age| format!("{} old", span(age)))
@@ -176,6 +187,7 @@ impl MirrorView {
     pub fn activity(&self) -> String {
         match (&self.link.node, self.pass) {
             _ if self.far_nodes.is_empty() => "no site has joined".into(),
+            _ if self.diverged.is_some() => "diverged".into(),
             (None, _) => "link down".into(),
             _ if self.blocked.is_some() => "blocked".into(),
             (_, Some(pass)) => format!("pass at {}", pass.words()),
@@ -231,7 +243,7 @@ impl MirrorView {
             ("now", Some(self.activity())),
             ("link", Some(self.link_words())),
             ("dials", (!self.dials.is_empty()).then(|| self.dials.join(", "))),
-            ("trouble", self.blocked.clone().or_else(|| self.trouble.clone())),
+            ("trouble", self.refusal().or(self.trouble.as_ref()).cloned()),
         ];
         let lines = rows.into_iter().filter_map(|(name, text)| Some(format!("  {name:16}{}\n", text?)));
         format!("mirror {}\n{}", self.name, lines.collect::<String>())

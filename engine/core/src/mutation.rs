@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R36], [P1] to [P25] and [C1] to [C12], and some more that a careless change could
+//! of the rules [R1] to [R36], [P1] to [P27] and [C1] to [C12], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -170,6 +170,10 @@ mutations! {
     P24 = "p24",
     /// P25: a standby lets the old recovery point go before the new one is on record (`Session::arrive`).
     P25 = "p25",
+    /// P26: a standby takes a pass that does not go on from its recovery point (`check_descent`).
+    P26 = "p26",
+    /// P27: a position counts although the source lacks the point of its unfinished pass (`plan`).
+    P27 = "p27",
     /// C1: intent bits are cleared before the sums of their regions are stable (`save_for_clearing`).
     C1 = "c1",
     /// C2: no block is in doubt after an unclean start (`open_sums`).
@@ -345,7 +349,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 36 + 25 + 12 + 33);
+        assert_eq!(Mutation::ALL.len(), 36 + 27 + 12 + 33);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

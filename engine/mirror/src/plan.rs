@@ -19,10 +19,12 @@ pub(crate) fn since(start: Start) -> Option<PointId> {
 /// standby fills in its own lineages.
 pub(crate) fn plan(holding: &Holding, points: &Points) -> Position {
     let source_lineages = points.lineages();
-    // In another lineage, the standby may have blocks of a history that the source has lost [P22].
+    // The standby may have blocks of a history that the source has lost: in another lineage [P22], or if the source
+    // does not know the point of the unfinished pass [P27].
     let is_valid = |position: &&Position| {
         (position.source_lineages == source_lineages || mutated(Mutation::P22))
             && since(position.start).is_none_or(|point| points.has(point))
+            && (position.pass.is_none_or(|pass| points.has(pass.point)) || mutated(Mutation::P27))
     };
     let (start, pass) = match holding.position.as_ref().filter(is_valid) {
         Some(position) => (position.start, position.pass.filter(|pass| points.has(pass.point))),

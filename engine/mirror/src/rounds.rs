@@ -182,8 +182,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
                 continue;
             }
             if sends_to(&own, &far) {
-                let is_blocked =
-                    far.trouble.as_ref().is_some_and(|trouble| trouble.kind == TroubleKind::Blocked);
+                let is_blocked = far.trouble.as_ref().is_some_and(Trouble::lasts);
                 self.far_point = far.common.map(|common| common.far);
                 if self.lead(&record, is_blocked && now.abs_diff(begun) < BLOCKED_INTERVAL).await? {
                     continue;
@@ -200,6 +199,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     /// Tells this site's standing, and takes in that of the far site.
     async fn exchange(&mut self, record: &Mirror, unsent: Option<u64>) -> Result<(Standing, Standing)> {
         let recovery = record.recovery.filter(|point| !point.is_given_up);
+        if record.role != STANDBY || recovery.is_none() {
+            self.site.report(|report| report.trouble.take_if(|why| why.kind == TroubleKind::Diverged));
+        }
         let own = Standing {
             role: record.role,
             era: record.era,

@@ -179,6 +179,12 @@ impl Points {
         self.find(id).is_some()
     }
 
+    /// The mirror's oldest point that every volume has with its content.
+    pub(crate) fn oldest_snapshot(&self) -> Option<PointId> {
+        let own = self.0.first()?.points.iter().filter(|point| point.is_mirrors);
+        own.map(|point| point.id).find(|id| self.has_content(*id))
+    }
+
     /// True if every volume has the point with its content.
     #[must_use]
     pub fn has_content(&self, id: PointId) -> bool {

@@ -33,6 +33,18 @@ fn checked(position: &Position, sizes: &[u64], holding: &Holding, volumes: usize
     pass.ok_or_else(|| Trouble::violation("its pass does not fit what this site holds"))
 }
 
+/// Fails if a pass from `start` may overwrite a recovery point that is newer than the source's data [P26]. A base goes
+/// on from that point, because the standby has offered it.
+fn check_descent(start: Start, recovery: Option<RecoveryPoint>) -> Result<()> {
+    let Some(recovery) = recovery.filter(|recovery| !recovery.is_given_up) else { return Ok(()) };
+    match start {
+        Start::Base(_) => Ok(()),
+        Start::Common { standby, .. } if standby == recovery.point => Ok(()),
+        _ if mutated(Mutation::P26) => Ok(()),
+        _ => Err(TroubleKind::Diverged.with("the source does not know the standby's recovery point")),
+    }
+}
+
 impl<S: Site, L: Link> Session<'_, S, L> {
     /// The standby's part of a round.
     pub(crate) async fn follow(&mut self, far: &Standing) -> Result<()> {
@@ -52,6 +64,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             return Err(unexpected("its pass"));
         };
         let pass = checked(&position, &sizes, &holding, points.0.len())?;
+        check_descent(position.start, self.record()?.recovery)?;
         let position = Position { standby_lineages: points.lineages(), ..*position };
         for (volume, (own, size)) in points.0.iter().zip(&sizes).enumerate() {
             if own.size < *size {
@@ -86,7 +99,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let commons = record.common.into_iter().chain(far.common.map(CommonPoint::flipped));
         let commons: Vec<CommonPoint> = commons.filter(|common| points.has(common.own)).collect();
         let kept: Vec<PointId> = commons.iter().map(|common| common.own).collect();
-        self.tidy(points, &kept, recovery).await?;
+        // Without its recovery point, a standby can still be promoted to an older state.
+        let whole = recovery.filter(|point| points.has_content(*point)).or_else(|| points.oldest_snapshot());
+        self.tidy(points, &kept, whole).await?;
         let is_valid = |position: &Position| {
             position.standby_lineages == points.lineages()
                 && !matches!(position.start, Start::Common { standby, .. } if !kept.contains(&standby))

@@ -37,6 +37,9 @@ pub struct Token {
     pub dials: Dials,
     /// What the joining site shows in its first session.
     pub secret: u128,
+    /// The secret admits no new site, because the mirror has a far site that is connected.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_for_far_site: bool,
 }
 
 /// A volume of a mirror.
@@ -112,6 +115,7 @@ mod tests {
             nodes: Vec::new(),
             dials: Dials::At(vec!["[::1]:7000".into()]),
             secret: u128::MAX - 1,
+            is_for_far_site: false,
         };
         let text = token.to_string();
         assert_eq!(format!(" {}\r\n{}\n", &text[..70], &text[70..]).parse(), Ok(token.clone()));

@@ -33,6 +33,8 @@ pub enum TroubleKind {
     NoRoom,
     /// The same, and the snapshot space cannot be enlarged.
     Blocked,
+    /// The source's data does not go on from the standby's recovery point [P26].
+    Diverged,
     /// The far site has ended the session, for a reason of its own.
     Far,
     /// A step in this cluster has failed. A kind of a later release reads as this one.
@@ -73,9 +75,14 @@ impl Trouble {
         self.kind.with(short_line(&self.text))
     }
 
-    /// True if the cause lies in the cluster that has the trouble.
+    /// True if the cause lies in the cluster that has the trouble, or only that cluster can tell it.
     #[must_use]
     pub fn is_own(&self) -> bool {
-        matches!(self.kind, TroubleKind::NoRoom | TroubleKind::Blocked | TroubleKind::Site)
+        matches!(self.kind, TroubleKind::NoRoom | TroubleKind::Site) || self.lasts()
+    }
+
+    /// True if the next pass would end like the last, until an operator has done something.
+    pub(crate) fn lasts(&self) -> bool {
+        matches!(self.kind, TroubleKind::Blocked | TroubleKind::Diverged)
     }
 }

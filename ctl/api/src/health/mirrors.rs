@@ -12,7 +12,9 @@ use crate::time::span;
 
 /// The findings about one mirror.
 pub(super) fn of(mirror: &MirrorView) -> impl Iterator<Item = Found> {
-    [split, switching, blocked, behind, incomplete, paused].into_iter().filter_map(move |rule| rule(mirror))
+    [split, diverged, switching, blocked, behind, incomplete, paused]
+        .into_iter()
+        .filter_map(move |rule| rule(mirror))
 }
 
 /// The mirror that has this volume.
@@ -62,6 +64,19 @@ fn split(mirror: &MirrorView) -> Option<Found> {
     })
 }
 
+fn diverged(mirror: &MirrorView) -> Option<Found> {
+    let (name, why, standby) = (&mirror.name, mirror.diverged.as_ref()?, standby(mirror));
+    let text = format!(
+        "mirror {name} has stopped, because {standby} may have newer data than the source: {why}. The source may have \
+         been restored from an image, or promoted by force"
+    );
+    let advice = format!(
+        "choose at {standby}: `blkrepl mirror follow {name}` takes the source's data, and keeps the standby's as a \
+         snapshot; `blkrepl mirror promote {name} --force` makes the standby's data count"
+    );
+    Some((K::MirrorDiverged, text, advice))
+}
+
 fn switching(mirror: &MirrorView) -> Option<Found> {
     let name = &mirror.name;
     let goes_on = "the switch goes on by itself while the link is up";
@@ -78,7 +93,10 @@ fn switching(mirror: &MirrorView) -> Option<Found> {
         ),
         Role::Promoting => ("is making this site the source", wait()),
         Role::Yielding => ("is making this site the standby", wait()),
-        Role::Deleting => ("is being deleted", wait()),
+        Role::Deleting => (
+            "is being deleted",
+            format!("{}. If a volume is lost, run `blkrepl mirror delete {name} --lost`", wait()),
+        ),
     };
     let lacks_link = matches!(mirror.role, Role::Leaving | Role::HandedOver) && mirror.link.node.is_none();
     let why = mirror.trouble.clone().or_else(|| lacks_link.then(|| link_down(mirror)));
@@ -140,6 +158,8 @@ fn obstacle(mirror: &MirrorView) -> Option<(String, String)> {
     } else if mirror.far_role == Some(Role::Superseded) {
         let advice = format!("run `blkrepl mirror follow {name}` at the far site");
         ("the far site has not followed since the promotion".into(), advice)
+    } else if mirror.diverged.is_some() {
+        ("the sites have diverged".into(), "see the finding `mirror_diverged`".into())
     } else if mirror.is_paused {
         ("it is paused".into(), resume(mirror))
     } else if mirror.link.node.is_none() {

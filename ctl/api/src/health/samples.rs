@@ -91,6 +91,10 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             let blocked = Some("the pool is full".into());
             status.mirrors.push(MirrorView { blocked, ..mirror(MirrorRole::Standby, Some(45)) });
         }
+        K::MirrorDiverged => {
+            let diverged = Some("the source does not know the standby's recovery point".into());
+            status.mirrors.push(MirrorView { diverged, ..mirror(MirrorRole::Standby, Some(45)) });
+        }
         K::MirrorBehind => status.mirrors.push(mirror(MirrorRole::Source, Some(900))),
         K::MirrorIncomplete => status.mirrors.push(mirror(MirrorRole::Source, None)),
         K::MirrorPaused => {

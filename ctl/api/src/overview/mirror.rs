@@ -68,7 +68,7 @@ impl MirrorSummary {
             view.unsent_bytes
                 .filter(|unsent| *unsent > 0)
                 .map(|unsent| format!("{} not sent", bytes(unsent))),
-            view.blocked.clone().or_else(|| view.trouble.clone()),
+            view.refusal().or(view.trouble.as_ref()).cloned(),
             view.link.failure.clone().filter(|_| !is_linked),
         ];
         Self {

@@ -34,6 +34,9 @@ pub struct MirrorToken {
     pub dial: Vec<String>,
     /// For how many seconds the token is valid.
     pub valid_s: u64,
+    /// A new site may replace the far site, although that is connected.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
 }
 
 /// Make this site the standby of the mirror that a token names, or give an existing mirror the far site's new keys.
@@ -96,6 +99,9 @@ pub struct MirrorSwitch {
 pub struct MirrorPromote {
     /// Name of the mirror.
     pub mirror: String,
+    /// The snapshot to which the volumes return, in place of the recovery point.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
     /// The operator accepts that writes may be lost.
     #[serde(default)]
     pub force: bool,
@@ -104,7 +110,7 @@ pub struct MirrorPromote {
     pub dry_run: bool,
 }
 
-/// Begin to make a superseded site the standby.
+/// Begin to make a superseded site the standby, or let a standby take the data of a source that has diverged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MirrorFollow {
@@ -121,6 +127,9 @@ pub struct MirrorFollow {
 pub struct MirrorDelete {
     /// Name of the mirror.
     pub mirror: String,
+    /// A volume is lost, so the mirror ends at once, and nothing is asked of the volumes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lost: bool,
     /// Only check the request, and report what would be done.
     #[serde(default)]
     pub dry_run: bool,

@@ -194,13 +194,13 @@ requests! {
     SnapshotDelete { volumes, name, keep_bookmark, dry_run } -> Done, Change, FullNode;
     SnapshotRollback { volumes, name, dry_run } -> Done, Change, FullNode;
     MirrorCreate { mirror, volumes, every_s, alert_after_s, rate } -> Done, Change, FullNode;
-    MirrorToken { mirror, addresses, dial, valid_s } -> MirrorInvited, Change, FullNode;
+    MirrorToken { mirror, addresses, dial, valid_s, replace } -> MirrorInvited, Change, FullNode;
     MirrorJoin { token: _, volumes, reuse, dry_run } -> Done, Change, FullNode;
     MirrorSet { mirror, every_s, alert_after_s, rate, paused, dial } -> Done, Change, FullNode;
     MirrorSwitch { mirror, cancel, dry_run } -> Done, Change, FullNode;
-    MirrorPromote { mirror, force, dry_run } -> Done, Change, FullNode;
+    MirrorPromote { mirror, to, force, dry_run } -> Done, Change, FullNode;
     MirrorFollow { mirror, dry_run } -> Done, Change, FullNode;
-    MirrorDelete { mirror, dry_run } -> Done, Change, FullNode;
+    MirrorDelete { mirror, lost, dry_run } -> Done, Change, FullNode;
     VolumeRename { volume, to } -> Done, Change, FullNode;
     VolumeRecreate { volume, discard_data, discard_differing, compare } -> Done, Change, FullNode;
     Promote { volume, force, discard_inconsistent } -> Done, Change, FullNode;

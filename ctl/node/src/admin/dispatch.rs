@@ -16,7 +16,7 @@ use super::server::{AdminApi, ReplyFuture, to_reply};
 use crate::cluster::Cluster;
 use crate::operations::backup_record;
 use crate::operations::history::Historian;
-use crate::operations::mirror::{roles, setup};
+use crate::operations::mirror::{promotion, roles, setup};
 use crate::operations::node::{drain, join, remove};
 use crate::operations::security::{self, certificates, rotate};
 use crate::operations::status::{of_names, patient_status, status};
@@ -148,7 +148,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::MirrorJoin(r) => reply(r, setup::join(ops, r).await),
         Request::MirrorSet(r) => reply(r, setup::set(ops, r).await),
         Request::MirrorSwitch(r) => reply(r, roles::switch(ops, r).await),
-        Request::MirrorPromote(r) => reply(r, roles::promote(ops, r).await),
+        Request::MirrorPromote(r) => reply(r, promotion::promote(ops, r).await),
         Request::MirrorFollow(r) => reply(r, roles::follow(ops, r).await),
         Request::MirrorDelete(r) => reply(r, roles::delete(ops, r).await),
         Request::VolumeRename(r) => reply(r, rename::rename(ops, &r.volume, &r.to).await),

@@ -46,6 +46,6 @@ impl MirrorCreateArgs {
             rate: self.pace.rate,
         };
         console::err(invocation.finish(&request.into(), ANSWER_TIMEOUT, None)?.text);
-        self.token.print_token(invocation, &self.mirror)
+        self.token.print_token(invocation, &self.mirror, false)
     }
 }

@@ -16,6 +16,9 @@ use crate::run::{ConfirmArgs, Invocation};
 pub(crate) struct MirrorDeleteArgs {
     /// Name of the mirror.
     mirror: String,
+    /// A volume is lost: end the mirror at once, and leave the other volumes as they are.
+    #[arg(long)]
+    lost: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -23,9 +26,11 @@ pub(crate) struct MirrorDeleteArgs {
 impl MirrorDeleteArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let name = &self.mirror;
-        let request = self
-            .confirm
-            .confirmed(invocation, |dry_run| request::MirrorDelete { mirror: name.clone(), dry_run })?;
+        let request = self.confirm.confirmed(invocation, |dry_run| request::MirrorDelete {
+            mirror: name.clone(),
+            lost: self.lost,
+            dry_run,
+        })?;
         if request.dry_run {
             return invocation.change(&request);
         }

@@ -56,15 +56,22 @@ fn parse_rate(text: &str) -> Result<u64, Refusal> {
 
 impl TokenArgs {
     /// Has the node make a token. Only the token goes to standard output, so that a script can take it.
-    pub(super) fn print_token(&self, invocation: &Invocation, mirror: &str) -> anyhow::Result<()> {
+    pub(super) fn print_token(
+        &self,
+        invocation: &Invocation,
+        mirror: &str,
+        replace: bool,
+    ) -> anyhow::Result<()> {
         let (addresses, dial) = (texts(&self.address), texts(&self.dial));
         let invited = invocation.ask(&request::MirrorToken {
             mirror: mirror.into(),
             addresses,
             dial,
             valid_s: self.valid,
+            replace,
         })?;
         if !invocation.json {
+            invited.note.iter().for_each(|note| console::err(format_args!("{note}.")));
             console::err(format_args!(
                 "At the far site, type `blkrepl mirror join TOKEN` with this token. It is a secret, works once, and \
                  expires in {}:",

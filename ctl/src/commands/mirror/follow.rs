@@ -12,6 +12,9 @@ use crate::run::{ConfirmArgs, Invocation};
 ///
 /// The services that use the volumes stop here. The volumes' content is kept as a snapshot, so that you can still get
 /// the writes that never reached the far site. Then this site receives only the blocks that differ.
+///
+/// At a standby that has stopped the passes because the source may have older data, the command lets the passes go on.
+/// The standby's data is kept as a snapshot then, too.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("See what this site would give up", "blkrepl mirror follow shop --dry-run"),

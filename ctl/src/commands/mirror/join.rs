@@ -38,7 +38,7 @@ pub(crate) struct MirrorJoinArgs {
     #[arg(long = "as", value_name = "NAMES")]
     names: Option<String>,
     /// Take volumes that exist and hold an earlier copy, such as a restored backup. The blocks that differ from the
-    /// source's are overwritten, and only these are sent.
+    /// source's are overwritten, and only these are sent. The present content is kept as a snapshot.
     #[arg(long)]
     reuse: bool,
     #[command(flatten)]
@@ -87,7 +87,8 @@ impl MirrorJoinArgs {
                     let exists =
                         error.downcast_ref::<Refusal>().is_some_and(|why| why.kind == RefusalKind::Exists);
                     let advice = if exists {
-                        " with --as. If the volumes hold an earlier copy, add --reuse"
+                        " with --as. If the far site's data is to OVERWRITE these volumes, add --reuse. If these volumes \
+                         have the data that counts, type `blkrepl mirror create` here, and join at the far site"
                     } else {
                         ""
                     };

@@ -2,7 +2,7 @@
 
 use blkrepl_api::mirrors::MirrorRole;
 use blkrepl_api::request;
-use clap::Args;
+use clap::{Args, ValueHint};
 
 use super::wait::{self, Stand};
 use crate::help::examples;
@@ -17,10 +17,14 @@ use crate::run::{ConfirmArgs, Invocation};
 #[command(after_help = examples(&[
     ("See what a promotion would lose", "blkrepl mirror promote shop --dry-run"),
     ("Take over after a disaster", "blkrepl mirror promote shop --force"),
+    ("Take over with the data of Monday", "blkrepl mirror promote shop --to monday --force"),
 ]))]
 pub(crate) struct MirrorPromoteArgs {
     /// Name of the mirror.
     mirror: String,
+    /// Return to this snapshot of the standby [default: the recovery point, or else the newest snapshot].
+    #[arg(long, value_name = "SNAPSHOT", value_hint = ValueHint::Other)]
+    to: Option<String>,
     /// Accept the loss of the writes after the recovery point.
     #[arg(long)]
     force: bool,
@@ -31,7 +35,8 @@ pub(crate) struct MirrorPromoteArgs {
 impl MirrorPromoteArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let (name, force) = (&self.mirror, self.force);
-        let request = |dry_run| request::MirrorPromote { mirror: name.clone(), force, dry_run };
+        let request =
+            |dry_run| request::MirrorPromote { mirror: name.clone(), to: self.to.clone(), force, dry_run };
         // Without --force the node refuses, so there is nothing to confirm.
         let request = if force {
             self.confirm.confirmed(invocation, request)?

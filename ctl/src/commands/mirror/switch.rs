@@ -48,7 +48,7 @@ impl MirrorSwitchArgs {
         let view =
             view.filter(|view| roles.contains(&view.role)).ok_or_else(|| wait::overtaken(name, view))?;
         let held = |why: String| Stand::Held(format!("the switch of mirror {name} has not ended: {why}"));
-        Ok(match (view.role, &view.link.node, &view.blocked) {
+        Ok(match (view.role, &view.link.node, view.refusal()) {
             (MirrorRole::Standby, ..) => Stand::Ended(format!("the far site is the source of mirror {name}")),
             (_, None, _) => held(format!("the link is {}", view.link_words())),
             (_, _, Some(why)) => held(why.clone()),

@@ -27,6 +27,8 @@ const COVERAGE: &[&str] = &[
     "forced promotion",
     "switch",
     "follow",
+    "site set back",
+    "recovery point given up",
     "deletion",
     "caught up",
 ];

@@ -160,6 +160,7 @@ impl Site for Node {
             cluster.volumes.iter_mut().for_each(|volume| volume.delete(id, false));
             cluster.volumes[..made].iter_mut().for_each(|volume| volume.cut(id, keeps));
             let content = cluster.content();
+            world.pasts.insert(id, cluster.volumes.iter().map(|volume| volume.past.clone()).collect());
             world.note(self.site, format_args!("cuts {id:?} {keeps:?} in {made}: {content:?}"));
             world.cuts.insert(id, (content, world.now / 1000));
             if made == count { Ok(()) } else { Err(failed("half a group")) }
@@ -236,6 +237,12 @@ impl Connection {
         let served = |world: &mut World| {
             let cluster = &mut world.sites[self.node.site];
             let volume = &mut cluster.volumes[self.volume];
+            // Not covered: a source that is set back into the middle of a loose pass.
+            let is_in_pass =
+                |image: &Model| volume.points.last().is_some_and(|at| image.find(at.id).is_some());
+            cluster
+                .image
+                .take_if(|(_, image)| self.access == Access::Live && is_in_pass(&image[self.volume]));
             let is_admitted =
                 cluster.log[volume.applied - 1].as_ref().is_some_and(|record| match self.access {
                     Access::Standby(session) => record.admits_session(session),

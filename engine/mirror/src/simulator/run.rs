@@ -14,7 +14,7 @@ use super::link::{End, Wire};
 use super::node::{Node, nodes_of};
 use super::volume::Volume;
 use super::world::{Cluster, World};
-use crate::{Knock, Release, accept, attend, dial, hash_of};
+use crate::{Knock, Release, TroubleKind, accept, attend, dial, hash_of};
 
 const STORMY_STEPS: usize = 6000;
 /// The calm has rounds of so many steps, before each of which the operator mends the roles.
@@ -35,7 +35,7 @@ struct Run {
     tasks: Vec<Task>,
     wire: Rc<RefCell<Wire>>,
     step: usize,
-    /// Replicas are promoted by force, and stores are lost.
+    /// Replicas are promoted by force, stores are lost, and sites are set back to an image.
     damages: bool,
 }
 
@@ -47,6 +47,16 @@ fn cluster(volumes: usize, role: Role, far: FarSite) -> Cluster {
     volume.grow(5);
     let log = vec![Some(Mirror { is_blank: role == STANDBY, ..record })];
     Cluster { log, volumes: vec![volume; volumes], ..Cluster::default() }
+}
+
+/// If the standby has stopped the passes, the operator chooses the source's data [P26].
+fn give_up(world: &mut World, site: usize) {
+    let cluster = &world.sites[site];
+    let has_stopped = cluster.report.trouble.as_ref().is_some_and(|why| why.kind == TroubleKind::Diverged);
+    if let Some(recovery) = cluster.record().and_then(|record| record.recovery).filter(|_| has_stopped) {
+        world.require(world.was_damaged, "the standby stops the passes without a cause");
+        let _may_be_refused = world.commit(site, Change::GiveUp(recovery.point));
+    }
 }
 
 /// Runs a seed, and returns the world as it was at the end, or at the first violation.
@@ -151,6 +161,8 @@ impl Run {
                 self.tasks[task].frozen_until = self.step + self.below(500)
             }
             584..600 => self.strike(site),
+            600..612 if self.damages => self.set_back(site),
+            612..640 => give_up(&mut self.world.borrow_mut(), site),
             _ => {}
         }
     }
@@ -251,6 +263,30 @@ impl Run {
         world.note(site, format_args!("volume {at}: {what}"));
     }
 
+    /// Makes an image of a site, or boots the site from the image, if that has the site's present role.
+    fn set_back(&mut self, site: usize) {
+        let world = &mut *self.world.borrow_mut();
+        let cluster = &mut world.sites[site];
+        let Some(now) = cluster.record().filter(|now| matches!(now.role, Role::Source | STANDBY)).cloned()
+        else {
+            return;
+        };
+        let fits =
+            |(then, _): &(Mirror, _)| (then.role, then.era, &then.far) == (now.role, now.era, &now.far);
+        let Some((record, mut volumes)) = cluster.image.take().filter(fits) else {
+            cluster.image = Some((now, cluster.volumes.clone()));
+            return;
+        };
+        self.tasks.retain(|task| task.site != site);
+        cluster.log.push(Some(record));
+        volumes.iter_mut().for_each(|volume| volume.fail_over(cluster.log.len()));
+        let log = std::mem::take(&mut cluster.log);
+        *cluster = Cluster { log, volumes, is_damaged: true, ..Cluster::default() };
+        world.was_damaged = true;
+        world.note(site, "is set back to an image");
+        world.cover("site set back");
+    }
+
     /// The operator gives the mirror one source again.
     fn mend_roles(&self) {
         let world = &mut *self.world.borrow_mut();
@@ -258,6 +294,7 @@ impl Run {
             let resume = Change::Adjust(Adjustment { is_paused: Some(false), ..Adjustment::default() });
             world.commit(site, resume).unwrap();
             world.sites[site].is_used = false;
+            give_up(world, site);
             let far = &world.sites[1 - site];
             let is_stuck = far.role() == Some(Role::Promoting) && far.recovery().is_none();
             let far_leads = !is_stuck

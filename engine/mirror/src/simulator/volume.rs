@@ -26,6 +26,8 @@ pub(super) struct Volume {
     pub(super) points: Vec<Point>,
     /// The blocks that were written since the newest point.
     pub(super) changed: BTreeSet<usize>,
+    /// Every point in the past of this content, also those that are deleted or lost.
+    pub(super) past: BTreeSet<PointId>,
     pub(super) lineage: u128,
     pub(super) reign: u64,
     /// How much of its site's log the primary has applied.
@@ -59,6 +61,7 @@ impl Volume {
 
     pub(super) fn cut(&mut self, id: PointId, keeps: Keeps) {
         self.flush();
+        self.past.insert(id);
         let transient = if let Keeps::ChangesSince(since) = keeps {
             self.drop_transient();
             Some(self.changes(since, None).unwrap_or_else(|| (0..self.live.len()).collect()))

@@ -1,6 +1,6 @@
 //! The two sites, and the checks of what they commit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_cluster::mirrors::{Change, Mirror, Role, Start, Step};
 use blkrepl_snapshots::PointId;
@@ -20,6 +20,8 @@ pub(super) struct Cluster {
     pub(super) volumes: Vec<Volume>,
     /// A replica of each volume that is out of date.
     pub(super) stale: BTreeMap<usize, Volume>,
+    /// An image of the whole site, to which it may be set back.
+    pub(super) image: Option<(Mirror, Vec<Volume>)>,
     /// A client is attached.
     pub(super) is_used: bool,
     pub(super) report: Report,
@@ -36,6 +38,8 @@ pub(super) struct World {
     pub(super) failing: u64,
     /// The content at each cut, and its time in seconds.
     pub(super) cuts: BTreeMap<PointId, (Content, u64)>,
+    /// For each cut, the points in the past of each volume.
+    pub(super) pasts: BTreeMap<PointId, Vec<BTreeSet<PointId>>>,
     /// The content of the site that has last handed over, unless that was damaged.
     handed: Option<Content>,
     /// An operator has promoted a site by force, and no site has followed since.
@@ -73,7 +77,7 @@ impl Cluster {
 
 impl World {
     pub(super) fn new(rng: Xoshiro256PlusPlus, sites: [Cluster; 2]) -> Self {
-        let (cuts, handed, violation, trace, coverage) = Default::default();
+        let (cuts, pasts, handed, violation, trace, coverage) = Default::default();
         let (now, failing, is_forced, has_common, was_damaged) = (1_000_000, 0, false, false, false);
         Self {
             rng,
@@ -81,6 +85,7 @@ impl World {
             sites,
             failing,
             cuts,
+            pasts,
             handed,
             is_forced,
             has_common,
@@ -160,6 +165,7 @@ impl World {
                     self.cover("deletion");
                 }
             }
+            Change::GiveUp(_) => self.cover("recovery point given up"),
             Change::Step { step, .. } => self.check_step(site, before, step),
             _ => {}
         }
@@ -181,6 +187,11 @@ impl World {
                     !is_unknown || !self.has_common || self.was_damaged,
                     "the common point was lost",
                 );
+                let common = before.common.filter(|_| before.recovery.is_some_and(|at| !at.is_given_up));
+                let descends = common.zip(position.pass).is_none_or(|(common, pass)| {
+                    self.pasts[&pass.point].iter().all(|past| past.contains(&common.far))
+                });
+                self.require(descends, "a pass overwrites a recovery point that the source has lost");
                 let goes_on = |pass| before.position.as_ref().is_some_and(|old| old.pass == Some(pass));
                 self.cover(match (position.start, position.pass) {
                     (_, None) => "loose pass",

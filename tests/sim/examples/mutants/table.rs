@@ -249,6 +249,8 @@ table! {
     P23: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P24: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P25: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P26: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P27: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     C1: Test("a schedule on one block"), [
         "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
     C2: Test("a schedule on one block"), [

@@ -112,6 +112,12 @@ fn a_token_admits_one_site_and_a_new_token_replaces_it() {
         ensure!(third.mirror(fleet)?["recovery"].is_null(), "a used token has opened the mirror");
 
         let token = NEAR.must(fleet, "mirror token shop")?.stdout;
+        FAR.must(fleet, &format!("mirror join {token}"))?;
+        third.must(fleet, "mirror delete shop --yes")?;
+        refused(&third.ask(fleet, &format!("mirror join {token} --reuse"))?, &["--replace"])?;
+        let made = NEAR.must(fleet, "mirror token shop --replace")?;
+        ensure!(made.stderr.contains("replaces the far site (far4)"), "{}", made.stderr);
+        let token = made.stdout + " --reuse";
         third.must(fleet, &format!("mirror join {token}"))?;
         model.check_arrives(fleet, third)?;
         FAR.wait(fleet, "the refusal", |mirror| mirror["link"]["failure"].to_string().contains("not known"))?;
@@ -207,7 +213,7 @@ fn a_standby_without_room_keeps_its_recovery_point_and_goes_on_when_it_has_room(
             FAR.must(fleet, &format!("volume create {volume} --size 32MiB --pool small"))?;
             FAR.must(fleet, &format!("volume set {volume} --snapshot-space 16MiB"))?;
         }
-        model.fill(fleet, NEAR, 32 * MIB)?;
+        model.fill(fleet, NEAR, 4 * MIB)?;
         NEAR.mirror_to(fleet, FAR, "--every 1s", "--reuse")?;
         FAR.wait_caught_up(fleet)?;
         NEAR.must(fleet, "mirror pause shop")?;

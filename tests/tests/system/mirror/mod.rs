@@ -1,5 +1,6 @@
 //! Mirrors between two clusters of real processes.
 
+mod choices;
 mod disaster;
 mod life;
 mod link;

@@ -2,7 +2,9 @@
 //!
 //! ```text
 //! setup     create, token, join and set
-//! roles     switch, promote, follow and delete
+//! promotion promote
+//! roles     switch, follow and delete
+//! states    a standby's whole states, and the snapshots that keep what a choice overwrites
 //! runner    dials, accepts and runs the sessions; on the leader, attends to changes of role
 //! site      this cluster, as the protocol sees it
 //! answer    a primary's side of the calls that `site` makes
@@ -14,10 +16,12 @@
 mod answer;
 mod link;
 mod links;
+pub(crate) mod promotion;
 pub(crate) mod roles;
 pub(crate) mod runner;
 pub(crate) mod setup;
 mod site;
+mod states;
 mod volume;
 
 use std::time::Duration;

@@ -1,34 +1,34 @@
-//! `mirror switch`, `promote`, `follow` and `delete`: checks, says what is at stake, and commits the new role. The
-//! leader and the sessions do the rest.
+//! `mirror switch`, `follow` and `delete`: checks, says what is at stake, and commits the new role. The leader and the
+//! sessions do the rest.
 
 use std::sync::Arc;
 
 use blkrepl_api::mirrors::{MirrorRole, MirrorView};
-use blkrepl_api::request::{MirrorDelete, MirrorFollow, MirrorPromote, MirrorSwitch};
+use blkrepl_api::request::{MirrorDelete, MirrorFollow, MirrorSwitch};
 use blkrepl_api::size::bytes;
-use blkrepl_api::time::span;
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::mirrors::{Change, Mirror, Role};
 use blkrepl_cluster::service::base_name;
-use blkrepl_mirror::Site;
+use blkrepl_cluster::{ClusterState, Level};
 
 use super::site::{NodeSite, given_up_name};
+use super::states::{free_name, keep, whole_states};
 use super::{commit, find, volumes_of};
 use crate::cluster::calls::payload::SnapshotStep;
+use crate::cluster::lookup::check_level;
 use crate::operations::Operations;
 use crate::operations::snapshot::on_all;
 use crate::operations::status::partial_status;
 
 /// The mirror with what all nodes know of its link.
-async fn view_of(ops: &Arc<Operations>, name: &str) -> Result<MirrorView, Refusal> {
+pub(super) async fn view_of(ops: &Arc<Operations>, name: &str) -> Result<MirrorView, Refusal> {
     let view = partial_status(ops, &[]).await.mirrors.into_iter().find(|view| view.name == name);
     view.ok_or_else(|| RefusalKind::NotFound.with(format!("mirror {name} was deleted meanwhile")))
 }
 
 /// Commits the change unless this is a dry run, whose result asks for a confirmation.
-async fn carry_out(
+pub(super) async fn carry_out(
     ops: &Operations,
     mirror: &Mirror,
     change: Change,
@@ -44,11 +44,11 @@ async fn carry_out(
 }
 
 /// The answer to a command that finds its work begun or done.
-async fn already(ops: &Operations, text: String) -> Result<Done, Refusal> {
+pub(super) async fn already(ops: &Operations, text: String) -> Result<Done, Refusal> {
     ops.cluster.check_current().await.map(|()| Done::of_cluster(text))
 }
 
-fn wrong_role(name: &str, role: Role, advice: &str) -> Refusal {
+pub(super) fn wrong_role(name: &str, role: Role, advice: &str) -> Refusal {
     format!("{}; {advice}", role.sentence(name)).into()
 }
 
@@ -116,7 +116,7 @@ pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Res
         () if view.far_role != Some(MirrorRole::Standby) || view.age_s().is_none() => {
             Some((RefusalKind::NotInSync, "the far site has no whole copy yet".into()))
         }
-        () => view.blocked.clone().map(|why| (RefusalKind::NotInSync, why)),
+        () => view.refusal().map(|why| (RefusalKind::NotInSync, why.clone())),
     };
     if let Some((kind, why)) = obstacle {
         return Err(kind.with(format!("mirror {name} cannot be switched now: {why}")));
@@ -130,76 +130,14 @@ pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Res
     carry_out(ops, mirror, Change::Leave, request.dry_run, plan).await
 }
 
-pub(crate) async fn promote(ops: &Arc<Operations>, request: &MirrorPromote) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.mirror);
-    let mirror = find(&state, name)?;
-    let plan = match mirror.role {
-        Role::Source => {
-            let text = "nothing is changed. If the far site was promoted, repeat the command when the sites have met";
-            return already(ops, text.into()).await;
-        }
-        role @ Role::Promoting => return already(ops, role.sentence(name)).await,
-        Role::Standby { .. } => loss(ops, name, mirror).await?,
-        Role::Superseded => format!(
-            "This site becomes the source of mirror {name} again, with the content that it has. What was written at \
-             the far site since its promotion is not here"
-        ),
-        role @ Role::Leaving { .. } => {
-            return Err(wrong_role(
-                name,
-                role,
-                &format!("`blkrepl mirror switch {name} --cancel` gives that up"),
-            ));
-        }
-        role => return Err(wrong_role(name, role, "wait until that has ended")),
-    };
-    if !request.force && !request.dry_run {
-        return Err(RefusalKind::InUse.with(format!(
-            "{plan}. To accept that, add --force. If the far site works, type `blkrepl mirror switch {name}` there \
-             instead, which loses nothing"
-        )));
-    }
-    carry_out(ops, mirror, Change::Promote, request.dry_run, plan).await
-}
-
-/// What a promotion of a standby keeps and loses, in words. Fails if the standby has no whole state.
-async fn loss(ops: &Arc<Operations>, name: &str, mirror: &Mirror) -> Result<String, Refusal> {
-    let points = NodeSite::new(ops, mirror.id).points().await.map_err(Refusal::failed)?;
-    let view = view_of(ops, name).await?;
-    let is_kept = mirror.recovery.is_some_and(|recovery| points.has_content(recovery.point));
-    // A pass may have ended since the record was read.
-    let has_moved =
-        view.recovery.as_ref().and_then(|now| now.snapshot) != mirror.recovery.map(|then| then.point);
-    let Some(recovery) = view.recovery.as_ref().filter(|_| is_kept || has_moved) else {
-        return Err(RefusalKind::NotInSync.with(format!(
-            "this site has no whole state of mirror {name}: the first copy has not ended, or the snapshot of the \
-             recovery point is lost. `blkrepl mirror delete {name}` opens the volumes as they are"
-        )));
-    };
-    let contact = match (&view.link.node, view.link.silent_s) {
-        (Some(_), _) => "The far site is CONNECTED now".into(),
-        (None, Some(age)) => format!("The far site was last heard {} ago", span(age)),
-        (None, None) => "The far site was never heard".into(),
-    };
-    let unsent = match view.unsent_bytes {
-        _ if view.role == MirrorRole::HandedOver => ", and may have taken over since".into(),
-        Some(0) => ", and had nothing to send at its last count".into(),
-        Some(unsent) => format!(", and had not sent {} by then", bytes(unsent)),
-        None => "; how much it had not sent is not known".to_owned(),
-    };
-    Ok(format!(
-        "This site becomes the source of mirror {name}, with the data of {} ({} ago). All later writes are missing \
-         here. {contact}{unsent}",
-        date(recovery.time),
-        span(recovery.age_s)
-    ))
-}
-
 pub(crate) async fn follow(ops: &Arc<Operations>, request: &MirrorFollow) -> Result<Done, Refusal> {
     let (state, name) = (ops.state(), &request.mirror);
     let mirror = find(&state, name)?;
     match mirror.role {
         Role::Superseded => {}
+        Role::Standby { .. } if view_of(ops, name).await?.diverged.is_some() => {
+            return give_up_recovery(ops, request, mirror).await;
+        }
         role @ (Role::Yielding { .. } | Role::Standby { .. }) => {
             return already(ops, role.sentence(name)).await;
         }
@@ -219,27 +157,69 @@ pub(crate) async fn follow(ops: &Arc<Operations>, request: &MirrorFollow) -> Res
         "This site becomes the standby of mirror {name}, and gives up {amount}.{services} Its content stays as the \
          snapshot {}@{}",
         state.mirrored_names(mirror).join(","),
-        given_up_name(mirror.era)
+        free_name(ops, &volumes_of(&state, mirror), &given_up_name(mirror.era), None).await?
     );
     carry_out(ops, mirror, Change::Yield, request.dry_run, plan).await
+}
+
+/// Lets a standby take the passes of a source that does not go on from its recovery point [P26].
+async fn give_up_recovery(
+    ops: &Arc<Operations>,
+    MirrorFollow { mirror: name, dry_run }: &MirrorFollow,
+    mirror: &Mirror,
+) -> Result<Done, Refusal> {
+    check_level(&ops.state(), Level::MIRROR_CHOICES, "let a standby follow a source with older data")?;
+    let (states, recovery) =
+        (whole_states(ops, mirror).await?, mirror.recovery.map(|recovery| recovery.point));
+    let point = states.iter().find(|point| Some(point.id) == recovery);
+    let point =
+        point.ok_or_else(|| RefusalKind::NotInSync.with("the recovery point has changed; try again"))?;
+    let plan = format!(
+        "This site gives up its data of {}, which the source of mirror {name} may lack, and takes the source's data. \
+         Its content stays as the snapshot {}",
+        date(point.time),
+        keep(ops, mirror, point, "follow", *dry_run).await?
+    );
+    carry_out(ops, mirror, Change::GiveUp(point.id), *dry_run, plan).await
+}
+
+/// What becomes of the volumes of a standby whose mirror is deleted, in words.
+async fn fate_of_standby(ops: &Arc<Operations>, mirror: &Mirror, is_lost: bool) -> String {
+    if is_lost {
+        return "admit clients as they are, perhaps with half a pass. Their snapshots stay, for `blkrepl snapshot \
+                rollback`"
+            .into();
+    }
+    // A volume that does not answer now may still have the recovery point when it is back.
+    let states = whole_states(ops, mirror).await.ok();
+    let has_moved =
+        ops.state().mirror_by_id(mirror.id).is_some_and(|(_, now)| now.recovery != mirror.recovery);
+    let is_kept = |id| has_moved || states.as_ref().is_none_or(|all| all.iter().any(|point| point.id == id));
+    match (mirror.recovery.filter(|recovery| is_kept(recovery.point)), states.iter().flatten().next_back()) {
+        (Some(recovery), _) => {
+            format!("return to the recovery point of {}, and admit clients", date(recovery.time))
+        }
+        (None, Some(older)) => format!(
+            "admit clients, although they hold NO whole state. The snapshot {} stays, for `blkrepl snapshot rollback`",
+            older.name
+        ),
+        (None, None) => "admit clients, although they hold NO whole state".into(),
+    }
 }
 
 pub(crate) async fn delete(ops: &Arc<Operations>, request: &MirrorDelete) -> Result<Done, Refusal> {
     let (state, name) = (ops.state(), &request.mirror);
     let mirror = find(&state, name)?;
-    let content = match (mirror.role, mirror.recovery) {
-        (role @ Role::Leaving { .. }, _) => {
+    let content = match mirror.role {
+        role @ Role::Leaving { .. } => {
             return Err(wrong_role(
                 name,
                 role,
                 &format!("`blkrepl mirror switch {name} --cancel` gives that up"),
             ));
         }
-        (role, _) if !role.is_standby() => "stay as they are".into(),
-        (_, Some(recovery)) => {
-            format!("return to the recovery point of {}, and admit clients", date(recovery.time))
-        }
-        (_, None) => "admit clients, although they hold NO whole state".into(),
+        role if role.is_standby() => fate_of_standby(ops, mirror, request.lost).await,
+        _ => "stay as they are".into(),
     };
     let held =
         state.services_on(mirror).any(|(_, service)| service.run.is_none()) && mirror.role != Role::Source;
@@ -250,7 +230,10 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &MirrorDelete) -> Res
         state.mirrored_names(mirror).join(",")
     );
     let done = carry_out(ops, mirror, Change::Delete, request.dry_run, plan).await?;
-    if !request.dry_run && !mirror.role.is_standby() {
+    if !request.dry_run && request.lost && mirror.role.is_standby() {
+        let ended = commit(&ops.cluster, mirror.id, Change::RolledBack { era: mirror.era }).await;
+        ended.or_else(|why| ops.state().mirror_by_id(mirror.id).map_or(Ok(()), |_| Err(why)))?;
+    } else if !request.dry_run && !request.lost && !mirror.role.is_standby() {
         let discarded = NodeSite::discard_all(ops, &volumes_of(&state, mirror)).await;
         discarded.map_err(|why| {
             why.reworded(|why| {

@@ -14,6 +14,8 @@ use blkrepl_host::config::check_name;
 use blkrepl_host::random::random_id;
 use blkrepl_mirror::{Release, Token, TokenVolume, hash_of};
 
+use super::roles::view_of;
+use super::states::keep_content;
 use super::{commit, find, submit, volumes_of};
 use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::lookup::{check_level, find_volume};
@@ -52,17 +54,23 @@ fn check_free(state: &ClusterState, name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Gives the volumes snapshot space, and then makes the mirror.
+/// Gives the volumes snapshot space, and then makes the mirror. A standby that is not blank keeps its content first.
 async fn make(
     ops: &Arc<Operations>,
     name: &str,
     volumes: &[&VolumeRecord],
-    mirror: Mirror,
-    text: String,
+    mut mirror: Mirror,
+    mut text: String,
 ) -> Result<Done, Refusal> {
     ops.cluster.check_quorum().await?;
     let (mut lines, again) = reserve_missing_space(ops, volumes).await?;
     if !again {
+        if mirror.role.is_standby() && !mirror.is_blank {
+            let (snapshot, recovery) = keep_content(ops, volumes).await?;
+            let names = Vec::from_iter(volumes.iter().map(|volume| volume.name.as_str())).join(",");
+            text = format!("{text}. Their present content stays as the snapshot {names}@{snapshot}");
+            mirror.recovery = Some(recovery);
+        }
         submit(&ops.cluster, MirrorOp::Create { name: name.into(), mirror: Box::new(mirror) }).await?;
         lines.push(text);
     }
@@ -93,7 +101,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &MirrorCreate) -> Res
     make(ops, name, &volumes, Mirror::new(id, ids, settings, far, Role::Source), text).await
 }
 
-pub(crate) async fn token(ops: &Operations, request: &MirrorToken) -> Result<MirrorInvited, Refusal> {
+pub(crate) async fn token(ops: &Arc<Operations>, request: &MirrorToken) -> Result<MirrorInvited, Refusal> {
     let (state, name) = (ops.state(), &request.mirror);
     let mirror = find(&state, name)?;
     let (dials, far_dials) = match (&request.dial[..], &request.addresses[..]) {
@@ -104,6 +112,16 @@ pub(crate) async fn token(ops: &Operations, request: &MirrorToken) -> Result<Mir
         (addresses, []) => (Dials::At(addresses.to_vec()), Dials::Never),
         _ => return Err(Refusal::invalid("only one site dials; give either --address or --dial")),
     };
+    let view = view_of(ops, name).await?;
+    let (is_for_far_site, far) = (view.link.node.is_some() && !request.replace, view.far_nodes.join(", "));
+    let note = (!far.is_empty()).then(|| match is_for_far_site {
+        true => format!(
+            "The far site ({far}) is connected, so the token admits no other site unless you add --replace"
+        ),
+        false => {
+            format!("A new site that joins replaces the far site ({far}), which then gets no further pass")
+        }
+    });
     let volume =
         |volume: &VolumeRecord| TokenVolume { name: volume.name.clone(), size: volume.geometry.size() };
     let token = Token {
@@ -116,11 +134,13 @@ pub(crate) async fn token(ops: &Operations, request: &MirrorToken) -> Result<Mir
         nodes: state.link_nodes(mirror),
         dials: far_dials,
         secret: random_id().map_err(Refusal::failed)?,
+        is_for_far_site,
     };
     token.far_site().check().map_err(Refusal::invalid)?;
-    let (hash, expires) = (hash_of(token.secret), wall_seconds().saturating_add(request.valid_s));
-    commit(&ops.cluster, mirror.id, Change::Invite { hash, expires, dials }).await?;
-    Ok(MirrorInvited { mirror: name.clone(), token: token.to_string(), expires_s: request.valid_s })
+    // The present far site is known by its keys, and needs no valid secret.
+    let expires = if is_for_far_site { 0 } else { wall_seconds().saturating_add(request.valid_s) };
+    commit(&ops.cluster, mirror.id, Change::Invite { hash: hash_of(token.secret), expires, dials }).await?;
+    Ok(MirrorInvited { mirror: name.clone(), token: token.to_string(), expires_s: request.valid_s, note })
 }
 
 pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<Done, Refusal> {
@@ -138,6 +158,12 @@ pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<
         let text =
             format!("this site has mirror {name} already, and takes the far site's keys from the token");
         return Ok(Done { volume: state.mirrored_names(mirror).pop(), ..Done::of_cluster(text) });
+    }
+    if token.is_for_far_site {
+        return Err(RefusalKind::InUse.with(format!(
+            "mirror {name} has a far site already, and a mirror has only one. To replace that site by this one, make \
+             the token with `blkrepl mirror token {name} --replace`"
+        )));
     }
     if !token.is_source {
         return Err(Refusal::invalid(format!(

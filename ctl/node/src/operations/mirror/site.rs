@@ -23,6 +23,7 @@ use blkrepl_mirror::{
 };
 use blkrepl_snapshots::{ChangeSet, ListedPoint, Origin, PointId, PointKind};
 
+use super::states::free_name;
 use super::volume::{NbdVolume, Primary};
 use crate::cluster::calls;
 use crate::cluster::calls::payload::SnapshotStep;
@@ -183,7 +184,13 @@ impl Site for NodeSite {
         let since = if let Keeps::ChangesSince(since) = keeps { Some(since) } else { None };
         let bookmark = matches!(keeps, Keeps::Nothing | Keeps::ChangesSince(_));
         self.run(|ops, volumes| async move {
+            let volumes = Vec::from_iter(&volumes);
             let names = volumes.iter().map(|volume| volume.name.clone()).collect();
+            let name = if origin == Origin::Manual {
+                free_name(&ops, &volumes, &name, Some(id)).await?
+            } else {
+                name
+            };
             let request = SnapshotCreate {
                 volumes: names,
                 name,
@@ -192,7 +199,7 @@ impl Site for NodeSite {
                 time: Some(time),
                 ..SnapshotCreate::default()
             };
-            make(&ops, &Vec::from_iter(&volumes), &request, id, since).await.map(drop)
+            make(&ops, &volumes, &request, id, since).await.map(drop)
         })
         .await
     }

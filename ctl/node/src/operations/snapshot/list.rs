@@ -34,7 +34,7 @@ fn view_of(volume: &VolumeRecord, inventory: &Inventory) -> VolumeSnapshots {
 }
 
 /// The points of each of the volumes, in their order.
-pub(super) async fn snapshots_of(
+pub(crate) async fn snapshots_of(
     ops: &Arc<Operations>,
     volumes: &[&VolumeRecord],
 ) -> Result<Vec<VolumeSnapshots>, Refusal> {

@@ -24,7 +24,7 @@ pub(crate) use self::create::create;
 pub(super) use self::create::{make, reserve_missing_space};
 pub(crate) use self::delete::delete;
 pub(crate) use self::list::{changed, list};
-pub(super) use self::list::{inventory, written_since};
+pub(super) use self::list::{inventory, snapshots_of, written_since};
 pub(super) use self::primary::on_all;
 pub(crate) use self::rollback::rollback;
 pub(super) use self::standby::mirror_point_name;

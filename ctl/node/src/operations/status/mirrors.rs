@@ -6,7 +6,7 @@ use blkrepl_api::mirrors::{LinkView, MirrorView, PassView, RecoveryView};
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::mirrors::{Mirror, Role};
 use blkrepl_core::types::NodeId;
-use blkrepl_mirror::{Report, TroubleKind};
+use blkrepl_mirror::{Report, Trouble, TroubleKind};
 
 use crate::cluster::reports::{LinkReport, OwnReplicas};
 
@@ -36,8 +36,16 @@ fn view(
         current.or_else(|| links.iter().max_by_key(|(_, link)| link.report.heard)).map(|(_, link)| *link);
     let report = last.map_or_else(Report::default, |link| link.report.clone());
     let contact = report.heard.max(mirror.contact);
+    // A report outlasts the role in which it was made, until the next session.
+    let protects = mirror.role == Role::Standby { has_handed: false }
+        && mirror.recovery.is_some_and(|at| !at.is_given_up);
+    let sends = matches!(mirror.role, Role::Source | Role::Leaving { .. });
+    let is_diverged = |why: &Trouble| why.kind == TroubleKind::Diverged;
+    let standbys =
+        [report.trouble.clone().filter(|_| protects), report.far_trouble.clone().filter(|_| sends)];
+    let diverged = standbys.into_iter().flatten().find(is_diverged).map(|why| why.text);
     let far_trouble = report.far_trouble.map(|why| why.kind.with(format!("at the far site: {why}")));
-    let troubles = [report.trouble, far_trouble].into_iter().flatten();
+    let troubles = [report.trouble, far_trouble].into_iter().flatten().filter(|why| !is_diverged(why));
     let (blocked, others): (Vec<_>, Vec<_>) = troubles.partition(|why| why.kind == TroubleKind::Blocked);
     let stuck =
         links.iter().find_map(|(_, link)| link.stuck.clone().filter(|(role, _)| *role == mirror.role));
@@ -83,6 +91,7 @@ fn view(
             passes: sum(|link| link.report.passes),
         },
         blocked: blocked.into_iter().next().map(|why| why.text),
+        diverged,
         trouble: waits.or(others.into_iter().next().map(|why| why.text)),
     }
 }

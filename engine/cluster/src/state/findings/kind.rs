@@ -75,6 +75,7 @@ finding_kinds! {
     BadBlocks = "bad_blocks", Bad, Volume, Fact, "bad blocks";
     RollbackStuck = "rollback_stuck", Bad, Volume, Fact, "rollback stuck";
     MirrorSplit = "mirror_split", Bad, Mirror, Fact, "both sites promoted";
+    MirrorDiverged = "mirror_diverged", Bad, Mirror, Fact, "mirror diverged";
     ServiceGivenUp = "service_given_up", Bad, Service, Fact, "service given up";
     ServiceDown = "service_down", Bad, Service, Fact, "service down";
     RollingBack = "rolling_back", Warn, Volume, Fact, "rolling back";
@@ -167,6 +168,9 @@ impl FindingKind {
         }
         if self == Self::NoSentry {
             return Level::MANY_VOLUMES;
+        }
+        if self == Self::MirrorDiverged {
+            return Level::MIRROR_CHOICES;
         }
         if self.about() == About::Mirror {
             return Level::MIRRORS;

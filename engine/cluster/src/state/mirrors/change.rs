@@ -30,7 +30,7 @@ pub enum MirrorOp {
     Change { id: u128, change: Box<Change> },
 }
 
-/// A change of one mirror. The first eight are an operator's.
+/// A change of one mirror. The first eight and the last two are an operator's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant explains its fields")]
 pub enum Change {
@@ -60,6 +60,10 @@ pub enum Change {
     Begin { session: u64, key: Fingerprint, hash: Option<u128>, now: u64, nodes: Vec<FarNode> },
     /// A step of the session with this number. It is refused once another session has begun [P20].
     Step { session: u64, step: Step },
+    /// A standby takes the data of a source that does not go on from the recovery point with this id [P26].
+    GiveUp(PointId),
+    /// Like `Promote`, with the content of another snapshot than the recovery point.
+    PromoteTo(RecoveryPoint),
 }
 
 /// The settings that an operator changes; `None` leaves one as it is.
@@ -146,6 +150,17 @@ impl Mirror {
                 next.take_role(Role::Promoting, self.era.saturating_add(1));
             }
             (Change::Promote, Role::Superseded) => next.take_role(Role::Source, self.era.saturating_add(1)),
+            (Change::PromoteTo(recovery), Role::Standby { .. } | Role::Promoting) => {
+                next.take_role(Role::Promoting, self.era.saturating_add(1));
+                next.recovery = Some(recovery);
+            }
+            (Change::GiveUp(point), STANDBY) => {
+                let recovery = next.recovery.as_mut().filter(|recovery| recovery.point == point);
+                recovery.ok_or_else(|| Refused::overtaken("the recovery point has changed"))?.is_given_up =
+                    true;
+                next.take_role(STANDBY, self.era);
+            }
+            (Change::GiveUp(_) | Change::PromoteTo(_), _) => return Err(outdated()),
             (Change::Yield, Role::Superseded) => next.role = Role::Yielding { is_closed: false },
             (Change::Delete, Role::Source | Role::Superseded | Role::Yielding { .. }) => return Ok(None),
             (Change::Delete, Role::Standby { .. } | Role::Promoting) => {

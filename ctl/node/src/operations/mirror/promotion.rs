@@ -1,0 +1,163 @@
+//! `mirror promote`: chooses the state to which a standby returns, and says what is lost.
+
+use std::sync::Arc;
+
+use blkrepl_api::mirrors::MirrorRole;
+use blkrepl_api::request::MirrorPromote;
+use blkrepl_api::size::bytes;
+use blkrepl_api::snapshots::PointView;
+use blkrepl_api::time::span;
+use blkrepl_api::verify::date;
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::Level;
+use blkrepl_cluster::mirrors::{Change, Mirror, RecoveryPoint, Role};
+use blkrepl_mirror::Site;
+
+use super::find;
+use super::roles::{already, carry_out, view_of, wrong_role};
+use super::site::NodeSite;
+use super::states::{keep, whole_states};
+use crate::cluster::lookup::check_level;
+use crate::events::wall_seconds;
+use crate::operations::Operations;
+
+/// The state to which a promotion returns, if that is not the recovery point.
+struct OtherState {
+    chosen: PointView,
+    /// The recovery point, unless its snapshot is lost.
+    newest: Option<PointView>,
+}
+
+pub(crate) async fn promote(ops: &Arc<Operations>, request: &MirrorPromote) -> Result<Done, Refusal> {
+    let (state, name) = (ops.state(), &request.mirror);
+    let mirror = find(&state, name)?;
+    let (mut plan, other) = match mirror.role {
+        Role::Source => {
+            let text = "nothing is changed. If the far site was promoted, repeat the command when the sites have met";
+            return already(ops, text.into()).await;
+        }
+        role @ (Role::Standby { .. } | Role::Promoting) => match choose(ops, request, mirror).await {
+            Ok(None) if role == Role::Promoting => return already(ops, role.sentence(name)).await,
+            Err(why)
+                if role == Role::Promoting && request.to.is_none() && why.kind != RefusalKind::NotInSync =>
+            {
+                return already(ops, role.sentence(name)).await;
+            }
+            other => {
+                let other = other?;
+                (loss(ops, name, other.as_ref()).await?, other)
+            }
+        },
+        role @ Role::Superseded if request.to.is_some() => {
+            return Err(wrong_role(
+                name,
+                role,
+                "promote it without --to, and then use `blkrepl snapshot rollback`",
+            ));
+        }
+        Role::Superseded => {
+            let plan = format!(
+                "This site becomes the source of mirror {name} again, with the content that it has. What was written \
+                 at the far site since its promotion is not here"
+            );
+            (plan, None)
+        }
+        role @ Role::Leaving { .. } => {
+            return Err(wrong_role(
+                name,
+                role,
+                &format!("`blkrepl mirror switch {name} --cancel` gives that up"),
+            ));
+        }
+        role => return Err(wrong_role(name, role, "wait until that has ended")),
+    };
+    if let Some(newest) = other.as_ref().and_then(|other| other.newest.as_ref()) {
+        let kept = keep(ops, mirror, newest, "promote", request.dry_run || !request.force).await?;
+        plan = format!("{plan}. The data of {} stays as the snapshot {kept}", date(newest.time));
+    }
+    if !request.force && !request.dry_run {
+        return Err(RefusalKind::InUse.with(format!(
+            "{plan}. To accept that, add --force. If the far site works, type `blkrepl mirror switch {name}` there \
+             instead, which loses nothing"
+        )));
+    }
+    let change = other.map_or(Change::Promote, |OtherState { chosen, .. }| {
+        Change::PromoteTo(RecoveryPoint { point: chosen.id, time: chosen.time, is_given_up: false })
+    });
+    carry_out(ops, mirror, change, request.dry_run, plan).await
+}
+
+/// The snapshot that the operator names, or the newest whole state if the recovery point is lost. `None` stands for the
+/// recovery point.
+async fn choose(
+    ops: &Arc<Operations>,
+    request: &MirrorPromote,
+    mirror: &Mirror,
+) -> Result<Option<OtherState>, Refusal> {
+    let name = &request.mirror;
+    // Gives a volume snapshot space that has lost it, so that it can be listed.
+    NodeSite::new(ops, mirror.id).points().await.map_err(Refusal::failed)?;
+    let states = whole_states(ops, mirror).await?;
+    let recovery = mirror.recovery.map(|recovery| recovery.point);
+    let newest = states.iter().find(|point| Some(point.id) == recovery).cloned();
+    // A pass, or the promotion, may have ended since the record was read.
+    let has_moved = find(&ops.state(), name)?.recovery != mirror.recovery;
+    let chosen = match &request.to {
+        None if newest.is_some() || has_moved => return Ok(None),
+        None => states.last().ok_or_else(|| {
+            RefusalKind::NotInSync.with(format!(
+                "this site has no whole state of mirror {name}: the first copy has not ended, or its snapshots are \
+                 lost. `blkrepl mirror delete {name}` opens the volumes as they are"
+            ))
+        })?,
+        Some(label) => {
+            let wanted = label.rsplit('@').next().unwrap_or(label);
+            states.iter().find(|point| point.name == wanted).ok_or_else(|| {
+                RefusalKind::NotFound.with(format!(
+                    "not all volumes of mirror {name} have a snapshot named {wanted}; see `blkrepl snapshot list`"
+                ))
+            })?
+        }
+    };
+    if Some(chosen.id) == recovery {
+        return Ok(None);
+    }
+    check_level(
+        &ops.state(),
+        Level::MIRROR_CHOICES,
+        "promote a standby to another state than its recovery point",
+    )?;
+    Ok(Some(OtherState { chosen: chosen.clone(), newest }))
+}
+
+/// What a promotion of a standby keeps and loses, in words.
+async fn loss(ops: &Arc<Operations>, name: &str, other: Option<&OtherState>) -> Result<String, Refusal> {
+    let view = view_of(ops, name).await?;
+    let data =
+        |time: u64| format!("the data of {} ({} ago)", date(time), span(wall_seconds().saturating_sub(time)));
+    let data = match (other, &view.recovery) {
+        (Some(OtherState { chosen, newest }), _) => {
+            let why = if newest.is_none() { ", because it has no recovery point" } else { "" };
+            format!("{}, from the snapshot {}{why}", data(chosen.time), chosen.name)
+        }
+        (None, Some(recovery)) => data(recovery.time),
+        (None, None) => return Err(RefusalKind::NotInSync.with("the recovery point has changed; try again")),
+    };
+    let contact = match (&view.link.node, view.link.silent_s) {
+        (Some(_), _) => "The far site is CONNECTED now".into(),
+        (None, Some(age)) => format!("The far site was last heard {} ago", span(age)),
+        (None, None) => "The far site was never heard".into(),
+    };
+    let unsent = match view.unsent_bytes {
+        _ if view.role == MirrorRole::HandedOver => ", and may have taken over since".into(),
+        _ if view.diverged.is_some() => ", and its data does not go on from this site's".into(),
+        _ if other.is_some() => String::new(),
+        Some(0) => ", and had nothing to send at its last count".into(),
+        Some(unsent) => format!(", and had not sent {} by then", bytes(unsent)),
+        None => "; how much it had not sent is not known".to_owned(),
+    };
+    Ok(format!(
+        "This site becomes the source of mirror {name}, with {data}. All later writes are missing here. \
+         {contact}{unsent}"
+    ))
+}
