@@ -209,6 +209,10 @@ impl StoreSite for StoreLocation {
         self.on_lvm().map_or_else(|| self.place.store_path(), SitedReplica::store_path)
     }
 
+    fn is_apart(&self) -> bool {
+        self.place.store.is_some()
+    }
+
     fn provide(&self, len: u64) -> io::Result<()> {
         self.make_way(len).map_err(|error| {
             // A replica that has failed for lack of room starts again when there is some.

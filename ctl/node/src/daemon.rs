@@ -276,6 +276,7 @@ fn start_tasks(
     tasks.spawn(tls::upkeep::run(Arc::clone(cluster), Arc::clone(trust)));
     tasks.spawn(follow(Arc::clone(cluster), Arc::clone(volumes), Arc::clone(attachments)));
     tasks.spawn(Arc::clone(volumes).await_room());
+    tasks.spawn(Arc::clone(volumes).await_stores());
     tasks.spawn(Arc::clone(volumes).follow_sites());
     tasks.spawn(Arc::clone(volumes).follow_capacity());
     tasks.spawn(Arc::clone(&volumes.resyncs).run(Arc::clone(cluster)));

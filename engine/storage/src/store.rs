@@ -7,6 +7,7 @@
 use std::fmt::Debug;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +15,8 @@ use std::time::Duration;
 
 use blkrepl_core::meta::{Area, DataIdentity, Layout};
 use blkrepl_core::types::{CHANGE_SLOT, Geometry, Store};
+use rustix::fs::XattrFlags;
+use thiserror::Error;
 
 use crate::open::file::{finish, read_or_zero};
 use crate::open::{LOCK_WAIT_DEFAULT, OpenFile, OpenVolume, ReplicaFile, VolumePaths};
@@ -24,11 +27,17 @@ use crate::{content, durable};
 pub const STORE_HEADER_LEN: u64 = 1 << 20;
 /// The first bytes of the object.
 pub const STORE_MAGIC: [u8; 8] = *b"BLKREPST";
+/// The extended attribute of a store's metadata file that has the path at which the object was last open.
+const PATH_ATTRIBUTE: &str = "user.blkrepl.store";
 
 /// Where the object of a replica's store lies. The methods may block.
 pub trait StoreSite: Debug + Send + Sync {
     /// The path of the file or device.
     fn path(&self) -> PathBuf;
+
+    /// True if the object may be out of reach while the replica's other files are there, such as on a file system of
+    /// its own.
+    fn is_apart(&self) -> bool;
 
     /// Makes sure that a device has `len` bytes and may be overwritten. A file is made and extended by the caller.
     ///
@@ -50,6 +59,10 @@ pub struct StoreFile(pub PathBuf);
 impl StoreSite for StoreFile {
     fn path(&self) -> PathBuf {
         self.0.clone()
+    }
+
+    fn is_apart(&self) -> bool {
+        false
     }
 
     fn provide(&self, _len: u64) -> io::Result<()> {
@@ -145,8 +158,25 @@ impl StorePlace {
         self.finish(object, open_locked(&self.meta, ReplicaFile::Meta, Duration::ZERO)?, identity)
     }
 
+    /// True if the object is known to have been at `path` when it was last open.
+    fn was_at(&self, path: &Path) -> bool {
+        let wanted = path.as_os_str().as_bytes();
+        let mut found = vec![0; wanted.len()];
+        rustix::fs::getxattr(&self.meta, PATH_ATTRIBUTE, &mut found[..]) == Ok(wanted.len())
+            && found == wanted
+    }
+
     fn finish(&self, object: File, meta: File, identity: DataIdentity) -> io::Result<OpenStore> {
-        let object = finish(object, &self.site.path()).map_err(io::Error::other)?;
+        let path = self.site.path();
+        if !self.was_at(&path) {
+            let _not_on_every_file_system = rustix::fs::fsetxattr(
+                &meta,
+                PATH_ATTRIBUTE,
+                path.as_os_str().as_bytes(),
+                XattrFlags::empty(),
+            );
+        }
+        let object = finish(object, &path).map_err(io::Error::other)?;
         Ok(OpenStore { object, meta: finish(meta, &self.meta).map_err(io::Error::other)?, identity })
     }
 
@@ -191,10 +221,44 @@ pub fn reserve_change_map(meta: &File, layout: &Layout) -> io::Result<()> {
         .try_for_each(|at| reserve(meta, at.start, at.end - at.start))
 }
 
+/// What the cluster state says of the store of a replica that is being opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreNeed {
+    /// The id of the volume's store, if it has one.
+    pub id: Option<u64>,
+    /// The in-sync set names this node, so its store may be the last with the volume's snapshots.
+    pub is_in_sync: bool,
+}
+
+/// A store that may still be whole cannot be opened.
+#[derive(Debug, Error)]
+#[error("its snapshot space {} cannot be opened: {why}", path.display())]
+pub struct StoreAway {
+    /// The path of the object.
+    pub path: PathBuf,
+    why: Unopened,
+}
+
+#[derive(Debug, Error)]
+enum Unopened {
+    #[error("it does not exist")]
+    Absent,
+    #[error("it is another snapshot space than the one that the metadata was written for")]
+    OtherStore,
+    #[error("it is blank, or was overwritten or cut off")]
+    Destroyed,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 impl OpenVolume {
-    /// Says where the replica's store lies, and opens it if the superblock names one. A store that cannot be opened
-    /// counts as lost, and a note in the image says so: the live volume does not depend on it.
-    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>) {
+    /// Says where the replica's store lies, and opens it if the superblock names one. A store that is lost for certain
+    /// is forgotten, and a note in the image says so: the live volume does not depend on it.
+    ///
+    /// # Errors
+    /// The store may be whole, but out of reach. The replica must not start then, because one write without the store
+    /// would end all its snapshots.
+    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>, need: StoreNeed) -> Result<(), StoreAway> {
         self.files.store_place.site = site;
         let place = self.files.store_place.clone();
         let Some(store) = self.image.superblock.geometry.store() else {
@@ -202,38 +266,54 @@ impl OpenVolume {
             if let Some(Err(error)) = place.meta.exists().then(|| place.remove()) {
                 tracing::warn!(file = %place.path().display(), %error, "unused snapshot space cannot be removed");
             }
-            return;
+            return Ok(());
         };
-        match self.open_store(&place, store) {
-            Ok(open) => self.files.store = Some(open),
-            Err(error) => {
-                let path = place.path();
-                self.image.notes.push(format!("the snapshot space {} is made anew: {error}", path.display()));
-                self.image.forget_store();
-                self.files.geometry = self.image.superblock.geometry;
+        let why = match self.open_store(&place, store) {
+            Ok(open) => {
+                self.files.store = Some(open);
+                return Ok(());
             }
+            Err(why) => why,
+        };
+        let (path, is_apart) = (place.path(), place.site.is_apart());
+        let may_be_whole = match why {
+            // At another path than before, an operator has chosen a new place.
+            Unopened::Absent => is_apart && (need.is_in_sync || place.was_at(&path)),
+            Unopened::OtherStore => is_apart && need.is_in_sync,
+            Unopened::Destroyed => false,
+            Unopened::Io(_) => true,
+        };
+        if may_be_whole && need.id == Some(store.id) {
+            return Err(StoreAway { path, why });
         }
+        self.image.notes.push(format!("the snapshot space {} is made anew: {why}", path.display()));
+        self.image.forget_store();
+        self.files.geometry = self.image.superblock.geometry;
+        Ok(())
     }
 
-    fn open_store(&mut self, place: &StorePlace, store: Store) -> io::Result<OpenStore> {
-        let identity = self.image.superblock.store_mark.identity;
-        if !place.path().exists() {
+    fn open_store(&mut self, place: &StorePlace, store: Store) -> Result<OpenStore, Unopened> {
+        let (path, identity) = (place.path(), self.image.superblock.store_mark.identity);
+        if !path.try_exists()? && !place.site.is_apart() {
             place.site.provide(STORE_HEADER_LEN + store.size)?; // activates a logical volume
         }
-        let object = open_locked(&place.path(), ReplicaFile::Data, LOCK_WAIT_DEFAULT)?;
+        if !path.try_exists()? {
+            return Err(Unopened::Absent);
+        }
+        let object = open_locked(&path, ReplicaFile::Data, LOCK_WAIT_DEFAULT)?;
         let mut header = [0; 40];
         read_or_zero(&object, 0, &mut header)?;
-        if header[..8] != STORE_MAGIC || header[8..] != identity.0 {
-            return Err(io::Error::other("it is not the file or device that the metadata was written for"));
+        if header[..8] == STORE_MAGIC && header[8..] != identity.0 {
+            return Err(Unopened::OtherStore);
         }
-        if content::end_of(&object)? < STORE_HEADER_LEN + store.size {
-            return Err(io::Error::other("it was cut off"));
+        if header[..8] != STORE_MAGIC || content::end_of(&object)? < STORE_HEADER_LEN + store.size {
+            return Err(Unopened::Destroyed);
         }
         if !place.meta.exists() {
             create_file(&place.meta)?; // all its bitmaps read all-set
         }
         let meta = open_locked(&place.meta, ReplicaFile::Meta, LOCK_WAIT_DEFAULT)?;
         self.image.read_store(&mut |offset, bytes| read_or_zero(&meta, offset, bytes))?;
-        place.finish(object, meta, identity)
+        Ok(place.finish(object, meta, identity)?)
     }
 }

@@ -73,12 +73,16 @@ fn write(fleet: &Fleet, byte: u8) -> Result<()> {
     client.flush()
 }
 
+fn has_primary(fleet: &Fleet, node: &str) -> Result<()> {
+    wait_for("a move", FAILOVER_LIMIT, || must(fleet, &format!("move db --to {node}"))).map(drop)
+}
+
 /// Checks that the snapshot `db@one` is whole on a node, which is primary meanwhile.
 fn has_snapshot(fleet: &Fleet, node: &str) -> Result<()> {
-    wait_for("a move", FAILOVER_LIMIT, || must(fleet, &format!("move db --to {node}")))?;
+    has_primary(fleet, node)?;
     let read = connect_any(&fleet.targets_of("db@one", &[node]), FAILOVER_LIMIT)?.read(0, 1 << 20)?;
     ensure!(read.iter().all(|byte| *byte == 1), "the snapshot has changed on {node}");
-    wait_for("a move", FAILOVER_LIMIT, || must(fleet, "move db --to n1")).map(drop)
+    has_primary(fleet, "n1")
 }
 
 #[test]
@@ -213,6 +217,65 @@ fn giving_up(fleet: &mut Fleet) -> Result<()> {
     is_reserved(&store(fleet, "n2"), 8 * MIB)?;
     wait_for("the client to have left", FAILOVER_LIMIT, || must(fleet, "volume delete db"))?;
     no_store_in(&[&one, &two])
+}
+
+/// The directory of each node's `store` stands for a file system, which is missing at some starts.
+#[test]
+fn snapshot_space_that_is_not_mounted_is_waited_for() {
+    const BOTH: [&str; 2] = ["n1", "n2"];
+    with_fleet("snapshot_space_away", |fleet| {
+        fleet.set_up("n1", &["init", "--name", "n1"])?.ok()?;
+        fleet.serve("n1")?;
+        fleet.join("n2", "n1", &[])?;
+        fleet.join("n3", "n1", &["--witness"])?;
+        fleet.wait_whole("n1")?;
+        let [at, away] = ["space", "away"].map(|name| BOTH.map(|node| fleet.home(node).join(name)));
+        let restart = |fleet: &mut Fleet, which: &[usize], between: &dyn Fn(usize) -> std::io::Result<()>| {
+            which.iter().try_for_each(|n| fleet.end(BOTH[*n], Signal::KILL))?;
+            which.iter().try_for_each(|n| between(*n))?;
+            which.iter().try_for_each(|n| fleet.serve(BOTH[*n]))
+        };
+        let configs = BOTH.map(|node| fleet.home(node).join("node.toml"));
+        restart(fleet, &[0, 1], &|n| {
+            let mut config = OpenOptions::new().append(true).open(&configs[n])?;
+            writeln!(config, "\n[volume.db]\nstore = {:?}", at[n].join("db.store"))
+        })?;
+        let create = "volume create db --size 4MiB --sharing shared";
+        wait_for("a volume", FAILOVER_LIMIT, || must(fleet, create))?;
+        in_sync(fleet, &BOTH)?;
+        has_primary(fleet, "n1")?;
+        write(fleet, 1)?;
+        wait_for("the feature level", FAILOVER_LIMIT, || must(fleet, "snapshot create db@one"))?;
+        write(fleet, 2)?;
+
+        let unmount = |n: usize| fs::rename(&at[n], &away[n]).and_then(|()| fs::create_dir(&at[n]));
+        let waits = |fleet: &Fleet, node: &str| {
+            wait_for("a replica that waits", FAILOVER_LIMIT, || {
+                let health = fleet.ask("n1", &["health"])?.text();
+                ensure!(health.contains(&format!("Mount or connect its disk on {node}")), "{health}");
+                Ok(())
+            })
+        };
+        for which in [&[0, 1][..], &[1]] {
+            restart(fleet, which, &unmount)?;
+            which.iter().try_for_each(|n| waits(fleet, BOTH[*n]))?;
+            // Only an empty directory can be replaced.
+            which.iter().try_for_each(|n| fs::rename(&away[*n], &at[*n]))?;
+            in_sync(fleet, &BOTH)?;
+            has_snapshot(fleet, "n2")?;
+        }
+
+        restart(fleet, &[1], &unmount)?;
+        waits(fleet, "n2")?;
+        File::create(at[1].join("db.store"))?;
+        in_sync(fleet, &BOTH)?;
+        has_snapshot(fleet, "n2")?;
+
+        restart(fleet, &[0, 1], &|n| fs::remove_file(at[n].join("db.store")))?;
+        BOTH.iter().try_for_each(|node| waits(fleet, node))?;
+        must(fleet, "volume set db --snapshot-space none")?;
+        in_sync(fleet, &BOTH).map(drop)
+    });
 }
 
 /// Only the snapshot space is on the small disk: a volume in a sparse file would need room for its own writes.

@@ -11,8 +11,8 @@ use blkrepl_core::types::{ConfigView, Epoch, Member, Nanos, ReplicaSlot, Written
 use blkrepl_core::wire::BaseContent;
 use blkrepl_reactor::{ReactorError, ReactorOptions, VolumeHandle};
 use blkrepl_storage::{
-    Expected, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, StoreSite,
-    durable,
+    Expected, LOCK_WAIT_DEFAULT, NewReplica, NodeKnowledge, OpenVolume, Sealed, StagedMetadata, StoreAway,
+    StoreNeed, StoreSite, durable,
 };
 
 use super::check::{check_present, foreign_content};
@@ -53,6 +53,14 @@ pub struct OpenReplica {
 }
 
 impl OpenReplica {
+    /// Says where the replica's snapshot space lies, and opens it.
+    ///
+    /// # Errors
+    /// See [`OpenVolume::attach_store`].
+    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>, need: StoreNeed) -> Result<(), StoreAway> {
+        self.volume.attach_store(site, need)
+    }
+
     fn new(
         place: &Place,
         wanted: &ReplicaContext<'_>,
@@ -309,18 +317,16 @@ pub struct NodeContext {
     pub sums: SumsContext,
 }
 
-/// Starts the replica on the opened files. `store`: where its snapshot space lies.
+/// Starts the replica on the opened files, after [`OpenReplica::attach_store`].
 ///
 /// # Errors
 /// [`ReactorError`].
 pub fn start(
     opened: OpenReplica,
-    store: Arc<dyn StoreSite>,
     NodeContext { me, os_boot, failed, idle_max, sums }: NodeContext,
     hooks: Box<impl blkrepl_reactor::VolumeHooks + 'static>,
 ) -> Result<VolumeHandle, ReactorError> {
     let OpenReplica { name, mut volume, write_count, .. } = opened;
-    volume.attach_store(store);
     volume.attach_sums().map_err(|source| ReactorError::Io { action: "open the checksums", source })?;
     let OpenVolume { files, image, identity_changed, reverted } = volume;
     // A rolled-back disk is trusted as little as a replaced disk.

@@ -110,8 +110,8 @@ impl Volumes {
 
     fn begin_opening(self: &Arc<Self>, slots: &mut Slots, record: &VolumeRecord) {
         let (name, home) = (record.name.clone(), record.file_stem().to_owned());
-        let (phase, failed, lacks_room) = (SlotPhase::Opening, None, false);
-        slots.insert(record.id, ReplicaEntry { name, home, phase, failed, lacks_room });
+        let (phase, failed, obstacle) = (SlotPhase::Opening, None, None);
+        slots.insert(record.id, ReplicaEntry { name, home, phase, failed, obstacle });
         task::spawn(Arc::clone(self).open(record.id, Opening::AsFound));
     }
 

@@ -22,6 +22,7 @@ mod room;
 mod sites;
 mod snapshots;
 mod stop;
+mod store_wait;
 pub(crate) mod verify;
 mod written;
 
@@ -43,6 +44,7 @@ use blkrepl_disks::inspect;
 use blkrepl_disks::pool::Provided;
 use blkrepl_host::task;
 use blkrepl_reactor::VolumeHandle;
+use blkrepl_storage::StoreAway;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
@@ -109,8 +111,14 @@ struct ReplicaEntry {
     phase: SlotPhase,
     /// Why this copy failed when it was last open, if the same copy is still on disk.
     failed: Option<String>,
-    /// The replica could not be opened because there was no space left.
-    lacks_room: bool,
+    /// Why the replica could not be opened, if that may pass.
+    obstacle: Option<Obstacle>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    NoRoom,
+    StoreAway,
 }
 
 enum SlotPhase {
@@ -340,7 +348,12 @@ impl Volumes {
                     ),
                 );
                 slot.phase = SlotPhase::Failed(reason.clone());
-                slot.lacks_room = error.chain().any(|cause| cause.downcast_ref().is_some_and(is_full));
+                let lacks_room = error.chain().any(|cause| cause.downcast_ref().is_some_and(is_full));
+                slot.obstacle = if error.is::<StoreAway>() {
+                    Some(Obstacle::StoreAway)
+                } else {
+                    lacks_room.then_some(Obstacle::NoRoom)
+                };
                 self.cluster.control.set_volume_report(
                     id,
                     Health::Unhealthy(reason),
@@ -398,7 +411,7 @@ impl Volumes {
             })
             .await
             .map_err(|e| anyhow::anyhow!("opening its files panicked: {e}"))?;
-        let opened = opened?;
+        let mut opened = opened?;
         let (nature, count) = (opened.nature, Arc::clone(&opened.write_count));
         for note in &opened.notes {
             self.events.record(Some(&name), NewEvent::new(EventKind::Opened, note.clone()));
@@ -410,7 +423,11 @@ impl Volumes {
         let node =
             files::NodeContext { me, os_boot, failed, idle_max: self.cluster.config.nbd.idle_timeout, sums };
         let store = Arc::new(self.store_place(&state, record, self.neighbours(record.file_stem())));
-        let starting = task::spawn_blocking(move || files::start(opened, store, node, hooks));
+        let need = store_wait::need_of(record, me.node);
+        let starting = task::spawn_blocking(move || {
+            opened.attach_store(store, need)?;
+            anyhow::Ok(files::start(opened, node, hooks)?)
+        });
         let handle = starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
         let ticket = self.resyncs.enrol(id, &handle);
         let redial = Redial::start(
@@ -535,6 +552,13 @@ fn forward(handle: &VolumeHandle, state: &ClusterState, id: VolumeId, lease: Opt
 /// A hint on how to recreate a replica that cannot be opened; empty if recreating would not help with `error`.
 fn give_up_hint(error: &anyhow::Error, name: &str, node: &str) -> String {
     use blkrepl_storage::OpenError as E;
+    if error.is::<StoreAway>() {
+        return format!(
+            ". Mount or connect its disk on {node}; the replica then continues by itself. If that disk is lost, put an \
+             empty file or disk in its place, which gets the snapshots from another replica. If no replica has them, \
+             `blkrepl volume set {name} --snapshot-space none` gives them up"
+        );
+    }
     match error.downcast_ref::<FilesError>() {
         Some(FilesError::Content(_)) => format!(
             ". It was not overwritten. On {node}, `blkrepl volume recreate {name} --discard-data` gives it up, and \

@@ -18,7 +18,7 @@ use blkrepl_disks::inspect::{self, Neighbours};
 use blkrepl_host::task;
 use tokio::time::Instant;
 
-use super::{Opening, SlotPhase, Volumes};
+use super::{Obstacle, Opening, SlotPhase, Volumes};
 use crate::events::NewEvent;
 
 /// Interval between checks for free space.
@@ -69,7 +69,7 @@ impl Volumes {
         let failed = volumes.iter().filter(|(id, slot)| {
             let lacks = match &slot.phase {
                 SlotPhase::Opening | SlotPhase::Leaving => false,
-                SlotPhase::Failed(_) => slot.lacks_room,
+                SlotPhase::Failed(_) => slot.obstacle == Some(Obstacle::NoRoom),
                 SlotPhase::Running(running) => {
                     running.handle.status().failure.as_deref().is_some_and(is_for_want_of_room)
                 }
