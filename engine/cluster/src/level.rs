@@ -57,7 +57,7 @@ impl Level {
     pub const CHECKSUMS: Self = Self(11);
     /// A node that was away removes the files of its former replicas, also if no command has placed them.
     pub const LEFTOVERS: Self = Self(12);
-    /// An operator chooses which state of a mirror's standby counts.
+    /// An operator chooses which state of a mirror's standby counts, and a superseded site stops its services.
     pub const MIRROR_CHOICES: Self = Self::LEFTOVERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::LEFTOVERS;

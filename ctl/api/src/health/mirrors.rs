@@ -43,7 +43,7 @@ pub(super) fn stops(status: &StatusView, service: &ServiceView) -> bool {
     while let Some(next) = open.pop() {
         let Some(spec) = &next.spec else { continue };
         let mut mirrors = spec.volumes.iter().filter_map(|used| mirror_of(status, &used.name));
-        if mirrors.any(|mirror| !matches!(mirror.role, Role::Source | Role::Superseded)) {
+        if mirrors.any(|mirror| mirror.role != Role::Source) {
             return true;
         }
         let earlier = status.services.iter().filter(|other| spec.after.contains(&other.name));
@@ -55,7 +55,7 @@ pub(super) fn stops(status: &StatusView, service: &ServiceView) -> bool {
 fn split(mirror: &MirrorView) -> Option<Found> {
     let name = &mirror.name;
     (mirror.role == Role::Superseded).then(|| {
-        let text = format!("the far site of mirror {name} was promoted, so this site admits no new writer");
+        let text = format!("the far site of mirror {name} was promoted, so this site admits no new writer, and stops its services");
         let advice = format!(
             "`blkrepl mirror follow {name}` gives up this site's later writes, and keeps them as a snapshot; \
              `blkrepl mirror promote {name} --force` makes this site the source again"

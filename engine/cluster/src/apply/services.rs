@@ -470,8 +470,9 @@ pub(super) fn settle(state: &mut ClusterState) {
 fn must_end(state: &ClusterState, service: &Service, run: &Run) -> Option<String> {
     if !service.enabled {
         Some("stopped by an operator".into())
-    } else if let Some((name, mirror)) =
-        state.mirror_holding(service).filter(|(_, m)| m.role != Role::Superseded)
+    } else if let Some((name, mirror)) = state
+        .mirror_holding(service)
+        .filter(|(_, m)| m.role != Role::Superseded || state.level >= Level::MIRROR_CHOICES)
     {
         Some(mirror.role.sentence(name))
     } else if !state.services.hosts.contains(&run.node) {

@@ -88,6 +88,7 @@ fn the_guide_leads_from_two_empty_sites_through_a_disaster() {
             } else if is("mirror follow") {
                 serve(fleet, site.asked())?;
                 site.wait_role(fleet, "superseded")?;
+                wait_service(fleet, site, "stopped")?;
             }
             // The test's own client stays attached for a moment after it has left.
             let said = wait_for(line, FAILOVER_LIMIT, || {

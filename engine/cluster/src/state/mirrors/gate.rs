@@ -65,7 +65,7 @@ impl ClusterState {
             return None;
         }
         let mirrors = self.volumes_of(service).filter_map(|volume| self.mirror_of(volume.id));
-        // A superseded site lets its services run on, so any other mirror comes first.
+        // Below `Level::MIRROR_CHOICES`, a superseded site lets its services run on, so any other mirror comes first.
         mirrors
             .filter(|(_, mirror)| mirror.role != Role::Source)
             .min_by_key(|(_, mirror)| mirror.role == Role::Superseded)

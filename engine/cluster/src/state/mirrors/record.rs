@@ -58,7 +58,8 @@ pub enum Role {
         /// The last writer has left.
         is_closed: bool,
     },
-    /// It was the source, and has learned that the far site was promoted. It admits no new writer.
+    /// It was the source, and has learned that the far site was promoted. It admits no new writer, and its services
+    /// stop.
     Superseded,
     /// A superseded site that is to follow: its services stop, and then it keeps its content as a snapshot.
     Yielding {
