@@ -266,6 +266,8 @@ mutations! {
     KeptDataTrusted = "kept-data-trusted",
     /// P3: a new copier takes the slot of a provisional entry for written (`judge`).
     ProvisionalEntryTrusted = "provisional-entry-trusted",
+    /// A new copier takes damage in its own store for the loss of all replicas (`try_elsewhere`).
+    DamageIsFinal = "damage-is-final",
 }
 
 impl Mutation {
@@ -349,7 +351,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 36 + 27 + 12 + 33);
+        assert_eq!(Mutation::ALL.len(), 36 + 27 + 12 + 34);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

@@ -6,7 +6,7 @@
 //! docs/internals/snapshots.md has the format, and the rules that tags such as [P3] refer to.
 //!
 //! ```text
-//! copier -> session -> load -> rollback -> points, read, keep, sets -> store -> tasks -> state
+//! copier -> session -> load -> rollback -> points, read, keep, sets -> store, elsewhere -> tasks -> state
 //!        -> waiting, table, catalog -> interface, layout -> change_set
 //! ```
 //!
@@ -16,6 +16,7 @@
 //! | `session` | runs the tasks, and lets waiting writes go on |
 //! | `load`, `rollback`, `points`, `read`, `keep` | the tasks: one function for each piece of work, from start to end |
 //! | `sets`, `store` | steps that the tasks share: change sets, slots and the catalog |
+//! | `elsewhere` | looks on the other replicas for what is damaged here |
 //! | `tasks`, `state` | how a task waits, and what the tasks share |
 //! | `waiting`, `table`, `catalog`, `layout`, `change_set` | data structures, and their bytes in the store |
 
@@ -24,6 +25,7 @@
 mod catalog;
 mod change_set;
 mod copier;
+mod elsewhere;
 mod interface;
 mod keep;
 mod layout;

@@ -10,7 +10,7 @@ use blkrepl_core::replica::{
     ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, EXTENTS_MAX, Replica, ReplyData,
     Served,
 };
-use blkrepl_core::types::{Nanos, STORE_OFFSET, Store};
+use blkrepl_core::types::{ByteRange, Nanos, STORE_OFFSET, Store};
 use blkrepl_core::wire::{BufId, Payload, Run};
 use blkrepl_core::zeroes::is_zero;
 
@@ -31,6 +31,9 @@ pub trait Engine {
     fn changes(&self, from: u64, max: usize) -> Vec<Run>;
     fn repairs(&self) -> u64;
     fn replace_changes(&mut self, now: Nanos, runs: &[Run]);
+    fn other_members(&self) -> usize;
+    fn lacks_replica(&self) -> bool;
+    fn refetch(&mut self, now: Nanos, bytes: ByteRange, nth: usize);
     fn give_up_store(&mut self, now: Nanos);
 }
 
@@ -55,6 +58,15 @@ impl Engine for Replica {
     }
     fn replace_changes(&mut self, now: Nanos, runs: &[Run]) {
         Self::replace_changes(self, now, runs);
+    }
+    fn other_members(&self) -> usize {
+        Self::other_members(self)
+    }
+    fn lacks_replica(&self) -> bool {
+        Self::lacks_replica(self)
+    }
+    fn refetch(&mut self, now: Nanos, bytes: ByteRange, nth: usize) {
+        Self::refetch(self, now, bytes, nth);
     }
     fn give_up_store(&mut self, now: Nanos) {
         Self::give_up_store(self, now);
@@ -256,6 +268,11 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
             state.replies.insert(cookie, Ok(Reply::Runs(host.engine.changes(from, RUNS_PER_SLICE))));
         }
         Action::ReplaceChanges(runs) => host.engine.replace_changes(host.now, &runs),
+        Action::Refetch(cookie, bytes, nth) => {
+            let (members, is_one_away) = (host.engine.other_members(), host.engine.lacks_replica());
+            host.engine.refetch(host.now, bytes, nth);
+            state.replies.insert(cookie, Ok(Reply::Others { members, is_one_away }));
+        }
         Action::GiveUp => host.engine.give_up_store(host.now),
         Action::Refuse => {
             for request in state.sparing.keys().flat_map(|conn| state.waiting.take_of(*conn)) {
@@ -271,7 +288,7 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
                     ReplyData::Read { buf, skip: 0, len: bytes.len() as u32, zero: is_zero(&bytes) }
                 }
                 Reply::Extents(extents) => ReplyData::Extents(extents),
-                Reply::Done | Reply::Runs(_) => ReplyData::None,
+                Reply::Done | Reply::Runs(_) | Reply::Others { .. } => ReplyData::None,
             });
             host.out.push_back(Output::Reply { conn, cookie, result });
         }

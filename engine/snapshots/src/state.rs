@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use blkrepl_core::replica::{ClientError, ClientOp, ClientRequest, ConnId, Cookie};
-use blkrepl_core::types::{Extent, Nanos, Store};
+use blkrepl_core::types::{ByteRange, Extent, Nanos, Store};
 use blkrepl_core::wire::Run;
 
 use crate::catalog::Catalog;
@@ -43,6 +43,8 @@ pub(crate) enum Action {
     /// Read a slice of the change map from this block on.
     ReadChanges(Cookie, u64),
     ReplaceChanges(Vec<Run>),
+    /// Take these bytes of the store from the other member with this number, if there is one.
+    Refetch(Cookie, ByteRange, usize),
     GiveUp,
     /// Fail the waiting writes of the connections that spare a snapshot.
     Refuse,
@@ -57,6 +59,11 @@ pub(crate) enum Reply {
     Bytes(Vec<u8>),
     Extents(Vec<Extent>),
     Runs(Vec<Run>),
+    /// How many other members there are, and whether a replica of the volume cannot be asked now.
+    Others {
+        members: usize,
+        is_one_away: bool,
+    },
 }
 
 /// What the core said before the tasks were last run.

@@ -309,13 +309,19 @@ fn checksum(bytes: &[u8], page: u32, store: u64) -> u32 {
     hasher.finalize()
 }
 
+/// True if the table's page with the number `page` was never written, or passes its checksum.
+pub(crate) fn is_intact(bytes: &[u8; PAGE_LEN], page: u32, store: u64) -> bool {
+    *bytes == [0; PAGE_LEN]
+        || bytes[..4] == MAGIC && bytes[4..8] == checksum(bytes, page, store).to_le_bytes()
+}
+
 /// The entries of the table's page with the number `page`; none if it was never written, and `None` if it is damaged.
 #[must_use]
 pub fn decode_page(bytes: &[u8; PAGE_LEN], page: u32, store: u64) -> Option<Vec<StoredEntry>> {
     if *bytes == [0; PAGE_LEN] {
         return Some(Vec::new());
     }
-    if bytes[..4] != MAGIC || bytes[4..8] != checksum(bytes, page, store).to_le_bytes() {
+    if !is_intact(bytes, page, store) {
         return None;
     }
     let entry = |fields: &[[u8; 4]; 4]| {

@@ -81,7 +81,7 @@ impl Shared {
         .await;
     }
 
-    fn act(&self, action: impl FnOnce(Cookie) -> Action) -> Asked {
+    pub(crate) fn act(&self, action: impl FnOnce(Cookie) -> Action) -> Asked {
         self.with(|state| {
             state.next_cookie += 1;
             state.actions.push_back(action(Cookie(state.next_cookie)));

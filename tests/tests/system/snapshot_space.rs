@@ -102,6 +102,7 @@ fn snapshot_space_follows_its_replicas() {
         reserving(fleet).context("reserving")?;
         a_further_replica(fleet).context("a further replica")?;
         a_lost_file(fleet).context("a lost file")?;
+        a_flipped_bit(fleet).context("a flipped bit")?;
         verifying(fleet).context("verifying")?;
         giving_up(fleet).context("giving up")
     });
@@ -180,6 +181,17 @@ fn a_lost_file(fleet: &mut Fleet) -> Result<()> {
         has_snapshot(fleet, "n2")?;
     }
     Ok(())
+}
+
+/// The page of the table that has the snapshot's entries rots on the node that becomes primary.
+fn a_flipped_bit(fleet: &Fleet) -> Result<()> {
+    let (file, at) =
+        (OpenOptions::new().read(true).write(true).open(store(fleet, "n2"))?, HEADER + MIB / 2 + 40);
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at)?;
+    file.write_all_at(&[byte[0] ^ 1], at)?;
+    file.sync_all()?;
+    has_snapshot(fleet, "n2")
 }
 
 fn verifying(fleet: &Fleet) -> Result<()> {

@@ -55,7 +55,7 @@ pub(super) fn stops(status: &StatusView, service: &ServiceView) -> bool {
 fn split(mirror: &MirrorView) -> Option<Found> {
     let name = &mirror.name;
     (mirror.role == Role::Superseded).then(|| {
-        let text = format!("the far site of mirror {name} was promoted, so this site admits no new writer, and stops its services");
+        let text = format!("the far site of mirror {name} was promoted, so this site admits no new writer");
         let advice = format!(
             "`blkrepl mirror follow {name}` gives up this site's later writes, and keeps them as a snapshot; \
              `blkrepl mirror promote {name} --force` makes this site the source again"

@@ -87,8 +87,8 @@ impl MirrorJoinArgs {
                     let exists =
                         error.downcast_ref::<Refusal>().is_some_and(|why| why.kind == RefusalKind::Exists);
                     let advice = if exists {
-                        " with --as. If the far site's data is to OVERWRITE these volumes, add --reuse. If these volumes \
-                         have the data that counts, type `blkrepl mirror create` here, and join at the far site"
+                        " with --as. If the far site's data is to OVERWRITE these volumes, add --reuse. If these \
+                         volumes have the data that counts, type `blkrepl mirror create` here, and join at the far site"
                     } else {
                         ""
                     };

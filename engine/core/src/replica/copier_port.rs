@@ -4,7 +4,7 @@
 //! [`STORE_OFFSET`](crate::types::STORE_OFFSET).
 
 use super::Replica;
-use crate::types::{CHANGE_SLOT, Nanos, Reign, Store};
+use crate::types::{ByteRange, CHANGE_SLOT, Nanos, Reign, Store};
 use crate::wire::Run;
 
 /// The store of a volume whose primary this replica is.
@@ -58,6 +58,28 @@ impl Replica {
         self.advance(now, true);
         if let Some(primary) = &self.primary {
             primary.replace_changes(&mut self.local, runs);
+        }
+        self.maintain();
+    }
+
+    /// The number of members beside this replica.
+    #[must_use]
+    pub fn other_members(&self) -> usize {
+        self.local.other_members().len()
+    }
+
+    /// True if the volume has a replica that this primary cannot ask now.
+    #[must_use]
+    pub fn lacks_replica(&self) -> bool {
+        self.primary.as_ref().is_some_and(|primary| primary.lacks_replica(&self.local))
+    }
+
+    /// Overwrites blocks of the store on this primary with those of the other member number `nth`, because the copier
+    /// has found them damaged [P14]. A read that is asked for later waits for that.
+    pub fn refetch(&mut self, now: Nanos, bytes: ByteRange, nth: usize) {
+        self.advance(now, true);
+        if let Some((primary, member)) = self.primary.as_mut().zip(self.local.other_members().get(nth)) {
+            primary.refetch(&mut self.local, bytes, member.node);
         }
         self.maintain();
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use blkrepl_core::replica::{
     ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, ReplyData, Served,
 };
-use blkrepl_core::types::{Extent, Nanos, Reign, STORE_OFFSET, Store};
+use blkrepl_core::types::{ByteRange, Extent, Nanos, Reign, STORE_OFFSET, Store};
 use blkrepl_core::wire::{BufId, Payload, Run};
 
 use crate::layout::{BLOCK, Layout};
@@ -52,6 +52,9 @@ pub(super) struct Disk {
     pub(super) bad: BTreeSet<u64>,
     pub(super) bad_for_writes: BTreeSet<u64>,
     pub(super) gives_up: bool,
+    /// For each other member, its blocks that a test has noted.
+    pub(super) others: Vec<BTreeMap<u64, Vec<Vec<u8>>>>,
+    pub(super) lacks_replica: bool,
     reign: u64,
     changes: BTreeSet<u64>,
 }
@@ -108,6 +111,20 @@ impl Engine for Disk {
 
     fn replace_changes(&mut self, _: Nanos, runs: &[Run]) {
         self.changes = runs.iter().flat_map(|run| run.start..run.start + run.count).collect();
+    }
+
+    fn other_members(&self) -> usize {
+        self.others.len()
+    }
+
+    fn lacks_replica(&self) -> bool {
+        self.lacks_replica
+    }
+
+    fn refetch(&mut self, _: Nanos, bytes: ByteRange, nth: usize) {
+        let blocks = bytes.offset / BLOCK..(bytes.offset + bytes.len) / BLOCK;
+        let theirs = self.others.get(nth).into_iter().flat_map(|other| other.range(blocks.clone()));
+        self.blocks.extend(theirs.map(|(block, versions)| (*block, versions.clone())));
     }
 
     fn give_up_store(&mut self, _: Nanos) {

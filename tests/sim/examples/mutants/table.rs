@@ -346,6 +346,9 @@ table! {
         "storage::metadata::distrust::tests::r15_new_metadata_for_a_kept_data_file_knows_nothing_of_its_content"];
     ProvisionalEntryTrusted: Seeds(Aim::SNAPSHOTS), [
         "snapshots::tests::rules::p3_an_entry_that_outlives_its_slot_is_dropped_for_good"];
+    DamageIsFinal: Test("the simulator excuses the loss of snapshots once a disk has given damaged blocks"), [
+        "snapshots::tests::damage::p14_a_damaged_page_comes_from_a_member_that_has_it",
+        "snapshots::tests::damage::p14_a_replica_that_is_away_is_waited_for_but_not_for_ever"];
 }
 
 #[cfg(test)]

@@ -9,10 +9,8 @@ use anyhow::{Result, bail, ensure};
 const FEATURES: [&str; 3] = ["checksums", "snapshots", "mirror"];
 
 /// Faults that blkrepl does not survive yet, so that they are off unless they are asked for.
-pub(super) const LEFT_OUT: [(&str, &str); 2] = [
-    ("rot_at_standby", "the source of a mirror does not heal a block that has rotted at the standby"),
-    ("rot_in_table_and_crash", "a damaged page of the table drops all snapshots while the good copy is away"),
-];
+pub(super) const LEFT_OUT: [(&str, &str); 1] =
+    [("rot_at_standby", "the source of a mirror does not heal a block that has rotted at the standby")];
 
 /// The names of what is on.
 #[derive(Clone, Debug)]

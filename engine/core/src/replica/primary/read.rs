@@ -8,6 +8,7 @@
 
 use smallvec::smallvec;
 
+use super::client::is_in_store;
 use super::node_set::NodeSet;
 use super::{LockOwner, Op, Planned, Primary, Stage, WritePlan};
 use crate::mutation::{Mutation, mutated};
@@ -18,7 +19,7 @@ use crate::replica::io::{
 use crate::replica::local::Local;
 use crate::replica::local::disk::{DiskPurpose, PrimaryIo};
 use crate::replica::local::ids::OpId;
-use crate::types::{BlockRange, Nanos, NodeId};
+use crate::types::{BlockRange, ByteRange, Nanos, NodeId};
 use crate::wire::{Payload, PeerMsg};
 
 /// How often a range that was repaired piece by piece is read again before this replica is failed.
@@ -133,7 +134,16 @@ impl Primary {
         );
     }
 
-    /// Starts fetching the blocks for [`Self::take_from`], once the exclusive range lock is granted.
+    /// Repairs blocks of the store from the member on `node`, as if they were unreadable here.
+    pub(crate) fn refetch(&mut self, local: &mut Local, bytes: ByteRange, node: NodeId) {
+        if is_in_store(local, bytes) {
+            let blocks = local.geometry.blocks_of(bytes);
+            let tried = self.acks.keys().copied().filter(|other| *other != node).collect();
+            self.read_as_orphan(local, blocks, Some(Repair { tried, ..Repair::new(blocks, None) }));
+        }
+    }
+
+    /// Starts fetching the blocks for [`Self::take_from`] or [`Self::refetch`], once they are locked.
     pub(super) fn begin_take(&mut self, local: &mut Local, id: OpId) {
         self.ops.get_mut(&id).expect("a granted request exists").stage = Stage::Repair;
         self.ask_for_repair(local, id);

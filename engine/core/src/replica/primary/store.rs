@@ -26,6 +26,10 @@ impl Primary {
         self.may_start(local) && (self.unequal.is_empty() || mutated(Mutation::P10))
     }
 
+    pub(crate) fn lacks_replica(&self, local: &Local) -> bool {
+        local.peers.keys().any(|node| self.reported_session(local, *node).is_none())
+    }
+
     /// A replica that misses the message keeps a larger map, which only enlarges an increment.
     pub(crate) fn replace_changes(&self, local: &mut Local, runs: &[Run]) {
         let runs = coarse_runs(runs.iter().copied(), local.geometry.blocks(), REPLACING_RUNS_MAX);
