@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R36], [P1] to [P27] and [C1] to [C12], and some more that a careless change could
+//! of the rules [R1] to [R36], [P1] to [P29] and [C1] to [C12], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -174,6 +174,10 @@ mutations! {
     P26 = "p26",
     /// P27: a position counts although the source lacks the point of its unfinished pass (`plan`).
     P27 = "p27",
+    /// P28: a stretch of zeroes also serves a snapshot that is cut while the zeroes are found (`keep_zeroes`).
+    P28 = "p28",
+    /// P29: a trim takes room like a write (`admit`).
+    P29 = "p29",
     /// C1: intent bits are cleared before the sums of their regions are stable (`save_for_clearing`).
     C1 = "c1",
     /// C2: no block is in doubt after an unclean start (`open_sums`).

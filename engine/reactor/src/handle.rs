@@ -54,6 +54,10 @@ pub trait VolumeHooks: Send + 'static {
     fn status_changed(&mut self, status: Arc<ReplicaStatus>);
     /// Reports what has happened to the volume's snapshots without a command.
     fn snapshot_notice(&mut self, _notice: Notice) {}
+    /// True once every node of the cluster reads version 2 of the store.
+    fn has_store_2(&self) -> bool {
+        false
+    }
 }
 
 /// Settings of a volume, and of the reactor that runs it.

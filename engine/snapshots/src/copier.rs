@@ -1,15 +1,15 @@
 //! The copier as a driver sees it.
 //!
 //! The driver's side of the contract:
-//! - Every input of a client goes to [`Copier::handle_client`] instead of the core. Without a store it goes straight
-//!   on.
+//! - Every input of a client goes to [`Copier::handle_client`] or [`Copier::handle_trim`] instead of the core.
+//!   Without a store it goes straight on.
 //! - A reply of the core on a connection that the copier [owns](Copier::owns) goes to [`Copier::handle_reply`].
 //! - Before it waits, the driver calls [`Copier::pump`], and carries out the outputs of the core and of the copier.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use blkrepl_core::replica::{ClientError, ClientInput, ConnId, Cookie, ReplyData, Served};
+use blkrepl_core::replica::{ClientError, ClientInput, ClientRequest, ConnId, Cookie, ReplyData, Served};
 use blkrepl_core::types::{Nanos, Reign};
 
 use crate::interface::{Command, Inventory, Output, PointId, SnapshotError, Ticket};
@@ -24,6 +24,7 @@ pub struct Copier {
     /// The session, with the reign and the id of the store that it belongs to.
     session: Option<((Reign, u64), Session)>,
     sessions_begun: u64,
+    has_store_2: bool,
     /// The connections that read a snapshot.
     readers: BTreeMap<ConnId, PointId>,
     /// The connections whose writes must not evict a snapshot.
@@ -38,6 +39,11 @@ impl Copier {
     #[must_use]
     pub fn owns(conn: ConnId) -> bool {
         conn.0 >= OWN_CONNS_START
+    }
+
+    /// Lets the copier write version 2 of the store from now on, if `is_read_by_all` nodes.
+    pub fn offer_store_2(&mut self, is_read_by_all: impl FnOnce() -> bool) {
+        self.has_store_2 = self.has_store_2 || is_read_by_all();
     }
 
     /// Makes a new connection read the snapshot `id` instead of the live volume.
@@ -91,6 +97,21 @@ impl Copier {
         }
     }
 
+    /// Handles a request to zero a range that the client has only trimmed. The copier may leave it out.
+    pub fn handle_trim(
+        &mut self,
+        now: Nanos,
+        request: ClientRequest,
+        engine: &mut dyn Engine,
+        memory: &mut dyn Memory,
+    ) {
+        self.follow(now, engine, memory);
+        if let Some((_, session)) = self.session.as_ref().filter(|_| !self.is_reader(request.conn)) {
+            session.expect_trim(&request);
+        }
+        self.handle_client(now, ClientInput::Request(request), engine, memory);
+    }
+
     /// Handles an operator's command. The answer is an output with the same ticket.
     pub fn handle_command(
         &mut self,
@@ -136,7 +157,12 @@ impl Copier {
         if let (Some((_, session)), Some(Served { store: Some(store), size, .. })) =
             (&mut self.session, served)
         {
-            session.pump(&mut Host { now, engine, memory, out: &mut self.out }, store, size);
+            session.pump(
+                &mut Host { now, engine, memory, out: &mut self.out },
+                store,
+                size,
+                self.has_store_2,
+            );
         }
     }
 

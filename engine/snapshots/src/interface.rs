@@ -119,7 +119,7 @@ pub struct ListedPoint {
     pub point: Point,
     /// The bytes of the store that only this snapshot needs, and that deleting it frees.
     pub own_bytes: u64,
-    /// The bytes of the store that this snapshot needs, alone or with others. A rollback writes as much.
+    /// The bytes of the store that this snapshot needs, alone or with others.
     pub kept_bytes: u64,
     /// The bytes that were written between the previous point and this point; `None` if that is not known.
     pub changed_bytes: Option<u64>,

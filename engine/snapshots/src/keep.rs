@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use blkrepl_core::replica::ClientOp;
+use blkrepl_core::wire::Run;
 use blkrepl_core::zeroes::is_zero;
 
 use crate::catalog::{Catalog, Record};
@@ -17,6 +18,7 @@ use crate::state::{Action, Loaded, State, Work};
 use crate::table::{ContentHash, Kind};
 use crate::tasks::Shared;
 use crate::waiting::is_write;
+use crate::zeroes::awaits_survey;
 
 /// The most batches under way. Writes that arrive meanwhile share the next batch.
 const BATCHES_MAX: usize = 3;
@@ -58,13 +60,13 @@ pub(crate) fn next_batch(state: &mut State, streams: &mut Streams) -> Option<Bat
     let most = (BATCH_LEN_MAX / state.layout.chunk).min(u64::from(state.table.slots / 16)).max(1);
     let mut batch = Batch::new();
     let is_open = |chunk: &u64| !state.copying.contains(chunk);
-    for request in state.waiting.iter().filter(|request| is_write(request)) {
+    for request in state.waiting.iter().filter(|request| is_write(request) && !awaits_survey(state, request))
+    {
         let room = most as usize - batch.len();
         if room == 0 {
             break;
         }
-        let chunks = state.layout.chunks(request.offset, request.len).filter(is_open);
-        let chunks = chunks.filter(|chunk| !batch.contains_key(chunk) && state.waits_for(request, *chunk));
+        let chunks = state.awaited(request).filter(|chunk| is_open(chunk) && !batch.contains_key(chunk));
         let chunks: Vec<u64> = chunks.take(room).collect();
         let zeroes = request.op == ClientOp::Zero;
         batch.extend(chunks.iter().map(|chunk| (*chunk, zeroes)));
@@ -79,19 +81,6 @@ pub(crate) fn next_batch(state: &mut State, streams: &mut Streams) -> Option<Bat
     state.copying.extend(batch.keys());
     state.batches += usize::from(!batch.is_empty());
     (!batch.is_empty()).then_some(batch)
-}
-
-/// The byte ranges of adjacent chunks, as offset and length, clipped to the volume.
-fn ranges(chunks: impl Iterator<Item = u64>, chunk_len: u64, volume_size: u64) -> Vec<(u64, u64)> {
-    let mut ranges: Vec<(u64, u64)> = Vec::new();
-    for offset in chunks.map(|chunk| chunk * chunk_len) {
-        let len = chunk_len.min(volume_size.saturating_sub(offset));
-        match ranges.last_mut() {
-            Some((start, so_far)) if *start + *so_far == offset => *so_far += len,
-            _ => ranges.push((offset, len)),
-        }
-    }
-    ranges
 }
 
 /// True of a snapshot that is neither the target of a rollback nor `spared`.
@@ -114,12 +103,12 @@ impl Shared {
     /// The task that copies one batch. It evicts none of the snapshots `spared`, even if the connection that spares
     /// them ends meanwhile.
     pub(crate) async fn keep(self, batch: Batch, spared: Vec<PointId>) {
-        let (chunk_len, volume_size) = self.with(|state| (state.layout.chunk, state.view.volume_size));
-        let mut blank = self.holes(&batch, chunk_len, volume_size).await;
-        let to_read = batch.keys().copied().filter(|chunk| blank.binary_search(chunk).is_err());
-        let pieces = self.read_old(ranges(to_read, chunk_len, volume_size), chunk_len).await;
+        let (chunk_len, ranges) = self.with(|state| {
+            (state.layout.chunk, state.layout.ranges(batch.keys().copied(), state.view.volume_size))
+        });
+        let pieces = self.read_old(ranges, chunk_len).await;
 
-        let mut old: Vec<(u64, Kind, &[u8])> = Vec::new();
+        let (mut old, mut blank) = (Vec::<(u64, Kind, &[u8])>::new(), Vec::new());
         for (offset, bytes) in &pieces {
             let Some(bytes) = bytes else {
                 old.push((offset / chunk_len, Kind::Unreadable, &[]));
@@ -140,6 +129,8 @@ impl Shared {
                 chunk * chunk_len
             ));
         }
+        self.keep_zeroes(Vec::from_iter(old.iter().filter(|old| old.1 == Kind::Zeroes).map(|old| old.0)))
+            .await;
         let has_room = self.make_room(&mut old, &spared).await;
         let is_small = (1..=SMALL_BATCH_LEN_MAX).contains(&old.iter().map(|old| old.2.len()).sum());
         let at_once = has_room && is_small && self.serves_snapshot(&old);
@@ -152,11 +143,14 @@ impl Shared {
         }
         self.with(|state| {
             state.copying.retain(|chunk| !batch.contains_key(chunk));
-            state.blank.extend(blank);
+            blank.into_iter().for_each(|start| state.blank.insert(Run { start, count: 1 }));
             state.batches -= 1;
         });
         if at_once {
             self.prime_slots().await;
+        }
+        if self.with(|state| !state.table.replaced.is_empty()) {
+            self.write_entries([]).await;
         }
     }
 
@@ -215,21 +209,6 @@ impl Shared {
         if is_stable {
             self.write_entries(slots).await;
         }
-    }
-
-    /// The chunks that are to be zeroed and are holes already, in ascending order. They need not even be read.
-    async fn holes(&self, batch: &Batch, chunk_len: u64, volume_size: u64) -> Vec<u64> {
-        let zeroed = batch.iter().filter(|(_, zeroes)| **zeroes).map(|(chunk, _)| *chunk);
-        let mut holes = Vec::new();
-        for (mut at, len) in ranges(zeroed, chunk_len, volume_size) {
-            for extent in self.extents(at, len).await {
-                if extent.hole {
-                    holes.extend(at.div_ceil(chunk_len)..(at + extent.len) / chunk_len);
-                }
-                at += extent.len;
-            }
-        }
-        holes
     }
 
     /// Reads ranges of chunks. A range that cannot be read is read chunk by chunk; `None` stands for one bad chunk.

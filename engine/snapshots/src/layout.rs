@@ -68,6 +68,19 @@ impl Layout {
         self.section(slot) + u64::from(slot % SECTION_SLOTS / BLOCK_ENTRIES) * BLOCK
     }
 
+    /// The bytes of ascending chunks, as offset and length of each run, within a volume of `size` bytes.
+    pub(crate) fn ranges(&self, chunks: impl Iterator<Item = u64>, size: u64) -> Vec<(u64, u64)> {
+        let mut ranges: Vec<(u64, u64)> = Vec::new();
+        for offset in chunks.map(|chunk| chunk * self.chunk) {
+            let len = self.chunk.min(size.saturating_sub(offset));
+            match ranges.last_mut() {
+                Some((start, so_far)) if *start + *so_far == offset => *so_far += len,
+                _ => ranges.push((offset, len)),
+            }
+        }
+        ranges
+    }
+
     /// The chunks that `len` bytes at `offset` of the volume touch.
     pub(crate) fn chunks(&self, offset: u64, len: u64) -> std::ops::Range<u64> {
         offset / self.chunk..if len == 0 { 0 } else { (offset + len).div_ceil(self.chunk) }

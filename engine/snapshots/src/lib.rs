@@ -6,8 +6,8 @@
 //! docs/internals/snapshots.md has the format, and the rules that tags such as [P3] refer to.
 //!
 //! ```text
-//! copier -> session -> load -> rollback -> points, read, keep, sets -> store, elsewhere -> tasks -> state
-//!        -> waiting, table, catalog -> interface, layout -> change_set
+//! copier -> session -> load -> rollback -> points, read, keep, sets -> zeroes -> store, elsewhere -> tasks -> state
+//!        -> waiting, table, catalog -> interface, layout, stretches -> change_set
 //! ```
 //!
 //! | module | concern |
@@ -15,10 +15,11 @@
 //! | `copier` | what a driver calls; begins and ends a session with the reign and the store |
 //! | `session` | runs the tasks, and lets waiting writes go on |
 //! | `load`, `rollback`, `points`, `read`, `keep` | the tasks: one function for each piece of work, from start to end |
+//! | `zeroes` | keeps zeroes from taking room, and trims from costing a snapshot |
 //! | `sets`, `store` | steps that the tasks share: change sets, slots and the catalog |
 //! | `elsewhere` | looks on the other replicas for what is damaged here |
 //! | `tasks`, `state` | how a task waits, and what the tasks share |
-//! | `waiting`, `table`, `catalog`, `layout`, `change_set` | data structures, and their bytes in the store |
+//! | `waiting`, `table`, `stretches`, `catalog`, `layout`, `change_set` | data structures, and their bytes |
 
 #![forbid(unsafe_code)]
 
@@ -37,11 +38,13 @@ mod session;
 mod sets;
 mod state;
 mod store;
+mod stretches;
 mod table;
 mod tasks;
 #[cfg(test)]
 mod tests;
 mod waiting;
+mod zeroes;
 
 pub use catalog::Catalog;
 pub use change_set::ChangeSet;

@@ -148,7 +148,7 @@ impl Shared {
                 state.transient = Some(Transient { id, number, size, blocks });
             }
             state.since_cut = Some(ChangeSet::default());
-            state.blank.clear();
+            state.note_cut();
             state.follow_points();
             Ok((number, state.view, state.catalog.tail.filter(|_| !state.catalog.records.is_empty())))
         })?;

@@ -39,7 +39,7 @@ fn pieces(state: &State, number: u32, offset: u64, len: u64) -> Vec<Piece> {
         let source = match state.table.find(chunk, number) {
             None => Source::Live,
             Some((slot, Kind::Content)) => Source::Store(state.layout.slot(slot) - chunk * chunk_len),
-            Some((_, Kind::Zeroes)) => Source::Zeroes,
+            Some((_, Kind::Zeroes | Kind::Stretch)) => Source::Zeroes,
             Some(_) => Source::Unreadable,
         };
         let (start, end) = (offset.max(chunk * chunk_len), (offset + len).min((chunk + 1) * chunk_len));
@@ -128,7 +128,7 @@ impl Shared {
     async fn snapshot_extents(&self, number: u32, offset: u64, len: u64, max: usize) -> Vec<Extent> {
         let len = len.min(self.with(|state| state.layout.chunk) * EXTENTS_CHUNKS_MAX);
         let (mut at, mut extents) = (offset, Vec::<Extent>::new());
-        for live in self.extents(offset, len).await {
+        for live in self.extents(offset, len, EXTENTS_MAX).await {
             for piece in self.with(|state| pieces(state, number, at, live.len)) {
                 let hole = piece.source == Source::Zeroes || piece.source == Source::Live && live.hole;
                 match extents.last_mut() {

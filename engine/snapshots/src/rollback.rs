@@ -11,6 +11,7 @@ use blkrepl_core::zeroes::is_zero;
 
 use crate::catalog::Record;
 use crate::interface::{Answer, Notice, Output, PointId, PointKind, SnapshotError};
+use crate::layout::BLOCK;
 use crate::points::Outcome;
 use crate::state::Work;
 use crate::table::Kind;
@@ -18,7 +19,7 @@ use crate::tasks::Shared;
 
 /// The most bytes that one round of a rollback writes.
 const ROUND_LEN_MAX: u64 = 4 << 20;
-/// The most slots that are searched for one round.
+/// The most slots or chunks that are searched for one round.
 const ROUND_SLOTS_MAX: u32 = 1 << 16;
 /// The pause after a write to the volume has failed, for example because its disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,10 +88,46 @@ impl Shared {
             self.restore(&round).await;
             self.breathe().await;
         }
+        if self.with(|state| state.table.stretches.may_serve(number)) {
+            self.restore_stretches(&target).await;
+        }
         self.flush().await;
         self.commit(|_, catalog| catalog.rollback.take()).await;
         let name = target.point.name;
         self.with(|state| state.output(Output::Notice(Notice::RolledBack { name, unreadable_bytes })));
+    }
+
+    /// Zeroes the chunks that the target has in stretches. A stretch is mostly untouched, so this follows the changes.
+    async fn restore_stretches(&self, target: &Record) {
+        // Until the members are equal, another one may have a write that is not among this one's changes [P10].
+        self.until(|state| state.view.may_cut.then_some(())).await;
+        let Ok(Answer::Changes(changes)) = self.compare(target.point.id, None).await else {
+            return self.give_up().await;
+        };
+        let (layout, size) = (self.with(|state| state.layout), target.point.size);
+        let mut from = 0;
+        while from < size {
+            let (mut chunks, mut looks) = (Vec::new(), 0);
+            while from < size
+                && looks < ROUND_SLOTS_MAX
+                && (chunks.len() as u64) < ROUND_LEN_MAX / layout.chunk
+            {
+                let Some(block) = changes.next_changed(from / BLOCK).filter(|block| block * BLOCK < size)
+                else {
+                    from = size;
+                    break;
+                };
+                let chunk = block * BLOCK / layout.chunk;
+                if let Some((_, Kind::Stretch)) = self.with(|state| state.table.find(chunk, target.number)) {
+                    chunks.push(chunk);
+                }
+                (from, looks) = ((chunk + 1) * layout.chunk, looks + 1);
+            }
+            let round = layout.ranges(chunks.into_iter(), size);
+            self.with(|state| state.rolled_back.1 += round.iter().map(|(_, len)| len).sum::<u64>());
+            self.restore(&Vec::from_iter(round.into_iter().map(|(offset, len)| (offset, len, None)))).await;
+            self.breathe().await;
+        }
     }
 
     /// The next ranges of the volume that snapshot `number` has in the store, from `slot` on.

@@ -7,19 +7,20 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use blkrepl_core::replica::{
-    ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, EXTENTS_MAX, Replica, ReplyData,
-    Served,
+    ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Replica, ReplyData, Served,
 };
 use blkrepl_core::types::{ByteRange, Nanos, STORE_OFFSET, Store};
 use blkrepl_core::wire::{BufId, Payload, Run};
 use blkrepl_core::zeroes::is_zero;
 
+use crate::change_set::ChangeSet;
 use crate::interface::{Answer, Command, Inventory, Output, PointId, SnapshotError, Ticket};
 use crate::keep::{Streams, next_batch};
 use crate::points::{TURN_TIMEOUT, cut_group};
 use crate::sets::RUNS_PER_SLICE;
-use crate::state::{Action, Group, Loaded, Reply, State, View, Work};
+use crate::state::{Action, Group, Loaded, Reply, State, View, Work, key_of};
 use crate::tasks::Shared;
+use crate::zeroes::next_surveys;
 
 /// The core as the copier sees it. [`Replica`] documents the methods.
 #[expect(missing_docs, reason = "each forwards to the method of the same name")]
@@ -132,10 +133,15 @@ impl Session {
         }
     }
 
+    /// Notes that the request which comes next is a trim.
+    pub(crate) fn expect_trim(&self, request: &ClientRequest) {
+        self.shared.borrow().zeroings.entry(key_of(request)).or_default().is_trim = true;
+    }
+
     pub(crate) fn closed(&self, host: &mut Host<'_>, conn: ConnId) {
         let mut state = self.shared.borrow();
         state.sparing.remove(&conn);
-        state.waiting.take_of(conn).iter().for_each(|request| host.discard(request));
+        state.take_waiting(conn).iter().for_each(|request| host.discard(request));
         state.deadline = Some(host.now);
     }
 
@@ -185,10 +191,10 @@ impl Session {
     }
 
     /// Runs the tasks and passes on waiting requests, until neither goes on.
-    pub(crate) fn pump(&mut self, host: &mut Host<'_>, store: Store, volume_size: u64) {
+    pub(crate) fn pump(&mut self, host: &mut Host<'_>, store: Store, volume_size: u64, has_store_2: bool) {
         let turn = {
             let mut state = self.shared.borrow();
-            (state.layout.store, state.deadline) = (store, None);
+            (state.layout.store, state.deadline, state.has_store_2) = (store, None, has_store_2);
             if state.loaded == Loaded::All && state.table.slots != state.layout.slots() {
                 let slots = state.layout.slots();
                 state.table.resize(slots);
@@ -221,7 +227,11 @@ impl Session {
                 pass_or_wait(state, host, request);
             }
             if state.waiting.is_empty() {
-                state.blank.clear();
+                state.blank = ChangeSet::default();
+            }
+            for request in next_surveys(state) {
+                self.tasks.push(Box::pin(self.shared.clone().survey(request, state.cuts)));
+                has_moved = true;
             }
             while let Some(batch) = next_batch(state, &mut self.streams) {
                 let spared = state.sparing.values().copied().collect();
@@ -254,7 +264,7 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
                     (ClientOp::Write(host.memory.put(&bytes)), bytes.len() as u64, fua)
                 }
                 Work::Zero(len) => (ClientOp::Zero, len, false),
-                Work::Extents(len) => (ClientOp::Extents { max: EXTENTS_MAX }, len, false),
+                Work::Extents { len, max } => (ClientOp::Extents { max }, len, false),
                 Work::Flush => (ClientOp::Flush, 0, false),
             };
             let request = ClientRequest { conn: state.conn, cookie, op, offset, len, fua };
@@ -275,10 +285,17 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
         }
         Action::GiveUp => host.engine.give_up_store(host.now),
         Action::Refuse => {
-            for request in state.sparing.keys().flat_map(|conn| state.waiting.take_of(*conn)) {
+            let conns = Vec::from_iter(state.sparing.keys().copied());
+            for request in conns.into_iter().flat_map(|conn| state.take_waiting(conn)) {
                 host.discard(&request);
                 let ClientRequest { conn, cookie, .. } = request;
                 host.out.push_back(Output::Reply { conn, cookie, result: Err(ClientError::NoSpace) });
+            }
+        }
+        Action::Skip(key @ (conn, cookie, _)) => {
+            state.zeroings.remove(&key);
+            if !state.waiting.take_if(|request| key_of(request) == key).is_empty() {
+                host.out.push_back(Output::Reply { conn, cookie, result: Ok(ReplyData::None) });
             }
         }
         Action::Reply(conn, cookie, result) => {

@@ -86,7 +86,9 @@ impl Shared {
         }
         self.with(|state| {
             for (chunk, slot) in (0..).zip(&slots) {
-                state.table.fill(*slot, Entry { chunk, first: number, last: number, kind: Kind::Changes });
+                state
+                    .table
+                    .fill(*slot, Entry { chunk, first: number, last: number, kind: Kind::Changes, more: 0 });
             }
         });
         self.write_entries(slots).await;

@@ -28,7 +28,7 @@ pub(crate) enum Work {
     Read(u64),
     Write { bytes: Vec<u8>, fua: bool },
     Zero(u64),
-    Extents(u64),
+    Extents { len: u64, max: usize },
     Flush,
 }
 
@@ -48,6 +48,8 @@ pub(crate) enum Action {
     GiveUp,
     /// Fail the waiting writes of the connections that spare a snapshot.
     Refuse,
+    /// Answer a waiting trim without carrying it out.
+    Skip(RequestKey),
     Reply(ConnId, Cookie, Result<Reply, ClientError>),
     Output(Output),
 }
@@ -107,6 +109,30 @@ impl Transient {
     }
 }
 
+/// Names a waiting request. The pieces of a client's request differ only in their offsets.
+pub(crate) type RequestKey = (ConnId, Cookie, u64);
+
+pub(crate) fn key_of(request: &ClientRequest) -> RequestKey {
+    (request.conn, request.cookie, request.offset)
+}
+
+/// What is known of a waiting request that zeroes or trims.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Zeroing {
+    pub(crate) is_trim: bool,
+    pub(crate) survey: Survey,
+}
+
+/// How far the search for the holes in the range of a [`Zeroing`] is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Survey {
+    #[default]
+    Due,
+    Begun,
+    /// The request may have copies made, which take so many slots at most.
+    Done(u32),
+}
+
 /// The state of a session.
 #[derive(Debug)]
 pub(crate) struct State {
@@ -120,6 +146,8 @@ pub(crate) struct State {
     pub(crate) has_moved: bool,
     pub(crate) deadline: Option<Nanos>,
 
+    /// Every node reads version 2 of the store.
+    pub(crate) has_store_2: bool,
     pub(crate) loaded: Loaded,
     pub(crate) layout: Layout,
     /// The catalog as both copies in the store have it.
@@ -134,7 +162,7 @@ pub(crate) struct State {
     /// The number of a change set that is not in the catalog yet.
     pub(crate) new_set: Option<u32>,
     /// The number and the volume size of the newest snapshot.
-    newest: Option<(u32, u64)>,
+    pub(crate) newest: Option<(u32, u64)>,
     /// The blocks that were given to the core to write since the cut that is being recorded.
     pub(crate) since_cut: Option<ChangeSet>,
 
@@ -144,8 +172,12 @@ pub(crate) struct State {
     pub(crate) groups: BTreeMap<PointId, Group>,
     /// The chunks whose old content is on its way into the store [P3].
     pub(crate) copying: BTreeSet<u64>,
-    /// Chunks that hold only zeroes, and that a waiting request zeroes. They need no copy.
-    pub(crate) blank: BTreeSet<u64>,
+    /// Chunks that were found to hold only zeroes since the last cut. Those that need a copy have not changed since,
+    /// so they can be zeroed without one.
+    pub(crate) blank: ChangeSet,
+    pub(crate) zeroings: BTreeMap<RequestKey, Zeroing>,
+    /// Counts the cuts.
+    pub(crate) cuts: u64,
     pub(crate) batches: usize,
     /// The blocks of the table in which the store has provisional entries of slots that are stable by now.
     pub(crate) unconfirmed: BTreeSet<u32>,
@@ -171,6 +203,7 @@ impl State {
             next_cookie: 0,
             has_moved: false,
             deadline: None,
+            has_store_2: false,
             loaded: Loaded::Nothing,
             layout,
             catalog: Catalog::empty(layout.chunk as u32),
@@ -186,7 +219,9 @@ impl State {
             holds: 0,
             groups: BTreeMap::new(),
             copying: BTreeSet::new(),
-            blank: BTreeSet::new(),
+            blank: ChangeSet::default(),
+            zeroings: BTreeMap::new(),
+            cuts: 0,
             batches: 0,
             unconfirmed: BTreeSet::new(),
             primed: 0,
@@ -236,6 +271,11 @@ impl State {
         self.table.slots - self.table.slots / 10
     }
 
+    /// The slots that trims may fill. The rest of the room is left for writes.
+    pub(crate) fn comfort(&self) -> u32 {
+        self.room() - self.room() / 4
+    }
+
     /// True if a snapshot or the transient point reads this chunk from the live volume.
     pub(crate) fn needs_copy(&self, chunk: u64) -> bool {
         let reads_it = |transient: &Transient| {
@@ -251,9 +291,26 @@ impl State {
         self.newest.is_some_and(reads_it)
     }
 
-    /// True if `request` cannot change `chunk` before a copy is made.
-    pub(crate) fn waits_for(&self, request: &ClientRequest, chunk: u64) -> bool {
-        self.needs_copy(chunk) && !(request.op == ClientOp::Zero && self.blank.contains(&chunk))
+    /// The chunks that `request` cannot change before a copy is made.
+    pub(crate) fn awaited(&self, request: &ClientRequest) -> impl Iterator<Item = u64> + use<'_> {
+        let (chunks, zeroes) =
+            (self.layout.chunks(request.offset, request.len), request.op == ClientOp::Zero);
+        let next = move |from| if zeroes { self.blank.next_unchanged(from) } else { from };
+        std::iter::successors(Some(next(chunks.start)), move |chunk| Some(next(chunk + 1)))
+            .take_while(move |chunk| *chunk < chunks.end)
+            .filter(|chunk| self.needs_copy(*chunk))
+    }
+
+    /// Forgets what is known of zeroes, because a new point needs copies of chunks that have changed since.
+    pub(crate) fn note_cut(&mut self) {
+        (self.blank, self.cuts) = (ChangeSet::default(), self.cuts + 1);
+        self.zeroings.values_mut().for_each(|zeroing| zeroing.survey = Survey::Due);
+    }
+
+    /// Removes the waiting requests of a connection.
+    pub(crate) fn take_waiting(&mut self, conn: ConnId) -> Vec<ClientRequest> {
+        self.zeroings.retain(|(of, ..), _| *of != conn);
+        self.waiting.take_of(conn)
     }
 
     /// True if the request may go to the core now.
@@ -268,10 +325,10 @@ impl State {
         if is_client && self.holds > 0 || self.waiting.is_behind(request) {
             return false;
         }
-        let mut chunks = self.layout.chunks(request.offset, request.len);
-        let is_free = |chunk| !self.copying.contains(&chunk) && !self.waits_for(request, chunk);
+        let chunks = self.layout.chunks(request.offset, request.len);
+        let is_copied = || self.copying.range(chunks.start..).next().is_some_and(|chunk| *chunk < chunks.end);
         self.newest.is_none() && self.transient.is_none() && self.copying.is_empty()
-            || self.loaded == Loaded::All && chunks.all(is_free)
+            || self.loaded == Loaded::All && !is_copied() && self.awaited(request).next().is_none()
     }
 
     /// Notes a request that goes to the core.
@@ -280,9 +337,8 @@ impl State {
             let start = request.offset / BLOCK;
             set.insert(Run { start, count: (request.offset + request.len).div_ceil(BLOCK) - start });
         }
-        let chunks = self.layout.chunks(request.offset, request.len);
-        if request.op == ClientOp::Zero && !chunks.is_empty() {
-            self.blank.extract_if(chunks, |_| true).for_each(drop);
+        if request.op == ClientOp::Zero {
+            self.zeroings.remove(&key_of(request));
         }
     }
 

@@ -82,11 +82,12 @@ impl Shared {
         self.stored(self.ask_entries(slots)).await;
     }
 
-    /// Begins these writes, and those that confirm provisional entries. The core keeps two writes of one block in
-    /// order, and the later write has the entries of the earlier one.
+    /// Begins these writes, and those that confirm provisional entries or clear replaced ones. The core keeps two
+    /// writes of one block in order, and the later write has the entries of the earlier one.
     pub(crate) fn ask_entries(&self, slots: impl IntoIterator<Item = u32>) -> Vec<Asked> {
         let mut blocks: BTreeSet<u32> = self.with(|state| std::mem::take(&mut state.unconfirmed));
-        blocks.extend(slots.into_iter().map(|slot| slot / BLOCK_ENTRIES));
+        let replaced = self.with(|state| std::mem::take(&mut state.table.replaced));
+        blocks.extend(slots.into_iter().chain(replaced).map(|slot| slot / BLOCK_ENTRIES));
         let ask = |block| {
             let encoded =
                 |s: &mut State| (s.layout.table_block(block), s.table.encode_block(block, s.layout.store.id));

@@ -4,14 +4,16 @@
 //! other entry is free. So one change of the catalog frees all slots of a snapshot, and no entry has to be written.
 //!
 //! Entries are found through a hash of their chunk, with a chain of slots for each bucket. A slot that was ever used
-//! takes 24 bytes of memory.
+//! takes 24 bytes of memory. The entries for stretches of zeroes are found through [`Stretches`] instead.
 //!
 //! An entry that is written together with its slot is *provisional*: a power loss may keep the entry and not the slot.
 //! So in the store it carries a hash of the slot's content, until its block of the table is written again [P3].
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use crate::layout::BLOCK_ENTRIES;
+use crate::stretches::{Stretches, ZONE_CHUNKS};
 
 /// A page is as long as what a disk writes atomically, so a torn write leaves each page old or new.
 pub(crate) const PAGE_LEN: usize = 512;
@@ -50,6 +52,8 @@ pub(crate) enum Kind {
     Unreadable,
     /// A piece of a change set.
     Changes,
+    /// Nothing: the chunk and some that follow held only zeroes.
+    Stretch,
     /// The slot is being written. In the store it is still free.
     Reserved,
 }
@@ -63,9 +67,19 @@ pub struct Entry {
     pub(crate) first: u32,
     pub(crate) last: u32,
     pub(crate) kind: Kind,
+    /// The number of chunks that a stretch has after its first.
+    pub(crate) more: u16,
 }
 
 impl Entry {
+    fn chunks(self) -> Range<u64> {
+        self.chunk.into()..u64::from(self.chunk) + u64::from(self.more) + 1
+    }
+
+    fn is_chained(self) -> bool {
+        self.span().is_some() && self.kind != Kind::Stretch
+    }
+
     fn span(self) -> Option<Span> {
         let span = Span { is_set: self.kind == Kind::Changes, first: self.first, last: self.last };
         (!matches!(self.kind, Kind::Free | Kind::Reserved)).then_some(span)
@@ -88,7 +102,7 @@ pub(crate) struct Live {
 
 impl Live {
     /// The positions of the numbers that lie in the span.
-    fn within(&self, span: Span) -> std::ops::Range<usize> {
+    fn within(&self, span: Span) -> Range<usize> {
         let numbers = if span.is_set { &self.sets } else { &self.snapshots };
         numbers.partition_point(|n| *n < span.first)..numbers.partition_point(|n| *n <= span.last)
     }
@@ -106,6 +120,9 @@ pub(crate) struct Table {
     /// For each bucket its first slot, and for each slot the next slot of its bucket: the slot plus one, or 0.
     heads: Vec<u32>,
     links: Vec<u32>,
+    pub(crate) stretches: Stretches,
+    /// The slots of stretches that a longer one has replaced. The store still has their entries.
+    pub(crate) replaced: Vec<u32>,
     /// What the store is told of the reserved slots that are written together with their entries.
     announced: BTreeMap<u32, StoredEntry>,
     live: Live,
@@ -134,7 +151,7 @@ impl Table {
 
     fn link(&mut self, slot: u32) {
         let entry = self.entries[slot as usize];
-        if entry.span().is_some() {
+        if entry.is_chained() {
             let bucket = self.bucket(entry.chunk);
             self.links[slot as usize] = std::mem::replace(&mut self.heads[bucket], slot + 1);
         }
@@ -142,7 +159,7 @@ impl Table {
 
     fn unlink(&mut self, slot: u32) {
         let entry = self.entries[slot as usize];
-        if entry.span().is_none() {
+        if !entry.is_chained() {
             return;
         }
         let (bucket, next) = (self.bucket(entry.chunk), self.links[slot as usize]);
@@ -173,6 +190,7 @@ impl Table {
         let freed: u32 = dead.map(|(_, count)| count).sum();
         (self.live, self.used) = (live, self.used - freed);
         if freed > 0 {
+            self.stretches.retain(|slot| self.live.has(self.entries[slot as usize]));
             self.cursor = 0; // reusing the lowest slots keeps the table short
         }
     }
@@ -225,6 +243,20 @@ impl Table {
             Some(span) => *self.spans.entry(span).or_default() += 1,
             None => self.used -= 1,
         }
+        if entry.kind == Kind::Stretch && self.live.has(entry) {
+            self.stretches
+                .insert(entry.chunks(), entry.last, slot)
+                .into_iter()
+                .for_each(|slot| self.free(slot));
+        }
+    }
+
+    /// Frees the slot of a live stretch.
+    fn free(&mut self, slot: u32) {
+        let span = std::mem::take(&mut self.entries[slot as usize]).span().expect("a stretch has a span");
+        *self.spans.entry(span).or_default() -= 1;
+        self.used -= 1;
+        self.replaced.push(slot);
     }
 
     pub(crate) fn entry(&self, slot: u32) -> Entry {
@@ -240,12 +272,14 @@ impl Table {
     pub(crate) fn find(&self, chunk: u64, number: u32) -> Option<(u32, Kind)> {
         let mut entries = self.chain(chunk as u32).map(|slot| (slot, self.entries[slot as usize]));
         let spans = |e: &Entry| e.kind != Kind::Changes && (e.first..=e.last).contains(&number);
-        entries.find(|(_, e)| u64::from(e.chunk) == chunk && spans(e)).map(|(slot, entry)| (slot, entry.kind))
+        let own = entries.find(|(_, e)| u64::from(e.chunk) == chunk && spans(e));
+        own.map(|(slot, entry)| (slot, entry.kind))
+            .or_else(|| Some((self.stretches.find(chunk, number)?, Kind::Stretch)))
     }
 
     /// The slot with a piece of change set `number`.
     pub(crate) fn find_piece(&self, piece: u32, number: u32) -> Option<u32> {
-        let wanted = Entry { chunk: piece, first: number, last: number, kind: Kind::Changes };
+        let wanted = Entry { chunk: piece, first: number, last: number, kind: Kind::Changes, more: 0 };
         self.chain(piece).find(|slot| self.entries[*slot as usize] == wanted)
     }
 
@@ -254,8 +288,20 @@ impl Table {
         let entries = self.chain(chunk as u32).map(|slot| self.entries[slot as usize]);
         let kept =
             entries.filter(|e| u64::from(e.chunk) == chunk && e.kind != Kind::Changes).map(|e| e.last).max();
-        let first = *self.live.snapshots.iter().find(|number| Some(**number) > kept)?;
-        Some(Entry { chunk: chunk as u32, first, last: *self.live.snapshots.last()?, kind })
+        let first = self.first_above(kept.max(self.stretches.last_over(&(chunk..chunk + 1))))?;
+        Some(Entry { chunk: chunk as u32, first, last: *self.live.snapshots.last()?, kind, more: 0 })
+    }
+
+    /// The entry for `chunks`, which lie in one zone and were zeroes after snapshot `last` was cut, if one is needed.
+    pub(crate) fn stretch_for(&self, chunks: Range<u64>, last: u32) -> Option<Entry> {
+        let chunks = self.stretches.joined(chunks, last);
+        let first = self.first_above(self.stretches.last_over(&chunks)).filter(|first| *first <= last)?;
+        let more = (chunks.end - chunks.start - 1) as u16;
+        Some(Entry { chunk: chunks.start as u32, first, last, kind: Kind::Stretch, more })
+    }
+
+    fn first_above(&self, number: Option<u32>) -> Option<u32> {
+        self.live.snapshots.iter().copied().find(|live| Some(*live) > number)
     }
 
     /// For each snapshot, the number of slots that it alone needs, and the number that it needs at all.
@@ -281,14 +327,14 @@ impl Table {
             out.extend(MAGIC);
             out.resize(at + PAGE_HEAD_LEN, 0);
             for slot in page * PAGE_ENTRIES..(page + 1) * PAGE_ENTRIES {
-                let (Entry { chunk, first, last, kind }, hash) = match self.entry(slot) {
+                let (Entry { chunk, first, last, kind, more }, hash) = match self.entry(slot) {
                     Entry { kind: Kind::Reserved, .. } => {
                         self.announced.get(&slot).copied().unwrap_or_default()
                     }
                     entry => (entry, None),
                 };
                 out.extend(
-                    [chunk, first, last, hash.map_or(kind as u32, |hash| hash.0)]
+                    [chunk, first, last, hash.map_or(kind as u32 | u32::from(more) << 8, |hash| hash.0)]
                         .map(u32::to_le_bytes)
                         .as_flattened(),
                 );
@@ -327,9 +373,15 @@ pub fn decode_page(bytes: &[u8; PAGE_LEN], page: u32, store: u64) -> Option<Vec<
     let entry = |fields: &[[u8; 4]; 4]| {
         let [chunk, first, last, kind] = fields.map(u32::from_le_bytes);
         let hash = (kind & PROVISIONAL != 0).then_some(ContentHash(kind));
-        let kinds = [Kind::Free, Kind::Content, Kind::Zeroes, Kind::Unreadable, Kind::Changes];
-        let kind = if hash.is_some() { Kind::Content } else { *kinds.get(kind as usize)? };
-        (first <= last).then_some((Entry { chunk, first, last, kind }, hash))
+        let kinds = [Kind::Free, Kind::Content, Kind::Zeroes, Kind::Unreadable, Kind::Changes, Kind::Stretch];
+        let (kind, more) = match hash {
+            Some(_) => (Kind::Content, 0),
+            None => (*kinds.get(kind as usize & 0xff)?, u16::try_from(kind >> 8).ok()?),
+        };
+        let more_max =
+            if kind == Kind::Stretch { ZONE_CHUNKS - 1 - u64::from(chunk) % ZONE_CHUNKS } else { 0 };
+        (first <= last && u64::from(more) <= more_max)
+            .then_some((Entry { chunk, first, last, kind, more }, hash))
     };
     bytes[PAGE_HEAD_LEN..].as_chunks::<4>().0.as_chunks::<4>().0.iter().map(entry).collect()
 }

@@ -108,9 +108,9 @@ impl Shared {
         self.bytes(self.ask(offset, Work::Read(len))).await
     }
 
-    /// The holes and the data at the beginning of a range of the live volume.
-    pub(crate) async fn extents(&self, offset: u64, len: u64) -> Vec<Extent> {
-        match self.reply(self.ask(offset, Work::Extents(len))).await {
+    /// The holes and the data at the beginning of a range of the live volume, as up to `max` extents.
+    pub(crate) async fn extents(&self, offset: u64, len: u64, max: usize) -> Vec<Extent> {
+        match self.reply(self.ask(offset, Work::Extents { len, max })).await {
             Ok(Reply::Extents(extents)) => extents,
             _ => vec![Extent { len, hole: false, dirty: false }],
         }

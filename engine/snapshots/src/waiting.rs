@@ -54,7 +54,10 @@ impl Waiting {
 
     /// Removes the requests of a connection that has ended.
     pub(crate) fn take_of(&mut self, conn: ConnId) -> Vec<ClientRequest> {
-        let is_gone = |request: &ClientRequest| request.conn == conn && !mutated(Mutation::P13);
+        self.take_if(|request| request.conn == conn && !mutated(Mutation::P13))
+    }
+
+    pub(crate) fn take_if(&mut self, is_gone: impl Fn(&ClientRequest) -> bool) -> Vec<ClientRequest> {
         let (gone, others): (_, Vec<_>) = self.take_all().into_iter().partition(is_gone);
         others.into_iter().for_each(|request| self.push(request));
         gone

@@ -252,7 +252,7 @@ impl Worker {
         }
         let kind = match self.random.below(10) {
             0..=2 => Kind::Read,
-            3 if private => Kind::Zero { trim: self.random.chance(1, 2) },
+            3 if private => Kind::Zero { trim: self.random.chance(1, 2) && self.options.trims },
             _ => Kind::Write { number: self.shared.number(), fua: self.random.chance(1, 16) },
         };
         Some(Op { kind, first, count, start: 0 })

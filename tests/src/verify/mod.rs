@@ -54,6 +54,8 @@ pub struct VerifierOptions {
     pub pause: Duration,
     /// Whether a load with a pause slows down while its test does not wait for it. Not in long runs.
     pub eases: bool,
+    /// Whether it trims, too. A trim need not zero its range while the snapshot space is crowded.
+    pub trims: bool,
     /// Longest wait for one answer on a connection that looks alive; then it is reset and replayed.
     pub answer_limit: Duration,
     /// Longest time for connecting to one node.
@@ -73,6 +75,7 @@ impl Default for VerifierOptions {
             request_units_max: 16,
             pause: Duration::from_micros(200),
             eases: depth::rounds(1) == 1,
+            trims: true,
             answer_limit: Duration::from_secs(40),
             connect_limit: Duration::from_secs(5),
         }

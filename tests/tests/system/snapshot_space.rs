@@ -313,7 +313,8 @@ fn a_client_sees_no_error_with_the_space_and_its_disk_full() {
         must(fleet, "volume set db --snapshot-space none")?;
         no_store_in(&[disk.path()])?;
         must(fleet, "volume set db --snapshot-space 8MiB")?;
-        let options = VerifierOptions { workers: 2, private_units: 1792, ..VerifierOptions::default() };
+        let options =
+            VerifierOptions { workers: 2, private_units: 1792, trims: false, ..VerifierOptions::default() };
         let mut verifier = Verifier::new(fleet.targets_of("db", &["n1"]), options);
         let load = verifier.start();
         load.wait_progress(2000, SYNC_LIMIT)?;

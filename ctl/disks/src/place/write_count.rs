@@ -163,6 +163,9 @@ impl<H: VolumeHooks> VolumeHooks for HooksWithWriteCount<H> {
     fn snapshot_notice(&mut self, notice: Notice) {
         self.hooks.snapshot_notice(notice);
     }
+    fn has_store_2(&self) -> bool {
+        self.hooks.has_store_2()
+    }
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::protection::PointsSummary;
-use blkrepl_cluster::{ClusterState, LeaseSnapshot};
+use blkrepl_cluster::{ClusterState, LeaseSnapshot, Level};
 use blkrepl_core::replica::Lease;
 use blkrepl_core::replica::{SumsCache, SumsContext};
 use blkrepl_core::types::{
@@ -45,7 +45,7 @@ use blkrepl_disks::pool::Provided;
 use blkrepl_host::task;
 use blkrepl_reactor::VolumeHandle;
 use blkrepl_storage::StoreAway;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
 use crate::cluster::Cluster;
@@ -173,8 +173,8 @@ enum FromVolume {
     Status(Arc<ReplicaStatus>),
 }
 
-/// The callbacks of a volume's reactor thread. Each sends to a channel and never blocks.
-struct Hooks(mpsc::UnboundedSender<FromVolume>);
+/// The callbacks of a volume's reactor thread. They use channels, and never block.
+struct Hooks(mpsc::UnboundedSender<FromVolume>, watch::Receiver<Arc<ClusterState>>);
 
 impl blkrepl_reactor::VolumeHooks for Hooks {
     // In all these hooks a failed send is ignored: the channel is closed only when the node or the replica is stopping.
@@ -192,6 +192,9 @@ impl blkrepl_reactor::VolumeHooks for Hooks {
     }
     fn snapshot_notice(&mut self, notice: blkrepl_snapshots::Notice) {
         let _stopping = self.0.send(FromVolume::Snapshots(notice));
+    }
+    fn has_store_2(&self) -> bool {
+        self.1.borrow().level >= Level::STORE_2
     }
     fn status_changed(&mut self, status: Arc<ReplicaStatus>) {
         let _stopping = self.0.send(FromVolume::Status(status));
@@ -417,7 +420,7 @@ impl Volumes {
             self.events.record(Some(&name), NewEvent::new(EventKind::Opened, note.clone()));
         }
         let (to_node, from_volume) = mpsc::unbounded_channel();
-        let hooks = Box::new(Hooks(to_node));
+        let hooks = Box::new(Hooks(to_node, self.cluster.control.cluster_state()));
         let failed = self.lock().get(&id).and_then(|slot| slot.failed.clone());
         let sums = SumsContext { cache: self.sums_cache.clone(), unix_time: wall_seconds() };
         let node =

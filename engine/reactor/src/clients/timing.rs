@@ -1,9 +1,10 @@
 //! Records when each request was passed to the core, for the meters.
 
-use blkrepl_core::replica::{ClientRequest, ConnId, Cookie};
+use blkrepl_core::replica::{ClientOp, ClientRequest, ConnId, Cookie};
 use blkrepl_core::types::Nanos;
 
 use super::Clients;
+use crate::client::FrontOp;
 use crate::meters::Stopwatch;
 
 impl Clients {
@@ -25,6 +26,12 @@ impl Clients {
         {
             watch.answered(&request.front, began, ok);
         }
+    }
+
+    /// True if the request is a trim, or a piece of one.
+    pub(crate) fn is_trim(&self, request: &ClientRequest) -> bool {
+        let known = || self.connections.get(&request.conn)?.requests.get(&request.cookie);
+        request.op == ClientOp::Zero && known().is_some_and(|known| known.front.op == FrontOp::Trim)
     }
 
     /// True if a connection is open that has been allowed to change the volume.

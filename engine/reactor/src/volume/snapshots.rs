@@ -31,9 +31,12 @@ impl Memory for Buffers {
 impl<C: Core> Volume<C> {
     /// Gives a client's input to the copier, which passes it on to the core.
     pub(super) fn give_client(&mut self, now: Nanos, input: ClientInput) {
-        match self.core.engine() {
-            Some(engine) => self.copier.handle_client(now, input, engine, &mut *self.io.buffers),
-            None => self.core.handle_client(now, input),
+        match (self.core.engine(), input) {
+            (Some(engine), ClientInput::Request(request)) if self.clients.is_trim(&request) => {
+                self.copier.handle_trim(now, request, engine, &mut *self.io.buffers);
+            }
+            (Some(engine), _) => self.copier.handle_client(now, input, engine, &mut *self.io.buffers),
+            (None, _) => self.core.handle_client(now, input),
         }
     }
 
@@ -53,6 +56,7 @@ impl<C: Core> Volume<C> {
             return;
         }
         let now = self.input_time();
+        self.copier.offer_store_2(|| self.hooks.has_store_2());
         if let Some(engine) = self.core.engine() {
             self.copier.pump(now, engine, &mut *self.io.buffers);
         }

@@ -7,3 +7,4 @@ mod random;
 mod rig;
 mod rules;
 mod space;
+mod zeroes;

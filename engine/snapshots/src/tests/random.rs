@@ -52,14 +52,17 @@ fn check(rig: &mut Rig, seen: &mut BTreeMap<u128, Vec<u8>>) -> usize {
 #[test]
 fn snapshots_never_change_and_change_sets_lack_nothing() {
     let (mut snapshots, mut evictions, mut rollbacks) = (0, 0, 0);
-    for seed in 0..45 {
+    for seed in 0..90 {
         println!("seed {seed}");
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut below = move |limit: u64| rng.next_u64() % limit;
         let (mut rig, mut seen, mut ids) = (Rig::new(BLOCKS / CHUNK, 2), BTreeMap::new(), 0);
+        rig.copier.offer_store_2(|| seed >= 45);
+        rig.disk.is_dense = seed >= 75;
         for _ in 0..600 {
             let recent = PointId(u128::saturating_sub(ids, below(4).into()));
             match below(200) {
+                0..2 if seed >= 45 => _ = rig.begin_trim(below(BLOCKS)..BLOCKS),
                 0..30 => {
                     let start = below(BLOCKS);
                     rig.begin_write(

@@ -55,6 +55,8 @@ pub(super) struct Disk {
     /// For each other member, its blocks that a test has noted.
     pub(super) others: Vec<BTreeMap<u64, Vec<Vec<u8>>>>,
     pub(super) lacks_replica: bool,
+    /// It shows no holes, like a block device.
+    pub(super) is_dense: bool,
     reign: u64,
     changes: BTreeSet<u64>,
 }
@@ -170,7 +172,8 @@ impl Disk {
                 return Ok(ReplyData::Read { buf, skip, len: request.len as u32, zero: false });
             }
             ClientOp::Extents { .. } => {
-                let holes: Vec<bool> = blocks_of(request).map(|block| self.block(block).is_empty()).collect();
+                let is_hole = |block| self.block(block).is_empty() && !self.is_dense;
+                let holes: Vec<bool> = blocks_of(request).map(is_hole).collect();
                 let extent =
                     |same: &[bool]| Extent { len: same.len() as u64 * BLOCK, hole: same[0], dirty: false };
                 return Ok(ReplyData::Extents(holes.chunk_by(|a, b| a == b).map(extent).collect()));
@@ -221,6 +224,13 @@ impl Rig {
         let mut rig =
             Self { disk: Disk { size: chunks * CHUNK * BLOCK, store, ..Disk::default() }, ..Self::default() };
         rig.run();
+        rig
+    }
+
+    /// The same with version 2 of the store.
+    pub(super) fn of_version_2(chunks: u64, store_mib: u64) -> Self {
+        let mut rig = Self::new(chunks, store_mib);
+        rig.copier.offer_store_2(|| true);
         rig
     }
 
@@ -319,6 +329,15 @@ impl Rig {
         let cookie = self.begin_write(blocks, value);
         self.run();
         assert_eq!(self.replies.get(&cookie), Some(&Ok(Got::Done)), "a write fails or hangs");
+    }
+
+    pub(super) fn begin_trim(&mut self, blocks: std::ops::Range<u64>) -> Cookie {
+        self.next += 1;
+        let (cookie, offset, len) =
+            (Cookie(self.next), blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
+        let request = ClientRequest { conn: CLIENT, cookie, op: ClientOp::Zero, offset, len, fua: false };
+        self.copier.handle_trim(self.now, request, &mut self.disk, &mut self.buffers);
+        cookie
     }
 
     pub(super) fn close(&mut self, conn: ConnId) {

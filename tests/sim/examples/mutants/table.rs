@@ -251,6 +251,10 @@ table! {
     P25: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P26: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P27: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P28: Test("a schedule on two chunks"), [
+        "snapshots::tests::zeroes::p28_a_stretch_serves_no_snapshot_that_is_cut_while_it_is_found"];
+    P29: Test("the simulator's clients need their trims"), [
+        "snapshots::tests::zeroes::p29_a_trim_is_left_out_unless_its_copies_leave_room"];
     C1: Test("a schedule on one block"), [
         "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
     C2: Test("a schedule on one block"), [

@@ -172,7 +172,13 @@ impl World {
         }
         self.note_state(id);
         let now = self.reads_time(id);
-        self.call_copier(id, |copier, replica, memory| copier.pump(now, replica, memory));
+        self.call_copier(id, |copier, replica, memory| {
+            // Some stores stay at version 1.
+            copier.offer_store_2(|| {
+                replica.served().and_then(|served| served.store).is_some_and(|s| s.id % 4 > 0)
+            });
+            copier.pump(now, replica, memory);
+        });
         while let Some(output) = self.node(id).driver.copier.poll_output() {
             self.perform_for_copier(id, output);
         }

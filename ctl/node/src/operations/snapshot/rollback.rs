@@ -101,7 +101,7 @@ fn plan(snapshots: &VolumeSnapshots, target: &PointView, written: u64, is_dry: b
         date(target.time),
         bytes(written)
     );
-    let endangered = endangered(snapshots, target);
+    let endangered = endangered(snapshots, target, written);
     if !endangered.is_empty() {
         line += &format!(
             ". The snapshot space is too small to keep all other snapshots, so these may be evicted: {}",
@@ -113,11 +113,15 @@ fn plan(snapshots: &VolumeSnapshots, target: &PointView, written: u64, is_dry: b
 
 /// The snapshots that a rollback to `target` may evict, oldest first.
 ///
-/// The rollback overwrites each chunk that `target` keeps. The newest snapshot then needs a copy of those chunks that
-/// it does not keep yet.
-fn endangered<'a>(snapshots: &'a VolumeSnapshots, target: &PointView) -> Vec<&'a str> {
+/// The newest snapshot needs a copy of each chunk that was written between `target` and itself, unless it has one.
+/// `written` are the bytes written since `target`.
+fn endangered<'a>(snapshots: &'a VolumeSnapshots, target: &PointView, written: u64) -> Vec<&'a str> {
     let kept = || snapshots.points.iter().filter(|point| point.kind == PointKind::Snapshot);
-    let copies = target.kept_bytes.saturating_sub(kept().next_back().map_or(0, |newest| newest.kept_bytes));
+    let Some(newest) = kept().next_back() else { return Vec::new() };
+    let between = snapshots.points.iter().rev().skip_while(|point| point.id != newest.id);
+    let changed = between.take_while(|point| point.id != target.id).filter_map(|point| point.changed_bytes);
+    // What `target` keeps tells of whole chunks, but not of its zeroes.
+    let copies = target.kept_bytes.saturating_sub(newest.kept_bytes).max(changed.sum::<u64>().min(written));
     if copies == 0 {
         return Vec::new();
     }
@@ -158,7 +162,7 @@ mod tests {
         let named = |target: usize, room_bytes| {
             let all =
                 VolumeSnapshots { points: points.clone(), used_bytes: 50, room_bytes, ..Default::default() };
-            endangered(&all, &points[target]).join(",")
+            endangered(&all, &points[target], 50).join(",")
         };
         assert_eq!([80, 70, 69].map(|room| named(1, room)), ["", "a", "a,c"]);
         assert_eq!(named(2, 50), "", "a rollback to the newest snapshot copies nothing");
