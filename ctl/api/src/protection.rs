@@ -46,8 +46,11 @@ pub struct PointsSummary {
     pub newest: Option<DatedPoint>,
     /// The name of the snapshot that is evicted next.
     pub next_evicted: Option<String>,
-    /// The name of the newest snapshot that was evicted.
+    /// The name of the newest snapshot that was evicted, and not pinned.
     pub last_evicted: Option<String>,
+    /// The name of the newest snapshot that was evicted although it was pinned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_pinned: Option<String>,
     /// When a schedule last made a point, in seconds since 1970.
     pub last_scheduled: Option<u64>,
     /// The rollback that is under way.
@@ -136,9 +139,11 @@ impl PointsSummary {
             newest: snapshots().next_back().map(dated),
             next_evicted: snapshots()
                 .filter(is_operators)
-                .find(|point| !is_target(point))
+                .filter(|point| !is_target(point))
+                .min_by_key(|point| point.is_pinned)
                 .map(|point| point.name.clone()),
-            last_evicted: evicted().next_back().map(|point| point.name.clone()),
+            last_evicted: evicted().rfind(|point| !point.is_pinned).map(|point| point.name.clone()),
+            lost_pinned: evicted().rfind(|point| point.is_pinned).map(|point| point.name.clone()),
             last_scheduled: all()
                 .filter(|point| point.origin == Origin::Schedule)
                 .map(|point| point.time)

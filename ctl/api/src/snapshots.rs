@@ -8,6 +8,7 @@ pub use blkrepl_snapshots::{Origin, PointId, PointKind, Rollback};
 use serde::{Deserialize, Serialize};
 
 pub use self::name::{PointName, check_point_name, check_volumes, dated_name, parse_volumes};
+use crate::is_false;
 use crate::refusal::{Refusal, RefusalKind};
 
 /// The reply to `snapshot list`.
@@ -57,6 +58,9 @@ pub struct PointView {
     pub time: u64,
     /// What it keeps.
     pub kind: PointKind,
+    /// It is evicted only when the disk is full, and no schedule deletes it.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub is_pinned: bool,
     /// Who made it.
     pub origin: Origin,
     /// How many volumes were to get this point at one instant; 1 if it belongs to no group.
@@ -161,6 +165,7 @@ impl PointView {
             id: point.id,
             time: point.time,
             kind: point.kind,
+            is_pinned: point.is_pinned,
             origin: point.origin,
             group: point.group,
             size: point.size,
@@ -201,6 +206,7 @@ mod tests {
             id: PointId(id),
             time: 0,
             kind: PointKind::Snapshot,
+            is_pinned: false,
             origin,
             group,
             size: 4096,

@@ -6,7 +6,8 @@ use crate::interface::{NAME_LEN_MAX, Origin, POINTS_MAX, Point, PointId, PointKi
 use crate::layout::{BLOCK, CHUNK_LEN};
 
 const MAGIC: [u8; 8] = *b"BRpoints";
-const VERSION: u32 = 1;
+/// Set in the kind of a pinned point. Only a catalog with such a point has version 2.
+const PINNED: u8 = 0x80;
 /// Magic, checksum and length.
 const HEAD_LEN: usize = 16;
 /// No catalog is longer, in bytes.
@@ -96,10 +97,12 @@ impl Reader<'_> {
     fn record(&mut self) -> Option<Record> {
         let (number, id) = (self.u32()?, PointId(u128::from_le_bytes(self.array()?)));
         let (time, size, group) = (self.u64()?, self.u64()?, u16::from_le_bytes(self.array()?));
-        let (set, [kind, origin, name_len]) = (self.set()?, self.array()?.map(usize::from));
+        let (set, [kind, origin, name_len]) = (self.set()?, self.array()?);
+        let is_pinned = kind & PINNED != 0;
+        let [kind, origin, name_len] = [kind & !PINNED, origin, name_len].map(usize::from);
         let name = std::str::from_utf8(self.0.split_off(..name_len)?).ok()?.to_owned();
-        let point =
-            Point { id, name, time, origin: *ORIGINS.get(origin)?, group, kind: *KINDS.get(kind)?, size };
+        let (origin, kind) = (*ORIGINS.get(origin)?, *KINDS.get(kind)?);
+        let point = Point { id, name, time, origin, group, kind, size, is_pinned };
         let is_valid =
             (1..=NAME_LEN_MAX).contains(&name_len) && size <= VOLUME_SIZE_MAX && size.is_multiple_of(BLOCK);
         is_valid.then_some(Record { number, point, set })
@@ -121,6 +124,14 @@ impl Catalog {
         self.records.iter().filter(|record| record.point.kind == PointKind::Snapshot)
     }
 
+    /// The number of the snapshot that has the last whole state during a `snapshot receive`, which marks its work with
+    /// a bookmark.
+    pub(crate) fn before_receive(&self) -> Option<u32> {
+        let last = self.records.iter().rfind(|record| record.point.origin == Origin::Received)?;
+        let before = self.snapshots().rfind(|record| record.number < last.number);
+        before.filter(|_| last.point.kind == PointKind::Bookmark).map(|record| record.number)
+    }
+
     /// The point to which the volume is being rolled back.
     pub(crate) fn rollback_target(&self) -> Option<&Record> {
         self.records.iter().find(|record| Some(record.number) == self.rollback)
@@ -131,7 +142,8 @@ impl Catalog {
     pub fn encode(&self, store: u64) -> Vec<u8> {
         let mut out = vec![0; HEAD_LEN];
         let count = self.records.len() as u32;
-        let numbers = [VERSION, self.chunk, self.next_number, self.rollback.unwrap_or(0), count];
+        let version = 1 + u32::from(self.records.iter().any(|record| record.point.is_pinned));
+        let numbers = [version, self.chunk, self.next_number, self.rollback.unwrap_or(0), count];
         out.extend(numbers.map(u32::to_le_bytes).as_flattened());
         out.extend(self.sequence.to_le_bytes());
         put_set(&mut out, self.tail);
@@ -142,7 +154,7 @@ impl Catalog {
             out.extend(point.group.to_le_bytes());
             put_set(&mut out, *set);
             out.extend([
-                position(&KINDS, &point.kind),
+                position(&KINDS, &point.kind) | if point.is_pinned { PINNED } else { 0 },
                 position(&ORIGINS, &point.origin),
                 point.name.len() as u8,
             ]);
@@ -171,7 +183,12 @@ impl Catalog {
         let (rollback, count) = (Some(from.u32()?).filter(|number| *number != 0), from.u32()? as usize);
         let (sequence, tail) = (from.u64()?, from.set()?);
         let is_chunk = chunk.is_power_of_two() && (CHUNK_LEN.0..=CHUNK_LEN.1).contains(&chunk);
-        if version != VERSION || !is_chunk || count > POINTS_MAX || sequence == u64::MAX || next_number == 0 {
+        if !(1..=2).contains(&version)
+            || !is_chunk
+            || count > POINTS_MAX
+            || sequence == u64::MAX
+            || next_number == 0
+        {
             return None;
         }
         let records: Vec<Record> = (0..count).map(|_| from.record()).collect::<Option<_>>()?;

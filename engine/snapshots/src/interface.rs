@@ -91,6 +91,9 @@ pub struct NewPoint {
     /// room, and when the next transient point is made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transient_since: Option<PointId>,
+    /// The snapshot is [pinned](Point::is_pinned) from the start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pinned: bool,
 }
 
 /// A named instant in the history of a volume.
@@ -110,6 +113,9 @@ pub struct Point {
     pub kind: PointKind,
     /// The size of the volume at that instant, in bytes.
     pub size: u64,
+    /// The snapshot is evicted only after all others. It stays pinned then, so that its loss is seen.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pinned: bool,
 }
 
 /// A point, and the space that it takes.
@@ -187,7 +193,7 @@ pub enum Command {
         /// Give up only the content.
         keep_bookmark: bool,
     },
-    /// Gives a point another name and origin.
+    /// Gives a point another name and origin. A point that becomes a mirror's loses its pin.
     Rename {
         /// The point.
         id: PointId,
@@ -195,6 +201,13 @@ pub enum Command {
         name: String,
         /// Its origin from now on.
         origin: Origin,
+    },
+    /// Pins a snapshot, or takes the pin away. Every node must read version 2 of the store.
+    Pin {
+        /// The snapshot.
+        id: PointId,
+        /// Whether it is [pinned](Point::is_pinned) from now on.
+        is_pinned: bool,
     },
     /// Returns the volume to a snapshot. It is answered when the rollback is on record; from then on, any primary
     /// finishes it. [`Inventory::rollback`] shows the progress. Other points stay, as far as there is room.

@@ -11,8 +11,7 @@ use blkrepl_core::replica::ClientOp;
 use blkrepl_core::wire::Run;
 use blkrepl_core::zeroes::is_zero;
 
-use crate::catalog::{Catalog, Record};
-use crate::interface::{Notice, Output, PointId, PointKind};
+use crate::interface::PointId;
 use crate::layout::BLOCK_ENTRIES;
 use crate::state::{Action, Loaded, State, Work};
 use crate::table::{ContentHash, Kind};
@@ -81,22 +80,6 @@ pub(crate) fn next_batch(state: &mut State, streams: &mut Streams) -> Option<Bat
     state.copying.extend(batch.keys());
     state.batches += usize::from(!batch.is_empty());
     (!batch.is_empty()).then_some(batch)
-}
-
-/// True of a snapshot that is neither the target of a rollback nor `spared`.
-fn may_evict(record: &Record, target: Option<u32>, spared: &[PointId]) -> bool {
-    record.point.kind == PointKind::Snapshot
-        && Some(record.number) != target
-        && !spared.contains(&record.point.id)
-}
-
-/// Makes the oldest snapshot a bookmark if `needed` slots do not fit, and returns its name.
-fn evict(state: &State, catalog: &mut Catalog, needed: u32, spared: &[PointId]) -> Option<String> {
-    let target = catalog.rollback;
-    let oldest = catalog.records.iter_mut().find(|record| may_evict(record, target, spared));
-    let oldest = oldest.filter(|_| state.table.used + needed > state.room())?;
-    oldest.point.kind = PointKind::Evicted;
-    Some(oldest.point.name.clone())
 }
 
 impl Shared {
@@ -226,39 +209,5 @@ impl Shared {
             }
         }
         pieces
-    }
-
-    /// Evicts snapshots until there is room for `old`, and drops the chunks from it that no snapshot needs any more.
-    /// Returns false if only the eviction of a snapshot in `spared` would make room.
-    async fn make_room(&self, old: &mut Vec<(u64, Kind, &[u8])>, spared: &[PointId]) -> bool {
-        loop {
-            let (fits, fits_reserve, can_evict) = self.with(|state| {
-                old.retain(|(chunk, ..)| state.needs_copy(*chunk));
-                let (used, catalog) = (state.table.used + old.len() as u32, &state.catalog);
-                let may_go = catalog.snapshots().any(|record| may_evict(record, catalog.rollback, spared));
-                (old.is_empty() || used <= state.room(), used <= state.table.slots, may_go)
-            });
-            if fits {
-                return true;
-            }
-            if self.with(|state| state.drop_transient(|_| true)) {
-                continue;
-            }
-            if can_evict {
-                let needed = old.len() as u32;
-                if let Some(name) = self.commit(|state, catalog| evict(state, catalog, needed, spared)).await
-                {
-                    self.with(|state| state.output(Output::Notice(Notice::Evicted(name))));
-                }
-            } else if !spared.is_empty() {
-                return false;
-            } else if fits_reserve {
-                return true;
-            } else if self.with(|state| state.new_snapshot.is_some()) {
-                self.until(|state| state.new_snapshot.is_none().then_some(())).await;
-            } else {
-                self.give_up::<()>().await;
-            }
-        }
     }
 }

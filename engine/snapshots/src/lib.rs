@@ -6,8 +6,8 @@
 //! docs/internals/snapshots.md has the format, and the rules that tags such as [P3] refer to.
 //!
 //! ```text
-//! copier -> session -> load -> rollback -> points, read, keep, sets -> zeroes -> store, elsewhere -> tasks -> state
-//!        -> waiting, table, catalog -> interface, layout, stretches -> change_set
+//! copier -> session -> load -> rollback -> points, read, keep, sets -> zeroes -> room -> store, elsewhere -> tasks
+//!        -> state -> waiting, table, catalog -> interface, layout, stretches -> change_set
 //! ```
 //!
 //! | module | concern |
@@ -16,6 +16,7 @@
 //! | `session` | runs the tasks, and lets waiting writes go on |
 //! | `load`, `rollback`, `points`, `read`, `keep` | the tasks: one function for each piece of work, from start to end |
 //! | `zeroes` | keeps zeroes from taking room, and trims from costing a snapshot |
+//! | `room` | makes room in a store that is nearly full |
 //! | `sets`, `store` | steps that the tasks share: change sets, slots and the catalog |
 //! | `elsewhere` | looks on the other replicas for what is damaged here |
 //! | `tasks`, `state` | how a task waits, and what the tasks share |
@@ -34,6 +35,7 @@ mod load;
 mod points;
 mod read;
 mod rollback;
+mod room;
 mod session;
 mod sets;
 mod state;

@@ -137,7 +137,7 @@ impl Shared {
 
     /// Cuts a point at this instant, at which no write is under way, and records it while the writes go on.
     async fn record(&self, new: NewPoint) -> Outcome {
-        let NewPoint { id, name, time, origin, group, keeps_content, transient_since } = new;
+        let NewPoint { id, name, time, origin, group, keeps_content, transient_since, is_pinned } = new;
         let transient_since = transient_since.filter(|_| !keeps_content);
         let (number, view, earlier) = self.with(|state| {
             let number = state.take_number().ok_or(SnapshotError::TooMany)?;
@@ -159,7 +159,8 @@ impl Shared {
         }
         let set = self.store_union(changed, &[earlier]).await;
         let kind = if keeps_content { PointKind::Snapshot } else { PointKind::Bookmark };
-        let point = Point { id, name, time, origin, group, kind, size: view.volume_size };
+        let (size, is_pinned) = (view.volume_size, is_pinned && keeps_content);
+        let point = Point { id, name, time, origin, group, kind, size, is_pinned };
         self.commit(|_, catalog| {
             catalog.records.push(Record { number, point, set });
             catalog.tail = Some(StoredSet::default());
@@ -202,7 +203,8 @@ impl Shared {
         let merged = if keep_bookmark { None } else { self.store_union(ChangeSet::default(), &sets).await };
         self.commit(|_, catalog| {
             if keep_bookmark {
-                catalog.records[at].point.kind = PointKind::Bookmark;
+                let point = &mut catalog.records[at].point;
+                (point.kind, point.is_pinned) = (PointKind::Bookmark, false);
             } else {
                 catalog.records.remove(at);
                 *catalog.records.get_mut(at).map_or(&mut catalog.tail, |next| &mut next.set) = merged;
@@ -238,10 +240,29 @@ impl Shared {
         self.commit(|_, catalog| {
             let point = &mut catalog.records[at].point;
             (point.name, point.origin) = (name, origin);
+            point.is_pinned &= origin != Origin::Mirror;
             Some(())
         })
         .await;
         Ok(Answer::Done)
+    }
+
+    /// Pins a snapshot, or takes the pin away.
+    pub(crate) async fn pin(&self, id: PointId, is_pinned: bool) -> Outcome {
+        // Checked in the catalog's turn, because a copy that is under way may evict the snapshot.
+        let mut outcome = Err(SnapshotError::NotFound);
+        self.commit(|_, catalog| {
+            let at = catalog.find(id)?;
+            let point = &mut catalog.records[at].point;
+            if is_pinned && point.kind != PointKind::Snapshot {
+                outcome = Err(SnapshotError::Bookmark(point.name.clone()));
+                return None;
+            }
+            outcome = Ok(Answer::Done);
+            (std::mem::replace(&mut point.is_pinned, is_pinned) != is_pinned).then_some(())
+        })
+        .await;
+        outcome
     }
 
     /// The blocks that were written between two points, or since a point.

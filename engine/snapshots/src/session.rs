@@ -343,6 +343,7 @@ async fn run(shared: Shared, ticket: Ticket, command: Command) {
         Command::Delete { id, keep_bookmark } => shared.in_turn(shared.delete(id, keep_bookmark)).await,
         Command::Discard { id, keep_bookmark } => shared.in_turn(shared.discard(id, keep_bookmark)).await,
         Command::Rename { id, name, origin } => shared.in_turn(shared.rename(id, name, origin)).await,
+        Command::Pin { id, is_pinned } => shared.in_turn(shared.pin(id, is_pinned)).await,
         Command::Changes { since, until } => shared.in_turn(shared.compare(since, until)).await,
         Command::Rollback(id) => {
             let begun = shared.in_turn(shared.begin_rollback(id)).await;

@@ -88,7 +88,7 @@ const OF_VOLUMES: &[Step] = &[
 ];
 
 const OF_SNAPSHOTS: &[Step] = &[
-    Run("n1", &["snapshot create", "snapshot list", "snapshot show"]),
+    Run("n1", &["snapshot create", "snapshot list", "snapshot show", "snapshot pin"]),
     Prepare(|fleet| fleet.ask("n1", &["snapshot", "create", "vol0@tuesday"])?.ok().map(drop)),
     Run("n1", &["snapshot send", "snapshot receive", "volume create trial"]),
     Run("n2", &["snapshot rollback", "snapshot delete"]),

@@ -17,7 +17,7 @@ pub(super) fn of(volume: &VolumeView, has_recovery_point: bool) -> Vec<Found> {
         && let Some(points) = &status.points
     {
         let enlarge = format!("`blkrepl volume set {name} --snapshot-space {}`", doubled(status.space_bytes));
-        found.extend(rollback(name, points));
+        found.extend(rollback(name, points).into_iter().chain(lost_pinned(name, points)));
         let lately = volume.schedule.as_ref().and_then(|schedule| schedule.evicted_age_s);
         found.extend(
             evicted(name, points, &enlarge).or_else(|| Some(evicted_lately(name, lately?, &enlarge))),
@@ -54,6 +54,16 @@ fn rollback(name: &str, points: &PointsSummary) -> Option<Found> {
         let advice = format!("wait until it has ended; `blkrepl volume show {name}` tells how far it is");
         (K::RollingBack, format!("{what} is under way"), advice)
     })
+}
+
+fn lost_pinned(name: &str, points: &PointsSummary) -> Option<Found> {
+    let lost = format!("{name}@{}", points.lost_pinned.as_ref()?);
+    let text =
+        format!("the pinned snapshot {lost} has lost its content, because the disk was full or damaged");
+    let advice = format!(
+        "free some disk space, and take a new snapshot; `blkrepl snapshot delete {lost}` ends this finding"
+    );
+    Some((K::PinnedSnapshotLost, text, advice))
 }
 
 fn low(name: &str, points: &PointsSummary, enlarge: &str) -> Option<Found> {

@@ -79,6 +79,11 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             (volume.serving, volume.snapshots) = (false, Some(snapshots(&all)));
         }
         K::SnapshotEvicted => volume.snapshots = Some(snapshots(&inventory(&[PointKind::Evicted], 0))),
+        K::PinnedSnapshotLost => {
+            let mut all = inventory(&[PointKind::Evicted], 0);
+            all.points[0].point.is_pinned = true;
+            volume.snapshots = Some(snapshots(&all));
+        }
         K::SnapshotSpaceLow => {
             volume.snapshots = Some(snapshots(&inventory(&[PointKind::Snapshot; 2], 85 << 20)))
         }

@@ -10,8 +10,13 @@ use crate::size::bytes;
 use crate::storage::PlaceView;
 use crate::{ReplicaState, ReplicaView, StatusView, VolumeView};
 
-const OF_SNAPSHOTS: [FindingKind; 3] =
-    [FindingKind::ScheduleOverdue, FindingKind::SnapshotEvicted, FindingKind::SnapshotSpaceLow];
+const OF_SNAPSHOTS: [FindingKind; 5] = [
+    FindingKind::PinnedSnapshotLost,
+    FindingKind::ScheduleOverdue,
+    FindingKind::SnapshotDamaged,
+    FindingKind::SnapshotEvicted,
+    FindingKind::SnapshotSpaceLow,
+];
 const OF_BACKUPS: [FindingKind; 2] = [FindingKind::BackupFailed, FindingKind::BackupOverdue];
 
 /// A volume's row in the overview.

@@ -188,10 +188,11 @@ requests! {
     VerifyAccept { volume, from } -> AcceptView, Change, FullNode;
     VerifyStop { volume } -> VerifyView, Change, FullNode;
     VerifyShow { volume } -> VerifyView, Look(Nowhere), FullNode;
-    SnapshotCreate { volumes, name, bookmark, freeze, origin: _, id: _, time: _ } -> Done, Change, FullNode;
+    SnapshotCreate { volumes, name, bookmark, freeze, pin, origin: _, id: _, time: _ } -> Done, Change, FullNode;
     SnapshotList { volume } -> SnapshotsView, Look(Nowhere), FullNode;
     SnapshotChanged { volume, since } -> ChangedView, Look(Nowhere), FullNode;
     SnapshotDelete { volumes, name, keep_bookmark, dry_run } -> Done, Change, FullNode;
+    SnapshotPin { volumes, name, off } -> Done, Change, FullNode;
     SnapshotRollback { volumes, name, dry_run } -> Done, Change, FullNode;
     MirrorCreate { mirror, volumes, every_s, alert_after_s, rate } -> Done, Change, FullNode;
     MirrorToken { mirror, addresses, dial, valid_s, replace } -> MirrorInvited, Change, FullNode;

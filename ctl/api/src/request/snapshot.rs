@@ -20,6 +20,9 @@ pub struct SnapshotCreate {
     /// Freeze the file systems of the volumes' service meanwhile.
     #[serde(default, skip_serializing_if = "is_false")]
     pub freeze: bool,
+    /// Pin the snapshot.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub pin: bool,
     /// Who makes the point.
     #[serde(default)]
     pub origin: Origin,
@@ -54,6 +57,19 @@ pub struct SnapshotDelete {
     /// Only check the request, and report what would be done.
     #[serde(default, skip_serializing_if = "is_false")]
     pub dry_run: bool,
+}
+
+/// Pin a snapshot, or take its pin away.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotPin {
+    /// Names of the volumes.
+    pub volumes: Vec<String>,
+    /// Name of the snapshot.
+    pub name: String,
+    /// Take the pin away.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub off: bool,
 }
 
 /// Begin to return volumes to a snapshot. The reply comes when the rollback is on record, and [`SnapshotList`] shows

@@ -13,7 +13,7 @@ pub fn list(view: &SnapshotsView) -> String {
     let row = |(volume, point): (&VolumeSnapshots, &PointView)| {
         vec![
             format!("{}@{}", volume.volume, point.name),
-            word(point.kind),
+            word(point.kind) + if point.is_pinned { ",pinned" } else { "" },
             date(point.time),
             word(point.origin),
             point.changed_bytes.map_or_else(|| "-".into(), bytes),
@@ -44,6 +44,7 @@ pub fn list(view: &SnapshotsView) -> String {
 /// The output of `snapshot show`. `written_since` are the bytes written to the volume since the point.
 pub fn show(volume: &str, point: &PointView, written_since: u64) -> String {
     let kind = match point.kind {
+        PointKind::Snapshot if point.is_pinned => "snapshot, pinned",
         PointKind::Snapshot => "snapshot",
         PointKind::Bookmark => "bookmark: it keeps no content",
         PointKind::Evicted => "evicted: a bookmark, since the snapshot space was full or damaged",

@@ -139,6 +139,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::SnapshotList(r) => reply(r, snapshot::list(ops, r.volume.as_deref()).await),
         Request::SnapshotChanged(r) => reply(r, snapshot::changed(ops, r).await),
         Request::SnapshotDelete(r) => reply(r, snapshot::delete(ops, r).await),
+        Request::SnapshotPin(r) => reply(r, snapshot::pin(ops, r).await),
         Request::SnapshotRollback(r) => reply(r, snapshot::rollback(ops, r).await),
         Request::SnapshotSchedule(r) => reply(r, snapshot::schedule::set(ops, r).await),
         Request::SnapshotUnschedule(r) => reply(r, snapshot::schedule::remove(ops, &r.volumes).await),

@@ -38,6 +38,9 @@ pub(crate) struct SnapshotCreateArgs {
     /// `snapshot.before` and `snapshot.after`.
     #[arg(long)]
     freeze: bool,
+    /// Pin the snapshot, as `snapshot pin` does.
+    #[arg(long, conflicts_with = "bookmark")]
+    pin: bool,
 }
 
 /// A new point, with or without a name.
@@ -93,6 +96,7 @@ impl SnapshotCreateArgs {
             name: name.clone(),
             bookmark: self.bookmark,
             freeze: self.freeze,
+            pin: self.pin,
             id: Some(id),
             ..Default::default()
         };

@@ -3,6 +3,7 @@
 mod create;
 mod delete;
 mod list;
+mod pin;
 mod receive;
 mod rollback;
 mod schedule;
@@ -24,6 +25,7 @@ pub(crate) enum SnapshotCommand {
     Create(create::SnapshotCreateArgs),
     List(list::SnapshotListArgs),
     Show(show::SnapshotShowArgs),
+    Pin(pin::SnapshotPinArgs),
     Delete(delete::SnapshotDeleteArgs),
     Rollback(rollback::SnapshotRollbackArgs),
     Send(send::SnapshotSendArgs),
@@ -37,6 +39,7 @@ impl SnapshotCommand {
             Self::Create(args) => args.run(invocation),
             Self::List(args) => args.run(invocation),
             Self::Show(args) => args.run(invocation),
+            Self::Pin(args) => args.run(invocation),
             Self::Delete(args) => args.run(invocation),
             Self::Rollback(args) => args.run(invocation),
             Self::Send(args) => args.run(invocation),

@@ -5,6 +5,7 @@ mod formats;
 mod mirrors;
 mod random;
 mod rig;
+mod room;
 mod rules;
 mod space;
 mod zeroes;

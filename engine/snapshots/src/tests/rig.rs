@@ -214,6 +214,7 @@ pub(super) fn point(id: u128) -> NewPoint {
         group: 1,
         keeps_content: true,
         transient_since: None,
+        is_pinned: false,
     }
 }
 

@@ -255,6 +255,9 @@ table! {
         "snapshots::tests::zeroes::p28_a_stretch_serves_no_snapshot_that_is_cut_while_it_is_found"];
     P29: Test("the simulator's clients need their trims"), [
         "snapshots::tests::zeroes::p29_a_trim_is_left_out_unless_its_copies_leave_room"];
+    P30: Test("the simulator lets any snapshot be evicted"), [
+        "snapshots::tests::room::p30_a_pinned_snapshot_is_evicted_last_and_stays_pinned",
+        "snapshots::tests::room::p30_the_state_before_an_unfinished_receive_counts_as_pinned"];
     C1: Test("a schedule on one block"), [
         "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
     C2: Test("a schedule on one block"), [

@@ -86,6 +86,7 @@ impl World {
             group,
             keeps_content,
             transient_since: None,
+            is_pinned: point.0.is_multiple_of(5),
         };
         self.command(id, if in_group { Command::Hold(new) } else { Command::Create(new) });
     }

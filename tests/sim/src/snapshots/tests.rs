@@ -101,6 +101,7 @@ impl World {
             group: 1,
             keeps_content: true,
             transient_since: None,
+            is_pinned: false,
         }
     }
 

@@ -41,6 +41,8 @@ pub(crate) enum SnapshotStep {
     Discard { id: PointId, keep_bookmark: bool },
     /// Give a point another name and origin.
     Rename { id: PointId, name: String, origin: Origin },
+    /// Pin a snapshot, or take its pin away.
+    Pin { id: PointId, is_pinned: bool },
     /// Record a rollback to a mirror's recovery point, for the promotion or deletion in this era.
     Recover { id: PointId, era: u64 },
     /// Fail if a client stands in the way of a rollback.

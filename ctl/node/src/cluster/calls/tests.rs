@@ -119,6 +119,7 @@ fn calls_about_snapshots_keep_their_lines() {
         r#"{"Cut":{"id":ID,"attempt":1}}"#,
         r#"{"Release":{"id":ID,"attempt":1}}"#,
         r#"{"Delete":{"id":ID,"keep_bookmark":true}}"#,
+        r#"{"Pin":{"id":ID,"is_pinned":true}}"#,
         r#""CheckUnused""#,
         r#"{"Rollback":ID}"#,
     ] {

@@ -12,8 +12,8 @@ use blkrepl_api::request::SnapshotCreate;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::text;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::VolumeRecord;
 use blkrepl_cluster::mirrors::{Change, FarNode, Mirror};
+use blkrepl_cluster::{Level, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
@@ -197,6 +197,7 @@ impl Site for NodeSite {
                 bookmark,
                 origin,
                 time: Some(time),
+                pin: origin == Origin::Manual && ops.state().level >= Level::STORE_2,
                 ..SnapshotCreate::default()
             };
             make(&ops, &volumes, &request, id, since).await.map(drop)

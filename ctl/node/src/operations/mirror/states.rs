@@ -5,8 +5,8 @@ use std::sync::Arc;
 use blkrepl_api::Refusal;
 use blkrepl_api::request::SnapshotCreate;
 use blkrepl_api::snapshots::{PointView, dated_name};
-use blkrepl_cluster::VolumeRecord;
 use blkrepl_cluster::mirrors::{Mirror, RecoveryPoint};
+use blkrepl_cluster::{Level, VolumeRecord};
 use blkrepl_host::random::random_id;
 use blkrepl_snapshots::{Origin, PointId, PointKind};
 
@@ -46,7 +46,7 @@ pub(super) async fn free_name(
     Ok(names.find(|name| others().all(|point| point.name != *name)).expect("the points are not endless"))
 }
 
-/// Makes a snapshot the operator's, so that neither the mirror nor a schedule deletes it. `command` is what overwrites
+/// Makes a snapshot the operator's, and pins it, so that it stays. `command` is what overwrites
 /// that state. Returns the snapshot's label, such as `db,wal@before-follow-2026-03-02T06-00-00Z`.
 pub(super) async fn keep(
     ops: &Arc<Operations>,
@@ -67,6 +67,7 @@ pub(super) async fn keep(
     let label = format!("{}@{name}", state.mirrored_names(mirror).join(","));
     if !is_dry {
         on_all(ops, &volumes, SnapshotStep::Rename { id: point.id, name, origin: Origin::Manual }).await?;
+        on_all(ops, &volumes, SnapshotStep::Pin { id: point.id, is_pinned: true }).await?;
     }
     Ok(label)
 }
@@ -82,6 +83,7 @@ pub(super) async fn keep_content(
         volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
         name: free_name(ops, volumes, &format!("before-join-{}", dated_name(time)), None).await?,
         time: Some(time),
+        pin: ops.state().level >= Level::STORE_2,
         ..SnapshotCreate::default()
     };
     make(ops, volumes, &request, point, None).await?;

@@ -7,7 +7,7 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::request::SnapshotCreate;
 use blkrepl_api::snapshots::text;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::VolumeRecord;
+use blkrepl_cluster::{Level, VolumeRecord};
 use blkrepl_host::random::random_id;
 use blkrepl_snapshots::{NewPoint, Origin, PointId};
 
@@ -18,6 +18,7 @@ use super::freeze::{frozen, parts};
 use super::list::snapshots_of;
 use super::primary::{FAILOVER_TIMEOUT, RETRY_INTERVAL, may_pass};
 use super::standby::keep_recovery;
+use crate::cluster::lookup::check_level;
 use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
 use crate::operations::outcome::done;
@@ -32,6 +33,12 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> R
     let volumes = find_volumes(&state, &request.volumes, &request.name)?;
     if request.origin == Origin::Mirror {
         return Err(Refusal::invalid("only a mirror makes points of the origin `mirror`"));
+    }
+    if request.pin {
+        check_level(&state, Level::STORE_2, "pin snapshots")?;
+        if request.bookmark {
+            return Err(Refusal::invalid("a bookmark keeps no content, and needs no pin"));
+        }
     }
     let mut mirrors = volumes.iter().filter_map(|volume| state.mirror_of(volume.id));
     if let Some((name, _)) = mirrors.find(|(_, mirror)| mirror.role.is_standby()) {
@@ -108,6 +115,7 @@ pub(crate) async fn make(
             group: u16::try_from(volumes.len()).map_err(Refusal::invalid)?,
             keeps_content: !request.bookmark,
             transient_since,
+            is_pinned: request.pin,
         };
         let cut = cut(&ops.cluster, volumes, &point);
         let made = if request.freeze {

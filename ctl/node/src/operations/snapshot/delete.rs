@@ -45,7 +45,8 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &SnapshotDelete) -> R
     let freed = bytes(points.iter().map(|(_, point)| point.own_bytes).sum());
     if dry_run {
         let fate = if keep_bookmark { "become a bookmark" } else { "be deleted" };
-        let text = format!("{label} (made {}) would {fate}, which frees {freed}", date(point.time));
+        let pinned = if point.is_pinned { ", and PINNED" } else { "" };
+        let text = format!("{label} (made {}{pinned}) would {fate}, which frees {freed}", date(point.time));
         return Ok(Done { size: Some(point.size), ..done(&ops.cluster, having[0].id, text) });
     }
     remove(&ops.cluster, &having, point.id, keep_bookmark).await?;

@@ -111,7 +111,7 @@ fn plan(snapshots: &VolumeSnapshots, target: &PointView, written: u64, is_dry: b
     line
 }
 
-/// The snapshots that a rollback to `target` may evict, oldest first.
+/// The snapshots that a rollback to `target` may evict, in the order in which they would go.
 ///
 /// The newest snapshot needs a copy of each chunk that was written between `target` and itself, unless it has one.
 /// `written` are the bytes written since `target`.
@@ -127,7 +127,8 @@ fn endangered<'a>(snapshots: &'a VolumeSnapshots, target: &PointView, written: u
     }
     let mut lacking = (snapshots.used_bytes + copies).saturating_sub(snapshots.room_bytes);
     let mut names = Vec::new();
-    for point in kept().filter(|point| point.id != target.id) {
+    let in_order = kept().filter(|point| !point.is_pinned).chain(kept().filter(|point| point.is_pinned));
+    for point in in_order.filter(|point| point.id != target.id) {
         if lacking == 0 {
             break;
         }
@@ -150,6 +151,7 @@ mod tests {
             id: PointId(id),
             time: 0,
             kind: PointKind::Snapshot,
+            is_pinned: false,
             origin: Origin::Manual,
             group: 1,
             size: 4096,

@@ -204,8 +204,10 @@ async fn take(
 /// The points to delete: a schedule's snapshots that `keep` does not keep, and those that no volume has the content of
 /// any more. One decision holds for all volumes, so that groups stay whole.
 fn surplus(keep: &Retention, points: &[Point], now: u64) -> Vec<PointId> {
-    // A bookmark was an operator's choice.
-    let is_spared = |id| points.iter().any(|point| point.id == id && point.kind == PointKind::Bookmark);
+    // A bookmark or a pin was an operator's choice.
+    let is_spared = |id| {
+        points.iter().any(|point| point.id == id && (point.kind == PointKind::Bookmark || point.is_pinned))
+    };
     let scheduled = || points.iter().filter(|point| point.origin == Origin::Schedule && !is_spared(point.id));
     let snapshots = scheduled().filter(|point| point.kind == PointKind::Snapshot);
     // By name: volumes that had separate schedules have a snapshot each for a period.
@@ -242,10 +244,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_schedules_old_and_evicted_snapshots_are_deleted() {
+    fn only_a_schedules_old_and_evicted_snapshots_are_deleted_unless_they_are_pinned() {
         use Origin::{Backup, Manual, Received, Schedule};
         use PointKind::{Bookmark, Evicted, Snapshot};
         let points = [
+            (0, Schedule, Snapshot),
             (1, Manual, Snapshot),
             (2, Backup, Evicted),
             (3, Received, Snapshot),
@@ -266,6 +269,7 @@ mod tests {
             group: 2,
             kind,
             size: 4096,
+            is_pinned: time == 0,
         });
         assert_eq!(surplus(&keep("2x1s"), &points, 1000), [PointId(5), PointId(7)]);
     }

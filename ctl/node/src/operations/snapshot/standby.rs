@@ -63,7 +63,11 @@ pub(super) async fn keep_recovery(
         }
         let step =
             SnapshotStep::Rename { id: recovery.point, name: request.name.clone(), origin: request.origin };
-        let Err(why) = on_all(ops, volumes, step).await else {
+        let mut kept = on_all(ops, volumes, step).await;
+        if kept.is_ok() && request.pin {
+            kept = on_all(ops, volumes, SnapshotStep::Pin { id: recovery.point, is_pinned: true }).await;
+        }
+        let Err(why) = kept else {
             let text = format!("kept the recovery point of {} as snapshot {label}", date(recovery.time));
             return Ok(done(&ops.cluster, volumes[0].id, text));
         };

@@ -74,6 +74,7 @@ finding_kinds! {
     NotServed = "not_served", Bad, Volume, Fact, "not served";
     BadBlocks = "bad_blocks", Bad, Volume, Fact, "bad blocks";
     RollbackStuck = "rollback_stuck", Bad, Volume, Fact, "rollback stuck";
+    PinnedSnapshotLost = "pinned_snapshot_lost", Bad, Volume, Fact, "pinned snapshot lost";
     MirrorSplit = "mirror_split", Bad, Mirror, Fact, "both sites promoted";
     MirrorDiverged = "mirror_diverged", Bad, Mirror, Fact, "mirror diverged";
     ServiceGivenUp = "service_given_up", Bad, Service, Fact, "service given up";
@@ -153,6 +154,7 @@ impl FindingKind {
         matches!(
             self,
             Self::RollbackStuck
+                | Self::PinnedSnapshotLost
                 | Self::RollingBack
                 | Self::ScheduleOverdue
                 | Self::SnapshotEvicted
@@ -168,6 +170,9 @@ impl FindingKind {
         }
         if self == Self::NoSentry {
             return Level::MANY_VOLUMES;
+        }
+        if self == Self::PinnedSnapshotLost {
+            return Level::STORE_2;
         }
         if self == Self::MirrorDiverged {
             return Level::MIRROR_CHOICES;

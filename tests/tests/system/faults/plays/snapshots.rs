@@ -62,6 +62,8 @@ fn keep(operator: &mut Operator<'_>, group: &Group, snapshot: Snapshot) -> Resul
 pub(crate) fn snapshot(operator: &mut Operator<'_>) -> Result<()> {
     for group in operator.world.groups() {
         let snapshot = take_now(operator, group)?;
+        let off = operator.pick(&["", " --off"]);
+        operator.must(Near, &format!("snapshot pin {}@{}{off}", group.names(), snapshot.name))?;
         keep(operator, group, snapshot)?;
     }
     Ok(())
