@@ -25,10 +25,18 @@ pub struct IntentView {
     pub places: BTreeMap<String, BTreeMap<String, String>>,
     /// The bytes of snapshot space, by the names of the volumes that have some.
     pub snapshot_space: BTreeMap<String, u64>,
+    /// The limit of the snapshot space, by the names of the volumes whose space may grow; 0 for no limit.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub snapshot_limit: BTreeMap<String, u64>,
     /// The snapshot schedules.
     pub schedules: Vec<ScheduleView>,
     /// Why the node has no quorum, so that its view may be out of date; `null` if it has one.
     pub no_quorum: Option<String>,
+}
+
+/// The `snapshot_limit` of a volume with `space` bytes of snapshot space, unless `snapshot_space` alone says the same.
+pub fn limit_to_tell(limit: Option<u64>, space: u64) -> Option<u64> {
+    Some(limit.map_or(0, |limit| limit.max(space))).filter(|limit| *limit != space)
 }
 
 impl IntentView {
@@ -50,7 +58,13 @@ impl IntentView {
             });
             Some((state.volumes.get(id)?.name.clone(), sites.collect()))
         });
+        let limits = state.volumes.values().filter(|_| state.level >= blkrepl_cluster::Level::STORE_2);
+        let limits = limits.filter_map(|volume| {
+            let space = volume.geometry.store().map_or(0, |store| store.size);
+            Some((volume.name.clone(), limit_to_tell(volume.store_limit, space)?))
+        });
         Self {
+            snapshot_limit: limits.collect(),
             pools,
             places: places.collect(),
             snapshot_space: state

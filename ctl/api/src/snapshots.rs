@@ -37,9 +37,12 @@ pub struct VolumeSnapshots {
     pub volume: String,
     /// The size of the snapshot space; 0 if the volume has none.
     pub space_bytes: u64,
+    /// The size beyond which the space grows only for pinned snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit_bytes: Option<u64>,
     /// The bytes that points take.
     pub used_bytes: u64,
-    /// The bytes that points may take before the oldest snapshot is evicted.
+    /// The bytes that points may take before the space has to grow, or the oldest snapshot is evicted.
     pub room_bytes: u64,
     /// The points, oldest first.
     pub points: Vec<PointView>,
@@ -113,6 +116,7 @@ impl VolumeSnapshots {
         Self {
             volume: name.to_owned(),
             space_bytes,
+            limit_bytes: None,
             used_bytes: inventory.used_bytes,
             room_bytes: inventory.room_bytes,
             points: inventory.points.iter().map(PointView::of).collect(),

@@ -395,6 +395,14 @@ pub enum ClusterOp {
     /// Commands that the leader writes to the log as one entry, so that they share its flushes. Each has its own
     /// request id and its own result, and they take effect in order. Whoever applies the log unpacks the entry.
     Batch(#[serde(with = "codec::later::variant")] Vec<Command>),
+    /// Sets or lifts the [limit of a volume's store](crate::state::VolumeRecord::store_limit). Changes no config.
+    LimitStore {
+        /// The volume.
+        volume: VolumeId,
+        /// The limit from now on.
+        #[serde(with = "codec::later::variant")]
+        limit: Option<u64>,
+    },
 }
 
 impl ClusterOp {
@@ -436,6 +444,7 @@ impl ClusterOp {
             Self::Mirror(_) => Level::MIRRORS,
             Self::Label(_) | Self::Batch(_) => Level::MANY_VOLUMES,
             Self::DeleteVolume { clears: true, .. } => Level::LEFTOVERS,
+            Self::LimitStore { .. } => Level::STORE_2,
             Self::History(_) => Level::HEALTH,
             Self::Pool(_) => Level::HEALTH,
             Self::SetStore { .. } | Self::Propose(Proposal { kind: ProposalKind::DropStore(_), .. }) => {
@@ -544,6 +553,7 @@ impl ClusterOp {
             | Self::Mirror(_)
             | Self::Label(_)
             | Self::Batch(_)
+            | Self::LimitStore { .. }
             | Self::Health(_)
             | Self::History(_)
             | Self::Security(_)

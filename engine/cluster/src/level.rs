@@ -59,7 +59,7 @@ impl Level {
     pub const LEFTOVERS: Self = Self(12);
     /// An operator chooses which state of a mirror's standby counts, and a superseded site stops its services.
     pub const MIRROR_CHOICES: Self = Self::LEFTOVERS;
-    /// Stores keep stretches of zeroes, and pinned snapshots.
+    /// Stores keep stretches of zeroes and pinned snapshots, and grow by themselves.
     pub const STORE_2: Self = Self::LEFTOVERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::LEFTOVERS;

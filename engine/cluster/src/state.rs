@@ -237,6 +237,10 @@ pub struct VolumeRecord {
     /// The labels that operators have given the volume; empty below [`Level::MANY_VOLUMES`].
     #[serde(default, with = "codec::later", skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// The bytes beyond which the store does not grow by itself, except for pinned snapshots; `None` below
+    /// [`Level::STORE_2`].
+    #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
+    pub store_limit: Option<u64>,
 }
 
 /// A period in which only one client host may write to a volume, however often that host disconnects and returns; or a

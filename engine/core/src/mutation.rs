@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R36], [P1] to [P30] and [C1] to [C12], and some more that a careless change could
+//! of the rules [R1] to [R36], [P1] to [P31] and [C1] to [C12], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -180,6 +180,8 @@ mutations! {
     P29 = "p29",
     /// P30: a pinned snapshot is evicted like any other (`victim`).
     P30 = "p30",
+    /// P31: a snapshot is evicted although the store could grow (`wish`).
+    P31 = "p31",
     /// C1: intent bits are cleared before the sums of their regions are stable (`save_for_clearing`).
     C1 = "c1",
     /// C2: no block is in doubt after an unclean start (`open_sums`).

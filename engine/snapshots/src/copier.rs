@@ -41,7 +41,7 @@ impl Copier {
         conn.0 >= OWN_CONNS_START
     }
 
-    /// Lets the copier write version 2 of the store from now on, if `is_read_by_all` nodes.
+    /// Lets the copier write version 2 of the store, and ask for a larger store, once that `is_read_by_all` nodes.
     pub fn offer_store_2(&mut self, is_read_by_all: impl FnOnce() -> bool) {
         self.has_store_2 = self.has_store_2 || is_read_by_all();
     }
@@ -204,7 +204,8 @@ impl Copier {
         }
         if let Some((reign, store)) = store.filter(|_| self.session.is_none()) {
             self.sessions_begun += 1;
-            let session = Session::new(ConnId(OWN_CONNS_START + self.sessions_begun), store);
+            let size = served.map_or(0, |served| served.size);
+            let session = Session::new(ConnId(OWN_CONNS_START + self.sessions_begun), store, size);
             self.session = Some(((reign, store.id), session));
         }
         served

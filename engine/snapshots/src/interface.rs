@@ -209,6 +209,8 @@ pub enum Command {
         /// Whether it is [pinned](Point::is_pinned) from now on.
         is_pinned: bool,
     },
+    /// Says that the store will not grow as [`Notice::WantsRoom`] has asked.
+    RefuseRoom(RoomWish),
     /// Returns the volume to a snapshot. It is answered when the rollback is on record; from then on, any primary
     /// finishes it. [`Inventory::rollback`] shows the progress. Other points stay, as far as there is room.
     Rollback(PointId),
@@ -273,9 +275,20 @@ pub enum SnapshotError {
     InUse,
 }
 
+/// The copier's wish for a larger store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RoomWish {
+    /// The size that the store has, in bytes.
+    pub size: u64,
+    /// A pinned snapshot would be evicted next.
+    pub is_for_pin: bool,
+}
+
 /// Something that has happened to the points of a volume without a command, or long after one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
+    /// The store fills up. The driver must have it enlarged, or give [`Command::RefuseRoom`], because writes may wait.
+    WantsRoom(RoomWish),
     /// The store was nearly full, so the snapshot with this name has become a bookmark.
     Evicted(String),
     /// A part of the store is damaged. The text says what was lost.

@@ -13,6 +13,7 @@ use blkrepl_core::zeroes::is_zero;
 
 use crate::interface::PointId;
 use crate::layout::BLOCK_ENTRIES;
+use crate::room::wish_early;
 use crate::state::{Action, Loaded, State, Work};
 use crate::table::{ContentHash, Kind};
 use crate::tasks::Shared;
@@ -128,6 +129,7 @@ impl Shared {
             state.copying.retain(|chunk| !batch.contains_key(chunk));
             blank.into_iter().for_each(|start| state.blank.insert(Run { start, count: 1 }));
             state.batches -= 1;
+            wish_early(state, &spared);
         });
         if at_once {
             self.prime_slots().await;

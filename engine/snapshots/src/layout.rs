@@ -20,6 +20,8 @@ const TABLE_ROOM: u64 = 256 * BLOCK;
 pub(crate) const CHUNK_LEN: (u32, u32) = (16 << 10, 1 << 20);
 /// A new catalog doubles the chunk until the store has no more slots than this, since a used slot takes memory.
 const SLOTS_WANTED_MAX: u64 = 1 << 22;
+/// A new catalog expects the store to grow by this factor at most, so that a small store has slots enough.
+const GROWTH_EXPECTED_MAX: u64 = 16;
 /// The most slots that are used, however much a store grows.
 const SLOTS_MAX: u64 = 1 << 28;
 
@@ -32,9 +34,10 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// The layout that a new catalog chooses.
-    pub(crate) fn new(store: Store) -> Self {
-        let chunk = store.size.div_ceil(SLOTS_WANTED_MAX).next_power_of_two();
+    /// The layout that a new catalog chooses. The store may grow, say to a fifth of the volume.
+    pub(crate) fn new(store: Store, volume_size: u64) -> Self {
+        let grown = (volume_size / 5).clamp(store.size, store.size.saturating_mul(GROWTH_EXPECTED_MAX));
+        let chunk = grown.div_ceil(SLOTS_WANTED_MAX).next_power_of_two();
         Self { store, chunk: chunk.clamp(CHUNK_LEN.0.into(), CHUNK_LEN.1.into()) }
     }
 

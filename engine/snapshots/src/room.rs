@@ -1,14 +1,22 @@
 //! Makes room for a batch of copies when the store is nearly full.
 //!
-//! The transient point goes first, then the snapshots from the oldest on, and the pinned ones last [P30].
+//! The transient point goes first. Then the writes wait for the store to grow [P31]. If it does not, the snapshots go
+//! from the oldest on, and the pinned ones last [P30].
+
+use std::time::Duration;
 
 use blkrepl_core::mutation::{Mutation, mutated};
 
 use crate::catalog::{Catalog, Record};
-use crate::interface::{Notice, Output, PointId, PointKind};
-use crate::state::State;
+use crate::interface::{Notice, Output, PointId, PointKind, RoomWish};
+use crate::state::{Growth, State};
 use crate::table::Kind;
 use crate::tasks::Shared;
+
+/// How long writes wait for a larger store, unless a pinned snapshot is at stake. Guests commonly wait 30 s for a disk.
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(20);
+/// For how long a refusal holds when a snapshot would be evicted, and while there is still room.
+const REFUSAL_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// The snapshot that is evicted next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,10 +39,61 @@ fn victim(catalog: &Catalog, spared: &[PointId]) -> Option<Victim> {
     catalog.records.iter().enumerate().filter(may_go).map(victim).min()
 }
 
+/// Asks for a larger store, unless that was refused within `pause`. True if an answer is to come.
+fn wish(state: &mut State, is_for_pin: bool, pause: Duration) -> bool {
+    let size = state.layout.store.size;
+    match state.growth.filter(|last| last.wish.size == size) {
+        _ if !state.has_store_2 || mutated(Mutation::P31) => false,
+        Some(Growth { refused: None, .. }) => true,
+        Some(Growth { wish, refused: Some(at), .. })
+            if (wish.is_for_pin || !is_for_pin) && state.view.now < at.after(pause) =>
+        {
+            false
+        }
+        _ => {
+            let wish = RoomWish { size, is_for_pin };
+            state.growth = Some(Growth { wish, refused: None, wait_until: None });
+            state.output(Output::Notice(Notice::WantsRoom(wish)));
+            true
+        }
+    }
+}
+
+/// Asks for a larger store in good time, so that no write has to wait for it.
+pub(crate) fn wish_early(state: &mut State, spared: &[PointId]) {
+    if state.table.used > state.comfort() {
+        let is_for_pin = victim(&state.catalog, spared).is_some_and(|next| next.is_pinned);
+        wish(state, is_for_pin, REFUSAL_TIME.1);
+    }
+}
+
 impl Shared {
+    /// Waits for a larger store. True if it has come.
+    pub(crate) async fn grow(&self, is_for_pin: bool) -> bool {
+        let size = self.with(|state| state.layout.store.size);
+        let has_grown = |state: &State| state.layout.store.size != size;
+        while self.with(|state| !has_grown(state) && wish(state, is_for_pin, REFUSAL_TIME.0)) {
+            let is_answered = |state: &mut State| {
+                (has_grown(state) || state.growth.is_none_or(|last| last.refused.is_some())).then_some(())
+            };
+            let limit = self.with(|state| {
+                let limit = state.view.now.after(GROWTH_TIMEOUT);
+                state.growth.as_mut().map_or(limit, |last| *last.wait_until.get_or_insert(limit))
+            });
+            if is_for_pin {
+                self.until(is_answered).await;
+            } else if self.until_or(limit, is_answered).await.is_none() {
+                break;
+            }
+        }
+        self.with(|state| has_grown(state))
+    }
+
     /// Makes room for `old`, and drops the chunks from it that no snapshot needs any more. Returns false if that would
     /// take one of the snapshots `spared`, or a pinned snapshot for a write that may fail.
     pub(crate) async fn make_room(&self, old: &mut Vec<(u64, Kind, &[u8])>, spared: &[PointId]) -> bool {
+        // Whether the store has failed to grow, and then whether even for a pinned snapshot.
+        let mut refused = None;
         loop {
             let (fits, fits_reserve) = self.with(|state| {
                 old.retain(|(chunk, ..)| state.needs_copy(*chunk));
@@ -48,7 +107,10 @@ impl Shared {
                 continue;
             }
             let next = self.with(|state| victim(&state.catalog, spared));
-            if let Some(next) = next.filter(|next| !next.is_pinned || spared.is_empty()) {
+            let is_for_pin = next.is_some_and(|next| next.is_pinned);
+            if refused < Some(is_for_pin) {
+                refused = (!self.grow(is_for_pin).await).then_some(is_for_pin);
+            } else if let Some(next) = next.filter(|next| !next.is_pinned || spared.is_empty()) {
                 self.evict(next, old.len() as u32, spared).await;
             } else if !spared.is_empty() {
                 return false;

@@ -109,8 +109,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(conn: ConnId, store: Store) -> Self {
-        let shared = Shared::new(State::new(conn, store));
+    pub(crate) fn new(conn: ConnId, store: Store, volume_size: u64) -> Self {
+        let shared = Shared::new(State::new(conn, store, volume_size));
         let mut session = Self { conn, tasks: Vec::new(), shared, streams: Streams::default() };
         session.spawn(session.shared.clone().load());
         session
@@ -344,6 +344,15 @@ async fn run(shared: Shared, ticket: Ticket, command: Command) {
         Command::Discard { id, keep_bookmark } => shared.in_turn(shared.discard(id, keep_bookmark)).await,
         Command::Rename { id, name, origin } => shared.in_turn(shared.rename(id, name, origin)).await,
         Command::Pin { id, is_pinned } => shared.in_turn(shared.pin(id, is_pinned)).await,
+        Command::RefuseRoom(wish) => shared.with(|state| {
+            let now = state.view.now;
+            state
+                .growth
+                .iter_mut()
+                .filter(|last| last.wish == wish)
+                .for_each(|last| last.refused = Some(now));
+            Ok(Answer::Done)
+        }),
         Command::Changes { since, until } => shared.in_turn(shared.compare(since, until)).await,
         Command::Rollback(id) => {
             let begun = shared.in_turn(shared.begin_rollback(id)).await;

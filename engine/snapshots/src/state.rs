@@ -9,7 +9,7 @@ use blkrepl_core::wire::Run;
 
 use crate::catalog::Catalog;
 use crate::change_set::ChangeSet;
-use crate::interface::{Inventory, ListedPoint, Output, PointId, Rollback, Ticket};
+use crate::interface::{Inventory, ListedPoint, Output, PointId, Rollback, RoomWish, Ticket};
 use crate::layout::{BLOCK, Layout};
 use crate::table::{Live, Table};
 use crate::waiting::{Waiting, is_write};
@@ -133,6 +133,16 @@ pub(crate) enum Survey {
     Done(u32),
 }
 
+/// The last wish for a larger store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Growth {
+    pub(crate) wish: RoomWish,
+    /// When it was refused.
+    pub(crate) refused: Option<Nanos>,
+    /// When writes stop waiting for the answer; `None` until the first one waits.
+    pub(crate) wait_until: Option<Nanos>,
+}
+
 /// The state of a session.
 #[derive(Debug)]
 pub(crate) struct State {
@@ -146,8 +156,9 @@ pub(crate) struct State {
     pub(crate) has_moved: bool,
     pub(crate) deadline: Option<Nanos>,
 
-    /// Every node reads version 2 of the store.
+    /// Every node reads version 2 of the store, and the driver enlarges the store.
     pub(crate) has_store_2: bool,
+    pub(crate) growth: Option<Growth>,
     pub(crate) loaded: Loaded,
     pub(crate) layout: Layout,
     /// The catalog as both copies in the store have it.
@@ -193,8 +204,8 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(crate) fn new(conn: ConnId, store: Store) -> Self {
-        let layout = Layout::new(store);
+    pub(crate) fn new(conn: ConnId, store: Store, volume_size: u64) -> Self {
+        let layout = Layout::new(store, volume_size);
         Self {
             conn,
             view: View::default(),
@@ -204,6 +215,7 @@ impl State {
             has_moved: false,
             deadline: None,
             has_store_2: false,
+            growth: None,
             loaded: Loaded::Nothing,
             layout,
             catalog: Catalog::empty(layout.chunk as u32),
@@ -271,7 +283,7 @@ impl State {
         self.table.slots - self.table.slots / 10
     }
 
-    /// The slots that trims may fill. The rest of the room is left for writes.
+    /// The slots that trims may fill. When writes fill more, the store is to grow.
     pub(crate) fn comfort(&self) -> u32 {
         self.room() - self.room() / 4
     }

@@ -18,6 +18,8 @@ use crate::tasks::Shared;
 
 /// Where a volume shows no hole, so many bytes around a chunk of zeroes are read to find more of them.
 const WINDOW_LEN: u64 = 512 << 10;
+/// The store grows for a trim of up to so many bytes. A longer one, as of `mkfs`, may free a whole volume.
+const SMALL_TRIM_LEN_MAX: u64 = 4 << 20;
 
 /// True of a waiting request for which nothing is copied yet, because its range has to be surveyed.
 pub(crate) fn awaits_survey(state: &State, request: &ClientRequest) -> bool {
@@ -57,14 +59,19 @@ impl Shared {
     /// The task that surveys a request. It was due when there had been so many `cuts`, and a further cut voids it.
     pub(crate) async fn survey(self, request: ClientRequest, cuts: u64) {
         let holes = self.holes(&request).await;
+        let is_void = |state: &State| state.cuts != cuts;
         self.with(|state| {
-            if state.cuts == cuts {
+            if !is_void(state) {
                 holes.into_iter().for_each(|run| state.blank.insert(run));
-                if !admit(state, &request) {
-                    state.actions.push_back(Action::Skip(key_of(&request)));
-                }
             }
         });
+        let mut may_wait = request.len <= SMALL_TRIM_LEN_MAX;
+        while !self.with(|state| is_void(state) || admit(state, &request)) {
+            if !may_wait {
+                return self.with(|state| state.actions.push_back(Action::Skip(key_of(&request))));
+            }
+            may_wait = self.grow(false).await;
+        }
     }
 
     /// The chunks of a request that are holes.

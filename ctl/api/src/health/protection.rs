@@ -67,12 +67,13 @@ fn lost_pinned(name: &str, points: &PointsSummary) -> Option<Found> {
 }
 
 fn low(name: &str, points: &PointsSummary, enlarge: &str) -> Option<Found> {
+    const WHY: &str = "which grows by itself only up to --snapshot-limit and while its disks have room";
     let (next, room) = (points.next_evicted.as_ref()?, bytes(points.room_bytes));
     let text = format!(
         "the snapshots of volume {name} use {}% of their room of {room}; when it is full, {name}@{next} is evicted",
         points.percent()
     );
-    Some((K::SnapshotSpaceLow, text, format!("{enlarge} enlarges the space; or keep fewer snapshots")))
+    Some((K::SnapshotSpaceLow, text, format!("{enlarge} enlarges the space, {WHY}; or keep fewer snapshots")))
 }
 
 fn evicted(name: &str, points: &PointsSummary, enlarge: &str) -> Option<Found> {

@@ -184,6 +184,7 @@ requests! {
     ClientRemove { client } -> Done, Change, FullNode;
     VolumeResize { volume, size } -> Done, Change, FullNode;
     SnapshotSpace { volume, size, dry_run } -> Done, Change, FullNode;
+    SnapshotLimit { volume, size, dry_run } -> Done, Change, FullNode;
     Verify { volume, repair, from, restart, max_age_s } -> VerifyView, Change, FullNode;
     VerifyAccept { volume, from } -> AcceptView, Change, FullNode;
     VerifyStop { volume } -> VerifyView, Change, FullNode;

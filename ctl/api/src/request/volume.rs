@@ -179,6 +179,19 @@ pub struct SnapshotSpace {
     pub dry_run: bool,
 }
 
+/// Limit the growth of a volume's snapshot space.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotLimit {
+    /// Name of the volume.
+    pub volume: String,
+    /// Bytes on each replica, rounded up to whole MiB. 0 lifts the limit.
+    pub size: u64,
+    /// Only check the request, and report what would be done.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub dry_run: bool,
+}
+
 /// Parses a size of snapshot space, and rounds it up to whole MiB. `none` is 0.
 ///
 /// # Errors

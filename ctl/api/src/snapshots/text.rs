@@ -86,8 +86,13 @@ pub fn rollback(volume: &str, rollback: &Rollback) -> String {
 }
 
 fn space(volume: &VolumeSnapshots) -> String {
+    let grows = match volume.limit_bytes {
+        None => "the space grows, or ".into(),
+        Some(limit) if limit > volume.space_bytes => format!("the space grows up to {}, or ", bytes(limit)),
+        Some(_) => String::new(),
+    };
     format!(
-        "{} of {} snapshot space used; above {} the oldest snapshot is evicted",
+        "{} of {} snapshot space used; above {} {grows}the oldest snapshot is evicted",
         bytes(volume.used_bytes),
         bytes(volume.space_bytes),
         bytes(volume.room_bytes)

@@ -131,6 +131,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::ClientRemove(r) => reply(r, certificates::remove_client(ops, r.client.clone()).await),
         Request::VolumeResize(r) => reply(r, resize::resize(ops, &r.volume, r.size).await),
         Request::SnapshotSpace(r) => reply(r, snapshot_space::set(ops, r).await),
+        Request::SnapshotLimit(r) => reply(r, snapshot_space::set_limit(ops, r).await),
         Request::Verify(r) => reply(r, verify::begin(ops, r.clone()).await),
         Request::VerifyAccept(r) => reply(r, verify::checksums::accept(ops, r).await),
         Request::VerifyStop(r) => reply(r, verify::stop(cluster, &r.volume).await),

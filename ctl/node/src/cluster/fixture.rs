@@ -57,6 +57,7 @@ pub(crate) fn cluster(in_sync: &[u64]) -> ClusterState {
         home: None,
         formerly: None,
         labels: Default::default(),
+        store_limit: None,
         lineage: LineageId(9),
         history: Vec::new(),
         index: LogIndex(7),

@@ -101,6 +101,7 @@ pub(crate) struct Volumes {
     opened: Notify,
     /// The queue and the budget of the resyncs.
     pub resyncs: Arc<resyncs::Resyncs>,
+    pub wishes: snapshots::RoomWishes,
 }
 
 /// One volume with a replica here.
@@ -229,6 +230,7 @@ impl Volumes {
             opening: Semaphore::new(OPENING_MAX),
             opened: Notify::new(),
             resyncs: Arc::default(),
+            wishes: snapshots::RoomWishes::default(),
         })
     }
 
@@ -483,10 +485,15 @@ impl Volumes {
                     let name = state.volumes.get(&id).map_or(&name, |volume| &volume.name);
                     self.events.record(Some(name), describe(&event, |n| state.node_label(n)));
                 }
+                FromVolume::Snapshots(blkrepl_snapshots::Notice::WantsRoom(wish)) => {
+                    self.wishes.add(id, wish)
+                }
                 FromVolume::Snapshots(notice) => {
                     let state = self.cluster.state();
                     let name = state.volumes.get(&id).map_or(&name, |volume| &volume.name);
-                    self.events.record(Some(name), snapshots::event_of(name, &notice));
+                    if let Some(event) = snapshots::event_of(name, &notice) {
+                        self.events.record(Some(name), event);
+                    }
                 }
                 FromVolume::SessionLost(node) => redial.lost(node),
                 FromVolume::Refused(reason, text) => {

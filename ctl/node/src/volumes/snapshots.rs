@@ -1,14 +1,40 @@
-//! Turns the notices of a volume's thread about its snapshots into events.
+//! Turns the notices of a volume's thread about its snapshots into events, and collects its wishes for more room.
+
+use std::sync::Mutex;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::size::bytes;
-use blkrepl_snapshots::Notice;
+use blkrepl_core::types::VolumeId;
+use blkrepl_snapshots::{Notice, RoomWish};
+use tokio::sync::Notify;
 
 use crate::events::NewEvent;
+use crate::lock;
 
-/// The event for a notice about the volume `volume`.
-pub(super) fn event_of(volume: &str, notice: &Notice) -> NewEvent {
+/// The wishes of the primaries on this node for more snapshot space, until they are taken up.
+#[derive(Default)]
+pub(crate) struct RoomWishes {
+    open: Mutex<Vec<(VolumeId, RoomWish)>>,
+    added: Notify,
+}
+
+impl RoomWishes {
+    pub(super) fn add(&self, volume: VolumeId, wish: RoomWish) {
+        lock(&self.open).push((volume, wish));
+        self.added.notify_one();
+    }
+
+    /// Waits for further wishes.
+    pub(crate) async fn take(&self) -> Vec<(VolumeId, RoomWish)> {
+        self.added.notified().await;
+        std::mem::take(&mut *lock(&self.open))
+    }
+}
+
+/// The event for a notice about the volume `volume`, if it is one.
+pub(super) fn event_of(volume: &str, notice: &Notice) -> Option<NewEvent> {
     let (kind, text) = match notice {
+        Notice::WantsRoom(_) => return None,
         Notice::Evicted(name) => (
             EventKind::SnapshotEvicted,
             format!(
@@ -39,5 +65,5 @@ pub(super) fn event_of(volume: &str, notice: &Notice) -> NewEvent {
     if let Notice::Evicted(name) | Notice::RolledBack { name, .. } = notice {
         event.data.insert("snapshot".into(), name.as_str().into());
     }
-    event
+    Some(event)
 }

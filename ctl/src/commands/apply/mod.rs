@@ -16,6 +16,7 @@ mod report;
 mod risks;
 mod schedules;
 mod services;
+mod snapshot_space;
 mod step;
 #[cfg(test)]
 mod tests;

@@ -69,7 +69,7 @@ fn refusal(present: &Present, text: &str, deletes: bool) -> String {
 fn an_empty_cluster_gets_everything_in_order_and_an_export_changes_nothing() {
     assert_eq!(
         steps(&cluster(""), EVERYTHING, false),
-        "pool_add fast, pool_add fast, volume_create db fast, volume_set db, snapshot_space db, \
+        "pool_add fast, pool_add fast, volume_create db fast, volume_set db, snapshot_space db, snapshot_limit db, \
          volume_create vm.1, health_accept no_witness, client_add backup, notify_set, create db, create vm, \
          start db, health_accept no_standby"
     );
@@ -127,6 +127,18 @@ fn nothing_is_deleted_without_the_flag() {
     );
     assert!(refusal(&present, volume, true).contains("its replica on n1 lies in pool fast"));
     assert!(refusal(&present, "# nothing", true).contains("everything"));
+}
+
+#[test]
+fn snapshot_space_that_has_grown_by_itself_fits_the_file_from_before() {
+    let file = |keys: &str| format!("[volume.db]\nsize = '1G'\nreplicas = 'n1'\n{keys}");
+    let mut present = cluster(&file("snapshot_space = '200M'\nsnapshot_limit = 'none'"));
+    present.status.feature_level = Level::STORE_2.into();
+    for keys in ["", "snapshot_space = '100M'", "snapshot_space = '100M'\nsnapshot_limit = 'none'"] {
+        assert!(plan(&present, &file(keys), true).unwrap().report.changes.is_empty(), "{keys}");
+    }
+    let both = file("snapshot_space = '300M'\nsnapshot_limit = '1G'");
+    assert_eq!(steps(&present, &both, false), "snapshot_space db, snapshot_limit db");
 }
 
 #[test]

@@ -2,17 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use blkrepl_api::request::{
-    ReplicaAdd, ReplicaRemove, SnapshotSpace, VolumeCreate, VolumeDelete, VolumeResize, VolumeSet,
-};
+use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeCreate, VolumeDelete, VolumeResize, VolumeSet};
 use blkrepl_api::{NodeKind, NodePath, labels, word};
 use blkrepl_cluster::Level;
 use blkrepl_core::types::REPLICAS_MAX;
-use blkrepl_snapshots::STORE_SIZE_MIN;
 
 use super::draft::Draft;
-use super::pools;
 use super::step::Step;
+use super::{pools, snapshot_space};
 use crate::commands::cluster_file::Volume;
 use crate::commands::cluster_file::print::exact_size;
 
@@ -103,7 +100,7 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
         volume,
     );
     later.iter().for_each(|node| add_replica(draft, name, volume, node));
-    set_snapshot_space(draft, name, None, volume);
+    snapshot_space::plan(draft, name, &Volume::default(), volume);
 }
 
 /// The pool or the disk that the file names for the replica on `node`.
@@ -154,39 +151,8 @@ pub(super) fn change(draft: &mut Draft<'_>) {
                 VolumeResize { volume: name.clone(), size: new.size }.into(),
             ));
         }
-        set_snapshot_space(draft, name, old.snapshot_space, new);
+        snapshot_space::plan(draft, name, old, new);
     }
-}
-
-/// Reserves, enlarges or gives up snapshot space. A file that names none leaves it as it is, because the first snapshot
-/// reserves it without anybody writing that down.
-fn set_snapshot_space(draft: &mut Draft<'_>, name: &str, old: Option<u64>, new: &Volume) {
-    let (path, old) = (["volume", name, "snapshot_space"], old.unwrap_or(0));
-    let mut size = new.snapshot_space.unwrap_or(old);
-    if size == 0 && old > 0 && !draft.options.deletes {
-        draft.plan.report.kept.push(format!("snapshot space of {name}"));
-        size = old;
-    }
-    if let Some(target) = draft.target.volumes.get_mut(name) {
-        target.snapshot_space = Some(size).filter(|size| *size > 0);
-    }
-    if size == old {
-        return;
-    }
-    let request = |dry_run| SnapshotSpace { volume: name.into(), size, dry_run }.into();
-    if draft.present.status.feature_level < u32::from(Level::SNAPSHOTS) {
-        draft.places.wrong(&path, "snapshots work only once all nodes run this release");
-    } else if size == 0 {
-        draft.plan.report.remark("volume", name, "deletes all its snapshots and bookmarks".into());
-        draft.plan.trials.push(request(true));
-    } else if size < old {
-        draft
-            .places
-            .wrong(&path, format!("snapshot space cannot shrink; write \"{}\" or more", exact_size(old)));
-    } else if size < STORE_SIZE_MIN {
-        draft.places.wrong(&path, format!("write \"{}\" or more, or \"none\"", exact_size(STORE_SIZE_MIN)));
-    }
-    draft.step(Step::OnVolume(name.into(), request(false)));
 }
 
 /// Deletes the volumes that the target lacks.

@@ -56,6 +56,8 @@ pub(crate) struct Volume {
     pub(crate) restore_after_s: u64,
     /// Bytes; 0 is none. `None` if the file leaves it as it is, or the cluster's volume has none.
     pub(crate) snapshot_space: Option<u64>,
+    /// Bytes; 0 is none. `None` if the file leaves it as it is, or the limit of the cluster's volume equals its space.
+    pub(crate) snapshot_limit: Option<u64>,
     pub(crate) durability: Durability,
     /// `None` if the file leaves it as it is, or the cluster's volume has none.
     pub(crate) checksums: Option<bool>,
@@ -99,6 +101,7 @@ impl Default for Volume {
             storage: BTreeMap::new(),
             restore_after_s: 0,
             snapshot_space: None,
+            snapshot_limit: None,
             durability: Durability::default(),
             checksums: None,
             sharing: SharingWord::default(),

@@ -71,6 +71,7 @@ fn volume(view: &VolumeView, intent: &IntentView) -> Volume {
         size: view.size,
         restore_after_s: view.restore_after_s.unwrap_or(0),
         snapshot_space: intent.snapshot_space.get(&view.name).copied(),
+        snapshot_limit: intent.snapshot_limit.get(&view.name).copied(),
         durability: view.durability,
         checksums: view.checksums.then_some(true),
         sharing: if migrates { SharingWord::Exclusive } else { view.sharing },

@@ -16,6 +16,7 @@ size = "1.5GiB"
 pool = "fast"
 restore_after = "30m"
 snapshot_space = "300MiB"
+snapshot_limit = "1GiB"
 replicas = ["n1", "n2"]
 durability = "always"
 peer_timeout = "2500ms"

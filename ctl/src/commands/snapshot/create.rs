@@ -19,7 +19,8 @@ const DATED_TRIES_MAX: usize = 5;
 /// Take a snapshot of a volume, or of several volumes at one instant.
 ///
 /// The volumes may be in use. A snapshot holds what a volume would hold after a power cut. The first snapshot of a
-/// volume reserves snapshot space beside each replica. When that space is full, the oldest snapshot is evicted.
+/// volume reserves snapshot space beside each replica. If that space is full and cannot grow, the oldest snapshot is
+/// evicted.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Take a snapshot of vol0", "blkrepl snapshot create vol0@before-upgrade"),

@@ -9,7 +9,8 @@ use crate::run::Invocation;
 
 /// Keep a snapshot for as long as the disk has room.
 ///
-/// No schedule deletes a pinned snapshot, and it is evicted only after all others. If it is evicted, health is critical.
+/// No schedule deletes a pinned snapshot, and the snapshot space grows for it even beyond its limit. If the disk is
+/// full, it is evicted after all others, and health is critical.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Pin a snapshot of vol0", "blkrepl snapshot pin vol0@before-upgrade"),

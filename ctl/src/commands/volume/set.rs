@@ -3,7 +3,7 @@
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::labels::{LabelChange, LabelWords, parse_key};
 use blkrepl_api::request::parse_snapshot_space;
-use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
+use blkrepl_api::{Done, Refusal, RefusalKind, Request, render, request};
 use clap::Args;
 
 use crate::help::examples;
@@ -23,15 +23,20 @@ use crate::run::{ConfirmArgs, Invocation};
     ("Give a volume two labels", "blkrepl volume set vol0 --label app=shop --label tier=gold"),
     ("Remove a label", "blkrepl volume set vol0 --remove-label tier"),
     ("Reserve space for snapshots on every replica", "blkrepl volume set vol0 --snapshot-space 100MiB"),
+    ("Let that space grow when it fills up", "blkrepl volume set vol0 --snapshot-limit 500GiB"),
     ("Free that space, and delete all snapshots", "blkrepl volume set vol0 --snapshot-space none --yes"),
 ]))]
 pub(crate) struct VolumeSetArgs {
     #[command(flatten)]
     request: request::VolumeSet,
     /// The space for snapshots on each replica, such as 50GiB. It can grow, but not shrink. `none` frees it, and
-    /// deletes all snapshots and bookmarks [initially: none; the first snapshot reserves a fifth of the volume].
+    /// deletes all snapshots and bookmarks [initially: none; the first snapshot reserves some].
     #[arg(long, value_name = "SIZE|none", value_parser = parse_snapshot_space)]
     snapshot_space: Option<u64>,
+    /// The size up to which the snapshot space grows before snapshots are evicted; `none`: while the disks have room
+    /// [initially: none, or the size with which --snapshot-space has created the space].
+    #[arg(long, value_name = "SIZE|none", value_parser = parse_snapshot_space)]
+    snapshot_limit: Option<u64>,
     /// Add a label, or change its value. `KEY-` removes a label. May be repeated.
     #[arg(long, short, value_name = "KEY=VALUE", aliases = ["labels", "label-add"])]
     label: Vec<LabelWords>,
@@ -54,31 +59,48 @@ impl VolumeSetArgs {
         }
         let (others, volume) = (request::VolumeSet { labels, ..self.request.clone() }, &self.request.volume);
         let has_others = others.changes_more_than_labels() || !others.labels.is_empty();
-        if !has_others && self.snapshot_space.is_none() {
+        if !has_others && self.snapshot_space.is_none() && self.snapshot_limit.is_none() {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
             return Err(RefusalKind::Invalid.with(text).into());
         }
         if has_others && self.confirm.is_dry_run() {
-            return Err(RefusalKind::Invalid.with("--dry-run works only with --snapshot-space alone").into());
+            let text = "--dry-run works only with --snapshot-space alone, or with --snapshot-limit";
+            return Err(RefusalKind::Invalid.with(text).into());
         }
-        let Some(size) = self.snapshot_space else { return invocation.change(&others) };
-        let space = |dry_run| request::SnapshotSpace { volume: volume.clone(), size, dry_run };
-        let request = if size == 0 {
-            self.confirm.confirmed(invocation, space)?
-        } else {
-            space(self.confirm.is_dry_run())
-        };
-        if !has_others {
-            return invocation.change_volume(volume, &request);
+        // Each request for the snapshot space with its flag, as it is tried and as it is sent.
+        let mut further: Vec<(&str, Request, Request)> = Vec::new();
+        if let Some(size) = self.snapshot_space {
+            let space = |dry_run| request::SnapshotSpace { volume: volume.clone(), size, dry_run };
+            let sent = if size == 0 {
+                self.confirm.confirmed(invocation, space)?
+            } else {
+                space(self.confirm.is_dry_run())
+            };
+            further.push(("--snapshot-space", space(true).into(), sent.into()));
         }
-        // Try the space first, so that a refusal of either request leaves everything unchanged.
-        invocation.ask(&space(true))?;
-        let set = invocation.ask(&others)?;
-        let reserved = invocation.finish(&request.into(), ANSWER_TIMEOUT, Some(volume)).map_err(|error| {
-            let refusal = error.downcast().unwrap_or_else(|error| Refusal::failed(error.to_string()));
-            refusal.reworded(|why| format!("{}. But --snapshot-space has failed: {why}", set.text))
-        })?;
-        let done = Done { text: format!("{}; {}", set.text, reserved.text), ..reserved };
-        invocation.print(&done, || render::done(&done))
+        if let Some(size) = self.snapshot_limit {
+            let limit = |dry_run| request::SnapshotLimit { volume: volume.clone(), size, dry_run }.into();
+            further.push(("--snapshot-limit", limit(true), limit(self.confirm.is_dry_run())));
+        }
+        // Try them first, so that a refusal of any request leaves everything unchanged.
+        for (_, tried, _) in further.iter().filter(|_| has_others || further.len() > 1) {
+            invocation.finish(tried, ANSWER_TIMEOUT, None)?;
+        }
+        let mut done = has_others.then(|| invocation.ask(&others)).transpose()?;
+        for (flag, _, sent) in &further {
+            let next = invocation.finish(sent, ANSWER_TIMEOUT, Some(volume));
+            done = Some(match done {
+                None => next?,
+                Some(before) => {
+                    let next = next.map_err(|error| {
+                        let refusal =
+                            error.downcast().unwrap_or_else(|error| Refusal::failed(error.to_string()));
+                        refusal.reworded(|why| format!("{}. But {flag} has failed: {why}", before.text))
+                    })?;
+                    Done { text: format!("{}; {}", before.text, next.text), ..next }
+                }
+            });
+        }
+        done.map_or(Ok(()), |done| invocation.print(&done, || render::done(&done)))
     }
 }

@@ -154,6 +154,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Notice(op) => notices::apply(state, index, op).map(|()| None),
         ClusterOp::Backup(op) => backups::apply(state, op).map(|()| None),
         ClusterOp::Label(op) => labels::apply(state, &op).map(|()| None),
+        ClusterOp::LimitStore { volume, limit } => volumes::limit_store(state, volume, limit),
         ClusterOp::Mirror(op) => mirrors::apply(state, index, op).map(|()| None),
         ClusterOp::Health(op) => findings::apply(state, op).map(|()| None),
         ClusterOp::History(report) => history::add(state, report),

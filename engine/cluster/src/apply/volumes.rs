@@ -99,10 +99,24 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Backup(_)
         | ClusterOp::Mirror(_)
         | ClusterOp::Label(_)
+        | ClusterOp::LimitStore { .. }
         | ClusterOp::Health(_)
         | ClusterOp::History(_)
         | ClusterOp::RaiseLevel(_) => unreachable!("not a command about a volume's config"),
     }
+}
+
+pub(super) fn limit_store(
+    state: &mut ClusterState,
+    volume: VolumeId,
+    limit: Option<u64>,
+) -> Result<Option<Epoch>, Refused> {
+    if state.level < Level::STORE_2 {
+        return Err(NOT_YET.into());
+    }
+    let missing = || Refused(format!("volume {volume} does not exist"));
+    state.volumes.get_mut(&volume).ok_or_else(missing)?.store_limit = limit;
+    Ok(None)
 }
 
 /// Compare-and-set: finds the volume at exactly the epoch expected.
@@ -226,6 +240,7 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
         home: new.home,
         formerly: None,
         labels: Default::default(),
+        store_limit: None,
     };
     state.volumes.insert(record.id, record);
     Ok(Some(Epoch(1)))

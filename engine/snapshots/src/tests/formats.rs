@@ -43,7 +43,7 @@ fn the_bytes_of_a_store_stay_as_they_are_and_any_flipped_bit_is_noticed() {
 #[test]
 fn slots_and_table_lie_inside_a_store_of_any_size() {
     for size in [2 << 20, 961 << 20, 962 << 20, 963 << 20, 64 << 30, 200 << 30, VOLUME_SIZE_MAX] {
-        let layout = Layout::new(Store { id: 1, size });
+        let layout = Layout::new(Store { id: 1, size }, 0);
         let last = layout.slots() - 1;
         assert!(layout.slot(last) + layout.chunk <= STORE_OFFSET + size && layout.slots() <= 1 << 26);
         assert!(layout.slots() <= 1 << 22 || layout.chunk == 1 << 20);

@@ -13,7 +13,7 @@ use blkrepl_core::wire::{BufId, Payload, Run};
 use crate::layout::{BLOCK, Layout};
 use crate::waiting::is_write;
 use crate::{
-    Answer, Command, Copier, Engine, Inventory, Memory, NewPoint, Notice, Origin, Output, PointId,
+    Answer, Command, Copier, Engine, Inventory, Memory, NewPoint, Notice, Origin, Output, PointId, RoomWish,
     SnapshotError, Ticket,
 };
 
@@ -80,7 +80,7 @@ pub(super) fn table() -> u64 {
 
 /// The first block of the first slot.
 pub(super) fn first_slot() -> u64 {
-    Layout::new(Store { id: 7, size: 2 << 20 }).slot(0) / BLOCK
+    Layout::new(Store { id: 7, size: 2 << 20 }, 0).slot(0) / BLOCK
 }
 
 impl Engine for Disk {
@@ -201,6 +201,9 @@ pub(super) struct Rig {
     pub(super) replies: BTreeMap<Cookie, Result<Got, ClientError>>,
     pub(super) answers: BTreeMap<Ticket, Result<Answer, SnapshotError>>,
     pub(super) notices: Vec<Notice>,
+    /// The wishes for a larger store. They are refused at once, unless the test answers them.
+    pub(super) wishes: Vec<RoomWish>,
+    pub(super) answers_wishes: bool,
     /// How often the connections to the live volume were closed.
     pub(super) closings: u32,
 }
@@ -255,6 +258,12 @@ impl Rig {
                 match output {
                     Output::Reply { cookie, result, .. } => self.note(cookie, result),
                     Output::Answer(ticket, answer) => assert!(self.answers.insert(ticket, answer).is_none()),
+                    Output::Notice(Notice::WantsRoom(wish)) => {
+                        self.wishes.push(wish);
+                        if !self.answers_wishes {
+                            self.begin(Command::RefuseRoom(wish));
+                        }
+                    }
                     Output::Notice(notice) => self.notices.push(notice),
                     Output::CloseReader(conn) => self.close(conn),
                     Output::CloseLive => {

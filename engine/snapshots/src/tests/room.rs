@@ -1,9 +1,12 @@
 //! What happens when the store is nearly full.
 
+use std::time::Duration;
+
 use blkrepl_core::replica::ClientError;
+use blkrepl_core::types::Store;
 
 use super::rig::{CHUNK, CLIENT, Rig, is_live_write, point};
-use crate::{Command, NewPoint, Notice, Origin, PointId, SnapshotError};
+use crate::{Command, NewPoint, Notice, Origin, PointId, RoomWish, SnapshotError};
 
 /// A full volume with the snapshots 1 and 2, each of which has 10 of the room's 29 slots to itself.
 fn with_two_snapshots() -> Rig {
@@ -59,4 +62,51 @@ fn a_write_that_may_fail_evicts_no_pinned_snapshot() {
     let refused = rig.begin_write(0..24 * CHUNK, 3);
     rig.run_but(is_live_write);
     assert_eq!((&rig.replies[&refused], evicted(&rig)), (&Err(ClientError::NoSpace), vec![]));
+}
+
+const WISH: RoomWish = RoomWish { size: 2 << 20, is_for_pin: false };
+
+/// Two snapshots, and a write that waits for a larger store.
+fn waiting_for_room() -> Rig {
+    let mut rig = with_two_snapshots();
+    rig.copier.offer_store_2(|| true);
+    rig.answers_wishes = true;
+    rig.write(0..13 * CHUNK, 3);
+    assert_eq!(rig.wishes, [WISH], "the wish comes while there is room");
+    rig.begin_write(0..64 * CHUNK, 4);
+    rig.run();
+    assert_eq!((rig.live()[0], evicted(&rig), &rig.wishes[..]), (3, vec![], &[WISH][..]));
+    rig
+}
+
+#[test]
+fn p31_the_store_is_asked_to_grow_in_good_time_and_writes_wait_for_that() {
+    let mut rig = waiting_for_room();
+    rig.disk.store = Some(Store { id: 7, size: 4 << 20 });
+    rig.run();
+    assert_eq!((rig.live()[0], rig.read(1, 255..256), evicted(&rig)), (4, Ok(vec![1]), vec![]));
+}
+
+#[test]
+fn writes_wait_for_a_larger_store_only_until_a_refusal_or_for_20_s() {
+    let mut rig = waiting_for_room();
+    rig.command(Command::RefuseRoom(WISH)).unwrap();
+    assert_eq!((rig.live()[0], evicted(&rig)), (4, vec!["p1", "p2"]));
+    let mut rig = waiting_for_room();
+    rig.wait(Duration::from_secs(20));
+    rig.run();
+    assert_eq!((rig.live()[0], evicted(&rig)), (4, vec!["p1", "p2"]));
+}
+
+#[test]
+fn a_pinned_snapshot_goes_only_when_room_is_refused_for_it() {
+    let mut rig = waiting_for_room();
+    rig.command(Command::Pin { id: PointId(1), is_pinned: true }).unwrap();
+    rig.command(Command::RefuseRoom(WISH)).unwrap();
+    rig.wait(Duration::from_secs(60));
+    rig.run();
+    let for_pin = RoomWish { is_for_pin: true, ..WISH };
+    assert_eq!((rig.live()[0], evicted(&rig), rig.wishes.last()), (3, vec!["p2"], Some(&for_pin)));
+    rig.command(Command::RefuseRoom(for_pin)).unwrap();
+    assert_eq!((rig.live()[0], evicted(&rig)), (4, vec!["p2", "p1"]));
 }

@@ -258,6 +258,8 @@ table! {
     P30: Test("the simulator lets any snapshot be evicted"), [
         "snapshots::tests::room::p30_a_pinned_snapshot_is_evicted_last_and_stays_pinned",
         "snapshots::tests::room::p30_the_state_before_an_unfinished_receive_counts_as_pinned"];
+    P31: Test("the simulator lets any snapshot be evicted"), [
+        "snapshots::tests::room::p31_the_store_is_asked_to_grow_in_good_time_and_writes_wait_for_that"];
     C1: Test("a schedule on one block"), [
         "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
     C2: Test("a schedule on one block"), [

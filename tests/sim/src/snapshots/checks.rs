@@ -224,6 +224,7 @@ impl World {
                 *fates = if is_current { *fates & !SNAPSHOT | EVICTED } else { *fates };
             }
             Notice::Damaged(_) => self.stats.saw("damaged store found"),
+            Notice::WantsRoom(wish) => self.node(id).driver.wish = Some(*wish),
             Notice::GivenUp => {}
             Notice::RolledBack { unreadable_bytes, .. } => {
                 if *unreadable_bytes > 0 && !self.snapshots.has_gaps && self.store_served(id).is_some() {

@@ -29,6 +29,8 @@ pub(crate) struct Driver {
     pub(super) readers: BTreeMap<ConnId, Reader>,
     /// The reign in which the book was last compared with this copier's inventory.
     pub(super) listed_in: u64,
+    /// The copier's wish for a larger store, until it is answered.
+    pub(super) wish: Option<blkrepl_snapshots::RoomWish>,
     /// The disk has refused to make or to write a store.
     pub(crate) store_failed: bool,
 }

@@ -27,6 +27,7 @@ impl World {
         else {
             return;
         };
+        self.answer_wish(id, is_striking);
         let inventory = self.node_ref(id).driver.copier.inventory();
         if inventory.as_ref().and_then(|i| i.rollback.as_ref()).is_some_and(|rollback| rollback.is_stuck) {
             self.stats.saw("rollback stuck");

@@ -2,6 +2,7 @@
 
 use blkrepl_cluster::ClusterOp;
 use blkrepl_core::types::{Member, NodeId, STORE_UNIT, Store};
+use blkrepl_snapshots::Command;
 
 use crate::clock::{S, Time};
 use crate::world::World;
@@ -21,6 +22,19 @@ impl World {
         if self.snapshots.wanted.is_none() && store.size <= STORE_UNITS.1 * STORE_UNIT {
             self.note("OPERATOR", format_args!("wants {store:?}"));
             self.snapshots.wanted = Some((store, self.now + PREPARE_TIMEOUT));
+        }
+    }
+
+    /// Enlarges the store now and then if the copier wishes that, and else refuses.
+    pub(super) fn answer_wish(&mut self, id: NodeId, may_enlarge: bool) {
+        let Some(wish) = self.node_ref(id).driver.wish else { return };
+        let has_not_grown = self.geometry().store().is_some_and(|store| store.size == wish.size);
+        if may_enlarge && has_not_grown && self.snapshots.rng.chance(100) {
+            self.want_space();
+        }
+        if self.snapshots.wanted.is_none() {
+            self.node(id).driver.wish = None;
+            self.command(id, Command::RefuseRoom(wish));
         }
     }
 

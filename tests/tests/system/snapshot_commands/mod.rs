@@ -3,6 +3,7 @@
 mod group;
 mod outlive;
 mod rollback;
+mod room;
 mod verbs;
 
 use std::io::{BufRead, BufReader, Write};

@@ -30,7 +30,8 @@ pub(crate) async fn inventory(ops: &Arc<Operations>, volume: &VolumeRecord) -> R
 }
 
 fn view_of(volume: &VolumeRecord, inventory: &Inventory) -> VolumeSnapshots {
-    VolumeSnapshots::of(&volume.name, volume.geometry.store().map_or(0, |store| store.size), inventory)
+    let space = volume.geometry.store().map_or(0, |store| store.size);
+    VolumeSnapshots { limit_bytes: volume.store_limit, ..VolumeSnapshots::of(&volume.name, space, inventory) }
 }
 
 /// The points of each of the volumes, in their order.

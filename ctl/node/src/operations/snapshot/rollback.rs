@@ -104,7 +104,7 @@ fn plan(snapshots: &VolumeSnapshots, target: &PointView, written: u64, is_dry: b
     let endangered = endangered(snapshots, target, written);
     if !endangered.is_empty() {
         line += &format!(
-            ". The snapshot space is too small to keep all other snapshots, so these may be evicted: {}",
+            ". The snapshot space is too small to keep all other snapshots. Unless it grows, these may be evicted: {}",
             endangered.join(", ")
         );
     }

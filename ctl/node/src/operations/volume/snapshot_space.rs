@@ -1,8 +1,10 @@
 //! Reserves, enlarges and gives up the snapshot space (the *store*) of a volume.
 //!
 //! A reservation goes like a resize: every node checks for room, then all replicas prepare the store, then the cluster
-//! commits it. So the command may be interrupted and repeated at any point. `replica` is the part of each node.
+//! commits it. So the command may be interrupted and repeated at any point. `replica` is the part of each node, and
+//! `growth` enlarges a space that fills up.
 
+mod growth;
 mod replica;
 mod reports;
 
@@ -27,6 +29,7 @@ use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::events::NewEvent;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 use crate::operations::{Operations, pools};
+pub(crate) use growth::{grow_on_wish, set_limit};
 pub(crate) use replica::Preparations;
 use reports::Reports;
 
@@ -34,7 +37,7 @@ use reports::Reports;
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the replicas are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The usual snapshot space is a fifth of the volume. Below this size it is enough to rewrite the whole volume.
+/// The first snapshot space is a fiftieth of the volume. Below this size it is enough to rewrite the whole volume.
 const USUAL_SIZE_MIN: u64 = 256 << 20;
 /// How many names of points a message lists.
 const NAMES_MAX: usize = 5;
@@ -45,7 +48,22 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &SnapshotSpace) -> Resul
     if size == 0 {
         return while_overtaken(&ops.cluster, name, || give_up(ops, name, dry_run)).await;
     }
-    reserve_or_plan(ops, find_volume(&ops.state(), name)?, Some(size), dry_run).await
+    let state = ops.state();
+    let record = find_volume(&state, name)?;
+    if dry_run || size_of(record) > 0 || state.level < Level::STORE_2 {
+        return reserve_or_plan(ops, record, Some(size), dry_run).await;
+    }
+    // The size that an operator gives a new space is its limit, too. A repeated command could not tell that afterwards.
+    if record.store_limit.is_none() {
+        reserve_or_plan(ops, record, Some(size), true).await?;
+        growth::commit_limit(ops, record, Some(size)).await?;
+    }
+    let reserved = reserve_or_plan(ops, record, Some(size), false).await;
+    let has_failed = reserved.as_ref().is_err_and(|why| why.kind != RefusalKind::Uncertain);
+    if has_failed && record.store_limit.is_none_or(|limit| limit == size) {
+        growth::commit_limit(ops, record, None).await?;
+    }
+    reserved
 }
 
 /// Sees to it that a volume has `size` bytes of snapshot space. `None`: what it has, or else what suits the volume and
@@ -77,7 +95,7 @@ async fn reserve_or_plan(
         let text = format!("volume {name} has {} of snapshot space already{places}", bytes(old));
         return Ok(done(&ops.cluster, id, text));
     }
-    let usual = usual_size(record.geometry.size());
+    let usual = usual_size(record.geometry.size()).min(record.store_limit.unwrap_or(u64::MAX));
     let trial = set_store(record, wanted.unwrap_or(usual), record.in_sync.clone());
     judge(&ops.state(), ops.cluster.me(), trial)
         .or_else(|why| if is_overtaken(&why) { Ok(()) } else { Err(why) })?;
@@ -102,9 +120,16 @@ async fn reserve_or_plan(
         return Ok(done(&ops.cluster, id, text).going());
     }
     let mut text = tell_reserved(ops, id, &nodes, old).await? + &looked.absent();
-    if wanted.is_none() {
-        let why = if size < usual { "There is little room, so that is less than usual. " } else { "" };
-        text += &format!(". {why}To enlarge it: `blkrepl volume set {name} --snapshot-space SIZE`");
+    if wanted.is_none() && size < usual {
+        text += ". There is little room, so that is less than usual";
+    }
+    if let Some(now) =
+        ops.state().volumes.get(&id).filter(|_| old == 0 && ops.state().level >= Level::STORE_2)
+    {
+        text += &format!(
+            ". It {}; `blkrepl volume set {name} --snapshot-limit` changes that",
+            growth::words(now)
+        );
     }
     Ok(changed(ops, id, name, text))
 }
@@ -131,7 +156,7 @@ fn check_size(name: &str, old: u64, size: u64) -> Result<u64, Refusal> {
 /// The snapshot space for a volume of `size` bytes, where there is room.
 fn usual_size(size: u64) -> u64 {
     let whole = size + size / 4 + STORE_SIZE_MIN;
-    (size / 5).max(whole.min(USUAL_SIZE_MIN)).next_multiple_of(STORE_UNIT)
+    (size / 50).max(whole.min(USUAL_SIZE_MIN)).next_multiple_of(STORE_UNIT)
 }
 
 /// For the result of a resize: a sentence, with a full stop before it, if the snapshot space is under half the usual.
@@ -282,6 +307,9 @@ async fn give_up(ops: &Arc<Operations>, name: &str, dry_run: bool) -> Result<Don
         return Ok(Done { size: Some(size), ..done(&ops.cluster, id, text) });
     }
     ops.cluster.submit(set_store(record, 0, Vec::new())).await?;
+    if record.store_limit.is_some() {
+        growth::commit_limit(ops, record, None).await?;
+    }
     if !ops.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.epoch > record.epoch).await {
         return Err(not_shown(name, "giving up the snapshot space"));
     }
@@ -331,9 +359,9 @@ mod tests {
     use crate::cluster::fixture::record;
 
     #[test]
-    fn the_usual_space_is_a_fifth_and_more_for_a_small_volume() {
+    fn the_usual_space_is_a_fiftieth_and_more_for_a_small_volume() {
         let sizes = [1, 64, 1 << 10, 100 << 10].map(|mib| usual_size(mib << 20) >> 20);
-        assert_eq!(sizes, [10, 88, 256, 20 << 10]);
+        assert_eq!(sizes, [10, 88, 256, 2 << 10]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use blkrepl_api::Refusal;
 use blkrepl_api::size::bytes;
 use blkrepl_cluster::pools::Site;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
-use blkrepl_core::types::{Member, NodeId, Store, StoreGrowth};
+use blkrepl_core::types::{Member, NodeId, STORE_UNIT, Store, StoreGrowth};
 use blkrepl_disks::store::StoreRoom;
 use blkrepl_snapshots::STORE_SIZE_MIN;
 
@@ -71,6 +71,15 @@ impl<'a> Reports<'a> {
     /// The largest store that every node gives without being asked for a size, but at least the smallest store.
     pub(super) fn modest(&self) -> u64 {
         self.rooms().map(|(_, room)| room.modest).min().unwrap_or(u64::MAX).max(STORE_SIZE_MIN)
+    }
+
+    /// The largest store that leaves each node room for the writes to its volumes. A pinned snapshot leaves less.
+    pub(super) fn affordable(&self, is_for_pin: bool) -> u64 {
+        let of = |room: &StoreRoom| match is_for_pin {
+            true => room.spare.max(room.most / 2),
+            false => room.modest.max(room.spare - room.spare / 10),
+        };
+        self.rooms().map(|(_, room)| of(room)).min().unwrap_or(0) / STORE_UNIT * STORE_UNIT
     }
 
     /// Fails, with all reasons, if a node has no place for a store of `size` bytes, or if a member cannot prepare it or

@@ -1,0 +1,136 @@
+//! Enlarges the snapshot space of a volume when its copier wishes that, up to the limit that an operator has set.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blkrepl_api::events::EventKind;
+use blkrepl_api::request::SnapshotLimit;
+use blkrepl_api::size::bytes;
+use blkrepl_api::{Done, Refusal};
+use blkrepl_cluster::{ClusterOp, Level, VolumeRecord};
+use blkrepl_core::types::{STORE_UNIT, VolumeId};
+use blkrepl_host::task;
+use blkrepl_snapshots::{Command, RoomWish, STORE_SIZE_MIN};
+
+use super::reports::Reports;
+use super::{reserve, size_of};
+use crate::cluster::calls::payload::SpaceStep;
+use crate::cluster::lookup::{check_level, find_volume};
+use crate::events::NewEvent;
+use crate::operations::Operations;
+use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
+
+/// How long the replicas may prepare. Writes wait so long only for a pinned snapshot.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a failure is taken for one that passes, as when a member has just died.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Answers the wishes of the primaries on this node. Runs until the task is dropped.
+pub(crate) async fn grow_on_wish(ops: Arc<Operations>) {
+    loop {
+        for (volume, wish) in ops.volumes.wishes.take().await {
+            task::spawn(answer(Arc::clone(&ops), volume, wish));
+        }
+    }
+}
+
+async fn answer(ops: Arc<Operations>, volume: VolumeId, wish: RoomWish) {
+    let begun = Instant::now();
+    loop {
+        let state = ops.state();
+        let Some(record) = state.volumes.get(&volume).filter(|record| size_of(record) == wish.size) else {
+            return;
+        };
+        let is_primary = record.primary == Some(ops.cluster.me());
+        match step(&ops, record, wish).await {
+            Ok(true) if begun.elapsed() < PREPARE_TIMEOUT => {}
+            Err(_) if is_primary && begun.elapsed() < FAILURE_TIMEOUT => {
+                tokio::time::sleep(RETRY_INTERVAL).await
+            }
+            Ok(_) => break,
+            Err(why) => break tracing::warn!(volume = record.name, "the snapshot space cannot grow: {why}"),
+        }
+    }
+    if let Some(handle) = ops.volumes.handle(volume) {
+        handle.snapshots(Command::RefuseRoom(wish), drop);
+    }
+}
+
+/// Takes a step towards a larger space. False if the limit or the free room allows none.
+async fn step(ops: &Arc<Operations>, record: &VolumeRecord, wish: RoomWish) -> Result<bool, Refusal> {
+    let limit = record.store_limit.filter(|_| !wish.is_for_pin).unwrap_or(u64::MAX);
+    if limit <= wish.size {
+        return Ok(false);
+    }
+    let nodes = Vec::from_iter(record.replicas.iter().map(|replica| replica.node));
+    let looked = Reports::gather(ops, record, &nodes, SpaceStep::Look).await;
+    // A reservation that is under way keeps its size.
+    let size = looked.pending().max();
+    let size =
+        size.unwrap_or_else(|| next_size(wish.size).min(limit).min(looked.affordable(wish.is_for_pin)));
+    if size <= wish.size {
+        return looked.check(0, false).map(|()| false);
+    }
+    reserve(ops, record, Some(size)).await.map(|_| true)
+}
+
+/// Steps are small enough for writes to wait for one, and few enough not to fill the history.
+fn next_size(size: u64) -> u64 {
+    (size + (size / 2).clamp(16 << 20, 1 << 30).max(size / 16)).next_multiple_of(STORE_UNIT)
+}
+
+/// Says how far the space of a volume grows, such as "grows up to 4 GiB".
+pub(super) fn words(record: &VolumeRecord) -> String {
+    match record.store_limit {
+        None => "grows while the disks have room".into(),
+        Some(limit) if limit > size_of(record) => format!("grows up to {}", bytes(limit)),
+        Some(_) => "grows only for pinned snapshots".into(),
+    }
+}
+
+pub(super) async fn commit_limit(
+    ops: &Operations,
+    record: &VolumeRecord,
+    limit: Option<u64>,
+) -> Result<(), Refusal> {
+    ops.cluster.submit(ClusterOp::LimitStore { volume: record.id, limit }).await?;
+    let is_shown = ops.cluster.wait_for(record.id, CHANGE_TIMEOUT, |now| now.store_limit == limit).await;
+    is_shown.then_some(()).ok_or_else(|| not_shown(&record.name, "the limit of the snapshot space"))
+}
+
+/// `volume set --snapshot-limit`.
+pub(crate) async fn set_limit(ops: &Arc<Operations>, request: &SnapshotLimit) -> Result<Done, Refusal> {
+    let (state, name) = (ops.state(), &request.volume);
+    let record = find_volume(&state, name)?;
+    check_level(&state, Level::STORE_2, "let snapshot space grow")?;
+    let limit = Some(request.size).filter(|size| *size > 0);
+    if limit.is_some_and(|limit| limit < STORE_SIZE_MIN) {
+        let least = bytes(STORE_SIZE_MIN);
+        return Err(Refusal::invalid(format!("snapshot space is at least {least}; name a larger limit")));
+    }
+    let limit = limit.map(|limit| limit.checked_next_multiple_of(STORE_UNIT).unwrap_or(limit));
+    let text = format!(
+        "the snapshot space of volume {name} {}",
+        words(&VolumeRecord { store_limit: limit, ..record.clone() })
+    );
+    if request.dry_run {
+        return Ok(done(&ops.cluster, record.id, format!("from then on, {text}")));
+    }
+    commit_limit(ops, record, limit).await?;
+    if record.store_limit != limit {
+        ops.events.record(Some(name), NewEvent::new(EventKind::SettingsChanged, text.clone()));
+    }
+    Ok(done(&ops.cluster, record.id, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_space_grows_by_half_and_a_large_one_by_a_sixteenth() {
+        let sizes = [8, 256, 4 << 10, 64 << 10].map(|mib| next_size(mib << 20) >> 20);
+        assert_eq!(sizes, [24, 384, 5 << 10, 68 << 10]);
+    }
+}
