@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use blkrepl_cluster::mirrors::{Change, Contact, Mirror, Pairing, Role, Step};
+use blkrepl_cluster::mirrors::{Change, Contact, Mirror, Pairing, RecoveryPoint, Role, Step};
 use blkrepl_core::types::Fingerprint;
 
 use crate::message::{Knock, Message, Release, Standing};
@@ -22,6 +22,9 @@ const CONTACT_INTERVAL: u64 = 60;
 const STANDING_DELAY_MAX: u64 = 30;
 /// How long a source lets a blocked standby be, in seconds. Each attempt sends some blocks in vain.
 const BLOCKED_INTERVAL: u64 = 20;
+
+const EARLIER_ERA: &str =
+    "the source was set back to before a change of roles; promote the standby, and let the source follow";
 
 const STANDBY: Role = Role::Standby { has_handed: false };
 
@@ -82,9 +85,12 @@ async fn converse(
     let mut session = Session { site, link, number, far_time, far_point: None, counted: None };
     let Err(trouble) = session.rounds().await;
     let trouble = part(session.link, trouble).await;
-    if session.record().is_ok() {
+    if let Ok(record) = session.record() {
         site.report(|report| {
             report.pass = None;
+            if trouble.kind == TroubleKind::Diverged {
+                report.recovery = record.recovery.map(|recovery| recovery.point);
+            }
             report.trouble = Some(trouble.clone()).filter(Trouble::is_own).or(report.trouble.take());
         });
         let _only_for_the_operator = session.note_contact().await;
@@ -191,6 +197,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             } else if let Some(step) = reaction(&record, &far) {
                 self.commit(step).await?;
                 continue;
+            } else if own.role == STANDBY && far.role == Role::Source && far.era < own.era {
+                self.site.report(|report| report.trouble = Some(TroubleKind::Site.with(EARLIER_ERA)));
             }
             self.site.sleep(if is_hurried { HURRIED_INTERVAL } else { ROUND_INTERVAL }).await;
         }
@@ -199,7 +207,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     /// Tells this site's standing, and takes in that of the far site.
     async fn exchange(&mut self, record: &Mirror, unsent: Option<u64>) -> Result<(Standing, Standing)> {
         let recovery = record.recovery.filter(|point| !point.is_given_up);
-        if record.role != STANDBY || recovery.is_none() {
+        let is_same = |at: RecoveryPoint| self.site.report(|report| report.recovery == Some(at.point));
+        if record.role != STANDBY || !recovery.is_some_and(is_same) {
             self.site.report(|report| report.trouble.take_if(|why| why.kind == TroubleKind::Diverged));
         }
         let own = Standing {

@@ -159,6 +159,9 @@ pub struct Report {
     pub far_trouble: Option<Trouble>,
     /// The same of this site.
     pub trouble: Option<Trouble>,
+    /// The recovery point that this site had when it last stopped the passes [P26].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<PointId>,
     /// The pass that is under way.
     pub pass: Option<Progress>,
     /// The passes that have ended.

@@ -66,13 +66,17 @@ fn split(mirror: &MirrorView) -> Option<Found> {
 
 fn diverged(mirror: &MirrorView) -> Option<Found> {
     let (name, why, standby) = (&mirror.name, mirror.diverged.as_ref()?, standby(mirror));
+    let age = mirror
+        .age_s()
+        .map(|age| format!(", and the recovery point is {} old", span(age)))
+        .unwrap_or_default();
     let text = format!(
-        "mirror {name} has stopped, because {standby} may have newer data than the source: {why}. The source may have \
-         been restored from an image, or promoted by force"
+        "mirror {name} has stopped, because {standby} may have newer data than the source: {why}{age}. One of the \
+         sites was probably restored from an image, or promoted by force"
     );
     let advice = format!(
         "choose at {standby}: `blkrepl mirror follow {name}` takes the source's data, and keeps the standby's as a \
-         snapshot; `blkrepl mirror promote {name} --force` makes the standby's data count"
+         snapshot; only if the source has lost data, `blkrepl mirror promote {name} --force` makes the standby's count"
     );
     Some((K::MirrorDiverged, text, advice))
 }
@@ -183,7 +187,10 @@ fn standby(mirror: &MirrorView) -> &'static str {
 }
 
 fn free_space(mirror: &MirrorView) -> String {
-    format!("free disk space at {}; the mirror then goes on by itself", standby(mirror))
+    format!(
+        "free disk space at {}, or delete pinned snapshots there; the mirror then goes on by itself",
+        standby(mirror)
+    )
 }
 
 fn resume(mirror: &MirrorView) -> String {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use blkrepl_api::mirrors::MirrorRole;
 use blkrepl_api::request::MirrorPromote;
 use blkrepl_api::size::bytes;
-use blkrepl_api::snapshots::PointView;
+use blkrepl_api::snapshots::{Origin, PointView};
 use blkrepl_api::time::span;
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
@@ -13,13 +13,18 @@ use blkrepl_cluster::Level;
 use blkrepl_cluster::mirrors::{Change, Mirror, RecoveryPoint, Role};
 use blkrepl_mirror::Site;
 
-use super::find;
 use super::roles::{already, carry_out, view_of, wrong_role};
 use super::site::NodeSite;
 use super::states::{keep, whole_states};
+use super::{find, volumes_of};
+use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::lookup::check_level;
 use crate::events::wall_seconds;
 use crate::operations::Operations;
+use crate::operations::snapshot::on_all;
+
+/// How often a pass may replace the recovery point while the command runs.
+const ATTEMPTS_MAX: usize = 10;
 
 /// The state to which a promotion returns, if that is not the recovery point.
 struct OtherState {
@@ -29,8 +34,23 @@ struct OtherState {
 }
 
 pub(crate) async fn promote(ops: &Arc<Operations>, request: &MirrorPromote) -> Result<Done, Refusal> {
-    let (state, name) = (ops.state(), &request.mirror);
-    let mirror = find(&state, name)?;
+    let mut attempts = 0;
+    loop {
+        let state = ops.state();
+        let mirror = find(&state, &request.mirror)?;
+        let promoted = attempt(ops, request, mirror).await;
+        let now = find(&ops.state(), &request.mirror).map(|now| (now.role, now.recovery));
+        let has_arrived =
+            now.is_ok_and(|(role, recovery)| role == mirror.role && recovery != mirror.recovery);
+        attempts += 1;
+        if promoted.is_ok() || !has_arrived || attempts == ATTEMPTS_MAX {
+            return promoted;
+        }
+    }
+}
+
+async fn attempt(ops: &Arc<Operations>, request: &MirrorPromote, mirror: &Mirror) -> Result<Done, Refusal> {
+    let name = &request.mirror;
     let (mut plan, other) = match mirror.role {
         Role::Source => {
             let text = "nothing is changed. If the far site was promoted, repeat the command when the sites have met";
@@ -71,7 +91,9 @@ pub(crate) async fn promote(ops: &Arc<Operations>, request: &MirrorPromote) -> R
         }
         role => return Err(wrong_role(name, role, "wait until that has ended")),
     };
+    let mut taken = None;
     if let Some(newest) = other.as_ref().and_then(|other| other.newest.as_ref()) {
+        taken = Some(newest.id).filter(|_| newest.origin == Origin::Mirror && !request.dry_run);
         let kept = keep(ops, mirror, newest, "promote", request.dry_run || !request.force).await?;
         plan = format!("{plan}. The data of {} stays as the snapshot {kept}", date(newest.time));
     }
@@ -82,9 +104,17 @@ pub(crate) async fn promote(ops: &Arc<Operations>, request: &MirrorPromote) -> R
         )));
     }
     let change = other.map_or(Change::Promote, |OtherState { chosen, .. }| {
-        Change::PromoteTo(RecoveryPoint { point: chosen.id, time: chosen.time, is_given_up: false })
+        let chosen = RecoveryPoint { point: chosen.id, time: chosen.time, is_given_up: false };
+        Change::PromoteTo { chosen, instead_of: mirror.recovery.map(|recovery| recovery.point) }
     });
-    carry_out(ops, mirror, change, request.dry_run, plan).await
+    let done = carry_out(ops, mirror, change, request.dry_run, plan).await;
+    let state = ops.state();
+    let is_overtaken = |now: &Mirror| now.role == mirror.role && now.recovery != mirror.recovery;
+    if let Some(id) = taken.filter(|_| done.is_err() && find(&state, name).is_ok_and(is_overtaken)) {
+        // The next attempt keeps the newer recovery point instead.
+        on_all(ops, &volumes_of(&state, mirror), SnapshotStep::Delete { id, keep_bookmark: false }).await?;
+    }
+    done
 }
 
 /// The snapshot that the operator names, or the newest whole state if the recovery point is lost. `None` stands for the
@@ -140,6 +170,11 @@ async fn loss(ops: &Arc<Operations>, name: &str, other: Option<&OtherState>) -> 
             let why = if newest.is_none() { ", because it has no recovery point" } else { "" };
             format!("{}, from the snapshot {}{why}", data(chosen.time), chosen.name)
         }
+        (None, Some(recovery)) if recovery.is_given_up => format!(
+            "its OWN content from before it began to follow, kept as {}, because no whole state of the far site has \
+             arrived since",
+            data(recovery.time)
+        ),
         (None, Some(recovery)) => data(recovery.time),
         (None, None) => return Err(RefusalKind::NotInSync.with("the recovery point has changed; try again")),
     };

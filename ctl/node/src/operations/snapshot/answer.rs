@@ -76,8 +76,8 @@ impl Handler<calls::SnapshotChange> for Operations {
             SnapshotStep::Release { id, attempt } if self.holds.end(volume, attempt) => Command::Release(id),
             SnapshotStep::Release { .. } => return Ok(()),
             SnapshotStep::Delete { id, keep_bookmark } => {
-                match recovery_of(self, volume).filter(|at| at.point == id) {
-                    // A snapshot that is also the recovery point of a mirror goes back to the mirror.
+                match recovery_of(self, volume).filter(|at| at.point == id && !at.is_given_up) {
+                    // A snapshot that is also the last whole state of the source goes back to the mirror.
                     Some(at) => {
                         Command::Rename { id, name: mirror_point_name(id, at.time), origin: Origin::Mirror }
                     }

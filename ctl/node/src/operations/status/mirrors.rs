@@ -38,7 +38,7 @@ fn view(
     let contact = report.heard.max(mirror.contact);
     // A report outlasts the role in which it was made, until the next session.
     let protects = mirror.role == Role::Standby { has_handed: false }
-        && mirror.recovery.is_some_and(|at| !at.is_given_up);
+        && mirror.recovery.is_some_and(|at| !at.is_given_up && report.recovery == Some(at.point));
     let sends = matches!(mirror.role, Role::Source | Role::Leaving { .. });
     let is_diverged = |why: &Trouble| why.kind == TroubleKind::Diverged;
     let standbys =

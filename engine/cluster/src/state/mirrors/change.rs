@@ -62,8 +62,8 @@ pub enum Change {
     Step { session: u64, step: Step },
     /// A standby takes the data of a source that does not go on from the recovery point with this id [P26].
     GiveUp(PointId),
-    /// Like `Promote`, with the content of another snapshot than the recovery point.
-    PromoteTo(RecoveryPoint),
+    /// Like `Promote`, with the content of another snapshot than the recovery point, which must still be `instead_of`.
+    PromoteTo { chosen: RecoveryPoint, instead_of: Option<PointId> },
 }
 
 /// The settings that an operator changes; `None` leaves one as it is.
@@ -150,9 +150,11 @@ impl Mirror {
                 next.take_role(Role::Promoting, self.era.saturating_add(1));
             }
             (Change::Promote, Role::Superseded) => next.take_role(Role::Source, self.era.saturating_add(1)),
-            (Change::PromoteTo(recovery), Role::Standby { .. } | Role::Promoting) => {
+            (Change::PromoteTo { chosen, instead_of }, Role::Standby { .. } | Role::Promoting)
+                if self.recovery.map(|recovery| recovery.point) == instead_of =>
+            {
                 next.take_role(Role::Promoting, self.era.saturating_add(1));
-                next.recovery = Some(recovery);
+                next.recovery = Some(chosen);
             }
             (Change::GiveUp(point), STANDBY) => {
                 let recovery = next.recovery.as_mut().filter(|recovery| recovery.point == point);
@@ -160,7 +162,7 @@ impl Mirror {
                     true;
                 next.take_role(STANDBY, self.era);
             }
-            (Change::GiveUp(_) | Change::PromoteTo(_), _) => return Err(outdated()),
+            (Change::GiveUp(_) | Change::PromoteTo { .. }, _) => return Err(outdated()),
             (Change::Yield, Role::Superseded) => next.role = Role::Yielding { is_closed: false },
             (Change::Delete, Role::Source | Role::Superseded | Role::Yielding { .. }) => return Ok(None),
             (Change::Delete, Role::Standby { .. } | Role::Promoting) => {
