@@ -76,7 +76,14 @@ pub fn inventory(kinds: &[PointKind], used_bytes: u64) -> Inventory {
         let (id, name, origin) = (PointId(n.into()), format!("p{n}"), Origin::Manual);
         let point =
             Point { id, name, time: n * 100, origin, group: 1, kind, size: 1 << 30, is_pinned: false };
-        ListedPoint { point, own_bytes: 0, kept_bytes: 0, changed_bytes: None, is_transient: false }
+        ListedPoint {
+            point,
+            own_bytes: 0,
+            kept_bytes: 0,
+            changed_bytes: None,
+            lost_bytes: 0,
+            is_transient: false,
+        }
     };
     let points = (0..).zip(kinds).map(point).collect();
     Inventory { points, used_bytes, room_bytes: 100 << 20, ..Inventory::default() }

@@ -51,6 +51,9 @@ pub struct PointsSummary {
     /// The name of the newest snapshot that was evicted although it was pinned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_pinned: Option<String>,
+    /// The name of the newest snapshot of which a part cannot be read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_damaged: Option<String>,
     /// When a schedule last made a point, in seconds since 1970.
     pub last_scheduled: Option<u64>,
     /// The rollback that is under way.
@@ -144,6 +147,8 @@ impl PointsSummary {
                 .map(|point| point.name.clone()),
             last_evicted: evicted().rfind(|point| !point.is_pinned).map(|point| point.name.clone()),
             lost_pinned: evicted().rfind(|point| point.is_pinned).map(|point| point.name.clone()),
+            last_damaged: (inventory.points.iter().rfind(|listed| listed.lost_bytes > 0))
+                .map(|listed| listed.point.name.clone()),
             last_scheduled: all()
                 .filter(|point| point.origin == Origin::Schedule)
                 .map(|point| point.time)

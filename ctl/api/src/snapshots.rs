@@ -76,6 +76,9 @@ pub struct PointView {
     pub kept_bytes: u64,
     /// The bytes that were written between the previous point and this point, if known.
     pub changed_bytes: Option<u64>,
+    /// The bytes of the snapshot that are known to be unreadable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_bytes: Option<u64>,
     /// The volumes that have this point of a group. The group is whole if there are `group` of them. Empty outside a
     /// group, and where that is not known.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -176,6 +179,7 @@ impl PointView {
             own_bytes: listed.own_bytes,
             kept_bytes: listed.kept_bytes,
             changed_bytes: listed.changed_bytes,
+            lost_bytes: Some(listed.lost_bytes).filter(|lost| *lost > 0),
             group_volumes: Vec::new(),
         }
     }
@@ -217,6 +221,7 @@ mod tests {
             own_bytes: 0,
             kept_bytes: 0,
             changed_bytes: None,
+            lost_bytes: None,
             group_volumes: Vec::new(),
         };
         VolumeSnapshots {

@@ -118,6 +118,10 @@ pub struct Point {
     pub is_pinned: bool,
 }
 
+fn is_zero(bytes: &u64) -> bool {
+    *bytes == 0
+}
+
 /// A point, and the space that it takes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedPoint {
@@ -129,6 +133,9 @@ pub struct ListedPoint {
     pub kept_bytes: u64,
     /// The bytes that were written between the previous point and this point; `None` if that is not known.
     pub changed_bytes: Option<u64>,
+    /// The bytes of the snapshot that are known to be unreadable, in whole chunks.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub lost_bytes: u64,
     /// The point is [transient](NewPoint::transient_since), and still has its content.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_transient: bool,
@@ -214,6 +221,13 @@ pub enum Command {
     /// Returns the volume to a snapshot. It is answered when the rollback is on record; from then on, any primary
     /// finishes it. [`Inventory::rollback`] shows the progress. Other points stay, as far as there is room.
     Rollback(PointId),
+    /// Reads a part of what the store keeps of a snapshot, and answers with [`Answer::Checked`].
+    Check {
+        /// The snapshot.
+        id: PointId,
+        /// 0, or where the last answer has said to go on.
+        from: u32,
+    },
     /// Answers with [`Answer::Changes`]: at least every block that was written or zeroed between two points.
     Changes {
         /// The older point.
@@ -232,6 +246,8 @@ pub enum Answer {
     Inventory(Arc<Inventory>),
     /// The blocks that have changed.
     Changes(Arc<ChangeSet>),
+    /// The bytes of that part which cannot be read, and where the next part begins.
+    Checked(u64, Option<u32>),
 }
 
 /// Why a [`Command`] has failed.

@@ -65,6 +65,13 @@ impl Layout {
         self.section(slot) + TABLE_ROOM + u64::from(slot % SECTION_SLOTS) * self.chunk
     }
 
+    /// The slot in which the byte at `offset` lies, if any.
+    pub(crate) fn slot_at(&self, offset: u64) -> Option<u32> {
+        let offset = offset.checked_sub(Self::catalog(2))?;
+        let within = (offset % self.section_len()).checked_sub(TABLE_ROOM)? / self.chunk;
+        u32::try_from(offset / self.section_len() * u64::from(SECTION_SLOTS) + within).ok()
+    }
+
     /// The offset of the block of the table that has this number, counted over all sections.
     pub(crate) fn table_block(&self, block: u32) -> u64 {
         let slot = block * BLOCK_ENTRIES;

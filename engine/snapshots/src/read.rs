@@ -7,13 +7,16 @@ use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::replica::{ClientError, ClientOp, ClientRequest, EXTENTS_MAX};
 use blkrepl_core::types::Extent;
 
-use crate::interface::PointId;
+use crate::interface::{Answer, PointId, SnapshotError};
 use crate::state::{Action, Loaded, Reply, State, Work};
 use crate::table::Kind;
 use crate::tasks::Shared;
 
 /// The most chunks that one answer about holes covers.
 const EXTENTS_CHUNKS_MAX: u64 = 1 << 14;
+/// The bytes of slots that one check covers, and how many slots it reads at a time.
+const CHECK_LEN: u64 = 64 << 20;
+const CHECK_READS_MAX: usize = 32;
 
 /// Where a snapshot has some of its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,6 +92,35 @@ impl Shared {
             let result = if has_stayed { result } else { Err(ClientError::Io) };
             state.actions.push_back(Action::Reply(conn, cookie, result));
         });
+    }
+
+    /// Reads the slots of a snapshot from the slot `from` on, for a short while.
+    pub(crate) async fn check(&self, id: PointId, from: u32) -> Result<Answer, SnapshotError> {
+        let (layout, entries, next) = self
+            .until(|state| {
+                (state.loaded == Loaded::All).then(|| {
+                    let number = state.catalog.snapshots().find(|record| record.point.id == id)?.number;
+                    let until =
+                        state.table.end().min(from.saturating_add((CHECK_LEN / state.layout.chunk) as u32));
+                    let entries = (from..until).map(|slot| (slot, state.table.entry(slot)));
+                    let entries = Vec::from_iter(
+                        entries.filter(|(_, entry)| (entry.first..=entry.last).contains(&number)),
+                    );
+                    Some((state.layout, entries, (until < state.table.end()).then_some(until)))
+                })
+            })
+            .await
+            .ok_or(SnapshotError::NotFound)?;
+        let of_kind =
+            |kind| entries.iter().filter(move |(_, entry)| entry.kind == kind).map(|(slot, _)| *slot);
+        let mut lost = of_kind(Kind::Unreadable).count() as u64;
+        for slots in Vec::from_iter(of_kind(Kind::Content)).chunks(CHECK_READS_MAX) {
+            let ask = |slot: &u32| self.ask(layout.slot(*slot), Work::Read(layout.chunk));
+            for asked in Vec::from_iter(slots.iter().map(ask)) {
+                lost += u64::from(self.bytes(asked).await.is_none());
+            }
+        }
+        Ok(Answer::Checked(lost * layout.chunk, next))
     }
 
     /// The bytes of a snapshot, if it still exists afterwards; `None` if some cannot be read.

@@ -9,7 +9,7 @@ use std::task::{Context, Waker};
 use blkrepl_core::replica::{
     ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Replica, ReplyData, Served,
 };
-use blkrepl_core::types::{ByteRange, Nanos, STORE_OFFSET, Store};
+use blkrepl_core::types::{BlockRange, ByteRange, Nanos, STORE_OFFSET, Store};
 use blkrepl_core::wire::{BufId, Payload, Run};
 use blkrepl_core::zeroes::is_zero;
 
@@ -32,6 +32,7 @@ pub trait Engine {
     fn changes(&self, from: u64, max: usize) -> Vec<Run>;
     fn repairs(&self) -> u64;
     fn replace_changes(&mut self, now: Nanos, runs: &[Run]);
+    fn bad_blocks(&self) -> Vec<BlockRange>;
     fn other_members(&self) -> usize;
     fn lacks_replica(&self) -> bool;
     fn refetch(&mut self, now: Nanos, bytes: ByteRange, nth: usize);
@@ -59,6 +60,9 @@ impl Engine for Replica {
     }
     fn replace_changes(&mut self, now: Nanos, runs: &[Run]) {
         Self::replace_changes(self, now, runs);
+    }
+    fn bad_blocks(&self) -> Vec<BlockRange> {
+        Self::bad_blocks(self)
     }
     fn other_members(&self) -> usize {
         Self::other_members(self)
@@ -199,6 +203,10 @@ impl Session {
                 let slots = state.layout.slots();
                 state.table.resize(slots);
                 state.inventory = None;
+            }
+            let bad = host.engine.bad_blocks();
+            if bad != state.bad {
+                (state.bad, state.inventory) = (bad, None);
             }
             state.view.turn + 1
         };
@@ -353,6 +361,7 @@ async fn run(shared: Shared, ticket: Ticket, command: Command) {
                 .for_each(|last| last.refused = Some(now));
             Ok(Answer::Done)
         }),
+        Command::Check { id, from } => shared.check(id, from).await,
         Command::Changes { since, until } => shared.in_turn(shared.compare(since, until)).await,
         Command::Rollback(id) => {
             let begun = shared.in_turn(shared.begin_rollback(id)).await;

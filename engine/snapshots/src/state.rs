@@ -4,15 +4,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use blkrepl_core::replica::{ClientError, ClientOp, ClientRequest, ConnId, Cookie};
-use blkrepl_core::types::{ByteRange, Extent, Nanos, Store};
+use blkrepl_core::types::{BlockRange, ByteRange, Extent, Nanos, STORE_START, Store};
 use blkrepl_core::wire::Run;
 
 use crate::catalog::Catalog;
 use crate::change_set::ChangeSet;
-use crate::interface::{Inventory, ListedPoint, Output, PointId, Rollback, RoomWish, Ticket};
+use crate::interface::{Inventory, ListedPoint, Output, PointId, PointKind, Rollback, RoomWish, Ticket};
 use crate::layout::{BLOCK, Layout};
-use crate::table::{Live, Table};
+use crate::table::{Kind, Live, Table};
 use crate::waiting::{Waiting, is_write};
+
+/// The most bad blocks of the volume, and of the store, that are traced to snapshots.
+const TRACED_BLOCKS_MAX: usize = 1024;
 
 /// How much of the store a new copier has read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,6 +167,8 @@ pub(crate) struct State {
     /// The catalog as both copies in the store have it.
     pub(crate) catalog: Catalog,
     pub(crate) table: Table,
+    /// The blocks that the core has no good copy of.
+    pub(crate) bad: Vec<BlockRange>,
     pub(crate) next_number: u32,
     /// The number and the volume size of a snapshot that is cut, but not in the catalog yet.
     pub(crate) new_snapshot: Option<(u32, u64)>,
@@ -220,6 +225,7 @@ impl State {
             layout,
             catalog: Catalog::empty(layout.chunk as u32),
             table: Table::default(),
+            bad: Vec::new(),
             next_number: 1,
             new_snapshot: None,
             transient: None,
@@ -359,6 +365,26 @@ impl State {
         self.loaded == Loaded::All || self.is_broken && self.catalog.rollback.is_some()
     }
 
+    /// The offsets of the first bad blocks of the store, or else of the volume.
+    fn bad_offsets(&self, in_store: bool) -> impl Iterator<Item = u64> + use<'_> {
+        let runs = self.bad.iter().filter(move |run| (run.start.0 >= STORE_START) == in_store);
+        runs.flat_map(|run| run.start.0..run.end()).take(TRACED_BLOCKS_MAX).map(|block| block * BLOCK)
+    }
+
+    /// The bytes of the chunks that are known to be unreadable in a snapshot.
+    fn lost_bytes(&self, number: u32, size: u64) -> u64 {
+        let slots = self.bad_offsets(true).filter_map(|offset| self.layout.slot_at(offset));
+        let kept = slots.map(|slot| self.table.entry(slot)).filter_map(|entry| {
+            (entry.kind == Kind::Content && (entry.first..=entry.last).contains(&number))
+                .then_some(entry.chunk.into())
+        });
+        let live =
+            self.bad_offsets(false).filter(|offset| *offset < size).map(|offset| offset / self.layout.chunk);
+        let chunks: BTreeSet<u64> =
+            live.filter(|chunk| self.table.find(*chunk, number).is_none()).chain(kept).collect();
+        (chunks.len() as u64 + u64::from(self.table.lost(number))) * self.layout.chunk
+    }
+
     pub(crate) fn inventory(&mut self) -> Arc<Inventory> {
         if let Some(known) = &self.inventory {
             return Arc::clone(known);
@@ -367,11 +393,13 @@ impl State {
         let points = self.catalog.records.iter().map(|record| {
             let (own, kept) = usage.get(&record.number).copied().unwrap_or_default();
             let changed_bytes = record.set.map(|set| set.blocks.saturating_mul(BLOCK));
+            let is_snapshot = record.point.kind == PointKind::Snapshot;
             ListedPoint {
                 point: record.point.clone(),
                 own_bytes: bytes(own),
                 kept_bytes: bytes(kept),
                 changed_bytes,
+                lost_bytes: if is_snapshot { self.lost_bytes(record.number, record.point.size) } else { 0 },
                 is_transient: self.transient.as_ref().is_some_and(|own| own.number == record.number),
             }
         });

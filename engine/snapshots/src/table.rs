@@ -81,7 +81,8 @@ impl Entry {
     }
 
     fn span(self) -> Option<Span> {
-        let span = Span { is_set: self.kind == Kind::Changes, first: self.first, last: self.last };
+        let (is_set, is_lost) = (self.kind == Kind::Changes, self.kind == Kind::Unreadable);
+        let span = Span { is_set, is_lost, first: self.first, last: self.last };
         (!matches!(self.kind, Kind::Free | Kind::Reserved)).then_some(span)
     }
 }
@@ -89,6 +90,7 @@ impl Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Span {
     is_set: bool,
+    is_lost: bool,
     first: u32,
     last: u32,
 }
@@ -316,6 +318,13 @@ impl Table {
         }
         let kept = steps.into_iter().scan(0, |sum, step| Some(std::mem::replace(sum, *sum + step) + step));
         numbers.iter().copied().zip(own.into_iter().zip(kept.map(|kept| kept as u32))).collect()
+    }
+
+    /// The number of chunks that could not be read when they were to be kept for snapshot `number`.
+    pub(crate) fn lost(&self, number: u32) -> u32 {
+        let lost = Span { is_set: false, is_lost: true, first: 0, last: 0 };
+        let spans = self.spans.range(lost..Span { is_set: true, is_lost: false, ..lost });
+        spans.filter(|(span, _)| (span.first..=span.last).contains(&number)).map(|(_, count)| count).sum()
     }
 
     /// The bytes of the table's block with this number, for the store with the id `store`.

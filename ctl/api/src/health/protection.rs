@@ -17,7 +17,9 @@ pub(super) fn of(volume: &VolumeView, has_recovery_point: bool) -> Vec<Found> {
         && let Some(points) = &status.points
     {
         let enlarge = format!("`blkrepl volume set {name} --snapshot-space {}`", doubled(status.space_bytes));
-        found.extend(rollback(name, points).into_iter().chain(lost_pinned(name, points)));
+        found.extend(
+            rollback(name, points).into_iter().chain(lost_pinned(name, points)).chain(damaged(name, points)),
+        );
         let lately = volume.schedule.as_ref().and_then(|schedule| schedule.evicted_age_s);
         found.extend(
             evicted(name, points, &enlarge).or_else(|| Some(evicted_lately(name, lately?, &enlarge))),
@@ -64,6 +66,14 @@ fn lost_pinned(name: &str, points: &PointsSummary) -> Option<Found> {
         "free some disk space, and take a new snapshot; `blkrepl snapshot delete {lost}` ends this finding"
     );
     Some((K::PinnedSnapshotLost, text, advice))
+}
+
+fn damaged(name: &str, points: &PointsSummary) -> Option<Found> {
+    let text = format!("a part of the snapshot {name}@{} cannot be read", points.last_damaged.as_ref()?);
+    let advice = format!(
+        "bring back a replica that is away, or delete what `blkrepl snapshot list {name}` shows as damaged"
+    );
+    Some((K::SnapshotDamaged, text, advice))
 }
 
 fn low(name: &str, points: &PointsSummary, enlarge: &str) -> Option<Found> {

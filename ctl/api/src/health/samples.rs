@@ -79,11 +79,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             (volume.serving, volume.snapshots) = (false, Some(snapshots(&all)));
         }
         K::SnapshotEvicted => volume.snapshots = Some(snapshots(&inventory(&[PointKind::Evicted], 0))),
-        K::PinnedSnapshotLost => {
-            let mut all = inventory(&[PointKind::Evicted], 0);
-            all.points[0].point.is_pinned = true;
-            volume.snapshots = Some(snapshots(&all));
-        }
+        K::PinnedSnapshotLost | K::SnapshotDamaged => volume.snapshots = Some(snapshots(&harmed(kind))),
         K::SnapshotSpaceLow => {
             volume.snapshots = Some(snapshots(&inventory(&[PointKind::Snapshot; 2], 85 << 20)))
         }
@@ -111,6 +107,18 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::Drained => nodes[1].duty = Some(Duty::Drained),
         K::ServicePaused => service.paused = true,
     }
+}
+
+/// One snapshot that is damaged, or else was pinned and is evicted.
+fn harmed(kind: K) -> blkrepl_snapshots::Inventory {
+    let mut all = inventory(&[PointKind::Snapshot], 0);
+    let listed = &mut all.points[0];
+    if kind == K::SnapshotDamaged {
+        listed.lost_bytes = 4096;
+    } else {
+        (listed.point.kind, listed.point.is_pinned) = (PointKind::Evicted, true);
+    }
+    all
 }
 
 /// Checksums that cause a finding of this kind.

@@ -13,7 +13,9 @@ pub fn list(view: &SnapshotsView) -> String {
     let row = |(volume, point): (&VolumeSnapshots, &PointView)| {
         vec![
             format!("{}@{}", volume.volume, point.name),
-            word(point.kind) + if point.is_pinned { ",pinned" } else { "" },
+            word(point.kind)
+                + if point.is_pinned { ",pinned" } else { "" }
+                + point.lost_bytes.map_or("", |_| ",DAMAGED"),
             date(point.time),
             word(point.origin),
             point.changed_bytes.map_or_else(|| "-".into(), bytes),
@@ -55,6 +57,7 @@ pub fn show(volume: &str, point: &PointView, written_since: u64) -> String {
         ("made", format!("{} ({})", date(point.time), word(point.origin))),
         ("volume size", bytes(point.size)),
     ];
+    lines.extend(point.lost_bytes.map(|lost| ("DAMAGED", format!("{} cannot be read", bytes(lost)))));
     if point.group > 1 {
         lines.push(("group", group(point)));
     }

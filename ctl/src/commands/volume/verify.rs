@@ -193,7 +193,31 @@ fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<V
              --from NODE`"
         )),
     });
-    Ok(VerifyOutput { value: json!(view), text: view.text(), failure })
+    let output = VerifyOutput { value: json!(view), text: view.text(), failure };
+    let has_space = view.run.is_some_and(|run| run.snapshot_space.is_some());
+    Ok(if has_space && (waits || args.status) {
+        with_damaged_snapshots(invocation, name, output)
+    } else {
+        output
+    })
+}
+
+/// Adds the snapshots that have lost a part. All copies agree on that, so a verification alone would pass them.
+fn with_damaged_snapshots(invocation: &Invocation, name: &str, mut output: VerifyOutput) -> VerifyOutput {
+    let volume = invocation.volume(name).ok();
+    let summary = volume.and_then(|volume| volume.snapshots?.points);
+    let points =
+        summary.and_then(|summary| summary.last_damaged).and_then(|_| invocation.snapshots(name).ok());
+    let points = points.into_iter().flat_map(|snapshots| snapshots.points);
+    let damaged = Vec::from_iter(points.filter(|point| point.lost_bytes.is_some()).map(|point| point.name));
+    if !damaged.is_empty() {
+        output.text += &format!("  damaged snapshots: {}\n", damaged.join(", "));
+        output.value["damaged_snapshots"] = json!(damaged);
+        output.failure.get_or_insert_with(|| {
+            format!("snapshots of {name} cannot be read in full; delete them, and take a new snapshot")
+        });
+    }
+    output
 }
 
 /// Warns on standard error that `--from` is about to move the primary.

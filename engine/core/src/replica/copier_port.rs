@@ -4,7 +4,7 @@
 //! [`STORE_OFFSET`](crate::types::STORE_OFFSET).
 
 use super::Replica;
-use crate::types::{ByteRange, CHANGE_SLOT, Nanos, Reign, Store};
+use crate::types::{BlockRange, ByteRange, CHANGE_SLOT, Nanos, Reign, Store};
 use crate::wire::Run;
 
 /// The store of a volume whose primary this replica is.
@@ -60,6 +60,12 @@ impl Replica {
             primary.replace_changes(&mut self.local, runs);
         }
         self.maintain();
+    }
+
+    /// The blocks of the volume and of its store that no replica could heal, ascending [C7].
+    #[must_use]
+    pub fn bad_blocks(&self) -> Vec<BlockRange> {
+        self.local.sums.bad_runs().collect()
     }
 
     /// The number of members beside this replica.

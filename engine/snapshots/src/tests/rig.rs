@@ -7,7 +7,7 @@ use std::time::Duration;
 use blkrepl_core::replica::{
     ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, ReplyData, Served,
 };
-use blkrepl_core::types::{ByteRange, Extent, Nanos, Reign, STORE_OFFSET, Store};
+use blkrepl_core::types::{BlockRange, ByteRange, Extent, Nanos, Reign, STORE_OFFSET, Store};
 use blkrepl_core::wire::{BufId, Payload, Run};
 
 use crate::layout::{BLOCK, Layout};
@@ -50,6 +50,8 @@ pub(super) struct Disk {
     pub(super) store: Option<Store>,
     /// Reads and writes of these blocks fail.
     pub(super) bad: BTreeSet<u64>,
+    /// The core knows the `bad` blocks, as with checksums.
+    pub(super) lists_bad: bool,
     pub(super) bad_for_writes: BTreeSet<u64>,
     pub(super) gives_up: bool,
     /// For each other member, its blocks that a test has noted.
@@ -113,6 +115,14 @@ impl Engine for Disk {
 
     fn replace_changes(&mut self, _: Nanos, runs: &[Run]) {
         self.changes = runs.iter().flat_map(|run| run.start..run.start + run.count).collect();
+    }
+
+    fn bad_blocks(&self) -> Vec<BlockRange> {
+        self.bad
+            .iter()
+            .filter(|_| self.lists_bad)
+            .map(|block| BlockRange::between(*block, block + 1))
+            .collect()
     }
 
     fn other_members(&self) -> usize {

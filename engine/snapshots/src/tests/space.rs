@@ -3,7 +3,7 @@
 use blkrepl_core::replica::{ClientError, ClientOp};
 use blkrepl_core::types::{STORE_START, Store};
 
-use super::rig::{CHUNK, Got, Rig, point, table};
+use super::rig::{CHUNK, Got, Rig, first_slot, point, table};
 use crate::layout::BLOCK;
 use crate::{Answer, Command, NewPoint, Notice, POINTS_MAX, PointId, PointKind, SnapshotError};
 
@@ -102,6 +102,29 @@ fn a_chunk_that_cannot_be_read_holds_up_no_write() {
     assert_eq!((rig.read(1, 0..4), rig.read(1, 4..5)), (Ok(vec![1; 4]), Err(ClientError::Io)));
     rig.command(Command::Rollback(PointId(1))).unwrap();
     assert_eq!(rig.notices, [Notice::RolledBack { name: "p1".into(), unreadable_bytes: SLOT }]);
+}
+
+#[test]
+fn a_snapshot_is_listed_as_damaged_for_as_long_as_it_lacks_a_chunk() {
+    let mut rig = Rig::new(8, 2);
+    let lost =
+        |rig: &mut Rig| Vec::from_iter(rig.inventory().points.iter().map(|listed| listed.lost_bytes / SLOT));
+    rig.write(0..12, 1);
+    rig.create(1);
+    rig.write(8..9, 2);
+    rig.disk.bad.insert(7);
+    rig.write(4..5, 2);
+    rig.disk.bad.clear();
+    rig.create(2);
+    rig.fail_over(|_| false);
+    assert_eq!(lost(&mut rig), [1, 0], "a chunk could not be kept");
+    rig.disk.bad.extend([0, first_slot() + 1]);
+    let checked = [1, 2].map(|id| rig.command(Command::Check { id: PointId(id), from: 0 }));
+    assert_eq!(checked, [2 * SLOT, 0].map(|lost| Ok(Answer::Checked(lost, None))));
+    rig.disk.lists_bad = true;
+    assert_eq!(lost(&mut rig), [3, 1], "a slot has rotted, and a block that both share with the volume");
+    rig.disk.bad.clear();
+    assert_eq!(lost(&mut rig), [1, 0], "a replica has healed them");
 }
 
 #[test]

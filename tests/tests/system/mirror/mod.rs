@@ -5,6 +5,7 @@ mod disaster;
 mod life;
 mod link;
 mod manual;
+mod rot;
 mod switch;
 
 use std::net::{Ipv4Addr, SocketAddr};

@@ -377,6 +377,14 @@ calls! {
         refusal: InSnapshot,
     }
 
+    /// To the primary: read a part of what the store keeps of a snapshot. Count the bytes that are lost, and say where
+    /// the next call has to go on.
+    SnapshotCheck { volume: VolumeId, id: PointId, from: u32 } -> (u64, Option<u32>) {
+        call: [NodeCall::Snapshot(volume, SnapshotCall::Check(id, from))],
+        answer: |(lost, next)| [NodeAnswer::Snapshot(Ok(SnapshotAnswer::Checked(lost, next)))],
+        refusal: InSnapshot,
+    }
+
     /// To the primary: make, delete or return to a point.
     SnapshotChange { volume: VolumeId, step: SnapshotStep } -> () {
         call: [NodeCall::Snapshot(volume, SnapshotCall::Change(step))],

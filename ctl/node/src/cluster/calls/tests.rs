@@ -113,6 +113,8 @@ fn calls_about_snapshots_keep_their_lines() {
     );
     let changes = SnapshotChanges { volume, since: PointId(9) };
     check(changes, &sent(&format!(r#"{{"Changes":{id}}}"#)), &answered(r#"{"Bytes":4096}"#));
+    let checked = SnapshotCheck { volume, id: PointId(9), from: 2 };
+    check(checked, &sent(&format!(r#"{{"Check":[{id},2]}}"#)), &answered(r#"{"Checked":[4096,3]}"#));
     for step in [
         r#"{"Create":{POINT,"keeps_content":true}}"#,
         r#"{"Hold":{"point":{POINT,"keeps_content":true},"attempt":$VOLUME}}"#,

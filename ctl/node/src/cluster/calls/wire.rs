@@ -186,6 +186,7 @@ pub(crate) enum SnapshotCall {
     Change(SnapshotStep),
     Points(LogIndex),
     Pages { asker: u128, since: PointId, until: Option<PointId>, from: u64 },
+    Check(PointId, u32),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -194,6 +195,7 @@ pub(crate) enum SnapshotAnswer {
     Bytes(u64),
     Points(LineageId, u64, Inventory),
     Pages(String, Option<u64>),
+    Checked(u64, Option<u32>),
     Done,
 }
 

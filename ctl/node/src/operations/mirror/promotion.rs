@@ -1,6 +1,7 @@
 //! `mirror promote`: chooses the state to which a standby returns, and says what is lost.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use blkrepl_api::mirrors::MirrorRole;
 use blkrepl_api::request::MirrorPromote;
@@ -21,10 +22,12 @@ use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::lookup::check_level;
 use crate::events::wall_seconds;
 use crate::operations::Operations;
-use crate::operations::snapshot::on_all;
+use crate::operations::snapshot::{lost_in_store, on_all};
 
 /// How often a pass may replace the recovery point while the command runs.
 const ATTEMPTS_MAX: usize = 10;
+/// For how long the old content that a promotion needs is read beforehand. The rollback reports damage in the rest.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The state to which a promotion returns, if that is not the recovery point.
 struct OtherState {
@@ -65,7 +68,8 @@ async fn attempt(ops: &Arc<Operations>, request: &MirrorPromote, mirror: &Mirror
             }
             other => {
                 let other = other?;
-                (loss(ops, name, other.as_ref()).await?, other)
+                let damage = damage(ops, request, mirror, other.as_ref()).await?;
+                (loss(ops, name, other.as_ref()).await? + &damage, other)
             }
         },
         role @ Role::Superseded if request.to.is_some() => {
@@ -158,6 +162,36 @@ async fn choose(
         "promote a standby to another state than its recovery point",
     )?;
     Ok(Some(OtherState { chosen: chosen.clone(), newest }))
+}
+
+/// A sentence, with a full stop before it, if the rollback would leave blocks of a later pass in the volumes. Fails
+/// instead unless the operator has named the state.
+async fn damage(
+    ops: &Operations,
+    request: &MirrorPromote,
+    mirror: &Mirror,
+    other: Option<&OtherState>,
+) -> Result<String, Refusal> {
+    let (state, name, end) = (ops.state(), &request.mirror, Instant::now() + CHECK_TIMEOUT);
+    let id = other.map(|other| other.chosen.id).or(mirror.recovery.map(|recovery| recovery.point));
+    let Some(id) = id.filter(|_| state.level >= Level::STORE_2) else { return Ok(String::new()) };
+    let mut lost = Vec::new();
+    for volume in volumes_of(&state, mirror) {
+        let len = lost_in_store(ops, volume, id, end).await?;
+        lost.extend((len > 0).then(|| format!("{} of {}", bytes(len), volume.name)));
+    }
+    let text = format!(
+        "is DAMAGED: {} cannot be read, and would keep the blocks of a later pass",
+        lost.join(" and ")
+    );
+    match request.to {
+        _ if lost.is_empty() => Ok(String::new()),
+        Some(_) => Ok(format!(". That state {text}")),
+        None => Err(RefusalKind::InUse.with(format!(
+            "the newest state of mirror {name} {text}. Choose a snapshot of `blkrepl snapshot list` with --to: an \
+             older one, or the damaged one all the same"
+        ))),
+    }
 }
 
 /// What a promotion of a standby keeps and loses, in words.

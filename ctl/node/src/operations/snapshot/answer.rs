@@ -54,6 +54,15 @@ impl Handler<calls::SnapshotChanges> for Operations {
     }
 }
 
+impl Handler<calls::SnapshotCheck> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::SnapshotCheck) -> Result<(u64, Option<u32>), Refusal> {
+        match command(self, call.volume, Command::Check { id: call.id, from: call.from }).await? {
+            Answer::Checked(lost, next) => Ok((lost, next)),
+            _ => Err("the volume has not answered with its check".into()),
+        }
+    }
+}
+
 impl Handler<calls::SnapshotChange> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::SnapshotChange) -> Result<(), Refusal> {
         let volume = call.volume;

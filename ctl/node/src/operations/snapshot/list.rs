@@ -136,3 +136,19 @@ pub(crate) async fn written_since(
 ) -> Result<u64, Refusal> {
     call(&ops.cluster, volume.id, FAILOVER_TIMEOUT, calls::SnapshotChanges { volume: volume.id, since }).await
 }
+
+/// Reads what the snapshot space keeps of a snapshot, until the time `end` at most. Returns the bytes that are lost.
+pub(crate) async fn lost_in_store(
+    ops: &Operations,
+    volume: &VolumeRecord,
+    id: PointId,
+    end: Instant,
+) -> Result<u64, Refusal> {
+    let (mut lost, mut next) = (0, Some(0));
+    while let Some(from) = next.filter(|from| *from == 0 || Instant::now() < end) {
+        let asked = calls::SnapshotCheck { volume: volume.id, id, from };
+        let (more, after) = call(&ops.cluster, volume.id, FAILOVER_TIMEOUT, asked).await?;
+        (lost, next) = (lost + more, after);
+    }
+    Ok(lost)
+}

@@ -25,7 +25,7 @@ pub(crate) use self::create::create;
 pub(super) use self::create::{make, reserve_missing_space};
 pub(crate) use self::delete::delete;
 pub(crate) use self::list::{changed, list};
-pub(super) use self::list::{inventory, snapshots_of, written_since};
+pub(super) use self::list::{inventory, lost_in_store, snapshots_of, written_since};
 pub(crate) use self::pin::pin;
 pub(super) use self::primary::on_all;
 pub(crate) use self::rollback::rollback;

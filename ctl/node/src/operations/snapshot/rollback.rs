@@ -101,6 +101,12 @@ fn plan(snapshots: &VolumeSnapshots, target: &PointView, written: u64, is_dry: b
         date(target.time),
         bytes(written)
     );
+    if let Some(lost) = target.lost_bytes {
+        line += &format!(
+            ". The snapshot is DAMAGED: {} of it cannot be read, and will not be restored",
+            bytes(lost)
+        );
+    }
     let endangered = endangered(snapshots, target, written);
     if !endangered.is_empty() {
         line += &format!(
@@ -158,6 +164,7 @@ mod tests {
             own_bytes,
             kept_bytes,
             changed_bytes: None,
+            lost_bytes: None,
             group_volumes: Vec::new(),
         };
         let points = [(1, "a", 10, 50), (2, "b", 30, 40), (3, "c", 0, 10)].map(point).to_vec();

@@ -105,6 +105,7 @@ finding_kinds! {
     BackupFailed = "backup_failed", Warn, Volume, Fact, "backup failed";
     BackupOverdue = "backup_overdue", Warn, Volume, Fact, "backup overdue";
     ScheduleOverdue = "schedule_overdue", Warn, Volume, Fact, "snapshot overdue";
+    SnapshotDamaged = "snapshot_damaged", Warn, Volume, Risk, "snapshot damaged";
     SnapshotEvicted = "snapshot_evicted", Warn, Volume, Risk, "snapshot evicted";
     SnapshotSpaceLow = "snapshot_space_low", Warn, Volume, Risk, "snapshot space low";
     PoolUnusable = "pool_unusable", Warn, Node, Fact, "pool unusable";
@@ -157,6 +158,7 @@ impl FindingKind {
                 | Self::PinnedSnapshotLost
                 | Self::RollingBack
                 | Self::ScheduleOverdue
+                | Self::SnapshotDamaged
                 | Self::SnapshotEvicted
                 | Self::SnapshotSpaceLow
         )
@@ -171,7 +173,7 @@ impl FindingKind {
         if self == Self::NoSentry {
             return Level::MANY_VOLUMES;
         }
-        if self == Self::PinnedSnapshotLost {
+        if matches!(self, Self::PinnedSnapshotLost | Self::SnapshotDamaged) {
             return Level::STORE_2;
         }
         if self == Self::MirrorDiverged {
