@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R36], [P1] to [P31] and [C1] to [C12], and some more that a careless change could
+//! of the rules [R1] to [R36], [P1] to [P32] and [C1] to [C12], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -182,6 +182,8 @@ mutations! {
     P30 = "p30",
     /// P31: a snapshot is evicted although the store could grow (`wish`).
     P31 = "p31",
+    /// P32: a pass does not bring the blocks that the standby cannot read (`mark_bad`).
+    P32 = "p32",
     /// C1: intent bits are cleared before the sums of their regions are stable (`save_for_clearing`).
     C1 = "c1",
     /// C2: no block is in doubt after an unclean start (`open_sums`).
@@ -359,7 +361,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 36 + 27 + 12 + 34);
+        assert_eq!(Mutation::ALL.len(), 36 + 32 + 12 + 34);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

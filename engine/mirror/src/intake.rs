@@ -76,7 +76,9 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
                     self.volume(volume).await?.zero(Run { start, count }).await?;
                     self.pass.cursor = end;
                 }
-                Message::Hashes { volume, runs, hashes } => self.compare(volume, &runs, &hashes).await?,
+                Message::Hashes { volume, runs, hashes } => {
+                    self.compare(volume, &runs, &hashes, points).await?
+                }
                 Message::Progress(progress) => {
                     self.session.note_progress(progress);
                     self.session.note_unsent().await?;
@@ -114,13 +116,16 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
         Ok(Cursor { volume, block })
     }
 
-    async fn compare(&mut self, volume: usize, runs: &[Run], hashes: &[u8]) -> Result<()> {
-        self.check(volume, runs)?;
-        let own = hashes_of(&self.volume(volume).await?.read(runs).await?, self.pass.point);
+    async fn compare(&mut self, volume: usize, runs: &[Run], hashes: &[u8], points: &Points) -> Result<()> {
+        let end = self.check(volume, runs)?.block;
+        // Beside a block that cannot be read, all blocks count as different.
+        let has_bad = points.0[volume].bad.iter().any(|bad| bad.start < end && runs[0].start < bad.end);
+        let own = if has_bad { Vec::new() } else { self.volume(volume).await?.read(runs).await? };
+        let own = hashes_of(&own, self.pass.point);
         self.pass.cursor = Cursor { volume, block: runs[0].start };
-        let mut bits = vec![0; (own.len() / HASH_LEN).div_ceil(8)];
-        for (at, (own, far)) in own.chunks(HASH_LEN).zip(hashes.chunks(HASH_LEN)).enumerate() {
-            bits[at / 8] |= u8::from(own != far) << (at % 8);
+        let (mut own, mut bits) = (own.chunks(HASH_LEN), vec![0; (hashes.len() / HASH_LEN).div_ceil(8)]);
+        for (at, far) in hashes.chunks_exact(HASH_LEN).enumerate() {
+            bits[at / 8] |= u8::from(own.next() != Some(far)) << (at % 8);
         }
         self.session.link.send(Message::Differ(bits)).await
     }

@@ -1,5 +1,7 @@
 //! What the two sites tell each other: plain data.
 
+use std::ops::Range;
+
 use blkrepl_cluster::mirrors::{CommonPoint, FarNode, MirrorSettings, Position, Role};
 use blkrepl_core::types::BLOCK_SIZE_DEFAULT;
 use blkrepl_core::wire::Run;
@@ -14,6 +16,8 @@ pub const BLOCK_LEN: u64 = BLOCK_SIZE_DEFAULT as u64;
 pub(crate) const DATA_BLOCKS_MAX: u64 = 256;
 /// The most blocks in one [`Message::Hashes`].
 pub(crate) const WINDOW_BLOCKS_MAX: u64 = 4096;
+/// The most runs of bad blocks in a [`Holding`].
+pub(crate) const BAD_RUNS_MAX: usize = 256;
 /// The length of a block's hash in bytes.
 pub(crate) const HASH_LEN: usize = 12;
 
@@ -62,6 +66,9 @@ pub struct Holding {
     /// The common points whose side it still has, the newest first.
     pub(crate) commons: Vec<CommonPoint>,
     pub(crate) is_blank: bool,
+    /// Runs of its blocks that cannot be read, each with the place of its volume [P32].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) bad: Vec<(usize, Range<u64>)>,
 }
 
 /// How far a pass has come, in bytes of the volumes.

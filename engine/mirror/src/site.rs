@@ -4,6 +4,7 @@
 
 #![expect(async_fn_in_trait, reason = "a session stays on one thread")]
 
+use std::ops::Range;
 use std::time::Duration;
 
 use blkrepl_cluster::mirrors::{Change, Contact, FarNode, Mirror, Role};
@@ -54,6 +55,8 @@ pub trait Site {
     async fn cut(&self, cut: Cut) -> Result<()>;
     /// Deletes a point in all volumes, or only its content, if it is still the mirror's own.
     async fn discard(&self, id: PointId, keep_bookmark: bool) -> Result<()>;
+    /// Has the next point count these blocks as written, unless the primary changes before.
+    async fn mark(&self, volume: usize, blocks: Vec<Range<u64>>) -> Result<()>;
     /// At least the blocks that were written between two points, or since a point.
     async fn changes(&self, volume: usize, since: PointId, until: Option<PointId>) -> Result<ChangeSet>;
     /// The bytes that were written to all volumes since a point.
@@ -133,6 +136,8 @@ pub struct VolumePoints {
     pub size: u64,
     /// Its points.
     pub points: Vec<HeldPoint>,
+    /// The first runs of its blocks that cannot be read.
+    pub bad: Vec<Range<u64>>,
 }
 
 /// A point of a volume.

@@ -5,7 +5,7 @@ use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::LineageId;
 use blkrepl_snapshots::{ChangeSet, PointId};
 
-use crate::message::{BLOCK_LEN, Holding, Message};
+use crate::message::{BAD_RUNS_MAX, BLOCK_LEN, Holding, Message};
 use crate::plan::{needed, plan, since};
 use crate::sender::Sender;
 use crate::session::{Session, unexpected};
@@ -67,7 +67,10 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let (start, is_new) = (position.start, position.pass.is_none());
         let pass = match position.pass {
             Some(pass) => pass,
-            None => *position.pass.insert(self.cut(start).await?),
+            None => {
+                self.mark_bad(&holding, before.0.len()).await?;
+                *position.pass.insert(self.cut(start).await?)
+            }
         };
         let lineages = before.lineages();
         let points = self.same_points(&lineages).await?;
@@ -98,6 +101,18 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         self.count_pass();
         self.tidy(&after, &still_needed(&holding, pass.point, recovery.is_some()), None).await?;
         Ok(recovery.filter(|_| is_exact).map(|recovery| Arrival { is_new, recovery, lineages }))
+    }
+
+    /// Has the next pass bring the blocks that the standby cannot read [P32].
+    async fn mark_bad(&self, holding: &Holding, volumes: usize) -> Result<()> {
+        for volume in (0..volumes).filter(|_| !mutated(Mutation::P32)) {
+            let bad = holding.bad.iter().take(BAD_RUNS_MAX).filter(|(of, _)| *of == volume);
+            let bad = Vec::from_iter(bad.map(|(_, run)| run.clone()));
+            if !bad.is_empty() {
+                self.site.mark(volume, bad).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Cuts the point of a new pass. Only a pass from a base can end exact. Any other may bring the whole volume, and

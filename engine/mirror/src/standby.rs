@@ -6,7 +6,7 @@ use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_snapshots::PointId;
 
 use crate::intake::Intake;
-use crate::message::{BLOCK_LEN, Holding, Message, Standing};
+use crate::message::{BAD_RUNS_MAX, BLOCK_LEN, Holding, Message, Standing};
 use crate::session::{Session, unexpected};
 use crate::site::{Cut, Keeps, Link, Points, Site};
 use crate::trouble::{Result, Trouble, TroubleKind};
@@ -106,7 +106,13 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             position.standby_lineages == points.lineages()
                 && !matches!(position.start, Start::Common { standby, .. } if !kept.contains(&standby))
         };
-        Ok(Holding { position: record.position.filter(is_valid), commons, is_blank: record.is_blank })
+        let bad = points
+            .0
+            .iter()
+            .enumerate()
+            .flat_map(|(at, volume)| volume.bad.iter().map(move |run| (at, run.clone())));
+        let bad = bad.take(BAD_RUNS_MAX).collect();
+        Ok(Holding { position: record.position.filter(is_valid), commons, is_blank: record.is_blank, bad })
     }
 
     /// Tells which blocks this site has changed since its point `since`, in the volumes from `first` on [P23].

@@ -1,6 +1,7 @@
 //! What an operator asks of the copier, and what the copier tells: plain data.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -167,6 +168,9 @@ pub struct Inventory {
     pub chunk_bytes: u32,
     /// The rollback that is under way.
     pub rollback: Option<Rollback>,
+    /// The first runs of blocks of the live volume that no replica has a good copy of.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bad_blocks: Vec<Range<u64>>,
 }
 
 /// A command to the copier of a volume's primary. Each is answered with [`Answer::Done`], unless it says otherwise.
@@ -221,6 +225,8 @@ pub enum Command {
     /// Returns the volume to a snapshot. It is answered when the rollback is on record; from then on, any primary
     /// finishes it. [`Inventory::rollback`] shows the progress. Other points stay, as far as there is room.
     Rollback(PointId),
+    /// Has the next point that this primary cuts count these blocks as changed, so that a mirror sends them again.
+    Mark(Vec<Range<u64>>),
     /// Reads a part of what the store keeps of a snapshot, and answers with [`Answer::Checked`].
     Check {
         /// The snapshot.

@@ -152,7 +152,8 @@ impl Shared {
             state.follow_points();
             Ok((number, state.view, state.catalog.tail.filter(|_| !state.catalog.records.is_empty())))
         })?;
-        let changed = if earlier.is_some() { self.change_map().await } else { ChangeSet::default() };
+        let mut changed = if earlier.is_some() { self.change_map().await } else { ChangeSet::default() };
+        self.with(|state| std::mem::take(&mut state.marked)).runs(0).for_each(|run| changed.insert(run));
         // The point has the writes before it, so they must be stable before it exists [P2].
         if !mutated(Mutation::P2) {
             self.flush().await;

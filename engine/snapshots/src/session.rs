@@ -16,6 +16,7 @@ use blkrepl_core::zeroes::is_zero;
 use crate::change_set::ChangeSet;
 use crate::interface::{Answer, Command, Inventory, Output, PointId, SnapshotError, Ticket};
 use crate::keep::{Streams, next_batch};
+use crate::layout::BLOCK;
 use crate::points::{TURN_TIMEOUT, cut_group};
 use crate::sets::RUNS_PER_SLICE;
 use crate::state::{Action, Group, Loaded, Reply, State, View, Work, key_of};
@@ -359,6 +360,13 @@ async fn run(shared: Shared, ticket: Ticket, command: Command) {
                 .iter_mut()
                 .filter(|last| last.wish == wish)
                 .for_each(|last| last.refused = Some(now));
+            Ok(Answer::Done)
+        }),
+        Command::Mark(runs) => shared.with(|state| {
+            for run in runs {
+                let count = run.end.min(state.view.volume_size / BLOCK).saturating_sub(run.start);
+                state.marked.insert(Run { start: run.start, count });
+            }
             Ok(Answer::Done)
         }),
         Command::Check { id, from } => shared.check(id, from).await,

@@ -16,6 +16,8 @@ use crate::waiting::{Waiting, is_write};
 
 /// The most bad blocks of the volume, and of the store, that are traced to snapshots.
 const TRACED_BLOCKS_MAX: usize = 1024;
+/// The most runs of bad blocks in an inventory.
+const LISTED_RUNS_MAX: usize = 32;
 
 /// How much of the store a new copier has read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,6 +183,8 @@ pub(crate) struct State {
     pub(crate) newest: Option<(u32, u64)>,
     /// The blocks that were given to the core to write since the cut that is being recorded.
     pub(crate) since_cut: Option<ChangeSet>,
+    /// The blocks that the next point counts as changed, whether or not they are.
+    pub(crate) marked: ChangeSet,
 
     pub(crate) waiting: Waiting,
     /// The number of tasks that hold the clients' writes.
@@ -233,6 +237,7 @@ impl State {
             new_set: None,
             newest: None,
             since_cut: None,
+            marked: ChangeSet::default(),
             waiting: Waiting::default(),
             holds: 0,
             groups: BTreeMap::new(),
@@ -410,12 +415,14 @@ impl State {
             total_bytes,
             is_stuck: self.is_broken,
         });
+        let bad = self.bad.iter().map(|run| run.start.0..run.end()).filter(|run| run.start < STORE_START);
         let inventory = Inventory {
             points: points.collect(),
             used_bytes: bytes(self.table.used),
             room_bytes: bytes(self.room()),
             chunk_bytes: self.catalog.chunk,
             rollback,
+            bad_blocks: bad.take(LISTED_RUNS_MAX).collect(),
         };
         Arc::clone(self.inventory.insert(Arc::new(inventory)))
     }

@@ -208,8 +208,9 @@ impl Judge<'_> {
         }
         let has_recovery_point = mirror_of(self.status, name)
             .is_some_and(|mirror| is_standby(mirror) && mirror.recovery.is_some());
-        for (kind, text, advice) in
-            super::protection::of(volume, has_recovery_point).into_iter().chain(super::checksums::of(volume))
+        for (kind, text, advice) in super::protection::of(volume, has_recovery_point)
+            .into_iter()
+            .chain(super::checksums::of(volume, has_recovery_point))
         {
             self.add(kind, name, text, advice);
         }

@@ -29,6 +29,7 @@ const COVERAGE: &[&str] = &[
     "follow",
     "site set back",
     "recovery point given up",
+    "rot",
     "deletion",
     "caught up",
 ];

@@ -142,7 +142,8 @@ impl Site for Node {
                     is_mirrors: point.is_mirrors,
                 });
                 let size = volume.live.len() as u64 * BLOCK_LEN;
-                Some(VolumePoints { lineage: LineageId(volume.lineage), size, points: points.collect() })
+                let bad = volume.bad.iter().map(|block| *block as u64..*block as u64 + 1).collect();
+                Some(VolumePoints { lineage: LineageId(volume.lineage), size, points: points.collect(), bad })
             });
             all.push(listed.await?);
         }
@@ -179,6 +180,15 @@ impl Site for Node {
             self.on(volume, discard).await?;
         }
         Ok(())
+    }
+
+    async fn mark(&self, volume: usize, blocks: Vec<std::ops::Range<u64>>) -> Result<()> {
+        let mark = |volume: &mut Model| {
+            let blocks = blocks.iter().cloned().flatten().map(|block| block as usize);
+            volume.changed.extend(blocks.filter(|block| *block < volume.live.len()));
+            Some(())
+        };
+        self.on(volume, mark).await
     }
 
     async fn changes(&self, volume: usize, since: PointId, until: Option<PointId>) -> Result<ChangeSet> {
@@ -259,6 +269,9 @@ impl Connection {
 
     /// The content that this connection sees of a block.
     fn block(&self, volume: &Model, block: usize) -> Option<u32> {
+        if matches!(self.access, Access::Standby(_)) && volume.bad.contains(&block) {
+            return None;
+        }
         let Access::Point(id) = self.access else { return volume.live.get(block).copied() };
         let point = volume
             .find(id)

@@ -20,6 +20,8 @@ const STORMY_STEPS: usize = 6000;
 /// The calm has rounds of so many steps, before each of which the operator mends the roles.
 const CALM_ROUND_STEPS: usize = 1500;
 const CALM_ROUNDS_MAX: usize = 8;
+/// The size of a new volume.
+const FIRST_BLOCKS: usize = 5;
 const STANDBY: Role = Role::Standby { has_handed: false };
 
 struct Task {
@@ -44,7 +46,7 @@ fn cluster(volumes: usize, role: Role, far: FarSite) -> Cluster {
     let record = Mirror::new(1, (0..volumes as u128).map(VolumeId).collect(), settings, far, role);
     let mut volume = Volume::default();
     volume.fail_over(1);
-    volume.grow(5);
+    volume.grow(FIRST_BLOCKS);
     let log = vec![Some(Mirror { is_blank: role == STANDBY, ..record })];
     Cluster { log, volumes: vec![volume; volumes], ..Cluster::default() }
 }
@@ -163,6 +165,7 @@ impl Run {
             584..600 => self.strike(site),
             600..612 if self.damages => self.set_back(site),
             612..640 => give_up(&mut self.world.borrow_mut(), site),
+            640..644 => self.rot(site),
             _ => {}
         }
     }
@@ -263,6 +266,17 @@ impl Run {
         world.note(site, format_args!("volume {at}: {what}"));
     }
 
+    /// A standby finds that it has no good copy of a block.
+    fn rot(&self, site: usize) {
+        let world = &mut *self.world.borrow_mut();
+        let (volume, block) = (world.below(world.sites[site].volumes.len()), world.below(FIRST_BLOCKS));
+        if world.sites[site].role() == Some(STANDBY) {
+            world.sites[site].volumes[volume].bad.insert(block);
+            world.note(site, format_args!("volume {volume}: block {block} rots"));
+            world.cover("rot");
+        }
+    }
+
     /// Makes an image of a site, or boots the site from the image, if that has the site's present role.
     fn set_back(&mut self, site: usize) {
         let world = &mut *self.world.borrow_mut();
@@ -318,6 +332,7 @@ impl Run {
             let (standby, source) = (&sites[*site], &sites[1 - site]);
             (standby.role(), source.role()) == (Some(STANDBY), Some(Role::Source))
                 && standby.recovery() == Some(source.content())
+                && standby.volumes.iter().all(|volume| volume.bad.is_empty())
         })
     }
 

@@ -28,6 +28,8 @@ pub(super) struct Volume {
     pub(super) changed: BTreeSet<usize>,
     /// Every point in the past of this content, also those that are deleted or lost.
     pub(super) past: BTreeSet<PointId>,
+    /// The blocks that a standby's session cannot read.
+    pub(super) bad: BTreeSet<usize>,
     pub(super) lineage: u128,
     pub(super) reign: u64,
     /// How much of its site's log the primary has applied.
@@ -49,6 +51,7 @@ impl Volume {
     pub(super) fn write(&mut self, block: usize, value: u32) {
         self.live[block] = value;
         self.changed.insert(block);
+        self.bad.remove(&block);
     }
 
     pub(super) fn flush(&mut self) {

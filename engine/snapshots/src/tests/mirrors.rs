@@ -35,6 +35,17 @@ fn a_transient_point_keeps_only_its_changes_and_takes_no_stable_write() {
 }
 
 #[test]
+fn marked_blocks_count_as_changed_once_and_the_transient_point_keeps_them() {
+    let mut rig = with_transient(1);
+    rig.command(Command::Mark(vec![8..10, 255..u64::MAX, u64::MAX..u64::MAX])).unwrap();
+    let transient = NewPoint { keeps_content: false, transient_since: Some(PointId(2)), ..point(3) };
+    rig.command(Command::Create(transient)).unwrap();
+    rig.write(8..9, 3);
+    assert_eq!((rig.changed(2, Some(3)), rig.read(3, 8..10)), (vec![8, 9, 255], Ok(vec![1; 2])));
+    assert_eq!(rig.changed(3, None), [8]);
+}
+
+#[test]
 fn a_full_store_drops_the_transient_point_before_any_snapshot() {
     let mut rig = with_transient(20);
     rig.write(0..20 * CHUNK, 3);

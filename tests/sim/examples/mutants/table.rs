@@ -260,6 +260,7 @@ table! {
         "snapshots::tests::room::p30_the_state_before_an_unfinished_receive_counts_as_pinned"];
     P31: Test("the simulator lets any snapshot be evicted"), [
         "snapshots::tests::room::p31_the_store_is_asked_to_grow_in_good_time_and_writes_wait_for_that"];
+    P32: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     C1: Test("a schedule on one block"), [
         "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
     C2: Test("a schedule on one block"), [

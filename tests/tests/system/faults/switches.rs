@@ -10,7 +10,7 @@ const FEATURES: [&str; 3] = ["checksums", "snapshots", "mirror"];
 
 /// Faults that blkrepl does not survive yet, so that they are off unless they are asked for.
 pub(super) const LEFT_OUT: [(&str, &str); 1] =
-    [("rot_at_standby", "the source of a mirror does not heal a block that has rotted at the standby")];
+    [("rot_at_standby", "rot that the standby has not found before a switch is not healed afterwards")];
 
 /// The names of what is on.
 #[derive(Clone, Debug)]

@@ -51,3 +51,20 @@ fn a_damaged_snapshot_is_shown_everywhere_and_a_promotion_does_not_promise_it() 
         wait_finding(fleet, FAR, "snapshot_damaged", false)
     });
 }
+
+#[test]
+fn p32_the_source_sends_a_block_again_that_has_rotted_at_the_standby() {
+    with_sites("mirror_rot", [NEAR, FAR], 4 * MIB, |fleet| {
+        let model = standby(fleet)?;
+        FAR.must(fleet, "mirror pause shop")?;
+        NEAR.wait(fleet, "the pause", |mirror| mirror["is_paused"] == true && mirror["pass"].is_null())?;
+        [MIB, 3 * MIB].into_iter().try_for_each(|offset| rot(fleet, "db.data", offset, 100))?;
+        refused(&FAR.ask(fleet, "volume verify db")?, &["no copy is right"])?;
+        wait_finding(fleet, FAR, "bad_blocks", true)?;
+        refused(&FAR.ask(fleet, "volume verify db --accept")?, &["next pass"])?;
+        NEAR.must(fleet, "mirror resume shop")?;
+        NEAR.must(fleet, "mirror switch shop --yes")?;
+        model.check(fleet, FAR, "")?;
+        ["bad_blocks", "snapshot_damaged"].iter().try_for_each(|kind| wait_finding(fleet, FAR, kind, false))
+    });
+}

@@ -43,6 +43,8 @@ pub(crate) enum SnapshotStep {
     Rename { id: PointId, name: String, origin: Origin },
     /// Pin a snapshot, or take its pin away.
     Pin { id: PointId, is_pinned: bool },
+    /// Count these blocks as changed in the next point.
+    Mark(Vec<std::ops::Range<u64>>),
     /// Record a rollback to a mirror's recovery point, for the promotion or deletion in this era.
     Recover { id: PointId, era: u64 },
     /// Fail if a client stands in the way of a rollback.

@@ -122,6 +122,7 @@ fn calls_about_snapshots_keep_their_lines() {
         r#"{"Release":{"id":ID,"attempt":1}}"#,
         r#"{"Delete":{"id":ID,"keep_bookmark":true}}"#,
         r#"{"Pin":{"id":ID,"is_pinned":true}}"#,
+        r#"{"Mark":[{"start":1,"end":2}]}"#,
         r#""CheckUnused""#,
         r#"{"Rollback":ID}"#,
     ] {

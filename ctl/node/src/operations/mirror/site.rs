@@ -3,6 +3,7 @@
 //! A session has a thread of its own, on which it may block. What it asks of the cluster runs as a task on the node's
 //! thread, like any other operation.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -169,7 +170,8 @@ impl Site for NodeSite {
                 let (lineage, size, inventory) =
                     call(&ops.cluster, volume, FAILOVER_TIMEOUT, calls::MirrorPoints { volume, known })
                         .await?;
-                all.push(VolumePoints { lineage, size, points: inventory.points.iter().map(held).collect() });
+                let points = inventory.points.iter().map(held).collect();
+                all.push(VolumePoints { lineage, size, points, bad: inventory.bad_blocks });
             }
             Ok(Points(all))
         })
@@ -208,6 +210,16 @@ impl Site for NodeSite {
     async fn discard(&self, id: PointId, keep_bookmark: bool) -> Result<()> {
         let step = SnapshotStep::Discard { id, keep_bookmark };
         self.run(|ops, volumes| async move { on_all(&ops, &Vec::from_iter(&volumes), step).await }).await
+    }
+
+    async fn mark(&self, volume: usize, blocks: Vec<Range<u64>>) -> Result<()> {
+        if self.ops.state().level < Level::MIRROR_CHOICES {
+            return Ok(());
+        }
+        self.run(
+            |ops, volumes| async move { on_all(&ops, &[&volumes[volume]], SnapshotStep::Mark(blocks)).await },
+        )
+        .await
     }
 
     async fn changes(&self, volume: usize, since: PointId, until: Option<PointId>) -> Result<ChangeSet> {

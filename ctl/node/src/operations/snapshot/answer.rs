@@ -96,6 +96,7 @@ impl Handler<calls::SnapshotChange> for Operations {
             SnapshotStep::Discard { id, keep_bookmark } => Command::Discard { id, keep_bookmark },
             SnapshotStep::Rename { id, name, origin } => Command::Rename { id, name, origin },
             SnapshotStep::Pin { id, is_pinned } => Command::Pin { id, is_pinned },
+            SnapshotStep::Mark(runs) => Command::Mark(runs),
             SnapshotStep::CheckUnused => return rollback::check_unused(&self.attachments, volume).await,
             SnapshotStep::Rollback(id) => return begin_rollback(self, volume, id, None).await,
             SnapshotStep::Recover { id, era } => return begin_rollback(self, volume, id, Some(era)).await,

@@ -262,7 +262,7 @@ async fn tell_reserved(
 }
 
 /// The points of a volume, as soon as its primary has read them; `None` if no primary tells them in time.
-async fn inventory(ops: &Operations, volume: VolumeId) -> Option<Inventory> {
+pub(super) async fn inventory(ops: &Operations, volume: VolumeId) -> Option<Inventory> {
     let end = Instant::now() + CALL_TIMEOUT;
     while Instant::now() < end {
         let state = ops.state();

@@ -18,6 +18,7 @@ use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::operations::Operations;
 use crate::operations::volume::handover::move_to;
+use crate::operations::volume::snapshot_space::inventory;
 
 /// How often a node looks whether its replicas lack checksums.
 const COVER_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,6 +38,14 @@ pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Resu
         return Err(
             RefusalKind::Invalid.with(format!("volume {name} has no checksums, so it has no bad blocks"))
         );
+    }
+    if let Some((mirror, _)) = state.mirror_of(volume.id).filter(|(_, mirror)| mirror.role.is_standby())
+        && inventory(ops, volume.id).await.is_some_and(|inventory| !inventory.bad_blocks.is_empty())
+    {
+        return Err(RefusalKind::InUse.with(format!(
+            "the next pass of mirror {mirror} brings the bad blocks of volume {name} again, and accepting them would \
+             prevent that. If the source is lost, promote this site first"
+        )));
     }
     let mut primary = primary_of(volume)?;
     if let Some(from) = &wanted.from {
