@@ -140,6 +140,7 @@ impl<'a> NewVolume<'a> {
     }
 
     /// If the primary has died just after the writer left, the new primary keeps the writer's attachment for a minute.
+    /// So the writer comes back, and leaves again.
     fn outwait_writer(&self) -> Result<()> {
         let begun = Instant::now();
         while wait_unused(self.invocation, &self.working_name, &Interrupt::default()).is_err() {
@@ -148,6 +149,8 @@ impl<'a> NewVolume<'a> {
             {
                 break;
             }
+            let _ends_by_itself =
+                VolumeWriter::open(self.invocation, &self.working_name, self.interrupt).map(drop);
         }
         Ok(())
     }

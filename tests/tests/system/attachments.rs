@@ -466,6 +466,22 @@ fn a_node_that_stops_ends_the_attachment_of_a_client_that_has_just_gone() -> Res
     Ok(())
 }
 
+/// The next primary would wait a minute for the client, and so would a clone or `mirror follow`.
+#[test]
+fn a_move_ends_the_attachment_of_a_client_that_has_just_gone() -> Result<()> {
+    let cluster = Cluster::start(ClusterOptions::plain(1 << 20, 2).in_memory())?;
+    cluster.wait_in_sync(LIMIT)?;
+    let to = if cluster.wait_primary(LIMIT)? == "n1" { "n2" } else { "n1" };
+    blkrepl_tests::verify::connect_any(&cluster.targets()?, LIMIT)?.write(0, &[1; 4096])?;
+    std::thread::sleep(Duration::from_secs(1));
+    cluster.cli(to, &["move", cluster.volume(), "--to", to])?.ok()?;
+    wait_for("the end of the attachment", Duration::from_secs(20), || {
+        let shown = cluster.cli(to, &["volume", "show", cluster.volume()])?.ok()?.text();
+        ensure!(shown.contains("no client host is attached"), "{shown}");
+        Ok(())
+    })
+}
+
 /// Limits that are not the defaults, each of which shows.
 const LIMITS: &str = "[nbd]\nconnections_max = 3\nconnections_per_client_max = 2\nhandshake_timeout_s = 4\n\
                       idle_timeout_s = 12\n";

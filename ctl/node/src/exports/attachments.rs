@@ -805,6 +805,14 @@ pub(crate) async fn end_left(attachments: &Arc<Attachments>) {
         tokio::time::timeout(HOLDER_TIMEOUT, settle_all(attachments, Duration::ZERO)).await;
 }
 
+/// The same for one volume, before this node gives up its role as the primary.
+pub(crate) async fn end_left_of(attachments: &Arc<Attachments>, volume: VolumeId) {
+    let attachments = Arc::clone(attachments);
+    let settled =
+        blkrepl_host::task::spawn(async move { settle(&attachments, volume, Duration::ZERO).await });
+    let _without_a_quorum = tokio::time::timeout(HOLDER_TIMEOUT, settled).await;
+}
+
 #[cfg(test)]
 mod tests {
     use blkrepl_cluster::Tenure;

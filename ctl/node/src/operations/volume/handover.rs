@@ -15,6 +15,7 @@ use crate::cluster::calls::{self, Call, Handler};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::events::NewEvent;
+use crate::exports::attachments::end_left_of;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 
@@ -181,6 +182,9 @@ enum RoleChange {
 async fn begin(ops: &Operations, volume: VolumeId, change: RoleChange) -> Result<(), Refusal> {
     let name = &ops.config.name;
     let handle = ops.volumes.handle(volume).ok_or_else(|| format!("the volume does not run on {name}"))?;
+    if !matches!(change, RoleChange::Removal(_)) {
+        end_left_of(&ops.attachments, volume).await;
+    }
     let (reply, begun) = oneshot::channel();
     let reply = move |result| {
         // The receiver is gone if the call timed out.
