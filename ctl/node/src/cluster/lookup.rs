@@ -39,3 +39,8 @@ pub(crate) fn renamed_from<'a>(
 ) -> impl Iterator<Item = &'a VolumeRecord> {
     state.volumes.values().filter(move |volume| volume.formerly.as_deref() == Some(name))
 }
+
+/// Fails while the role of the volume's mirror is changing.
+pub(crate) fn check_open(state: &ClusterState, volume: &VolumeRecord) -> Result<(), Refusal> {
+    state.mirror_closes(volume.id).map_or(Ok(()), |why| Err(RefusalKind::InUse.with(why)))
+}

@@ -8,7 +8,9 @@ use blkrepl_tests::cluster::FAILOVER_LIMIT;
 use blkrepl_tests::fleet::Fleet;
 use blkrepl_tests::proc::refused;
 use blkrepl_tests::sites::Site;
+use blkrepl_tests::status;
 use blkrepl_tests::wait::wait_for;
+use serde_json::{Value, json};
 
 use super::{MIB, Model, wait_finding, with_sites};
 
@@ -166,5 +168,22 @@ fn a_mirror_can_be_deleted_after_the_only_copy_of_its_standby_is_lost() {
         ensure!(said.contains("half a pass"), "{said}");
         ensure!(FAR.mirror(fleet).is_err(), "the mirror is still there");
         FAR.must(fleet, "volume delete wal --yes").map(drop)
+    });
+}
+
+#[test]
+fn a_site_whose_role_changes_is_closed_to_commands() {
+    with_sites("mirror_closed", [NEAR, FAR], 4 * MIB, |fleet| {
+        let mut model = Model::blank(4 * MIB);
+        NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
+        NEAR.wait_caught_up(fleet)?;
+        NEAR.must(fleet, "mirror set shop --rate 10KB")?;
+        NEAR.wait_caught_up(fleet)?;
+        model.fill(fleet, NEAR, MIB)?;
+        let switch = json!({"op": "mirror_switch", "mirror": "shop"});
+        status::ask::<Value>(&fleet.home("near1").join("admin.sock"), &switch)?;
+        refused(&NEAR.ask(fleet, "volume resize db --size 8MiB")?, &["role in mirror shop changes"])?;
+        NEAR.must(fleet, "mirror switch shop --cancel")?;
+        NEAR.must(fleet, "volume resize db --size 8MiB").map(drop)
     });
 }

@@ -18,7 +18,7 @@ use super::freeze::{frozen, parts};
 use super::list::snapshots_of;
 use super::primary::{FAILOVER_TIMEOUT, RETRY_INTERVAL, may_pass};
 use super::standby::keep_recovery;
-use crate::cluster::lookup::check_level;
+use crate::cluster::lookup::{check_level, check_open};
 use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
 use crate::operations::outcome::done;
@@ -44,6 +44,11 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &SnapshotCreate) -> R
     if let Some((name, _)) = mirrors.find(|(_, mirror)| mirror.role.is_standby()) {
         return keep_recovery(ops, name, &volumes, request).await;
     }
+    // The volumes may be about to take a pass, of which a late cut would hold a part.
+    let is_closed = |volume: &&&VolumeRecord| {
+        state.mirror_of(volume.id).is_some_and(|(_, mirror)| !mirror.role.keeps_writers())
+    };
+    volumes.iter().filter(is_closed).try_for_each(|volume| check_open(&state, volume))?;
     if request.freeze {
         // Refuse before any space is reserved.
         parts(&state, &volumes, &request.name)?;

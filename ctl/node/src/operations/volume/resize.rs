@@ -30,7 +30,7 @@ use super::snapshot_space;
 use crate::cluster::Cluster;
 use crate::cluster::calls::payload::{Growing, Obstacle, ResizeStep};
 use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{check_level, find_volume};
+use crate::cluster::lookup::{check_level, check_open, find_volume};
 use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::events::NewEvent;
 use crate::operations::Operations;
@@ -58,6 +58,9 @@ pub(crate) async fn resize(ops: &Arc<Operations>, name: &str, size: u64) -> Resu
         return Err(RefusalKind::InUse.with(format!(
             "this site is the standby of mirror {mirror}; resize the volume at the source, and this copy follows"
         )));
+    }
+    if size != record.geometry.size() {
+        check_open(&state, record)?;
     }
     advance(ops, name, size).await
 }

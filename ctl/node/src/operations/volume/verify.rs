@@ -24,7 +24,7 @@ use super::handover::move_to;
 use crate::cluster::Cluster;
 use crate::cluster::calls::payload::{Allocation, VerifyRecord};
 use crate::cluster::calls::{self, Call, Handler};
-use crate::cluster::lookup::{find_node, find_volume};
+use crate::cluster::lookup::{check_open, find_node, find_volume};
 use crate::cluster::rpc::CallError;
 use crate::events::{NewEvent, wall_seconds};
 use crate::operations::Operations;
@@ -50,6 +50,7 @@ pub(crate) async fn begin(ops: &Arc<Operations>, wanted: Verify) -> Result<Verif
         })
     })?;
     if wanted.repair {
+        check_open(&state, volume)?;
         check_repairable(&ops.cluster, volume).await?;
     }
     if let Some(from) = &wanted.from {

@@ -58,6 +58,19 @@ impl ClusterState {
         Some(format!("volume {volume} admits no {what}, because {}; {next}", mirror.role.sentence(name)))
     }
 
+    /// Why no command may change a volume's size or content now: the role of its mirror is changing.
+    #[must_use]
+    pub fn mirror_closes(&self, volume: VolumeId) -> Option<String> {
+        let is_steady =
+            |role| matches!(role, Role::Source | Role::Superseded | Role::Standby { has_handed: false });
+        let (name, _) = self.mirror_of(volume).filter(|(_, mirror)| !is_steady(mirror.role))?;
+        Some(format!(
+            "volume {} cannot be changed while this site's role in mirror {name} changes; see `blkrepl mirror show \
+             {name}`, and try again afterwards",
+            self.volumes.get(&volume)?.name
+        ))
+    }
+
     /// The mirror that keeps a service from starting, with its name.
     #[must_use]
     pub fn mirror_holding(&self, service: &Service) -> Option<(&str, &Mirror)> {

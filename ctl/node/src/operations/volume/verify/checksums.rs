@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{PRIMARY_TIMEOUT, check_in_sync, primary_of, refusal_of};
 use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{find_node, find_volume};
+use crate::cluster::lookup::{check_open, find_node, find_volume};
 use crate::operations::Operations;
 use crate::operations::volume::handover::move_to;
 use crate::operations::volume::snapshot_space::inventory;
@@ -39,6 +39,7 @@ pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Resu
             RefusalKind::Invalid.with(format!("volume {name} has no checksums, so it has no bad blocks"))
         );
     }
+    check_open(&state, volume)?;
     if let Some((mirror, _)) = state.mirror_of(volume.id).filter(|(_, mirror)| mirror.role.is_standby())
         && inventory(ops, volume.id).await.is_some_and(|inventory| !inventory.bad_blocks.is_empty())
     {
