@@ -2,7 +2,7 @@
 
 use blkrepl_cluster::history::EntryKind;
 use blkrepl_cluster::state::backups::{BackupRecord, BackupRun};
-use blkrepl_cluster::{ClusterState, VolumeRecord};
+use blkrepl_cluster::{ClusterState, Schedule, VolumeRecord};
 use blkrepl_snapshots::{Inventory, Origin, Point, PointKind, Rollback};
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +15,8 @@ const LOW_PERCENT_MIN: u64 = 80;
 const STILL_LOW_PERCENT_MIN: u64 = 70;
 /// An eviction under a schedule counts as recent for this long, or for two of the schedule's periods.
 const RECENT_SECONDS_MIN: u64 = 86_400;
+/// The seconds by which the clocks of two nodes may differ.
+const CLOCK_SKEW_MAX: u64 = 300;
 
 /// The snapshot space of a volume, and what it holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +113,11 @@ pub struct DatedBackup {
     pub age_s: u64,
 }
 
+/// True of a time that only a clock explains which has stepped. It must not keep anything from being overdue.
+pub fn is_in_future(time: u64, now: u64) -> bool {
+    time > now.saturating_add(CLOCK_SKEW_MAX)
+}
+
 impl PointsSummary {
     /// Sums up an inventory. `now` is in seconds since 1970.
     pub fn of(inventory: &Inventory, now: u64) -> Self {
@@ -152,6 +159,7 @@ impl PointsSummary {
             last_scheduled: all()
                 .filter(|point| point.origin == Origin::Schedule)
                 .map(|point| point.time)
+                .filter(|time| !is_in_future(*time, now))
                 .max(),
             rollback: inventory.rollback.clone(),
         }
@@ -226,6 +234,9 @@ impl ScheduleStatus {
         now: u64,
     ) -> Option<Self> {
         let schedule = state.schedule_of(volume.id)?;
+        let since = if is_in_future(schedule.since, now) { 0 } else { schedule.since };
+        let due = Schedule { since, ..schedule.clone() }
+            .overdue_at(points.and_then(|points| points.last_scheduled));
         let is_known = points.is_some() || volume.geometry.store().is_none();
         let entries = state.history.after(0).map(|(_, entry)| entry);
         let last = entries
@@ -240,8 +251,7 @@ impl ScheduleStatus {
         Some(Self {
             keep: schedule.keep.to_string(),
             every: schedule.keep.interval_text(),
-            is_overdue: is_known
-                && now > schedule.overdue_at(points.and_then(|points| points.last_scheduled)),
+            is_overdue: is_known && now > due,
             evicted_age_s: age.filter(|age| *age < RECENT_SECONDS_MIN.max(2 * schedule.keep.interval())),
         })
     }
@@ -266,7 +276,9 @@ impl BackupStatus {
             failed: record.failed.as_ref().map(|(run, _)| dated(run)),
             failure: record.failed.as_ref().map(|(_, why)| why.clone()),
             interval_s: record.interval_s,
-            is_overdue: record.overdue_at().is_some_and(|at| now > at),
+            is_overdue: record.overdue_at().is_some_and(|at| {
+                now > at || record.last.as_ref().is_some_and(|last| is_in_future(last.time, now))
+            }),
         }
     }
 
@@ -294,7 +306,6 @@ impl BackupStatus {
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_cluster::Schedule;
     use blkrepl_cluster::fixture::{Cluster, VOL};
     use blkrepl_cluster::history::Entry;
     use blkrepl_core::types::Store;

@@ -217,7 +217,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             settings: record.settings,
             nodes: self.site.nodes(),
             common: record.common,
-            recovery_age: recovery.map(|point| self.site.now().saturating_sub(point.time)),
+            recovery_age: recovery.map(|point| self.site.age(point.time)),
             unsent,
             trouble: self.site.report(|report| report.trouble.clone()).map(Trouble::cleaned),
         };

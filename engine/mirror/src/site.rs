@@ -39,6 +39,10 @@ pub trait Site {
     fn nodes(&self) -> Vec<FarNode>;
     /// The time in seconds since 1970.
     fn now(&self) -> u64;
+    /// The seconds since the recovery point that the record dates to `time`, even if the clock has stepped since.
+    fn age(&self, time: u64) -> u64 {
+        self.now().abs_diff(time)
+    }
     /// A random id.
     fn new_id(&self) -> Result<PointId>;
     /// Reads or changes what this node reports of the link.

@@ -119,6 +119,18 @@ pub(crate) struct LinkReport {
     pub sent_bytes: u64,
     pub received_bytes: u64,
     pub report: Report,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age: Option<RecoveryAge>,
+}
+
+/// The age of a recovery point, as a node has measured it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RecoveryAge {
+    /// The time that the mirror's record gives the point.
+    pub time: u64,
+    pub age_s: u64,
+    /// For how many of these seconds the node has known the point. The rest is by the wall clock.
+    pub watched_s: u64,
 }
 
 impl OwnReplicas {

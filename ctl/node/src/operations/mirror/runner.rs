@@ -57,6 +57,7 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
         while tasks.try_join_next().is_some() {}
         running.retain(|_, task: &mut tokio::task::AbortHandle| !task.is_finished());
         let state = ops.state();
+        ops.links.watch(&state);
         for mirror in state.mirrors.values() {
             let (ops, id) = (&ops, mirror.id);
             if rank(&state, mirror, ops.config.id).is_some() {

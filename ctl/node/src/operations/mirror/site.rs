@@ -141,6 +141,10 @@ impl Site for NodeSite {
         wall_seconds()
     }
 
+    fn age(&self, time: u64) -> u64 {
+        self.ops.links.age(self.id, time).age_s
+    }
+
     fn new_id(&self) -> Result<PointId> {
         random_id().map(PointId).map_err(trouble)
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::events::{EventKind, wall_ms};
+use blkrepl_api::protection::is_in_future;
 use blkrepl_api::request::SnapshotCreate;
 use blkrepl_api::verify::date;
 use blkrepl_api::{Refusal, RefusalKind};
@@ -127,6 +128,13 @@ fn name_at(keep: &Retention, time: u64) -> String {
     }
 }
 
+/// The name for this period. If the clock has gone back, the period may have a snapshot from its first time round.
+fn free_name(name: &str, points: &[Point], now: u64) -> String {
+    let has_gone_back =
+        points.iter().any(|point| point.origin == Origin::Schedule && is_in_future(point.time, now));
+    if has_gone_back { format!("{name}-again") } else { name.into() }
+}
+
 /// Takes the snapshot `name` unless it exists, and prunes.
 async fn turn(ops: &Arc<Operations>, schedule: &Schedule, name: &str) -> Result<(), Refusal> {
     let state = ops.state();
@@ -137,6 +145,7 @@ async fn turn(ops: &Arc<Operations>, schedule: &Schedule, name: &str) -> Result<
     if !is_in_force(ops, schedule) || name_at(&schedule.keep, wall_ms() / 1000) != name {
         return Ok(());
     }
+    let name = &free_name(name, &points, wall_ms() / 1000);
     let taken = take(ops, schedule, &volumes, &points, name).await;
     // Prune after a failure, too: the catalog may be full. An operator may have changed the retention meanwhile.
     let points = points_of(ops, &volumes).await?;
@@ -272,5 +281,14 @@ mod tests {
             is_pinned: time == 0,
         });
         assert_eq!(surplus(&keep("2x1s"), &points, 1000), [PointId(5), PointId(7)]);
+    }
+
+    #[test]
+    fn a_schedule_goes_on_and_can_be_overdue_after_the_clock_has_gone_back() {
+        let mut all = blkrepl_api::fixture::inventory(&[PointKind::Snapshot; 10], 0);
+        all.points.iter_mut().for_each(|listed| listed.point.origin = Origin::Schedule);
+        let points = Vec::from_iter(all.points.iter().map(|listed| listed.point.clone()));
+        assert_eq!([900, 100].map(|now| free_name("auto", &points, now)), ["auto", "auto-again"]);
+        assert_eq!(blkrepl_api::protection::PointsSummary::of(&all, 100).last_scheduled, Some(400));
     }
 }

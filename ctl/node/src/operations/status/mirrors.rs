@@ -52,12 +52,11 @@ fn view(
     let is_stopping =
         matches!(mirror.role, Role::Leaving { is_closed: false } | Role::Yielding { is_closed: false });
     let waits = state.mirror_user(mirror).filter(|_| is_stopping).or(stuck.map(|(_, why)| why));
-    let dated = |time, snapshot, is_given_up| RecoveryView {
-        time,
-        age_s: now.saturating_sub(time),
-        snapshot,
-        is_given_up,
+    let age = |time| {
+        let measured = links.iter().filter_map(|(_, link)| link.age).filter(|age| age.time == time);
+        measured.max_by_key(|age| age.watched_s).map_or(now.abs_diff(time), |age| age.age_s)
     };
+    let dated = |time, snapshot, is_given_up| RecoveryView { time, age_s: age(time), snapshot, is_given_up };
     let own = mirror.recovery.map(|at| dated(at.time, Some(at.point), at.is_given_up));
     let sum = |of: fn(&LinkReport) -> u64| links.iter().map(|(_, link)| of(link)).sum();
     MirrorView {
