@@ -2,7 +2,7 @@
 
 use blkrepl_core::types::VOLUME_SIZE_MAX;
 
-use crate::interface::{NAME_LEN_MAX, Origin, POINTS_MAX, Point, PointId, PointKind};
+use crate::interface::{NAME_LEN_MAX, Origin, POINTS_MAX, Point, PointId, PointKind, UNFINISHED_SUFFIX};
 use crate::layout::{BLOCK, CHUNK_LEN};
 
 const MAGIC: [u8; 8] = *b"BRpoints";
@@ -129,7 +129,8 @@ impl Catalog {
     pub(crate) fn before_receive(&self) -> Option<u32> {
         let last = self.records.iter().rfind(|record| record.point.origin == Origin::Received)?;
         let before = self.snapshots().rfind(|record| record.number < last.number);
-        before.filter(|_| last.point.kind == PointKind::Bookmark).map(|record| record.number)
+        let is_mark = last.point.kind == PointKind::Bookmark && last.point.name.ends_with(UNFINISHED_SUFFIX);
+        before.filter(|_| is_mark).map(|record| record.number)
     }
 
     /// The point to which the volume is being rolled back.

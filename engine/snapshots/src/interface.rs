@@ -15,6 +15,8 @@ use crate::change_set::ChangeSet;
 pub const POINTS_MAX: usize = 256;
 /// The longest name of a point, in bytes.
 pub const NAME_LEN_MAX: usize = 64;
+/// Ends the name of the bookmark that a volume has while `snapshot receive` writes to it.
+pub const UNFINISHED_SUFFIX: &str = ".unfinished";
 /// A [hold](Command::Hold) that is neither cut nor released within this time lapses.
 pub const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -23,7 +23,7 @@ const SLOTS_WANTED_MAX: u64 = 1 << 22;
 /// A new catalog expects the store to grow by this factor at most, so that a small store has slots enough.
 const GROWTH_EXPECTED_MAX: u64 = 16;
 /// The most slots that are used, however much a store grows.
-const SLOTS_MAX: u64 = 1 << 28;
+pub(crate) const SLOTS_MAX: u64 = 1 << 28;
 
 /// The positions in one store. Offsets are those that the core takes.
 #[derive(Clone, Copy, Debug)]

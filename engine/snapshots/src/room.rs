@@ -9,6 +9,7 @@ use blkrepl_core::mutation::{Mutation, mutated};
 
 use crate::catalog::{Catalog, Record};
 use crate::interface::{Notice, Output, PointId, PointKind, RoomWish};
+use crate::layout::SLOTS_MAX;
 use crate::state::{Growth, State};
 use crate::table::Kind;
 use crate::tasks::Shared;
@@ -43,7 +44,9 @@ fn victim(catalog: &Catalog, spared: &[PointId]) -> Option<Victim> {
 fn wish(state: &mut State, is_for_pin: bool, pause: Duration) -> bool {
     let size = state.layout.store.size;
     match state.growth.filter(|last| last.wish.size == size) {
-        _ if !state.has_store_2 || mutated(Mutation::P31) => false,
+        _ if !state.has_store_2 || u64::from(state.table.slots) == SLOTS_MAX || mutated(Mutation::P31) => {
+            false
+        }
         Some(Growth { refused: None, .. }) => true,
         Some(Growth { wish, refused: Some(at), .. })
             if (wish.is_for_pin || !is_for_pin) && state.view.now < at.after(pause) =>
@@ -68,11 +71,16 @@ pub(crate) fn wish_early(state: &mut State, spared: &[PointId]) {
 }
 
 impl Shared {
-    /// Waits for a larger store. True if it has come.
-    pub(crate) async fn grow(&self, is_for_pin: bool) -> bool {
+    /// Waits for a larger store, although there is still room. True if it has come.
+    pub(crate) async fn grow_at_leisure(&self) -> bool {
+        self.grow(false, REFUSAL_TIME.1).await
+    }
+
+    /// Waits for a larger store, unless that was refused within `pause`. True if it has come.
+    async fn grow(&self, is_for_pin: bool, pause: Duration) -> bool {
         let size = self.with(|state| state.layout.store.size);
         let has_grown = |state: &State| state.layout.store.size != size;
-        while self.with(|state| !has_grown(state) && wish(state, is_for_pin, REFUSAL_TIME.0)) {
+        while self.with(|state| !has_grown(state) && wish(state, is_for_pin, pause)) {
             let is_answered = |state: &mut State| {
                 (has_grown(state) || state.growth.is_none_or(|last| last.refused.is_some())).then_some(())
             };
@@ -90,7 +98,7 @@ impl Shared {
     }
 
     /// Makes room for `old`, and drops the chunks from it that no snapshot needs any more. Returns false if that would
-    /// take one of the snapshots `spared`, or a pinned snapshot for a write that may fail.
+    /// take the target of a rollback, one of the snapshots `spared`, or a pinned snapshot for a write that may fail.
     pub(crate) async fn make_room(&self, old: &mut Vec<(u64, Kind, &[u8])>, spared: &[PointId]) -> bool {
         // Whether the store has failed to grow, and then whether even for a pinned snapshot.
         let mut refused = None;
@@ -109,13 +117,16 @@ impl Shared {
             let next = self.with(|state| victim(&state.catalog, spared));
             let is_for_pin = next.is_some_and(|next| next.is_pinned);
             if refused < Some(is_for_pin) {
-                refused = (!self.grow(is_for_pin).await).then_some(is_for_pin);
+                refused = (!self.grow(is_for_pin, REFUSAL_TIME.0).await).then_some(is_for_pin);
             } else if let Some(next) = next.filter(|next| !next.is_pinned || spared.is_empty()) {
                 self.evict(next, old.len() as u32, spared).await;
             } else if !spared.is_empty() {
                 return false;
             } else if fits_reserve {
                 return true;
+            } else if self.with(|state| state.catalog.rollback.is_some()) {
+                // Only the target is left, and it needs copies only for clients, whose connections the rollback ends.
+                return false;
             } else if self.with(|state| state.new_snapshot.is_some()) {
                 self.until(|state| state.new_snapshot.is_none().then_some(())).await;
             } else {

@@ -70,7 +70,7 @@ impl Shared {
             if !may_wait {
                 return self.with(|state| state.actions.push_back(Action::Skip(key_of(&request))));
             }
-            may_wait = self.grow(false).await;
+            may_wait = self.grow_at_leisure().await;
         }
     }
 

@@ -46,8 +46,8 @@ fn p30_the_state_before_an_unfinished_receive_counts_as_pinned() {
     let mut rig = Rig::new(64, 2);
     rig.write(0..64 * CHUNK, 1);
     rig.create(1);
-    rig.command(Command::Create(NewPoint { origin: Origin::Received, keeps_content: false, ..point(2) }))
-        .unwrap();
+    let mark = NewPoint { name: "p2.unfinished".into(), keeps_content: false, ..point(2) };
+    rig.command(Command::Create(NewPoint { origin: Origin::Received, ..mark })).unwrap();
     rig.write(0..10 * CHUNK, 2);
     rig.create(3);
     rig.write(0..20 * CHUNK, 3);

@@ -187,3 +187,19 @@ fn a_site_whose_role_changes_is_closed_to_commands() {
         NEAR.must(fleet, "volume resize db --size 8MiB").map(drop)
     });
 }
+
+/// As after ransomware at the source.
+#[test]
+fn a_standby_keeps_its_history_while_its_disk_has_room() {
+    with_sites("mirror_history", [NEAR, FAR], 4 * MIB, |fleet| {
+        let (mut model, mut days) = (Model::blank(4 * MIB), Vec::new());
+        NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
+        for day in 0..5 {
+            model.fill(fleet, NEAR, 4 * MIB)?;
+            FAR.wait_caught_up(fleet)?;
+            FAR.must(fleet, &format!("snapshot create db,wal@day{day}"))?;
+            days.push(model.clone());
+        }
+        (0..).zip(&days).try_for_each(|(day, model)| model.check(fleet, FAR, &format!("@day{day}")))
+    });
+}

@@ -54,8 +54,8 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &SnapshotSpace) -> Resul
         return reserve_or_plan(ops, record, Some(size), dry_run).await;
     }
     // The size that an operator gives a new space is its limit, too. A repeated command could not tell that afterwards.
+    reserve_or_plan(ops, record, Some(size), true).await?;
     if record.store_limit.is_none() {
-        reserve_or_plan(ops, record, Some(size), true).await?;
         growth::commit_limit(ops, record, Some(size)).await?;
     }
     let reserved = reserve_or_plan(ops, record, Some(size), false).await;
@@ -111,11 +111,7 @@ async fn reserve_or_plan(
     }
     // Leave out the nodes that are away, or each step would wait for them.
     let nodes = looked.answered();
-    let prepared = prepare(ops, id, &nodes, size, wanted.is_none()).await;
-    if prepared.as_ref().is_err_and(|refusal| refusal.kind != RefusalKind::Uncertain) {
-        Reports::gather(ops, record, &nodes, SpaceStep::Cancel(size)).await;
-    }
-    if let Some(left) = prepared? {
+    if let Some(left) = prepare_or_cancel(ops, record, &nodes, size, wanted.is_none()).await? {
         let text = format!("volume {name} gets {} of snapshot space: {left}", bytes(size));
         return Ok(done(&ops.cluster, id, text).going());
     }
@@ -192,20 +188,39 @@ fn gone() -> Refusal {
     RefusalKind::NotFound.with("the volume was deleted meanwhile")
 }
 
+/// As [`prepare`]. After a failure the replicas free what they took.
+async fn prepare_or_cancel(
+    ops: &Arc<Operations>,
+    record: &VolumeRecord,
+    nodes: &[NodeId],
+    size: u64,
+    any_size: bool,
+) -> Result<Option<String>, Refusal> {
+    let prepared = prepare(ops, record, nodes, size, any_size).await;
+    if prepared.as_ref().is_err_and(|refusal| refusal.kind != RefusalKind::Uncertain) {
+        Reports::gather(ops, record, nodes, SpaceStep::Cancel(size)).await;
+    }
+    prepared
+}
+
 /// Has the replicas on `nodes` prepare a store of `size` bytes, and then commits it. Returns the progress if that takes
 /// longer than one request. `any_size`: the store of another command will do as well.
 async fn prepare(
     ops: &Arc<Operations>,
-    id: VolumeId,
+    before: &VolumeRecord,
     nodes: &[NodeId],
     size: u64,
     any_size: bool,
 ) -> Result<Option<String>, Refusal> {
     let (end, enough) = (Instant::now() + READY_TIMEOUT, if any_size { 1 } else { size });
+    let (id, store_id) = (before.id, |record: &VolumeRecord| record.geometry.store().map(|store| store.id));
     let mut step: fn(Store) -> SpaceStep = SpaceStep::Begin;
     loop {
         let state = ops.state();
         let record = state.volumes.get(&id).ok_or_else(gone)?;
+        if store_id(before).is_some() && store_id(record) != store_id(before) {
+            return Err(format!("the snapshot space of volume {} was given up meanwhile", record.name).into());
+        }
         if size_of(record) >= enough {
             return Ok(None);
         }

@@ -10,15 +10,13 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{Origin, PointId, PointKind, PointView, VolumeSnapshots};
 use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord, request};
 use blkrepl_core::wire::Run as Blocks;
-use blkrepl_snapshots::{ChangeSet, NAME_LEN_MAX};
+use blkrepl_snapshots::{ChangeSet, NAME_LEN_MAX, UNFINISHED_SUFFIX};
 use blkrepl_stream::{BLOCK_LEN, Base};
 
 use super::input::Input;
 use super::unchanged::{self, is_unchanged};
 use super::{Target, untouched};
 use crate::transfer::{VolumeWriter, points_of, retold, stream_id, wait_unused};
-
-const MARK_SUFFIX: &str = ".unfinished";
 
 pub(super) fn apply(target: &Target<'_>, base: &Base, mut input: Input<'_>) -> Result<Done> {
     let Target { invocation, interrupt, volume, header } = *target;
@@ -72,7 +70,9 @@ fn mark_id(target: &Target<'_>) -> PointId {
 }
 
 fn is_mark(point: &PointView) -> bool {
-    point.origin == Origin::Received && point.kind == PointKind::Bookmark && point.name.ends_with(MARK_SUFFIX)
+    point.origin == Origin::Received
+        && point.kind == PointKind::Bookmark
+        && point.name.ends_with(UNFINISHED_SUFFIX)
 }
 
 /// The volume's points, and the base among them. Fails if the volume cannot take the increment, or is in use.
@@ -124,7 +124,8 @@ fn begin(
     covered: &ChangeSet,
 ) -> Result<PointView> {
     let (volume, name, id) = (target.volume, &target.header.name, mark_id(target));
-    let name = format!("{}{MARK_SUFFIX}", &name[..name.len().min(NAME_LEN_MAX - MARK_SUFFIX.len())]);
+    let name =
+        format!("{}{UNFINISHED_SUFFIX}", &name[..name.len().min(NAME_LEN_MAX - UNFINISHED_SUFFIX.len())]);
     let own = points.points.iter().find(|point| point.id == id);
     let is_fit = match own {
         Some(mark) => is_unchanged(target, base, mark, covered)?,
@@ -151,7 +152,7 @@ fn begin(
 fn changed(volume: &str, points: &VolumeSnapshots, base: &PointView) -> Refusal {
     let since = &base.name;
     let cause = points.points.iter().find(|point| is_mark(point)).map_or_else(String::new, |mark| {
-        format!(", and a receive of {} was not finished", mark.name.trim_end_matches(MARK_SUFFIX))
+        format!(", and a receive of {} was not finished", mark.name.trim_end_matches(UNFINISHED_SUFFIX))
     });
     let next = match base.kind {
         PointKind::Snapshot => {

@@ -1,6 +1,7 @@
 //! Enlarges the snapshot space of a volume when its copier wishes that, up to the limit that an operator has set.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
@@ -13,10 +14,11 @@ use blkrepl_host::task;
 use blkrepl_snapshots::{Command, RoomWish, STORE_SIZE_MIN};
 
 use super::reports::Reports;
-use super::{reserve, size_of};
+use super::{changed, prepare_or_cancel, size_of};
 use crate::cluster::calls::payload::SpaceStep;
 use crate::cluster::lookup::{check_level, find_volume};
 use crate::events::NewEvent;
+use crate::lock;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
 
@@ -26,17 +28,22 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The volumes whose last wish has ended in a failure.
+type Failures = Mutex<BTreeSet<VolumeId>>;
+
 /// Answers the wishes of the primaries on this node. Runs until the task is dropped.
 pub(crate) async fn grow_on_wish(ops: Arc<Operations>) {
+    let failures = Arc::<Failures>::default();
     loop {
         for (volume, wish) in ops.volumes.wishes.take().await {
-            task::spawn(answer(Arc::clone(&ops), volume, wish));
+            task::spawn(answer(Arc::clone(&ops), Arc::clone(&failures), volume, wish));
         }
     }
 }
 
-async fn answer(ops: Arc<Operations>, volume: VolumeId, wish: RoomWish) {
-    let begun = Instant::now();
+async fn answer(ops: Arc<Operations>, failures: Arc<Failures>, volume: VolumeId, wish: RoomWish) {
+    // Writes do not wait again for a failure that has lasted before.
+    let (begun, may_pass) = (Instant::now(), !lock(&failures).remove(&volume));
     loop {
         let state = ops.state();
         let Some(record) = state.volumes.get(&volume).filter(|record| size_of(record) == wish.size) else {
@@ -45,11 +52,15 @@ async fn answer(ops: Arc<Operations>, volume: VolumeId, wish: RoomWish) {
         let is_primary = record.primary == Some(ops.cluster.me());
         match step(&ops, record, wish).await {
             Ok(true) if begun.elapsed() < PREPARE_TIMEOUT => {}
-            Err(_) if is_primary && begun.elapsed() < FAILURE_TIMEOUT => {
+            Err(_) if is_primary && may_pass && begun.elapsed() < FAILURE_TIMEOUT => {
                 tokio::time::sleep(RETRY_INTERVAL).await
             }
             Ok(_) => break,
-            Err(why) => break tracing::warn!(volume = record.name, "the snapshot space cannot grow: {why}"),
+            Err(why) => {
+                tracing::warn!(volume = record.name, "the snapshot space cannot grow: {why}");
+                lock(&failures).insert(volume);
+                break;
+            }
         }
     }
     if let Some(handle) = ops.volumes.handle(volume) {
@@ -64,7 +75,7 @@ async fn step(ops: &Arc<Operations>, record: &VolumeRecord, wish: RoomWish) -> R
         return Ok(false);
     }
     let nodes = Vec::from_iter(record.replicas.iter().map(|replica| replica.node));
-    let looked = Reports::gather(ops, record, &nodes, SpaceStep::Look).await;
+    let looked = Reports::gather(ops, record, &nodes, SpaceStep::Look).await.without_unfit();
     // A reservation that is under way keeps its size.
     let size = looked.pending().max();
     let size =
@@ -72,7 +83,17 @@ async fn step(ops: &Arc<Operations>, record: &VolumeRecord, wish: RoomWish) -> R
     if size <= wish.size {
         return looked.check(0, false).map(|()| false);
     }
-    reserve(ops, record, Some(size)).await.map(|_| true)
+    looked.check(size, false)?;
+    if prepare_or_cancel(ops, record, &looked.answered(), size, false).await?.is_none() {
+        let name = &record.name;
+        changed(
+            ops,
+            record.id,
+            name,
+            format!("the snapshot space of volume {name} has grown to {}", bytes(size)),
+        );
+    }
+    Ok(true)
 }
 
 /// Steps are small enough for writes to wait for one, and few enough not to fill the history.

@@ -58,6 +58,15 @@ impl<'a> Reports<'a> {
         self.all().filter_map(|(node, report)| Some((self.state.node_label(node), report.room.as_ref()?)))
     }
 
+    /// Leaves out the replicas that are not in sync and cannot take part, as if their nodes were away.
+    pub(super) fn without_unfit(mut self) -> Self {
+        let record = self.record;
+        self.reports.retain(|node, report| {
+            record.member(*node).is_some() || report.as_ref().is_ok_and(|report| report.obstacle.is_none())
+        });
+        self
+    }
+
     /// The nodes that have answered.
     pub(super) fn answered(&self) -> Vec<NodeId> {
         self.all().map(|(node, _)| node).collect()
