@@ -212,7 +212,15 @@ fn answers(cluster: &Cluster) -> Result<(Vec<Value>, Vec<i32>)> {
         let args: Vec<&str> = args.iter().copied().chain(["--json"]).collect();
         cluster.cli("n2", &args)
     };
-    let answers = ASKED.iter().map(|args| Ok(serde_json::from_str(&ask(args)?.ok()?.stdout)?));
+    // The first release answers a move before the new primary serves, and until then refuses the next change of role.
+    let insist = |args| {
+        wait_for("an answer", FAILOVER_LIMIT, || {
+            let done = ask(args)?;
+            ensure!(!done.stderr.contains("does not serve yet"), "{}", done.text());
+            Ok(done)
+        })
+    };
+    let answers = ASKED.iter().map(|args| Ok(serde_json::from_str(&insist(args)?.ok()?.stdout)?));
     let answers = answers.collect::<Result<_>>()?;
     let codes = REFUSED.iter().map(|args| Ok(ask(args)?.code())).collect::<Result<_>>()?;
     Ok((answers, codes))
