@@ -29,17 +29,18 @@ declare -A again=(
     [tutorial]='binary(system) & test(/^(plain_links|hanging_disk|shared_sends|filesystem::(sqlite|postgresql))/)'
     [guests]='none()'
     [mutants]='none()'
-    [models]='none()'
+    [models]='binary(system) & test(/^scale::/)'
     [seeds]='binary(simulator) | binary(replay) | binary(system) & test(/^nbd_random::/)
         | kind(lib) & test(/random|propert|seeds_are_clean/)'
-    [faults]='binary(system) & test(/^(faults::nothing_is_lost|scale::)/)'
+    [faults]='binary(system) & test(/^faults::nothing_is_lost/)'
 )
 
 # Each is the default of a variable: one that is set already wins.
 declare -A settings_of=(
     [changed]='BLKREPL_FAULT_SECONDS=120'
     [seeds]='BLKREPL_ROUNDS=3 BLKREPL_FUZZ_SECONDS=30'
-    [faults]='BLKREPL_ROUNDS=10 BLKREPL_FAULT_SECONDS=1200'
+    [models]='BLKREPL_ROUNDS=10'
+    [faults]='BLKREPL_FAULT_SECONDS=1200'
 )
 
 gate_filter() {
