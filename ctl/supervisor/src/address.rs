@@ -24,7 +24,7 @@ struct IpEntry {
     flags: Vec<String>,
     addr_info: Vec<InterfaceAddress>,
     /// The bond or bridge of which the interface is a port. The key is that of `ip`.
-    #[serde(rename = "mas\u{74}er")]
+    #[serde(rename = "master")]
     owner: Option<String>,
     stats64: Traffic,
 }
@@ -208,7 +208,7 @@ mod tests {
         for (more, is_refused) in [
             (r#""stats64":{"rx":{"bytes":420,"packets":7}}"#, true),
             (r#""stats64":{"rx":{"bytes":0,"packets":0}}"#, false),
-            (concat!(r#""stats64":{"rx":{"bytes":420,"packets":7}},"mas"#, r#"ter":"bond0""#), false),
+            (r#""stats64":{"rx":{"bytes":420,"packets":7}},"master":"bond0""#, false),
         ] {
             let all = [
                 interface("eth0", true, &["10.0.0.1/16"]),
