@@ -60,7 +60,7 @@ impl IntentView {
         });
         let limits = state.volumes.values().filter(|_| state.level >= blkrepl_cluster::Level::STORE_2);
         let limits = limits.filter_map(|volume| {
-            let space = volume.geometry.store().map_or(0, |store| store.size);
+            let space = volume.geometry.store_size();
             Some((volume.name.clone(), limit_to_tell(volume.store_limit, space)?))
         });
         Self {

@@ -286,7 +286,7 @@ impl OpenVolume {
         if may_be_whole && need.id == Some(store.id) {
             return Err(StoreAway { path, why });
         }
-        self.image.notes.push(format!("the snapshot space {} is made anew: {why}", path.display()));
+        self.image.notes.push(format!("the snapshot space {} is created again: {why}", path.display()));
         self.image.forget_store();
         self.files.geometry = self.image.superblock.geometry;
         Ok(())

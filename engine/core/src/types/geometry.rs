@@ -103,6 +103,12 @@ impl Geometry {
         self.store
     }
 
+    /// The size of the store in bytes; 0 without a store.
+    #[must_use]
+    pub fn store_size(&self) -> u64 {
+        self.store.map_or(0, |store| store.size)
+    }
+
     /// The blocks of the store.
     #[must_use]
     pub fn store_blocks(&self) -> Option<BlockRange> {

@@ -30,7 +30,7 @@ pub(crate) async fn inventory(ops: &Arc<Operations>, volume: &VolumeRecord) -> R
 }
 
 fn view_of(volume: &VolumeRecord, inventory: &Inventory) -> VolumeSnapshots {
-    let space = volume.geometry.store().map_or(0, |store| store.size);
+    let space = volume.geometry.store_size();
     VolumeSnapshots { limit_bytes: volume.store_limit, ..VolumeSnapshots::of(&volume.name, space, inventory) }
 }
 

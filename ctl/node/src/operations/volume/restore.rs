@@ -140,7 +140,7 @@ async fn take(
         }
     };
     let (wish, is_free) = (Wish::default(), |node| volume.replica(node).is_none());
-    let whole = volume.geometry.size() + volume.geometry.store().map_or(0, |store| store.size);
+    let whole = volume.geometry.size() + volume.geometry.store_size();
     let needed = taken_by_primary(&partial_status(ops, &[volume.id]).await, volume).unwrap_or(whole);
     let (fit, mut reasons) = sites::by_room(ops, state, wish, Some(volume.id), needed, is_free).await;
     for node in fit {

@@ -60,7 +60,7 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &SnapshotSpace) -> Resul
     }
     let reserved = reserve_or_plan(ops, record, Some(size), false).await;
     let has_failed = reserved.as_ref().is_err_and(|why| why.kind != RefusalKind::Uncertain);
-    if has_failed && record.store_limit.is_none_or(|limit| limit == size) {
+    if has_failed && record.store_limit.is_none() {
         growth::commit_limit(ops, record, None).await?;
     }
     reserved
@@ -169,7 +169,7 @@ pub(super) fn remark_if_small(name: &str, geometry: &Geometry) -> String {
 }
 
 fn size_of(record: &VolumeRecord) -> u64 {
-    record.geometry.store().map_or(0, |store| store.size)
+    record.geometry.store_size()
 }
 
 /// The volume's store with `size` bytes. The id of a new store follows from the volume's config, so that a repeated

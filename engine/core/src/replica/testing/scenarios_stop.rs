@@ -138,6 +138,7 @@ fn a_failed_primary_tells_no_error_while_a_join_is_undecided() {
     world.nodes.get_mut(&node(1)).unwrap().disk.write_error = true;
     world.write(node(1), 4, false);
     world.run(2);
+    assert!(world.replica(node(1)).local.ailment.is_some(), "the error has reached the replica");
     assert!(world.waiting(node(1)) > 0, "held, not failed");
     world.hold_proposals = false;
     world.run(20);
