@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! copier -> session -> load -> rollback -> points, read, keep, sets -> zeroes -> room -> store, elsewhere -> tasks
-//!        -> state -> waiting, table, catalog -> interface, layout, stretches -> change_set
+//!        -> state -> waiting, repeats, table, catalog -> interface, layout, stretches -> change_set
 //! ```
 //!
 //! | module | concern |
@@ -18,6 +18,7 @@
 //! | `zeroes` | keeps zeroes from taking room, and trims from costing a snapshot |
 //! | `room` | makes room in a store that is nearly full |
 //! | `sets`, `store` | steps that the tasks share: change sets, slots and the catalog |
+//! | `repeats` | repeats the writes to the store that fail |
 //! | `elsewhere` | looks on the other replicas for what is damaged here |
 //! | `tasks`, `state` | how a task waits, and what the tasks share |
 //! | `waiting`, `table`, `stretches`, `catalog`, `layout`, `change_set` | data structures, and their bytes |
@@ -34,6 +35,7 @@ mod layout;
 mod load;
 mod points;
 mod read;
+mod repeats;
 mod rollback;
 mod room;
 mod session;

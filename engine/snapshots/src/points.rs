@@ -81,7 +81,7 @@ impl Shared {
         self.until_or(self.now().after(DRAIN_TIMEOUT), is_quiet).await.ok_or(SnapshotError::Busy)
     }
 
-    /// Flushes until little is left to flush.
+    /// Flushes until little is left to flush. Fails if writes hang, so that no other volume of a group is held in vain.
     pub(crate) async fn empty_caches(&self) -> Outcome {
         for _ in 0..FLUSHES_MAX {
             let begun = self.now();
@@ -90,7 +90,16 @@ impl Shared {
                 break;
             }
         }
-        Ok(Answer::Done)
+        let asked = self.now();
+        let moves = |state: &mut State| {
+            (state.view.may_cut && state.view.writing_since.is_none_or(|since| since >= asked))
+                .then_some(Answer::Done)
+        };
+        let probe = async {
+            self.breathe().await;
+            self.until_or(asked.after(DRAIN_TIMEOUT), moves).await.ok_or(SnapshotError::Busy)
+        };
+        self.in_turn(probe).await
     }
 
     /// Makes a point. In a group, `ticket` is answered as soon as writes are held, and replaced by that of the cut.

@@ -18,6 +18,7 @@ use crate::interface::{Answer, Command, Inventory, Output, PointId, SnapshotErro
 use crate::keep::{Streams, next_batch};
 use crate::layout::BLOCK;
 use crate::points::{TURN_TIMEOUT, cut_group};
+use crate::repeats::Write;
 use crate::sets::RUNS_PER_SLICE;
 use crate::state::{Action, Group, Loaded, Reply, State, View, Work, key_of};
 use crate::tasks::Shared;
@@ -28,7 +29,7 @@ use crate::zeroes::next_surveys;
 pub trait Engine {
     fn served(&self) -> Option<Served>;
     fn handle_client(&mut self, now: Nanos, input: ClientInput);
-    fn is_writing(&self) -> bool;
+    fn writing_since(&self) -> Option<Nanos>;
     fn may_cut(&self) -> bool;
     fn changes(&self, from: u64, max: usize) -> Vec<Run>;
     fn repairs(&self) -> u64;
@@ -47,8 +48,8 @@ impl Engine for Replica {
     fn handle_client(&mut self, now: Nanos, input: ClientInput) {
         Self::handle_client(self, now, input);
     }
-    fn is_writing(&self) -> bool {
-        Self::is_writing(self)
+    fn writing_since(&self) -> Option<Nanos> {
+        Self::writing_since(self)
     }
     fn may_cut(&self) -> bool {
         Self::may_cut(self)
@@ -168,8 +169,11 @@ impl Session {
             ReplyData::Extents(extents) => Reply::Extents(extents),
         });
         let mut state = self.shared.borrow();
-        state.replies.insert(cookie, reply);
-        state.deadline = Some(state.view.now);
+        let now = state.view.now;
+        if !state.repeats.answered(cookie, reply.is_err(), now) {
+            state.replies.insert(cookie, reply);
+        }
+        state.deadline = Some(now);
     }
 
     pub(crate) fn command(&mut self, ticket: Ticket, command: Command) {
@@ -192,7 +196,8 @@ impl Session {
     }
 
     pub(crate) fn deadline(&self) -> Option<Nanos> {
-        self.shared.borrow().deadline
+        let state = self.shared.borrow();
+        state.deadline.into_iter().chain(state.repeats.deadline()).min()
     }
 
     /// Runs the tasks and passes on waiting requests, until neither goes on.
@@ -209,14 +214,21 @@ impl Session {
             if bad != state.bad {
                 (state.bad, state.inventory) = (bad, None);
             }
+            while let Some((cookie, Write { offset, bytes, fua, .. })) = state.repeats.next(host.now) {
+                act(&mut state, host, Action::Request { cookie, offset, work: Work::Write { bytes, fua } });
+            }
+            state.view.now = host.now;
             state.view.turn + 1
         };
         let mut has_moved = !self.tasks.is_empty() || !self.shared.borrow().waiting.is_empty();
         while has_moved {
             self.shared.with(|state| {
                 let (may_cut, repairs) = (host.engine.may_cut(), host.engine.repairs());
-                let is_quiet = state.holds > 0 && !host.engine.is_writing();
-                state.view = View { now: host.now, turn, volume_size, may_cut, is_quiet, repairs };
+                let is_asked = state.holds > 0 || state.is_commanded;
+                let writing_since = if is_asked { host.engine.writing_since() } else { None };
+                let is_quiet = state.holds > 0 && writing_since.is_none();
+                state.view =
+                    View { now: host.now, turn, volume_size, may_cut, is_quiet, writing_since, repairs };
                 state.deadline = None;
             });
             let before = self.tasks.len();
@@ -270,7 +282,11 @@ fn act(state: &mut State, host: &mut Host<'_>, action: Action) {
             let (op, len, fua) = match work {
                 Work::Read(len) => (ClientOp::Read, len, false),
                 Work::Write { bytes, fua } => {
-                    (ClientOp::Write(host.memory.put(&bytes)), bytes.len() as u64, fua)
+                    let write = (ClientOp::Write(host.memory.put(&bytes)), bytes.len() as u64, fua);
+                    if offset >= STORE_OFFSET {
+                        state.repeats.keep(cookie, offset, bytes, fua, host.now);
+                    }
+                    write
                 }
                 Work::Zero(len) => (ClientOp::Zero, len, false),
                 Work::Extents { len, max } => (ClientOp::Extents { max }, len, false),

@@ -11,6 +11,7 @@ use crate::catalog::Catalog;
 use crate::change_set::ChangeSet;
 use crate::interface::{Inventory, ListedPoint, Output, PointId, PointKind, Rollback, RoomWish, Ticket};
 use crate::layout::{BLOCK, Layout};
+use crate::repeats::Repeats;
 use crate::table::{Kind, Live, Table};
 use crate::waiting::{Waiting, is_write};
 
@@ -83,6 +84,8 @@ pub(crate) struct View {
     pub(crate) may_cut: bool,
     /// Writes are held, and all earlier writes have ended [P1].
     pub(crate) is_quiet: bool,
+    /// When the oldest write arrived that the core has not ended. Only known while a command runs.
+    pub(crate) writing_since: Option<Nanos>,
     pub(crate) repairs: u64,
 }
 
@@ -206,6 +209,7 @@ pub(crate) struct State {
     pub(crate) is_commanded: bool,
     pub(crate) is_committing: bool,
     pub(crate) is_broken: bool,
+    pub(crate) repeats: Repeats,
     /// The bytes that the rollback has written, and has to write.
     pub(crate) rolled_back: (u64, u64),
     /// The inventory, unless something has changed since it was made.
@@ -251,6 +255,7 @@ impl State {
             is_commanded: false,
             is_committing: false,
             is_broken: false,
+            repeats: Repeats::default(),
             rolled_back: (0, 0),
             inventory: None,
         }

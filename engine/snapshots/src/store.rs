@@ -31,7 +31,7 @@ impl Shared {
         std::future::pending().await
     }
 
-    /// Waits for writes to the store. The core returns an error only if there is no other member to take over.
+    /// Waits for writes to the store. An error is final, because the session has repeated the write for a while.
     pub(crate) async fn stored(&self, writes: impl IntoIterator<Item = Asked>) {
         for write in writes {
             if self.reply(write).await.is_err() {

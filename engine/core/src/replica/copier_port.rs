@@ -26,10 +26,10 @@ impl Replica {
         Some(Served { reign: self.own_reign()?, store, size: self.local.geometry.size() })
     }
 
-    /// True while a write to the volume's own blocks has arrived and not ended, even if its client is gone [P1].
+    /// When the oldest write to the volume's own blocks arrived that has not ended, even if its client is gone [P1].
     #[must_use]
-    pub fn is_writing(&self) -> bool {
-        self.primary.as_ref().is_some_and(|primary| primary.is_writing())
+    pub fn writing_since(&self) -> Option<Nanos> {
+        self.primary.as_ref()?.writing_since()
     }
 
     /// True if this primary may start requests, and all members hold the same content [P10].

@@ -97,8 +97,8 @@ impl Engine for Disk {
         }
     }
 
-    fn is_writing(&self) -> bool {
-        self.queue.iter().any(is_live_write)
+    fn writing_since(&self) -> Option<Nanos> {
+        self.queue.iter().any(is_live_write).then_some(Nanos(0))
     }
 
     fn may_cut(&self) -> bool {
@@ -327,6 +327,15 @@ impl Rig {
     pub(super) fn wait(&mut self, time: Duration) {
         self.now = self.now.after(time);
         self.pump();
+    }
+
+    /// Runs until the copier has stopped repeating the writes that fail.
+    pub(super) fn outlast_repeats(&mut self) {
+        for _ in 0..4 {
+            self.run();
+            self.wait(crate::repeats::REPEAT_TIMEOUT);
+        }
+        self.run();
     }
 
     pub(super) fn request(&mut self, conn: ConnId, op: ClientOp, blocks: std::ops::Range<u64>) -> Cookie {

@@ -117,6 +117,7 @@ fn p8_a_rollback_is_stuck_for_all_to_see_if_a_new_copier_cannot_write_the_store(
         });
         rig.fail_over(|_| false);
         rig.disk.bad_for_writes.extend([second_copy, table()]);
+        rig.outlast_repeats();
         let is_stuck = rig.inventory().rollback.as_ref().map(|rollback| rollback.is_stuck);
         assert_eq!((is_stuck, rig.disk.gives_up), (Some(true), false));
     }
@@ -134,7 +135,7 @@ fn p8_a_store_that_fails_in_a_rollback_is_given_up_if_the_rollback_ends_all_the_
     rig.begin(Command::Rollback(PointId(1)));
     rig.run_but(is_live_write);
     assert!(rig.copier.inventory().unwrap().rollback.is_some() && !rig.disk.gives_up);
-    rig.run();
+    rig.outlast_repeats();
     assert_eq!((rig.live()[0], rig.disk.gives_up), (1, true));
 }
 

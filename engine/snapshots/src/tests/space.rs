@@ -128,12 +128,44 @@ fn a_snapshot_is_listed_as_damaged_for_as_long_as_it_lacks_a_chunk() {
 }
 
 #[test]
+fn an_error_of_the_store_that_passes_costs_no_snapshot() {
+    let mut rig = Rig::new(8, 2);
+    rig.write(0..1, 1);
+    rig.create(1);
+    rig.disk.bad_for_writes.insert(table());
+    let cookie = rig.begin_write(0..1, 2);
+    for _ in 0..10 {
+        rig.run();
+        rig.wait(std::time::Duration::from_secs(1));
+    }
+    assert!(!rig.replies.contains_key(&cookie));
+    rig.disk.bad_for_writes.clear();
+    rig.run();
+    assert_eq!((&rig.replies[&cookie], rig.disk.gives_up), (&Ok(Got::Done), false));
+    rig.fail_over(|_| false);
+    assert_eq!((rig.read(1, 0..1), rig.live()[0], rig.leaks()), (Ok(vec![1]), 2, 0));
+}
+
+#[test]
+fn a_volume_whose_write_hangs_does_not_settle_and_holds_no_write_for_that() {
+    let mut rig = Rig::new(8, 2);
+    rig.begin_write(0..1, 1);
+    rig.wait(std::time::Duration::from_secs(1));
+    let (ticket, other) = (rig.begin(Command::Settle), rig.begin_write(5..6, 2));
+    rig.run_but(|request| request.offset == 0 && request.len > 0);
+    assert!(rig.replies.contains_key(&other) && !rig.answers.contains_key(&ticket));
+    rig.wait(std::time::Duration::from_secs(5));
+    assert_eq!(rig.answers[&ticket], Err(SnapshotError::Busy));
+    assert!(rig.command(Command::Settle).is_ok());
+}
+
+#[test]
 fn a_store_that_cannot_be_written_is_given_up_and_the_write_goes_on() {
     let mut rig = Rig::new(8, 2);
     rig.create(1);
     rig.disk.bad.insert(table());
     let (cookie, ticket) = (rig.begin_write(0..1, 1), rig.begin(Command::Create(point(2))));
-    rig.run();
+    rig.outlast_repeats();
     assert!(rig.disk.gives_up && !rig.replies.contains_key(&cookie), "the write waits for the commit [P4]");
     rig.disk.store = None;
     rig.run();

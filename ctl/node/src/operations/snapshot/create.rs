@@ -111,7 +111,7 @@ pub(crate) async fn make(
             // An interrupted request has left a part of the group. The rest would be of a later instant.
             _ => remove(&ops.cluster, volumes, id, false).await?,
         }
-        settle(&ops.cluster, volumes).await;
+        let settled = settle(&ops.cluster, volumes).await;
         let point = NewPoint {
             id,
             name: request.name.clone(),
@@ -123,10 +123,10 @@ pub(crate) async fn make(
             is_pinned: request.pin,
         };
         let cut = cut(&ops.cluster, volumes, &point);
-        let made = if request.freeze {
-            frozen(ops, volumes, &request.name, cut).await
-        } else {
-            cut.await.map(|()| None)
+        let made = match settled {
+            Ok(()) if request.freeze => frozen(ops, volumes, &request.name, cut).await,
+            Ok(()) => cut.await.map(|()| None),
+            Err(why) => Err(why),
         };
         let Err(refusal) = made else { return made };
         let goes_on = may_pass(&refusal) && Instant::now() < give_up;

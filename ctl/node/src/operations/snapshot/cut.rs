@@ -12,9 +12,11 @@ use super::primary::{call_each, may_pass};
 use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::{Cluster, calls};
 
-/// Empties the caches of the volumes' disks, so that the first writes after a cut need not wait for that.
-pub(super) async fn settle(cluster: &Arc<Cluster>, volumes: &[&VolumeRecord]) {
-    let _only_saves_time = on_all(cluster, volumes, SnapshotStep::Settle).await;
+/// Empties the caches of the volumes' disks, so that the first writes after a cut need not wait for that. Fails for a
+/// group in which a volume hangs, because the cut would hold the writes of the other volumes in vain.
+pub(super) async fn settle(cluster: &Arc<Cluster>, volumes: &[&VolumeRecord]) -> Result<(), Refusal> {
+    let settled = on_all(cluster, volumes, SnapshotStep::Settle).await;
+    if volumes.len() == 1 { Ok(()) } else { settled }
 }
 
 /// Makes the point in all volumes at one instant. No volume is cut before the writes of all are held, and a cut fails

@@ -6,16 +6,19 @@ use crate::mutation::{Mutation, mutated};
 use crate::replica::io::ClientOp;
 use crate::replica::local::Local;
 use crate::replica::local::meta_store::RUNS_MAX;
-use crate::types::{BlockRange, CHANGE_SLOT, ProposalKind, STORE_START};
+use crate::types::{BlockRange, CHANGE_SLOT, Nanos, ProposalKind, STORE_START};
 use crate::wire::{PeerMsg, Run, RunsKind, SessionId};
 
 /// The most runs that replace the change map. They travel in one message, so that a replica takes all or none.
 const REPLACING_RUNS_MAX: usize = 32_768;
 
 impl Primary {
-    pub(crate) fn is_writing(&self) -> bool {
+    pub(crate) fn writing_since(&self) -> Option<Nanos> {
         let writes = |op: &ClientOp| matches!(op, ClientOp::Write(_) | ClientOp::Zero);
-        self.ops.values().any(|op| writes(&op.request.op) && op.blocks.start.0 < STORE_START)
+        self.ops
+            .values()
+            .find(|op| writes(&op.request.op) && op.blocks.start.0 < STORE_START)
+            .map(|op| op.arrived)
     }
 
     pub(crate) fn uses_store(&self) -> bool {
