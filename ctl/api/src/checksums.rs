@@ -66,6 +66,9 @@ pub struct ChecksumView {
     pub total_bytes: u64,
     /// How many of these bytes have checksums for certain.
     pub covered_bytes: u64,
+    /// Bytes that may still have the CRCs of an earlier release as their checksums.
+    #[serde(default)]
+    pub unconverted_bytes: u64,
     /// Bytes that were being written at a crash, and have not been checked since.
     pub in_doubt_bytes: u64,
     /// Blocks that this replica's disk has returned wrong.
@@ -91,6 +94,7 @@ impl ChecksumView {
         Self {
             total_bytes: status.blocks.saturating_mul(BLOCK),
             covered_bytes: status.blocks.saturating_sub(status.uncovered).saturating_mul(BLOCK),
+            unconverted_bytes: status.unconverted.saturating_mul(BLOCK),
             in_doubt_bytes: status.in_doubt.saturating_mul(BLOCK),
             damaged_blocks: counts.damaged,
             damaged_age_s: (counts.damaged > 0).then(|| now.saturating_sub(counts.damaged_at)),
@@ -122,6 +126,10 @@ impl ChecksumView {
         words.extend(
             (self.in_doubt_bytes > 0)
                 .then(|| format!("{} to check after a crash", bytes(self.in_doubt_bytes))),
+        );
+        words.extend(
+            (self.unconverted_bytes > 0)
+                .then(|| format!("{} still with CRCs", bytes(self.unconverted_bytes))),
         );
         words.extend(self.trouble.clone());
         words.join(", ")

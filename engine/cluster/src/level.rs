@@ -61,6 +61,10 @@ impl Level {
     pub const MIRROR_CHOICES: Self = Self::LEFTOVERS;
     /// Stores keep stretches of zeroes and pinned snapshots, and grow by themselves.
     pub const STORE_2: Self = Self::LEFTOVERS;
+    /// Checksums at rest are hashes.
+    pub const HASHES: Self = Self::LEFTOVERS;
+    /// The sites of a mirror exchange their findings, heal each other, and can be compared.
+    pub const MIRROR_CARE: Self = Self::LEFTOVERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::LEFTOVERS;
 }

@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R36], [P1] to [P32] and [C1] to [C12], and some more that a careless change could
+//! of the rules [R1] to [R36], [P1] to [P35] and [C1] to [C15], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -184,6 +184,12 @@ mutations! {
     P31 = "p31",
     /// P32: a pass does not bring the blocks that the standby cannot read (`mark_bad`).
     P32 = "p32",
+    /// P33: the source does not fetch its bad blocks from the standby (`heal`).
+    P33 = "p33",
+    /// P34: a comparison counts blocks that the source has written since the recovery point (`compare_slice`).
+    P34 = "p34",
+    /// P35: a repair goes on although the pass may not have brought its blocks (`lead`).
+    P35 = "p35",
     /// C1: intent bits are cleared before the sums of their regions are stable (`save_for_clearing`).
     C1 = "c1",
     /// C2: no block is in doubt after an unclean start (`open_sums`).
@@ -208,6 +214,12 @@ mutations! {
     C11 = "c11",
     /// C12: a block without a sum gets one although the members differ (`compared`, `fill_sums`).
     C12 = "c12",
+    /// C13: a replica goes on recording CRCs (`Table::kinds`).
+    C13 = "c13",
+    /// C14: a sum of the other kind fails (`Sums::watch`).
+    C14 = "c14",
+    /// C15: offered content heals a block whatever its sum (`remedy_summed`).
+    C15 = "c15",
     /// A write is acknowledged before the secondaries have committed it (`part_progress`).
     AckBeforeSecondary = "ack-before-secondary",
     /// A member leaves the ack set when its removal is proposed, not when it commits (`refresh_acks`).
@@ -361,7 +373,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 36 + 32 + 12 + 34);
+        assert_eq!(Mutation::ALL.len(), 36 + 35 + 15 + 34);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

@@ -4,8 +4,10 @@ use blkrepl_core::replica::{
     ClientInput, CommandError, DiskDone, Lease, Output, PeerInput, Replica, VerifyMode,
 };
 use blkrepl_core::types::{
-    BlockRange, ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, ReplicaReport, ReplicaStatus, Store,
+    BlockIndex, BlockRange, ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, ReplicaReport,
+    ReplicaStatus, Store,
 };
+use blkrepl_core::wire::Payload;
 use blkrepl_snapshots::Engine;
 
 /// The sans-IO core as the reactor sees it. The core is used only on the reactor's thread, so it need not be `Send`.
@@ -71,6 +73,10 @@ pub(crate) trait Core {
     fn begin_accept(&mut self, _now: Nanos) -> Result<Vec<BlockRange>, CommandError> {
         Err(CommandError::NotServing)
     }
+    /// Takes content for a bad block. The buffer belongs to the core from now on.
+    fn offer(&mut self, _now: Nanos, _block: BlockIndex, _content: Payload) {}
+    /// Lets the replica record hashes as its sums.
+    fn allow_hashes(&mut self, _now: Nanos) {}
     /// Begins to prepare a new or larger store, or ends such a preparation.
     ///
     /// # Errors
@@ -148,6 +154,12 @@ impl Core for Replica {
     }
     fn begin_accept(&mut self, now: Nanos) -> Result<Vec<BlockRange>, CommandError> {
         Self::begin_accept(self, now)
+    }
+    fn offer(&mut self, now: Nanos, block: BlockIndex, content: Payload) {
+        Self::offer(self, now, block, content);
+    }
+    fn allow_hashes(&mut self, now: Nanos) {
+        Self::allow_hashes(self, now);
     }
     fn begin_store(&mut self, now: Nanos, store: Option<Store>) -> Result<(), CommandError> {
         Self::begin_store(self, now, store)

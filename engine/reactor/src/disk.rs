@@ -19,15 +19,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use blkrepl_core::meta::{DataIdentity, Layout, META_GROUP_LEN, Part, STORE_META_START, SUPERBLOCKS_END};
 use blkrepl_core::replica::{
-    Crcs, Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, SumsOp,
+    Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, SumValues, SumsOp,
 };
 use blkrepl_core::rising_map::RisingMap;
-use blkrepl_core::types::{BlockRange, Geometry, STORE_OFFSET, STORE_START, Store};
-use blkrepl_core::wire::{BLOCK_HASH_LEN, BlockHash, BufId, Payload};
+use blkrepl_core::types::{BlockRange, Geometry, STORE_OFFSET, STORE_START, Store, SumKind};
+use blkrepl_core::wire::BufId;
 use blkrepl_storage::{OpenFile, OpenStore, STORE_HEADER_LEN, VolumeFiles};
 use rustix::fs::{FileType, OFlags};
 
 use crate::buffers::Buffers;
+use crate::digests::{read_result, sums_of};
 use crate::extend::Extender;
 use crate::holes::{Searcher, Waker};
 use crate::memory::ALIGN;
@@ -151,25 +152,20 @@ impl DiskOperation {
         }
     }
 
-    /// The CRCs of the blocks that the operation has read or written. They come from the reactor's own buffers, which
+    /// The sums of the blocks that the operation has read or written. They come from the reactor's own buffers, which
     /// no client can change.
-    fn crcs(&self, buffers: &Buffers, block: usize) -> Crcs {
+    fn sums(&self, wants: &[SumKind], buffers: &Buffers, block: usize) -> SumValues {
         match self {
-            Self::Read { transfer, .. } | Self::Write(transfer) => buffers.bytes(transfer.span.buf)
-                [..transfer.span.len]
-                .chunks(block)
-                .map(crc32fast::hash)
-                .collect(),
+            Self::Read { transfer, .. } | Self::Write(transfer) => {
+                sums_of(wants, buffers.bytes(transfer.span.buf)[..transfer.span.len].chunks(block))
+            }
             Self::Edges(edges) => {
                 let (bounce, last_end) = (buffers.bytes(edges.transfer.span.buf), edges.last_end(block));
                 let read =
                     [(edges.head, &bounce[..block]), (edges.tail, &bounce[last_end - block..last_end])];
-                read.into_iter()
-                    .filter(|(edge, _)| *edge > 0)
-                    .map(|(_, bytes)| crc32fast::hash(bytes))
-                    .collect()
+                sums_of(wants, read.into_iter().filter(|(edge, _)| *edge > 0).map(|(_, bytes)| bytes))
             }
-            Self::Zero(_) | Self::Flush(..) => Crcs::new(),
+            Self::Zero(_) | Self::Flush(..) => SumValues::new(),
         }
     }
 
@@ -243,8 +239,8 @@ pub(super) struct Disk {
     /// A new store, or with `None` a removal, that waits until no operation uses the old store.
     replacing: Option<(DiskOpId, Option<Store>)>,
     geometry: Geometry,
-    /// Each operation, and whether its completion carries CRCs.
-    operations: RisingMap<DiskOpId, (DiskOperation, bool)>,
+    /// Each operation, and the kinds of sums that its completion carries.
+    operations: RisingMap<DiskOpId, (DiskOperation, &'static [SumKind])>,
     finished: VecDeque<DiskDone>,
     searcher: Searcher,
     extender: Extender,
@@ -470,6 +466,11 @@ impl Disk {
                 }
                 DiskOperation::Edges(self.edges(io, buf, blocks, head as usize, tail as usize))
             }
+            DiskOp::SumsOf(content) => {
+                let blocks = io.buffers.bytes(content.buf)[..content.len as usize].chunks(ALIGN);
+                let sums = sums_of(request.wants, blocks);
+                return self.finished.push_back(DiskDone { id, result: Ok(DiskResult::Done), sums });
+            }
             DiskOp::ZeroBuffer { len } => {
                 let buf = io.buffers.alloc(len as usize);
                 io.buffers.bytes_mut(buf).fill(0);
@@ -515,7 +516,7 @@ impl Disk {
                 operation
             }
         };
-        self.operations.insert(id, (operation, request.wants_crcs));
+        self.operations.insert(id, (operation, request.wants));
         self.issue(io, id);
     }
 
@@ -602,14 +603,15 @@ impl Disk {
     /// Ends an operation: releases its buffers or passes them to the core, and queues its result.
     fn finish(&mut self, io: &mut Io, id: DiskOpId, failed: Option<DiskErrorKind>) {
         let block = self.geometry.block_size() as usize;
-        let (operation, wants_crcs) = self.operations.remove(&id).expect("an operation finishes once");
+        let (operation, wants) = self.operations.remove(&id).expect("an operation finishes once");
         if let DiskOperation::Write(Transfer { target: DiskFile::Store, write: Some(false), .. })
         | DiskOperation::Zero(Zero { target: DiskFile::Store, durable: false, .. }) = operation
         {
             self.objects.store.iter_mut().for_each(|store| store.is_unflushed = true);
         }
         let buffers = &mut *io.buffers;
-        let crcs = if wants_crcs && failed.is_none() { operation.crcs(buffers, block) } else { Crcs::new() };
+        let has_sums = !wants.is_empty() && failed.is_none();
+        let sums = if has_sums { operation.sums(wants, buffers, block) } else { SumValues::new() };
         let done = match operation {
             DiskOperation::Read { transfer: Transfer { target: DiskFile::Sums(_), span, .. }, .. } => {
                 let bytes = buffers.bytes(span.buf)[..span.len].to_vec();
@@ -642,7 +644,7 @@ impl Disk {
             }
             DiskOperation::Zero(_) | DiskOperation::Flush(..) => DiskResult::Done,
         };
-        self.finished.push_back(DiskDone { id, result: failed.map_or(Ok(done), Err), crcs });
+        self.finished.push_back(DiskDone { id, result: failed.map_or(Ok(done), Err), sums });
     }
 }
 
@@ -757,25 +759,4 @@ fn groups_write(io: &mut Io, file: DiskFile, offset: u64, bytes: &[u8], durable:
     let buf = io.buffers.alloc(bytes.len());
     io.buffers.bytes_mut(buf).copy_from_slice(bytes);
     Transfer::new(file, offset, Span { buf, start: 0, len: bytes.len() }, Some(durable))
-}
-
-/// Builds the result of a read: whether the data is all zeroes, and the checksum and hashes that `digest` asks for.
-fn read_result(buffers: &Buffers, buf: BufId, len: usize, digest: Digest) -> DiskResult {
-    let bytes = &buffers.bytes(buf)[..len];
-    let payload = Payload {
-        buf,
-        len: u32::try_from(len).expect("a buffer is at most one payload long"),
-        crc: if matches!(digest, Digest::None | Digest::Sums) { 0 } else { crc32fast::hash(bytes) },
-    };
-    let all_zero = bytes.chunks(16).all(|chunk| chunk == &[0; 16][..chunk.len()]);
-    let hashes =
-        if digest == Digest::Hashes { bytes.chunks(ALIGN).map(block_hash).collect() } else { Vec::new() };
-    DiskResult::Read { payload, all_zero, hashes }
-}
-
-/// The BLAKE3 hash of one block, truncated to [`BLOCK_HASH_LEN`] bytes.
-fn block_hash(block: &[u8]) -> BlockHash {
-    let mut hash = [0; BLOCK_HASH_LEN];
-    hash.copy_from_slice(&blake3::hash(block).as_bytes()[..BLOCK_HASH_LEN]);
-    hash
 }

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use blkrepl_core::replica::{CommandError, Event, Lease, Verified, VerifyMode};
 use blkrepl_core::types::{
-    BlockRange, ConfigView, LogIndex, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome, ReplicaReport,
-    ReplicaStatus, Store,
+    BlockIndex, BlockRange, ConfigView, LogIndex, Nanos, NodeId, Proposal, ProposalId, ProposalOutcome,
+    ReplicaReport, ReplicaStatus, Store,
 };
 use blkrepl_core::wire::Established;
 use blkrepl_snapshots::{Answer, Command, Inventory, Notice, SnapshotError};
@@ -133,6 +133,8 @@ pub(super) enum VolumeCommand {
     Snapshots(Command, SnapshotReply),
     Verify(Vec<BlockRange>, VerifyMode, VerifyReply),
     Accept(AcceptReply),
+    Offer(BlockIndex, Vec<u8>),
+    AllowHashes,
     Stop,
 }
 
@@ -144,6 +146,8 @@ struct Mailbox {
     is_idle: bool,
     /// The log index of the last config that was queued.
     config: Option<LogIndex>,
+    /// `AllowHashes` was queued.
+    may_hash: bool,
     /// The expiry time of the last lease that was queued.
     lease_until: Nanos,
     /// The volume accepts no more commands.
@@ -422,6 +426,18 @@ impl VolumeHandle {
     /// Begins to make the content of the primary's bad blocks the volume's content. `reply` gets these blocks.
     pub fn accept(&self, reply: impl FnOnce(Result<Vec<BlockRange>, CommandError>) + Send + 'static) {
         self.send(VolumeCommand::Accept(Box::new(reply)));
+    }
+
+    /// Offers the primary the content of one bad block. The block is healed if the content has the recorded sum.
+    pub fn offer(&self, block: BlockIndex, content: Vec<u8>) {
+        self.send(VolumeCommand::Offer(block, content));
+    }
+
+    /// Lets the replica record hashes as its sums. Only the first call wakes the volume.
+    pub fn allow_hashes(&self) {
+        if !std::mem::replace(&mut lock(&self.shared.mailbox).may_hash, true) {
+            self.send(VolumeCommand::AllowHashes);
+        }
     }
 
     /// Sets which resyncs of this volume may run: each target's node, with its shares of the resync window. Until the

@@ -17,7 +17,7 @@
 //! peers     sessions to the other replicas; frames: makes messages of their bytes
 //! links     connections that the sessions of several volumes share; detour: a session's use of one
 //! socket    what clients and peers share; staging: received bytes, outgoing: messages to send
-//! disk      disk operations
+//! disk      disk operations; digests: the sums and hashes of their blocks
 //! meters    counters and latencies, for other threads to read
 //! ring      io_uring: every operation in the kernel and what it holds
 //! alarm     timers that end the ring's waits; clock: the time that the core is given
@@ -36,6 +36,7 @@ mod clients;
 mod clock;
 mod core;
 mod detour;
+mod digests;
 mod disk;
 mod error;
 mod extend;

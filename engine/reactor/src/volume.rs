@@ -329,6 +329,11 @@ impl<C: Core> Volume<C> {
                 Err(why) => reply(Err(why)),
             },
             VolumeCommand::Accept(reply) => reply(self.core.begin_accept(now)),
+            VolumeCommand::Offer(block, bytes) => {
+                let content = blkrepl_snapshots::Memory::put(&mut *self.io.buffers, &bytes);
+                self.core.offer(now, block, content);
+            }
+            VolumeCommand::AllowHashes => self.core.allow_hashes(now),
             VolumeCommand::Stop => self.core.begin_stop(now),
         }
         self.settle();

@@ -31,13 +31,23 @@ pub(crate) struct Checksums {
     scrubbed: u64,
     /// A pass of that scrub is running.
     is_scrubbing: bool,
+    /// The feature level allows hashes as sums. A replica learns of that when it starts, or by chance before.
+    pub(crate) may_hash: bool,
 }
 
 impl Checksums {
     pub(crate) fn new(seed: u64) -> Self {
         let rng = Rng::new(seed ^ 0x7375_6d73);
         let (excused, in_doubt) = Default::default();
-        Self { rng, excused, in_doubt, accepted: None, scrubbed: 0, is_scrubbing: false }
+        Self {
+            rng,
+            excused,
+            in_doubt,
+            accepted: None,
+            scrubbed: 0,
+            is_scrubbing: false,
+            may_hash: seed.is_multiple_of(2),
+        }
     }
 
     pub(crate) fn excuses(&self, tag: u64) -> bool {
@@ -214,6 +224,14 @@ impl World {
         let pause = self.checksums.rng.skewed(5 * MS, longest);
         self.schedule(pause, Event::Checksums);
         let choice = self.checksums.rng.below(10);
+        if choice == 9 {
+            self.checksums.may_hash = true;
+            for id in self.ids().collect::<Vec<_>>() {
+                if self.node_ref(id).is_running() && self.checksums.rng.below(2) == 0 {
+                    self.input(id, |replica, now| replica.allow_hashes(now));
+                }
+            }
+        }
         if self.volume().is_some_and(|v| !v.settings.checksums) {
             _ = (is_ending || choice < 3) && self.switch_checksums(true);
         } else if is_ending && self.clients.iter().all(Client::is_done) {

@@ -6,8 +6,7 @@
 
 use std::rc::Rc;
 
-use blkrepl_core::replica::Crcs;
-use blkrepl_core::types::ZERO_BLOCK_CRC;
+use blkrepl_core::types::{SumKind, ZERO_BLOCK_CRC};
 use blkrepl_core::wire::BlockHash;
 
 /// Sectors in a block.
@@ -73,17 +72,17 @@ fn mix(seed: u64, tags: impl Iterator<Item = u64>) -> u64 {
 
 /// Stands for the CRC-32 of the content.
 pub(crate) fn crc(tags: &[u64]) -> u32 {
+    sum(SumKind::Crc, tags)
+}
+
+/// Stands for a sum of the content.
+pub(crate) fn sum(kind: SumKind, tags: &[u64]) -> u32 {
     let tags = tags.iter().map(|tag| unmarked(*tag));
     if tags.len() == at(SECTORS) && tags.clone().all(|tag| tag == 0) {
         return ZERO_BLOCK_CRC;
     }
-    let h = mix(0x51ed_270b, tags);
+    let h = mix(if kind == SumKind::Crc { 0x51ed_270b } else { 0x1656_67b1_9e37_79f9 }, tags);
     u32::try_from((h >> 32) ^ (h & 0xffff_ffff)).expect("32 bits of the hash")
-}
-
-/// Stands for the CRC-32 of each block.
-pub(crate) fn crcs(tags: &[u64]) -> Crcs {
-    tags.chunks(at(SECTORS)).map(crc).collect()
 }
 
 /// Stands for the hash of each block.

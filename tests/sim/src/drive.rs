@@ -285,7 +285,7 @@ impl World {
         }
         let local = self.node_ref(id).clock.local(self.now);
         let noted = self.node_ref(id).state.as_ref().and_then(|state| state.written(self.volume_id, id));
-        let now = self.now;
+        let (now, may_hash) = (self.now, self.checksums.may_hash);
         let n = self.node(id);
         n.superblocks = n.disk.superblocks();
         match n.disk.image(&slots) {
@@ -314,6 +314,7 @@ impl World {
                     sums: SumsContext { cache, unix_time: now / S },
                     now: local,
                 }));
+                n.replica.iter_mut().filter(|_| may_hash).for_each(|replica| replica.allow_hashes(local));
                 n.phase = Phase::Running;
                 n.time_read = local;
                 n.tick_for = None;

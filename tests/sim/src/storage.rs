@@ -1,13 +1,13 @@
 //! Disk requests from issue to completion, with what goes wrong in between.
 
 use blkrepl_core::replica::{
-    Crcs, Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Stretch, SumsOp,
+    Digest, DiskDone, DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, Stretch, SumValues, SumsOp,
 };
-use blkrepl_core::types::{BlockIndex, BlockRange, ConfigView, NodeId, STORE_START};
+use blkrepl_core::types::{BlockIndex, BlockRange, ConfigView, NodeId, STORE_START, SumKind};
 use blkrepl_core::wire::Payload;
 
 use crate::clock::{Time, US};
-use crate::content::{ROT, SECTOR, SECTORS, Tags, at, crc, crcs, differ, hashes};
+use crate::content::{ROT, SECTOR, SECTORS, Tags, at, crc, differ, hashes, sum};
 use crate::disk::{Disk, uses_store};
 use crate::node::Pending;
 use crate::outcome::Invariant;
@@ -39,17 +39,22 @@ fn refused(disk: &Disk, op: &DiskOp) -> Vec<BlockRange> {
     read(op).into_iter().filter(|block| !disk.is_readable(*block)).chain(written(op)).collect()
 }
 
-/// The CRCs of the blocks that a request writes or reads.
-fn crcs_of(disk: &Disk, pending: &Pending) -> Crcs {
-    let on_disk = || read(&pending.request.op).into_iter().map(|block| crc(&disk.read(block))).collect();
-    pending.tags.as_ref().map_or_else(on_disk, |tags| crcs(tags))
+/// The sums of the blocks that a request writes or reads.
+fn sums_of(disk: &Disk, pending: &Pending) -> SumValues {
+    let on_disk =
+        || Tags::new(read(&pending.request.op).into_iter().flat_map(|block| disk.read(block)).collect());
+    let of_kind = |kind: &SumKind| {
+        let tags = pending.tags.clone().unwrap_or_else(on_disk);
+        Vec::from_iter(tags.chunks(at(SECTORS)).map(|block| sum(*kind, block)))
+    };
+    pending.request.wants.iter().flat_map(of_kind).collect()
 }
 
 impl World {
     fn disk_latency(&mut self, id: NodeId, op: &DiskOp) -> Time {
         let max = self.shape.disk_max;
         let base = match op {
-            DiskOp::ZeroBuffer { .. } => return US,
+            DiskOp::ZeroBuffer { .. } | DiskOp::SumsOf(_) => return US,
             DiskOp::Flush | DiskOp::Sums { op: SumsOp::Flush, .. } => self.rng.skewed(50 * US, max * 3),
             DiskOp::MetaWrite { .. } => self.rng.skewed(30 * US, max * 2),
             _ => self.rng.skewed(15 * US, max),
@@ -85,6 +90,7 @@ impl World {
                 tags = Some(n.tags(*buf));
             }
             DiskOp::FillEdges { buf, .. } => n.retain(*buf),
+            DiskOp::SumsOf(content) => tags = Some(n.tags(content.buf)),
             DiskOp::Flush => snapshot = Some(n.disk.snapshot()),
             _ => {}
         }
@@ -115,7 +121,7 @@ impl World {
         }
         let result = self.carry_out(id, &pending);
         let n = self.node(id);
-        let crcs = if pending.request.wants_crcs { crcs_of(&n.disk, &pending) } else { Crcs::new() };
+        let sums = sums_of(&n.disk, &pending);
         if let DiskOp::Write { buf, .. } | DiskOp::FillEdges { buf, .. } = &pending.request.op {
             n.release(*buf);
         }
@@ -130,7 +136,7 @@ impl World {
             }
         }
         let must_go_on = result.as_ref().is_err_and(|kind| self.must_outlast(id, &pending.request.op, *kind));
-        self.input(id, |r, now| r.handle_disk(now, DiskDone { id: op, result, crcs }));
+        self.input(id, |r, now| r.handle_disk(now, DiskDone { id: op, result, sums }));
         if must_go_on && self.node_ref(id).has_failed() {
             let text = format!("{id} is in sync, and gives up because of {:?}", pending.request.op);
             self.broke(Invariant::MembersHoldOut, text);
@@ -173,6 +179,7 @@ impl World {
                 Ok(DiskResult::Read { payload, all_zero, hashes })
             }
             DiskOp::FillEdges { buf, blocks, head, tail } => self.fill(id, *buf, *blocks, (*head, *tail)),
+            DiskOp::SumsOf(_) => Ok(DiskResult::Done),
             DiskOp::ZeroBuffer { len } => {
                 let tags = Tags::new(vec![0; at(u64::from(*len) / SECTOR)]);
                 let payload = self.node(id).new_buf(tags);

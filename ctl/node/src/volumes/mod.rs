@@ -553,6 +553,9 @@ impl RunningReplica {
 /// which it was granted.
 fn forward(handle: &VolumeHandle, state: &ClusterState, id: VolumeId, lease: Option<&LeaseSnapshot>) {
     let Some(view) = state.config_view(id) else { return };
+    if view.settings.checksums && state.level >= Level::HASHES {
+        handle.allow_hashes();
+    }
     handle.config(view);
     if let Some(until) = lease.and_then(|l| l.until(id)) {
         handle.lease(Lease { until });

@@ -21,11 +21,13 @@ pub const SUMS_START: u64 = 2 * RECORD_ROOM;
 
 const PAGE_MAGIC: [u8; 4] = *b"BRsm";
 const RECORD_MAGIC: [u8; 4] = *b"BRsr";
+/// The magic of version 2, which has one more run after the others.
+const HASHED_MAGIC: [u8; 4] = *b"BRs2";
 /// The numbers of a record that come before its runs.
 const RECORD_FIELDS: usize = 8;
 
 const _: () =
-    assert!((8 + 8 * RECORD_FIELDS + 16 * (BAD_RUNS_MAX + UNCOVERED_RUNS_MAX)) as u64 <= RECORD_ROOM);
+    assert!((8 + 8 * RECORD_FIELDS + 16 * (BAD_RUNS_MAX + UNCOVERED_RUNS_MAX + 1)) as u64 <= RECORD_ROOM);
 
 /// The sums of one group.
 pub(crate) type GroupSums = [Sum; GROUP_SUMS];
@@ -129,6 +131,8 @@ pub(crate) struct SumsRecord {
     pub(crate) bad: BlockSet,
     /// The blocks that may have no sum.
     pub(crate) uncovered: BlockSet,
+    /// The blocks whose sums may still be CRCs. `None` until the replica records hashes [C13].
+    pub(crate) unconverted: Option<BlockSet>,
 }
 
 impl SumsRecord {
@@ -156,9 +160,17 @@ impl SumsRecord {
             adopted,
             damaged_at,
         ];
-        let runs = bad.iter().chain(&uncovered).flat_map(|run| [run.start.0, run.count]);
+        let span = |set: &BlockSet| {
+            let ends = set.runs().next().zip(set.runs().last());
+            ends.map_or(BlockRange::between(0, 0), |(first, last)| {
+                BlockRange::between(first.start.0, last.end())
+            })
+        };
+        let unconverted = self.unconverted.as_ref().map(span);
+        let magic = if unconverted.is_some() { HASHED_MAGIC } else { RECORD_MAGIC };
+        let runs = bad.iter().chain(&uncovered).chain(&unconverted).flat_map(|run| [run.start.0, run.count]);
         let body: Vec<u8> = fields.into_iter().chain(runs).flat_map(u64::to_le_bytes).collect();
-        let mut bytes = [&id.head(RECORD_MAGIC, 0, &body)[..], &body].concat();
+        let mut bytes = [&id.head(magic, 0, &body)[..], &body].concat();
         bytes.resize(bytes.len().next_multiple_of(META_GROUP_LEN), 0);
         bytes
     }
@@ -169,8 +181,11 @@ impl SumsRecord {
         let (fields, rest) = body.as_chunks::<8>().0.split_first_chunk::<RECORD_FIELDS>()?;
         let [bad, uncovered, blank_from, file_len, damaged, healed, adopted, damaged_at] =
             fields.map(u64::from_le_bytes);
-        let runs = rest.as_chunks::<2>().0.get(..usize::try_from(bad.checked_add(uncovered)?).ok()?)?;
-        if *head != id.head(RECORD_MAGIC, 0, &body[..8 * RECORD_FIELDS + 16 * runs.len()]) {
+        let is_hashed = head.starts_with(&HASHED_MAGIC);
+        let listed = usize::try_from(bad.checked_add(uncovered)?).ok()?;
+        let runs = rest.as_chunks::<2>().0.get(..listed.checked_add(is_hashed.into())?)?;
+        let magic = if is_hashed { HASHED_MAGIC } else { RECORD_MAGIC };
+        if *head != id.head(magic, 0, &body[..8 * RECORD_FIELDS + 16 * runs.len()]) {
             return None;
         }
         let set = |runs: &[[[u8; 8]; 2]]| -> Option<BlockSet> {
@@ -179,9 +194,11 @@ impl SumsRecord {
             };
             runs.iter().map(|pair| run(pair.map(u64::from_le_bytes))).collect()
         };
+        let (runs, unconverted) = runs.split_at(listed);
+        let unconverted = Some(set(unconverted)?).filter(|_| is_hashed);
         let (bad, uncovered) = runs.split_at(usize::try_from(bad).ok()?);
         let counts = DamageCounts { damaged, healed, adopted, damaged_at };
-        Some(Self { blank_from, file_len, counts, bad: set(bad)?, uncovered: set(uncovered)? })
+        Some(Self { blank_from, file_len, counts, bad: set(bad)?, uncovered: set(uncovered)?, unconverted })
     }
 }
 
@@ -214,6 +231,7 @@ impl SumsImage {
 
 #[cfg(test)]
 mod tests {
+    use proptest::option::of;
     use proptest::prelude::*;
 
     use super::*;
@@ -255,10 +273,11 @@ mod tests {
         }
 
         #[test]
-        fn either_copy_of_a_record_is_enough(bit in 0usize..136 * 8, copy in 0usize..2) {
+        fn either_copy_of_a_record_is_enough(bit in 0usize..136 * 8, copy in 0usize..2, spans in of(0u64..2)) {
             let file_len = sums_file_len(5000);
             let counts = DamageCounts { damaged: 4, healed: 3, adopted: 2, damaged_at: 1 };
-            let record = SumsRecord { blank_from: 7, file_len, counts, bad: scattered(3), uncovered: scattered(1) };
+            let (bad, uncovered, unconverted) = (scattered(3), scattered(1), spans.map(scattered));
+            let record = SumsRecord { blank_from: 7, file_len, counts, bad, uncovered, unconverted };
             let mut file = file_with(&record);
             prop_assert!(read(ID, &file, file_len).is_some_and(|image| image.is_whole));
             prop_assert!(read(ID, &file, file_len - 4096).is_none(), "a file that was cut off");
@@ -278,11 +297,13 @@ mod tests {
             file_len,
             bad: scattered(9000),
             uncovered: scattered(9000),
+            unconverted: Some(scattered(9000)),
             ..SumsRecord::default()
         };
         assert!(record.encode(ID).len() as u64 <= RECORD_ROOM);
         let read = read(ID, &file_with(&record), file_len).unwrap().record;
         assert_eq!(read.bad, scattered(BAD_RUNS_MAX as u64));
+        assert_eq!(read.unconverted.map(|span| span.count()), Some(17_999));
         assert!(record.uncovered.runs().all(|run| read.uncovered.overlaps(run)));
     }
 }

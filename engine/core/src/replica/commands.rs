@@ -4,7 +4,8 @@ use super::Replica;
 use super::io::VerifyMode;
 use super::local::force::PendingForce;
 use crate::replica::error::CommandError;
-use crate::types::{BlockRange, Epoch, Member, Nanos, NodeId, ReplicaReport};
+use crate::types::{BlockIndex, BlockRange, Epoch, Member, Nanos, NodeId, ReplicaReport};
+use crate::wire::Payload;
 
 impl Replica {
     /// Begins to hand the primary role to the member on `to`. The move is complete when a config names the new primary.
@@ -98,6 +99,17 @@ impl Replica {
         let blocks = self.primary.as_mut().ok_or(CommandError::NotServing)?.accept(&self.local)?;
         self.maintain();
         Ok(blocks)
+    }
+
+    /// Offers the content of a bad block, which comes from outside the cluster. The block is healed if the content has
+    /// the recorded sum [C15]. The buffer belongs to the core from now on.
+    pub fn offer(&mut self, now: Nanos, block: BlockIndex, content: Payload) {
+        self.advance(now, true);
+        match &mut self.primary {
+            Some(primary) => primary.offer(&mut self.local, BlockRange { start: block, count: 1 }, content),
+            None => self.local.release(content.buf),
+        }
+        self.maintain();
     }
 
     /// Suspends new resyncs into this copy for a forced promotion, and returns the copy's report.

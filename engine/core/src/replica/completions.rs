@@ -2,7 +2,7 @@
 
 use super::Replica;
 use super::io::{DiskDone, DiskErrorKind, DiskResult, Event};
-use super::local::disk::{DiskLockOwner, DiskPurpose};
+use super::local::disk::{DiskLockOwner, DiskPurpose, Summed};
 use super::local::range_lock::LockId;
 use super::sums::{FileNews, SumsPurpose};
 use crate::mutation::{Mutation, mutated};
@@ -37,11 +37,11 @@ impl Replica {
     /// Routes the completion of a disk operation, and releases the operation's disk lock. The operation may outlive the
     /// request that caused it; the buffer of a read is then released too.
     fn complete(&mut self, done: DiskDone, checks: &[BlockSums]) {
-        let DiskDone { id, result, .. } = done;
+        let DiskDone { id, result, sums } = done;
         let (purpose, lock) = self.local.disk.complete(id);
         self.local.news |= result.is_err() || !purpose.is_routine();
         // A failed replica acknowledges nothing more, but still releases its locks.
-        self.route(purpose, result, checks);
+        self.route(purpose, result, checks, &sums);
         if let Some(lock) = lock {
             self.drop_disk_lock(lock);
         }
@@ -52,6 +52,7 @@ impl Replica {
         purpose: DiskPurpose,
         result: Result<DiskResult, DiskErrorKind>,
         checks: &[BlockSums],
+        sums: &[u32],
     ) {
         match purpose {
             DiskPurpose::Meta(what) => match result {
@@ -78,6 +79,11 @@ impl Replica {
                     self.local.ail(kind, kind.of_writing("data"));
                 }
             }
+            DiskPurpose::SumsOf(summed) => match (&mut self.primary, summed) {
+                (Some(primary), Summed::Remedy(id)) => primary.remedy_summed(&mut self.local, id, sums),
+                (Some(primary), Summed::Ballot(request)) => primary.ballot_summed(request, sums),
+                (None, _) => {}
+            },
             DiskPurpose::Growing => self.growing_done(result),
             DiskPurpose::StoreRoom => self.store_room_done(result),
             DiskPurpose::Primary(purpose) => match &mut self.primary {

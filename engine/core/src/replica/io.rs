@@ -20,7 +20,7 @@ use crate::meta::{DataIdentity, Image, Part};
 use crate::rising_map::rising;
 use crate::types::{
     BlockRange, Epoch, Extent, Geometry, Incarnation, Member, Nanos, NodeId, Proposal, Reign, ResyncProgress,
-    Store,
+    Store, SumKind,
 };
 use crate::wire::{BlockHash, BufId, Payload, PeerMsg, SessionId};
 
@@ -145,8 +145,8 @@ pub struct DiskRequest {
     pub id: DiskOpId,
     /// The operation to perform.
     pub op: DiskOp,
-    /// The completion must carry [`DiskDone::crcs`].
-    pub wants_crcs: bool,
+    /// The kinds of sums that the completion must carry in [`DiskDone::sums`].
+    pub wants: &'static [SumKind],
 }
 
 /// A disk operation. Block ranges refer to the data object or, from [`STORE_START`](crate::types::STORE_START) on, to
@@ -178,6 +178,8 @@ pub enum DiskOp {
         /// The length in bytes, a multiple of the block size.
         len: u32,
     },
+    /// Only compute the sums of the blocks in a buffer, without accessing the disk.
+    SumsOf(Payload),
     /// Write `blocks` from the start of the buffer.
     Write {
         /// The blocks to write.
@@ -282,8 +284,8 @@ pub enum SumsOp {
     Flush,
 }
 
-/// The CRC-32 of each of some blocks.
-pub type Crcs = SmallVec<[u32; 4]>;
+/// For each kind of sum that was wanted, in that order, the value of each of some blocks.
+pub type SumValues = SmallVec<[u32; 4]>;
 
 /// Why a disk operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -330,16 +332,16 @@ pub struct DiskDone {
     pub id: DiskOpId,
     /// The result of the operation.
     pub result: Result<DiskResult, DiskErrorKind>,
-    /// If the request wants them and has succeeded: the CRC of each block that was read or written. For `FillEdges`,
-    /// those of the first block as the disk had it if `head` is not 0, and then of the last block if `tail` is not 0.
-    pub crcs: Crcs,
+    /// If the request has succeeded: the sums of the blocks that were read or written. For `FillEdges`, those are the
+    /// first block as the disk had it if `head` is not 0, and then the last block if `tail` is not 0.
+    pub sums: SumValues,
 }
 
 impl DiskDone {
-    /// A completion without CRCs.
+    /// A completion without sums.
     #[must_use]
     pub fn new(id: DiskOpId, result: Result<DiskResult, DiskErrorKind>) -> Self {
-        Self { id, result, crcs: Crcs::new() }
+        Self { id, result, sums: SumValues::new() }
     }
 }
 

@@ -3,11 +3,11 @@
 //! It has four kinds of methods and no others:
 //! - getters ([`Replica::status`], [`Replica::serving`], ...);
 //! - inputs: `handle_client`, `handle_disk`, `handle_peer`, `handle_config`, `handle_lease`,
-//!   `handle_proposal`, `handle_tick`, `set_resync_turns`, each with `now`, read by the driver after the completion was
-//!   reaped [R27];
+//!   `handle_proposal`, `handle_tick`, `set_resync_turns`, `allow_hashes`, each with `now`, read by the driver after
+//!   the completion was reaped [R27];
 //! - operator commands: [`Replica::begin_move`], [`Replica::begin_demote`], [`Replica::begin_removal`],
 //!   [`Replica::begin_force`], [`Replica::begin_grow`], [`Replica::begin_verify`], [`Replica::begin_accept`],
-//!   [`Replica::begin_stop`];
+//!   [`Replica::offer`], [`Replica::begin_stop`];
 //! - outputs: [`Replica::poll_output`] until `None`, and [`Replica::poll_deadline`].
 //!
 //! It has no clock, socket, file, thread or randomness of its own, and payload bytes never pass
@@ -74,10 +74,10 @@ use crate::types::{ConfigView, Nanos, NodeId, ProposalId, ProposalOutcome, Reign
 pub use copier_port::Served;
 pub use error::CommandError;
 pub use io::{
-    Boot, ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Crcs, Digest, DiskDone,
-    DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResult, EXTENTS_MAX, Event, Flaw, FlawedRange,
-    HANDOVER_TIMEOUT, Lease, Mismatch, Output, PeerInput, ReplyData, Stretch, SumsContext, SumsOp, TICK,
-    Verified, VerifyMode,
+    Boot, ClientError, ClientInput, ClientOp, ClientRequest, ConnId, Cookie, Digest, DiskDone, DiskErrorKind,
+    DiskOp, DiskOpId, DiskRequest, DiskResult, EXTENTS_MAX, Event, Flaw, FlawedRange, HANDOVER_TIMEOUT,
+    Lease, Mismatch, Output, PeerInput, ReplyData, Stretch, SumValues, SumsContext, SumsOp, TICK, Verified,
+    VerifyMode,
 };
 pub use sums_cache::{SUMS_CACHE_DEFAULT, SumsCache};
 
@@ -174,6 +174,13 @@ impl Replica {
     pub fn set_resync_turns(&mut self, now: Nanos, turns: Vec<(NodeId, u8)>) {
         self.advance(now, true);
         self.local.turns = Some(turns);
+        self.maintain();
+    }
+
+    /// Makes this replica record hashes as its sums, because every node of the cluster knows them [C13].
+    pub fn allow_hashes(&mut self, now: Nanos) {
+        self.advance(now, true);
+        self.local.sums.allow_hashes();
         self.maintain();
     }
 

@@ -4,10 +4,19 @@ use serde::{Deserialize, Serialize};
 
 use super::BlockRange;
 
-/// The CRC-32 of a block of zeroes.
+/// The value of a block of zeroes in each [`SumKind`]: its CRC-32.
 pub const ZERO_BLOCK_CRC: u32 = 0xc71c_0011;
 
-/// What a replica records of a block's content: its CRC-32, or one of two special values.
+/// How the sum of a block is computed. A sum does not say of which kind it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SumKind {
+    /// The CRC-32, as releases before feature level 12 record it. All blocks that end in their own CRC-32 share one.
+    Crc,
+    /// The low half of XXH3-64, or [`ZERO_BLOCK_CRC`] for zeroes.
+    Hash,
+}
+
+/// What a replica records of a block's content: a value of one [`SumKind`], or one of two special values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sum(pub u32);
 
@@ -19,10 +28,10 @@ impl Sum {
     /// The sum of a block of zeroes.
     pub const ZEROES: Self = Self::of(ZERO_BLOCK_CRC);
 
-    /// The sum of a block with this CRC-32. The two CRCs that are special values share the sum 2.
+    /// The sum of a block with this CRC or hash. The two that are special values share the sum 2.
     #[must_use]
-    pub const fn of(crc: u32) -> Self {
-        Self(if crc < 2 { 2 } else { crc })
+    pub const fn of(value: u32) -> Self {
+        Self(if value < 2 { 2 } else { value })
     }
 }
 
@@ -72,6 +81,9 @@ pub struct ChecksumStatus {
     pub blocks: u64,
     /// How many of these blocks may have no sum.
     pub uncovered: u64,
+    /// How many blocks may still have a CRC as their sum, although the replica records hashes [C13].
+    #[serde(default)]
+    pub unconverted: u64,
     /// The blocks that are in doubt since an unclean start [C2].
     pub in_doubt: u64,
     /// The blocks that fail their checksum, and that no replica has healed yet [C7].

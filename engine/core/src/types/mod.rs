@@ -17,7 +17,7 @@ mod status;
 mod store;
 
 pub use block_set::BlockSet;
-pub use checksums::{BlockSums, ChecksumStatus, DamageCounts, Sum, ZERO_BLOCK_CRC};
+pub use checksums::{BlockSums, ChecksumStatus, DamageCounts, Sum, SumKind, ZERO_BLOCK_CRC};
 pub use config::{
     ConfigView, ConfiguredReplica, Durability, LineageFork, Member, VolumeSettings, shared_epoch,
 };

@@ -36,7 +36,7 @@ impl Bench {
     fn start(&mut self, op: DiskOp) -> DiskOpId {
         self.next += 1;
         let id = DiskOpId(self.next);
-        self.disk.start(&mut self.io, DiskRequest { id, op, wants_crcs: true });
+        self.disk.start(&mut self.io, DiskRequest { id, op, wants: &[SumKind::Crc] });
         id
     }
 
@@ -68,7 +68,7 @@ impl Bench {
         for _ in 0..1000 {
             if let Some(done) = self.turn(Duration::from_secs(5)) {
                 assert_eq!(done.id, id);
-                self.crcs = done.crcs.to_vec();
+                self.crcs = done.sums.to_vec();
                 return done.result;
             }
         }

@@ -105,7 +105,7 @@ impl TestCore {
         self.next += 1;
         let id = DiskOpId(self.next);
         self.doing.insert(id, doing);
-        self.outputs.push_back(Output::Disk(DiskRequest { id, op, wants_crcs: false }));
+        self.outputs.push_back(Output::Disk(DiskRequest { id, op, wants: &[] }));
     }
 
     fn blocks(&self, request: &ClientRequest) -> BlockRange {

@@ -261,6 +261,9 @@ table! {
     P31: Test("the simulator lets any snapshot be evicted"), [
         "snapshots::tests::room::p31_the_store_is_asked_to_grow_in_good_time_and_writes_wait_for_that"];
     P32: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P33: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P34: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P35: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     C1: Test("a schedule on one block"), [
         "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
     C2: Test("a schedule on one block"), [
@@ -285,6 +288,12 @@ table! {
         "scenarios_sums::c11_a_lost_extent_is_no_hole_and_a_scrub_finds_it_between_its_ranges"];
     C12: Test("a schedule on one block"), [
         "scenarios_sums::c12_turning_checksums_on_blesses_no_difference"];
+    C13: Test("the simulator's CRC has no weakness"), [
+        "scenarios_sums::c13_a_lost_write_is_found_among_blocks_that_end_in_their_own_crc"];
+    C14: Test("a schedule on one block"), [
+        "scenarios_sums::c14_crcs_cover_their_blocks_until_a_verification_has_converted_them"];
+    C15: Test("the simulator has one site"), [
+        "scenarios_sums::c15_offered_content_heals_a_bad_block_only_if_it_has_the_recorded_sum"];
     AckBeforeSecondary: Seeds(Aim::ANY), [
         "scenarios::a_new_volume_gets_its_second_replica_without_copying_zeroes"];
     RemoveBeforeCommit: Seeds(Aim::ANY), [

@@ -215,7 +215,7 @@ impl Handler<calls::VerifyAllocation> for Operations {
         let volume = replica_here(&self.cluster, &state, call.volume)?;
         // Holes need checksums too, and only reading them gives them any.
         if volume.settings.checksums
-            && checksums::status_here(self, volume.id).is_none_or(|sums| sums.uncovered > 0)
+            && checksums::status_here(self, volume.id).is_none_or(|sums| checksums::needs_reading(&sums))
         {
             let until = volume.geometry.blocks();
             return Ok(Allocation { data: vec![(call.from, until)], until });

@@ -14,7 +14,7 @@ use crate::replica::io::{DiskErrorKind, DiskOp, DiskOpId, DiskRequest, DiskResul
 use crate::replica::stall::{CEILING_FACTOR, Owes, Stall, is_long_zero};
 use crate::replica::sums::{SumsPurpose, Watch};
 use crate::rising_map::RisingMap;
-use crate::types::{BlockRange, Nanos, NodeId, STORE_START};
+use crate::types::{BlockRange, Nanos, NodeId, STORE_START, SumKind};
 use crate::wire::WriteSeq;
 
 /// The time between two attempts of an operation that has failed [R36].
@@ -41,6 +41,7 @@ pub(crate) enum DiskPurpose {
     /// A step in preparing or removing a store.
     StoreRoom,
     Primary(PrimaryIo),
+    SumsOf(Summed),
 }
 
 /// The purpose of a disk operation that a primary submitted.
@@ -62,6 +63,15 @@ pub(crate) enum PrimaryIo {
     ChunkRun(NodeId, ChunkId, BlockRange),
     /// A read of blocks for a verification, or its search for holes that should hold data.
     Piece(ChunkId),
+}
+
+/// The content whose sums a primary has asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Summed {
+    /// The content with which this heal may overwrite a block.
+    Remedy(OpId),
+    /// What a member has sent for a vote, in its answer to this request.
+    Ballot(u64),
 }
 
 impl DiskPurpose {
@@ -165,7 +175,7 @@ impl DiskBook {
         let waits_for_meta = self.ops.values().next().is_some_and(InFlight::is_meta);
         let op = self.ops.remove(&id).expect("a disk operation completes exactly once");
         // Metadata and data may lie on two disks. Only the disk with the oldest operation can end a stall.
-        if op.is_meta() == waits_for_meta {
+        if op.is_meta() == waits_for_meta && !matches!(op.purpose, DiskPurpose::SumsOf(_)) {
             self.stall.answer();
         }
         self.is_unflushed |= op.durable == Some(false);
@@ -238,11 +248,11 @@ impl Local {
         }
         let again = is_kept.then(|| Box::new(op.clone()));
         self.disk.ops.insert(id, InFlight { since: self.now, purpose, lock, is_long, watch, durable, again });
-        self.out.push_back(Output::Disk(DiskRequest {
-            id,
-            op,
-            wants_crcs: watch.is_some_and(Watch::needs_crcs),
-        }));
+        let wants = match op {
+            DiskOp::SumsOf(_) => &[SumKind::Hash, SumKind::Crc],
+            _ => watch.map_or(&[][..], |watch| watch.wants),
+        };
+        self.out.push_back(Output::Disk(DiskRequest { id, op, wants }));
     }
 
     /// Keeps an operation that has failed, to repeat it [R36]. Whatever waits for it goes on waiting, as for a slow

@@ -30,6 +30,7 @@ impl Op {
         for payload in self.plan.iter().filter_map(|p| p.payload).filter(|p| Some(p.buf) != kept) {
             local.release(payload.buf);
         }
+        local.release_payload(self.heal.as_ref().and_then(|heal| heal.content));
         let saved = self.release_saved_plan(local);
         // A plan takes over the request's buffer. Without a plan, active or saved during a repair, the request still
         // owns the buffer.

@@ -21,7 +21,7 @@ use crate::replica::io::{
     ClientError, ClientOp, Digest, DiskErrorKind, DiskOp, DiskResult, Mismatch, ReplyData,
 };
 use crate::replica::local::Local;
-use crate::replica::local::disk::{DiskPurpose, PrimaryIo};
+use crate::replica::local::disk::{DiskPurpose, PrimaryIo, Summed};
 use crate::replica::local::ids::OpId;
 use crate::replica::sums::SumsTicket;
 use crate::types::{BlockIndex, BlockRange, BlockSums, Nanos, NodeId, STORE_START, Sum, SuperblockTrust};
@@ -53,6 +53,9 @@ enum Step {
     Judge,
     /// The next block is being fetched, and must have this sum.
     Fetch(NodeId, Asked, Sum),
+    /// The sums of the content for the next block are being computed, and one must be this sum. The content comes from
+    /// this node, or else from outside the cluster.
+    Prove(Option<NodeId>, Sum),
     /// The next block is being read, to be accepted as it is.
     Accept,
     /// The next block is being written, with content that has this sum.
@@ -83,6 +86,8 @@ pub(super) struct Heal {
     step: Step,
     /// The plan of the write whose partial blocks have failed. `None` for a read.
     pub(super) resume: Option<WritePlan>,
+    /// The content that was fetched or offered for the next block.
+    pub(super) content: Option<Payload>,
     /// An operator accepts the blocks that nobody can heal.
     accepts: bool,
     has_bad: bool,
@@ -101,6 +106,7 @@ impl Heal {
             asked,
             step: Step::Read,
             resume: None,
+            content: None,
             accepts,
             has_bad: false,
         })
@@ -184,6 +190,16 @@ impl Primary {
         id
     }
 
+    /// Begins the heal of a bad block, for which `content` is tried if no replica has a remedy.
+    pub(crate) fn offer(&mut self, local: &mut Local, block: BlockRange, content: Payload) {
+        let fits = content.len == local.geometry.block_size() && block.start.0 < local.geometry.blocks();
+        if !(fits && local.sums.is_given_up(block) && self.may_heal(local) && self.handover.is_none()) {
+            return local.release(content.buf);
+        }
+        let id = self.heal_in_background(local, block, false);
+        self.heal(id).content = Some(content);
+    }
+
     /// Begins the heal of a read of which some blocks have failed.
     pub(super) fn heal_read(&mut self, local: &mut Local, id: OpId) {
         let Some(op) = self.ops.get_mut(&id) else { return };
@@ -240,7 +256,8 @@ impl Primary {
         }
         let heal = self.heal(id);
         if let (Step::Accept, Ok(DiskResult::Read { payload, .. })) = (heal.step, &result) {
-            return self.write_healed(local, id, *payload, false, Mismatch::Accepted);
+            let sum = heal.own[heal.next].found;
+            return self.write_healed(local, id, *payload, sum, false, Mismatch::Accepted);
         }
         let is_unreadable = result.is_err();
         local.discard_read(result);
@@ -385,6 +402,11 @@ impl Primary {
                 return false;
             }
             None if may_hear_more => return false,
+            None if let Some(content) = heal.content.filter(|_| !is_in_doubt) => {
+                heal.step = Step::Prove(None, own.stored);
+                local.put_disk(DiskOp::SumsOf(content), DiskPurpose::SumsOf(Summed::Remedy(id)), None);
+                return false;
+            }
             None if heal.accepts && !may_adopt => {
                 heal.step = Step::Accept;
                 read(local, id, block, Digest::Checksum);
@@ -446,18 +468,39 @@ impl Primary {
         let Some(id) = id.filter(|_| local.failure.is_none()) else { return local.release_payload(payload) };
         let (block_size, heal) = (local.geometry.block_size(), self.heal(id));
         let Step::Fetch(node, _, sum) = heal.step else { unreachable!("it was found by its fetch") };
-        let Some(payload) = payload.filter(|p| p.len == block_size && Sum::of(p.crc) == sum) else {
+        let Some(payload) = payload.filter(|payload| payload.len == block_size) else {
             local.release_payload(payload);
-            // The block has changed on that disk since it was read. Perhaps another replica has it.
             return heal.pass_over(node);
         };
+        local.release_payload(heal.content.replace(payload));
+        heal.step = Step::Prove(Some(node), sum);
+        local.put_disk(DiskOp::SumsOf(payload), DiskPurpose::SumsOf(Summed::Remedy(id)), None);
+    }
+
+    /// Handles the sums of the content that was fetched or offered [C5, C15].
+    pub(crate) fn remedy_summed(&mut self, local: &mut Local, id: OpId, values: &[u32]) {
+        if !self.ops.contains_key(&id) || local.failure.is_some() {
+            return;
+        }
+        let heal = self.heal(id);
+        let (Step::Prove(from, sum), Some(payload)) = (heal.step, heal.content.take()) else {
+            unreachable!("a heal has asked for sums during {:?}", heal.step)
+        };
+        let is_right =
+            values.iter().any(|value| Sum::of(*value) == sum) || from.is_none() && mutated(Mutation::C15);
+        if !is_right {
+            local.release(payload.buf);
+            heal.step = Step::Judge;
+            // The block has changed on that disk since it was read. Perhaps another replica has it.
+            return from.into_iter().for_each(|node| heal.pass_over(node));
+        }
         let block = heal.block();
         // A replica that was resynced while the block was bad has only its sum [C9].
         let is_local = sum == heal.own[heal.next].stored && !local.sums.is_given_up(block);
         let outcome =
             if local.sums.is_in_doubt(block.start.0) { Mismatch::Settled } else { Mismatch::Healed };
         local.sums.count_damage(block, local.now);
-        self.write_healed(local, id, payload, is_local, outcome);
+        self.write_healed(local, id, payload, sum, is_local, outcome);
     }
 
     fn write_healed(
@@ -465,11 +508,12 @@ impl Primary {
         local: &mut Local,
         id: OpId,
         payload: Payload,
+        sum: Sum,
         is_local: bool,
         outcome: Mismatch,
     ) {
         let heal = self.heal(id);
-        heal.step = Step::Write { sum: Sum::of(payload.crc), is_local, outcome };
+        heal.step = Step::Write { sum, is_local, outcome };
         let blocks = heal.block();
         if !is_local {
             self.mark_repair(local, blocks);
@@ -502,7 +546,8 @@ impl Primary {
     /// Answers the request, or lets it try again.
     fn end_heal(&mut self, local: &mut Local, id: OpId) {
         let op = self.ops.get_mut(&id).expect("the request of a heal exists");
-        let Heal { resume, has_bad, .. } = *op.heal.take().expect("a heal is under way");
+        let Heal { resume, has_bad, content, .. } = *op.heal.take().expect("a heal is under way");
+        local.release_payload(content);
         op.heals += 1;
         match resume {
             Some(plan) if !has_bad => self.resume_write(local, id, plan),

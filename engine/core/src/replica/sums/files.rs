@@ -85,7 +85,8 @@ impl File {
         };
         let (generation, len) = (table.id.generation, sums_file_len(table.blocks));
         if table.record.file_len == 0 && may_resize && self.in_flight == 0 {
-            let copy = SumsRecord::of_new_file(table.record.blank_from, len).encode(table.id);
+            let new = SumsRecord::of_new_file(table.record.blank_from, len);
+            let copy = SumsRecord { unconverted: table.record.unconverted.clone(), ..new }.encode(table.id);
             let mut head = copy.clone();
             head.resize(usize::try_from(RECORD_ROOM).expect("a record is small"), 0);
             head.extend(copy);
@@ -109,8 +110,20 @@ impl Sums {
     /// Begins a new table. `is_blank`: all blocks hold zeroes.
     pub(crate) fn begin(&mut self, part: Part, id: SumsFileId, blocks: u64, is_blank: bool) {
         let blank_from = if is_blank { 0 } else { blocks };
-        self.files[part as usize].table =
-            Some(Table::new(id, blocks, blank_from, self.context.cache.clone()));
+        let mut table = Table::new(id, blocks, blank_from, self.context.cache.clone());
+        if self.may_hash {
+            table.begin_hashing(0);
+        }
+        self.files[part as usize].table = Some(table);
+    }
+
+    /// Makes the present tables and all later ones record hashes [C13].
+    pub(crate) fn allow_hashes(&mut self) {
+        self.may_hash = true;
+        self.files
+            .iter_mut()
+            .flat_map(|file| &mut file.table)
+            .for_each(|table| table.begin_hashing(table.blocks));
     }
 
     /// Makes a part follow the superblock, which names this `generation` and so many blocks.

@@ -34,8 +34,8 @@ pub(super) fn places_in(group: u64, blocks: BlockRange) -> Range<usize> {
 pub(super) enum NewSums<'a> {
     /// Every block gets this sum.
     Same(Sum),
-    /// Each block gets the sum of its CRC.
-    Crcs(&'a [u32]),
+    /// Each block gets the sum of its value.
+    Each(&'a [u32]),
     /// A block gets this sum only if it has none.
     IfUnknown(Sum),
 }
@@ -133,10 +133,10 @@ impl Groups {
         match new {
             NewSums::Same(sum) => change(Change::new(places.start, places.len(), sum)),
             NewSums::IfUnknown(sum) => places.for_each(|at| change(Change::new(at, 0, sum))),
-            NewSums::Crcs(crcs) => {
+            NewSums::Each(values) => {
                 let skipped = usize::try_from((number * PER_GROUP).saturating_sub(blocks.start.0));
-                let crcs = &crcs[skipped.expect("each block has a CRC")..];
-                places.zip(crcs).for_each(|(at, crc)| change(Change::new(at, 1, Sum::of(*crc))));
+                let values = &values[skipped.expect("each block has a value")..];
+                places.zip(values).for_each(|(at, value)| change(Change::new(at, 1, Sum::of(*value))));
             }
         }
         self.changes += group.changes.len() - waiting;

@@ -24,7 +24,7 @@ pub(crate) use self::watch::Watch;
 use crate::meta::{Part, SplitBitmap};
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::SumsContext;
-use crate::types::{BlockRange, ChecksumStatus, DamageCounts, Geometry, Nanos, STORE_START, Sum};
+use crate::types::{BlockRange, BlockSet, ChecksumStatus, DamageCounts, Geometry, Nanos, STORE_START, Sum};
 
 /// The most runs of bad blocks in a status.
 const STATUS_RUNS_MAX: usize = 16;
@@ -47,13 +47,16 @@ pub(crate) struct Sums {
     held: Vec<Held>,
     /// Something has happened that may end the wait of a held completion.
     has_news: bool,
+    /// Every node of the cluster knows hashes as sums.
+    may_hash: bool,
     context: SumsContext,
     started: Nanos,
 }
 
 impl Sums {
     pub(crate) fn new(context: SumsContext, started: Nanos) -> Self {
-        Self { files: Default::default(), doubt: None, held: Vec::new(), has_news: false, context, started }
+        let (files, held) = Default::default();
+        Self { files, doubt: None, held, has_news: false, may_hash: false, context, started }
     }
 
     /// The table that has `blocks`, and their numbers there.
@@ -239,6 +242,11 @@ impl Sums {
         ChecksumStatus {
             blocks,
             uncovered: blocks.saturating_sub(self.tables().map(|(_, table)| covered(table)).sum()),
+            unconverted: self
+                .tables()
+                .flat_map(|(_, table)| &table.record.unconverted)
+                .map(BlockSet::count)
+                .sum(),
             in_doubt: self.doubt.as_ref().map_or(0, SplitBitmap::count),
             bad: self.tables().map(|(_, table)| table.record.bad.count()).sum(),
             bad_runs: self.bad_runs().take(STATUS_RUNS_MAX).collect(),

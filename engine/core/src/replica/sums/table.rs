@@ -10,8 +10,9 @@ use crate::meta::{
     BAD_RUNS_MAX, GROUP_SUMS, META_PAGE_LEN, PAGE_SUMS, SumsFileId, SumsFill, SumsImage, SumsRecord,
     group_offset,
 };
+use crate::mutation::{Mutation, mutated};
 use crate::replica::sums_cache::{Share, SumsCache};
-use crate::types::{BlockRange, BlockSet, DamageCounts, Sum};
+use crate::types::{BlockRange, BlockSet, DamageCounts, Sum, SumKind};
 
 /// A group is loaded once so many changes wait for it. They take half the memory of the loaded group by then.
 const GROUP_CHANGES_MAX: usize = 256;
@@ -60,6 +61,31 @@ impl Table {
 
     pub(super) fn fill(&self) -> SumsFill {
         SumsFill::new(self.id.volume, self.id.generation, self.record.blank_from)
+    }
+
+    /// Records hashes from now on. The blocks below `crcs_end` may have CRCs.
+    pub(super) fn begin_hashing(&mut self, crcs_end: u64) {
+        if self.record.unconverted.is_none() {
+            self.record.unconverted = Some([BlockRange::between(0, crcs_end)].into_iter().collect());
+            self.is_record_unsaved = true;
+        }
+    }
+
+    /// The kind of sum that this table records [C13], and the other kind.
+    pub(super) fn kinds(&self) -> &'static [SumKind; 2] {
+        match self.record.unconverted {
+            Some(_) if !mutated(Mutation::C13) => &[SumKind::Hash, SumKind::Crc],
+            _ => &[SumKind::Crc, SumKind::Hash],
+        }
+    }
+
+    /// True if some of these blocks are likely to have a sum of the other kind.
+    pub(super) fn is_unconverted(&self, blocks: BlockRange) -> bool {
+        self.record.unconverted.as_ref().is_some_and(|set| set.overlaps(blocks))
+    }
+
+    pub(super) fn note_converted(&mut self, blocks: BlockRange) {
+        self.is_record_unsaved |= self.record.unconverted.as_mut().is_some_and(|set| set.remove(blocks) > 0);
     }
 
     /// True if the file has room for this group.

@@ -8,13 +8,15 @@ use super::{Sums, SumsTicket};
 use crate::meta::Part;
 use crate::mutation::{Mutation, mutated};
 use crate::replica::io::{Digest, DiskDone, DiskOp, DiskResult, EXTENTS_MAX, Stretch};
-use crate::types::{BlockIndex, BlockRange, BlockSums, Sum};
+use crate::types::{BlockIndex, BlockRange, BlockSums, Sum, SumKind};
 
 /// What the layer has to do when an operation completes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Watch {
     blocks: BlockRange,
     kind: Kind,
+    /// The kinds of sums that the driver computes. The first is the kind that the table records.
+    pub(crate) wants: &'static [SumKind],
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -36,11 +38,6 @@ enum Kind {
 }
 
 impl Watch {
-    /// True if the driver has to compute the CRC of each block.
-    pub(crate) fn needs_crcs(self) -> bool {
-        matches!(self.kind, Kind::Read { .. } | Kind::Edges(_) | Kind::Write { is_zero: false, .. })
-    }
-
     /// The blocks that were read, as one or two ranges.
     fn read(self) -> impl Iterator<Item = BlockRange> {
         let ranges = match self.kind {
@@ -66,6 +63,7 @@ impl Sums {
     /// Called before an operation is submitted. Has the sums of a read fetched beside the read.
     pub(crate) fn watch(&mut self, op: &mut DiskOp) -> Option<Watch> {
         let is_zero = matches!(op, DiskOp::Zero { .. });
+        let is_for_client = !matches!(op, DiskOp::Read { digest, .. } if *digest != Digest::None);
         let (blocks, kind) = match op {
             DiskOp::Read { blocks, digest } if *digest == Digest::Sums || self.keeps(*blocks) => {
                 (*blocks, Kind::Read { is_detailed: matches!(digest, Digest::Sums | Digest::Hashes) })
@@ -86,7 +84,19 @@ impl Sums {
             }
             _ => return None,
         };
-        let watch = Watch { blocks, kind };
+        let table = self.table(blocks);
+        let kinds = table.map_or(&[SumKind::Crc, SumKind::Hash], |(table, _)| table.kinds());
+        let count = match kind {
+            // A client's read that fails is followed by a heal, whose read tries both kinds [C14].
+            Kind::Read { .. } | Kind::Edges(_) => {
+                let tries_both =
+                    !is_for_client || table.is_some_and(|(table, blocks)| table.is_unconverted(blocks));
+                1 + usize::from(tries_both && !mutated(Mutation::C14))
+            }
+            Kind::Write { is_zero, .. } => usize::from(!is_zero),
+            Kind::Written(_) | Kind::Extents => 0,
+        };
+        let watch = Watch { blocks, kind, wants: &kinds[..count] };
         watch.read().for_each(|blocks| _ = self.want(blocks));
         Some(watch)
     }
@@ -97,8 +107,8 @@ impl Sums {
 
     /// Handles the completion of a watched operation. Returns it with the result of the check, unless it is held.
     ///
-    /// That result has an entry for each block that was read. It is empty if no block fails, unless the read has asked
-    /// for hashes or sums.
+    /// That result has an entry for each block that was read. It may be empty if no block fails, unless the read has
+    /// asked for hashes or sums.
     pub(crate) fn handle_done(
         &mut self,
         mut watch: Watch,
@@ -137,8 +147,8 @@ impl Sums {
             // The blocks may hold their old or their new content. A bad block stays bad.
             return table.set(blocks, NewSums::Same(Sum::UNKNOWN));
         }
-        assert!(is_zero || done.crcs.len() as u64 == blocks.count, "a CRC for each written block");
-        table.set(blocks, if is_zero { NewSums::Same(Sum::ZEROES) } else { NewSums::Crcs(&done.crcs) });
+        assert!(is_zero || done.sums.len() as u64 == blocks.count, "a sum for each written block");
+        table.set(blocks, if is_zero { NewSums::Same(Sum::ZEROES) } else { NewSums::Each(&done.sums) });
         table.unlist(blocks);
     }
 
@@ -162,21 +172,42 @@ impl Sums {
         match (watch.kind, &mut done.result) {
             (Kind::Extents, Ok(DiskResult::Extents(found))) => *found = self.true_holes(watch.blocks, found),
             (Kind::Read { .. } | Kind::Edges(_), Ok(_)) => {
-                let is_detailed = matches!(watch.kind, Kind::Read { is_detailed: true });
-                let all = || {
-                    let stored = watch.read().flat_map(|blocks| self.stored(blocks));
-                    stored.zip(&done.crcs).map(|(stored, crc)| BlockSums { found: Sum::of(*crc), stored })
-                };
-                let read: u64 = watch.read().map(|blocks| blocks.count).sum();
-                assert_eq!(done.crcs.len() as u64, read, "a CRC for each block that was read");
-                if is_detailed || all().any(|check| check.fails()) {
-                    checks = all().collect();
-                }
+                checks = self.check(watch, &done.sums);
                 self.clear_good(watch, &checks);
             }
             _ => {}
         }
         (done, checks)
+    }
+
+    /// Checks the blocks of a read. A block passes with a sum of either kind, and then gets the table's kind [C14].
+    fn check(&mut self, watch: Watch, values: &[u32]) -> Vec<BlockSums> {
+        let read: u64 = watch.read().map(|blocks| blocks.count).sum();
+        assert_eq!(values.len() as u64, read * watch.wants.len() as u64, "sums for each block that was read");
+        let (own, other) = values.split_at(values.len() / watch.wants.len());
+        let is_detailed = matches!(watch.kind, Kind::Read { is_detailed: true });
+        let all = || {
+            let stored = watch.read().flat_map(|blocks| self.stored(blocks));
+            stored.zip(own).map(|(stored, value)| BlockSums { found: Sum::of(*value), stored })
+        };
+        if !is_detailed && !all().any(|check| check.fails()) {
+            return Vec::new();
+        }
+        let mut checks: Vec<BlockSums> = all().collect();
+        let blocks = watch.read().flat_map(|blocks| blocks.iter());
+        for ((block, check), other) in blocks.zip(&mut checks).zip(other) {
+            if check.fails() && check.stored == Sum::of(*other) {
+                let converted = NewSums::Same(std::mem::replace(&mut check.found, check.stored));
+                self.table_mut(block.range()).into_iter().for_each(|(table, at)| table.set(at, converted));
+            }
+        }
+        if let Some((table, blocks)) = self.table_mut(watch.blocks)
+            && is_detailed
+            && watch.wants[0] == table.kinds()[0]
+        {
+            table.note_converted(blocks);
+        }
+        checks
     }
 
     /// The recorded sums of blocks whose groups are loaded.

@@ -1,31 +1,43 @@
 //! Carries out a replica's disk operations on its test disk.
 
-use super::super::io::{Crcs, Digest, DiskDone, DiskErrorKind, DiskOp, DiskRequest, DiskResult};
+use super::super::io::{Digest, DiskDone, DiskErrorKind, DiskOp, DiskRequest, DiskResult};
 use super::history::mixed;
 use super::world::{BLOCK, Node, World};
-use crate::types::{BlockIndex, Nanos, NodeId, ZERO_BLOCK_CRC};
+use crate::types::{BlockIndex, Nanos, NodeId, SumKind, ZERO_BLOCK_CRC};
 use crate::wire::Payload;
+
+/// Marks the tags of blocks that end in their own CRC-32, and so all have the same CRC.
+pub(super) const ENDS_IN_CRC: u64 = 1 << 59;
 
 /// Stands for the CRC-32 of blocks with these tags.
 pub(super) fn crc_of(tags: &[u64]) -> u32 {
-    let fold =
-        |crc: u32, tag: &u64| crc.wrapping_mul(31).wrapping_add(u32::try_from(tag % 0xffff_fffb).unwrap());
-    if tags == [0] { ZERO_BLOCK_CRC } else { tags.iter().fold(17, fold) }
+    fold(17, tags.iter().map(|tag| if tag & ENDS_IN_CRC == 0 { *tag } else { ENDS_IN_CRC }), tags == [0])
+}
+
+fn fold(start: u32, tags: impl Iterator<Item = u64>, is_zero_block: bool) -> u32 {
+    let step =
+        |sum: u32, tag: u64| sum.wrapping_mul(31).wrapping_add(u32::try_from(tag % 0xffff_fffb).unwrap());
+    if is_zero_block { ZERO_BLOCK_CRC } else { tags.fold(start, step) }
 }
 
 impl Node {
-    /// The CRCs of the blocks that an operation is about to read or write.
-    fn crcs(&self, op: &DiskOp) -> Crcs {
-        let on_disk = |block: u64| crc_of(&[self.disk.data[usize::try_from(block).unwrap()]]);
-        match op {
+    /// The sums of the blocks that an operation is about to read or write.
+    fn sums(&self, op: &DiskOp, kind: SumKind) -> Vec<u32> {
+        let on_disk = |block: u64| self.disk.data[usize::try_from(block).unwrap()];
+        let tags = match op {
             DiskOp::Read { blocks, .. } => blocks.iter().map(|block| on_disk(block.0)).collect(),
-            DiskOp::Write { buf, .. } => self.bufs[&buf.0].tags.chunks(1).map(crc_of).collect(),
+            DiskOp::Write { buf, .. } | DiskOp::SumsOf(Payload { buf, .. }) => self.bufs[&buf.0].tags.clone(),
             DiskOp::FillEdges { blocks, head, tail, .. } => {
                 let edges = [(*head, blocks.start.0), (*tail, blocks.end() - 1)];
                 edges.into_iter().filter(|(edge, _)| *edge > 0).map(|(_, block)| on_disk(block)).collect()
             }
-            other => panic!("{other:?} has no CRCs"),
-        }
+            other => panic!("{other:?} has no sums"),
+        };
+        let of = |tag: u64| match kind {
+            SumKind::Crc => crc_of(&[tag]),
+            SumKind::Hash => fold(0x5bd1_e995, [tag].into_iter(), tag == 0),
+        };
+        tags.into_iter().map(of).collect()
     }
 }
 
@@ -51,15 +63,18 @@ impl World {
     /// Completes the `at`-th disk request in flight.
     pub(in crate::replica) fn complete_disk(&mut self, id: NodeId, at: usize) {
         let n = self.nodes.get_mut(&id).unwrap();
-        let DiskRequest { id: op_id, op, wants_crcs } = n.pending.remove(at).expect("a request in flight");
-        let crcs = if wants_crcs { n.crcs(&op) } else { Crcs::new() };
+        let DiskRequest { id: op_id, op, wants } = n.pending.remove(at).expect("a request in flight");
+        let sums = wants.iter().flat_map(|kind| n.sums(&op, *kind)).collect();
         let result = self.carry_out(id, &op);
         let n = self.nodes.get_mut(&id).unwrap();
-        if let DiskOp::Write { buf, .. } | DiskOp::FillEdges { buf, .. } = op {
+        if let DiskOp::Write { buf, .. }
+        | DiskOp::FillEdges { buf, .. }
+        | DiskOp::SumsOf(Payload { buf, .. }) = op
+        {
             Self::release(n, buf);
         }
         let now = Nanos(self.now);
-        self.replica(id).handle_disk(now, DiskDone { id: op_id, result, crcs });
+        self.replica(id).handle_disk(now, DiskDone { id: op_id, result, sums });
         self.collect(id);
     }
 
@@ -105,6 +120,7 @@ impl World {
                 }
                 Ok(DiskResult::Filled { crc: crc_of(tags) })
             }
+            DiskOp::SumsOf(_) => Ok(DiskResult::Done),
             DiskOp::ZeroBuffer { len } => {
                 let tags = vec![0; usize::try_from(u64::from(*len) / BLOCK).unwrap()];
                 let payload = Self::new_buf(n, tags);

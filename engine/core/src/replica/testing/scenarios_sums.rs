@@ -1,17 +1,23 @@
 //! Tests of checksums at rest. The world's history fails a test in which a client reads wrong or old content.
 
 use super::super::{Event, Flaw, Mismatch, VerifyMode};
+use super::driver::ENDS_IN_CRC;
 use super::world::BLOCK;
 use super::{Options, ROTTEN, World, node};
 use crate::meta::SUMS_START;
-use crate::types::{BlockRange, ChecksumStatus, Nanos};
+use crate::types::{BlockIndex, BlockRange, ChecksumStatus, Nanos};
 
 /// Three groups of sums.
 const BLOCKS: u64 = 2500;
 
 /// A world in sync, in which the first 8 blocks have been written, and no intent bit is set.
 fn filled(replicas: u64, checksums: bool) -> World {
-    let mut options = Options { replicas, blocks: BLOCKS, ..Options::default() };
+    filled_with(replicas, checksums, true)
+}
+
+/// The same, in which the sums are CRCs unless `hashes` is true.
+fn filled_with(replicas: u64, checksums: bool, hashes: bool) -> World {
+    let mut options = Options { replicas, blocks: BLOCKS, hashes, ..Options::default() };
     options.settings.checksums = checksums;
     let mut world = World::new(&options);
     world.run(20);
@@ -281,6 +287,91 @@ fn c12_turning_checksums_on_blesses_no_difference() {
     world.set_checksums(false);
     world.run(4);
     assert!(world.nodes[&node(1)].disk.sums.is_empty() && !world.image(node(1)).superblock.sums.is_used());
+}
+
+fn allow_hashes(world: &mut World, on: u64) {
+    let now = Nanos(world.now);
+    world.replica(node(on)).allow_hashes(now);
+    world.collect(node(on));
+}
+
+#[test]
+fn c13_a_lost_write_is_found_among_blocks_that_end_in_their_own_crc() {
+    for is_new in [true, false] {
+        let mut world = filled_with(2, true, is_new);
+        world.next_tag |= ENDS_IN_CRC;
+        let old = world.write(node(1), 3, false);
+        world.run(40);
+        [1, 2].into_iter().for_each(|on| allow_hashes(&mut world, on));
+        let new = world.write(node(1), 3, false);
+        world.run(40);
+        plant(&mut world, 1, 3, old);
+        world.repairs.push(BlockRange::between(3, 4));
+        assert!(reads(&mut world, 3));
+        assert_eq!((content(&world, 1, 3), counts(&mut world, 1)), (new, [1, 1, 0, 0]));
+    }
+}
+
+#[test]
+fn c14_crcs_cover_their_blocks_until_a_verification_has_converted_them() {
+    let mut world = filled_with(2, true, false);
+    world.next_tag |= ENDS_IN_CRC;
+    let tags = [6, 7].map(|block| world.write(node(1), block, false));
+    world.run(40);
+    // Node 2 has not learned of the feature level yet.
+    allow_hashes(&mut world, 1);
+    plant(&mut world, 1, 3, ROTTEN);
+    assert!(reads(&mut world, 2) && reads(&mut world, 3));
+    assert_eq!(counts(&mut world, 1), [1, 1, 0, 0]);
+    allow_hashes(&mut world, 2);
+    let coverage =
+        |world: &mut World| [1, 2].map(|on| status(world, on)).map(|of| (of.uncovered, of.unconverted > 0));
+    assert_eq!(coverage(&mut world), [(0, true); 2]);
+    plant(&mut world, 2, 4, ROTTEN);
+    assert_eq!(verify(&mut world, VerifyMode::Look), [(2, 4, Flaw::Corrupt, true)]);
+    assert_eq!(coverage(&mut world), [(0, false); 2]);
+    world.run(220);
+    restart_alone(&mut world);
+    plant(&mut world, 1, 6, tags[1]);
+    assert_eq!([5, 6, 7].map(|block| reads(&mut world, block)), [true, false, true]);
+    assert_eq!(status(&mut world, 1).unconverted, 0);
+}
+
+#[test]
+fn a_sum_of_the_other_kind_is_no_alarm_after_a_crash_has_undone_the_record() {
+    let mut world = filled_with(1, true, false);
+    let record = world.nodes[&node(1)].disk.sums[..usize::try_from(SUMS_START).unwrap()].to_vec();
+    allow_hashes(&mut world, 1);
+    verify(&mut world, VerifyMode::Look);
+    world.run(220);
+    world.power_off(node(1));
+    world.nodes.get_mut(&node(1)).unwrap().disk.sums[..record.len()].copy_from_slice(&record);
+    restart_alone(&mut world);
+    assert!((0..8).all(|block| reads(&mut world, block)));
+    assert_eq!(counts(&mut world, 1), [0; 4]);
+}
+
+#[test]
+fn c15_offered_content_heals_a_bad_block_only_if_it_has_the_recorded_sum() {
+    for hashes in [true, false] {
+        let mut world = filled_with(1, true, hashes);
+        allow_hashes(&mut world, 1);
+        let right = content(&world, 1, 3);
+        plant(&mut world, 1, 3, ROTTEN);
+        assert!(!reads(&mut world, 3));
+        for (block, tag, heals) in
+            [(3, right + 1, false), (4, right, false), (BLOCKS, right, false), (3, right, true)]
+        {
+            let (now, offered) =
+                (Nanos(world.now), World::new_buf(world.nodes.get_mut(&node(1)).unwrap(), vec![tag]));
+            world.replica(node(1)).offer(now, BlockIndex(block), offered);
+            world.collect(node(1));
+            world.run(4);
+            assert_eq!((reads(&mut world, 3), reads(&mut world, 4)), (heals, true), "{block} {tag}");
+        }
+        assert_eq!(counts(&mut world, 1), [1, 1, 0, 0]);
+        assert!(world.nodes[&node(1)].bufs.is_empty());
+    }
 }
 
 #[test]

@@ -130,6 +130,15 @@ fn verify_gives_an_outvoted_primary_the_content_of_the_majority() {
 }
 
 #[test]
+fn members_whose_blocks_only_share_a_crc_are_no_majority() {
+    let mut world = filled(3, 1);
+    [2, 3].into_iter().for_each(|on| plant(&mut world, on, 3, super::driver::ENDS_IN_CRC + ROTTEN + on));
+    let before = data(&world);
+    verify(&mut world, true);
+    assert!(data(&world) == before);
+}
+
+#[test]
 fn verify_overwrites_no_block_without_a_majority_unless_the_primary_is_named() {
     let mut world = filled(3, 1);
     let right = data(&world)[0].clone();

@@ -40,6 +40,8 @@ pub(in crate::replica) struct Options {
     pub(in crate::replica) version: u16,
     /// The bytes of sums that each replica may keep in memory.
     pub(in crate::replica) sums_cache: u64,
+    /// A replica that starts may record hashes as its sums.
+    pub(in crate::replica) hashes: bool,
 }
 
 impl Default for Options {
@@ -53,6 +55,7 @@ impl Default for Options {
             writes_through: &[],
             version: PROTOCOL_VERSION_MAX,
             sums_cache: 1 << 20,
+            hashes: true,
         }
     }
 }
@@ -148,7 +151,7 @@ pub(super) struct Link(pub(super) NodeId, pub(super) NodeId);
 #[derive(Debug)]
 pub(in crate::replica) struct World {
     pub(in crate::replica) nodes: BTreeMap<NodeId, Node>,
-    options: Options,
+    pub(super) options: Options,
     pub(in crate::replica) config: ConfigView,
     pub(super) slots_used: SlotSet,
     pub(in crate::replica) history: History,
@@ -168,7 +171,7 @@ pub(in crate::replica) struct World {
     pub(in crate::replica) failed: Option<String>,
     pub(in crate::replica) clogged: BTreeSet<NodeId>,
     next_session: u64,
-    next_tag: u64,
+    pub(super) next_tag: u64,
     pub(in crate::replica) proposals: Vec<(NodeId, Proposal)>,
     pub(in crate::replica) hold_proposals: bool,
     pub(in crate::replica) sent: BTreeMap<&'static str, u64>,
@@ -336,6 +339,7 @@ impl World {
             sums: SumsContext { cache: SumsCache::new(self.options.sums_cache), unix_time: 1000 },
             now,
         }));
+        n.replica.iter_mut().filter(|_| self.options.hashes).for_each(|replica| replica.allow_hashes(now));
         n.seen = LogIndex(0);
         n.lease_until = 0;
         n.stopped = false;
@@ -457,7 +461,10 @@ impl World {
         let n = self.nodes.get_mut(&id).unwrap();
         match out {
             Output::Disk(request) => {
-                if let DiskOp::Write { buf, .. } | DiskOp::FillEdges { buf, .. } = request.op {
+                if let DiskOp::Write { buf, .. }
+                | DiskOp::FillEdges { buf, .. }
+                | DiskOp::SumsOf(Payload { buf, .. }) = request.op
+                {
                     n.bufs.get_mut(&buf.0).expect("a disk write names a live buffer").refs += 1;
                 }
                 n.assert_alone(&request.op);

@@ -30,6 +30,11 @@ pub(super) fn status_here(ops: &Operations, id: VolumeId) -> Option<ChecksumStat
     ops.volumes.handle(id)?.status().checksums.clone()
 }
 
+/// True if a replica has blocks without a checksum, or with one of the old kind [C13].
+pub(super) fn needs_reading(sums: &ChecksumStatus) -> bool {
+    sums.uncovered > 0 || sums.unconverted > 0
+}
+
 /// Accepts the bad blocks of the primary, or of the node that the request names.
 pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Result<AcceptView, Refusal> {
     let (state, name) = (ops.state(), &wanted.volume);
@@ -121,7 +126,7 @@ impl Lack {
     }
 }
 
-/// Has a volume verified once whenever its replica on this node lacks checksums [C12]. Runs until it is dropped.
+/// Has a volume verified once whenever its replica on this node [`needs_reading`]. Runs until it is dropped.
 pub(crate) async fn cover(ops: &Arc<Operations>) {
     let (mut states, mut lacks) = (ops.cluster.control.cluster_state(), BTreeMap::new());
     loop {
@@ -131,7 +136,8 @@ pub(crate) async fn cover(ops: &Arc<Operations>) {
         let (mut before, mut has_any) = (std::mem::take(&mut lacks), false);
         for volume in state.volumes.values().filter(is_summed) {
             has_any = true;
-            if status_here(ops, volume.id).is_none_or(|sums| sums.uncovered == 0 || sums.trouble.is_some()) {
+            if status_here(ops, volume.id).is_none_or(|sums| !needs_reading(&sums) || sums.trouble.is_some())
+            {
                 continue;
             }
             let newest = ops.verifications.get(volume.id).map(|record| record.run);

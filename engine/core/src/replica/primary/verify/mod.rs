@@ -16,7 +16,7 @@
 //! marked as repairs and set no intent bit, so a failover cannot reverse their direction (`secondary/mod.rs`).
 //!
 //! Where most replicas differ from the primary, a repair [by majority](VerifyMode::Majority) holds a *vote*: the
-//! members send their content, and the checksums show which members agree. If more than half of all replicas agree, the
+//! members send their content, and its hashes show which members agree. If more than half of all replicas agree, the
 //! primary fetches their content as in a read repair, but sets no intent bit. Without such a majority, the block stays
 //! unchanged on every replica.
 //!
@@ -36,7 +36,7 @@ use crate::replica::io::{
     Digest, DiskErrorKind, DiskOp, DiskResult, EXTENTS_MAX, FlawedRange, Output, Verified, VerifyMode,
 };
 use crate::replica::local::Local;
-use crate::replica::local::disk::{DiskPurpose, PrimaryIo};
+use crate::replica::local::disk::{DiskPurpose, PrimaryIo, Summed};
 use crate::replica::local::ids::ChunkId;
 use crate::replica::local::range_lock::LockId;
 use crate::replica::walker::{Pace, Ranges, Walker, lock_chunk};
@@ -271,11 +271,11 @@ impl Primary {
             VerifyStep::Flush => flush = Some(local.flusher.request()),
         }
         if let Some(piece) = self.piece(id) {
-            let (open, differ, unreadable, checksums, checks) = Default::default();
+            let (open, differ, unreadable, ballots, checks) = Default::default();
             debug_assert!(piece.doing.is_none(), "a piece runs two steps at once");
             let sums = flush.and_then(|_| local.sums.save(piece.blocks));
             piece.doing =
-                Some(RunningStep { step, lock, flush, sums, open, differ, unreadable, checksums, checks });
+                Some(RunningStep { step, lock, flush, sums, open, differ, unreadable, ballots, checks });
         }
         if granted {
             self.piece_granted(local, id);
@@ -417,12 +417,23 @@ impl Primary {
             (PeerMsg::SumsReply { sums, .. }, _) if sums.is_empty() => doing.unreadable.push(node),
             (PeerMsg::SumsReply { sums, .. }, _) => _ = doing.checks.insert(node, sums.clone()),
             (PeerMsg::ReadReply { payload: None, .. }, _) => doing.unreadable.push(node),
-            (PeerMsg::ReadReply { payload: Some(content), .. }, _) => {
-                _ = doing.checksums.insert(node, content.crc)
+            (PeerMsg::ReadReply { payload: Some(content), .. }, VerifyStep::Vote(blocks))
+                if u64::from(content.len) == blocks.count * u64::from(local.geometry.block_size()) =>
+            {
+                doing.open.insert(*request, (node, VerifyQuery::Ballot));
+                local.put_disk(DiskOp::SumsOf(*content), DiskPurpose::SumsOf(Summed::Ballot(*request)), None);
             }
             _ => {}
         }
         true
+    }
+
+    /// Handles the sums of the content that a member has sent for a vote.
+    pub(crate) fn ballot_summed(&mut self, request: u64, sums: &[u32]) {
+        let pieces = self.pass().into_iter().flat_map(|pass| pass.walker.chunks.values_mut());
+        for doing in pieces.filter_map(|piece| piece.doing.as_mut()) {
+            doing.ballots.extend(doing.open.remove(&request).map(|(node, _)| (node, sums.to_vec())));
+        }
     }
 
     /// Ends the pass, if there is one, and outputs its result. Answers that arrive later are ignored.

@@ -43,6 +43,8 @@ pub(super) enum VerifyStep {
 pub(super) enum VerifyQuery {
     Compare,
     Probe,
+    /// The member has sent its content for a vote, and the sums of that content are being computed.
+    Ballot,
     Copy,
     Flush,
 }
@@ -58,8 +60,8 @@ pub(super) struct RunningStep {
     pub(super) open: BTreeMap<u64, (NodeId, VerifyQuery)>,
     pub(super) differ: BTreeMap<NodeId, Vec<bool>>,
     pub(super) unreadable: Vec<NodeId>,
-    /// The checksums of the content that members have sent.
-    pub(super) checksums: BTreeMap<NodeId, u32>,
+    /// The sums of the content that members have sent for a vote.
+    pub(super) ballots: BTreeMap<NodeId, Vec<u32>>,
     /// The results of each block's check, on the primary and on the members that were probed.
     pub(super) checks: BTreeMap<NodeId, Vec<BlockSums>>,
 }
@@ -180,10 +182,10 @@ impl Piece {
     /// Evaluates a vote: a quorum of members that agree overrules the primary. Without such a majority for the whole
     /// range, each block gets its own vote.
     pub(super) fn count_votes(&mut self, blocks: BlockRange, policy: Policy, done: &RunningStep) {
-        let mut parties: BTreeMap<u32, Vec<NodeId>> = BTreeMap::new();
-        for (node, checksum) in &done.checksums {
+        let mut parties: BTreeMap<&[u32], Vec<NodeId>> = BTreeMap::new();
+        for (node, sums) in &done.ballots {
             if done.differ.get(node).is_some_and(|flags| flags.iter().all(|differs| *differs)) {
-                parties.entry(*checksum).or_default().push(*node);
+                parties.entry(sums).or_default().push(*node);
             }
         }
         if let Some(majority) = parties.into_values().find(|party| party.len() >= policy.quorum()) {
