@@ -81,6 +81,7 @@ pub(crate) fn seeds() -> Vec<Seed> {
             )),
         ),
         ("holding", json(r#"{"Holding":{"position":null,"commons":[],"is_blank":true}}"#)),
+        ("fetch", frame(Message::Fetch { volume: 0, start: 1, count: 9 })),
         ("refusal", json(r#"{"Refusal":{"kind":"refused","text":"no"}}"#)),
         ("zeroes", frame(Message::Zeroes { volume: 0, start: 1, count: 9 })),
         ("hashes", frame(Message::Hashes { volume: 0, runs, hashes: vec![1; 24] })),

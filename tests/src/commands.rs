@@ -13,7 +13,7 @@ pub const TYPED: &[&str] = &[
     "snapshot create", "snapshot delete", "snapshot rollback", "snapshot send", "snapshot receive", "snapshot schedule",
     "snapshot pin", "backup", "backup check", "backup forget", "restore",
     "mirror create", "mirror join", "mirror set", "mirror pause", "mirror resume", "mirror test", "mirror switch",
-    "mirror promote", "mirror follow", "mirror token", "mirror delete",
+    "mirror promote", "mirror follow", "mirror token", "mirror delete", "mirror verify",
     "service create", "service update", "service set", "service delete", "service start", "service stop",
     "service restart", "service pause", "service resume", "service reset", "maintenance on", "maintenance off",
     "health accept", "health unaccept", "notify set", "notify off", "client add", "client remove",

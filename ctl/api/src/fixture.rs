@@ -139,6 +139,8 @@ pub fn mirror(role: MirrorRole, age_s: Option<u64>) -> MirrorView {
         },
         blocked: None,
         diverged: None,
+        far_findings: Some(Vec::new()),
+        comparison: None,
         trouble: None,
     }
 }

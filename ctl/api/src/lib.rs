@@ -29,6 +29,7 @@
 
 pub mod checksums;
 pub mod client;
+pub mod comparison;
 pub mod events;
 pub mod facts;
 pub mod filter;

@@ -4,6 +4,7 @@ use blkrepl_cluster::mirrors::Role;
 use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
+use crate::comparison::ComparisonView;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::size::bytes;
 use crate::status::word;
@@ -47,8 +48,23 @@ pub struct MirrorView {
     /// Why the standby takes no pass until an operator has chosen between the data of the two sites.
     #[serde(default)]
     pub diverged: Option<String>,
+    /// The far site's findings about the mirror's volumes; `null` without a link, or if the far site tells none.
+    #[serde(default)]
+    pub far_findings: Option<Vec<FarFindingView>>,
+    /// The newest comparison of the sites.
+    #[serde(default)]
+    pub comparison: Option<ComparisonView>,
     /// Why the last pass or change of role has failed, or what the change of role waits for.
     pub trouble: Option<String>,
+}
+
+/// A finding of the far site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FarFindingView {
+    /// The word of its kind.
+    pub kind: String,
+    /// What is wrong, with the far site's names of volumes and nodes.
+    pub text: String,
 }
 
 /// What a site does with the volumes of a mirror.
@@ -178,6 +194,22 @@ impl MirrorView {
         self.diverged.as_ref().or(self.blocked.as_ref())
     }
 
+    /// Why the sites can be neither switched nor compared now.
+    pub fn obstacle(&self) -> Option<(RefusalKind, String)> {
+        let far_role =
+            if self.role == MirrorRole::Standby { MirrorRole::Source } else { MirrorRole::Standby };
+        if self.link.node.is_none() {
+            Some((RefusalKind::Unreachable, format!("the link is {}", self.link_words())))
+        } else if self.is_paused {
+            Some((RefusalKind::Failed, format!("it is paused; `blkrepl mirror resume {}` first", self.name)))
+        } else if self.far_role != Some(far_role) || self.age_s().is_none() {
+            let standby = if far_role == MirrorRole::Standby { "the far site" } else { "this site" };
+            Some((RefusalKind::NotInSync, format!("{standby} has no whole copy yet")))
+        } else {
+            self.refusal().map(|why| (RefusalKind::NotInSync, why.clone()))
+        }
+    }
+
     /// The recovery point in a few words, such as "45 s old".
     pub fn age_words(&self) -> String {
         self.age_s().map_or_else(|| "none yet".into(), |age| format!("{} old", span(age)))
@@ -196,7 +228,10 @@ impl MirrorView {
             _ if self.role == MirrorRole::Superseded || self.far_role == Some(MirrorRole::Superseded) => {
                 "split".into()
             }
-            _ => "idle".into(),
+            _ => match self.comparison.as_ref().filter(|comparison| comparison.is_running()) {
+                Some(at) => format!("comparing, at {} of {}", bytes(at.done_bytes), bytes(at.total_bytes)),
+                None => "idle".into(),
+            },
         }
     }
 
@@ -243,9 +278,13 @@ impl MirrorView {
             ("now", Some(self.activity())),
             ("link", Some(self.link_words())),
             ("dials", (!self.dials.is_empty()).then(|| self.dials.join(", "))),
+            ("comparison", self.comparison.as_ref().map(ComparisonView::words)),
             ("trouble", self.refusal().or(self.trouble.as_ref()).cloned()),
         ];
-        let lines = rows.into_iter().filter_map(|(name, text)| Some(format!("  {name:16}{}\n", text?)));
+        let far =
+            self.far_findings.iter().flatten().map(|finding| ("at the far site", Some(finding.text.clone())));
+        let lines =
+            rows.into_iter().chain(far).filter_map(|(name, text)| Some(format!("  {name:16}{}\n", text?)));
         format!("mirror {}\n{}", self.name, lines.collect::<String>())
     }
 }

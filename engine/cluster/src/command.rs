@@ -441,6 +441,7 @@ impl ClusterOp {
             Self::Security(_) => Level::SECURITY,
             Self::Health(op) => op.level(),
             Self::Backup(_) => Level::SNAPSHOTS,
+            Self::Mirror(MirrorOp::Change { change, .. }) => change.level(),
             Self::Mirror(_) => Level::MIRRORS,
             Self::Label(_) | Self::Batch(_) => Level::MANY_VOLUMES,
             Self::DeleteVolume { clears: true, .. } => Level::LEFTOVERS,

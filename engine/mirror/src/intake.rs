@@ -4,7 +4,8 @@ use blkrepl_cluster::mirrors::{Cursor, Pass, Position, Start, Step};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::wire::Run;
 
-use crate::message::{BLOCK_LEN, HASH_LEN, Message, hashes_of};
+use crate::blocks;
+use crate::message::{BLOCK_LEN, Message};
 use crate::session::{Session, unexpected};
 use crate::site::{Access, Link, Points, Site, Volume};
 use crate::trouble::{Result, Trouble, TroubleKind};
@@ -76,9 +77,7 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
                     self.volume(volume).await?.zero(Run { start, count }).await?;
                     self.pass.cursor = end;
                 }
-                Message::Hashes { volume, runs, hashes } => {
-                    self.compare(volume, &runs, &hashes, points).await?
-                }
+                Message::Hashes { volume, runs, hashes } => self.compare(volume, &runs, &hashes).await?,
                 Message::Progress(progress) => {
                     self.session.note_progress(progress);
                     self.session.note_unsent().await?;
@@ -116,18 +115,12 @@ impl<'s, 'a, S: Site, L: Link> Intake<'s, 'a, S, L> {
         Ok(Cursor { volume, block })
     }
 
-    async fn compare(&mut self, volume: usize, runs: &[Run], hashes: &[u8], points: &Points) -> Result<()> {
-        let end = self.check(volume, runs)?.block;
-        // Beside a block that cannot be read, all blocks count as different.
-        let has_bad = points.0[volume].bad.iter().any(|bad| bad.start < end && runs[0].start < bad.end);
-        let own = if has_bad { Vec::new() } else { self.volume(volume).await?.read(runs).await? };
-        let own = hashes_of(&own, self.pass.point);
+    async fn compare(&mut self, volume: usize, runs: &[Run], hashes: &[u8]) -> Result<()> {
+        self.check(volume, runs)?;
+        let key = self.pass.point;
+        let [differing, _] = blocks::compare(self.volume(volume).await?, runs, hashes, key).await?;
         self.pass.cursor = Cursor { volume, block: runs[0].start };
-        let (mut own, mut bits) = (own.chunks(HASH_LEN), vec![0; (hashes.len() / HASH_LEN).div_ceil(8)]);
-        for (at, far) in hashes.chunks_exact(HASH_LEN).enumerate() {
-            bits[at / 8] |= u8::from(own.next() != Some(far)) << (at % 8);
-        }
-        self.session.link.send(Message::Differ(bits)).await
+        self.session.link.send(Message::Differ(differing)).await
     }
 
     /// The connection to a volume. The volume before is flushed first.

@@ -3,7 +3,7 @@
 //! and so does the simulator. docs/internals/mirrors.md has the terms, and the rules that tags such as [P17] refer to.
 //!
 //! ```text
-//! simulator -> rounds, steward -> source, standby -> sender, intake, plan
+//! simulator -> rounds, steward -> source, standby -> sender, intake, plan, care -> errands -> blocks
 //! session -> site, wire, token -> message -> trouble
 //! ```
 //!
@@ -13,6 +13,8 @@
 //! | `steward` | the steps of a change of role that need no far site |
 //! | `source`, `standby` | a pass, at each of the two sites |
 //! | `sender`, `intake` | the blocks of a pass, at each of the two sites |
+//! | `care`, `errands` | between the passes, at each of the two sites: healing the source, and comparing the sites |
+//! | `blocks` | reading around unreadable blocks, and comparing blocks by their hashes |
 //! | `plan` | where a pass starts from |
 //! | `session` | what these share: the link, and commits that only the current session may make |
 //! | `site` | what the protocol needs of its cluster |
@@ -20,6 +22,9 @@
 
 #![forbid(unsafe_code)]
 
+mod blocks;
+mod care;
+mod errands;
 mod intake;
 mod message;
 mod plan;
@@ -36,7 +41,7 @@ mod token;
 mod trouble;
 pub mod wire;
 
-pub use message::{BLOCK_LEN, Holding, Knock, Message, Progress, Release, Standing};
+pub use message::{BLOCK_LEN, FarFinding, Holding, Knock, Message, Progress, Release, Standing};
 pub use rounds::{accept, dial};
 pub use site::{Access, Cut, HeldPoint, Keeps, Link, Points, Report, Site, Volume, VolumePoints};
 pub use steward::attend;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use blkrepl_cluster::mirrors::{CommonPoint, FarNode, MirrorSettings, Position, Role};
+use blkrepl_cluster::mirrors::{CommonPoint, Comparison, FarNode, MirrorSettings, Position, Role};
 use blkrepl_core::types::BLOCK_SIZE_DEFAULT;
 use blkrepl_core::wire::Run;
 use blkrepl_snapshots::PointId;
@@ -18,6 +18,8 @@ pub(crate) const DATA_BLOCKS_MAX: u64 = 256;
 pub(crate) const WINDOW_BLOCKS_MAX: u64 = 4096;
 /// The most runs of bad blocks in a [`Holding`].
 pub(crate) const BAD_RUNS_MAX: usize = 256;
+/// The most findings in a [`Standing`].
+pub(crate) const FINDINGS_MAX: usize = 16;
 /// The length of a block's hash in bytes.
 pub(crate) const HASH_LEN: usize = 12;
 
@@ -56,6 +58,25 @@ pub struct Standing {
     pub(crate) unsent: Option<u64>,
     /// Why the site has ended its last pass early.
     pub(crate) trouble: Option<Trouble>,
+    /// Present if the site runs errands.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) care: Option<Care>,
+}
+
+/// What a site adds to its standing from feature level 12 on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Care {
+    pub(crate) comparison: Option<Comparison>,
+    pub(crate) findings: Vec<FarFinding>,
+}
+
+/// A finding about one of the mirror's volumes, as its site tells it to the other site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FarFinding {
+    /// The word of its kind, which this release may not know.
+    pub kind: String,
+    /// What is wrong.
+    pub text: String,
 }
 
 /// What a standby has before a pass.
@@ -111,14 +132,17 @@ pub enum Message {
     /// From the source: the content of ascending runs.
     #[serde(skip)]
     Data { volume: usize, runs: Vec<Run>, bytes: Vec<u8> },
-    /// From the source: blocks that hold only zeroes.
+    /// From the source: blocks that hold only zeroes. As an errand, it asks how many of them are a hole at the standby.
     Zeroes { volume: usize, start: u64, count: u64 },
     /// From the source: a hash for each block of ascending runs.
     #[serde(skip)]
     Hashes { volume: usize, runs: Vec<Run>, hashes: Vec<u8> },
-    /// The standby's answer: a bit for each of these blocks, which is set if it has other content.
+    /// The standby's answer: a bit for each of these blocks, which is set if it has other content. In an errand, a
+    /// second answer says which of them the standby cannot read.
     #[serde(skip)]
     Differ(Vec<u8>),
+    /// From the source, as an errand: the standby is to send those of these blocks that it can read, or else `Rest`.
+    Fetch { volume: usize, start: u64, count: u64 },
     /// From the source, now and then.
     Progress(Progress),
     /// From the source: all blocks are sent. In an exact pass, all were those of its point [P18].

@@ -5,9 +5,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use blkrepl_cluster::mirrors::{Change, Contact, Mirror, Pairing, RecoveryPoint, Role, Step};
+use blkrepl_cluster::service::short_line;
 use blkrepl_core::types::Fingerprint;
 
-use crate::message::{Knock, Message, Release, Standing};
+use crate::care::Errands;
+use crate::message::{Care, FINDINGS_MAX, FarFinding, Knock, Message, Release, Standing};
 use crate::session::{Session, receive, unexpected};
 use crate::site::{Link, Site};
 use crate::token::hash_of;
@@ -82,7 +84,16 @@ async fn converse(
     };
     begun(number);
     let far_time = site.record().ok().and_then(|record| record.far_time);
-    let mut session = Session { site, link, number, far_time, far_point: None, counted: None };
+    let mut session = Session {
+        site,
+        link,
+        number,
+        far_time,
+        far_point: None,
+        counted: None,
+        looked: 0,
+        tried: Default::default(),
+    };
     let Err(trouble) = session.rounds().await;
     let trouble = part(session.link, trouble).await;
     if let Ok(record) = session.record() {
@@ -143,6 +154,14 @@ async fn greet(site: &impl Site, link: &mut impl Link, key: Fingerprint) -> Resu
     Ok(session)
 }
 
+/// The first findings, with texts that are safe to store and to print.
+fn cleaned(findings: &[FarFinding]) -> Vec<FarFinding> {
+    let first = findings.iter().take(FINDINGS_MAX);
+    first
+        .map(|finding| FarFinding { kind: short_line(&finding.kind), text: short_line(&finding.text) })
+        .collect()
+}
+
 /// True of a site that admits writers, or is about to.
 fn claims(role: Role) -> bool {
     matches!(role, Role::Source | Role::Leaving { .. } | Role::Promoting)
@@ -175,7 +194,10 @@ fn reaction(own: &Mirror, far: &Standing) -> Option<Step> {
 impl<S: Site, L: Link> Session<'_, S, L> {
     async fn rounds(&mut self) -> Result<Infallible> {
         let begun = self.site.now();
-        let mut unsent = None;
+        // The first round of a session has no errands, so that one which always fails cannot keep the passes away. But
+        // a pass that has met a bad block needs the errand that heals it.
+        let last = self.site.report(|report| report.trouble.as_ref().map(|why| why.kind));
+        let (mut unsent, mut is_turn_of_errands) = (None, last == Some(TroubleKind::Unreadable));
         loop {
             let record = self.record()?;
             let (own, far) = self.exchange(&record, unsent.take()).await?;
@@ -190,7 +212,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             if sends_to(&own, &far) {
                 let is_blocked = far.trouble.as_ref().is_some_and(Trouble::lasts);
                 self.far_point = far.common.map(|common| common.far);
-                if self.lead(&record, is_blocked && now.abs_diff(begun) < BLOCKED_INTERVAL).await? {
+                let is_turn = std::mem::replace(&mut is_turn_of_errands, true);
+                let errands = Errands::allowed(&own, &far).filter(|_| is_turn && !is_blocked);
+                if self.lead(&record, is_blocked && now.abs_diff(begun) < BLOCKED_INTERVAL, errands).await? {
                     continue;
                 }
                 unsent = self.count_unsent().await;
@@ -220,6 +244,10 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             recovery_age: recovery.map(|point| self.site.age(point.time)),
             unsent,
             trouble: self.site.report(|report| report.trouble.clone()).map(Trouble::cleaned),
+            care: self
+                .site
+                .findings()
+                .map(|all| Care { comparison: record.comparison.clone(), findings: cleaned(&all) }),
         };
         self.link.send(Message::Standing(Box::new(own.clone()))).await?;
         let Message::Standing(far) = self.receive().await? else { return Err(unexpected("its standing")) };
@@ -228,7 +256,14 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             report.heard = Some(Contact { time, unsent: unsent.or(far.unsent) });
             (report.far_role, report.far_trouble) =
                 (Some(far.role), far.trouble.clone().map(Trouble::cleaned));
+            report.far_findings = far.care.as_ref().map(|care| cleaned(&care.findings));
         });
+        let far_comparison = far.care.as_ref().and_then(|care| care.comparison.as_ref());
+        if let Some(newer) =
+            far_comparison.filter(|_| own.care.is_some() && far_comparison > record.comparison.as_ref())
+        {
+            self.commit(Step::Compared(newer.clone())).await?;
+        }
         if far.nodes != record.far.nodes || record.settings.merged(far.settings) != record.settings {
             self.commit(Step::Learn { nodes: far.nodes.clone(), settings: far.settings }).await?;
         }

@@ -6,10 +6,11 @@ use blkrepl_cluster::mirrors::Pass;
 use blkrepl_core::wire::Run;
 use blkrepl_snapshots::ChangeSet;
 
+use crate::blocks::{chosen, runs_from, with_content};
 use crate::message::{BLOCK_LEN, Message, Progress, count_of, hashes_of};
 use crate::session::{Session, unexpected};
 use crate::site::{Access, Link, Site, Volume};
-use crate::trouble::{Result, Trouble};
+use crate::trouble::Result;
 
 pub(crate) struct Sender<'s, 'a, S, L> {
     session: &'s mut Session<'a, S, L>,
@@ -131,21 +132,13 @@ impl<'s, 'a, S: Site, L: Link> Sender<'s, 'a, S, L> {
     }
 
     async fn send_differing(&mut self, volume: usize, runs: Vec<Run>, bytes: &[u8]) -> Result<()> {
-        let blocks: Vec<u64> = runs.iter().flat_map(|run| run.start..run.start + run.count).collect();
-        let hashes = hashes_of(bytes, self.pass.point);
+        let (blocks, hashes) = (with_content(&runs, bytes), hashes_of(bytes, self.pass.point));
         self.session.link.send(Message::Hashes { volume, runs, hashes }).await?;
         let Message::Differ(bits) = self.session.receive().await? else {
             return Err(unexpected("its comparison"));
         };
-        if bits.len() != blocks.len().div_ceil(8) {
-            return Err(Trouble::violation("its comparison has another length"));
-        }
-        let all = blocks.into_iter().zip(bytes.chunks(BLOCK_LEN as usize)).enumerate();
-        let differing: Vec<_> =
-            all.filter(|(at, _)| bits[at / 8] >> (at % 8) & 1 == 1).map(|(_, block)| block).collect();
-        for batch in differing.chunks(S::BATCH_BLOCKS as usize) {
-            let adjacent = batch.chunk_by(|a, b| a.0 + 1 == b.0);
-            let runs = adjacent.map(|run| Run { start: run[0].0, count: run.len() as u64 }).collect();
+        for batch in chosen(blocks, &bits)?.chunks(S::BATCH_BLOCKS as usize) {
+            let runs = runs_from(batch.iter().map(|(block, _)| *block));
             let bytes = batch.iter().map(|(_, content)| *content).collect::<Vec<_>>().concat();
             self.session.link.send(Message::Data { volume, runs, bytes }).await?;
         }

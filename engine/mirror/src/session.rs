@@ -8,7 +8,7 @@ use blkrepl_core::types::LineageId;
 use blkrepl_snapshots::PointId;
 
 use crate::message::{Message, Progress};
-use crate::site::{Link, Points, Site};
+use crate::site::{Blocks, Link, Points, Site};
 use crate::trouble::{Result, Trouble, TroubleKind};
 
 /// How often a source counts its unsent bytes, in seconds.
@@ -24,6 +24,10 @@ pub(crate) struct Session<'a, S, L> {
     pub(crate) far_point: Option<PointId>,
     /// When the bytes written since that point were last counted, and how many they were.
     pub(crate) counted: Option<(u64, Option<u64>)>,
+    /// At a source: when it has last looked for bad blocks.
+    pub(crate) looked: u64,
+    /// At a source: when it has last tried to heal, and what was bad then.
+    pub(crate) tried: (u64, Blocks),
 }
 
 /// The next message, unless it says that the far site ends the session.

@@ -13,8 +13,11 @@ use blkrepl_core::wire::Run;
 use blkrepl_snapshots::{ChangeSet, PointId};
 use serde::{Deserialize, Serialize};
 
-use crate::message::{DATA_BLOCKS_MAX, Message, Progress, WINDOW_BLOCKS_MAX};
+use crate::message::{BAD_RUNS_MAX, DATA_BLOCKS_MAX, FarFinding, Message, Progress, WINDOW_BLOCKS_MAX};
 use crate::trouble::{Result, Trouble};
+
+/// Runs of blocks, each with the place of its volume.
+pub(crate) type Blocks = Vec<(usize, Range<u64>)>;
 
 /// The connection to the far site. It delivers messages in order, until it breaks.
 pub trait Link {
@@ -37,6 +40,8 @@ pub trait Site {
     fn record(&self) -> Result<Mirror>;
     /// The nodes that the far site is to accept.
     fn nodes(&self) -> Vec<FarNode>;
+    /// The findings about the mirror's volumes, the gravest first. `None` below the feature level for errands.
+    fn findings(&self) -> Option<Vec<FarFinding>>;
     /// The time in seconds since 1970.
     fn now(&self) -> u64;
     /// The seconds since the recovery point that the record dates to `time`, even if the clock has stepped since.
@@ -61,6 +66,8 @@ pub trait Site {
     async fn discard(&self, id: PointId, keep_bookmark: bool) -> Result<()>;
     /// Has the next point count these blocks as written, unless the primary changes before.
     async fn mark(&self, volume: usize, blocks: Vec<Range<u64>>) -> Result<()>;
+    /// Offers content for bad blocks. The volume takes what has the right checksums, before any later read.
+    async fn offer(&self, volume: usize, runs: Vec<Run>, bytes: Vec<u8>) -> Result<()>;
     /// At least the blocks that were written between two points, or since a point.
     async fn changes(&self, volume: usize, since: PointId, until: Option<PointId>) -> Result<ChangeSet>;
     /// The bytes that were written to all volumes since a point.
@@ -80,7 +87,7 @@ pub trait Site {
 
 /// A connection to a volume. It breaks with the primary's reign.
 pub trait Volume {
-    /// The content of runs of blocks, one after the other.
+    /// The content of runs of blocks, one after the other. After the trouble `Unreadable`, the connection goes on.
     async fn read(&mut self, runs: &[Run]) -> Result<Vec<u8>>;
     /// The holes from the block `from` on, and the block up to which that list is complete, which lies beyond `from`.
     async fn holes(&mut self, from: u64) -> Result<(Vec<Run>, u64)>;
@@ -166,7 +173,10 @@ pub struct Report {
     pub far_role: Option<Role>,
     /// Why the far site has ended a pass early, until a pass gets further.
     pub far_trouble: Option<Trouble>,
-    /// The same of this site.
+    /// The far site's findings at the last contact; `None` if it tells none, and so runs no errands.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub far_findings: Option<Vec<FarFinding>>,
+    /// Why this site has ended a pass early, until a pass gets further.
     pub trouble: Option<Trouble>,
     /// The recovery point that this site had when it last stopped the passes [P26].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -180,6 +190,13 @@ pub struct Report {
 impl Points {
     pub(crate) fn lineages(&self) -> Vec<LineageId> {
         self.0.iter().map(|volume| volume.lineage).collect()
+    }
+
+    /// The first runs of blocks that cannot be read.
+    pub(crate) fn bad(&self) -> Blocks {
+        let all = self.0.iter().enumerate();
+        let all = all.flat_map(|(at, volume)| volume.bad.iter().map(move |run| (at, run.clone())));
+        all.take(BAD_RUNS_MAX).collect()
     }
 
     /// The point in each volume; `None` if one lacks it.

@@ -1,15 +1,18 @@
 //! A pass, as the source leads it: cuts a point, has its blocks sent, and in a switch hands over afterwards.
 
+use std::ops::Range;
+
 use blkrepl_cluster::mirrors::{CommonPoint, Cursor, Mirror, Pass, RecoveryPoint, Role, Start, Step};
 use blkrepl_core::mutation::{Mutation, mutated};
 use blkrepl_core::types::LineageId;
 use blkrepl_snapshots::{ChangeSet, PointId};
 
+use crate::care::Errands;
 use crate::message::{BAD_RUNS_MAX, BLOCK_LEN, Holding, Message};
 use crate::plan::{needed, plan, since};
 use crate::sender::Sender;
 use crate::session::{Session, unexpected};
-use crate::site::{Access, Cut, Keeps, Link, Site};
+use crate::site::{Access, Cut, Keeps, Link, Points, Site};
 use crate::trouble::{Result, Trouble, TroubleKind};
 
 const CLOSED: Role = Role::Leaving { is_closed: true };
@@ -25,24 +28,40 @@ struct Arrival {
 }
 
 impl<S: Site, L: Link> Session<'_, S, L> {
-    /// The source's part of a round. Returns whether there was a pass.
-    pub(crate) async fn lead(&mut self, record: &Mirror, is_blocked: bool) -> Result<bool> {
-        let (settings, now) = (record.settings, self.site.now());
+    /// The source's part of a round. Returns whether there was work, so that the next round follows at once.
+    pub(crate) async fn lead(
+        &mut self,
+        record: &Mirror,
+        is_blocked: bool,
+        errands: Option<Errands>,
+    ) -> Result<bool> {
+        let settings = record.settings;
+        let repair = match errands {
+            Some(errands) => self.tend(record, errands).await?,
+            None => None,
+        };
+        let (wanted, now) = (repair.as_ref().map_or(&[][..], |repair| &repair.blocks), self.site.now());
         let is_due =
             !settings.is_paused && self.far_time.is_none_or(|time| time.abs_diff(now) >= settings.every_s);
-        if is_blocked || !is_due && record.role != CLOSED {
+        let rests = wanted.is_empty() && (is_blocked || !is_due && record.role != CLOSED);
+        let (mut arrival, mut has_brought) = (None, true);
+        if rests {
             self.link.send(Message::Rest).await?;
-            return Ok(false);
+        } else {
+            self.counted = None;
+            (arrival, has_brought) = self.send_pass(record.role == Role::Source, wanted).await?;
+            self.counted = None;
         }
-        self.counted = None;
-        let arrival = self.send_pass(record.role == Role::Source).await?;
-        self.counted = None;
+        let has_worked = !rests || repair.is_some();
+        if let Some(repair) = repair.filter(|_| has_brought || mutated(Mutation::P35)) {
+            self.commit(Step::Compared(repair.comparison)).await?;
+        }
         // Only a point that was cut after the last writer had left has all writes [P24].
         let is_last = |arrival: &Arrival| record.role == CLOSED && (arrival.is_new || mutated(Mutation::P24));
         if let Some(arrival) = arrival.filter(is_last) {
             self.hand_over(arrival).await?;
         }
-        Ok(true)
+        Ok(has_worked)
     }
 
     /// Becomes the standby, with a recovery point that equals the far site's.
@@ -54,7 +73,12 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         self.commit(Step::Hand { recovery, common: CommonPoint { own: point, far } }).await
     }
 
-    async fn send_pass(&mut self, may_pause: bool) -> Result<Option<Arrival>> {
+    /// Runs a pass. Returns it if it has ended exact, and whether it has brought the `wanted` blocks.
+    async fn send_pass(
+        &mut self,
+        may_pause: bool,
+        wanted: &[(usize, Range<u64>)],
+    ) -> Result<(Option<Arrival>, bool)> {
         self.link.send(Message::Ask).await?;
         let Message::Holding(holding) = self.receive().await? else {
             return Err(unexpected("what it holds"));
@@ -68,7 +92,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let pass = match position.pass {
             Some(pass) => pass,
             None => {
-                self.mark_bad(&holding, before.0.len()).await?;
+                self.mark_bad(&holding, &before, wanted).await?;
                 *position.pass.insert(self.cut(start).await?)
             }
         };
@@ -82,6 +106,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         self.link.send(Message::Pass { position: Box::new(position), sizes: sizes.clone(), age }).await?;
 
         let blocks = self.blocks_to_send(start, pass, &sizes).await?;
+        let has_brought =
+            wanted.iter().all(|(volume, run)| is_new && blocks[*volume].next_unchanged(run.start) >= run.end);
         // A point that has lost its content never gets it back. So if it has it at the end, all sessions have read it.
         let access = if points.has_content(pass.point) { Access::Point(pass.point) } else { Access::Live };
         let compares = matches!(start, Start::Common { .. } | Start::Unknown);
@@ -100,16 +126,27 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         self.note_contact().await?;
         self.count_pass();
         self.tidy(&after, &still_needed(&holding, pass.point, recovery.is_some()), None).await?;
-        Ok(recovery.filter(|_| is_exact).map(|recovery| Arrival { is_new, recovery, lineages }))
+        Ok((
+            recovery.filter(|_| is_exact).map(|recovery| Arrival { is_new, recovery, lineages }),
+            has_brought,
+        ))
     }
 
-    /// Has the next pass bring the blocks that the standby cannot read [P32].
-    async fn mark_bad(&self, holding: &Holding, volumes: usize) -> Result<()> {
-        for volume in (0..volumes).filter(|_| !mutated(Mutation::P32)) {
-            let bad = holding.bad.iter().take(BAD_RUNS_MAX).filter(|(of, _)| *of == volume);
-            let bad = Vec::from_iter(bad.map(|(_, run)| run.clone()));
-            if !bad.is_empty() {
-                self.site.mark(volume, bad).await?;
+    /// Has the next pass bring the `wanted` blocks, and those that the standby cannot read [P32]. A run that is bad
+    /// here too is left out, because it would stop all passes.
+    async fn mark_bad(&self, holding: &Holding, own: &Points, wanted: &[(usize, Range<u64>)]) -> Result<()> {
+        for (volume, points) in own.0.iter().enumerate() {
+            let is_readable =
+                |run: &Range<u64>| points.bad.iter().all(|bad| bad.end <= run.start || run.end <= bad.start);
+            let bad = holding
+                .bad
+                .iter()
+                .take(BAD_RUNS_MAX)
+                .filter(|(_, run)| is_readable(run) && !mutated(Mutation::P32));
+            let marked =
+                Vec::from_iter(bad.chain(wanted).filter(|(of, _)| *of == volume).map(|(_, run)| run.clone()));
+            if !marked.is_empty() {
+                self.site.mark(volume, marked).await?;
             }
         }
         Ok(())

@@ -6,7 +6,7 @@ use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_snapshots::PointId;
 
 use crate::intake::Intake;
-use crate::message::{BAD_RUNS_MAX, BLOCK_LEN, Holding, Message, Standing};
+use crate::message::{BLOCK_LEN, Holding, Message, Standing};
 use crate::session::{Session, unexpected};
 use crate::site::{Cut, Keeps, Link, Points, Site};
 use crate::trouble::{Result, Trouble, TroubleKind};
@@ -48,11 +48,7 @@ fn check_descent(start: Start, recovery: Option<RecoveryPoint>) -> Result<()> {
 impl<S: Site, L: Link> Session<'_, S, L> {
     /// The standby's part of a round.
     pub(crate) async fn follow(&mut self, far: &Standing) -> Result<()> {
-        match self.receive().await? {
-            Message::Rest => Ok(()),
-            Message::Ask => self.take_pass(far).await,
-            _ => Err(unexpected("the beginning of a pass")),
-        }
+        if self.run_errands().await? { self.take_pass(far).await } else { Ok(()) }
     }
 
     async fn take_pass(&mut self, far: &Standing) -> Result<()> {
@@ -106,12 +102,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             position.standby_lineages == points.lineages()
                 && !matches!(position.start, Start::Common { standby, .. } if !kept.contains(&standby))
         };
-        let bad = points
-            .0
-            .iter()
-            .enumerate()
-            .flat_map(|(at, volume)| volume.bad.iter().map(move |run| (at, run.clone())));
-        let bad = bad.take(BAD_RUNS_MAX).collect();
+        let bad = points.bad();
         Ok(Holding { position: record.position.filter(is_valid), commons, is_blank: record.is_blank, bad })
     }
 

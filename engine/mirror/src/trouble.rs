@@ -35,6 +35,8 @@ pub enum TroubleKind {
     Blocked,
     /// The source's data does not go on from the standby's recovery point [P26].
     Diverged,
+    /// A block of a volume cannot be read.
+    Unreadable,
     /// The far site has ended the session, for a reason of its own.
     Far,
     /// A step in this cluster has failed. A kind of a later release reads as this one.
@@ -78,7 +80,7 @@ impl Trouble {
     /// True if the cause lies in the cluster that has the trouble, or only that cluster can tell it.
     #[must_use]
     pub fn is_own(&self) -> bool {
-        matches!(self.kind, TroubleKind::NoRoom | TroubleKind::Site) || self.lasts()
+        matches!(self.kind, TroubleKind::NoRoom | TroubleKind::Unreadable | TroubleKind::Site) || self.lasts()
     }
 
     /// True if the next pass would end like the last, until an operator has done something.

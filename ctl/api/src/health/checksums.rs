@@ -1,16 +1,18 @@
 //! The rules for the findings about a volume's checksums.
 
 use super::FindingKind as K;
+use super::mirrors::is_standby;
 use super::protection::Found;
 use crate::checksums::{ChecksumView, blocks};
+use crate::mirrors::MirrorView;
 use crate::verify::RunState;
 use crate::{ReplicaState, ReplicaView, Role, VolumeView};
 
 /// A disk is named for a week after it last returned a wrong block.
 const ROT_NAMED_S: u64 = 7 * 86_400;
 
-/// The findings about one volume. `is_standby`: a mirror writes it.
-pub(super) fn of(volume: &VolumeView, is_standby: bool) -> Vec<Found> {
+/// The findings about one volume, which may belong to a mirror.
+pub(super) fn of(volume: &VolumeView, mirror: Option<&MirrorView>) -> Vec<Found> {
     let name = &volume.name;
     let replicas =
         || volume.replicas.iter().filter_map(|replica| Some((replica, replica.checksums.as_ref()?)));
@@ -27,8 +29,15 @@ pub(super) fn of(volume: &VolumeView, is_standby: bool) -> Vec<Found> {
             "reading there is an I/O error until it is overwritten; bring back a replica that is away, restore from a \
              backup, or use `blkrepl volume verify {name} --accept`"
         );
-        let resent = "the next pass of the mirror brings these blocks again; see `blkrepl mirror list`";
-        let advice = if is_standby && !first.in_snapshot_space { resent.into() } else { advice };
+        let advice = match mirror.filter(|_| !first.in_snapshot_space) {
+            Some(mirror) if is_standby(mirror) => {
+                "the next pass of the mirror brings these blocks again; see `blkrepl mirror list`".into()
+            }
+            Some(mirror) => {
+                format!("`blkrepl mirror verify {}` heals what the standby has; else {advice}", mirror.name)
+            }
+            None => advice,
+        };
         found.push((K::BadBlocks, text, advice));
     }
     // A verification or a resync is about to cover the rest.

@@ -206,11 +206,11 @@ impl Judge<'_> {
                 format!("`blkrepl volume add-replica {name} --on NODE` adds one"),
             );
         }
-        let has_recovery_point = mirror_of(self.status, name)
-            .is_some_and(|mirror| is_standby(mirror) && mirror.recovery.is_some());
+        let mirror = mirror_of(self.status, name);
+        let has_recovery_point = mirror.is_some_and(|mirror| is_standby(mirror) && mirror.recovery.is_some());
         for (kind, text, advice) in super::protection::of(volume, has_recovery_point)
             .into_iter()
-            .chain(super::checksums::of(volume, has_recovery_point))
+            .chain(super::checksums::of(volume, mirror))
         {
             self.add(kind, name, text, advice);
         }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::FindingKind as K;
 use super::protection::Found;
+use super::{FindingKind as K, Severity};
 use crate::StatusView;
 use crate::mirrors::{MirrorRole as Role, MirrorView};
 use crate::services::ServiceView;
@@ -12,7 +12,7 @@ use crate::time::span;
 
 /// The findings about one mirror.
 pub(super) fn of(mirror: &MirrorView) -> impl Iterator<Item = Found> {
-    [split, diverged, switching, blocked, behind, incomplete, paused]
+    [split, diverged, switching, differs, far_site, blocked, behind, incomplete, paused]
         .into_iter()
         .filter_map(move |rule| rule(mirror))
 }
@@ -106,6 +106,21 @@ fn switching(mirror: &MirrorView) -> Option<Found> {
     let why = mirror.trouble.clone().or_else(|| lacks_link.then(|| link_down(mirror)));
     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
     Some((K::MirrorSwitching, format!("mirror {name} {what}{why}"), advice))
+}
+
+fn differs(mirror: &MirrorView) -> Option<Found> {
+    let (name, comparison) = (&mirror.name, mirror.comparison.as_ref()?);
+    let text = format!("the sites of mirror {name} differ in {}", bytes(comparison.differing_bytes));
+    Some((K::MirrorDiffers, text, comparison.advice(name)?))
+}
+
+/// The far site's lesser findings are only shown with the mirror: a restart of a node there is no alarm here.
+fn far_site(mirror: &MirrorView) -> Option<Found> {
+    let is_grave = |kind: K| kind.severity() == Severity::Bad || kind == K::CopiesDiffer;
+    let grave =
+        mirror.far_findings.iter().flatten().find(|far| K::from_word(&far.kind).is_some_and(is_grave))?;
+    let text = format!("the far site of mirror {} reports: {}", mirror.name, grave.text);
+    Some((K::MirrorFarSite, text, "follow the advice of health at the far site".into()))
 }
 
 fn blocked(mirror: &MirrorView) -> Option<Found> {

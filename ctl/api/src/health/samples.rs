@@ -96,6 +96,16 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             let diverged = Some("the source does not know the standby's recovery point".into());
             status.mirrors.push(MirrorView { diverged, ..mirror(MirrorRole::Standby, Some(45)) });
         }
+        K::MirrorDiffers => {
+            let comparison =
+                Some(crate::comparison::ComparisonView { differing_bytes: 4096, ..Default::default() });
+            status.mirrors.push(MirrorView { comparison, ..mirror(MirrorRole::Source, Some(45)) });
+        }
+        K::MirrorFarSite => {
+            let (kind, text) = (K::BadBlocks.word().into(), "volume db has no good copy of 1 block".into());
+            let far_findings = Some(vec![crate::mirrors::FarFindingView { kind, text }]);
+            status.mirrors.push(MirrorView { far_findings, ..mirror(MirrorRole::Source, Some(45)) });
+        }
         K::MirrorBehind => status.mirrors.push(mirror(MirrorRole::Source, Some(900))),
         K::MirrorIncomplete => status.mirrors.push(mirror(MirrorRole::Source, None)),
         K::MirrorPaused => {

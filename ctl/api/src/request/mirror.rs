@@ -35,7 +35,7 @@ pub struct MirrorToken {
     /// For how many seconds the token is valid.
     pub valid_s: u64,
     /// A new site may replace the far site, although that is connected.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub replace: bool,
 }
 
@@ -128,9 +128,23 @@ pub struct MirrorDelete {
     /// Name of the mirror.
     pub mirror: String,
     /// A volume is lost, so the mirror ends at once, and nothing is asked of the volumes.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "crate::is_false")]
     pub lost: bool,
     /// Only check the request, and report what would be done.
     #[serde(default)]
     pub dry_run: bool,
+}
+
+/// Begin to compare the sites of a mirror, or stop that. The mirror in the status shows the result.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MirrorVerify {
+    /// Name of the mirror.
+    pub mirror: String,
+    /// Where the sites differ, give the standby the source's blocks.
+    #[serde(default)]
+    pub repair: bool,
+    /// Stop the comparison that is running.
+    #[serde(default)]
+    pub stop: bool,
 }

@@ -202,6 +202,7 @@ requests! {
     MirrorSwitch { mirror, cancel, dry_run } -> Done, Change, FullNode;
     MirrorPromote { mirror, to, force, dry_run } -> Done, Change, FullNode;
     MirrorFollow { mirror, dry_run } -> Done, Change, FullNode;
+    MirrorVerify { mirror, repair, stop } -> Done, Change, FullNode;
     MirrorDelete { mirror, lost, dry_run } -> Done, Change, FullNode;
     VolumeRename { volume, to } -> Done, Change, FullNode;
     VolumeRecreate { volume, discard_data, discard_differing, compare } -> Done, Change, FullNode;

@@ -16,7 +16,7 @@ use super::server::{AdminApi, ReplyFuture, to_reply};
 use crate::cluster::Cluster;
 use crate::operations::backup_record;
 use crate::operations::history::Historian;
-use crate::operations::mirror::{promotion, roles, setup};
+use crate::operations::mirror::{self, promotion, roles, setup};
 use crate::operations::node::{drain, join, remove};
 use crate::operations::security::{self, certificates, rotate};
 use crate::operations::status::{of_names, patient_status, status};
@@ -152,6 +152,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::MirrorSwitch(r) => reply(r, roles::switch(ops, r).await),
         Request::MirrorPromote(r) => reply(r, promotion::promote(ops, r).await),
         Request::MirrorFollow(r) => reply(r, roles::follow(ops, r).await),
+        Request::MirrorVerify(r) => reply(r, mirror::verify::verify(ops, r).await),
         Request::MirrorDelete(r) => reply(r, roles::delete(ops, r).await),
         Request::VolumeRename(r) => reply(r, rename::rename(ops, &r.volume, &r.to).await),
         Request::VolumeRecreate(r) => reply(r, replicas::recreate(ops, r).await),

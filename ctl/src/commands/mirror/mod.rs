@@ -14,6 +14,7 @@ mod set;
 mod show;
 mod switch;
 mod token;
+mod verify;
 mod wait;
 
 use clap::Subcommand;
@@ -36,6 +37,7 @@ pub(crate) enum MirrorCommand {
     Pause(pause::MirrorPauseArgs),
     Resume(resume::MirrorResumeArgs),
     Test(rehearse::MirrorTestArgs),
+    Verify(verify::MirrorVerifyArgs),
     Switch(switch::MirrorSwitchArgs),
     Promote(promote::MirrorPromoteArgs),
     Follow(follow::MirrorFollowArgs),
@@ -54,6 +56,7 @@ impl MirrorCommand {
             Self::Pause(args) => args.run(invocation),
             Self::Resume(args) => args.run(invocation),
             Self::Test(args) => args.run(invocation),
+            Self::Verify(args) => args.run(invocation),
             Self::Switch(args) => args.run(invocation),
             Self::Promote(args) => args.run(invocation),
             Self::Follow(args) => args.run(invocation),

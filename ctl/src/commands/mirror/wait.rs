@@ -22,10 +22,10 @@ pub(super) fn find(invocation: &Invocation, name: &str) -> Result<MirrorView, Re
     Ok(mirrors.swap_remove(at))
 }
 
-/// How a change of role stands.
-pub(super) enum Stand {
-    /// It has ended, with this text.
-    Ended(String),
+/// How a change of role or a comparison stands.
+pub(super) enum Stand<T = String> {
+    /// It has ended, with this result.
+    Ended(T),
     /// It goes on.
     Going,
     /// It goes on, but for this reason not now. The command gives up if that lasts.
@@ -40,16 +40,23 @@ pub(super) fn until(
     judge: impl Fn(Option<&MirrorView>) -> Result<Stand, Refusal>,
 ) -> anyhow::Result<()> {
     console::err(&begun.text);
+    let text = poll(invocation, name, judge)?;
+    // A program gets both texts, because the first says what was lost.
+    let done = Done::of_cluster(if invocation.json { format!("{}\n{text}", begun.text) } else { text });
+    invocation.print(&done, || render::done(&done))
+}
+
+/// Waits until `judge` has a result, and tells the progress meanwhile.
+pub(super) fn poll<T>(
+    invocation: &Invocation,
+    name: &str,
+    judge: impl Fn(Option<&MirrorView>) -> Result<Stand<T>, Refusal>,
+) -> anyhow::Result<T> {
     let (started, mut moved, mut progress) = (Instant::now(), Instant::now(), ProgressLine::default());
     loop {
         let view = invocation.partial_status(&[])?.mirrors.into_iter().find(|mirror| mirror.name == name);
         let now = match judge(view.as_ref())? {
-            Stand::Ended(text) => {
-                // A program gets both texts, because the first says what was lost.
-                let done =
-                    Done::of_cluster(if invocation.json { format!("{}\n{text}", begun.text) } else { text });
-                return invocation.print(&done, || render::done(&done));
-            }
+            Stand::Ended(result) => return Ok(result),
             Stand::Held(why) if moved.elapsed() > TROUBLE_TIMEOUT => {
                 return Err(RefusalKind::Uncertain
                     .with(format!("{why}. The cluster goes on trying; repeat the command to wait again"))
@@ -64,7 +71,7 @@ pub(super) fn until(
         if started.elapsed() > QUIET_TIME {
             progress.tell(&format!("mirror {name}: {now}"));
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((started.elapsed() / 100).clamp(POLL_INTERVAL, QUIET_TIME));
     }
 }
 

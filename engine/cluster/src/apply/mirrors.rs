@@ -52,7 +52,7 @@ fn check_unused(state: &ClusterState, mirror: &Mirror) -> Result<(), Refused> {
 
 fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refused> {
     let (name, mirror) = state.mirror_by_id(id).ok_or("the mirror was deleted")?;
-    if matches!(change, Change::GiveUp(_) | Change::PromoteTo { .. }) && state.level < Level::MIRROR_CHOICES {
+    if state.level < change.level() {
         return Err(NOT_YET.into());
     }
     if change == Change::Close {

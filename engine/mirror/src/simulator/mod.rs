@@ -30,6 +30,8 @@ const COVERAGE: &[&str] = &[
     "site set back",
     "recovery point given up",
     "rot",
+    "comparison ends",
+    "healed at both sites",
     "deletion",
     "caught up",
 ];

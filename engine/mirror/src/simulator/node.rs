@@ -15,8 +15,8 @@ use rand_xoshiro::rand_core::RngCore;
 use super::volume::Volume as Model;
 use super::world::World;
 use crate::{
-    Access, BLOCK_LEN, Cut, HeldPoint, Points, Report, Result, Site, Trouble, TroubleKind, Volume,
-    VolumePoints,
+    Access, BLOCK_LEN, Cut, FarFinding, HeldPoint, Points, Report, Result, Site, Trouble, TroubleKind,
+    Volume, VolumePoints,
 };
 
 #[derive(Clone)]
@@ -44,6 +44,10 @@ fn failed(what: &str) -> Trouble {
 
 fn blocks_of(runs: &[Run]) -> impl Iterator<Item = usize> {
     runs.iter().flat_map(|run| run.start as usize..(run.start + run.count) as usize)
+}
+
+fn values_of(bytes: &[u8]) -> impl Iterator<Item = u32> {
+    bytes.chunks(BLOCK_LEN as usize).map(|block| u32::from_le_bytes(block.as_chunks().0[0]))
 }
 
 impl Node {
@@ -100,6 +104,10 @@ impl Site for Node {
         nodes_of(self.site)
     }
 
+    fn findings(&self) -> Option<Vec<FarFinding>> {
+        Some(Vec::new())
+    }
+
     fn now(&self) -> u64 {
         self.world.borrow().now / 1000
     }
@@ -132,6 +140,7 @@ impl Site for Node {
 
     async fn points(&self) -> Result<Points> {
         let (known, mut all) = (self.applied.get(), Vec::new());
+        let is_standby = self.record().is_ok_and(|record| record.role.is_standby());
         for volume in 0..self.count() {
             let listed = self.on(volume, |volume| {
                 volume.applied = volume.applied.max(known);
@@ -142,7 +151,8 @@ impl Site for Node {
                     is_mirrors: point.is_mirrors,
                 });
                 let size = volume.live.len() as u64 * BLOCK_LEN;
-                let bad = volume.bad.iter().map(|block| *block as u64..*block as u64 + 1).collect();
+                let bad = if is_standby { &volume.bad } else { &volume.lost };
+                let bad = bad.iter().map(|block| *block as u64..*block as u64 + 1).collect();
                 Some(VolumePoints { lineage: LineageId(volume.lineage), size, points: points.collect(), bad })
             });
             all.push(listed.await?);
@@ -185,10 +195,22 @@ impl Site for Node {
     async fn mark(&self, volume: usize, blocks: Vec<std::ops::Range<u64>>) -> Result<()> {
         let mark = |volume: &mut Model| {
             let blocks = blocks.iter().cloned().flatten().map(|block| block as usize);
-            volume.changed.extend(blocks.filter(|block| *block < volume.live.len()));
+            volume.marked.extend(blocks.filter(|block| *block < volume.live.len()));
             Some(())
         };
         self.on(volume, mark).await
+    }
+
+    async fn offer(&self, volume: usize, runs: Vec<Run>, bytes: Vec<u8>) -> Result<()> {
+        let offer = |volume: &mut Model| {
+            for (block, value) in blocks_of(&runs).zip(values_of(&bytes)) {
+                if volume.lost.contains(&block) && volume.live[block] == value {
+                    volume.write(block, value);
+                }
+            }
+            Some(())
+        };
+        self.on(volume, offer).await
     }
 
     async fn changes(&self, volume: usize, since: PointId, until: Option<PointId>) -> Result<ChangeSet> {
@@ -267,10 +289,17 @@ impl Connection {
         self.node.call(served).await
     }
 
+    fn is_unreadable(&self, volume: &Model, block: usize) -> bool {
+        if matches!(self.access, Access::Standby(_)) { &volume.bad } else { &volume.lost }.contains(&block)
+    }
+
     /// The content that this connection sees of a block.
     fn block(&self, volume: &Model, block: usize) -> Option<u32> {
-        if matches!(self.access, Access::Standby(_)) && volume.bad.contains(&block) {
+        if self.is_unreadable(volume, block) {
             return None;
+        }
+        if matches!(self.access, Access::Standby(_)) && volume.wrong.contains(&block) {
+            return Some(u32::MAX);
         }
         let Access::Point(id) = self.access else { return volume.live.get(block).copied() };
         let point = volume
@@ -295,7 +324,11 @@ impl Volume for Connection {
     async fn read(&mut self, runs: &[Run]) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         for block in blocks_of(runs) {
-            bytes.extend(self.request(|volume| self.block(volume, block)).await?.to_le_bytes());
+            let read = |volume: &mut Model| match self.is_unreadable(volume, block) {
+                true => Some(Err(TroubleKind::Unreadable.with("an I/O error"))),
+                false => self.block(volume, block).map(Ok),
+            };
+            bytes.extend(self.request(read).await??.to_le_bytes());
             bytes.resize(bytes.len().next_multiple_of(BLOCK_LEN as usize), 0);
         }
         Ok(bytes)
@@ -310,8 +343,7 @@ impl Volume for Connection {
     }
 
     async fn write(&mut self, runs: &[Run], bytes: &[u8]) -> Result<()> {
-        let values = bytes.chunks(BLOCK_LEN as usize).map(|block| u32::from_le_bytes(block.as_chunks().0[0]));
-        self.put(blocks_of(runs).zip(values).collect()).await
+        self.put(blocks_of(runs).zip(values_of(bytes)).collect()).await
     }
 
     async fn zero(&mut self, run: Run) -> Result<()> {

@@ -204,7 +204,9 @@ impl Run {
             }
             9..25 => Change::Yield,
             25 => pause(true),
-            26..38 => pause(false),
+            26..34 => pause(false),
+            34..37 => Change::Compare { repairs: world.chance(500), time: 0 },
+            37 => Change::StopComparing,
             _ => {
                 let volume = world.below(world.sites[site].volumes.len());
                 let volume = &mut world.sites[site].volumes[volume];
@@ -350,6 +352,7 @@ impl Run {
             self.run_for(CALM_ROUND_STEPS, |run| run.caught_up().is_some());
             if let Some(standby) = self.caught_up().filter(|_| self.is_clean()) {
                 self.world.borrow_mut().cover("caught up");
+                self.decay(standby);
                 return self.delete(standby);
             }
             self.mend_roles();
@@ -361,6 +364,59 @@ impl Run {
             .iter()
             .all(|site| site.role().is_some_and(Role::is_standby) && site.recovery().is_none());
         world.require(is_lost && world.was_damaged, "the standby does not catch up");
+    }
+
+    /// Blocks rot at both sites, with and without an error. The source heals itself, and one comparison the rest.
+    fn decay(&mut self, standby: usize) {
+        self.mend_roles();
+        let world = Rc::clone(&self.world);
+        let is_unchanged = |run: &Self| {
+            let sites = &run.world.borrow().sites;
+            let common = sites[standby].record().and_then(|record| record.common);
+            let is_so = |volume: &Volume| volume.changes(common?.far, None).map(|changed| changed.is_empty());
+            sites[1 - standby]
+                .volumes
+                .iter()
+                .all(|volume| is_so(volume) == Some(true) && volume.marked.is_empty())
+        };
+        self.run_for(CALM_ROUND_STEPS, is_unchanged);
+        if !is_unchanged(self) || self.caught_up() != Some(standby) {
+            return;
+        }
+        let volumes = world.borrow().sites[0].volumes.len();
+        let (volume, first) = (self.below(volumes), self.below(FIRST_BLOCKS));
+        let is_gone = |run: &Self, site: usize| {
+            let volume = &run.world.borrow().sites[site].volumes[volume];
+            volume.lost.is_empty() && volume.wrong.is_empty()
+        };
+        world.borrow_mut().sites[1 - standby].volumes[volume].lost.insert(first);
+        self.run_for(CALM_ROUND_STEPS, |run| is_gone(run, 1 - standby));
+        let is_healed = is_gone(self, 1 - standby);
+        world.borrow_mut().require(is_healed, "the source is not healed");
+
+        let (site, asked) = (self.below(2), Change::Compare { repairs: true, time: 0 });
+        let runs = |run: &Self| {
+            let sites = &run.world.borrow().sites;
+            let [own, far] =
+                sites.each_ref().map(|site| site.record().and_then(|record| record.comparison.as_ref()));
+            own != far || own.is_some_and(|comparison| comparison.is_running())
+        };
+        self.run_for(CALM_ROUND_STEPS, |run| !runs(run));
+        world.borrow_mut().sites[standby].volumes[volume].wrong.insert((first + 1) % FIRST_BLOCKS);
+        world.borrow_mut().commit(site, asked).unwrap();
+        // A failover loses the marks of a repair.
+        let is_marked = |run: &Self| !run.world.borrow().sites[1 - standby].volumes[volume].marked.is_empty();
+        for _ in 0..CALM_ROUND_STEPS {
+            if !is_marked(self) {
+                self.advance();
+            }
+        }
+        let applied = world.borrow().sites[1 - standby].log.len();
+        world.borrow_mut().sites[1 - standby].volumes[volume].fail_over(applied);
+        self.run_for(2 * CALM_ROUND_STEPS, |run| is_gone(run, standby) && !runs(run));
+        let is_healed = is_gone(self, standby) && !runs(self);
+        world.borrow_mut().require(is_healed, "a comparison leaves a wrong block at the standby");
+        world.borrow_mut().cover("healed at both sites");
     }
 
     /// Deletes the mirror at the standby, perhaps in the middle of a pass.

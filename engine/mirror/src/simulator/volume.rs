@@ -30,6 +30,12 @@ pub(super) struct Volume {
     pub(super) past: BTreeSet<PointId>,
     /// The blocks that a standby's session cannot read.
     pub(super) bad: BTreeSet<usize>,
+    /// The blocks that a source cannot read. `live` has the content that their checksums stand for.
+    pub(super) lost: BTreeSet<usize>,
+    /// The blocks for which a standby's session reads other content than `live`, without an error.
+    pub(super) wrong: BTreeSet<usize>,
+    /// The blocks that the next point counts as written, unless the primary changes before.
+    pub(super) marked: BTreeSet<usize>,
     pub(super) lineage: u128,
     pub(super) reign: u64,
     /// How much of its site's log the primary has applied.
@@ -51,7 +57,7 @@ impl Volume {
     pub(super) fn write(&mut self, block: usize, value: u32) {
         self.live[block] = value;
         self.changed.insert(block);
-        self.bad.remove(&block);
+        [&mut self.bad, &mut self.lost, &mut self.wrong].into_iter().for_each(|set| _ = set.remove(&block));
     }
 
     pub(super) fn flush(&mut self) {
@@ -65,6 +71,7 @@ impl Volume {
     pub(super) fn cut(&mut self, id: PointId, keeps: Keeps) {
         self.flush();
         self.past.insert(id);
+        self.changed.append(&mut self.marked);
         let transient = if let Keeps::ChangesSince(since) = keeps {
             self.drop_transient();
             Some(self.changes(since, None).unwrap_or_else(|| (0..self.live.len()).collect()))
@@ -119,6 +126,7 @@ impl Volume {
     /// A new primary, which has applied so much of the log.
     pub(super) fn fail_over(&mut self, applied: usize) {
         (self.reign, self.applied) = (self.reign + 1, applied);
+        self.marked.clear();
         self.drop_transient();
     }
 

@@ -206,6 +206,11 @@ impl World {
                 self.require(is_equal, "a switch loses writes");
                 self.handed = Some(self.sites[site].content()).filter(|_| !self.sites[site].is_damaged);
             }
+            Step::Compared(comparison) => {
+                let is_clean = comparison.differing + comparison.unreadable == 0;
+                self.require(is_clean || self.was_damaged, "a comparison reports blocks that are right");
+                self.cover(if comparison.is_running() { "comparison goes on" } else { "comparison ends" });
+            }
             Step::TakeOver { .. } => {
                 let taken = before.recovery.map(|recovery| &self.cuts[&recovery.point].0);
                 let is_equal = self.handed.as_ref().is_none_or(|handed| taken == Some(handed));

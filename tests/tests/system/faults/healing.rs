@@ -18,7 +18,8 @@ const ADVICE_PAUSE: Duration = Duration::from_secs(10);
 /// How long the status may lack what a scrub has counted. A busy replica publishes its status every 50 ms.
 const STATUS_LAG_MAX: Duration = Duration::from_secs(1);
 /// Findings that nothing heals: rot is remembered for a week, and a slow flush comes from the machine of the tests.
-const LASTING: [&str; 2] = ["disk_rots", "slow_store"];
+/// What the far site reports is judged there.
+const LASTING: [&str; 3] = ["disk_rots", "slow_store", "mirror_far_site"];
 /// Findings that only an operator can end.
 const OF_OPERATOR: [&str; 2] = ["one_copy", "snapshot_space_low"];
 
@@ -142,6 +143,9 @@ impl Damage {
         let mut operator = Operator::new(world, "scrub", Trouble::Anything, 0);
         for (volume, node) in &rotten {
             let site = if *node == world.far().name { Site::Far } else { Site::Near };
+            if site == Site::Far {
+                operator.must(site, "mirror verify shop")?;
+            }
             operator.must(site, &format!("volume verify {volume} --restart"))?;
         }
         if !rotten.is_empty() {

@@ -168,9 +168,6 @@ impl Run<'_> {
             let counts = story.counts(what);
             measured(NAME, &format!("{} {what:?}: {counts:?}", counts.values().sum::<u64>()));
         }
-        for (fault, why) in switches::LEFT_OUT.iter().filter(|(fault, _)| !self.world.switches.is_on(fault)) {
-            measured(NAME, &format!("left out {fault}, since {why}"));
-        }
         let (typed, struck) = (story.counts(Counted::Commands), story.counts(Counted::Faults));
         ensure!(damaged > 0 || !struck.contains_key("rot"), "no node has noticed the rot");
         if self.planner.has_been_through() && self.planner.has_all_plays() {

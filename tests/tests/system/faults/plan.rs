@@ -46,6 +46,10 @@ fn is_of_power(fault: &Fault) -> bool {
     matches!(fault.harm, Harm::Power | Harm::DiskAndPower) && fault.reach != Reach::Far
 }
 
+fn is_rot_at_standby(fault: &Fault) -> bool {
+    fault.name == "rot_at_standby"
+}
+
 fn plays_fit(one: &Play, other: &Play) -> bool {
     let is_of_mirror = |play: &Play| matches!(play.changes, Changes::Mirror | Changes::Roles);
     let is_alone = |play: &Play| matches!(play.changes, Changes::Setup | Changes::Nothing);
@@ -58,12 +62,16 @@ fn fault_fits_play(fault: &Fault, play: &Play) -> bool {
         Changes::Nothing => false,
         Changes::CopiesByForce => !is_of_disk(fault) && !is_of_power(fault),
         Changes::Copies => !is_of_disk(fault),
+        // These plays read the standby's only copy, which is an I/O error until the block is healed.
+        Changes::Mirror | Changes::Roles => !is_rot_at_standby(fault),
         _ => true,
     }
 }
 
 fn faults_fit(one: &Fault, other: &Fault) -> bool {
     let leaves_others_alone = |disk: &Fault, fault: &Fault| match (fault.harm, fault.reach) {
+        // The only copy adopts rot in what it was writing at a crash.
+        (Harm::Process | Harm::Power | Harm::Disk, Reach::Far) if is_rot_at_standby(disk) => false,
         _ if !is_of_disk(disk) => true,
         (Harm::Little, _) | (_, Reach::Far) => true,
         (Harm::Process | Harm::Power, Reach::One) => disk.reach == Reach::One,

@@ -8,10 +8,6 @@ use anyhow::{Result, bail, ensure};
 
 const FEATURES: [&str; 3] = ["checksums", "snapshots", "mirror"];
 
-/// Faults that blkrepl does not survive yet, so that they are off unless they are asked for.
-pub(super) const LEFT_OUT: [(&str, &str); 1] =
-    [("rot_at_standby", "rot that the standby has not found before a switch is not healed afterwards")];
-
 /// The names of what is on.
 #[derive(Clone, Debug)]
 pub(crate) struct Switches(BTreeSet<&'static str>);
@@ -19,8 +15,7 @@ pub(crate) struct Switches(BTreeSet<&'static str>);
 impl Switches {
     pub(super) fn parse(text: &str, plays: &[&'static str], faults: &[&'static str]) -> Result<Self> {
         let all = [&FEATURES[..], plays, faults].concat();
-        let is_usual = |name: &&str| LEFT_OUT.iter().all(|(left_out, _)| left_out != name);
-        let mut on: BTreeSet<_> = all.iter().copied().filter(is_usual).collect();
+        let mut on: BTreeSet<_> = all.iter().copied().collect();
         for word in text.split([',', ' ']).filter(|word| !word.is_empty()) {
             let name = word.trim_start_matches(['+', '-']);
             ensure!(name != word, "BLKREPL_SWITCHES: write +{name} or -{name}");
@@ -61,7 +56,7 @@ impl Switches {
 fn switches_apply_in_their_order_and_a_wrong_name_is_refused() -> Result<()> {
     let parse = |text| Switches::parse(text, &["drain"], &["kill", "pause", "rot_at_standby"]);
     let on = |text| parse(text).map(|switches| Vec::from_iter(switches.0).join(" "));
-    assert_eq!(on("")?, "checksums drain kill mirror pause snapshots");
+    assert_eq!(on("")?, "checksums drain kill mirror pause rot_at_standby snapshots");
     assert_eq!(on("-faults,+rot_at_standby -snapshots")?, "checksums drain rot_at_standby");
     assert!(parse("-kil").is_err_and(|error| error.to_string().contains("kill, pause")));
     assert!(parse("kill").is_err());

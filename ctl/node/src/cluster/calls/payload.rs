@@ -45,6 +45,8 @@ pub(crate) enum SnapshotStep {
     Pin { id: PointId, is_pinned: bool },
     /// Count these blocks as changed in the next point.
     Mark(Vec<std::ops::Range<u64>>),
+    /// Heal bad blocks from this block on with this content, in base64, as far as it has their checksums.
+    Offer { start: u64, content: String },
     /// Record a rollback to a mirror's recovery point, for the promotion or deletion in this era.
     Recover { id: PointId, era: u64 },
     /// Fail if a client stands in the way of a rollback.

@@ -4,6 +4,7 @@
 //! setup     create, token, join and set
 //! promotion promote
 //! roles     switch, follow and delete
+//! verify    verify
 //! states    a standby's whole states, and the snapshots that keep what a choice overwrites
 //! runner    dials, accepts and runs the sessions; on the leader, attends to changes of role
 //! site      this cluster, as the protocol sees it
@@ -22,6 +23,7 @@ pub(crate) mod runner;
 pub(crate) mod setup;
 mod site;
 mod states;
+pub(crate) mod verify;
 mod volume;
 
 use std::time::Duration;

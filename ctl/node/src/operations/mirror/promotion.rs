@@ -14,7 +14,7 @@ use blkrepl_cluster::Level;
 use blkrepl_cluster::mirrors::{Change, Mirror, RecoveryPoint, Role};
 use blkrepl_mirror::Site;
 
-use super::roles::{already, carry_out, view_of, wrong_role};
+use super::roles::{already, carry_out, in_switch, view_of, wrong_role};
 use super::site::NodeSite;
 use super::states::{keep, whole_states};
 use super::{find, volumes_of};
@@ -42,14 +42,17 @@ pub(crate) async fn promote(ops: &Arc<Operations>, request: &MirrorPromote) -> R
         let state = ops.state();
         let mirror = find(&state, &request.mirror)?;
         let promoted = attempt(ops, request, mirror).await;
-        let now = find(&ops.state(), &request.mirror).map(|now| (now.role, now.recovery));
-        let has_arrived =
-            now.is_ok_and(|(role, recovery)| role == mirror.role && recovery != mirror.recovery);
         attempts += 1;
-        if promoted.is_ok() || !has_arrived || attempts == ATTEMPTS_MAX {
+        if promoted.is_ok() || !has_arrived(ops, mirror) || attempts == ATTEMPTS_MAX {
             return promoted;
         }
     }
+}
+
+/// True if a pass has replaced the recovery point since `mirror` was read.
+fn has_arrived(ops: &Operations, mirror: &Mirror) -> bool {
+    let is_newer = |now: &Mirror| now.role == mirror.role && now.recovery != mirror.recovery;
+    ops.state().mirror_by_id(mirror.id).is_some_and(|(_, now)| is_newer(now))
 }
 
 async fn attempt(ops: &Arc<Operations>, request: &MirrorPromote, mirror: &Mirror) -> Result<Done, Refusal> {
@@ -86,13 +89,7 @@ async fn attempt(ops: &Arc<Operations>, request: &MirrorPromote, mirror: &Mirror
             );
             (plan, None)
         }
-        role @ Role::Leaving { .. } => {
-            return Err(wrong_role(
-                name,
-                role,
-                &format!("`blkrepl mirror switch {name} --cancel` gives that up"),
-            ));
-        }
+        role @ Role::Leaving { .. } => return Err(in_switch(name, role)),
         role => return Err(wrong_role(name, role, "wait until that has ended")),
     };
     let mut taken = None;
@@ -112,11 +109,10 @@ async fn attempt(ops: &Arc<Operations>, request: &MirrorPromote, mirror: &Mirror
         Change::PromoteTo { chosen, instead_of: mirror.recovery.map(|recovery| recovery.point) }
     });
     let done = carry_out(ops, mirror, change, request.dry_run, plan).await;
-    let state = ops.state();
-    let is_overtaken = |now: &Mirror| now.role == mirror.role && now.recovery != mirror.recovery;
-    if let Some(id) = taken.filter(|_| done.is_err() && find(&state, name).is_ok_and(is_overtaken)) {
+    if let Some(id) = taken.filter(|_| done.is_err() && has_arrived(ops, mirror)) {
         // The next attempt keeps the newer recovery point instead.
-        on_all(ops, &volumes_of(&state, mirror), SnapshotStep::Delete { id, keep_bookmark: false }).await?;
+        on_all(ops, &volumes_of(&ops.state(), mirror), SnapshotStep::Delete { id, keep_bookmark: false })
+            .await?;
     }
     done
 }
@@ -197,8 +193,9 @@ async fn damage(
 /// What a promotion of a standby keeps and loses, in words.
 async fn loss(ops: &Arc<Operations>, name: &str, other: Option<&OtherState>) -> Result<String, Refusal> {
     let view = view_of(ops, name).await?;
-    let data =
-        |time: u64| format!("the data of {} ({} ago)", date(time), span(wall_seconds().saturating_sub(time)));
+    // The age of the recovery point is measured, and so is right after the clock has stepped.
+    let now = view.recovery.as_ref().map_or_else(wall_seconds, |at| at.time.saturating_add(at.age_s));
+    let data = |time: u64| format!("the data of {} ({} ago)", date(time), span(now.saturating_sub(time)));
     let data = match (other, &view.recovery) {
         (Some(OtherState { chosen, newest }), _) => {
             let why = if newest.is_none() { ", because it has no recovery point" } else { "" };

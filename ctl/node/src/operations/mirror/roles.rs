@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use blkrepl_api::mirrors::{MirrorRole, MirrorView};
+use blkrepl_api::mirrors::MirrorView;
 use blkrepl_api::request::{MirrorDelete, MirrorFollow, MirrorSwitch};
 use blkrepl_api::size::bytes;
 use blkrepl_api::verify::date;
@@ -50,6 +50,11 @@ pub(super) async fn already(ops: &Operations, text: String) -> Result<Done, Refu
 
 pub(super) fn wrong_role(name: &str, role: Role, advice: &str) -> Refusal {
     format!("{}; {advice}", role.sentence(name)).into()
+}
+
+/// The refusal of a site that is leaving.
+pub(super) fn in_switch(name: &str, role: Role) -> Refusal {
+    wrong_role(name, role, &format!("`blkrepl mirror switch {name} --cancel` gives that up"))
 }
 
 /// Fails unless only services use the volumes, and the cluster may stop these. Returns a sentence about them.
@@ -106,19 +111,7 @@ pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Res
         (role, false) => return Err(wrong_role(name, role, &format!("see `blkrepl mirror show {name}`"))),
     }
     let view = view_of(ops, name).await?;
-    let obstacle = match () {
-        () if view.link.node.is_none() => {
-            Some((RefusalKind::Unreachable, format!("the link is {}", view.link_words())))
-        }
-        () if view.is_paused => {
-            Some((RefusalKind::Failed, format!("it is paused; `blkrepl mirror resume {name}` first")))
-        }
-        () if view.far_role != Some(MirrorRole::Standby) || view.age_s().is_none() => {
-            Some((RefusalKind::NotInSync, "the far site has no whole copy yet".into()))
-        }
-        () => view.refusal().map(|why| (RefusalKind::NotInSync, why.clone())),
-    };
-    if let Some((kind, why)) = obstacle {
+    if let Some((kind, why)) = view.obstacle() {
         return Err(kind.with(format!("mirror {name} cannot be switched now: {why}")));
     }
     let services = services_to_stop(ops, &state, mirror).await?;
@@ -211,13 +204,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &MirrorDelete) -> Res
     let (state, name) = (ops.state(), &request.mirror);
     let mirror = find(&state, name)?;
     let content = match mirror.role {
-        role @ Role::Leaving { .. } => {
-            return Err(wrong_role(
-                name,
-                role,
-                &format!("`blkrepl mirror switch {name} --cancel` gives that up"),
-            ));
-        }
+        role @ Role::Leaving { .. } => return Err(in_switch(name, role)),
         role if role.is_standby() => fate_of_standby(ops, mirror, request.lost).await,
         _ => "stay as they are".into(),
     };

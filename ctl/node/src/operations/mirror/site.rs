@@ -13,13 +13,15 @@ use blkrepl_api::request::SnapshotCreate;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::text;
 use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::health::{OpenFinding, Severity, Subject};
 use blkrepl_cluster::mirrors::{Change, FarNode, Mirror};
 use blkrepl_cluster::{Level, VolumeRecord};
 use blkrepl_core::types::VolumeId;
+use blkrepl_core::wire::Run;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
 use blkrepl_mirror::{
-    Access, BLOCK_LEN, Cut, HeldPoint, Keeps, Points, Report, Result, Site, Trouble, TroubleKind,
+    Access, BLOCK_LEN, Cut, FarFinding, HeldPoint, Keeps, Points, Report, Result, Site, Trouble, TroubleKind,
     VolumePoints,
 };
 use blkrepl_snapshots::{ChangeSet, ListedPoint, Origin, PointId, PointKind};
@@ -137,6 +139,21 @@ impl Site for NodeSite {
         state.mirror_by_id(self.id).map(|(_, mirror)| state.link_nodes(mirror)).unwrap_or_default()
     }
 
+    fn findings(&self) -> Option<Vec<FarFinding>> {
+        let state = Some(self.ops.state()).filter(|state| state.level >= Level::MIRROR_CARE)?;
+        let is_told = |open: &&OpenFinding| {
+            matches!(&open.key.subject, Subject::Volume(id) | Subject::Replica(id, _) if self.volumes.contains(id))
+                && open.key.kind.severity() >= Severity::Warn
+        };
+        let mut told = Vec::from_iter(state.findings.open.iter().filter(is_told));
+        told.sort_by_key(|open| open.key.kind);
+        Some(
+            told.iter()
+                .map(|open| FarFinding { kind: open.key.kind.word().into(), text: open.text.clone() })
+                .collect(),
+        )
+    }
+
     fn now(&self) -> u64 {
         wall_seconds()
     }
@@ -226,6 +243,17 @@ impl Site for NodeSite {
         .await
     }
 
+    async fn offer(&self, volume: usize, runs: Vec<Run>, bytes: Vec<u8>) -> Result<()> {
+        let mut rest = &bytes[..];
+        for Run { start, count } in runs {
+            let content =
+                rest.split_off(..(count * BLOCK_LEN) as usize).expect("a message has the bytes of its runs");
+            let step = SnapshotStep::Offer { start, content: BASE64_STANDARD.encode(content) };
+            self.run(|ops, volumes| async move { on_all(&ops, &[&volumes[volume]], step).await }).await?;
+        }
+        Ok(())
+    }
+
     async fn changes(&self, volume: usize, since: PointId, until: Option<PointId>) -> Result<ChangeSet> {
         let (volume, asker) = (self.volumes[volume], self.new_id()?.0);
         let (mut set, mut next) = (ChangeSet::default(), Some(0));
@@ -275,7 +303,7 @@ impl Site for NodeSite {
     async fn enlarge(&self, volume: usize) -> Result<()> {
         self.run(|ops, volumes| async move {
             let volume = &volumes[volume];
-            let old = volume.geometry.store().map_or(0, |store| store.size);
+            let old = volume.geometry.store_size();
             // With so much, the recovery point can keep the whole volume.
             let most = volume.geometry.size() + volume.geometry.size() / 4 + (16 << 20);
             let mut refusal = Refusal::failed(format!("its snapshot space has {} already", bytes(old)));

@@ -87,6 +87,7 @@ impl NbdVolume {
         match error {
             NbdError::Server(NbdErrno::NoSpc) => TroubleKind::NoRoom
                 .with(format!("volume {export} has no room for the pass beside its recovery point")),
+            NbdError::Server(NbdErrno::Io) => TroubleKind::Unreadable.with(format!("{export}: {error}")),
             error => TroubleKind::Site.with(format!("{export}: {error}")),
         }
     }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::mirrors::RecoveryPoint;
-use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, VolumeId};
+use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, BlockIndex, VolumeId};
 use blkrepl_host::task;
 use blkrepl_snapshots::{Answer, Command, Inventory, Origin, PointId, SnapshotError};
 use tokio::sync::oneshot;
@@ -97,6 +99,17 @@ impl Handler<calls::SnapshotChange> for Operations {
             SnapshotStep::Rename { id, name, origin } => Command::Rename { id, name, origin },
             SnapshotStep::Pin { id, is_pinned } => Command::Pin { id, is_pinned },
             SnapshotStep::Mark(runs) => Command::Mark(runs),
+            SnapshotStep::Offer { start, content } => {
+                let (bytes, handle) =
+                    (BASE64_STANDARD.decode(content).map_err(Refusal::invalid)?, self.volumes.handle(volume));
+                for (at, block) in (0..).zip(bytes.chunks_exact(BLOCK_SIZE_DEFAULT as usize)) {
+                    handle.iter().for_each(|handle| {
+                        handle.offer(BlockIndex(start.saturating_add(at)), block.to_vec())
+                    });
+                }
+                // The answer to any later command shows that the volume has taken the offers.
+                Command::List
+            }
             SnapshotStep::CheckUnused => return rollback::check_unused(&self.attachments, volume).await,
             SnapshotStep::Rollback(id) => return begin_rollback(self, volume, id, None).await,
             SnapshotStep::Recover { id, era } => return begin_rollback(self, volume, id, Some(era)).await,

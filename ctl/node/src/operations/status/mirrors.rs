@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use blkrepl_api::mirrors::{LinkView, MirrorView, PassView, RecoveryView};
+use blkrepl_api::comparison::ComparisonView;
+use blkrepl_api::mirrors::{FarFindingView, LinkView, MirrorView, PassView, RecoveryView};
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::mirrors::{Mirror, Role};
 use blkrepl_core::types::NodeId;
@@ -91,6 +92,13 @@ fn view(
         },
         blocked: blocked.into_iter().next().map(|why| why.text),
         diverged,
+        far_findings: current.and(report.far_findings).map(|all| {
+            all.into_iter().map(|finding| FarFindingView { kind: finding.kind, text: finding.text }).collect()
+        }),
+        comparison: mirror
+            .comparison
+            .as_ref()
+            .map(|comparison| ComparisonView::of(comparison, state, mirror)),
         trouble: waits.or(others.into_iter().next().map(|why| why.text)),
     }
 }

@@ -99,6 +99,8 @@ finding_kinds! {
     NoTakeover = "no_takeover", Warn, Volume, Fact, "no takeover";
     NoStandby = "no_standby", Warn, Service, Risk, "no standby";
     MirrorSwitching = "mirror_switching", Warn, Mirror, Fact, "mirror changes direction";
+    MirrorDiffers = "mirror_differs", Warn, Mirror, Fact, "sites differ";
+    MirrorFarSite = "mirror_far_site", Warn, Mirror, Fact, "far site in trouble";
     MirrorBlocked = "mirror_blocked", Warn, Mirror, Fact, "mirror blocked";
     MirrorBehind = "mirror_behind", Warn, Mirror, Fact, "mirror behind";
     MirrorIncomplete = "mirror_incomplete", Warn, Mirror, Fact, "mirror incomplete";
@@ -178,6 +180,9 @@ impl FindingKind {
         }
         if self == Self::MirrorDiverged {
             return Level::MIRROR_CHOICES;
+        }
+        if matches!(self, Self::MirrorDiffers | Self::MirrorFarSite) {
+            return Level::MIRROR_CARE;
         }
         if self.about() == About::Mirror {
             return Level::MIRRORS;

@@ -14,10 +14,12 @@ use blkrepl_core::types::Fingerprint;
 use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
+use super::comparison::{Comparison, ComparisonState};
 use super::record::{
     CommonPoint, Contact, Dials, FarNode, FarSite, Mirror, MirrorSettings, Pairing, Position, RecoveryPoint,
     Role,
 };
+use crate::level::Level;
 use crate::refused::Refused;
 
 /// A change of mirrors.
@@ -30,7 +32,7 @@ pub enum MirrorOp {
     Change { id: u128, change: Box<Change> },
 }
 
-/// A change of one mirror. The first eight and the last two are an operator's.
+/// A change of one mirror. The first eight and the last four are an operator's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant explains its fields")]
 pub enum Change {
@@ -64,6 +66,23 @@ pub enum Change {
     GiveUp(PointId),
     /// Like `Promote`, with the content of another snapshot than the recovery point, which must still be `instead_of`.
     PromoteTo { chosen: RecoveryPoint, instead_of: Option<PointId> },
+    /// Begin a comparison of the sites at this time, unless one runs that does the same.
+    Compare { repairs: bool, time: u64 },
+    /// Stop the comparison.
+    StopComparing,
+}
+
+impl Change {
+    /// The lowest feature level at which every node knows this change.
+    pub(crate) fn level(&self) -> Level {
+        match self {
+            Self::GiveUp(_) | Self::PromoteTo { .. } => Level::MIRROR_CHOICES,
+            Self::Compare { .. } | Self::StopComparing | Self::Step { step: Step::Compared(_), .. } => {
+                Level::MIRROR_CARE
+            }
+            _ => Level::MIRRORS,
+        }
+    }
 }
 
 /// The settings that an operator changes; `None` leaves one as it is.
@@ -103,6 +122,8 @@ pub enum Step {
     Hand { recovery: RecoveryPoint, common: CommonPoint },
     /// The far site has handed over, for this era.
     TakeOver { era: u64 },
+    /// A comparison has come so far, here or at the far site. The greater record stays.
+    Compared(Comparison),
 }
 
 const STANDBY: Role = Role::Standby { has_handed: false };
@@ -144,6 +165,13 @@ impl Mirror {
                 (next.far.pairing, next.far.dials) = (Some(Pairing::Invited { hash, expires }), dials);
             }
             (Change::Rejoin(far), _) => next.far = far,
+            (Change::Compare { repairs, time }, _) => {
+                next.comparison = Some(Comparison::asked(next.comparison, repairs, time));
+            }
+            (Change::StopComparing, _) => {
+                let running = next.comparison.iter_mut().filter(|comparison| comparison.is_running());
+                running.for_each(|comparison| comparison.state = ComparisonState::Stopped);
+            }
             (Change::Leave, Role::Source) => next.role = Role::Leaving { is_closed: false },
             (Change::Stay, Role::Leaving { .. }) => next.take_role(Role::Source, self.era),
             (Change::Promote, Role::Standby { .. }) if self.recovery.is_some() => {
@@ -241,6 +269,7 @@ impl Mirror {
             (Step::Learn { nodes, settings }, _) => {
                 (self.far.nodes, self.settings) = (nodes, self.settings.merged(settings))
             }
+            (Step::Compared(comparison), _) => self.comparison = self.comparison.take().max(Some(comparison)),
             (Step::Hear { contact, far_time }, _) => {
                 (self.contact, self.far_time) = (Some(contact), far_time)
             }

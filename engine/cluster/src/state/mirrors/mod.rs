@@ -2,18 +2,21 @@
 //! the rules that tags such as [P20] refer to.
 //!
 //! ```text
-//! record   what a site knows of a mirror
-//! change   the commands that change it, and the rules of the roles
-//! gate     what the role means for clients and services
+//! record      what a site knows of a mirror
+//! comparison  the part of the record about `mirror verify`
+//! change      the commands that change the record, and the rules of the roles
+//! gate        what the role means for clients and services
 //! ```
 
 mod change;
+mod comparison;
 mod gate;
 mod record;
 
 use std::collections::BTreeSet;
 
 pub use self::change::{Adjustment, Change, MirrorOp, Step};
+pub use self::comparison::{Comparison, ComparisonState, FLAWS_MAX, Flaw};
 pub use self::gate::ROLLBACK_CLIENT;
 pub use self::record::{
     CommonPoint, Contact, Cursor, Dials, FarNode, FarSite, Mirror, MirrorSettings, Pairing, Pass, Position,

@@ -4,6 +4,7 @@ use blkrepl_core::types::{Fingerprint, LineageId, REPLICAS_MAX, VolumeId};
 use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
+use super::comparison::{Comparison, FLAWS_MAX};
 use crate::refused::Refused;
 use crate::state::{ADDR_LEN_MAX, NAME_LEN_MAX};
 
@@ -46,6 +47,9 @@ pub struct Mirror {
     pub position: Option<Position>,
     /// The last contact with the far site that was recorded.
     pub contact: Option<Contact>,
+    /// The newest comparison of the sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub comparison: Option<Comparison>,
 }
 
 /// What a site does with the volumes of a mirror.
@@ -226,7 +230,7 @@ impl Mirror {
     /// The record of a new mirror.
     #[must_use]
     pub fn new(id: u128, volumes: Vec<VolumeId>, settings: MirrorSettings, far: FarSite, role: Role) -> Self {
-        let (recovery, far_time, common, position, contact) = Default::default();
+        let (recovery, far_time, common, position, contact, comparison) = Default::default();
         let (era, session, is_blank) = (0, 0, false);
         Self {
             id,
@@ -242,6 +246,7 @@ impl Mirror {
             common,
             position,
             contact,
+            comparison,
         }
     }
 
@@ -249,6 +254,9 @@ impl Mirror {
     pub(crate) fn check(&self) -> Result<(), Refused> {
         self.settings.check()?;
         self.far.check()?;
+        if self.comparison.as_ref().is_some_and(|comparison| comparison.flaws.len() > FLAWS_MAX) {
+            return Err(Refused(format!("a comparison lists up to {FLAWS_MAX} ranges")));
+        }
         let lineages = self.position.iter().flat_map(|at| [&at.source_lineages, &at.standby_lineages]);
         if self.volumes.is_empty()
             || lineages.map(Vec::len).chain([self.volumes.len()]).any(|count| count > MIRRORED_MAX)

@@ -1,6 +1,6 @@
 //! Plays with the mirror `shop` of the volumes `db` and `wal`.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use blkrepl_tests::status::{items, text};
 use serde_json::Value;
 
@@ -44,6 +44,17 @@ pub(super) fn pause_mirror(operator: &mut Operator<'_>) -> Result<()> {
     }
     check_recovery_point(operator)?;
     operator.must(site, "mirror set shop --rate none").map(drop)
+}
+
+/// Whatever the clients write meanwhile, the sites never differ.
+pub(super) fn compare_sites(operator: &mut Operator<'_>) -> Result<()> {
+    let site = operator.pick(&[Near, Far]);
+    operator.insist(|operator| {
+        let answer = operator.attempt(site, "mirror verify shop")?;
+        ensure!(!answer.as_ref().is_err_and(|refusal| refusal.text.contains("sites differ")), "{answer:?}");
+        Ok(answer)
+    })?;
+    Ok(())
 }
 
 pub(super) fn rehearse(operator: &mut Operator<'_>) -> Result<()> {

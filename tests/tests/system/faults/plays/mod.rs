@@ -79,6 +79,7 @@ plays! {
     backups::back_up: Little "snapshots";
     backups::restore: Little "snapshots";
     mirror::pause_mirror: Mirror "mirror";
+    mirror::compare_sites: Mirror "mirror";
     mirror::rehearse: Mirror "mirror";
     mirror::rebuild_mirror: Mirror "mirror";
     mirror::recover_standby: Mirror "mirror";
