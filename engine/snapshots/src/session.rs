@@ -260,6 +260,9 @@ impl Session {
                 has_moved = true;
             }
         }
+        if self.shared.borrow().may_have_free_bad() {
+            self.spawn(self.shared.clone().mend_free_slots());
+        }
         let state = self.shared.borrow();
         if state.catalog.rollback.is_some() && state.waiting.iter().any(|request| request.conn != self.conn) {
             host.out.push_back(Output::CloseLive);

@@ -19,6 +19,8 @@ use crate::waiting::{Waiting, is_write};
 const TRACED_BLOCKS_MAX: usize = 1024;
 /// The most runs of bad blocks in an inventory.
 const LISTED_RUNS_MAX: usize = 32;
+/// The most bad blocks of free slots that are overwritten at one time.
+const MENDED_BLOCKS_MAX: usize = 64;
 
 /// How much of the store a new copier has read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -210,6 +212,8 @@ pub(crate) struct State {
     pub(crate) is_committing: bool,
     pub(crate) is_broken: bool,
     pub(crate) repeats: Repeats,
+    /// The last bad run, the bad blocks and the used slots when [`Self::may_have_free_bad`] last looked.
+    mended: Option<(BlockRange, u64, u32)>,
     /// The bytes that the rollback has written, and has to write.
     pub(crate) rolled_back: (u64, u64),
     /// The inventory, unless something has changed since it was made.
@@ -256,6 +260,7 @@ impl State {
             is_committing: false,
             is_broken: false,
             repeats: Repeats::default(),
+            mended: None,
             rolled_back: (0, 0),
             inventory: None,
         }
@@ -379,6 +384,20 @@ impl State {
     fn bad_offsets(&self, in_store: bool) -> impl Iterator<Item = u64> + use<'_> {
         let runs = self.bad.iter().filter(move |run| (run.start.0 >= STORE_START) == in_store);
         runs.flat_map(|run| run.start.0..run.end()).take(TRACED_BLOCKS_MAX).map(|block| block * BLOCK)
+    }
+
+    /// True once for each change of the bad blocks, and of the used slots while there are bad blocks in the store.
+    pub(crate) fn may_have_free_bad(&mut self) -> bool {
+        let Some(last) = self.bad.last().filter(|last| last.start.0 >= STORE_START) else { return false };
+        let seen = Some((*last, self.bad.iter().map(|run| run.count).sum(), self.table.used));
+        self.loaded == Loaded::All && std::mem::replace(&mut self.mended, seen) != seen
+    }
+
+    /// The offsets of the first bad blocks in free slots.
+    pub(crate) fn free_bad(&self) -> Vec<u64> {
+        let is_free =
+            |offset: &u64| self.layout.slot_at(*offset).is_some_and(|slot| self.table.is_free(slot));
+        self.bad_offsets(true).filter(is_free).take(MENDED_BLOCKS_MAX).collect()
     }
 
     /// The bytes of the chunks that are known to be unreadable in a snapshot.

@@ -7,7 +7,7 @@ use blkrepl_core::mutation::{Mutation, mutated};
 
 use crate::catalog::Catalog;
 use crate::interface::{Notice, Output};
-use crate::layout::{BLOCK_ENTRIES, Layout, SECTION_SLOTS};
+use crate::layout::{BLOCK, BLOCK_ENTRIES, Layout, SECTION_SLOTS};
 use crate::state::{Action, State, Work};
 use crate::tasks::{Asked, Shared};
 
@@ -114,6 +114,15 @@ impl Shared {
         let zeroes =
             |(offset, len)| self.ask(offset, Work::Write { bytes: vec![0; len as usize], fua: true });
         self.stored(range.map(zeroes)).await;
+    }
+
+    /// Overwrites the bad blocks of free slots, which would otherwise count as bad until the slots are used again.
+    pub(crate) async fn mend_free_slots(self) {
+        // A task that reserves one of these slots later writes it later.
+        let zeroes = |offset| self.ask(offset, Work::Write { bytes: vec![0; BLOCK as usize], fua: true });
+        for write in Vec::from_iter(self.with(|state| state.free_bad()).into_iter().map(zeroes)) {
+            let _stays_bad = self.reply(write).await;
+        }
     }
 
     pub(crate) async fn write_catalog(&self, catalog: &Catalog, copy: usize) {

@@ -214,12 +214,16 @@ impl Table {
             }
             let slot = self.cursor;
             self.cursor = (slot + 1) % self.slots;
-            let entry = self.entry(slot);
-            if entry.kind != Kind::Reserved && !self.live.has(entry) {
+            if self.is_free(slot) {
                 self.replace(slot, Entry { kind: Kind::Reserved, ..Entry::default() });
                 slots.push(slot);
             }
         }
+    }
+
+    pub(crate) fn is_free(&self, slot: u32) -> bool {
+        let entry = self.entry(slot);
+        slot < self.slots && entry.kind != Kind::Reserved && !self.live.has(entry)
     }
 
     /// Has the blocks of the table name the entry of a reserved slot from now on. Readers find it only after

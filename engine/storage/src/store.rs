@@ -228,6 +228,8 @@ pub struct StoreNeed {
     pub id: Option<u64>,
     /// The in-sync set names this node, so its store may be the last with the volume's snapshots.
     pub is_in_sync: bool,
+    /// The volume has other replicas, whose stores a new one here would replace if this replica became primary.
+    pub has_others: bool,
 }
 
 /// A store that may still be whole cannot be opened.
@@ -237,6 +239,8 @@ pub struct StoreAway {
     /// The path of the object.
     pub path: PathBuf,
     why: Unopened,
+    /// The store is lost for certain, and the replica waits only until it is out of the in-sync set.
+    pub is_lost: bool,
 }
 
 #[derive(Debug, Error)]
@@ -253,12 +257,13 @@ enum Unopened {
 
 impl OpenVolume {
     /// Says where the replica's store lies, and opens it if the superblock names one. A store that is lost for certain
-    /// is forgotten, and a note in the image says so: the live volume does not depend on it.
+    /// is forgotten, and a note in the image says so. Returns true if the volume's snapshots are lost with it.
     ///
     /// # Errors
     /// The store may be whole, but out of reach. The replica must not start then, because one write without the store
-    /// would end all its snapshots.
-    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>, need: StoreNeed) -> Result<(), StoreAway> {
+    /// would end all its snapshots. Nor may a replica start as a member with a lost store, because it could become
+    /// primary, and then overwrite the last whole store.
+    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>, need: StoreNeed) -> Result<bool, StoreAway> {
         self.files.store_place.site = site;
         let place = self.files.store_place.clone();
         let Some(store) = self.image.superblock.geometry.store() else {
@@ -266,12 +271,12 @@ impl OpenVolume {
             if let Some(Err(error)) = place.meta.exists().then(|| place.remove()) {
                 tracing::warn!(file = %place.path().display(), %error, "unused snapshot space cannot be removed");
             }
-            return Ok(());
+            return Ok(false);
         };
         let why = match self.open_store(&place, store) {
             Ok(open) => {
                 self.files.store = Some(open);
-                return Ok(());
+                return Ok(false);
             }
             Err(why) => why,
         };
@@ -283,13 +288,14 @@ impl OpenVolume {
             Unopened::Destroyed => false,
             Unopened::Io(_) => true,
         };
-        if may_be_whole && need.id == Some(store.id) {
-            return Err(StoreAway { path, why });
+        let is_named = need.id == Some(store.id);
+        if is_named && (may_be_whole || need.is_in_sync && need.has_others) {
+            return Err(StoreAway { path, why, is_lost: !may_be_whole });
         }
         self.image.notes.push(format!("the snapshot space {} is created again: {why}", path.display()));
         self.image.forget_store();
         self.files.geometry = self.image.superblock.geometry;
-        Ok(())
+        Ok(is_named && !need.has_others)
     }
 
     fn open_store(&mut self, place: &StorePlace, store: Store) -> Result<OpenStore, Unopened> {

@@ -283,6 +283,21 @@ fn snapshot_space_that_is_not_mounted_is_waited_for() {
         in_sync(fleet, &BOTH)?;
         has_snapshot(fleet, "n2")?;
 
+        // One space is lost and the other is late. The replica with the empty file must not serve first.
+        fs::remove_dir_all(&away[1])?;
+        restart(fleet, &[0, 1], &|n| {
+            if n == 0 { File::create(at[0].join("db.store")).map(drop) } else { unmount(1) }
+        })?;
+        waits(fleet, "n2")?;
+        wait_for("the other replica to wait", FAILOVER_LIMIT, || {
+            let health = fleet.ask("n1", &["health"])?.text();
+            ensure!(health.contains("when another replica in sync serves"), "{health}");
+            Ok(())
+        })?;
+        fs::rename(&away[1], &at[1])?;
+        in_sync(fleet, &BOTH)?;
+        has_snapshot(fleet, "n1")?;
+
         restart(fleet, &[0, 1], &|n| fs::remove_file(at[n].join("db.store")))?;
         BOTH.iter().try_for_each(|node| waits(fleet, node))?;
         must(fleet, "volume set db --snapshot-space none")?;

@@ -57,7 +57,7 @@ impl OpenReplica {
     ///
     /// # Errors
     /// See [`OpenVolume::attach_store`].
-    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>, need: StoreNeed) -> Result<(), StoreAway> {
+    pub fn attach_store(&mut self, site: Arc<dyn StoreSite>, need: StoreNeed) -> Result<bool, StoreAway> {
         self.volume.attach_store(site, need)
     }
 

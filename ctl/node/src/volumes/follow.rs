@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use blkrepl_cluster::{ClusterState, LeaseSnapshot, VolumeRecord};
+use blkrepl_cluster::{ClusterState, LeaseSnapshot, Level, VolumeRecord};
 use blkrepl_core::replica::Lease;
 use blkrepl_core::types::VolumeId;
 use blkrepl_host::task;
@@ -21,6 +21,8 @@ type Slots = BTreeMap<VolumeId, ReplicaEntry>;
 pub(super) struct Followed {
     /// Replicas may be opened.
     may_open: bool,
+    /// The feature level, which says what the replicas may write.
+    level: Level,
     /// The last lease that all replicas were given.
     lease: LeaseSnapshot,
     /// The replicas that their volumes no longer have, but that still have an entry here.
@@ -48,7 +50,8 @@ impl Volumes {
         let (mut followed, mut slots) = (lock(&self.followed), self.lock());
         let mut concerned = std::mem::take(&mut followed.outgoing);
         concerned.extend(changed);
-        if std::mem::replace(&mut followed.may_open, may_open) != may_open {
+        if (followed.may_open, followed.level) != (may_open, state.level) {
+            (followed.may_open, followed.level) = (may_open, state.level);
             concerned.extend(state.volumes.keys());
         }
         for id in concerned {

@@ -430,10 +430,15 @@ impl Volumes {
         let store = Arc::new(self.store_place(&state, record, self.neighbours(record.file_stem())));
         let need = store_wait::need_of(record, me.node);
         let starting = task::spawn_blocking(move || {
-            opened.attach_store(store, need)?;
-            anyhow::Ok(files::start(opened, node, hooks)?)
+            let has_lost_snapshots = opened.attach_store(store, need)?;
+            anyhow::Ok((files::start(opened, node, hooks)?, has_lost_snapshots))
         });
-        let handle = starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
+        let (handle, has_lost_snapshots) =
+            starting.await.map_err(|e| anyhow::anyhow!("starting it panicked: {e}"))??;
+        if has_lost_snapshots {
+            let text = "the snapshot space of the only replica is lost, with all snapshots and bookmarks";
+            self.events.record(Some(&name), NewEvent::new(EventKind::SnapshotsDamaged, text.to_owned()));
+        }
         let ticket = self.resyncs.enrol(id, &handle);
         let redial = Redial::start(
             Arc::clone(&self.cluster),
@@ -565,12 +570,19 @@ fn forward(handle: &VolumeHandle, state: &ClusterState, id: VolumeId, lease: Opt
 /// A hint on how to recreate a replica that cannot be opened; empty if recreating would not help with `error`.
 fn give_up_hint(error: &anyhow::Error, name: &str, node: &str) -> String {
     use blkrepl_storage::OpenError as E;
-    if error.is::<StoreAway>() {
-        return format!(
-            ". Mount or connect its disk on {node}; the replica then continues by itself. If that disk is lost, put an \
-             empty file or disk in its place, which gets the snapshots from another replica. If no replica has them, \
-             `blkrepl volume set {name} --snapshot-space none` gives them up"
-        );
+    if let Some(away) = error.downcast_ref::<StoreAway>() {
+        let give_up = format!("`blkrepl volume set {name} --snapshot-space none` gives the snapshots up");
+        return match away.is_lost {
+            true => format!(
+                ". The replica continues by itself when another replica in sync serves the volume. If none can, \
+                 {give_up}"
+            ),
+            false => format!(
+                ". Mount or connect its disk on {node}; the replica then continues by itself. If the disk is mounted, \
+                 look for the file under the mount point. If the disk is lost, put an empty file or disk in its \
+                 place, which gets the snapshots from another replica. If no replica has them, {give_up}"
+            ),
+        };
     }
     match error.downcast_ref::<FilesError>() {
         Some(FilesError::Content(_)) => format!(

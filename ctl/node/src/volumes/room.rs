@@ -16,6 +16,7 @@ use blkrepl_core::replica::DiskErrorKind;
 use blkrepl_core::types::VolumeId;
 use blkrepl_disks::inspect::{self, Neighbours};
 use blkrepl_host::task;
+use blkrepl_storage::StoreSite;
 use tokio::time::Instant;
 
 use super::{Obstacle, Opening, SlotPhase, Volumes};
@@ -84,15 +85,15 @@ impl Volumes {
         let state = self.cluster.state();
         let Some(volume) = state.volumes.get(&id) else { return false };
         let (place, size) = (self.place(volume), volume.geometry.size());
-        let store = volume
-            .geometry
-            .store()
-            .map(|store| (store, self.store_place(&state, volume, Neighbours::default())));
+        let (store, store_place) =
+            (volume.geometry.store(), self.store_place(&state, volume, Neighbours::default()));
         let looking = task::spawn_blocking(move || {
             let paths = place.paths();
             let fits =
-                store.is_none_or(|(store, place)| place.room(0).is_ok_and(|room| room.most >= store.size));
-            fits && has_room_for(&paths.data, size) && has_room_for(&paths.meta, 0)
+                store.is_none_or(|store| store_place.room(0).is_ok_and(|room| room.most >= store.size));
+            // Only a replica that runs removes the snapshot space that its volume has given up.
+            let frees_room = store.is_none() && store_place.path().is_file();
+            frees_room || fits && has_room_for(&paths.data, size) && has_room_for(&paths.meta, 0)
         });
         looking.await.unwrap_or(false)
     }

@@ -128,6 +128,23 @@ fn a_snapshot_is_listed_as_damaged_for_as_long_as_it_lacks_a_chunk() {
 }
 
 #[test]
+fn a_bad_block_of_a_slot_is_overwritten_once_no_snapshot_needs_it() {
+    let mut rig = Rig::new(8, 2);
+    rig.write(0..1, 1);
+    rig.create(1);
+    rig.write(0..1, 2);
+    rig.disk.bad.insert(first_slot());
+    rig.disk.lists_bad = true;
+    let mends = |rig: &mut Rig| {
+        rig.run_but(|request| request.offset == first_slot() * 4096);
+        rig.disk.queue.len()
+    };
+    assert_eq!(mends(&mut rig), 0);
+    rig.begin(Command::Delete { id: PointId(1), keep_bookmark: false });
+    assert_eq!(mends(&mut rig), 1);
+}
+
+#[test]
 fn an_error_of_the_store_that_passes_costs_no_snapshot() {
     let mut rig = Rig::new(8, 2);
     rig.write(0..1, 1);

@@ -47,11 +47,16 @@ fn a_volume_of_the_third_release_stays_covered_while_its_crcs_become_hashes() {
         turn_on(cluster)?;
         let covered = cluster.must("volume verify vol0 --status")?["version"].clone();
         [0, far].into_iter().try_for_each(|offset| write(cluster, offset, &pages(1)))?;
-        cluster.stop()?;
-        NODES.iter().for_each(|node| cluster.install(node, None));
-        cluster.start_all()?;
-        cluster.wait_in_sync(SYNC_LIMIT)?;
-        check_healed(cluster, far, &noise, &pages(1))?;
+        // The witness comes last, so the feature level rises while nothing happens to the volume.
+        for node in NODES {
+            cluster.stop_node(node)?;
+            cluster.install(node, None);
+            cluster.restart(node)?;
+            cluster.wait_in_sync(SYNC_LIMIT)?;
+            if node == "n2" {
+                check_healed(cluster, far, &noise, &pages(1))?;
+            }
+        }
         wait_for("the conversion", LIMIT, || {
             ensure!(
                 cluster.volume_status()?.more.get("verify").is_some_and(|run| run["state"] == "finished")

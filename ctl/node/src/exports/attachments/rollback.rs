@@ -55,7 +55,8 @@ pub(crate) async fn in_new_tenure(
 fn unused(attachments: &Attachments, volume: VolumeId) -> Result<VolumeRecord, Refusal> {
     let state = attachments.cluster.state();
     let record = state.volumes.get(&volume).filter(|v| v.primary == Some(attachments.cluster.me()));
-    let record = record.ok_or_else(|| RefusalKind::Unreachable.with("the volume's primary has changed"))?;
+    let record = record
+        .ok_or_else(|| RefusalKind::Unreachable.with("the volume is not served; see `blkrepl status`"))?;
     let user = attachments.of(volume, |connected| {
         let stays = |holder: &&str| *holder != ROLLBACK_CLIENT && !connected.is_over(holder, Instant::now());
         record.holder().filter(stays).or(connected.users().next()).map(str::to_owned)

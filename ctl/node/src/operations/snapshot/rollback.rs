@@ -113,6 +113,11 @@ fn plan(snapshots: &VolumeSnapshots, target: &PointView, written: u64, is_dry: b
             ". The snapshot space is too small to keep all other snapshots. Unless it grows, these may be evicted: {}",
             endangered.join(", ")
         );
+        let pinned =
+            snapshots.points.iter().filter(|point| point.is_pinned && endangered.contains(&&*point.name));
+        for point in pinned {
+            line += &format!(". {} is PINNED, and is evicted all the same if a disk is full", point.name);
+        }
     }
     line
 }
