@@ -54,7 +54,6 @@ impl ComparisonView {
     pub fn of(comparison: &Comparison, state: &ClusterState, mirror: &Mirror) -> Self {
         let len = |blocks: u64| blocks.saturating_mul(BLOCK_SIZE_DEFAULT.into());
         let volumes = Vec::from_iter(mirror.volumes.iter().filter_map(|id| state.volumes.get(id)));
-        let size_of = |count| volumes.iter().take(count).map(|volume| volume.geometry.size()).sum::<u64>();
         let range = |flaw: &Flaw| {
             Some(FlawedRange {
                 volume: volumes.get(flaw.start.volume)?.name.clone(),
@@ -68,8 +67,8 @@ impl ComparisonView {
             state: comparison.state,
             repairs: comparison.repairs,
             updated: comparison.time,
-            done_bytes: size_of(comparison.cursor.volume).saturating_add(len(comparison.cursor.block)),
-            total_bytes: size_of(volumes.len()),
+            done_bytes: len(comparison.done),
+            total_bytes: volumes.iter().map(|volume| volume.geometry.size()).sum(),
             differing_bytes: len(comparison.differing),
             unreadable_bytes: len(comparison.unreadable),
             repaired_bytes: len(comparison.repaired),
@@ -96,7 +95,7 @@ impl ComparisonView {
         let how_far = match self.state {
             ComparisonState::Running => format!("running, at {done} of {total}"),
             ComparisonState::Stopped => format!("stopped at {done} of {total}"),
-            ComparisonState::Finished => format!("{total} finished at {time}"),
+            ComparisonState::Finished => format!("{done} finished at {time}"),
         };
         format!("{how_far}: {}", found.as_deref().unwrap_or("no difference"))
     }
@@ -119,7 +118,7 @@ impl ComparisonView {
     pub fn advice(&self, mirror: &str) -> Option<String> {
         (self.differing_bytes > 0).then(|| {
             format!(
-                "without checksums, either site may be the wrong one; check the data at the source, and compare it \
+                "no checksum shows which site is right; check the data at the source, and compare it \
                  with a copy from `blkrepl mirror test {mirror}` at the standby. If the source is right, `blkrepl \
                  mirror verify {mirror} --repair` gives the standby its blocks"
             )

@@ -12,6 +12,9 @@ use crate::table::table;
 use crate::time::span;
 use crate::verify::date;
 
+/// A site that has ended a session is heard again within so many seconds.
+pub const REDIAL_TIME_S: u64 = 10;
+
 /// One mirror, as this site sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorView {
@@ -194,11 +197,28 @@ impl MirrorView {
         self.diverged.as_ref().or(self.blocked.as_ref())
     }
 
+    /// True if the link is down only for a moment, because a pass has failed.
+    pub fn is_failing(&self) -> bool {
+        let was_just_heard = self.link.silent_s.is_some_and(|age| age <= REDIAL_TIME_S);
+        self.link.node.is_none() && was_just_heard && self.trouble.is_some() && self.refusal().is_none()
+    }
+
+    /// A sentence, with a blank before it, if the sites are known to differ.
+    pub fn warning(&self) -> String {
+        let differing = self.comparison.as_ref().map(|last| last.differing_bytes).filter(|len| *len > 0);
+        let name = &self.name;
+        differing.map(bytes).map_or_else(String::new, |len| {
+            format!(" The sites DIFFER in {len}, and either may be the wrong one; see `blkrepl mirror verify {name}`.")
+        })
+    }
+
     /// Why the sites can be neither switched nor compared now.
     pub fn obstacle(&self) -> Option<(RefusalKind, String)> {
         let far_role =
             if self.role == MirrorRole::Standby { MirrorRole::Source } else { MirrorRole::Standby };
-        if self.link.node.is_none() {
+        if let Some(why) = self.trouble.as_ref().filter(|_| self.is_failing()) {
+            Some((RefusalKind::NotInSync, format!("its passes fail: {why}")))
+        } else if self.link.node.is_none() {
             Some((RefusalKind::Unreachable, format!("the link is {}", self.link_words())))
         } else if self.is_paused {
             Some((RefusalKind::Failed, format!("it is paused; `blkrepl mirror resume {}` first", self.name)))
@@ -220,6 +240,11 @@ impl MirrorView {
         match (&self.link.node, self.pass) {
             _ if self.far_nodes.is_empty() => "no site has joined".into(),
             _ if self.diverged.is_some() => "diverged".into(),
+            // These roles change without the link.
+            _ if matches!(self.role, MirrorRole::Promoting | MirrorRole::Yielding | MirrorRole::Deleting) => {
+                "changing its role".into()
+            }
+            _ if self.is_failing() => "passes fail".into(),
             (None, _) => "link down".into(),
             _ if self.blocked.is_some() => "blocked".into(),
             (_, Some(pass)) => format!("pass at {}", pass.words()),

@@ -69,8 +69,13 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         record: &Mirror,
         Errands { since, may_compare }: Errands,
     ) -> Result<Option<Repair>> {
-        let (running, now) =
-            (record.comparison.clone().filter(|last| last.is_running() && may_compare), self.site.now());
+        let (running, now) = (
+            record
+                .comparison
+                .clone()
+                .filter(|last| last.is_running() && last.era == record.era && may_compare),
+            self.site.now(),
+        );
         if running.is_none() && now.abs_diff(self.looked) < SLICE_TIME {
             return Ok(None);
         }
@@ -167,6 +172,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             }
         }
         comparison.time = self.site.now();
+        comparison.done = comparison.done.saturating_add(at - comparison.cursor.block);
         comparison.cursor = if at < end {
             Cursor { volume, block: at }
         } else {

@@ -183,9 +183,23 @@ impl ClientNegotiation {
     /// # Errors
     /// As [`Self::hand_over`]. A context that the export lacks is refused as [`OptionErrorKind::Unknown`].
     pub fn into_reader(
+        self,
+        export: &str,
+        since: Option<&str>,
+        options: ClientOptions,
+    ) -> Result<NbdClient, NbdError> {
+        self.into_mapper(export, since, Membership { only_reads: true, ..Membership::default() }, options)
+    }
+
+    /// As [`Self::into_reader`], for a client that may also write.
+    ///
+    /// # Errors
+    /// As [`Self::into_reader`].
+    pub fn into_mapper(
         mut self,
         export: &str,
         since: Option<&str>,
+        membership: Membership,
         options: ClientOptions,
     ) -> Result<NbdClient, NbdError> {
         tell(&mut self.sock, proto::NBD_OPT_STRUCTURED_REPLY, &[], self.deadline)?;
@@ -193,7 +207,7 @@ impl ClientNegotiation {
         names.extend(since.map(|since| format!("{}{since}", proto::QEMU_DIRTY_BITMAP)));
         let ids = self.select(export, &names)?;
         let contexts = ContextIds { allocation: ids[0], changes: ids.get(1).copied() };
-        let (sock, facts) = self.go(export, Membership { only_reads: true, ..Membership::default() })?;
+        let (sock, facts) = self.go(export, membership)?;
         Ok(NbdClient::on(sock, facts, options, Some(contexts)))
     }
 

@@ -181,7 +181,7 @@ fn obstacle(mirror: &MirrorView) -> Option<(String, String)> {
         ("the sites have diverged".into(), "see the finding `mirror_diverged`".into())
     } else if mirror.is_paused {
         ("it is paused".into(), resume(mirror))
-    } else if mirror.link.node.is_none() {
+    } else if mirror.link.node.is_none() && !mirror.is_failing() {
         (
             link_down(mirror),
             format!("unless a refusal is named, start the far site or repair the network; {}", show(mirror)),

@@ -5,6 +5,7 @@ use std::io::Read;
 use anyhow::{Context, Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::mirrors::MirrorView;
+use blkrepl_api::settings::SettingsChange;
 use blkrepl_api::snapshots::{PointId, parse_volumes};
 use blkrepl_api::{Refusal, RefusalKind, request};
 use blkrepl_host::console;
@@ -68,6 +69,8 @@ impl MirrorJoinArgs {
         let is_new = invocation.ask(&request)?.volume.is_none();
         if is_new && !self.reuse {
             self.create_volumes(invocation, &token, &request.volumes)?;
+        } else if is_new {
+            request.volumes.iter().try_for_each(|volume| self.set_checksums(invocation, volume))?;
         }
         request.dry_run = false;
         let joined = invocation.finish(&request.into(), ANSWER_TIMEOUT, None)?;
@@ -75,6 +78,22 @@ impl MirrorJoinArgs {
         wait::until(invocation, name, &joined, |view| {
             view.map(meeting).ok_or_else(|| wait::overtaken(name, view))
         })
+    }
+
+    /// Gives a volume that exists the checksums that the flag asks for.
+    fn set_checksums(&self, invocation: &Invocation, volume: &str) -> Result<()> {
+        let Some(checksums) = self.placement.request(volume, 0).checksums else { return Ok(()) };
+        let change = SettingsChange { checksums: Some(checksums), ..SettingsChange::default() };
+        let (sharing, allow, restore_after_s, labels) = Default::default();
+        invocation.ask(&request::VolumeSet {
+            volume: volume.into(),
+            change,
+            sharing,
+            allow,
+            restore_after_s,
+            labels,
+        })?;
+        Ok(())
     }
 
     /// Creates the volumes, except those that an interrupted command has left empty.

@@ -373,6 +373,8 @@ impl Run {
         let is_unchanged = |run: &Self| {
             let sites = &run.world.borrow().sites;
             let common = sites[standby].record().and_then(|record| record.common);
+            let common =
+                common.filter(|common| sites[standby].volumes.iter().all(|v| v.find(common.own).is_some()));
             let is_so = |volume: &Volume| volume.changes(common?.far, None).map(|changed| changed.is_empty());
             sites[1 - standby]
                 .volumes

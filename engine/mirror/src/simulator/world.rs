@@ -234,6 +234,10 @@ impl World {
             let is_kept = named.is_none_or(|recovery| has(recovery.point)) || self.was_damaged;
             let is_tidy =
                 cluster.volumes.iter().all(|v| v.points.iter().filter(|point| point.is_mirrors).count() < 20);
+            let is_in_its_era = cluster.record().is_none_or(|record| {
+                record.comparison.as_ref().is_none_or(|last| !last.is_running() || last.era >= record.era)
+            });
+            self.require(is_in_its_era, "a comparison outlasts a change of roles");
             self.require(is_kept, "the snapshot of the recovery point is gone");
             self.require(is_tidy, "points pile up");
         }

@@ -155,8 +155,34 @@ fn without_checksums_a_comparison_overwrites_nothing_unless_it_is_to_repair() {
             ensure!(serde_json::from_str::<Value>(&found.stdout)?["ranges"] == wanted, "{}", found.stdout);
         }
         [NEAR, FAR].into_iter().try_for_each(|site| wait_finding(fleet, site, "mirror_differs", true))?;
+        ensure!(NEAR.must(fleet, "mirror switch shop --dry-run")?.text().contains("DIFFER in 8 KiB"));
+        ensure!(FAR.must(fleet, "mirror promote shop --dry-run")?.text().contains("DIFFER in 8 KiB"));
         ensure!(NEAR.must(fleet, "mirror verify shop --repair")?.stdout.contains("8 KiB repaired"));
         model.check_recovery(fleet, FAR)?;
         [NEAR, FAR].into_iter().try_for_each(|site| wait_finding(fleet, site, "mirror_differs", false))
+    });
+}
+
+#[test]
+fn a_comparison_skips_only_the_holes_that_both_sites_have_and_stops_at_a_switch() {
+    const SIZE: usize = 2 << 30;
+    with_sites("mirror_verify_sparse", [NEAR, FAR], SIZE, |fleet| {
+        NEAR.mirror_to(fleet, FAR, "--every 1s", "")?;
+        FAR.wait_caught_up(fleet)?;
+        rot(fleet, "wal.data", SIZE / 2, 100)?;
+        let found = NEAR.ask(fleet, "mirror verify shop")?;
+        ensure!(
+            found.stdout.contains("4 GiB finished") && found.stdout.contains("4 KiB differ"),
+            "{}",
+            found.text()
+        );
+        // The hashes of the window with the rot take some seconds at this rate.
+        NEAR.must(fleet, "mirror set shop --rate 10kB")?;
+        rot(fleet, "db.data", 0, 100)?;
+        NEAR.must(fleet, "mirror verify shop --repair --no-wait")?;
+        NEAR.must(fleet, "mirror switch shop --yes")?;
+        let state = FAR.mirror(fleet)?["comparison"]["state"].clone();
+        ensure!(state == "stopped" || state == "finished", "the repair goes on in the other direction");
+        Ok(())
     });
 }

@@ -13,6 +13,7 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::Level;
 use blkrepl_cluster::mirrors::{Change, Mirror, RecoveryPoint, Role};
 use blkrepl_mirror::Site;
+use blkrepl_snapshots::PointId;
 
 use super::roles::{already, carry_out, in_switch, view_of, wrong_role};
 use super::site::NodeSite;
@@ -22,7 +23,7 @@ use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::lookup::check_level;
 use crate::events::wall_seconds;
 use crate::operations::Operations;
-use crate::operations::snapshot::{lost_in_store, on_all};
+use crate::operations::snapshot::{lost_in_store, on_all, snapshots_of};
 
 /// How often a pass may replace the recovery point while the command runs.
 const ATTEMPTS_MAX: usize = 10;
@@ -58,6 +59,11 @@ fn has_arrived(ops: &Operations, mirror: &Mirror) -> bool {
 async fn attempt(ops: &Arc<Operations>, request: &MirrorPromote, mirror: &Mirror) -> Result<Done, Refusal> {
     let name = &request.mirror;
     let (mut plan, other) = match mirror.role {
+        Role::Source if request.to.is_some() => {
+            let text = "nothing is changed, because this site is the source already. To return to another snapshot, \
+                        use `blkrepl snapshot rollback`";
+            return already(ops, text.into()).await;
+        }
         Role::Source => {
             let text = "nothing is changed. If the far site was promoted, repeat the command when the sites have met";
             return already(ops, text.into()).await;
@@ -163,7 +169,7 @@ async fn choose(
 /// A sentence, with a full stop before it, if the rollback would leave blocks of a later pass in the volumes. Fails
 /// instead unless the operator has named the state.
 async fn damage(
-    ops: &Operations,
+    ops: &Arc<Operations>,
     request: &MirrorPromote,
     mirror: &Mirror,
     other: Option<&OtherState>,
@@ -181,13 +187,24 @@ async fn damage(
         lost.join(" and ")
     );
     match request.to {
-        _ if lost.is_empty() => Ok(String::new()),
+        _ if lost.is_empty() => bad_blocks(ops, mirror, id).await,
         Some(_) => Ok(format!(". That state {text}")),
         None => Err(RefusalKind::InUse.with(format!(
             "the newest state of mirror {name} {text}. Choose a snapshot of `blkrepl snapshot list` with --to: an \
              older one, or the damaged one all the same"
         ))),
     }
+}
+
+/// A sentence, with a full stop before it, if a state shares blocks with the live volumes that are known to be bad.
+async fn bad_blocks(ops: &Arc<Operations>, mirror: &Mirror, id: PointId) -> Result<String, Refusal> {
+    let all = snapshots_of(ops, &volumes_of(&ops.state(), mirror)).await?;
+    let is_damaged = |point: &PointView| point.id == id && point.lost_bytes.is_some();
+    let damaged = all.iter().filter(|volume| volume.points.iter().any(is_damaged));
+    Ok(match Vec::from_iter(damaged.map(|volume| volume.volume.as_str())).join(",") {
+        names if names.is_empty() => names,
+        names => format!(". That state is DAMAGED: reading the bad blocks of {names} will be an I/O error"),
+    })
 }
 
 /// What a promotion of a standby keeps and loses, in words.
@@ -223,7 +240,8 @@ async fn loss(ops: &Arc<Operations>, name: &str, other: Option<&OtherState>) -> 
         None => "; how much it had not sent is not known".to_owned(),
     };
     Ok(format!(
-        "This site becomes the source of mirror {name}, with {data}. All later writes are missing here. \
-         {contact}{unsent}"
+        "This site becomes the source of mirror {name}, with {data}. All later writes are missing here.{} \
+         {contact}{unsent}",
+        view.warning()
     ))
 }

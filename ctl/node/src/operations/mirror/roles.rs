@@ -117,8 +117,9 @@ pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Res
     let services = services_to_stop(ops, &state, mirror).await?;
     let rest = view.unsent_bytes.map(|unsent| format!(" (about {})", bytes(unsent))).unwrap_or_default();
     let plan = format!(
-        "This site sends the rest of mirror {name}{rest}, and the far site becomes the source.{services} Both sites \
-         refuse writes meanwhile"
+        "This site sends the rest of mirror {name}{rest}, and the far site becomes the source.{services}{} Both sites \
+         refuse writes meanwhile",
+        view.warning()
     );
     carry_out(ops, mirror, Change::Leave, request.dry_run, plan).await
 }

@@ -66,6 +66,12 @@ async fn make(
     let (mut lines, again) = reserve_missing_space(ops, volumes).await?;
     if !again {
         if mirror.role.is_standby() && !mirror.is_blank {
+            // The cluster would refuse the mirror, and the snapshot would stay.
+            if let Some(user) = ops.state().mirror_user(&mirror) {
+                return Err(
+                    RefusalKind::InUse.with(format!("{user}; end that, or wait if it has just ended"))
+                );
+            }
             let (snapshot, recovery) = keep_content(ops, volumes).await?;
             let names = Vec::from_iter(volumes.iter().map(|volume| volume.name.as_str())).join(",");
             text = format!("{text}. Their present content stays as the snapshot {names}@{snapshot}");

@@ -56,7 +56,7 @@ impl Primary {
             return open.into_reader(&self.export, None, OPTIONS);
         };
         let session = Some(ClientSession { id: MIRROR_SESSION, generation });
-        open.into_client(&self.export, Membership { session, ..Membership::default() }, OPTIONS)
+        open.into_mapper(&self.export, None, Membership { session, ..Membership::default() }, OPTIONS)
     }
 }
 
@@ -87,7 +87,8 @@ impl NbdVolume {
         match error {
             NbdError::Server(NbdErrno::NoSpc) => TroubleKind::NoRoom
                 .with(format!("volume {export} has no room for the pass beside its recovery point")),
-            NbdError::Server(NbdErrno::Io) => TroubleKind::Unreadable.with(format!("{export}: {error}")),
+            NbdError::Server(NbdErrno::Io) => TroubleKind::Unreadable
+                .with(format!("a block of {export} is an I/O error; `blkrepl health` there names it")),
             error => TroubleKind::Site.with(format!("{export}: {error}")),
         }
     }

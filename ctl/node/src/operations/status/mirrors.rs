@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blkrepl_api::comparison::ComparisonView;
-use blkrepl_api::mirrors::{FarFindingView, LinkView, MirrorView, PassView, RecoveryView};
+use blkrepl_api::mirrors::{FarFindingView, LinkView, MirrorView, PassView, REDIAL_TIME_S, RecoveryView};
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::mirrors::{Mirror, Role};
 use blkrepl_core::types::NodeId;
@@ -59,6 +59,7 @@ fn view(
     };
     let dated = |time, snapshot, is_given_up| RecoveryView { time, age_s: age(time), snapshot, is_given_up };
     let own = mirror.recovery.map(|at| dated(at.time, Some(at.point), at.is_given_up));
+    let was_just_heard = contact.is_some_and(|contact| now.abs_diff(contact.time) <= REDIAL_TIME_S);
     let sum = |of: fn(&LinkReport) -> u64| links.iter().map(|(_, link)| of(link)).sum();
     MirrorView {
         name: name.into(),
@@ -92,7 +93,7 @@ fn view(
         },
         blocked: blocked.into_iter().next().map(|why| why.text),
         diverged,
-        far_findings: current.and(report.far_findings).map(|all| {
+        far_findings: report.far_findings.filter(|_| current.is_some() || was_just_heard).map(|all| {
             all.into_iter().map(|finding| FarFindingView { kind: finding.kind, text: finding.text }).collect()
         }),
         comparison: mirror

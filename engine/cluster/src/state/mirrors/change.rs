@@ -14,7 +14,7 @@ use blkrepl_core::types::Fingerprint;
 use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
-use super::comparison::{Comparison, ComparisonState};
+use super::comparison::Comparison;
 use super::record::{
     CommonPoint, Contact, Dials, FarNode, FarSite, Mirror, MirrorSettings, Pairing, Position, RecoveryPoint,
     Role,
@@ -166,12 +166,9 @@ impl Mirror {
             }
             (Change::Rejoin(far), _) => next.far = far,
             (Change::Compare { repairs, time }, _) => {
-                next.comparison = Some(Comparison::asked(next.comparison, repairs, time));
+                next.comparison = Some(Comparison::asked(next.comparison, repairs, self.era, time));
             }
-            (Change::StopComparing, _) => {
-                let running = next.comparison.iter_mut().filter(|comparison| comparison.is_running());
-                running.for_each(|comparison| comparison.state = ComparisonState::Stopped);
-            }
+            (Change::StopComparing, _) => next.comparison.iter_mut().for_each(Comparison::stop),
             (Change::Leave, Role::Source) => next.role = Role::Leaving { is_closed: false },
             (Change::Stay, Role::Leaving { .. }) => next.take_role(Role::Source, self.era),
             (Change::Promote, Role::Standby { .. }) if self.recovery.is_some() => {
@@ -228,6 +225,7 @@ impl Mirror {
             (Change::Step { session, step }, _) if self.is_current(session) => next.take_step(step)?,
             (Change::Step { .. }, _) => return Err(Refused::overtaken("another session has begun")),
         }
+        next.comparison.iter_mut().filter(|comparison| comparison.era < next.era).for_each(Comparison::stop);
         next.check().map(|()| Some(next))
     }
 
@@ -260,6 +258,8 @@ impl Mirror {
                 "the token has expired, or was used or replaced; `blkrepl mirror token` makes another".into(),
             );
         }
+        // A new far site has not been compared.
+        self.comparison.take_if(|_| !self.far.knows(key));
         self.far.pairing.take_if(|pairing| is_invited || matches!(pairing, Pairing::Joining { .. }));
         Ok(())
     }

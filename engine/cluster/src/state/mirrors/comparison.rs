@@ -19,10 +19,14 @@ pub struct Comparison {
     pub repairs: bool,
     /// Whether it has ended.
     pub state: ComparisonState,
+    /// The era in which it was asked for. It stops with that era, so that a repair never changes its direction.
+    pub era: u64,
     /// The next block.
     pub cursor: Cursor,
     /// When it last went on, in seconds since 1970.
     pub time: u64,
+    /// The blocks before the cursor.
+    pub done: u64,
     /// The blocks in which the sites still differ.
     pub differing: u64,
     /// The blocks that the source cannot read, and that the standby could not heal.
@@ -40,7 +44,7 @@ pub enum ComparisonState {
     /// It goes on whenever the link is up.
     #[default]
     Running,
-    /// An operator has stopped it.
+    /// An operator has stopped it, or the sites have changed their roles.
     Stopped,
     /// It has reached the end of the last volume.
     Finished,
@@ -59,10 +63,14 @@ pub struct Flaw {
 
 impl Comparison {
     /// The comparison after an operator has asked for one. A running comparison goes on if it does what is asked.
-    pub(super) fn asked(last: Option<Self>, repairs: bool, time: u64) -> Self {
+    pub(super) fn asked(last: Option<Self>, repairs: bool, era: u64, time: u64) -> Self {
         let number = last.as_ref().map_or(0, |last| last.number).saturating_add(1);
         let running = last.filter(|last| last.is_running() && last.repairs >= repairs);
-        running.unwrap_or_else(|| Self { number, repairs, time, ..Self::default() })
+        running.unwrap_or_else(|| Self { number, repairs, era, time, ..Self::default() })
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.state = self.state.max(ComparisonState::Stopped);
     }
 
     /// True until it has ended.
@@ -88,14 +96,14 @@ mod tests {
     #[test]
     fn a_repeated_request_joins_the_running_comparison_unless_only_it_repairs() {
         let first =
-            Comparison { cursor: Cursor { volume: 1, block: 9 }, ..Comparison::asked(None, false, 5) };
-        assert_eq!(Comparison::asked(Some(first.clone()), false, 6), first);
-        let repair = Comparison::asked(Some(first.clone()), true, 6);
+            Comparison { cursor: Cursor { volume: 1, block: 9 }, ..Comparison::asked(None, false, 0, 5) };
+        assert_eq!(Comparison::asked(Some(first.clone()), false, 0, 6), first);
+        let repair = Comparison::asked(Some(first.clone()), true, 0, 6);
         assert!(repair > first && repair.cursor == Cursor::default());
-        assert_eq!(Comparison::asked(Some(repair.clone()), false, 7), repair);
+        assert_eq!(Comparison::asked(Some(repair.clone()), false, 0, 7), repair);
         let stopped =
             Comparison { state: ComparisonState::Stopped, cursor: Cursor::default(), ..first.clone() };
         assert!(stopped > first, "a stop at the standby counts, although the source has come further");
-        assert!(Comparison::asked(Some(stopped.clone()), false, 1) > stopped);
+        assert!(Comparison::asked(Some(stopped.clone()), false, 0, 1) > stopped);
     }
 }
