@@ -150,12 +150,15 @@ pub struct AcceptView {
     pub node: String,
     /// The ranges that were bad.
     pub accepted: Vec<BadRange>,
+    /// The snapshots that were listed as damaged, and may now have wrong content without a sign.
+    #[serde(default)]
+    pub snapshots: Vec<String>,
 }
 
 impl AcceptView {
     /// The accepted ranges as a table.
     pub fn text(&self) -> String {
-        let Self { volume, node, accepted } = self;
+        let Self { volume, node, accepted, snapshots } = self;
         if accepted.is_empty() {
             return format!(
                 "{volume}: {node} knows no bad block; `blkrepl volume verify {volume}` looks for them\n"
@@ -166,9 +169,15 @@ impl AcceptView {
             vec![format!("  {}", range.offset), range.length.to_string(), place.into()]
         };
         let rows: Vec<_> = accepted.iter().map(row).collect();
+        let snapshots = match snapshots.join(", ") {
+            names if names.is_empty() => names,
+            names => format!(
+                "These snapshots may have that content, and no longer count as damaged for it: {names}\n"
+            ),
+        };
         format!(
             "{volume}: these ranges can be read again, as {node} has them. Their content may be wrong, so check or \
-             restore what lies there\n{}",
+             restore what lies there\n{}{snapshots}",
             table(&["  OFFSET", "BYTES", "IN"], &rows)
         )
     }

@@ -183,6 +183,7 @@ pub fn sample() -> VolumeView {
         replicas: vec![
             ReplicaView {
                 checksums: None,
+                write_trouble: None,
                 node: "n1".into(),
                 role: Role::Secondary,
                 state: ReplicaState::Resyncing,
@@ -207,6 +208,7 @@ pub fn sample() -> VolumeView {
             },
             ReplicaView {
                 checksums: None,
+                write_trouble: None,
                 node: "n2".into(),
                 role: Role::Primary,
                 state: ReplicaState::InSync,

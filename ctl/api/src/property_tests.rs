@@ -239,6 +239,7 @@ prop_compose! {
         ReplicaView {
             node, role, state, dirty_bytes, resync, resync_waits, growth, epoch, writes_acked,
             intent_regions, intent_hits, intent_misses, traffic: None, place: None, checksums: None, failure,
+            write_trouble: None,
         }
     }
 }

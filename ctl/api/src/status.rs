@@ -252,6 +252,9 @@ pub struct ReplicaView {
     /// What its checksums cover and have found; absent without checksums, and if its node did not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<ChecksumView>,
+    /// The disk error for which this primary has refused a write within the last 15 s, or makes writes wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_trouble: Option<String>,
     /// Why it failed.
     pub failure: Option<String>,
 }

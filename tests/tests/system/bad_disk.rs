@@ -302,6 +302,19 @@ fn a_full_disk_makes_the_primary_hand_over() {
     });
 }
 
+#[test]
+fn giving_the_snapshot_space_up_frees_the_disk_of_a_replica_that_has_failed() {
+    on_small_disks("full_of_snapshots", &["n2"], 32 * MIB, true, |cluster, disks| {
+        cluster.must("volume set vol0 --snapshot-space 16MiB")?;
+        disks.iter().try_for_each(SmallDisk::fill)?;
+        write_blocks(cluster, 0, 256, 1)?;
+        cluster.wait_failed("n2", "vol0", &["no space left"])?;
+        cluster.must("volume set vol0 --snapshot-space none --yes")?;
+        cluster.wait_in_sync(SYNC_LIMIT)?;
+        cluster.compare_replicas()
+    });
+}
+
 /// Expects of the volume what a full disk does, whose first MiB is written.
 fn behaves_like_a_full_disk(cluster: &Cluster, content: u8) -> Result<Link> {
     let mut link = connect_any(&cluster.targets()?, FAILOVER_LIMIT)?;
@@ -323,6 +336,11 @@ fn disks_that_fill_together_behave_like_one_full_disk() {
         disks.iter().try_for_each(SmallDisk::fill)?;
         let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
         behaves_like_a_full_disk(cluster, 2)?;
+        wait_for("a finding", FAILOVER_LIMIT, || {
+            let health = cluster.cli(&primary, &["health"])?.text();
+            ensure!(health.contains(&format!("free space on {primary} first")), "{health}");
+            Ok(())
+        })?;
         cluster.wait_failed(&secondary, "vol0", &["no space left"])?;
         cluster.kill(&primary)?;
         cluster.restart(&primary)?;

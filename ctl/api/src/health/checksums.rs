@@ -31,11 +31,16 @@ pub(super) fn of(volume: &VolumeView, mirror: Option<&MirrorView>) -> Vec<Found>
         );
         let advice = match mirror.filter(|_| !first.in_snapshot_space) {
             Some(mirror) if is_standby(mirror) => {
-                "the next pass of the mirror brings these blocks again; see `blkrepl mirror list`".into()
+                "the next pass of the mirror brings these blocks again, unless they are bad at the source too; see \
+                 `blkrepl mirror list`".into()
             }
             Some(mirror) => {
                 format!("`blkrepl mirror verify {}` heals what the standby has; else {advice}", mirror.name)
             }
+            None if first.in_snapshot_space => format!(
+                "bring back a replica that is away, or delete the snapshots that `blkrepl snapshot list {name}` shows \
+                 as damaged; `blkrepl volume verify {name} --accept` keeps them with their wrong content"
+            ),
             None => advice,
         };
         found.push((K::BadBlocks, text, advice));

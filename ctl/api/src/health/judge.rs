@@ -193,6 +193,18 @@ impl Judge<'_> {
                 self.add(kind, name, text, advice).node = Some(replica.node.clone());
             }
         }
+        if let Some((node, error)) =
+            volume.replicas.iter().find_map(|r| Some((&r.node, r.write_trouble.as_ref()?)))
+        {
+            let text =
+                format!("writes to volume {name} fail or wait, because its disk on {node} reports: {error}");
+            self.add(
+                K::WritesFail,
+                name,
+                text,
+                format!("free space on {node} first, or mend its disk; no restart is needed"),
+            );
+        }
         if volume.copies_differ() {
             let advice = format!("`blkrepl volume verify {name} --status` tells where, and what to do");
             self.add(K::CopiesDiffer, name, format!("the copies of volume {name} differ"), advice);

@@ -34,6 +34,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::NotFormed => status.cluster = None,
         K::NoQuorum => (nodes[0].reachable, nodes[2].reachable, volume.serving) = (false, false, false),
         K::NotServed => volume.serving = false,
+        K::WritesFail => volume.replicas[0].write_trouble = Some("no space left".into()),
         K::ServiceGivenUp => service.state = ServiceState::Failed,
         K::ServiceDown => service.state = ServiceState::Waiting,
         K::Maintenance => status.maintenance = Some(1),

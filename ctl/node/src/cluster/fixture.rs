@@ -87,6 +87,7 @@ pub(crate) fn own(node: u64, serving: bool, peers: Vec<PeerStatus>) -> OwnReplic
         same_os_boot: true,
     };
     let status = ReplicaStatus {
+        write_trouble: None,
         checksums: None,
         node: NodeId(node),
         epoch: Epoch(4),

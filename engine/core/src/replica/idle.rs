@@ -27,6 +27,7 @@ impl Replica {
             && !self.growing.is_under_way()
             && !self.room.is_under_way()
             && self.local.broken_store.is_none()
+            && self.local.write_trouble().is_none()
             && self.local.disk.is_idle()
             && self.local.sums.is_idle()
             && self.secondary.is_idle()

@@ -80,6 +80,7 @@ impl Replica {
             growth: self.growth(),
             store_growth: self.room.growth(),
             comparing: self.primary.as_ref().is_some_and(|primary| !primary.unequal.is_empty()),
+            write_trouble: self.primary.as_ref().and_then(|_| self.local.write_trouble()),
             checksums: self.local.settings().checksums.then(|| self.local.sums.status(&self.local.geometry)),
             failure: self.local.failure.clone(),
         }

@@ -225,6 +225,9 @@ pub struct ReplicaStatus {
     /// The replica is primary and is still comparing other members with itself, so their content may differ [R11].
     #[serde(default)]
     pub comparing: bool,
+    /// Why this primary has lately refused a write, or makes writes wait, as the only member [R36].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_trouble: Option<String>,
     /// What the replica's checksums cover and have found; `None` for a volume without checksums.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<ChecksumStatus>,

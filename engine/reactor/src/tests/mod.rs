@@ -337,6 +337,7 @@ impl Core for TestCore {
 
     fn status(&self) -> ReplicaStatus {
         ReplicaStatus {
+            write_trouble: None,
             checksums: None,
             node: NodeId(1),
             epoch: Epoch(1),

@@ -243,6 +243,7 @@ impl Gathered<'_> {
             intent_misses: own_status.map(|s| s.intent_misses),
             place: self.place(v, node),
             checksums: own_status.and_then(|s| Some(ChecksumView::of(s.checksums.as_ref()?, self.now))),
+            write_trouble: own_status.and_then(|s| s.write_trouble.clone()),
             traffic: own.and_then(|o| o.traffic),
             failure,
         }

@@ -72,6 +72,7 @@ finding_kinds! {
     NotFormed = "not_formed", Bad, Cluster, Leaderless, "not formed";
     NoQuorum = "no_quorum", Bad, Cluster, Leaderless, "no quorum";
     NotServed = "not_served", Bad, Volume, Fact, "not served";
+    WritesFail = "writes_fail", Bad, Volume, Fact, "writes fail";
     BadBlocks = "bad_blocks", Bad, Volume, Fact, "bad blocks";
     RollbackStuck = "rollback_stuck", Bad, Volume, Fact, "rollback stuck";
     PinnedSnapshotLost = "pinned_snapshot_lost", Bad, Volume, Fact, "pinned snapshot lost";
@@ -175,7 +176,7 @@ impl FindingKind {
         if self == Self::NoSentry {
             return Level::MANY_VOLUMES;
         }
-        if matches!(self, Self::PinnedSnapshotLost | Self::SnapshotDamaged) {
+        if matches!(self, Self::PinnedSnapshotLost | Self::SnapshotDamaged | Self::WritesFail) {
             return Level::STORE_2;
         }
         if self == Self::MirrorDiverged {

@@ -21,6 +21,9 @@ use crate::types::{Member, Nanos};
 /// A replica ails for so long after its last error. That leaves time to remove it, or to promote another member.
 const AILS_FOR: Duration = Duration::from_secs(3);
 
+/// For how long the status names the error of a write. That is long enough for the leader to record a finding.
+const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(15);
+
 /// A series of disk errors.
 #[derive(Debug)]
 pub(crate) struct Ailment {
@@ -68,6 +71,13 @@ impl Local {
         !self.disk.has_repeats() && (self.is_only_member() || self.ailment.as_ref().is_none_or(is_over))
     }
 
+    /// The disk error for which clients' writes have lately failed, or wait.
+    pub(crate) fn write_trouble(&self) -> Option<String> {
+        let refused = self.refusal.filter(|(_, at)| self.now.since(*at) < REFUSAL_SHOWN_FOR);
+        let ails = self.ailment.as_ref().filter(|_| self.is_only_member()).map(|ailment| ailment.last);
+        refused.or(ails).map(|(kind, _)| kind.to_string())
+    }
+
     /// True unless `member` has said that it has failed or ails.
     fn may_be_well(&self, member: Member) -> bool {
         self.peers.get(&member.node).is_some_and(|peer| peer.failed.is_none())
@@ -86,8 +96,8 @@ impl Local {
 
     /// True while an ailing primary must not remove `member`, because a failover may still make that member primary.
     pub(crate) fn counts_on(&self, member: Member) -> bool {
-        let patience = self.settings().peer_timeout * CEILING_FACTOR;
-        self.ailment.as_ref().is_some_and(|ailment| self.now.since(ailment.since) < patience)
+        let limit = self.settings().peer_timeout * CEILING_FACTOR;
+        self.ailment.as_ref().is_some_and(|ailment| self.now.since(ailment.since) < limit)
             && self.may_be_well(member)
     }
 }

@@ -90,6 +90,8 @@ pub(super) struct Local {
     pub(super) failure: Option<String>,
     /// Never present together with `failure`.
     pub(super) ailment: Option<Ailment>,
+    /// The error that a client has last got for a write, and when.
+    pub(super) refusal: Option<(super::io::DiskErrorKind, Nanos)>,
     /// The id of a store that this replica cannot make or write, and that it gives up if it is primary.
     pub(super) broken_store: Option<u64>,
     /// How many repairs of a verification have marked the change map.
@@ -176,6 +178,7 @@ impl Local {
             pending_force: None,
             failure: None,
             ailment: None,
+            refusal: None,
             broken_store: None,
             repairs: 0,
             belongs,

@@ -40,6 +40,7 @@ impl Primary {
     /// Gives the client the error. The content of the blocks is then undefined. A resync target may have received the
     /// write and had its dirty bits cleared for it, so its resync restarts with these blocks marked dirty.
     fn tell_refusal(&mut self, local: &mut Local, seq: WriteSeq, kind: DiskErrorKind) {
+        local.refusal = Some((kind, local.now));
         self.drop_all_targets(local);
         let part = self.parts.get_mut(&seq).expect("a write in flight exists");
         (part.local_done, part.is_volatile) = (true, true);

@@ -45,8 +45,9 @@ pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Resu
         );
     }
     check_open(&state, volume)?;
+    let before = inventory(ops, volume.id).await.unwrap_or_default();
     if let Some((mirror, _)) = state.mirror_of(volume.id).filter(|(_, mirror)| mirror.role.is_standby())
-        && inventory(ops, volume.id).await.is_some_and(|inventory| !inventory.bad_blocks.is_empty())
+        && !before.bad_blocks.is_empty()
     {
         return Err(RefusalKind::InUse.with(format!(
             "the next pass of mirror {mirror} brings the bad blocks of volume {name} again, and accepting them would \
@@ -67,7 +68,9 @@ pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Resu
     let accepted =
         ops.cluster.call(primary, calls::VerifyAccept { volume: volume.id }, PRIMARY_TIMEOUT).await;
     let accepted = accepted.map_err(|error| refusal_of(&ops.cluster, primary, error))?;
-    Ok(AcceptView { volume: name.clone(), node: state.node_label(primary), accepted })
+    let damaged = before.points.into_iter().filter(|listed| listed.lost_bytes > 0);
+    let snapshots = damaged.map(|listed| listed.point.name).collect();
+    Ok(AcceptView { volume: name.clone(), node: state.node_label(primary), accepted, snapshots })
 }
 
 impl Handler<calls::VerifyAccept> for Operations {
