@@ -103,6 +103,28 @@ pub fn parse_size_up_to(text: &str, max: u32, what: &str) -> Result<u32, Refusal
     })
 }
 
+/// Reads a rate in bytes or bits per second, and returns bytes per second. `none` is 0.
+///
+/// # Errors
+/// The text is no rate, or has a unit that people use for both bytes and bits.
+pub fn parse_rate(text: &str) -> Result<u64, Refusal> {
+    let (text, lower) = (text.trim(), text.trim().to_ascii_lowercase());
+    // For `tc`, these are bytes.
+    if let Some(unit) = ["mbps", "gbps", "KBPS", "MBPS", "GBPS"].iter().find(|unit| text.ends_with(*unit)) {
+        let (number, prefix) = (&text[..text.len() - unit.len()], unit[..1].to_ascii_uppercase());
+        let both = format!("{number}{prefix}bit or {number}{prefix}B");
+        return Err(Refusal::invalid(format!("{unit} may mean bits or bytes; write {both}")));
+    }
+    let amount = lower.strip_suffix("/s").or(lower.strip_suffix("ps")).unwrap_or(&lower);
+    let is_bits = ["Kb", "Mb", "Gb", "bps"].iter().any(|unit| text.contains(unit));
+    match amount.strip_suffix("bit").or(amount.strip_suffix('b').filter(|_| is_bits)) {
+        _ if matches!(amount, "none" | "off" | "0") => Ok(0),
+        Some(bits) => parse_size(&format!("{bits}b")).map(|bits| bits.div_ceil(8)),
+        None => parse_size(amount),
+    }
+    .map_err(|_| Refusal::invalid("give bytes per second such as 20MB, bits such as 100Mbit, or `none`"))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -121,6 +143,22 @@ mod tests {
         ];
         for (n, text) in cases {
             assert_eq!(bytes(n), text);
+        }
+    }
+
+    #[test]
+    fn rates_are_read_as_people_write_them() {
+        let bytes = ["20MB", "20 mb/s", "20MBps", "20000kBps", "20000000"];
+        let bits = ["160Mbit", "160 Mbit/s", "160Mbps", "160Mb/s", "0.16Gbit", "160000kbps"];
+        for text in bytes.iter().chain(&bits) {
+            assert_eq!(parse_rate(text), Ok(20_000_000), "{text}");
+        }
+        assert_eq!(
+            ["None", "0", "fast", "-1"].map(|text| parse_rate(text).ok()),
+            [Some(0), Some(0), None, None]
+        );
+        for text in ["100mbps", "100MBPS"] {
+            assert!(parse_rate(text).unwrap_err().text.ends_with("write 100Mbit or 100MB"), "{text}");
         }
     }
 

@@ -8,10 +8,36 @@ use crate::refusal::{Refusal, RefusalKind};
 /// The last second of the year 9999, counted from 1970. humantime cannot format a later date.
 pub(crate) const DATE_SECONDS_MAX: u64 = 253_402_300_799;
 
-/// Reads a time. A bare number is seconds, and may have a fraction.
-pub fn parse_time(text: &str) -> Option<Duration> {
+/// Reads a time that has a unit. `None` if the text is no such time. Capitals make no difference.
+///
+/// # Errors
+/// The unit is `M`, which people write for minutes and for months.
+pub fn with_unit(text: &str) -> Result<Option<Duration>, Refusal> {
+    let time = humantime::parse_duration(&text.trim().to_lowercase()).ok();
+    if time.is_some() && text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        let (minutes, months) = (text.trim().replace('M', "min"), text.trim().replace('M', "months"));
+        return Err(Refusal::invalid(format!("M may mean minutes or months; write {minutes} or {months}")));
+    }
+    Ok(time)
+}
+
+/// As [`with_unit`], but a bare number is seconds, and may have a fraction.
+///
+/// # Errors
+/// As [`with_unit`].
+pub fn parse_time(text: &str) -> Result<Option<Duration>, Refusal> {
     let seconds = text.trim().parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds.or_else(|| with_unit(text))
+    Ok(seconds.or(with_unit(text)?))
+}
+
+/// The parser of an option that needs a unit, because a bare number may be meant as days. Drops fractions of a second.
+///
+/// # Errors
+/// The text is no time with a unit.
+pub fn parse_period(text: &str) -> Result<u64, Refusal> {
+    let time =
+        with_unit(text)?.ok_or_else(|| Refusal::invalid("give a time with a unit, such as 10m, 24h or 90d"));
+    Ok(time?.as_secs())
 }
 
 /// The parser of an option that counts whole milliseconds.
@@ -34,22 +60,12 @@ pub fn span(seconds: u64) -> String {
     }
 }
 
-/// Units are read in lower case, so that `2M` is two minutes and not two months.
-fn with_unit(text: &str) -> Option<Duration> {
-    humantime::parse_duration(&text.trim().to_lowercase()).ok()
-}
-
-/// Parses a time with a unit, such as `10m`, and drops fractions of a second.
-pub(crate) fn parse_whole_seconds(text: &str) -> Result<u64, humantime::DurationError> {
-    humantime::parse_duration(text).map(|time| time.as_secs())
-}
-
 fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) -> Result<u64, Refusal> {
     let whole = |time: Duration| {
         let (time, unit) = (time.as_nanos(), unit.as_nanos());
         u64::try_from(time / unit).ok().filter(|_| time % unit == 0)
     };
-    let count = text.trim().parse().ok().or_else(|| whole(with_unit(text)?));
+    let count = text.trim().parse().ok().or(with_unit(text)?.and_then(whole));
     let count = count.ok_or_else(|| {
         RefusalKind::Invalid.with(format!("give a whole number of {name}, or a time such as 2s or 1m30s"))
     })?;
@@ -67,11 +83,22 @@ mod tests {
     fn a_bare_number_has_the_unit_of_its_option() {
         let (ms, s) = (millis(1..=200_000), seconds(1..=200));
         assert_eq!([ms("120"), s("120")], [Ok(120), Ok(120)]);
-        for text in ["120s", "2m", "2M", "2 min", "1m 60s", "120000ms", " 120s "] {
+        for text in ["120s", "2m", "2MIN", "2 min", "1m 60s", "120000ms", " 120s "] {
             assert_eq!([ms(text), s(text)], [Ok(120_000), Ok(120)], "{text}");
-            assert_eq!(parse_time(text), Some(Duration::from_secs(120)), "{text}");
+            assert_eq!(parse_time(text), Ok(Some(Duration::from_secs(120))), "{text}");
+            assert_eq!(parse_period(text), Ok(120), "{text}");
         }
         assert_eq!([ms("1.5s"), ms("+7")], [Ok(1500), Ok(7)]);
+    }
+
+    #[test]
+    fn a_capital_m_is_refused_with_both_of_its_meanings() {
+        let refusals = [seconds(1..=u64::MAX)("30M"), millis(1..=u64::MAX)("30M"), parse_period(" 30M")];
+        for refusal in refusals.map(Result::unwrap_err).into_iter().chain(parse_time("30M").err()) {
+            assert_eq!(refusal.text, "M may mean minutes or months; write 30min or 30months");
+        }
+        assert_eq!(["30min", "1months"].map(parse_period), [Ok(1800), Ok(2_630_016)]);
+        assert!(parse_period("30").is_err() && parse_time("1H30M").is_err());
     }
 
     #[test]

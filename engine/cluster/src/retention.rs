@@ -166,12 +166,12 @@ fn take_rule<'a>(rest: &mut &'a str) -> Option<(u64, Period, &'a str)> {
     // Digits fail to parse only if they are too many.
     let number = |digits: &str| (!digits.is_empty()).then(|| digits.parse().unwrap_or(u64::MAX));
     let count = number(take(rest, |c| c.is_ascii_digit()))?;
-    if take(rest, |c| c == 'x' || c == '*').len() != 1 {
+    if take(rest, |c| matches!(c, 'x' | 'X' | '*')).len() != 1 {
         return None;
     }
     let length = number(take(rest, |c| c.is_ascii_digit())).unwrap_or(1);
     let unit = take(rest, char::is_alphabetic);
-    let period = match UNITS.iter().find(|(_, names)| names.contains(&unit))?.0 {
+    let period = match UNITS.iter().find(|(_, names)| names.contains(&&*unit.to_lowercase()))?.0 {
         Period::Seconds(one) => Period::Seconds(length.saturating_mul(one)),
         Period::Months(one) => Period::Months(length.saturating_mul(one)),
     };
@@ -179,12 +179,19 @@ fn take_rule<'a>(rest: &mut &'a str) -> Option<(u64, Period, &'a str)> {
     Some((count, period, unit))
 }
 
+/// True if a rule whose unit is `m` can as well be read as months: it follows a rule of days, as in `7x1d,12x5m`, or it
+/// divides a year and no rule of hours comes next, as in `12x1m,4x1w`.
+fn may_mean_months(minutes: Period, earlier: &[(usize, Period)], mut rest: &str) -> bool {
+    let is_short = |period: Period| period.seconds() < DAY;
+    let leads_up = take_rule(&mut rest).is_some_and(|(_, next, _)| is_short(next));
+    !earlier.iter().all(|(_, period)| is_short(*period)) || 12 % (minutes.seconds() / 60) == 0 && !leads_up
+}
+
 impl FromStr for Retention {
     type Err = Refused;
 
     fn from_str(text: &str) -> Result<Self, Refused> {
-        let lower = text.to_lowercase();
-        let mut rest = lower.trim();
+        let mut rest = text.trim();
         let mut rules: Vec<(usize, Period)> = Vec::new();
         while !rest.is_empty() || rules.is_empty() {
             let (count, period, unit) = take_rule(&mut rest).ok_or(
@@ -196,9 +203,10 @@ impl FromStr for Retention {
             if !(1..=PERIOD_MAX).contains(&period.seconds()) {
                 return Err("the period of a rule is 1 second to 10 years".into());
             }
-            // Whoever writes 7x1d,12x1m means months.
-            if unit == "m" && rules.iter().any(|(_, earlier)| earlier.seconds() >= DAY) {
-                return Err("the unit m is unclear here; write min for minutes, or mo for months".into());
+            if unit == "M" || unit == "m" && may_mean_months(period, &rules, rest) {
+                return Err(Refused(format!(
+                    "the unit {unit} is unclear here; write min for minutes, or mo for months"
+                )));
             }
             if rules.iter().any(|(_, earlier)| *earlier == period) {
                 return Err(Refused(format!("two rules have the period {period}; leave one out")));
@@ -260,6 +268,7 @@ mod tests {
             ("4x1w 12x1mo 2*10y", "4x1w,12x1mo,2x10y"),
             ("6x10min", "6x10min"),
             ("6x10m,2x24h", "6x10min,2x1d"),
+            ("60x1m,24x1H,12x1MO", "60x1min,24x1h,12x1mo"),
             ("3x90s,4x7d,1x12months", "3x90s,4x1w,1x1y"),
         ] {
             assert_eq!(read(text).to_string(), printed);
@@ -281,6 +290,10 @@ mod tests {
             ("7x11y", "1 second to 10 years"),
             ("7x99999999999999999999w", "1 second to 10 years"),
             ("7x1d,12x1m", "mo for months"),
+            ("12x1m,4x1w,7x1d", "mo for months"),
+            ("4x3m", "mo for months"),
+            ("12x1M", "mo for months"),
+            ("6x10M,24x1h", "mo for months"),
             ("7x1d,3x24h", "two rules have the period 1d"),
             ("1x1s,1x2s,1x3s,1x4s,1x5s,1x6s,1x7s,1x8s,1x9s", "at most 8"),
         ] {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::security::Access;
 use crate::services::ServiceAction;
-use crate::time::parse_whole_seconds;
+use crate::time::parse_period;
 
 /// The state of the cluster, its nodes, volumes and services.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,7 +136,7 @@ pub struct Log {
     #[serde(default)]
     pub levels: Option<String>,
     /// How long the new levels apply, up to 30d [default: 1h].
-    #[arg(long = "for", value_name = "TIME", requires = "levels", value_parser = parse_whole_seconds)]
+    #[arg(long = "for", value_name = "TIME", requires = "levels", value_parser = parse_period)]
     #[serde(default)]
     pub for_s: Option<u64>,
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NodePath;
 use crate::is_false;
-use crate::time::parse_whole_seconds;
+use crate::time::parse_period;
 
 /// Invite a new node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
@@ -24,7 +24,7 @@ pub struct NodeAdd {
     #[serde(default, skip_serializing_if = "is_false")]
     pub vote_only: bool,
     /// How long the token is valid, up to 7d [default: 1h].
-    #[arg(long = "valid", value_name = "TIME", value_parser = parse_whole_seconds)]
+    #[arg(long = "valid", value_name = "TIME", value_parser = parse_period)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub valid_s: Option<u64>,
 }
@@ -36,7 +36,7 @@ pub struct NodeRejoin {
     /// Name of the node.
     pub node: String,
     /// How long the token is valid, up to 7d [default: 1h].
-    #[arg(long = "valid", value_name = "TIME", value_parser = parse_whole_seconds)]
+    #[arg(long = "valid", value_name = "TIME", value_parser = parse_period)]
     #[serde(default)]
     pub valid_s: Option<u64>,
 }

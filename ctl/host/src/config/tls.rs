@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use blkrepl_api::time::with_unit;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
@@ -86,8 +87,9 @@ fn names<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
 }
 
 fn lifetime<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-    let given =
-        toml::Value::deserialize(from)?.as_str().and_then(|text| humantime::parse_duration(text).ok());
+    // Released programs have read `M` as months here, and a node has to start with the file that it has.
+    let read = |text: &str| with_unit(text).or_else(|_| with_unit(&text.replace('M', "months"))).ok()?;
+    let given = toml::Value::deserialize(from)?.as_str().and_then(read);
     given
         .filter(|time| (LIFETIME_MIN..=LIFETIME_MAX).contains(time))
         .ok_or_else(|| D::Error::custom("write a time from \"10s\" to \"3650d\", such as \"90d\""))

@@ -1,9 +1,10 @@
 //! Times as people name them: `yesterday`, `2026-03-01 02:00`, `2h ago`.
 
 use std::str::FromStr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use blkrepl_api::Refusal;
+use blkrepl_api::time::with_unit;
 use blkrepl_api::verify::date;
 
 const DAY: i64 = 86_400;
@@ -26,6 +27,7 @@ impl FromStr for Until {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
+        with_unit(text.trim().trim_end_matches("ago"))?;
         parse(text, now()).map(Self).ok_or_else(|| {
             Refusal::invalid(
                 "give a time such as yesterday, 2026-03-01, '2026-03-01 02:00' or '2h ago'. It is in UTC, unless it \
@@ -40,9 +42,8 @@ fn parse(text: &str, now: u64) -> Option<u64> {
     if ["now", "latest"].contains(&text.as_str()) {
         return Some(now);
     }
-    let span = |text: &str| humantime::parse_duration(text.trim()).ok().as_ref().map(Duration::as_secs);
-    if let Some(age) = span(text.strip_suffix("ago").unwrap_or(&text)) {
-        return now.checked_sub(age);
+    if let Ok(Some(age)) = with_unit(text.strip_suffix("ago").unwrap_or(&text)) {
+        return now.checked_sub(age.as_secs());
     }
     let (text, offset) = split_zone(&text)?;
     let today = (i64::try_from(now).ok()? + offset).div_euclid(DAY) * DAY;

@@ -2,13 +2,13 @@
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::Context;
 use blkrepl_api::client::{ANSWER_TIMEOUT, ask};
 use blkrepl_api::request::ClientAdd;
 use blkrepl_api::security::{Access, ClientFiles};
+use blkrepl_api::time::parse_period;
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_host::args::path;
 use blkrepl_host::config::check_name;
@@ -49,8 +49,8 @@ pub(crate) struct ClientAddArgs {
     #[arg(long, value_parser = path())]
     dir: Option<PathBuf>,
     /// How long the certificate is valid, such as 90d [default: until the client is removed].
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
-    valid: Option<Duration>,
+    #[arg(long, value_name = "TIME", value_parser = parse_period)]
+    valid: Option<u64>,
     /// Give an existing client a new key. The old key stops working at once. Without --valid, the new certificate
     /// expires when the old one would have.
     #[arg(long)]
@@ -90,7 +90,7 @@ fn add(admin: &Path, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let request = ClientAdd {
         client: name.clone(),
         volumes: args.volume.iter().map(|volume| (volume.trim().to_owned(), access)).collect(),
-        valid_s: args.valid.map(|time| time.as_secs()),
+        valid_s: args.valid,
         replace: args.replace,
     };
     let files = ask(admin, &request, ANSWER_TIMEOUT).map_err(Refusal::from).inspect_err(|_| {

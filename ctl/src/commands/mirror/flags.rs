@@ -1,6 +1,6 @@
 //! The flags that several commands of `mirror` have, and the printing of a token.
 
-use blkrepl_api::size::parse_size;
+use blkrepl_api::size::parse_rate;
 use blkrepl_api::time::{seconds, span};
 use blkrepl_api::{Refusal, request};
 use blkrepl_host::config::address::Address;
@@ -40,20 +40,6 @@ pub(super) fn texts(addresses: &[Address]) -> Vec<String> {
     addresses.iter().map(|address| address.as_str().to_owned()).collect()
 }
 
-/// Reads bytes or bits per second. 0 stands for no limit.
-fn parse_rate(text: &str) -> Result<u64, Refusal> {
-    let lower = text.trim().to_ascii_lowercase();
-    let amount = lower.strip_suffix("/s").unwrap_or(&lower);
-    let is_bits = ["Kb", "Mb", "Gb"].iter().any(|unit| text.contains(unit));
-    let bits = amount.strip_suffix("bit").or_else(|| amount.strip_suffix("bps"));
-    match bits.or_else(|| amount.strip_suffix('b').filter(|_| is_bits)) {
-        _ if matches!(amount, "none" | "off" | "0") => Ok(0),
-        Some(bits) => parse_size(&format!("{bits}b")).map(|bits| bits.div_ceil(8)),
-        None => parse_size(amount),
-    }
-    .map_err(|_| Refusal::invalid("give bytes per second such as 20MB, bits such as 100Mbit, or `none`"))
-}
-
 impl TokenArgs {
     /// Has the node make a token. Only the token goes to standard output, so that a script can take it.
     pub(super) fn print_token(
@@ -79,21 +65,5 @@ impl TokenArgs {
             ));
         }
         invocation.print(&invited, || invited.token.clone())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rates_are_read_as_people_write_them() {
-        let rates =
-            ["20MB", "20 mb/s", "160Mbit", "160 Mbit/s", "160Mbps", "160Mb/s", "0.16Gbit", "20000000"];
-        assert_eq!(rates.map(|text| parse_rate(text).ok()), [Some(20_000_000); 8]);
-        assert_eq!(
-            ["None", "0", "fast", "-1"].map(|text| parse_rate(text).ok()),
-            [Some(0), Some(0), None, None]
-        );
     }
 }

@@ -104,6 +104,7 @@ impl TryFrom<Value> for Millis {
 
     fn try_from(value: Value) -> anyhow::Result<Self> {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        parse_time(&text)?;
         let no_time = |_| anyhow!("{value} is no time, such as \"500ms\", \"5s\" or \"2m\"");
         parse_millis(&text).map(Self).map_err(no_time)
     }
@@ -111,7 +112,7 @@ impl TryFrom<Value> for Millis {
 
 /// Parses a duration such as `90s`, from a service file or a command line flag, into milliseconds.
 pub(super) fn parse_millis(text: &str) -> anyhow::Result<u64> {
-    parse_time(text)
+    parse_time(text)?
         .and_then(|time| time.as_millis().try_into().ok())
         .context("give a time such as 90s or 10m")
 }

@@ -56,7 +56,7 @@ impl StatusArgs {
 }
 
 fn parse_interval(text: &str) -> anyhow::Result<Duration> {
-    let time = parse_time(text)
+    let time = parse_time(text)?
         .filter(|time| (Duration::from_millis(200)..=Duration::from_secs(3600)).contains(time));
     time.context("give a time from 0.2 to 3600 seconds, such as 5 or 500ms")
 }

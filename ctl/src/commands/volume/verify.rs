@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use blkrepl_api::time::parse_period;
 use blkrepl_api::verify::{FlawWord, RangeView, RunState, VerifyView};
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request};
 use blkrepl_host::console;
@@ -57,9 +58,9 @@ pub(crate) struct VolumeVerifyArgs {
     #[arg(long)]
     restart: bool,
     /// If a run has ended within this time, such as 7d, print its result instead of starting a new run.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_period)]
     #[arg(conflicts_with_all = ["restart", "repair"])]
-    max_age: Option<Duration>,
+    max_age: Option<u64>,
     /// Do not wait for the result.
     #[arg(long)]
     no_wait: bool,
@@ -145,7 +146,7 @@ fn one(invocation: &Invocation, args: &VolumeVerifyArgs, name: &str) -> Result<V
     } else if args.stop {
         invocation.ask(&request::VerifyStop { volume })
     } else {
-        let (from, max_age_s) = (args.from.clone(), args.max_age.map(|age| age.as_secs()));
+        let (from, max_age_s) = (args.from.clone(), args.max_age);
         invocation.ask(&request::Verify {
             volume,
             repair: args.repair,
