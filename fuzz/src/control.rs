@@ -116,7 +116,7 @@ fn on_command(command: Command) -> Verdict {
 
 fn on_state(state: &ClusterState) -> Verdict {
     if let Err(broken) = state.check() {
-        assert!(!broken.0.is_empty());
+        assert!(!broken.to_string().is_empty());
         return Verdict::Refused;
     }
     for view in state.volumes.keys().filter_map(|volume| state.config_view(*volume)) {

@@ -441,7 +441,9 @@ fn control_values() -> Vec<Seed> {
     let timed =
         codec::encode(&control::command(40, raise.clone()).timed(Level::FIRST, 1)).expect("a short command");
     let raised = codec::encode(&raised).expect("a small state");
-    let applied = Applied::Refused("epoch 4 was expected, it is 5; ask again".into());
+    let applied = Applied::Refused(blkrepl_cluster::Refused::Sentence(
+        "epoch 4 was expected, it is 5; ask again".into(),
+    ));
     let applied = codec::encode(&applied).expect("a short text");
     vec![
         ("command", [&[0], &whole(&join)[..]].concat()),

@@ -1,6 +1,6 @@
 //! Why a request is refused or fails: a kind for programs, a text for people.
 
-use blkrepl_cluster::Refused;
+use blkrepl_cluster::{Level, Refused};
 use blkrepl_core::replica::CommandError;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -29,6 +29,10 @@ pub enum RefusalKind {
     Uncertain,
     /// The caller lacks the permission.
     Denied,
+    /// Another change came first, and the request had no effect. It may succeed when it is repeated.
+    Overtaken,
+    /// A limit of the cluster is reached.
+    NoRoom,
     /// Any other reason, also a kind that only a later release knows.
     #[serde(other)]
     Failed,
@@ -60,6 +64,20 @@ impl Refusal {
     /// A refusal of the kind [`RefusalKind::Invalid`], with the text of `error`.
     pub fn invalid(error: impl std::fmt::Display) -> Self {
         RefusalKind::Invalid.with(error.to_string())
+    }
+
+    /// Fails if the feature level that a cluster `has` is below `level`.
+    ///
+    /// # Errors
+    /// [`RefusalKind::Unsupported`]. `what` completes "an earlier release, which cannot".
+    pub fn unless_level(has: u32, level: Level, what: &str) -> Result<(), Self> {
+        if has >= level.into() {
+            return Ok(());
+        }
+        Err(RefusalKind::Unsupported.with(format!(
+            "some nodes of this cluster run an earlier release, which cannot {what}. Install this release on every \
+             node, and try again (feature level {has} of {level})"
+        )))
     }
 
     /// The refusal for a name that no node has. `known` are the names of all nodes.
@@ -103,15 +121,33 @@ impl From<String> for Refusal {
     }
 }
 
+impl From<&Refused> for RefusalKind {
+    fn from(reason: &Refused) -> Self {
+        use Refused as R;
+        match reason {
+            R::NotFormed => Self::NoQuorum,
+            R::NeedsLevel => Self::Unsupported,
+            R::Overtaken(_) => Self::Overtaken,
+            R::Invalid(_) | R::Witness(_) | R::LastNode(_) => Self::Invalid,
+            R::NoSuchVolume(_) | R::NoSuchNode(_) | R::NotFound(_) => Self::NotFound,
+            R::NameTaken { .. } | R::Exists(_) => Self::Exists,
+            R::InUse { .. } | R::Busy(_) => Self::InUse,
+            R::NotInSync(_) => Self::NotInSync,
+            R::Maximum { .. } | R::NoRoom(_) => Self::NoRoom,
+            R::Paused(_) | R::Maintenance | R::WrongState(_) | R::Sentence(_) => Self::Failed,
+        }
+    }
+}
+
 impl From<Refused> for Refusal {
-    fn from(Refused(text): Refused) -> Self {
-        text.into()
+    fn from(reason: Refused) -> Self {
+        RefusalKind::from(&reason).with(reason.to_string())
     }
 }
 
 impl From<CommandError> for Refusal {
     fn from(error: CommandError) -> Self {
-        error.to_string().into()
+        Self::failed(error)
     }
 }
 

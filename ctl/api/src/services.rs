@@ -5,7 +5,7 @@ mod every_node;
 use std::net::IpAddr;
 
 use blkrepl_cluster::ClusterState;
-use blkrepl_cluster::service::{PastRun, Phase, Service, ServiceSpec};
+use blkrepl_cluster::service::{Author, PastRun, Phase, Service, ServiceSpec};
 use blkrepl_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -103,6 +103,9 @@ pub struct ServiceView {
     pub maintenance: bool,
     /// Why it waits, stops or has failed.
     pub reason: Option<String>,
+    /// Who has worded the reason of a service that stops, if the cluster has recorded that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author: Option<Author>,
     /// Its failures since the last reset.
     pub failures: Vec<FailuresView>,
     /// Its past runs, newest first.
@@ -125,6 +128,9 @@ pub struct InstanceView {
     pub since: Option<u64>,
     /// Why the service waits, stops or has failed on that node.
     pub reason: Option<String>,
+    /// As [`ServiceView::author`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author: Option<Author>,
     /// The last run on that node that has ended was ended by force.
     pub forced: bool,
 }
@@ -180,7 +186,7 @@ impl ServiceView {
                     ),
                 }
             };
-            Some(cluster.starts_on(name).map_or_else(|why| why.0, needs))
+            Some(cluster.starts_on(name).map_or_else(|why| why.to_string(), needs))
         };
         let (state, reason) = match run {
             None if !service.enabled => (ServiceState::Stopped, None),
@@ -216,6 +222,7 @@ impl ServiceView {
             paused: service.paused,
             maintenance: cluster.services.maintenance.is_some(),
             reason,
+            author: run.and_then(|run| run.author),
             failures: failures.collect(),
             history: service.history.iter().cloned().collect(),
             spec: Some(service.spec.clone()),
@@ -241,11 +248,18 @@ impl ServiceView {
     /// One instance of this service as a service of its own, named `NAME@NODE`. Its history tells only whether the last
     /// run was ended by force.
     pub(crate) fn part(&self, instance: &InstanceView) -> Self {
-        let InstanceView { node, state, reason, forced, .. } = instance.clone();
-        let last = PastRun { node: node.clone(), started: None, ended: None, reason: String::new(), forced };
+        let InstanceView { node, state, reason, author, forced, .. } = instance.clone();
+        let last = PastRun {
+            node: node.clone(),
+            started: None,
+            ended: None,
+            reason: String::new(),
+            forced,
+            author: None,
+        };
         let name = format!("{}@{node}", self.name);
         let (node, history) = (Some(node), vec![last]);
-        Self { name, state, node, reason, history, paused: false, instances: None, ..self.clone() }
+        Self { name, state, node, reason, author, history, paused: false, instances: None, ..self.clone() }
     }
 
     /// [`Self::nodes`] as text; `None` if there are none.

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use blkrepl_api::client::{self, ADMIN_SOCKET_DEFAULT, ANSWER_TIMEOUT};
 use blkrepl_api::snapshots::VolumeSnapshots;
 use blkrepl_api::{Refusal, RefusalKind, Reply, StatusView, TypedRequest, VolumeView, request};
+use blkrepl_cluster::Level;
 use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use serde::Serialize;
@@ -54,6 +55,12 @@ impl Invocation {
         if let Some(why) = self.catch_up() {
             console::err(format_args!("blkrepl: what this node knows may be out of date: {why}"));
         }
+    }
+
+    /// Fails unless all nodes, and so also the asked one, know the feature level.
+    pub(crate) fn check_level(&self, level: Level, what: &str) -> Result<(), Refusal> {
+        self.catch_up();
+        Refusal::unless_level(self.partial_status(&[])?.feature_level, level, what)
     }
 
     pub(crate) fn status(&self) -> Result<StatusView, Refusal> {

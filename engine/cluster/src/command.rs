@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::level::Level;
+use crate::refused::Refused;
 use crate::state::backups::BackupOp;
 use crate::state::findings::HealthOp;
 use crate::state::history::Report;
@@ -59,10 +60,6 @@ pub struct Command {
     pub time_ms: Option<u64>,
 }
 
-/// The refusal for a feature that the cluster's feature level does not include yet.
-pub const NOT_YET: &str =
-    "the cluster does not use this feature yet; install this release on every node, and try again";
-
 impl Command {
     /// A command as any node submits it.
     #[must_use]
@@ -86,13 +83,13 @@ impl Command {
     /// Why this command must not enter the log of a cluster at `level`: it is too large, or needs a higher level.
     /// `None` if the command is acceptable. A node that cannot decode one entry would not receive the later entries
     /// either.
-    pub fn unfit(&self, level: Level) -> Option<String> {
+    pub fn unfit(&self, level: Level) -> Option<Refused> {
         if self.size() > COMMAND_BYTES_MAX {
-            return Some(format!("the request is larger than {COMMAND_BYTES_MAX} bytes"));
+            return Some(Refused::Invalid(format!("the request is larger than {COMMAND_BYTES_MAX} bytes")));
         }
         let raises = matches!(self.op, ClusterOp::RaiseLevel(_));
         let early = level < self.op.level() || level == Level::FIRST && !raises && !codec::is_compact(self);
-        early.then(|| NOT_YET.into())
+        early.then_some(Refused::NeedsLevel)
     }
 }
 
@@ -407,7 +404,7 @@ pub enum ClusterOp {
 
 impl ClusterOp {
     /// The lowest feature level at which this command is allowed. `Command::unfit` also checks the command's encoding.
-    fn level(&self) -> Level {
+    pub(crate) fn level(&self) -> Level {
         match self {
             Self::Register { addrs, .. }
             | Self::Admit { addrs, .. }
@@ -597,7 +594,7 @@ mod tests {
     #[test]
     fn what_the_first_release_cannot_read_waits_for_the_level() {
         assert_eq!(attach("host", None).unfit(Level::FIRST), None);
-        assert!(attach("host", Some(3)).unfit(Level::FIRST).is_some_and(|why| why.contains("every node")));
+        assert!(attach("host", Some(3)).unfit(Level::FIRST).is_some_and(|why| why == Refused::NeedsLevel));
         assert_eq!(attach("host", Some(3)).unfit(Level::TENURES), None);
         assert_eq!(command(ClusterOp::RaiseLevel(Level::TENURES)).unfit(Level::FIRST), None);
         let settings = VolumeSettings { checksums: true, ..VolumeSettings::default() };
@@ -613,7 +610,7 @@ mod tests {
             kind: ProposalKind::Drop(member(2, 1)),
         }));
         for level in [Level::FIRST, Level::TENURES] {
-            assert!(drop.unfit(level).is_some_and(|why| why.contains("every node")));
+            assert!(drop.unfit(level).is_some_and(|why| why == Refused::NeedsLevel));
         }
         assert_eq!(drop.unfit(Level::REPLACING), None);
         assert!(!codec::is_compact(&drop));

@@ -75,7 +75,7 @@ impl Failover {
             match self.decide_volume(state, leases, reports, volume, now) {
                 Ok(op) => out.proposals.push(op),
                 Err(why) => {
-                    out.blocked.insert(volume.id, why.0);
+                    out.blocked.insert(volume.id, why.to_string());
                 }
             }
         }
@@ -113,7 +113,7 @@ impl Failover {
             });
         }
         if let Some(missing) = not_restarted(state, volume) {
-            return Err(why_not_alive(state, reports, volume, missing).into());
+            return Err(Refused::NotInSync(why_not_alive(state, reports, volume, missing)));
         }
         let to = self.choose_restarted(state, leases, reports, volume, now)?;
         Ok(ClusterOp::PromoteRestarted {
@@ -157,14 +157,14 @@ impl Failover {
         }
         let Some((_, to)) = best else {
             self.waiting.remove(&volume.id);
-            return Err(Refused(format!(
+            return Err(Refused::NotInSync(format!(
                 "every member restarted and none is eligible ({}); bring one back, or force one",
                 refused.join("; ")
             )));
         };
         let (_, since) = *self.waiting.entry(volume.id).or_insert((volume.epoch, now));
         if reported < volume.in_sync.len() && now < since.after(RESTART_REPORT_TIMEOUT) {
-            return Err(Refused(format!(
+            return Err(Refused::NotInSync(format!(
                 "every member restarted; waiting for the others ({})",
                 refused.join("; ")
             )));
@@ -246,13 +246,13 @@ fn alive_member(
 pub fn eligible_restarted(volume: &VolumeRecord, named: Member, said: &VolumeReport) -> Result<(), Refused> {
     let report = &said.report;
     if let Health::Unhealthy(why) = &said.health {
-        return Err(Refused(format!("is unhealthy: {why}")));
+        return Err(Refused::NotInSync(format!("is unhealthy: {why}")));
     }
     if mutated(Mutation::R6) {
         return Ok(());
     }
     if report.inconsistent {
-        return Err("was in the middle of a resync".into());
+        return Err(Refused::NotInSync("was in the middle of a resync".into()));
     }
     let matches =
         (report.epoch, report.reign, report.lineage) == (volume.epoch, volume.reign, volume.lineage);
@@ -260,17 +260,20 @@ pub fn eligible_restarted(volume: &VolumeRecord, named: Member, said: &VolumeRep
         SuperblockTrust::Sound => {}
         SuperblockTrust::Doubtful if matches => {}
         SuperblockTrust::Doubtful => {
-            return Err("has a doubtful superblock that does not match the config".into());
+            return Err(Refused::NotInSync(
+                "has a doubtful superblock that does not match the config".into(),
+            ));
         }
-        SuperblockTrust::None => return Err("has no valid superblock".into()),
+        SuperblockTrust::None => return Err(Refused::NotInSync("has no valid superblock".into())),
     }
     let continues = |run| run == named.incarnation || volume.continued_from.contains(&run);
     match report.member {
         Some(run) if continues(run) => Ok(()),
-        Some(run) => {
-            Err(Refused(format!("holds the content of run {run}, in sync is run {}", named.incarnation)))
-        }
-        None => Err("holds content that is not in sync".into()),
+        Some(run) => Err(Refused::NotInSync(format!(
+            "holds the content of run {run}, in sync is run {}",
+            named.incarnation
+        ))),
+        None => Err(Refused::NotInSync("holds content that is not in sync".into())),
     }
 }
 

@@ -102,7 +102,7 @@ impl Cluster {
         match self.apply(op) {
             Applied::Refused(why) => {
                 assert_eq!(self.state.volumes, before, "a refusal changed something");
-                why
+                why.to_string()
             }
             done => panic!("{text} was not refused: {done}"),
         }

@@ -117,20 +117,22 @@ impl Scene {
     /// Why not, as a phrase to put after the node's name, such as "does not answer".
     pub fn may_take_over(&self, volume: &VolumeRecord, node: NodeId) -> Result<(), Refused> {
         let Some(named) = volume.member(node) else {
-            return Err("is not in sync, so it may lack acknowledged writes".into());
+            return Err(Refused::NotInSync("is not in sync, so it may lack acknowledged writes".into()));
         };
         let Play { state, leases, now, .. } = Play::new(self);
         match failover::fitness(&state, &leases, &self.reports, volume.id, named, now) {
             Ok(()) => Ok(()),
             Err(Unfit::Silent) if self.reports.contains_key(&node) => {
-                Err("has not opened its replica".into())
+                Err(Refused::NotInSync("has not opened its replica".into()))
             }
-            Err(Unfit::Silent) if self.present.contains(&node) => Err("gets no lease from the leader".into()),
-            Err(Unfit::Silent) => Err("does not answer".into()),
-            Err(Unfit::Unhealthy(why)) => Err(Refused(format!("is unhealthy: {why}"))),
+            Err(Unfit::Silent) if self.present.contains(&node) => {
+                Err(Refused::NotInSync("gets no lease from the leader".into()))
+            }
+            Err(Unfit::Silent) => Err(Refused::NotInSync("does not answer".into())),
+            Err(Unfit::Unhealthy(why)) => Err(Refused::NotInSync(format!("is unhealthy: {why}"))),
             Err(Unfit::Restarted(said)) => match failover::not_restarted(&state, volume) {
                 None => failover::eligible_restarted(volume, named, said),
-                Some(other) => Err(Refused(format!(
+                Some(other) => Err(Refused::NotInSync(format!(
                     "has restarted and may have lost unflushed writes, which {} may still hold",
                     state.node_label(other.node)
                 ))),
@@ -297,7 +299,10 @@ mod tests {
         let said = scene.reports.get_mut(&NodeId(1)).unwrap().volumes.get_mut(&VOL).unwrap();
         said.health = Health::Unhealthy("no disk".into());
         assert_eq!(end(&scene), (Some(2), vec![2]));
-        assert_eq!(scene.may_take_over(cluster.vol(), NodeId(1)), Err("is unhealthy: no disk".into()));
+        assert_eq!(
+            scene.may_take_over(cluster.vol(), NodeId(1)),
+            Err(Refused::NotInSync("is unhealthy: no disk".into()))
+        );
         assert!(scene.without(NodeId(2)).forecast().blocked[&VOL].contains("no disk"));
     }
 

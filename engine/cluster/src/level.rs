@@ -65,6 +65,8 @@ impl Level {
     pub const HASHES: Self = Self::LEFTOVERS;
     /// The sites of a mirror exchange their findings, heal each other, and can be compared.
     pub const MIRROR_CARE: Self = Self::LEFTOVERS;
+    /// A refusal, and the reason for the end of a service's run, are values and not only sentences.
+    pub const REASONS: Self = Self::LEFTOVERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::LEFTOVERS;
 }
@@ -80,7 +82,7 @@ impl TryFrom<u32> for Level {
 
     fn try_from(level: u32) -> Result<Self, Refused> {
         if level > Self::NEWEST.0 {
-            return Err(Refused(format!(
+            return Err(Refused::Invalid(format!(
                 "the cluster uses feature level {level}, and this release knows {} at most; install the release that \
                  the other nodes run",
                 Self::NEWEST

@@ -10,6 +10,7 @@
 //! - [`pools`]: the storage of the nodes, and where replicas lie;
 //! - [`security`]: the keys of the nodes and clients that are admitted;
 //! - [`shared_map`]: the map that makes a copy of the state cheap;
+//! - [`Refused`]: why something is not allowed; [`older`]: the same in the words of older releases;
 //! - [`codec`]: the envelope of everything on disk and on the wire; [`level`]: the features that all nodes understand.
 //!
 //! All replicated data is defined below `state`, and only `apply` changes it.
@@ -32,6 +33,7 @@ pub mod level;
 #[cfg(test)]
 mod model;
 pub mod notify;
+pub mod older;
 mod refused;
 mod retention;
 pub mod service;
@@ -40,12 +42,12 @@ pub mod shared_map;
 pub mod state;
 mod store_id;
 
-pub use apply::{apply, apply_under};
+pub use apply::{apply, apply_under, judge};
 pub use command::{Applied, ClusterOp, Command, Leadership, Prepared, REJOIN, RequestId};
 pub use failover::{Decisions, Failover, NodeReport, Reports, VolumeReport};
 pub use lease::{LeaseGrant, LeaseSnapshot, LeaseTable, LeaseView, NodeLease};
 pub use level::Level;
-pub use refused::Refused;
+pub use refused::{Refused, User};
 pub use retention::Retention;
 pub use shared::Shared;
 pub use shared_map::SharedMap;

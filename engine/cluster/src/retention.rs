@@ -194,25 +194,23 @@ impl FromStr for Retention {
         let mut rest = text.trim();
         let mut rules: Vec<(usize, Period)> = Vec::new();
         while !rest.is_empty() || rules.is_empty() {
-            let (count, period, unit) = take_rule(&mut rest).ok_or(
-                "write each rule as COUNTxPERIOD, as in 24x1h,7x1d; the units are s, min, h, d, w, mo and y",
-            )?;
+            let (count, period, unit) = take_rule(&mut rest).ok_or_else(|| Refused::Invalid("write each rule as COUNTxPERIOD, as in 24x1h,7x1d; the units are s, min, h, d, w, mo and y".into()))?;
             if !(1..=COUNT_MAX).contains(&count) {
-                return Err(Refused(format!("the count of a rule is 1 to {COUNT_MAX}")));
+                return Err(Refused::Invalid(format!("the count of a rule is 1 to {COUNT_MAX}")));
             }
             if !(1..=PERIOD_MAX).contains(&period.seconds()) {
-                return Err("the period of a rule is 1 second to 10 years".into());
+                return Err(Refused::Invalid("the period of a rule is 1 second to 10 years".into()));
             }
             if unit == "M" || unit == "m" && may_mean_months(period, &rules, rest) {
-                return Err(Refused(format!(
+                return Err(Refused::Invalid(format!(
                     "the unit {unit} is unclear here; write min for minutes, or mo for months"
                 )));
             }
             if rules.iter().any(|(_, earlier)| *earlier == period) {
-                return Err(Refused(format!("two rules have the period {period}; leave one out")));
+                return Err(Refused::Invalid(format!("two rules have the period {period}; leave one out")));
             }
             if rules.len() == RULES_MAX {
-                return Err(Refused(format!("a retention has at most {RULES_MAX} rules")));
+                return Err(Refused::Invalid(format!("a retention has at most {RULES_MAX} rules")));
             }
             rules.push((count as usize, period));
         }
@@ -297,7 +295,10 @@ mod tests {
             ("7x1d,3x24h", "two rules have the period 1d"),
             ("1x1s,1x2s,1x3s,1x4s,1x5s,1x6s,1x7s,1x8s,1x9s", "at most 8"),
         ] {
-            assert!(text.parse::<Retention>().is_err_and(|refused| refused.0.contains(why)), "{text}");
+            assert!(
+                text.parse::<Retention>().is_err_and(|refused| refused.to_string().contains(why)),
+                "{text}"
+            );
         }
     }
 

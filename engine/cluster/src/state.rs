@@ -21,6 +21,7 @@ pub(crate) mod requests;
 pub(crate) mod schedules;
 pub mod security;
 pub(crate) mod services;
+mod users;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -554,20 +555,24 @@ pub(super) fn check_settings(s: &VolumeSettings) -> Result<(), Refused> {
     ];
     for (what, given, min) in times {
         if !(min..=TIMEOUT_MAX).contains(&given) {
-            return Err(Refused(format!("{what} {given:?} is not between {min:?} and {TIMEOUT_MAX:?}")));
+            return Err(Refused::Invalid(format!(
+                "{what} {given:?} is not between {min:?} and {TIMEOUT_MAX:?}"
+            )));
         }
     }
     if s.intent_regions_max == 0 {
-        return Err("intent_regions_max 0 leaves no region to write to; at least 1 is needed".into());
+        return Err(Refused::Invalid(
+            "intent_regions_max 0 leaves no region to write to; at least 1 is needed".into(),
+        ));
     }
     if s.resync_window_bytes > RESYNC_WINDOW_MAX {
-        return Err(Refused(format!(
+        return Err(Refused::Invalid(format!(
             "resync_window_bytes {} are more than {RESYNC_WINDOW_MAX}",
             s.resync_window_bytes
         )));
     }
     if s.resync_window_bytes < BLOCK_SIZE_DEFAULT {
-        return Err(Refused(format!(
+        return Err(Refused::Invalid(format!(
             "resync_window_bytes {} holds no block; at least {BLOCK_SIZE_DEFAULT} are needed",
             s.resync_window_bytes
         )));
@@ -694,24 +699,24 @@ impl ClusterState {
     pub fn check(&self) -> Result<(), Refused> {
         for (id, node) in &self.nodes {
             if *id != node.id {
-                return Err(Refused(format!("record of {} stands under {id}", node.id)));
+                return Err(Refused::Invalid(format!("record of {} stands under {id}", node.id)));
             }
         }
         if let Some(id) = self.duties.keys().find(|id| !self.nodes.contains_key(id)) {
-            return Err(Refused(format!("{id} has a duty and is no node")));
+            return Err(Refused::Invalid(format!("{id} has a duty and is no node")));
         }
         let invited_again = self.invitations.keys().find(|id| self.nodes.contains_key(id));
         if let Some(id) = invited_again.filter(|_| self.level < Level::REJOINING) {
-            return Err(Refused(format!("{id} is invited, and a node")));
+            return Err(Refused::Invalid(format!("{id} is invited, and a node")));
         }
         for (name, service) in self.services.by_name.iter().chain(&self.services.every_node) {
-            service.spec.validate().map_err(|what| format!("service {name}: {what}"))?;
+            service.spec.validate().map_err(|what| Refused::Invalid(format!("service {name}: {what}")))?;
             if service.runs().any(|run| !self.nodes.contains_key(&run.node)) {
-                return Err(Refused(format!("service {name} runs on a node that does not exist")));
+                return Err(Refused::Invalid(format!("service {name} runs on a node that does not exist")));
             }
         }
         if let Some(outbox) = &self.outbox {
-            outbox.settings.validate().map_err(|what| format!("notifications: {what}"))?;
+            outbox.settings.validate().map_err(|what| Refused::Invalid(format!("notifications: {what}")))?;
         }
         self.security.as_ref().map_or(Ok(()), |security| security.check(self))?;
         self.history.check()?;
@@ -720,7 +725,10 @@ impl ClusterState {
         self.pools.check()?;
         let mut homes = BTreeSet::new();
         if let Some(twin) = self.volumes.values().find(|volume| !homes.insert(volume.file_stem())) {
-            return Err(Refused(format!("two volumes have their files under the name {}", twin.file_stem())));
+            return Err(Refused::Invalid(format!(
+                "two volumes have their files under the name {}",
+                twin.file_stem()
+            )));
         }
         self.volumes.iter().try_for_each(|(id, volume)| {
             let broken = Self::check_volume(volume);
@@ -734,7 +742,7 @@ impl ClusterState {
             let was_renamed = volume.home.is_some() || volume.formerly.is_some();
             let broken = broken.or((was_renamed && self.level < Level::REPLACING)
                 .then_some("it was renamed, which does not fit the level"));
-            broken.map_or(Ok(()), |what| Err(Refused(format!("volume {id}: {what}"))))
+            broken.map_or(Ok(()), |what| Err(Refused::Invalid(format!("volume {id}: {what}"))))
         })
     }
 

@@ -295,7 +295,7 @@ fn applied() -> impl Strategy<Value = Applied> {
     prop_oneof![
         any::<(u64, Option<u64>)>()
             .prop_map(|(index, epoch)| Applied::Done { index: LogIndex(index), epoch: epoch.map(Epoch) }),
-        ".{0,30}".prop_map(Applied::Refused),
+        ".{0,30}".prop_map(|text| Applied::Refused(blkrepl_cluster::Refused::Sentence(text))),
     ]
 }
 
@@ -680,7 +680,7 @@ fn the_largest_state_fits_an_envelope_with_names() {
     let request = |node: u64, volume, number| {
         let incarnation = Incarnation { boot: u64::MAX, nonce: u64::MAX };
         let request = RequestId { node: NodeId(node), incarnation, volume, number };
-        (request, Applied::Refused("x".repeat(300)))
+        (request, Applied::Refused(blkrepl_cluster::Refused::Sentence("x".repeat(300))))
     };
     for id in (1..=NODES_MAX as u64).map(NodeId) {
         state.nodes.insert(id, NodeRecord { id, name: "n".repeat(NAME_LEN_MAX), ..node.clone() });

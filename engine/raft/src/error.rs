@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use blkrepl_cluster::Refused;
 use blkrepl_cluster::codec::CodecError;
 use blkrepl_cluster::command::REJOIN;
 use blkrepl_cluster::state::StoreId;
@@ -114,7 +115,7 @@ impl ControlError {
 pub enum SubmitError {
     /// The request had no effect, and will never take effect.
     #[error("{0}")]
-    Refused(String),
+    Refused(Refused),
     /// The outcome is unknown: no leader answered in time. The request may still take effect.
     #[error(
         "no answer from a leader in time ({0}); look at `blkrepl status`, the request may still take effect"

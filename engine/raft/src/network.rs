@@ -245,7 +245,7 @@ impl Peers {
                 expected: store,
                 found: from.store,
                 cluster: from.cluster,
-                what: known.err().unwrap_or_else(|| "its answer was refused".into()).0,
+                what: known.err().map_or_else(|| "its answer was refused".into(), |why| why.to_string()),
             });
         }
         // A vote-only node must not be able to stop this node by reporting this node as outdated or removed.

@@ -28,11 +28,11 @@ impl Pieces {
         }
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         if self.of != Some(of) || offset > self.bytes.len() {
-            return Err("an earlier piece of the snapshot is missing".into());
+            return Err(Refused::WrongState("an earlier piece of the snapshot is missing".into()));
         }
         if offset + data.len() > HEADER_LEN + STATE_LEN_MAX {
             *self = Self::default();
-            return Err(Refused(format!("a snapshot has at most {STATE_LEN_MAX} bytes")));
+            return Err(Refused::WrongState(format!("a snapshot has at most {STATE_LEN_MAX} bytes")));
         }
         self.bytes.truncate(offset);
         self.bytes.extend_from_slice(data);

@@ -113,7 +113,10 @@ pub fn recover_force_in(
     }
     rewrite(&mut machine, cluster, store, me, lineages, &mut report);
     tell_history(&mut machine.state, me, &report, env.wall_ms());
-    machine.state.check().map_err(|why| ControlError::Damaged { path: path.clone(), what: why.0 })?;
+    machine
+        .state
+        .check()
+        .map_err(|why| ControlError::Damaged { path: path.clone(), what: why.to_string() })?;
     store::restart_as(
         env.store_dir(dir).as_ref(),
         &db,

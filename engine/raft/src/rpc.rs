@@ -226,17 +226,17 @@ pub(super) fn check_sender(state: &ClusterState, from: &Sender) -> Result<(), Re
     }
     let node = from.node;
     if state.retired.contains(&node) {
-        return Err(removed(node).into());
+        return Err(Refused::WrongState(removed(node)));
     }
     let Some(record) = state.nodes.get(&node) else { return Ok(()) };
     if record.store != from.store {
-        return Err(Refused(format!(
+        return Err(Refused::WrongState(format!(
             "{node} is known with store {}, not {}; if it lost its disk, {REJOIN}",
             record.store, from.store
         )));
     }
     match newer_run(state, from) {
-        Some(newest) => Err(Refused(format!(
+        Some(newest) => Err(Refused::WrongState(format!(
             "{node} has run as {newest} already and speaks as {}: its store was rolled back or copied; {REJOIN}",
             from.incarnation
         ))),
@@ -293,7 +293,11 @@ fn check_rights(state: &ClusterState, request: &RpcRequest) -> Result<(), Refuse
         | RequestBody::SnapshotPiece { .. }
         | RequestBody::Snapshot { .. } => false,
     };
-    if is_harmless || !state.only_votes(from) { Ok(()) } else { Err(only_votes(state, from).into()) }
+    if is_harmless || !state.only_votes(from) {
+        Ok(())
+    } else {
+        Err(Refused::WrongState(only_votes(state, from)))
+    }
 }
 
 /// The refusal for a request that a vote-only node may not make.
@@ -322,7 +326,7 @@ impl Receiver<'_> {
         }
         let from = &request.from;
         if request.to != Some((self.me.node, self.me.store)) {
-            return Err(Refused(format!(
+            return Err(Refused::WrongState(format!(
                 "the request is not meant for {} with store {}; if it lost its disk, {REJOIN}",
                 self.me.node, self.me.store
             )));
@@ -336,14 +340,14 @@ impl Receiver<'_> {
             }
             (Some(mine), theirs) => {
                 let theirs = theirs.map_or("none".into(), |c| c.to_string());
-                Err(Refused(format!(
+                Err(Refused::WrongState(format!(
                     "this is cluster {mine}, the sender belongs to {theirs}; add it as a new node"
                 )))
             }
             (None, Some(theirs)) if request.body.is_raft() && self.contacts.contains(&from.node) => {
                 Ok(Some(theirs))
             }
-            (None, _) => Err(Refused(format!("{} belongs to no cluster yet", self.me.node))),
+            (None, _) => Err(Refused::WrongState(format!("{} belongs to no cluster yet", self.me.node))),
         }
     }
 }

@@ -329,7 +329,7 @@ fn a_renamed_volume_is_found_again_and_its_name_is_free() {
         link.write(0, &[0x55; 4096])?;
         link.flush()?;
         let rename = ["volume", "rename", "db", "--to", "shop"];
-        refused(&cluster.cli("n1", &rename)?, &["uses db", "blkrepl unmap db"])?;
+        refused(&cluster.cli("n1", &rename)?, &["uses volume db", "blkrepl unmap db"])?;
         refused(&cluster.cli("n1", &["volume", "rename", "db", "--to", "vol0"])?, &["exists"])?;
         drop(link);
 

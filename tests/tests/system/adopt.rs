@@ -415,7 +415,7 @@ fn a_volume_goes_back_only_whole_and_unused() {
         cluster.wait_in_sync(SYNC_LIMIT)?;
         let release = |cluster: &Cluster| cluster.cli("n1", &["volume", "release", "vol0", "--to-drbd"]);
         let link = connect_any(&cluster.targets()?, FAILOVER_LIMIT)?;
-        refused(&release(cluster)?, &["uses vol0", "detach vol0"])?;
+        refused(&release(cluster)?, &["uses volume vol0", "detach vol0"])?;
         drop(link);
         cluster.stop_node("n2")?;
         cluster.wait_removed("n1", &["vol0"], "n2", FAILOVER_LIMIT)?;

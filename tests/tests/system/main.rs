@@ -15,6 +15,7 @@ mod compatible;
 mod conformance;
 mod doctor;
 mod domains;
+mod dry_runs;
 mod faults;
 mod filesystem;
 mod hanging_disk;

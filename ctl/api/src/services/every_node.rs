@@ -21,9 +21,10 @@ pub(super) fn sum_up(
     let views = || instances.iter().map(|(_, one)| one);
     let state =
         PRECEDENCE.into_iter().find(|state| views().any(|one| one.state == *state)).unwrap_or(view.state);
+    let stopping = views().find(|one| one.state == S::Stopping);
     let reason = match state {
         // This reason may quote a program. It is withheld from other users in this state only.
-        S::Stopping => views().filter(|one| one.state == state).find_map(|one| one.reason.clone()),
+        S::Stopping => stopping.and_then(|one| one.reason.clone()),
         S::Stopped => views().find_map(|one| one.reason.clone()),
         _ => why_missing(cluster, service, instances),
     };
@@ -36,11 +37,13 @@ pub(super) fn sum_up(
         state: one.state,
         since: one.since,
         reason: one.reason.clone(),
+        author: one.author,
         forced: one.history.first().is_some_and(|run| run.forced),
     };
     ServiceView {
         state,
         reason,
+        author: stopping.and_then(|one| one.author),
         history,
         since: views().filter_map(|one| one.since).min(),
         failures: views().flat_map(|one| one.failures.clone()).collect(),

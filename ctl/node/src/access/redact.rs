@@ -2,16 +2,13 @@
 
 use blkrepl_api::events::{EventKind, EventRecord};
 use blkrepl_api::services::{ServiceState, ServiceView};
+use blkrepl_cluster::older;
+use blkrepl_cluster::service::Author;
 
 use super::Rights;
 
 /// Replaces text that may quote a program's output.
 const WITHHELD: &str = "(only operators see why)";
-
-/// Prefixes of the reasons that the cluster itself gives for the end of a run. Any user may see these; a reason from a
-/// supervisor may quote a program.
-const PLAIN_REASONS: [&str; 6] =
-    ["moved to ", "migrated live", "its node was ", "stopped by an operator", "mirror ", "this site is "];
 
 /// Events that quote a program after their first colon.
 const QUOTING_EVENTS: [EventKind; 4] = [
@@ -24,13 +21,16 @@ const QUOTING_EVENTS: [EventKind; 4] = [
 /// Removes a service's commands and the output of failed programs, since both may hold passwords.
 pub(crate) fn clean_service(service: &mut ServiceView) {
     service.spec = None;
-    let stopping = service.reason.as_mut().filter(|_| service.state == ServiceState::Stopping);
-    let instances = service.instances.iter_mut().flatten().filter(|one| one.state == ServiceState::Stopping);
-    let stopping = stopping.into_iter().chain(instances.filter_map(|one| one.reason.as_mut()));
-    // The reason for a forced end also comes from the supervisor, so it may quote a program.
-    let past = service.history.iter_mut().map(|run| (&mut run.reason, run.forced));
-    for (reason, forced) in past.chain(stopping.map(|reason| (reason, false))) {
-        if forced || !PLAIN_REASONS.iter().any(|plain| reason.starts_with(plain)) {
+    let instances =
+        service.instances.iter_mut().flatten().map(|one| (one.state, &mut one.reason, one.author));
+    let all = instances.chain([(service.state, &mut service.reason, service.author)]);
+    let stopping = all.filter(|(state, ..)| *state == ServiceState::Stopping);
+    let stopping = stopping.filter_map(|(_, reason, author)| Some((reason.as_mut()?, author)));
+    // The supervisor adds its own reason to that of a run which it ends by force.
+    let past = (service.history.iter_mut())
+        .map(|run| (&mut run.reason, if run.forced { Some(Author::Supervisor) } else { run.author }));
+    for (reason, author) in past.chain(stopping) {
+        if author.unwrap_or_else(|| older::author(reason)) == Author::Supervisor {
             *reason = WITHHELD.into();
         }
     }

@@ -88,6 +88,7 @@ pub(crate) fn own(node: u64, serving: bool, peers: Vec<PeerStatus>) -> OwnReplic
     };
     let status = ReplicaStatus {
         write_trouble: None,
+        failure_cause: None,
         checksums: None,
         node: NodeId(node),
         epoch: Epoch(4),

@@ -6,14 +6,7 @@ use blkrepl_core::types::NodeId;
 
 /// Fails unless the cluster runs at feature level `level` or above.
 pub(crate) fn check_level(state: &ClusterState, level: Level, what: &str) -> Result<(), Refusal> {
-    if state.level >= level {
-        return Ok(());
-    }
-    Err(RefusalKind::Unsupported.with(format!(
-        "some nodes of this cluster run an earlier release, which cannot {what}. Install this release on every node, \
-         and try again (feature level {} of {level})",
-        state.level
-    )))
+    Refusal::unless_level(state.level.into(), level, what)
 }
 
 pub(crate) fn find_volume<'a>(state: &'a ClusterState, name: &str) -> Result<&'a VolumeRecord, Refusal> {

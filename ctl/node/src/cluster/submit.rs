@@ -1,23 +1,23 @@
-//! Submits the commands of operators to Raft, and turns the outcome into a refusal with a kind.
+//! Submits the commands of operators to Raft, or tries them on a copy of the cluster state.
 
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::security::SecurityOp;
-use blkrepl_cluster::service::ServiceOp;
-use blkrepl_cluster::{Applied, ClusterOp, ClusterState, NodeKind};
-use blkrepl_core::types::VolumeId;
+use blkrepl_cluster::{Applied, ClusterOp, Refused, judge};
+use blkrepl_core::types::LogIndex;
 use blkrepl_raft::SubmitError;
 
 use super::Cluster;
 
 impl Cluster {
-    /// Submits a command to Raft. [`RefusalKind::Uncertain`] means that the command may have been applied, or still may
-    /// be.
-    pub(crate) async fn submit(&self, op: ClusterOp) -> Result<Applied, Refusal> {
+    /// Commits a command, waits until this node has applied it, and returns its log index.
+    /// [`RefusalKind::Uncertain`] means that the command may have been applied, or still may be.
+    pub(crate) async fn submit(&self, op: ClusterOp) -> Result<LogIndex, Refusal> {
         match self.control.submit(op.clone()).await {
-            Ok(Applied::Refused(why)) | Err(SubmitError::Refused(why)) => {
-                Err(kind_of_refused(&op, &self.state()).with(why))
+            Ok(Applied::Done { index, .. }) => Ok(index),
+            // A cluster with older releases sends no value, but this node has the same rules.
+            Err(SubmitError::Refused(Refused::Sentence(text))) => {
+                Err(self.judge(op).err().map_or(RefusalKind::Failed, |own| own.kind).with(text))
             }
-            Ok(applied) => Ok(applied),
+            Ok(Applied::Refused(why)) | Err(SubmitError::Refused(why)) => Err(why.into()),
             Err(unknown) => {
                 let why = match self.no_quorum().await {
                     Some(why) => format!("no answer from a leader in time: {why}"),
@@ -27,35 +27,13 @@ impl Cluster {
             }
         }
     }
-}
 
-/// Classifies the cluster's refusal of a command, where the command and the state leave only one possible reason.
-fn kind_of_refused(op: &ClusterOp, state: &ClusterState) -> RefusalKind {
-    let is_attached = |volume: &VolumeId| state.volumes.get(volume).is_some_and(|v| v.attached.is_some());
-    match op {
-        ClusterOp::CreateVolume { name, .. } if state.volume_by_name(name).is_some() => RefusalKind::Exists,
-        ClusterOp::Invite { name, .. } if state.node_by_name(name).is_some() => RefusalKind::Exists,
-        ClusterOp::RenameVolume { to, .. } if state.volume_by_name(to).is_some() => RefusalKind::Exists,
-        ClusterOp::RenameVolume { volume, .. } if is_attached(volume) => RefusalKind::InUse,
-        ClusterOp::Service(ServiceOp::Create { name, .. }) if state.services.named(name).is_some() => {
-            RefusalKind::Exists
+    /// Fails as [`Self::submit`] would now, and changes nothing. Every dry run, and every command that has work to do
+    /// before its commit, asks this. An epoch that has passed is no obstacle, because the commit is prepared again.
+    pub(crate) fn judge(&self, op: ClusterOp) -> Result<(), Refusal> {
+        match judge(&self.state(), self.config.id, op) {
+            Ok(()) | Err(Refused::Overtaken(_)) => Ok(()),
+            Err(why) => Err(why.into()),
         }
-        ClusterOp::Service(ServiceOp::Delete { .. }) => RefusalKind::InUse,
-        ClusterOp::Security(SecurityOp::AddClient { name, replace: false, .. })
-            if state.security.as_ref().is_some_and(|all| all.clients.contains_key(name)) =>
-        {
-            RefusalKind::Exists
-        }
-        ClusterOp::Security(SecurityOp::AddClient { name, .. }) if state.node_by_name(name).is_some() => {
-            RefusalKind::Exists
-        }
-        ClusterOp::AddReplica { node, .. }
-            if state.nodes.get(node).is_some_and(|node| node.kind == NodeKind::Witness) =>
-        {
-            RefusalKind::Invalid
-        }
-        ClusterOp::Evict { .. } => RefusalKind::NotFound,
-        ClusterOp::SetLease { .. } => RefusalKind::Invalid,
-        _ => RefusalKind::Failed,
     }
 }

@@ -9,13 +9,12 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::storage::{Room, StorageView};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::pools::{Backing, PoolOp};
-use blkrepl_cluster::{Applied, ClusterOp, ClusterState, Level};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{LogIndex, NodeId};
 use blkrepl_disks::pool;
 use blkrepl_host::config::check_name;
 
 use super::Operations;
-use super::volume::settings::judge;
 use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::{check_level, find_node};
@@ -29,13 +28,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Commits a change of pools, waits until this node's state shows it, and returns its log index.
 pub(crate) async fn submit(cluster: &Cluster, op: PoolOp) -> Result<LogIndex, Refusal> {
-    match cluster.submit(ClusterOp::Pool(op)).await? {
-        Applied::Done { index, .. } => {
-            cluster.applied(index, STATE_TIMEOUT).await;
-            Ok(index)
-        }
-        Applied::Refused(why) => Err(why.into()),
-    }
+    cluster.submit(ClusterOp::Pool(op)).await
 }
 
 /// Waits until this node's state is as new as that of the node that calls it.
@@ -81,7 +74,7 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done
         return Err(RefusalKind::Invalid.with("name the nodes that get the pool with --node"));
     }
     let op = PoolOp::Add { name: name.clone(), nodes: nodes.clone(), backing: backing.clone() };
-    judge(&state, ops.cluster.me(), ClusterOp::Pool(op.clone()))?;
+    ops.cluster.judge(ClusterOp::Pool(op.clone()))?;
     ops.cluster.check_quorum().await?;
     let asked = nodes.iter().map(|&id| (id, id, calls::AcceptPool { backing: backing.clone() })).collect();
     let mut answers = ops.cluster.call_all(asked, POOL_CALL_TIMEOUT).await;
@@ -117,8 +110,7 @@ pub(crate) async fn remove(ops: &Arc<Operations>, request: &PoolRemove) -> Resul
         );
     }
     let op = PoolOp::Remove { name: name.clone(), nodes: nodes.clone() };
-    judge(&state, ops.cluster.me(), ClusterOp::Pool(op.clone()))
-        .map_err(|why| RefusalKind::InUse.with(why.text))?;
+    ops.cluster.judge(ClusterOp::Pool(op.clone()))?;
     ops.cluster.check_quorum().await?;
     submit(&ops.cluster, op).await?;
     let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();

@@ -155,8 +155,8 @@ pub(crate) fn remark(state: &ClusterState, mut done: Done) -> Done {
 /// Fails if maintenance mode keeps a service from leaving the node `from`.
 pub(crate) fn check_may_leave(state: &ClusterState, from: NodeId) -> Result<(), Refusal> {
     let has_to_move = state.services.runs_on(from).any(|(_, service, _)| service.only_on.is_none());
-    let refusal = state.services.maintenance_refusal().filter(|_| has_to_move);
-    refusal.map_or(Ok(()), |why| Err(RefusalKind::InUse.with(why)))
+    let refusal = state.services.check_no_maintenance().err().filter(|_| has_to_move);
+    refusal.map_or(Ok(()), |why| Err(RefusalKind::InUse.with(why.to_string())))
 }
 
 /// What [`move_off`] would do, a line for each service. Fails if no other node may run one of them.

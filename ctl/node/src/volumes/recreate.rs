@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::{ClusterOp, ClusterState, Refused, VolumeRecord};
+use blkrepl_cluster::{ClusterOp, ClusterState, VolumeRecord};
 use blkrepl_core::types::{Health, ReplicaReport, VolumeId};
 use blkrepl_disks::{files, inspect};
 use blkrepl_host::task;
@@ -190,7 +190,7 @@ impl Volumes {
                 .submit(ClusterOp::ChangeSettings { volume: id, expected_epoch: epoch, settings })
                 .await
             {
-                Err(refusal) if !Refused::is_overtaken(&refusal.text) => return Err(refusal),
+                Err(refusal) if refusal.kind != RefusalKind::Overtaken => return Err(refusal),
                 ended => {
                     self.cluster.wait_for(id, REMOVAL_TIMEOUT, |now| now.epoch != epoch).await;
                     if ended.is_ok() {

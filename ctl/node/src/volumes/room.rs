@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_core::replica::DiskErrorKind;
-use blkrepl_core::types::VolumeId;
+use blkrepl_core::types::{FailureCause, VolumeId};
 use blkrepl_disks::inspect::{self, Neighbours};
 use blkrepl_host::task;
 use blkrepl_storage::StoreSite;
@@ -72,7 +71,7 @@ impl Volumes {
                 SlotPhase::Opening | SlotPhase::Leaving => false,
                 SlotPhase::Failed(_) => slot.obstacle == Some(Obstacle::NoRoom),
                 SlotPhase::Running(running) => {
-                    running.handle.status().failure.as_deref().is_some_and(is_for_want_of_room)
+                    running.handle.status().failure_cause == Some(FailureCause::NoSpace)
                 }
             };
             lacks && is_outside(id)
@@ -122,11 +121,6 @@ impl Volumes {
     }
 }
 
-/// True if the core's failure text names the disk error "no space".
-fn is_for_want_of_room(failure: &str) -> bool {
-    failure.contains(&format!("failed: {}", DiskErrorKind::NoSpace))
-}
-
 /// True if the file system has enough free space for a file to grow to `size`, or by `ROOM_ENOUGH`. Always true of a
 /// device, whose free space is unknown.
 fn has_room_for(file: &Path, size: u64) -> bool {
@@ -137,17 +131,4 @@ fn has_room_for(file: &Path, size: u64) -> bool {
     };
     let wanted = size.saturating_sub(taken).clamp(inspect::ROOM_MIN, ROOM_ENOUGH);
     inspect::room(file).is_ok_and(|(_, free)| free >= wanted)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_lack_of_space_is_one() {
-        let failure =
-            |kind: DiskErrorKind| format!("writing data failed: {kind}; mend the disk (or free space)");
-        assert!(is_for_want_of_room(&failure(DiskErrorKind::NoSpace)));
-        assert!(!is_for_want_of_room(&failure(DiskErrorKind::Io)));
-    }
 }

@@ -52,7 +52,7 @@ impl Model {
         self.commit(ClusterOp::CreateVolume {
             id: VolumeId(u128::from(self.0.applied.0) + 1),
             name: name.into(),
-            geometry: geometry.map_err(|why| why.to_string())?,
+            geometry: geometry.map_err(|why| Refused::Invalid(why.to_string()))?,
             settings: volume.settings_change().of(VolumeSettings::default()),
             replicas: vec![HOLDER.node],
             first: HOLDER,
@@ -76,7 +76,7 @@ impl Model {
         let number = self.0.applied.0 + 1;
         let request = RequestId { node: HOLDER.node, incarnation: HOLDER.incarnation, volume: None, number };
         match apply(&mut self.0, LogIndex(number), Command::new(request, op)) {
-            Applied::Refused(why) => Err(why.into()),
+            Applied::Refused(why) => Err(why),
             _ => Ok(()),
         }
     }

@@ -38,6 +38,7 @@ pub(crate) struct MirrorCreateArgs {
 
 impl MirrorCreateArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        self.token.check()?;
         let request = request::MirrorCreate {
             mirror: self.mirror.clone(),
             volumes: parse_volumes(&self.volumes)?,

@@ -3,6 +3,7 @@
 use blkrepl_api::size::parse_rate;
 use blkrepl_api::time::{seconds, span};
 use blkrepl_api::{Refusal, request};
+use blkrepl_cluster::mirrors::{Dials, FarSite};
 use blkrepl_host::config::address::Address;
 use blkrepl_host::console;
 use clap::Args;
@@ -41,6 +42,12 @@ pub(super) fn texts(addresses: &[Address]) -> Vec<String> {
 }
 
 impl TokenArgs {
+    /// Fails if the node would refuse the token for its addresses.
+    pub(super) fn check(&self) -> Result<(), Refusal> {
+        let dials = Dials::At([texts(&self.address), texts(&self.dial)].concat());
+        Ok(FarSite { nodes: Vec::new(), dials, pairing: None }.check()?)
+    }
+
     /// Has the node make a token. Only the token goes to standard output, so that a script can take it.
     pub(super) fn print_token(
         &self,

@@ -1,6 +1,5 @@
 //! The commands about the record of backups.
 
-use crate::command::NOT_YET;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
@@ -9,13 +8,13 @@ use crate::state::services::record::short_line;
 
 pub(super) fn apply(state: &mut ClusterState, op: BackupOp) -> Result<(), Refused> {
     if state.level < Level::SNAPSHOTS {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     match op {
         BackupOp::Forget { volume } => drop(state.backups.remove(&volume)),
         BackupOp::Record { volume, run, failure, interval_s } => {
             if !state.volumes.contains_key(&volume) {
-                return Err(Refused(format!("volume {volume} does not exist")));
+                return Err(Refused::NoSuchVolume(volume.to_string()));
             }
             let run = BackupRun { place: short_line(&run.place), ..run };
             let record = state.backups.get_or_insert_with(volume, Default::default);
@@ -44,7 +43,7 @@ mod tests {
     fn a_failure_keeps_the_last_backup_and_a_success_ends_the_failure() {
         let mut c = Cluster::pair();
         c.must(ClusterOp::RaiseLevel(Level::HEALTH));
-        assert_eq!(c.refused(record(1, None, None)), NOT_YET);
+        assert_eq!(c.refused(record(1, None, None)), Refused::NeedsLevel.to_string());
         c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
         c.must(record(1000, None, Some(100)));
         c.must(record(1100, Some(&"full ".repeat(999)), None));

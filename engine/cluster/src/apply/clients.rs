@@ -34,11 +34,11 @@ pub(super) fn attach(
     check_primary(record, by)?;
     check_client(&client)?;
     if let Some(why) = barred.filter(|_| record.holder() != Some(&client)) {
-        return Err(why.into());
+        return Err(Refused::Busy(why));
     }
     let outlived = tenure.and_then(|mine| record.outlived(&client, mine));
     if let Some(refusal) = record.refusal(&client).or(outlived) {
-        return Err(refusal.into());
+        return Err(Refused::Busy(refusal));
     }
     record.evicted = None;
     if !record.shared {
@@ -59,7 +59,10 @@ pub(super) fn detach(
     let record = find(state, volume)?;
     check_primary(record, by)?;
     if record.attached.as_ref() != Some(attachment) {
-        return Err(Refused(format!("volume {} has another attachment now, or none", record.name)));
+        return Err(Refused::WrongState(format!(
+            "volume {} has another attachment now, or none",
+            record.name
+        )));
     }
     record.attached = None;
     Ok(Some(record.epoch))
@@ -74,12 +77,20 @@ pub(super) fn evict(state: &mut ClusterState, volume: VolumeId, client: String) 
             record.evicted = Some(client);
         }
         Some(other) => {
-            return Err(Refused(format!("volume {} is attached by {other}, not by {client}", record.name)));
+            return Err(Refused::NotFound(format!(
+                "volume {} is attached by {other}, not by {client}",
+                record.name
+            )));
         }
         None if record.shared => {
-            return Err(Refused(format!("volume {} is shared: no client holds it alone", record.name)));
+            return Err(Refused::NotFound(format!(
+                "volume {} is shared: no client holds it alone",
+                record.name
+            )));
         }
-        None => return Err(Refused(format!("volume {} is not attached by any client", record.name))),
+        None => {
+            return Err(Refused::NotFound(format!("volume {} is not attached by any client", record.name)));
+        }
     }
     Ok(Some(record.epoch))
 }
@@ -97,13 +108,13 @@ pub(super) fn share(state: &mut ClusterState, volume: VolumeId, shared: bool) ->
 }
 
 fn find(state: &mut ClusterState, volume: VolumeId) -> Result<&mut VolumeRecord, Refused> {
-    state.volumes.get_mut(&volume).ok_or_else(|| Refused(format!("volume {volume} does not exist")))
+    state.volumes.get_mut(&volume).ok_or_else(|| Refused::NoSuchVolume(volume.to_string()))
 }
 
 /// Refuses a client name that is empty, or too long to be stored in the cluster state.
 fn check_client(client: &str) -> Result<(), Refused> {
     if client.is_empty() || client.len() > CLIENT_LEN_MAX {
-        return Err(Refused(format!(
+        return Err(Refused::Invalid(format!(
             "a client's name has 1 to {CLIENT_LEN_MAX} bytes, not {}",
             client.len()
         )));
@@ -117,7 +128,10 @@ fn check_primary(record: &VolumeRecord, by: Member) -> Result<(), Refused> {
     if record.primary == Some(by) {
         return Ok(());
     }
-    Err(Refused(format!("{} run {} is not primary of volume {}", by.node, by.incarnation, record.name)))
+    Err(Refused::WrongState(format!(
+        "{} run {} is not primary of volume {}",
+        by.node, by.incarnation, record.name
+    )))
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The commands about health: the record of findings, and the accepted risks.
 
-use crate::command::NOT_YET;
 use crate::notify::findings::{Ending, begin, end};
 use crate::refused::Refused;
 use crate::state::ClusterState;
@@ -8,7 +7,7 @@ use crate::state::findings::{HealthOp, Nature};
 
 pub(super) fn apply(state: &mut ClusterState, op: HealthOp) -> Result<(), Refused> {
     if state.level < op.level() {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     match op {
         HealthOp::Record { begun, ended } => {
@@ -22,10 +21,15 @@ pub(super) fn apply(state: &mut ClusterState, op: HealthOp) -> Result<(), Refuse
         HealthOp::Accept { risk, accepted: false } => drop(state.findings.accepted.remove(&risk)),
         HealthOp::Accept { risk, accepted: true } => {
             if risk.kind.nature() != Nature::Risk {
-                return Err(Refused(format!("{} is no risk that can be accepted", risk.kind.word())));
+                return Err(Refused::Invalid(format!(
+                    "{} is no risk that can be accepted",
+                    risk.kind.word()
+                )));
             }
             if !risk.fits() || state.name_of(&risk.subject).is_none() {
-                return Err("the node, volume or service does not exist; see `blkrepl health`".into());
+                return Err(Refused::NotFound(
+                    "the node, volume or service does not exist; see `blkrepl health`".into(),
+                ));
             }
             end(state, &risk, Ending::Accepted);
             state.findings.accepted.insert(risk);

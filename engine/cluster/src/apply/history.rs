@@ -1,7 +1,6 @@
 //! The command by which a node adds entries to the history.
 
 use super::Effect;
-use crate::command::NOT_YET;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
@@ -9,10 +8,10 @@ use crate::state::history::Report;
 
 pub(super) fn add(state: &mut ClusterState, report: Report) -> Effect {
     if state.level < Level::HEALTH {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     let Some(node) = state.nodes.get(&report.by.node) else {
-        return Err(Refused(format!("{} is not in this cluster", report.by.node)));
+        return Err(Refused::NoSuchNode(report.by.node));
     };
     state.history.add_report(&node.name, report);
     Ok(None)

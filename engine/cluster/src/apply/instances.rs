@@ -8,7 +8,7 @@ use crate::state::ClusterState;
 pub(super) fn check(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<(), Refused> {
     let services = &state.services;
     if let Some(other) = spec.with.iter().find(|other| services.every_node.contains_key(*other)) {
-        return Err(Refused(format!(
+        return Err(Refused::Invalid(format!(
             "service {other} runs on every node; name it in `after` alone, which then holds on each node"
         )));
     }
@@ -18,14 +18,14 @@ pub(super) fn check(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Res
     if let Some((other, _)) =
         services.described().find(|(_, other)| other.spec.with.iter().any(|n| n == name))
     {
-        return Err(Refused(format!("service {other} names {name} in `with`; update it first")));
+        return Err(Refused::Busy(format!("service {other} names {name} in `with`; update it first")));
     }
     let service = Service { spec: spec.clone(), ..Service::default() };
     let wanted = 1 + services.hosts.iter().filter(|node| state.is_meant_for(&service, **node)).count();
     let has = usize::from(services.named(name).is_some()) + services.instances(name).count();
     let max = state.services_max();
     if services.count() - has + wanted > max {
-        return Err(Refused(format!(
+        return Err(Refused::NoRoom(format!(
             "the cluster may have {max} services, and this one counts as {wanted}; name fewer `nodes`, or \
              delete a service"
         )));

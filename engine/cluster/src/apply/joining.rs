@@ -11,19 +11,21 @@ pub(super) fn invite(state: &mut ClusterState, now: u64, new: Invitation) -> Eff
     nodes::check_name("node", &new.name)?;
     security::check_newcomer(state, &new.name)?;
     if state.node_by_name(&new.name).is_some() {
-        return Err(Refused(format!(
+        return Err(Refused::Exists(format!(
             "a node named {0} exists; choose another name. If its machine was restored or reinstalled, type \
              `blkrepl node rejoin {0}`",
             new.name
         )));
     }
     if new.vote_only && state.security.is_none() {
-        return Err("only TLS can keep a node to voting; type `blkrepl secure` first".into());
+        return Err(Refused::WrongState(
+            "only TLS can keep a node to voting; type `blkrepl secure` first".into(),
+        ));
     }
     let mut kept = state.invitations.clone();
     kept.retain(|_, old| old.expires > now && old.name != new.name);
     if kept.len() >= INVITATIONS_MAX {
-        return Err(Refused(format!(
+        return Err(Refused::NoRoom(format!(
             "{INVITATIONS_MAX} join tokens are valid already; withdraw one with `blkrepl node revoke`"
         )));
     }
@@ -40,7 +42,7 @@ pub(super) fn invite_again(
     key: u128,
     expires: u64,
 ) -> Effect {
-    let node = state.nodes.get(&id).ok_or_else(|| format!("{id} is not in this cluster"))?;
+    let node = state.nodes.get(&id).ok_or(Refused::NoSuchNode(id))?;
     security::check_newcomer(state, &node.name)?;
     let (name, kind, vote_only) = (node.name.clone(), node.kind, state.only_votes(id));
     state.invitations.insert(id, Invitation { name, kind, key, expires, by: Some(by), vote_only });
@@ -48,7 +50,11 @@ pub(super) fn invite_again(
 }
 
 pub(super) fn revoke(state: &mut ClusterState, id: NodeId) -> Effect {
-    state.invitations.get_mut(&id).ok_or("the token is used up already")?.revoke();
+    state
+        .invitations
+        .get_mut(&id)
+        .ok_or_else(|| Refused::NotFound("the token is used up already".into()))?
+        .revoke();
     Ok(None)
 }
 
@@ -67,10 +73,7 @@ pub(super) fn admit(
         return Ok(None);
     }
     let Some(invitation) = state.invitations.get(&id).filter(|invitation| invitation.key == key) else {
-        return Err(
-            "this token is used up or revoked, or a later one took its place; get a new one with `blkrepl node add`"
-                .into(),
-        );
+        return Err(Refused::WrongState("this token is used up or revoked, or a later one took its place; get a new one with `blkrepl node add`".into()));
     };
     let (name, kind, vote_only) = (invitation.name.clone(), invitation.kind, invitation.vote_only);
     // A node that rejoins keeps its last incarnation, so its boot counter continues.
@@ -87,7 +90,11 @@ pub(super) fn admit(
             security.nodes.insert(id, key);
             security.vote_only.extend(vote_only.then_some(id));
         }
-        _ => return Err("this node brings no key of its own; get a new token with `blkrepl node add`".into()),
+        _ => {
+            return Err(Refused::WrongState(
+                "this node brings no key of its own; get a new token with `blkrepl node add`".into(),
+            ));
+        }
     }
     state.invitations.remove(&id);
     nodes::insert(state, record);
@@ -96,11 +103,11 @@ pub(super) fn admit(
 
 pub(super) fn set_duty(state: &mut ClusterState, node: NodeId, duty: Option<Duty>) -> Effect {
     if !state.nodes.contains_key(&node) {
-        return Err(Refused(format!("{node} is not in this cluster")));
+        return Err(Refused::NoSuchNode(node));
     }
     match duty {
         Some(Duty::Leaving) if state.is_last_node(node) => {
-            return Err(Refused(format!("{} is the last node of the cluster", state.node_label(node))));
+            return Err(Refused::LastNode(state.node_label(node)));
         }
         Some(duty) => drop(state.duties.insert(node, duty)),
         None => drop(state.duties.remove(&node)),

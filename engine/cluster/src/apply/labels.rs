@@ -1,6 +1,5 @@
 //! The command that changes a volume's labels. It changes no config and no epoch.
 
-use crate::command::NOT_YET;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
@@ -8,9 +7,9 @@ use crate::state::labels::LabelOp;
 
 pub(super) fn apply(state: &mut ClusterState, op: &LabelOp) -> Result<(), Refused> {
     if state.level < Level::MANY_VOLUMES {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
-    let missing = || Refused(format!("volume {} does not exist", op.volume));
+    let missing = || Refused::NoSuchVolume(op.volume.to_string());
     let volume = state.volumes.get_mut(&op.volume).ok_or_else(missing)?;
     volume.labels = op.applied_to(&volume.labels)?;
     Ok(())
@@ -32,7 +31,7 @@ mod tests {
     fn labels_wait_for_their_level_change_no_epoch_and_outlast_a_rename() {
         let mut c = Cluster::pair();
         c.must(ClusterOp::RaiseLevel(Level::SENTRIES));
-        assert_eq!(c.refused(label(&[("a", Some("b"))])), NOT_YET);
+        assert_eq!(c.refused(label(&[("a", Some("b"))])), Refused::NeedsLevel.to_string());
         c.must(ClusterOp::RaiseLevel(Level::MANY_VOLUMES));
         let epoch = c.epoch();
         c.must(label(&[("app.kubernetes.io/name", Some("pg")), ("old", Some("")), ("note", Some("a, b=c"))]));

@@ -11,7 +11,7 @@ use crate::state::{ClusterState, NodeKind, Tenure};
 pub(super) fn raise(state: &mut ClusterState, index: LogIndex, level: Level) -> Effect {
     let old = state.level;
     if level <= old {
-        return Err(Refused(format!("the cluster uses feature level {old} already")));
+        return Err(Refused::WrongState(format!("the cluster uses feature level {old} already")));
     }
     let begins = |what: Level| old < what && what <= level;
     if begins(Level::TENURES) {

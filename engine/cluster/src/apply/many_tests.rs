@@ -87,7 +87,7 @@ fn the_limit_on_services_rises_with_the_level() {
         let mut full = c.state.clone();
         full.services.by_name.extend((0..max).map(|number| (format!("s{number}"), Service::default())));
         let refusal = super::apply_op(&mut full, c.state.applied, NodeId(1), create.clone()).unwrap_err();
-        assert!(refusal.0.contains(&format!("maximum of {max} services")), "{refusal}");
+        assert!(refusal.to_string().contains(&format!("maximum of {max} services")), "{refusal}");
     }
 }
 

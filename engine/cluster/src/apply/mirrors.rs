@@ -6,15 +6,14 @@ use blkrepl_core::types::LogIndex;
 
 use super::nodes::check_name;
 use super::services;
-use crate::command::NOT_YET;
 use crate::level::Level;
-use crate::refused::Refused;
+use crate::refused::{Refused, User};
 use crate::state::ClusterState;
 use crate::state::mirrors::{Change, MIRRORS_MAX, Mirror, MirrorOp, Role};
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: MirrorOp) -> Result<(), Refused> {
     if state.level < Level::MIRRORS {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     match op {
         // Sessions count on from the log index, so that they lie above those of an earlier record with this id.
@@ -29,16 +28,18 @@ fn create(state: &mut ClusterState, name: String, mirror: Mirror) -> Result<(), 
     check_name("mirror", &name)?;
     mirror.check()?;
     if state.mirrors.contains_key(&name) || state.mirror_by_id(mirror.id).is_some() {
-        return Err(Refused(format!("a mirror named {name} exists; see `blkrepl mirror show {name}`")));
+        return Err(Refused::Exists(format!(
+            "a mirror named {name} exists; see `blkrepl mirror show {name}`"
+        )));
     }
     if state.mirrors.len() >= MIRRORS_MAX {
-        return Err(Refused(format!("the cluster has its maximum of {MIRRORS_MAX} mirrors")));
+        return Err(Refused::maximum(MIRRORS_MAX, "mirrors"));
     }
     let known: BTreeSet<_> = mirror.volumes.iter().filter(|id| state.volumes.contains_key(id)).collect();
     if known.len() < mirror.volumes.len() {
-        return Err("a mirror names each of its volumes once, and they must exist".into());
+        return Err(Refused::NotFound("a mirror names each of its volumes once, and they must exist".into()));
     }
-    mirror.volumes.iter().try_for_each(|volume| state.check_not_mirrored(*volume))?;
+    known.iter().try_for_each(|id| state.check_users(&state.volumes[*id], User::is_mirror))?;
     if mirror.role != Role::Source {
         check_unused(state, &mirror)?;
     }
@@ -47,13 +48,16 @@ fn create(state: &mut ClusterState, name: String, mirror: Mirror) -> Result<(), 
 }
 
 fn check_unused(state: &ClusterState, mirror: &Mirror) -> Result<(), Refused> {
-    state.mirror_user(mirror).map_or(Ok(()), |user| Err(Refused(format!("{user}; end that first"))))
+    state.mirror_user(mirror).map_or(Ok(()), |user| {
+        Err(Refused::Busy(format!("{user}; end that first, or wait if it has just ended")))
+    })
 }
 
 fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refused> {
-    let (name, mirror) = state.mirror_by_id(id).ok_or("the mirror was deleted")?;
+    let (name, mirror) =
+        state.mirror_by_id(id).ok_or_else(|| Refused::NotFound("the mirror was deleted".into()))?;
     if state.level < change.level() {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     if change == Change::Close {
         check_unused(state, mirror)?;
@@ -95,7 +99,7 @@ mod tests {
     fn mirrored() -> Cluster {
         let mut c = Cluster::pair();
         c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
-        assert_eq!(c.refused(create_mirror("shop")), NOT_YET);
+        assert_eq!(c.refused(create_mirror("shop")), Refused::NeedsLevel.to_string());
         c.must(ClusterOp::RaiseLevel(Level::MIRRORS));
         c.must(create_mirror("shop"));
         c

@@ -63,7 +63,10 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     let for_history = crate::history::Before::of(state, &command);
     let applied = match apply_op(state, index, request.node, command.op) {
         Ok(epoch) => Applied::Done { index, epoch },
-        Err(reason) => Applied::Refused(reason.0),
+        Err(reason) if state.level < Level::REASONS => {
+            Applied::Refused(Refused::Sentence(reason.to_string()))
+        }
+        Err(reason) => Applied::Refused(reason),
     };
     let may_have_lost = earlier.tidy(state);
     if let Some(before) = before {
@@ -81,6 +84,17 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     }
     results::remember(state, request, volume, applied.clone());
     applied
+}
+
+/// Says whether `state` would refuse an operation of the node `origin`, and changes nothing.
+///
+/// # Errors
+/// The refusal that [`apply`] would give, as a value at any feature level.
+pub fn judge(state: &ClusterState, origin: NodeId, op: ClusterOp) -> Result<(), Refused> {
+    if state.cluster.is_some() && state.level < op.level() {
+        return Err(Refused::NeedsLevel);
+    }
+    apply_op(&mut state.clone(), LogIndex(state.applied.0 + 1), origin, op).map(drop)
 }
 
 /// Applies one committed command that was written under `leadership`. `None` if the command was decided under another
@@ -112,7 +126,7 @@ fn fence_by_term(state: &mut ClusterState, index: LogIndex, leadership: Leadersh
 /// Applies one operation. `origin` is the node that requested it.
 fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: ClusterOp) -> Effect {
     if !matches!(op, ClusterOp::InitCluster { .. }) && state.cluster.is_none() {
-        return Err("the cluster is not initialised yet; wait until its founders have met".into());
+        return Err(Refused::NotFormed);
     }
     match op {
         ClusterOp::InitCluster { cluster, lease, nodes } => nodes::init_cluster(state, cluster, lease, nodes),
@@ -129,7 +143,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::InviteAgain { node, key, expires } => {
             joining::invite_again(state, origin, node, key, expires)
         }
-        ClusterOp::Batch(_) => Err("a batch is no command of its own".into()),
+        ClusterOp::Batch(_) => Err(Refused::Invalid("a batch is no command of its own".into())),
         ClusterOp::Revoke { node } => joining::revoke(state, node),
         ClusterOp::Wrote { by, replicas } => written::note(state, by, replicas),
         ClusterOp::Admit { node, key, store, addrs, public_key } => {
@@ -160,7 +174,7 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::History(report) => history::add(state, report),
         ClusterOp::Security(op) => security::apply(state, op).map(|()| None),
         ClusterOp::CreateVolume { id, .. } if state.pools.abandoned.contains(&id) => {
-            Err(pools::GIVEN_UP.into())
+            Err(Refused::WrongState("this creation was given up, or a later one has taken its place".into()))
         }
         ClusterOp::CreateVolume { .. }
         | ClusterOp::DeleteVolume { .. }

@@ -17,7 +17,7 @@ use crate::state::{
 pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refused> {
     let ok = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.is_empty() || name.len() > NAME_LEN_MAX || !name.chars().all(ok) {
-        return Err(Refused(format!(
+        return Err(Refused::Invalid(format!(
             "{what} name must be 1 to {NAME_LEN_MAX} letters, digits, '-', '_' or '.'; choose another"
         )));
     }
@@ -26,7 +26,7 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), Refused> {
 
 pub(super) fn check_addrs(addrs: &NodeAddrs) -> Result<(), Refused> {
     if [&addrs.control, &addrs.peer, &addrs.nbd, &addrs.second].iter().any(|a| a.len() > ADDR_LEN_MAX) {
-        return Err(Refused(format!(
+        return Err(Refused::Invalid(format!(
             "an address is longer than {ADDR_LEN_MAX} bytes; check the node's config"
         )));
     }
@@ -35,7 +35,9 @@ pub(super) fn check_addrs(addrs: &NodeAddrs) -> Result<(), Refused> {
 
 fn check_lease(lease: Duration) -> Result<(), Refused> {
     if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
-        return Err(Refused(format!("lease {lease:?} is not between {LEASE_MIN:?} and {LEASE_MAX:?}")));
+        return Err(Refused::Invalid(format!(
+            "lease {lease:?} is not between {LEASE_MIN:?} and {LEASE_MAX:?}"
+        )));
     }
     Ok(())
 }
@@ -45,20 +47,25 @@ pub(super) fn check_new(state: &ClusterState, record: &NodeRecord) -> Result<(),
     check_name("node", &record.name)?;
     check_addrs(&record.addrs)?;
     if id == NodeId(0) {
-        return Err("node ids start at 1".into());
+        return Err(Refused::Invalid("node ids start at 1".into()));
     }
     if state.retired.contains(&id) {
-        return Err(Refused(format!("{id} was removed and an id is never reused; choose another id")));
+        return Err(Refused::WrongState(format!(
+            "{id} was removed and an id is never reused; choose another id"
+        )));
     }
     if let Some(old) = state.nodes.get(&id) {
-        return Err(Refused(format!("{id} exists with store {}; if it lost its disk, {REJOIN}", old.store)));
+        return Err(Refused::Exists(format!(
+            "{id} exists with store {}; if it lost its disk, {REJOIN}",
+            old.store
+        )));
     }
     if state.node_by_name(&record.name).is_some() {
-        return Err(Refused(format!("a node named {} exists; choose another name", record.name)));
+        return Err(Refused::name_taken("node", &record.name));
     }
     let most = state.nodes_max();
     if state.nodes.len() >= most {
-        return Err(Refused(format!("the cluster has its maximum of {most} nodes")));
+        return Err(Refused::maximum(most, "nodes"));
     }
     Ok(())
 }
@@ -90,11 +97,11 @@ pub(super) fn init_cluster(
     nodes: Vec<NodeRecord>,
 ) -> Effect {
     if let Some(old) = state.cluster {
-        return Err(Refused(format!("the cluster is initialised already, as {old}")));
+        return Err(Refused::WrongState(format!("the cluster is initialised already, as {old}")));
     }
     check_lease(lease)?;
     if nodes.is_empty() {
-        return Err("a cluster needs at least one node".into());
+        return Err(Refused::Invalid("a cluster needs at least one node".into()));
     }
     let mut next = ClusterState { cluster: Some(cluster), lease, lease_longest: lease, ..state.clone() };
     for mut record in nodes {
@@ -117,13 +124,15 @@ pub(super) fn register(
 ) -> Effect {
     check_addrs(&addrs)?;
     let Some(record) = state.nodes.get_mut(&node) else {
-        return Err(Refused(format!("{node} is not in this cluster; its config names nodes of another one")));
+        return Err(Refused::WrongState(format!(
+            "{node} is not in this cluster; its config names nodes of another one"
+        )));
     };
     if let Some(newest) = record.incarnation
         && newest != incarnation
         && newest.boot >= incarnation.boot
     {
-        return Err(Refused(format!(
+        return Err(Refused::WrongState(format!(
             "{node} registered run {newest} already, so run {incarnation} is from a store that was rolled \
              back or copied; {REJOIN}"
         )));
@@ -138,7 +147,9 @@ pub(super) fn register(
 
 pub(super) fn add(state: &mut ClusterState, mut record: NodeRecord) -> Effect {
     if state.security.is_some() {
-        return Err("a node needs a key in this cluster; let it join with `blkrepl node add`".into());
+        return Err(Refused::WrongState(
+            "a node needs a key in this cluster; let it join with `blkrepl node add`".into(),
+        ));
     }
     check_new(state, &record)?;
     record.incarnation = None;
@@ -148,19 +159,19 @@ pub(super) fn add(state: &mut ClusterState, mut record: NodeRecord) -> Effect {
 
 pub(super) fn remove(state: &mut ClusterState, node: NodeId) -> Effect {
     if !state.nodes.contains_key(&node) {
-        return Err(Refused(format!("{node} is not in this cluster")));
+        return Err(Refused::NoSuchNode(node));
     }
     if let Some(volume) = state.volumes.values().find(|v| v.replica(node).is_some()) {
-        return Err(Refused(format!(
+        return Err(Refused::Busy(format!(
             "{node} holds a replica of volume {}; remove the replica first",
             volume.name
         )));
     }
     if state.is_last_node(node) {
-        return Err(Refused(format!("{node} is the last node of the cluster")));
+        return Err(Refused::LastNode(node.to_string()));
     }
     if let Some((name, ..)) = state.services.runs_on(node).next() {
-        return Err(Refused(format!(
+        return Err(Refused::Busy(format!(
             "{} runs service {name}; move or stop it first",
             state.node_label(node)
         )));

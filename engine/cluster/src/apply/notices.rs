@@ -2,7 +2,6 @@
 
 use blkrepl_core::types::LogIndex;
 
-use crate::command::NOT_YET;
 use crate::level::Level;
 use crate::notify::findings::repeat_open;
 use crate::refused::Refused;
@@ -11,7 +10,7 @@ use crate::state::notices::{NoticeOp, Outbox};
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: NoticeOp) -> Result<(), Refused> {
     if state.level < Level::SERVICES {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     match (op, &mut state.outbox) {
         (NoticeOp::Set(settings), outbox) => {
@@ -24,7 +23,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: NoticeOp) -> 
             }
         }
         (NoticeOp::Off, outbox) => *outbox = None,
-        (_, None) => return Err("notifications are off".into()),
+        (_, None) => return Err(Refused::WrongState("notifications are off".into())),
         (NoticeOp::Post { by, serial, notice }, Some(outbox)) => {
             outbox.post(by, serial, &notice);
             outbox.posted.retain(|node, _| state.nodes.contains_key(node));

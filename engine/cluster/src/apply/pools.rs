@@ -6,7 +6,7 @@ use blkrepl_core::types::{LogIndex, NodeId, REPLICAS_MAX, VolumeId};
 
 use super::nodes::check_name;
 use super::{Effect, volumes};
-use crate::command::{ClusterOp, NOT_YET};
+use crate::command::ClusterOp;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
@@ -15,13 +15,10 @@ use crate::state::pools::{
     RESTORE_AFTER_S, Restore, Site,
 };
 
-/// The refusal of a volume whose reservation has ended.
-pub(super) const GIVEN_UP: &str = "this creation was given up, or a later one has taken its place";
-
 /// `origin` is the node that requested the change.
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: PoolOp) -> Effect {
     if state.level < Level::HEALTH {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     match op {
         PoolOp::Add { name, nodes, backing } => add(state, &name, &nodes, &backing)?,
@@ -62,10 +59,10 @@ fn add(state: &mut ClusterState, name: &str, nodes: &[NodeId], backing: &Backing
         let others: Vec<_> =
             state.pools.of(node).filter(|(n, b)| (n.as_str(), *b) != (name, backing)).collect();
         if let Some((other, has)) = others.iter().find(|(other, has)| *other == name || *has == backing) {
-            return Err(Refused(format!("{label} has the pool {other} on {has} already")));
+            return Err(Refused::Exists(format!("{label} has the pool {other} on {has} already")));
         }
         if others.len() >= POOLS_MAX {
-            return Err(Refused(format!("{label} has its maximum of {POOLS_MAX} pools")));
+            return Err(Refused::NoRoom(format!("{label} has its maximum of {POOLS_MAX} pools")));
         }
     }
     for node in nodes {
@@ -80,7 +77,7 @@ fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), 
         if let Some((node, _)) = placement.sites.iter().find(|(node, site)| is_in(node, site)) {
             let volume = state.volumes.get(volume).map_or(&placement.home, |record| &record.name);
             let node = state.node_label(*node);
-            return Err(Refused(format!(
+            return Err(Refused::Busy(format!(
                 "pool {name} of {node} holds a replica of {volume}; remove that first: `blkrepl volume remove-replica \
                  {volume} --on {node}`"
             )));
@@ -97,9 +94,9 @@ fn remove(state: &mut ClusterState, name: &str, nodes: &[NodeId]) -> Result<(), 
 fn check_site(state: &ClusterState, node: NodeId, site: &Site) -> Result<(), Refused> {
     volumes::check_data_node(state, node)?;
     match site {
-        Site::Pool { name, backing } if !state.pools.of(node).any(|pool| pool == (name, backing)) => {
-            Err(Refused(format!("{} has no pool {name} on {backing} any more", state.node_label(node))))
-        }
+        Site::Pool { name, backing } if !state.pools.of(node).any(|pool| pool == (name, backing)) => Err(
+            Refused::NotFound(format!("{} has no pool {name} on {backing} any more", state.node_label(node))),
+        ),
         _ => site.check(),
     }
 }
@@ -116,16 +113,18 @@ fn reserve(
         || state.volumes.contains_key(&volume)
         || state.volume_by_stem(&home).is_some()
     {
-        return Err(Refused(format!("a volume named {home} exists; choose another name")));
+        return Err(Refused::name_taken("volume", &home));
     }
     if sites.len() > REPLICAS_MAX {
-        return Err(Refused(format!("a volume has at most {REPLICAS_MAX} replicas")));
+        return Err(Refused::Invalid(format!("a volume has at most {REPLICAS_MAX} replicas")));
     }
     sites.iter().try_for_each(|(node, site)| check_site(state, *node, site))?;
     let reserved = state.pools.placed.iter().filter(|(_, placement)| placement.reserved_by.is_some());
     let (earlier, others): (Vec<_>, Vec<_>) = reserved.partition(|(_, placement)| placement.home == home);
     if others.len() >= RESERVATIONS_MAX {
-        return Err(Refused(format!("{RESERVATIONS_MAX} volumes are being created; wait for one of them")));
+        return Err(Refused::NoRoom(format!(
+            "{RESERVATIONS_MAX} volumes are being created; wait for one of them"
+        )));
     }
     if let Some(earlier) = earlier.first().map(|(id, _)| **id) {
         abandon(state, earlier);
@@ -147,7 +146,7 @@ fn abandon(state: &mut ClusterState, volume: VolumeId) {
 
 fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64>) -> Result<(), Refused> {
     if !state.volumes.contains_key(&volume) {
-        return Err(Refused(format!("volume {volume} does not exist")));
+        return Err(Refused::NoSuchVolume(volume.to_string()));
     }
     match seconds {
         None => drop(state.pools.restores.remove(&volume)),
@@ -160,7 +159,7 @@ fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64
         }
         Some(_) => {
             let (min, max) = RESTORE_AFTER_S.into_inner();
-            return Err(Refused(format!("copies can be restored after {min} to {max} seconds")));
+            return Err(Refused::Invalid(format!("copies can be restored after {min} to {max} seconds")));
         }
     }
     Ok(())
@@ -169,7 +168,7 @@ fn restore_after(state: &mut ClusterState, volume: VolumeId, seconds: Option<u64
 /// Turns the replicas without a site into leftovers, because their volume is about to be deleted.
 pub(super) fn leave_all_unplaced(state: &mut ClusterState, volume: VolumeId) -> Result<(), Refused> {
     if state.level < Level::LEFTOVERS {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     leave_unplaced(state, volume, |_| false);
     Ok(())

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::NOT_YET;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
@@ -10,14 +9,16 @@ use crate::state::schedules::{Schedule, ScheduleOp};
 
 pub(super) fn apply(state: &mut ClusterState, op: ScheduleOp) -> Result<(), Refused> {
     if state.level < Level::SNAPSHOTS {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     match op {
         ScheduleOp::Set(new) => {
             Schedule::check_keep(&new.keep)?;
             let known = new.volumes.iter().filter(|id| state.volumes.contains_key(id));
             if new.volumes.is_empty() || known.collect::<BTreeSet<_>>().len() < new.volumes.len() {
-                return Err("a schedule names each of its volumes once, and they must exist".into());
+                return Err(Refused::NotFound(
+                    "a schedule names each of its volumes once, and they must exist".into(),
+                ));
             }
             state.check_splits_no_schedule(&new.volumes)?;
             // A repeated command must not hide that snapshots are overdue.
@@ -53,7 +54,7 @@ mod tests {
     #[test]
     fn a_volume_has_one_schedule_which_goes_with_it() {
         let mut c = Cluster::pair();
-        assert_eq!(c.refused(set(&[VOL], "2x1h", 1)), NOT_YET);
+        assert_eq!(c.refused(set(&[VOL], "2x1h", 1)), Refused::NeedsLevel.to_string());
         c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
         c.state.volumes.insert(WAL, VolumeRecord { id: WAL, name: "wal".into(), ..c.vol().clone() });
         for volumes in [&[][..], &[VOL, VOL], &[VolumeId(9)]] {

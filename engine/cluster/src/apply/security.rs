@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::nodes::check_name;
-use crate::command::NOT_YET;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
@@ -12,12 +11,12 @@ use crate::state::security::{ClientRecord, Security, SecurityOp};
 
 pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), Refused> {
     if state.level < Level::SECURITY {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     let begins = matches!(op, SecurityOp::Begin { .. } | SecurityOp::Switch { .. });
     let next = match (op, state.security.clone()) {
         (SecurityOp::Begin { .. }, Some(Security { required: true, .. })) => {
-            return Err("the cluster uses TLS already".into());
+            return Err(Refused::WrongState("the cluster uses TLS already".into()));
         }
         (SecurityOp::Begin { authority, nodes, required }, _) => {
             let checks_local_users = required && state.level >= Level::REJOINING;
@@ -29,26 +28,34 @@ pub(super) fn apply(state: &mut ClusterState, op: SecurityOp) -> Result<(), Refu
         (SecurityOp::Require(authority), Some(now)) if now.authority == authority => {
             Security { required: true, ..now }
         }
-        (SecurityOp::Require(_), _) => return Err("another `blkrepl secure` came first; try again".into()),
+        (SecurityOp::Require(_), _) => {
+            return Err(Refused::WrongState("another `blkrepl secure` came first; try again".into()));
+        }
         (SecurityOp::Rotate(next), Some(now @ Security { required: true, .. })) => {
             Security { next: Some(next), rotated: true, ..now }
         }
         (SecurityOp::Switch { next, force }, Some(now)) if now.next == Some(next) => {
             if let Some(client) = now.clients_left_behind().next().filter(|_| !force) {
-                return Err(Refused(format!(
+                return Err(Refused::WrongState(format!(
                     "client {client} has a certificate of the old authority; try again"
                 )));
             }
             Security { authority: next, next: None, ..now }
         }
         (SecurityOp::Switch { .. }, _) => {
-            return Err("another `blkrepl secure --rotate` came first; try again".into());
+            return Err(Refused::WrongState(
+                "another `blkrepl secure --rotate` came first; try again".into(),
+            ));
         }
         (op, Some(mut now @ Security { required: true, .. })) => {
             change_clients(state, &mut now.clients, op)?;
             now
         }
-        _ => return Err("the cluster does not use TLS; type `blkrepl secure` first".into()),
+        _ => {
+            return Err(Refused::WrongState(
+                "the cluster does not use TLS; type `blkrepl secure` first".into(),
+            ));
+        }
     };
     next.check(state)?;
     state.security = Some(next);
@@ -64,20 +71,21 @@ fn change_clients(
     all: &mut BTreeMap<String, ClientRecord>,
     op: SecurityOp,
 ) -> Result<(), Refused> {
-    let unknown = |name: &str| format!("no client is named '{name}'; see `blkrepl client list`");
+    let unknown =
+        |name: &str| Refused::NotFound(format!("no client is named '{name}'; see `blkrepl client list`"));
     match op {
         SecurityOp::AddClient { name, mut client, replace } => {
             check_name("client", &name)?;
             // An attachment names a host without a certificate by its address, so a client's name must not be an
             // address.
             if name.parse::<IpAddr>().is_ok() || state.invitations.values().any(|node| node.name == name) {
-                return Err(Refused(format!(
+                return Err(Refused::Invalid(format!(
                     "{name} is an address, or the name of an invited node; choose another name"
                 )));
             }
             if let Some(mut old) = all.remove(&name) {
                 if !replace {
-                    return Err(Refused(format!(
+                    return Err(Refused::Exists(format!(
                         "a client named {name} exists; `blkrepl volume set VOL --allow` gives it more volumes, and \
                          --replace a new certificate"
                     )));
@@ -108,12 +116,10 @@ fn change_clients(
 /// Refuses to invite or admit a node while the cluster is changing over to TLS, or if a client has this name.
 pub(super) fn check_newcomer(state: &ClusterState, name: &str) -> Result<(), Refused> {
     match &state.security {
-        Some(Security { required: false, .. }) => {
-            Err("the cluster is changing over to TLS; finish that first: `blkrepl secure`".into())
-        }
-        Some(security) if security.clients.contains_key(name) => {
-            Err(Refused(format!("a client named {name} exists; choose another name")))
-        }
+        Some(Security { required: false, .. }) => Err(Refused::WrongState(
+            "the cluster is changing over to TLS; finish that first: `blkrepl secure`".into(),
+        )),
+        Some(security) if security.clients.contains_key(name) => Err(Refused::name_taken("client", name)),
         _ => Ok(()),
     }
 }

@@ -8,26 +8,26 @@ use blkrepl_core::types::{LogIndex, Member, NodeId, VolumeId};
 use super::nodes::check_name;
 use super::volumes::check_newest;
 use super::{Effect, clients, instances};
-use crate::command::NOT_YET;
 use crate::level::Level;
 use crate::refused::Refused;
+use crate::service::Author::{Cluster, Supervisor};
 use crate::service::{PastRun, Phase, Progress, Run, Service, ServiceOp, ServiceSpec, base_name, short_line};
 use crate::state::mirrors::Role;
 use crate::state::{ClusterState, Duty};
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) -> Effect {
     if state.level < Level::SERVICES || state.level < Level::HEALTH && op.needs_health_level() {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     if state.level < Level::SNAPSHOTS && op.has_snapshot_hooks() {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     match op {
         ServiceOp::Create { name, spec, enabled } => create(state, name, *spec, enabled)?,
         ServiceOp::Update { name, spec } => update(state, &name, *spec)?,
         ServiceOp::Delete { name } => delete(state, &name)?,
         ServiceOp::Enable { name, enabled } => {
-            state.services.maintenance_refusal().map_or(Ok(()), Err)?;
+            state.services.check_no_maintenance()?;
             let parts = find_parts(state, &name)?;
             parts.iter().try_for_each(|part| check_not_paused(&name, part))?;
             parts.into_iter().for_each(|part| (part.enabled, part.stranded) = (enabled, false));
@@ -39,7 +39,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
             let parts = find_parts(state, &name)?;
             let is_steady = |run: &Run| run.ending.is_none() && (may_start || run.started.is_some());
             if paused && parts.iter().any(|part| part.incoming.is_some() || !part.run.iter().all(is_steady)) {
-                return Err(Refused(format!(
+                return Err(Refused::WrongState(format!(
                     "service {name} is starting, stopping or moving; pause it after that"
                 )));
             }
@@ -57,7 +57,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
         ServiceOp::Regroup { name, .. } | ServiceOp::Strand { name }
             if !state.must_regroup(&name, &state.services.group(&name)) =>
         {
-            return Err("the group may stay by now".into());
+            return Err(Refused::WrongState("the group may stay by now".into()));
         }
         ServiceOp::Strand { name } => find(state, &name)?.stranded = true,
         ServiceOp::Regroup { name, to } => {
@@ -78,7 +78,8 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ServiceOp) ->
         }
         ServiceOp::Assign { name, node } => assign(state, index, &name, node)?,
         ServiceOp::Lapse { name, run } => {
-            find_run(state, &name, run)?.end("its node was lost");
+            let level = state.level;
+            find_run(state, &name, run)?.end(level, Cluster, "its node was lost");
             finish(state, &name, run, None)?;
         }
     }
@@ -90,7 +91,11 @@ fn find<'s>(state: &'s mut ClusterState, name: &str) -> Result<&'s mut Service, 
     if !state.services.by_name.contains_key(name) {
         check_name("service", name)?;
     }
-    state.services.by_name.get_mut(name).ok_or_else(|| Refused(format!("service {name} does not exist")))
+    state
+        .services
+        .by_name
+        .get_mut(name)
+        .ok_or_else(|| Refused::NotFound(format!("service {name} does not exist")))
 }
 
 /// What an operator's command changes: the service, and its instances if it runs on every node.
@@ -98,7 +103,7 @@ fn find_parts<'s>(state: &'s mut ClusterState, name: &str) -> Result<Vec<&'s mut
     check_name("service", name)?;
     let parts = state.services.parts_mut(name);
     if parts.is_empty() {
-        return Err(Refused(format!("service {name} does not exist")));
+        return Err(Refused::NotFound(format!("service {name} does not exist")));
     }
     Ok(parts)
 }
@@ -107,7 +112,7 @@ fn find_run<'s>(state: &'s mut ClusterState, name: &str, id: LogIndex) -> Result
     find(state, name)?
         .runs_mut()
         .find(|run| run.id == id)
-        .ok_or_else(|| Refused(format!("run {id} of {name} is over")))
+        .ok_or_else(|| Refused::WrongState(format!("run {id} of {name} is over")))
 }
 
 /// Lets `nodes` run the service again, except a node that has failed again since the leader read its failure count.
@@ -123,7 +128,7 @@ fn forgive(service: &mut Service, nodes: &[(NodeId, u32)], aged: bool) {
 
 fn check_not_paused(name: &str, service: &Service) -> Result<(), Refused> {
     if service.paused {
-        return Err(Refused(format!("service {name} is paused; `blkrepl service resume {name}` ends that")));
+        return Err(Refused::Paused(name.into()));
     }
     Ok(())
 }
@@ -131,10 +136,12 @@ fn check_not_paused(name: &str, service: &Service) -> Result<(), Refused> {
 fn create(state: &mut ClusterState, name: String, spec: ServiceSpec, enabled: bool) -> Result<(), Refused> {
     check_name("service", &name)?;
     if state.services.named(&name).is_some() {
-        return Err(Refused(format!("a service named {name} exists; `blkrepl service update` changes it")));
+        return Err(Refused::Exists(format!(
+            "a service named {name} exists; `blkrepl service update` changes it"
+        )));
     }
     if state.services.count() >= state.services_max() {
-        return Err(Refused(format!("the cluster has its maximum of {} services", state.services_max())));
+        return Err(Refused::maximum(state.services_max(), "services"));
     }
     check_spec(state, &name, &spec)?;
     replace(state, name, Service { spec, enabled, ..Service::default() });
@@ -166,7 +173,7 @@ fn update(state: &mut ClusterState, name: &str, spec: ServiceSpec) -> Result<(),
         (same.start_timeout_ms, same.stop_timeout_ms) = (spec.start_timeout_ms, spec.stop_timeout_ms);
     }
     if runs && same != spec {
-        return Err(Refused(format!(
+        return Err(Refused::Busy(format!(
             "only `nodes`, `restarts`, `snapshot` and the time-outs change while {name} runs; `blkrepl service stop \
              {name}` first"
         )));
@@ -186,18 +193,23 @@ fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<()
     spec.validate()?;
     let services = &state.services;
     if let Some(used) = spec.volumes.iter().find(|used| state.volume_by_name(&used.name).is_none()) {
-        return Err(Refused(format!("no volume is named {:?}; see `blkrepl volume list`", used.name)));
+        return Err(Refused::NotFound(format!(
+            "no volume is named {:?}; see `blkrepl volume list`",
+            used.name
+        )));
     }
     if let Some(node) = spec.nodes.iter().find(|node| state.node_by_name(node).is_none()) {
-        return Err(Refused(format!("no node is named {node:?}; see `blkrepl node list`")));
+        return Err(Refused::NotFound(format!("no node is named {node:?}; see `blkrepl node list`")));
     }
     let is_unknown =
         |other: &&String| *other == name || services.described().all(|(known, _)| known != *other);
     if let Some(other) = spec.after.iter().chain(&spec.with).find(is_unknown) {
-        return Err(Refused(format!("no other service is named {other:?}; create that one first")));
+        return Err(Refused::NotFound(format!("no other service is named {other:?}; create that one first")));
     }
     if let Some(other) = services.downstream(name).keys().find(|other| spec.after.contains(other)) {
-        return Err(Refused(format!("service {other} starts after {name}, so {name} cannot start after it")));
+        return Err(Refused::Invalid(format!(
+            "service {other} starts after {name}, so {name} cannot start after it"
+        )));
     }
     instances::check(state, name, spec)?;
     let mut group = BTreeMap::new();
@@ -208,18 +220,22 @@ fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<()
     }
     let is_joined = services.by_name.values().any(|other| other.spec.with.iter().any(|n| n == name));
     if group.values().any(|other| other.spec.migrate.is_some()) || is_joined && spec.migrate.is_some() {
-        return Err("a service with `migrate` moves alone; leave `with` or `migrate` out".into());
+        return Err(Refused::Invalid(
+            "a service with `migrate` moves alone; leave `with` or `migrate` out".into(),
+        ));
     }
     let own = services.group(name);
     let members = group.values().chain(own.values());
     let nodes: Vec<_> = members.filter_map(|member| Some(member.run.as_ref()?.node)).collect();
     if nodes.iter().any(|node| *node != nodes[0]) {
-        return Err("the services of its group run on several nodes; move them to one first".into());
+        return Err(Refused::WrongState(
+            "the services of its group run on several nodes; move them to one first".into(),
+        ));
     }
     let wanted: Vec<_> = spec.resources().collect();
     for (other, service) in services.described().filter(|(other, _)| *other != name) {
         if let Some(resource) = service.spec.resources().find(|resource| wanted.contains(resource)) {
-            return Err(Refused(format!(
+            return Err(Refused::Busy(format!(
                 "{resource} belongs to service {other}; use it through `after` and `with`"
             )));
         }
@@ -229,11 +245,11 @@ fn check_spec(state: &ClusterState, name: &str, spec: &ServiceSpec) -> Result<()
 
 fn delete(state: &mut ClusterState, name: &str) -> Result<(), Refused> {
     if find_parts(state, name)?.iter().any(|part| part.run.is_some()) {
-        return Err(Refused(format!("service {name} runs; `blkrepl service stop {name}` first")));
+        return Err(Refused::Busy(format!("service {name} runs; `blkrepl service stop {name}` first")));
     }
     let names_it = |spec: &ServiceSpec| spec.after.iter().chain(&spec.with).any(|other| other == name);
     if let Some((other, _)) = state.services.described().find(|(_, other)| names_it(&other.spec)) {
-        return Err(Refused(format!(
+        return Err(Refused::Busy(format!(
             "service {other} names {name} in `after` or `with`; delete or update it first"
         )));
     }
@@ -248,22 +264,25 @@ fn move_group(
     to: NodeId,
     why: &str,
 ) -> Result<(), Refused> {
-    state.services.maintenance_refusal().map_or(Ok(()), Err)?;
+    state.services.check_no_maintenance()?;
+    let level = state.level;
     if state.services.every_node.contains_key(base_name(name)) {
-        return Err(Refused(format!("service {name} runs on every node; its `nodes` can leave a node out")));
+        return Err(Refused::Invalid(format!(
+            "service {name} runs on every node; its `nodes` can leave a node out"
+        )));
     }
     if let Service { run: Some(run), incoming: Some(incoming), .. } = find(state, name)? {
         if run.node != to {
-            return Err(Refused(format!(
+            return Err(Refused::WrongState(format!(
                 "service {name} is migrating; a move to the node that it leaves cancels that"
             )));
         }
-        incoming.end("the migration was cancelled");
+        incoming.end(level, Cluster, "the migration was cancelled");
         return Ok(());
     }
     let label = state.node_label(to);
     if !state.services.hosts.contains(&to) {
-        return Err(Refused(format!(
+        return Err(Refused::WrongState(format!(
             "{label} runs no services: it is stopped, or has no [services] in node.toml"
         )));
     }
@@ -271,13 +290,15 @@ fn move_group(
         check_not_paused(other, member)?;
         if (member.enabled || other == name) && !state.may_run(member, to) {
             return Err(if member.is_barred(to) {
-                Refused(format!(
+                Refused::WrongState(format!(
                     "service {other} failed too often on {label}; `blkrepl service reset {other}` first"
                 ))
             } else if let Some(first) = state.lacks_on(member, to) {
-                Refused(format!("service {other} starts after {first}, which may not run on {label}"))
+                Refused::WrongState(format!(
+                    "service {other} starts after {first}, which may not run on {label}"
+                ))
             } else {
-                Refused(format!("{label} is not among the `nodes` of service {other}"))
+                Refused::WrongState(format!("{label} is not among the `nodes` of service {other}"))
             });
         }
     }
@@ -288,7 +309,10 @@ fn move_group(
     for_group(state, name, |member| {
         let stays = member.run.as_ref().is_some_and(|run| run.node == to);
         (member.target, member.stranded) = ((!stays).then_some(to), false);
-        member.runs_mut().filter(|_| !stays).for_each(|run| run.end(&format!("moved to {label} {why}")));
+        member
+            .runs_mut()
+            .filter(|_| !stays)
+            .for_each(|run| run.end(level, Cluster, &format!("moved to {label} {why}")));
     });
     Ok(())
 }
@@ -319,7 +343,7 @@ fn assign(state: &mut ClusterState, index: LogIndex, name: &str, node: NodeId) -
     let former = find(state, name)?.former;
     let is_early = state.services.missing_before(&state.services.by_name[name], Some(node)).is_some();
     if !state.starts_on(name)?.contains(&node) || is_early {
-        return Err(Refused(format!("service {name} cannot start on {node} any more")));
+        return Err(Refused::WrongState(format!("service {name} cannot start on {node} any more")));
     }
     if let Some(former) = former.filter(|former| *former != node) {
         for volume in attached_to(state, name, former) {
@@ -353,10 +377,10 @@ fn report(
     // incarnation starts every run that the cluster state assigns to the node.
     check_newest(state, by)?;
     let is_incoming = find(state, name)?.incoming.as_ref().is_some_and(|run| run.id == id);
-    let is_watched = state.services.maintenance.is_none();
+    let (level, is_watched) = (state.level, state.services.maintenance.is_none());
     let run = find_run(state, name, id)?;
     if run.node != by.node {
-        return Err(Refused(format!("run {id} of {name} is not on {}", by.node)));
+        return Err(Refused::WrongState(format!("run {id} of {name} is not on {}", by.node)));
     }
     match progress {
         Progress::Prepared => run.phase = run.phase.max(Phase::Prepared),
@@ -366,21 +390,21 @@ fn report(
         }
         Progress::Failed(why) => {
             let counts = run.ending.is_none() && !is_incoming && is_watched;
-            run.end(why);
+            run.end(level, Supervisor, why);
             if counts {
                 find(state, name)?.count_failure(by.node, time);
             }
         }
         Progress::NotMigrated(to, why) => {
             let incoming = find(state, name)?.incoming.iter_mut();
-            incoming.filter(|run| run.id == *to).for_each(|run| run.end(why));
+            incoming.filter(|run| run.id == *to).for_each(|run| run.end(level, Supervisor, why));
         }
         Progress::Migrated => {
-            run.end("migrated live");
+            run.end(level, Cluster, "migrated live");
             find(state, name)?.incoming.iter_mut().for_each(|run| run.started = Some(time));
         }
-        Progress::Stopped | Progress::Unstarted => run.end("stopped"),
-        Progress::Aborted(why) => run.end(why),
+        Progress::Stopped | Progress::Unstarted => run.end(level, Supervisor, "stopped"),
+        Progress::Aborted(why) => run.end(level, Supervisor, why),
     }
     if progress.is_end() {
         finish(state, name, id, Some(time))?;
@@ -391,7 +415,7 @@ fn report(
         && state.level >= Level::REJOINING
         && let Some(past) = find(state, name)?.history.front_mut()
     {
-        past.forced = true;
+        (past.forced, past.author) = (true, past.author.map(|_| Supervisor));
         if past.reason != short_line(why) {
             past.reason = short_line(&format!("{}; {why}", past.reason));
         }
@@ -422,7 +446,14 @@ fn finish(state: &mut ClusterState, name: &str, id: LogIndex, ended: Option<u64>
         (service.run, service.former) = (incoming, Some(run.node));
     }
     let reason = run.ending.unwrap_or_default();
-    service.remember(PastRun { node, started: run.started, ended, reason, forced: false });
+    service.remember(PastRun {
+        node,
+        started: run.started,
+        ended,
+        reason,
+        forced: false,
+        author: run.author,
+    });
     for volume in std::mem::take(&mut service.shared) {
         state.volumes.get_mut(&volume).into_iter().for_each(|volume| volume.shared = false);
     }
@@ -445,7 +476,7 @@ pub(super) fn settle(state: &mut ClusterState) {
         }
         for run in state.services.by_name.values_mut().flat_map(Service::runs_mut) {
             if let Some((_, why)) = due.iter().find(|(id, _)| *id == run.id) {
-                run.end(why);
+                run.end(state.level, Cluster, why);
             }
         }
     }

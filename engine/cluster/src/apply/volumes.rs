@@ -8,9 +8,9 @@ use blkrepl_core::types::{
 
 use super::nodes::check_name;
 use super::{Effect, pools};
-use crate::command::{ClusterOp, NOT_YET, Prepared};
+use crate::command::{ClusterOp, Prepared};
 use crate::level::Level;
-use crate::refused::Refused;
+use crate::refused::{Refused, User};
 use crate::state::{ClusterState, NodeKind, Tenure, VolumeRecord, check_settings};
 
 /// Maximum length of `continued_from`: the earlier incarnations of a member that was promoted after restarts.
@@ -24,11 +24,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         }
         ClusterOp::DeleteVolume { volume, expected_epoch, clears } => {
             let record = expect(state, volume, expected_epoch)?;
-            state.services.refusal(&record.name).map_or(Ok(()), Err)?;
-            state.check_not_mirrored(volume)?;
-            if let Some(client) = record.holder().filter(|_| state.level >= Level::REPLACING) {
-                return Err(Refused(format!("volume {} is in use by {client}; end that first", record.name)));
-            }
+            state.check_users(record, |user| !user.is_client() || state.level >= Level::REPLACING)?;
             if clears {
                 pools::leave_all_unplaced(state, volume)?;
             } else {
@@ -112,9 +108,9 @@ pub(super) fn limit_store(
     limit: Option<u64>,
 ) -> Result<Option<Epoch>, Refused> {
     if state.level < Level::STORE_2 {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
-    let missing = || Refused(format!("volume {volume} does not exist"));
+    let missing = || Refused::NoSuchVolume(volume.to_string());
     state.volumes.get_mut(&volume).ok_or_else(missing)?.store_limit = limit;
     Ok(None)
 }
@@ -122,10 +118,10 @@ pub(super) fn limit_store(
 /// Compare-and-set: finds the volume at exactly the epoch expected.
 fn expect(state: &ClusterState, volume: VolumeId, expected: Epoch) -> Result<&VolumeRecord, Refused> {
     let Some(record) = state.volumes.get(&volume) else {
-        return Err(Refused(format!("volume {volume} does not exist")));
+        return Err(Refused::NoSuchVolume(volume.to_string()));
     };
     if record.epoch != expected {
-        return Err(Refused::overtaken(format!(
+        return Err(Refused::Overtaken(format!(
             "volume {} is at epoch {}, the request expects {expected}",
             record.name, record.epoch
         )));
@@ -172,33 +168,36 @@ struct New {
 fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
     check_name("volume", &new.name)?;
     if state.volumes.contains_key(&new.id) {
-        return Err(Refused(format!("volume {} exists; its id is never reused", new.id)));
+        return Err(Refused::Exists(format!("volume {} exists; its id is never reused", new.id)));
     }
     if state.volume_by_name(&new.name).is_some() {
-        return Err(Refused(format!("a volume named {} exists; choose another name", new.name)));
+        return Err(Refused::name_taken("volume", &new.name));
     }
     if new.home.is_some() && state.level < Level::REPLACING {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     let home = new.home.as_ref().unwrap_or(&new.name);
     check_name("volume", home)?;
     if let Some(other) = state.volume_by_stem(home) {
-        return Err(Refused::overtaken(format!("the files of volume {} have the name {home}", other.name)));
+        return Err(Refused::Overtaken(format!("the files of volume {} have the name {home}", other.name)));
     }
     if state.volumes.len() >= state.volumes_max() {
-        return Err(Refused(format!("the cluster has its maximum of {} volumes", state.volumes_max())));
+        return Err(Refused::maximum(state.volumes_max(), "volumes"));
     }
     check_settings(&new.settings)?;
     let g = new.geometry;
-    Geometry::new(g.size(), g.block_size(), g.region_size()).map_err(|e| e.to_string())?;
+    Geometry::new(g.size(), g.block_size(), g.region_size()).map_err(|e| Refused::Invalid(e.to_string()))?;
     let mut nodes = new.replicas;
     nodes.sort_unstable();
     nodes.dedup();
     if nodes.len() > REPLICAS_MAX {
-        return Err(Refused(format!("a volume has at most {REPLICAS_MAX} replicas")));
+        return Err(Refused::Invalid(format!("a volume has at most {REPLICAS_MAX} replicas")));
     }
     if !nodes.contains(&new.first.node) {
-        return Err(Refused(format!("{} is to be the first member but holds no replica", new.first.node)));
+        return Err(Refused::Invalid(format!(
+            "{} is to be the first member but holds no replica",
+            new.first.node
+        )));
     }
     nodes.iter().try_for_each(|node| check_data_node(state, *node))?;
     check_newest(state, new.first)?;
@@ -250,22 +249,20 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
 /// replicas do not know the volume's name.
 fn rename(state: &mut ClusterState, volume: VolumeId, from: &str, to: String) -> Effect {
     if state.level < Level::REPLACING {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     check_name("volume", &to)?;
-    state.services.refusal(from).map_or(Ok(()), Err)?;
+    let missing = || Refused::NoSuchVolume(volume.to_string());
+    let record = state.volumes.get(&volume).ok_or_else(missing)?;
     if state.volume_by_name(&to).is_some() {
-        return Err(Refused(format!("a volume named {to} exists; choose another name")));
+        return Err(Refused::name_taken("volume", &to));
     }
-    let record = state.volumes.get_mut(&volume).ok_or_else(|| format!("volume {volume} does not exist"))?;
     if record.name != from {
-        return Err(Refused::overtaken(format!("volume {from} is named {} by now", record.name)));
+        return Err(Refused::Overtaken(format!("volume {from} is named {} by now", record.name)));
     }
-    if let Some(client) = record.holder() {
-        return Err(Refused(format!(
-            "{client} uses volume {from}, and would not find it again; end that first"
-        )));
-    }
+    // A mirror knows its volumes by their ids.
+    state.check_users(record, |user| !user.is_mirror())?;
+    let record = state.volumes.get_mut(&volume).ok_or_else(missing)?;
     let home = record.file_stem().to_owned();
     record.home = Some(home).filter(|home| *home != to);
     record.formerly = Some(std::mem::replace(&mut record.name, to));
@@ -274,10 +271,8 @@ fn rename(state: &mut ClusterState, volume: VolumeId, from: &str, to: String) ->
 
 pub(super) fn check_data_node(state: &ClusterState, node: NodeId) -> Result<(), Refused> {
     match state.nodes.get(&node) {
-        None => Err(Refused(format!("{node} is not in this cluster"))),
-        Some(record) if record.kind == NodeKind::Witness => {
-            Err(Refused(format!("{} is a witness and holds no replicas; choose a data node", record.name)))
-        }
+        None => Err(Refused::NoSuchNode(node)),
+        Some(record) if record.kind == NodeKind::Witness => Err(Refused::Witness(record.name.clone())),
         Some(_) => Ok(()),
     }
 }
@@ -286,28 +281,30 @@ pub(super) fn check_data_node(state: &ClusterState, node: NodeId) -> Result<(), 
 pub(super) fn check_newest(state: &ClusterState, member: Member) -> Result<(), Refused> {
     match state.newest(member.node) {
         Some(newest) if newest == member.incarnation || mutated(Mutation::R2) => Ok(()),
-        Some(newest) => Err(Refused::overtaken(format!(
+        Some(newest) => Err(Refused::Overtaken(format!(
             "{} runs as {newest} now, the request names run {}",
             member.node, member.incarnation
         ))),
-        None => Err(Refused(format!("{} has not registered; start it first", member.node))),
+        None => Err(Refused::WrongState(format!("{} has not registered; start it first", member.node))),
     }
 }
 
 fn check_member(v: &VolumeRecord, member: Member) -> Result<(), Refused> {
     match v.member(member.node) {
         Some(named) if named == member || mutated(Mutation::R10) => Ok(()),
-        Some(named) => Err(Refused(format!(
+        Some(named) => Err(Refused::NotInSync(format!(
             "{} is in sync as run {}, the request names run {}",
             member.node, named.incarnation, member.incarnation
         ))),
-        None => Err(Refused(format!("{} is not in the in-sync set of volume {}", member.node, v.name))),
+        None => {
+            Err(Refused::NotInSync(format!("{} is not in the in-sync set of volume {}", member.node, v.name)))
+        }
     }
 }
 
 fn insert_member(v: &mut VolumeRecord, member: Member) -> Result<(), Refused> {
     let Some(replica) = v.replicas.iter_mut().find(|r| r.node == member.node) else {
-        return Err(Refused(format!("{} holds no replica of volume {}", member.node, v.name)));
+        return Err(Refused::NotFound(format!("{} holds no replica of volume {}", member.node, v.name)));
     };
     replica.last_member = Some(member.incarnation);
     v.in_sync.push(member);
@@ -318,29 +315,32 @@ fn insert_member(v: &mut VolumeRecord, member: Member) -> Result<(), Refused> {
 fn add_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) -> Result<(), Refused> {
     check_data_node(state, node)?;
     if v.replica(node).is_some() {
-        return Err(Refused(format!("{node} holds a replica of volume {} already", v.name)));
+        return Err(Refused::Exists(format!("{node} holds a replica of volume {} already", v.name)));
     }
     if state.pools.leftover(v.id, node).is_some() {
         let node = state.node_label(node);
-        return Err(Refused(format!(
+        return Err(Refused::Busy(format!(
             "{node} still has to remove its last replica of {}, and does so while the volume is served; try again",
             v.name
         )));
     }
     let Some((slot, since)) = v.free_slot(state.level) else {
         return Err(if v.geometry.store().is_some() {
-            Refused(format!(
+            Refused::NoRoom(format!(
                 "volume {} has the {} replicas that snapshots allow; remove one first",
                 v.name,
                 REPLICAS_MAX - 1
             ))
         } else if state.level < Level::REPLACING {
-            Refused(format!(
+            Refused::NoRoom(format!(
                 "volume {} has given out all of its {REPLICAS_MAX} replica slots, and none is reused",
                 v.name
             ))
         } else {
-            Refused(format!("volume {} has its maximum of {REPLICAS_MAX} replicas; remove one first", v.name))
+            Refused::NoRoom(format!(
+                "volume {} has its maximum of {REPLICAS_MAX} replicas; remove one first",
+                v.name
+            ))
         });
     };
     v.slots_used.insert(slot);
@@ -355,10 +355,10 @@ pub(super) fn remove_replica(
     node: NodeId,
 ) -> Result<(), Refused> {
     if v.replica(node).is_none() {
-        return Err(Refused(format!("{node} holds no replica of volume {}", v.name)));
+        return Err(Refused::NotFound(format!("{node} holds no replica of volume {}", v.name)));
     }
     if v.member(node).is_some() {
-        return Err(Refused(format!(
+        return Err(Refused::WrongState(format!(
             "{node} is in sync for volume {}; stop it first, or move the primary",
             v.name
         )));
@@ -384,7 +384,7 @@ fn forget_replica(state: &ClusterState, v: &mut VolumeRecord, node: NodeId) {
 fn propose(state: &ClusterState, v: &mut VolumeRecord, p: &Proposal) -> Result<(), Refused> {
     if v.primary != Some(p.by) {
         let who = v.primary.map_or("none".into(), |m| format!("{} run {}", m.node, m.incarnation));
-        return Err(Refused(format!(
+        return Err(Refused::WrongState(format!(
             "the primary of volume {} is {who}, not {} run {}",
             v.name, p.by.node, p.by.incarnation
         )));
@@ -395,7 +395,7 @@ fn propose(state: &ClusterState, v: &mut VolumeRecord, p: &Proposal) -> Result<(
         ProposalKind::Join(m) => {
             check_newest(state, m)?;
             if let Some(named) = v.member(m.node) {
-                return Err(Refused(format!(
+                return Err(Refused::WrongState(format!(
                     "{} is in sync already, as run {}; that one must be removed first",
                     m.node, named.incarnation
                 )));
@@ -416,9 +416,9 @@ fn propose(state: &ClusterState, v: &mut VolumeRecord, p: &Proposal) -> Result<(
             set_store(state, v, None, &[])?
         }
         ProposalKind::DropStore(_) => {
-            return Err(Refused(format!("volume {} has no such snapshot space", v.name)));
+            return Err(Refused::NotFound(format!("volume {} has no such snapshot space", v.name)));
         }
-        ProposalKind::Drop(_) if state.level < Level::REPLACING => return Err(NOT_YET.into()),
+        ProposalKind::Drop(_) if state.level < Level::REPLACING => return Err(Refused::NeedsLevel),
         ProposalKind::Drop(m) => {
             remove_member(v, m, p.by)?;
             if !mutated(Mutation::DropKeepsReplica) {
@@ -432,7 +432,7 @@ fn propose(state: &ClusterState, v: &mut VolumeRecord, p: &Proposal) -> Result<(
 fn remove_member(v: &mut VolumeRecord, member: Member, by: Member) -> Result<(), Refused> {
     check_member(v, member)?;
     if member.node == by.node {
-        return Err("a primary cannot remove itself; it hands over".into());
+        return Err(Refused::Invalid("a primary cannot remove itself; it hands over".into()));
     }
     v.in_sync.retain(|m| *m != member);
     Ok(())
@@ -440,7 +440,7 @@ fn remove_member(v: &mut VolumeRecord, member: Member, by: Member) -> Result<(),
 
 fn take_role(state: &ClusterState, v: &mut VolumeRecord, to: Member) -> Result<(), Refused> {
     if v.primary == Some(to) {
-        return Err(Refused(format!("{} is the primary of volume {} already", to.node, v.name)));
+        return Err(Refused::WrongState(format!("{} is the primary of volume {} already", to.node, v.name)));
     }
     check_member(v, to)?;
     check_newest(state, to)?;
@@ -451,7 +451,7 @@ fn take_role(state: &ClusterState, v: &mut VolumeRecord, to: Member) -> Result<(
 
 fn check_demoted(v: &VolumeRecord, operator: bool) -> Result<(), Refused> {
     if v.demoted && !operator {
-        return Err(Refused(format!(
+        return Err(Refused::WrongState(format!(
             "volume {} was demoted by an operator; only `promote` gives it a primary",
             v.name
         )));
@@ -478,16 +478,22 @@ fn promote_restarted(
     if let Some(m) = still
         && !v.demoted
     {
-        return Err(Refused(format!(
+        return Err(Refused::NotInSync(format!(
             "{} is in sync as run {} and is not known to have restarted; wait for it, or force",
             m.node, m.incarnation
         )));
     }
     let Some(named) = v.member(to.node) else {
-        return Err(Refused(format!("{} is not in the in-sync set of volume {}", to.node, v.name)));
+        return Err(Refused::NotInSync(format!(
+            "{} is not in the in-sync set of volume {}",
+            to.node, v.name
+        )));
     };
     if !state.has_restarted(named) {
-        return Err(Refused(format!("{} has not restarted; promote the run that is in sync", to.node)));
+        return Err(Refused::NotInSync(format!(
+            "{} has not restarted; promote the run that is in sync",
+            to.node
+        )));
     }
     check_newest(state, to)?;
     let chain = v.in_sync.len() == 1;
@@ -515,10 +521,13 @@ fn force(
 ) -> Result<(), Refused> {
     check_newest(state, to)?;
     if v.lineage == lineage || v.history.iter().any(|fork| fork.lineage == lineage) {
-        return Err(Refused(format!("lineage {lineage} is not new; draw another and retry")));
+        return Err(Refused::WrongState(format!("lineage {lineage} is not new; draw another and retry")));
     }
     if fork_epoch > v.epoch {
-        return Err(Refused(format!("fork epoch {fork_epoch} lies beyond the volume's epoch {}", v.epoch)));
+        return Err(Refused::Invalid(format!(
+            "fork epoch {fork_epoch} lies beyond the volume's epoch {}",
+            v.epoch
+        )));
     }
     if !mutated(Mutation::R17) {
         v.fork(lineage, fork_epoch);
@@ -537,7 +546,7 @@ fn force(
 fn resize(v: &mut VolumeRecord, size: u64, prepared: &[Prepared]) -> Result<(), Refused> {
     let old = v.geometry;
     if size <= old.size() {
-        return Err(Refused(format!(
+        return Err(Refused::Invalid(format!(
             "volume {} has {} bytes and only grows; ask for more",
             v.name,
             old.size()
@@ -546,13 +555,13 @@ fn resize(v: &mut VolumeRecord, size: u64, prepared: &[Prepared]) -> Result<(), 
     for m in &v.in_sync {
         let ready = prepared.iter().find(|p| p.member == *m).map_or(0, |p| p.size);
         if ready < size && !mutated(Mutation::R25) {
-            return Err(Refused(format!(
+            return Err(Refused::NotInSync(format!(
                 "{} is ready for {ready} bytes, not for {size}; prepare space and metadata on it first",
                 m.node
             )));
         }
     }
-    v.geometry = old.of_size(size).map_err(|e| e.to_string())?;
+    v.geometry = old.of_size(size).map_err(|e| Refused::Invalid(e.to_string()))?;
     Ok(())
 }
 
@@ -565,29 +574,29 @@ fn set_store(
     prepared: &[Member],
 ) -> Result<(), Refused> {
     if state.level < Level::SNAPSHOTS {
-        return Err(NOT_YET.into());
+        return Err(Refused::NeedsLevel);
     }
     if store.is_none() {
-        state.check_not_mirrored(v.id)?;
+        state.check_users(v, User::is_mirror)?;
     }
     let geometry = v.geometry.with_store(store);
-    geometry.check().map_err(|e| e.to_string())?;
+    geometry.check().map_err(|e| Refused::Invalid(e.to_string()))?;
     if let Some(store) = store {
         if let Some(old) = v.geometry.store().filter(|old| !store.covers(*old)) {
-            return Err(Refused(format!(
+            return Err(Refused::Invalid(format!(
                 "volume {} has {} bytes of snapshot space, which only grows",
                 v.name, old.size
             )));
         }
         if let Some(replica) = v.replicas.iter().find(|r| r.slot == CHANGE_SLOT) {
             let (name, node) = (&v.name, state.node_label(replica.node));
-            return Err(Refused(format!(
+            return Err(Refused::NoRoom(format!(
                 "snapshots need the replica slot that {node} has in volume {name}; remove that replica, and add it \
                  again if the volume then has fewer than 7"
             )));
         }
         if let Some(member) = v.in_sync.iter().find(|m| !prepared.contains(m)) {
-            return Err(Refused::overtaken(format!("{} has not prepared the snapshot space", member.node)));
+            return Err(Refused::Overtaken(format!("{} has not prepared the snapshot space", member.node)));
         }
         v.slots_used.insert(CHANGE_SLOT);
     }

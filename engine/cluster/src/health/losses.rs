@@ -129,7 +129,10 @@ impl Scene {
             Some(all) if all.is_empty() && listed.is_empty() => "there is no other data node".into(),
             Some(all) if all.is_empty() => "its `nodes` name no other node".into(),
             Some(all) => all[..all.len().min(NODES_NAMED_MAX)].join("; "),
-            None => end.state.starts_on(name).map_or_else(|why| why.0, |_| "no live node may run it".into()),
+            None => end
+                .state
+                .starts_on(name)
+                .map_or_else(|why| why.to_string(), |_| "no live node may run it".into()),
         }
     }
 }

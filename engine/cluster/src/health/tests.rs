@@ -7,7 +7,7 @@ use blkrepl_core::types::{Nanos, NodeId, ProposalKind, VolumeId};
 use super::settling::{SETTLING_TIMEOUT, START_TIMEOUT};
 use super::*;
 use crate::codec;
-use crate::command::{ClusterOp, NOT_YET};
+use crate::command::ClusterOp;
 use crate::failover::{NodeReport, Reports};
 use crate::fixture::{Cluster, VOL, create_mirror, member, record};
 use crate::forecast::Scene;
@@ -185,7 +185,10 @@ fn only_a_risk_is_accepted_and_it_is_forgotten_with_its_subject() {
     let accept =
         |of: &OpenFinding, accepted| ClusterOp::Health(HealthOp::Accept { risk: of.key.clone(), accepted });
     let mut old = Cluster::pair();
-    assert_eq!(old.refused(accept(&finding(&old, FindingKind::OneCopy), true)), NOT_YET);
+    assert_eq!(
+        old.refused(accept(&finding(&old, FindingKind::OneCopy), true)),
+        crate::Refused::NeedsLevel.to_string()
+    );
     let mut c = with_service(&[1]);
     notify(&mut c);
     assert!(c.refused(accept(&finding(&c, FindingKind::NotServed), true)).contains("no risk"));
@@ -213,7 +216,7 @@ fn a_kind_that_an_earlier_release_cannot_read_waits_for_its_level() {
         HealthOp::Record { begun: vec![finding(&c, FindingKind::OneCopy), low], ended: Vec::new() },
     ] {
         assert_eq!(op.level(), Level::SNAPSHOTS);
-        assert_eq!(c.refused(ClusterOp::Health(op)), NOT_YET);
+        assert_eq!(c.refused(ClusterOp::Health(op)), crate::Refused::NeedsLevel.to_string());
     }
     assert_eq!(FindingKind::ALL.iter().filter(|kind| kind.level() == Level::HEALTH).count(), 27);
 }

@@ -4,7 +4,7 @@ use blkrepl_core::types::{LogIndex, NodeId, ProposalKind, Store};
 
 use super::*;
 use crate::codec;
-use crate::command::{ClusterOp, NOT_YET};
+use crate::command::ClusterOp;
 use crate::fixture::{Cluster, VOL, member};
 use crate::health::{FindingKey, FindingKind, HealthOp, OpenFinding, Subject};
 use crate::level::Level;
@@ -40,7 +40,7 @@ fn nothing_is_recorded_below_the_level() {
     let mut c = Cluster { time_ms: Some(1000), ..Cluster::pair() };
     c.must(ClusterOp::RaiseLevel(Level::REJOINING));
     c.must(c.promote(member(2, 1), false));
-    assert_eq!(c.refused(report(1, 1, &[1])), NOT_YET);
+    assert_eq!(c.refused(report(1, 1, &[1])), crate::Refused::NeedsLevel.to_string());
     assert_eq!(c.state.history, History::default());
 }
 

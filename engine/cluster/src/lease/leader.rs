@@ -148,19 +148,19 @@ impl LeaseTable {
     ) -> Result<LeaseGrant, Refused> {
         let Member { node, incarnation } = member;
         if self.leadership != Some(confirmed) {
-            return Err("the leader has not settled; ask again".into());
+            return Err(Refused::WrongState("the leader has not settled; ask again".into()));
         }
         if state.applied < self.must_apply.max(read_index) {
-            return Err("the leader has not applied its log; ask again".into());
+            return Err(Refused::WrongState("the leader has not applied its log; ask again".into()));
         }
         if !state.is_newest(member) {
             // [R2]: an older incarnation gets no lease, and its earlier lease is over anyway.
-            return Err(Refused(format!(
+            return Err(Refused::WrongState(format!(
                 "{node} run {incarnation} is not the newest registered; register first"
             )));
         }
         if self.replaced.values().any(|replaced| *replaced == node) {
-            return Err(Refused(format!("another run of {node} is being registered; ask again")));
+            return Err(Refused::WrongState(format!("another run of {node} is being registered; ask again")));
         }
         let until = now.after(with_drift(state.lease));
         let granted = self.grants.entry(node).or_insert(Granted { incarnation, until });

@@ -4,7 +4,7 @@ use blkrepl_core::types::{NodeId, ProposalKind};
 
 use super::*;
 use crate::codec;
-use crate::command::{ClusterOp, NOT_YET};
+use crate::command::ClusterOp;
 use crate::fixture::{Cluster, member};
 use crate::level::Level;
 use crate::service::{Progress, ServiceOp, ServiceSpec, Step};
@@ -46,7 +46,7 @@ fn release(c: &Cluster, channel: NotifyChannel, result: Result<u64, String>) -> 
 #[test]
 fn nothing_is_stored_while_notifications_are_off() {
     let mut c = Cluster::pair();
-    assert_eq!(c.refused(set(r#"{"mail": ["root"]}"#)), NOT_YET);
+    assert_eq!(c.refused(set(r#"{"mail": ["root"]}"#)), crate::Refused::NeedsLevel.to_string());
     let mut c = configured(c);
     c.must(ClusterOp::Notice(NoticeOp::Off));
     c.must(c.promote(member(2, 1), false));

@@ -33,7 +33,7 @@ pub use crate::state::services::hooks::SnapshotHooks;
 pub use crate::state::services::ocf::OcfAgent;
 pub use crate::state::services::op::{Progress, ServiceOp};
 pub use crate::state::services::record::{
-    Failures, HISTORY_MAX, PastRun, Phase, Run, Service, Services, short_line,
+    Author, Failures, HISTORY_MAX, PastRun, Phase, Run, Service, Services, short_line,
 };
 pub use crate::state::services::spec::{HealthCheck, Probe, ServiceAddress, ServiceSpec, Step, VolumeUse};
 pub use crate::state::services::{FENCE_TIME, GRACE, SERVICES_MAX};

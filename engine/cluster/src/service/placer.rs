@@ -57,7 +57,7 @@ impl Placer {
     ) -> Result<LeaseGrant, Refused> {
         let lapses = state.services.runs_on(node).any(|(_, _, run)| self.lapsed.contains(&run.id));
         if lapses && !mutated(Mutation::LeaseRevivesRun) {
-            return Err("its services are being given to other nodes; ask again".into());
+            return Err(Refused::WrongState("its services are being given to other nodes; ask again".into()));
         }
         let grant = grant()?;
         let until = self.granted.entry(node).or_default();

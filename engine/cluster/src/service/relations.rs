@@ -174,22 +174,25 @@ impl ClusterState {
     /// As [`Self::starts_on`], for a caller that already has the `group`.
     pub(super) fn starts_with(&self, name: &str, group: &ServiceGroup<'_>) -> Result<Vec<NodeId>, Refused> {
         let services = &self.services;
-        let service = services.by_name.get(name).ok_or("it does not exist")?;
+        let service =
+            services.by_name.get(name).ok_or_else(|| Refused::WrongState("it does not exist".into()))?;
         if service.run.is_some() || !service.enabled {
-            return Err("it is not to be started".into());
+            return Err(Refused::WrongState("it is not to be started".into()));
         }
         if service.paused {
             let name = base_name(name);
-            return Err(Refused(format!("it is paused; `blkrepl service resume {name}` ends that")));
+            return Err(Refused::WrongState(format!(
+                "it is paused; `blkrepl service resume {name}` ends that"
+            )));
         }
-        services.maintenance_refusal().map_or(Ok(()), Err)?;
+        services.check_no_maintenance()?;
         if let Some((name, mirror)) = self.mirror_holding(service) {
-            return Err(Refused(mirror.role.sentence(name)));
+            return Err(Refused::WrongState(mirror.role.sentence(name)));
         }
         let mut nodes: Vec<_> =
             services.hosts.iter().copied().filter(|node| self.may_run(service, *node)).collect();
         if nodes.is_empty() && self.has_given_up(service) {
-            return Err(Refused(format!(
+            return Err(Refused::WrongState(format!(
                 "it failed too often on {}, no other node may run it, and it is tried again slowly; mend the cause, \
                  then `blkrepl service reset {name}` tries at once",
                 self.barred_nodes(service).join(" and ")
@@ -198,38 +201,39 @@ impl ClusterState {
         if nodes.is_empty() {
             let mut own = services.hosts.iter().filter(|node| self.is_meant_for(service, **node));
             if let Some((first, node)) = own.find_map(|node| Some((self.lacks_on(service, *node)?, *node))) {
-                return Err(Refused(format!(
+                return Err(Refused::WrongState(format!(
                     "service {first} has to run on {} first",
                     self.node_label(node)
                 )));
             }
-            return Err(
+            return Err(Refused::WrongState(
                 "none of its nodes runs services; each needs [services] in node.toml, and a free watchdog"
                     .into(),
-            );
+            ));
         }
         if let Some(before) = services.missing_before(service, service.only_on) {
-            return Err(Refused(format!("service {before} has to run first")));
+            return Err(Refused::WrongState(format!("service {before} has to run first")));
         }
         if let Some(after) = services.running_after(name) {
-            return Err(Refused(format!("service {after} has to stop first")));
+            return Err(Refused::WrongState(format!("service {after} has to stop first")));
         }
         for (other, run) in group.iter().filter_map(|(n, s)| Some((n, s.run.as_ref()?))) {
             nodes.retain(|node| *node == run.node && run.ending.is_none());
             if nodes.is_empty() {
                 let node = self.node_label(run.node);
                 return Err(if service.stranded {
-                    Refused(format!(
+                    Refused::WrongState(format!(
                         "it may not run on {node}, where {other} is; `blkrepl service reset {name}` tries again"
                     ))
                 } else {
-                    Refused(format!("service {other} has to leave {node} first"))
+                    Refused::WrongState(format!("service {other} has to leave {node} first"))
                 });
             }
         }
         for used in &service.spec.volumes {
             let volume = self.volume_by_name(&used.name).filter(|volume| volume.primary.is_some());
-            let volume = volume.ok_or_else(|| format!("volume {} has no primary", used.name))?;
+            let volume =
+                volume.ok_or_else(|| Refused::WrongState(format!("volume {} has no primary", used.name)))?;
             let Some(holder) = volume.holder() else { continue };
             let held_by = self.node_by_name(holder).map(|node| node.id);
             // An attachment that the service's last run left behind will be evicted. Any other client stays attached,
@@ -238,7 +242,7 @@ impl ClusterState {
                 nodes.retain(|node| Some(*node) == held_by);
             }
             if nodes.is_empty() {
-                return Err(Refused(format!(
+                return Err(Refused::WrongState(format!(
                     "volume {} is attached by {holder}; end that client",
                     used.name
                 )));

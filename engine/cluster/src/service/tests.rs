@@ -447,9 +447,16 @@ fn what_does_not_fit_is_refused_with_the_reason() {
 #[test]
 fn the_largest_services_fit_beside_the_largest_state() {
     let mut run = Run::new(LogIndex(u64::MAX), NodeId(1000), 0);
-    run.end(&"\u{1}\u{e4}".repeat(REASON_BYTES_MAX));
+    run.end(Level::NEWEST, Author::Supervisor, &"\u{1}\u{e4}".repeat(REASON_BYTES_MAX));
     let (node, reason) = ("n".repeat(NAME_LEN_MAX), run.ending.clone().unwrap());
-    let past = PastRun { node, started: Some(1 << 32), ended: Some(1 << 32), reason, forced: true };
+    let past = PastRun {
+        node,
+        started: Some(1 << 32),
+        ended: Some(1 << 32),
+        reason,
+        forced: true,
+        author: run.author,
+    };
     let mut service = Service { run: Some(run.clone()), incoming: Some(run), ..Service::default() };
     (0..2 * HISTORY_MAX).for_each(|_| service.remember(past.clone()));
     (0..NODES_MAX as u64).for_each(|node| service.count_failure(NodeId(1000 + node), 1 << 32));

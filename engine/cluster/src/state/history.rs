@@ -177,7 +177,7 @@ impl History {
 
     pub(super) fn check(&self) -> Result<(), Refused> {
         if self.entries.len() > ENTRIES_MAX || self.entries.len() as u64 > self.last {
-            return Err("the history has too many entries".into());
+            return Err(Refused::Invalid("the history has too many entries".into()));
         }
         Ok(())
     }

@@ -36,7 +36,7 @@ pub fn check_key(key: &str) -> Result<(), Refused> {
     {
         return Ok(());
     }
-    Err(Refused(format!(
+    Err(Refused::Invalid(format!(
         "'{}' is no key of a label; a key has letters and digits, and between them '-', '_', '.' or '/'",
         key.escape_debug()
     )))
@@ -49,7 +49,7 @@ pub fn check_key(key: &str) -> Result<(), Refused> {
 pub fn check(labels: &Labels) -> Result<(), Refused> {
     let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
     if labels.len() > LABELS_MAX || bytes > LABEL_BYTES_MAX {
-        return Err(Refused(format!(
+        return Err(Refused::Invalid(format!(
             "a volume may have {LABELS_MAX} labels with {LABEL_BYTES_MAX} bytes in all, and this one would have {} \
              with {bytes} bytes; remove or shorten some",
             labels.len()
@@ -58,7 +58,7 @@ pub fn check(labels: &Labels) -> Result<(), Refused> {
     for (key, value) in labels {
         check_key(key)?;
         if value.contains(char::is_control) {
-            return Err(Refused(format!(
+            return Err(Refused::Invalid(format!(
                 "the value of the label {key} has a control character; leave it out"
             )));
         }

@@ -61,7 +61,7 @@ impl Backing {
         if is_name(group) && thin.iter().all(is_name) {
             return Ok(());
         }
-        Err(Refused(format!(
+        Err(Refused::Invalid(format!(
             "name a volume group such as vg0, or a thin pool such as vg0/thin, each with at most {LVM_NAME_LEN_MAX} of \
              A-Z a-z 0-9 + _ . -"
         )))
@@ -87,7 +87,7 @@ fn check_path(path: &str) -> Result<(), Refused> {
     if path.starts_with('/') && path.len() <= PATH_LEN_MAX && !path.contains(char::is_control) {
         return Ok(());
     }
-    Err(Refused(format!("name the whole path, from /, with at most {PATH_LEN_MAX} bytes")))
+    Err(Refused::Invalid(format!("name the whole path, from /, with at most {PATH_LEN_MAX} bytes")))
 }
 
 /// Where a command has placed a replica.

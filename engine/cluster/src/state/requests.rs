@@ -5,6 +5,8 @@ use std::fmt;
 use blkrepl_core::types::{Epoch, Incarnation, LogIndex, NodeId, Proposal, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use crate::refused::Refused;
+
 /// The unique id of a request: the node that asks, its incarnation, and a number that is never used twice. A replica's
 /// requests (proposals) are numbered per volume, separately from the node's own requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -42,8 +44,8 @@ pub enum Applied {
         /// The volume's epoch after the command, for commands about a volume that still exists.
         epoch: Option<Epoch>,
     },
-    /// The command had no effect, and never will have under this request id. The text says why.
-    Refused(String),
+    /// The command had no effect, and never will have under this request id.
+    Refused(Refused),
 }
 
 impl Applied {

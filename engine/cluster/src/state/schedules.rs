@@ -57,7 +57,7 @@ impl Schedule {
     pub fn check_keep(keep: &Retention) -> Result<(), Refused> {
         match keep.kept_max() - 1 {
             ..=SCHEDULED_MAX => Ok(()),
-            count => Err(Refused(format!(
+            count => Err(Refused::Invalid(format!(
                 "{keep} keeps up to {count} snapshots, and a schedule may keep {SCHEDULED_MAX}; lower the counts"
             ))),
         }
@@ -86,7 +86,7 @@ impl ClusterState {
         let Some(split) = others.find(|other| !other.volumes.iter().all(|id| volumes.contains(id))) else {
             return Ok(());
         };
-        Err(Refused(format!(
+        Err(Refused::Invalid(format!(
             "the volumes {0} have one schedule; name all of them, or first remove it with `blkrepl snapshot \
              schedule {0} --off`",
             self.scheduled_names(split).join(",")
@@ -110,7 +110,7 @@ impl ClusterState {
                 && !schedule.volumes.is_empty()
                 && schedule.volumes.iter().all(|id| self.volumes.contains_key(id) && seen.insert(*id));
             if !is_sound {
-                return Err("a schedule does not fit the level or the volumes".into());
+                return Err(Refused::Invalid("a schedule does not fit the level or the volumes".into()));
             }
         }
         Ok(())

@@ -179,26 +179,30 @@ impl Security {
     /// Checks the invariants that the module documentation lists, and the limits.
     pub(crate) fn check(&self, state: &ClusterState) -> Result<(), Refused> {
         if !self.nodes.keys().eq(state.nodes.keys()) {
-            return Err("the nodes that have a key are not those of the cluster; try again".into());
+            return Err(Refused::WrongState(
+                "the nodes that have a key are not those of the cluster; try again".into(),
+            ));
         }
         let keys: BTreeSet<_> = self.nodes.values().chain(self.clients.values().map(|c| &c.key)).collect();
         if keys.len() != self.nodes.len() + self.clients.len() {
-            return Err("two nodes or clients have one key; was a node's directory `tls` copied?".into());
+            return Err(Refused::WrongState(
+                "two nodes or clients have one key; was a node's directory `tls` copied?".into(),
+            ));
         }
         if let Some(node) = state.nodes.values().find(|node| self.clients.contains_key(&node.name)) {
-            return Err(Refused(format!(
+            return Err(Refused::Exists(format!(
                 "a node and a client cannot both be named {}; choose another name",
                 node.name
             )));
         }
         let granted = || self.clients.values().flat_map(|client| client.volumes.keys());
         if granted().any(|volume| !state.volumes.contains_key(volume)) {
-            return Err("a client's volume does not exist".into());
+            return Err(Refused::NotFound("a client's volume does not exist".into()));
         }
         let clients = state.limit(FIRST_CLIENTS_MAX, CLIENTS_MAX);
         let grants = state.limit(FIRST_GRANTS_MAX, GRANTS_MAX);
         if self.clients.len() > clients || granted().count() > grants {
-            return Err(Refused(format!(
+            return Err(Refused::NoRoom(format!(
                 "a cluster has at most {clients} clients, with {grants} volumes between them; remove some"
             )));
         }

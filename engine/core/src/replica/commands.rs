@@ -124,7 +124,7 @@ impl Replica {
         discard_inconsistent: bool,
     ) -> Result<ReplicaReport, CommandError> {
         self.advance(now, true);
-        if let Some(failure) = &self.local.failure {
+        if let Some(failure) = self.local.failure.as_ref().map(|why| &why.text) {
             return Err(CommandError::Failed(failure.clone()));
         }
         let report = self.report();

@@ -69,10 +69,10 @@ impl Replica {
                 Ok(_) => self.local.flusher.handle_done(),
                 Err(_) if mutated(Mutation::IgnoreFlushError) => self.local.flusher.handle_done(),
                 // This flush is never retried: the kernel may have dropped the dirty pages that it could not write.
-                Err(kind) => self.fail(format!(
+                Err(kind) => self.fail(kind.failure(format!(
                     "flushing the data failed: {kind}; what was unflushed may be gone: mend the disk and restart \
                      the node, it will be resynced"
-                )),
+                ))),
             },
             DiskPurpose::Incoming(id) => {
                 if let Err(kind) = self.secondary.incoming_done(&mut self.local, id, result, checks) {

@@ -5,7 +5,7 @@
 //! superblock copies before it uses the new reign, epoch or lineage [R16].
 
 use super::Replica;
-use super::io::{Event, Output};
+use super::io::{Event, Failure, Output};
 use super::peer::Peer;
 use super::primary::Primary;
 use crate::mutation::{Mutation, mutated};
@@ -37,15 +37,15 @@ impl Replica {
             } else {
                 "restart the node, it will be resynced"
             };
-            return self.fail(format!(
+            return self.fail(Failure::of_content(format!(
                 "the cluster lists this replica as in sync, but its copy was recreated after the node started; {next}"
-            ));
+            )));
         }
         if config.in_sync == [self.local.me] && self.local.changed_since_force(&config) {
-            return self.fail(
+            return self.fail(Failure::of_content(
                 "it was promoted by force, but a resync into it has begun since, so its content is a mix of old and \
-                 new. Promote another replica by force, or restart the node and add --discard-inconsistent".into(),
-            );
+                 new. Promote another replica by force, or restart the node and add --discard-inconsistent",
+            ));
         }
         self.follow_membership(old.as_ref(), &config);
         self.local.follow_sums(false);

@@ -78,7 +78,7 @@ impl Replica {
     /// If this replica has failed, or `size` is not a valid volume size.
     pub fn begin_grow(&mut self, now: Nanos, size: u64) -> Result<(), CommandError> {
         self.advance(now, true);
-        if let Some(failure) = &self.local.failure {
+        if let Some(failure) = self.local.failure.as_ref().map(|why| &why.text) {
             return Err(CommandError::Failed(failure.clone()));
         }
         let to = self.local.geometry.of_size(size)?;
@@ -249,10 +249,10 @@ impl Replica {
     fn growing_failed(&mut self, kind: DiskErrorKind) {
         let size = self.growing.work.take().expect(IS_GROWING).to.size();
         if self.local.is_too_small() {
-            return self.fail(format!(
+            return self.fail(kind.failure(format!(
                 "the volume has grown to {size} bytes, and to make room for that failed: {kind}; free space or enlarge \
                  the disk, and restart the node"
-            ));
+            )));
         }
         self.growing.failure = Some(format!("making room for {size} bytes failed: {kind}"));
     }

@@ -19,8 +19,8 @@ use super::sums_cache::SumsCache;
 use crate::meta::{DataIdentity, Image, Part};
 use crate::rising_map::rising;
 use crate::types::{
-    BlockRange, Epoch, Extent, Geometry, Incarnation, Member, Nanos, NodeId, Proposal, Reign, ResyncProgress,
-    Store, SumKind,
+    BlockRange, Epoch, Extent, FailureCause, Geometry, Incarnation, Member, Nanos, NodeId, Proposal, Reign,
+    ResyncProgress, Store, SumKind,
 };
 use crate::wire::{BlockHash, BufId, Payload, PeerMsg, SessionId};
 
@@ -298,12 +298,35 @@ pub enum DiskErrorKind {
 
 impl DiskErrorKind {
     /// The failure of a replica that could not write `what`, with what an operator has to do about it.
-    pub(super) fn of_writing(self, what: &str) -> String {
+    pub(super) fn of_writing(self, what: &str) -> Failure {
         let remedy = match self {
             Self::Io => "mend the disk and restart the node, it will be resynced",
             Self::NoSpace => "free some space, and it will be resynced by itself",
         };
-        format!("writing {what} failed: {self}; {remedy}")
+        self.failure(format!("writing {what} failed: {self}; {remedy}"))
+    }
+
+    /// A failure that this error has caused.
+    pub(super) fn failure(self, text: String) -> Failure {
+        let cause = match self {
+            Self::Io => FailureCause::Disk,
+            Self::NoSpace => FailureCause::NoSpace,
+        };
+        Failure { cause, text }
+    }
+}
+
+/// Why a replica has failed, or ails.
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) cause: FailureCause,
+    /// For the operator, with the remedy.
+    pub(crate) text: String,
+}
+
+impl Failure {
+    pub(super) fn of_content(text: impl Into<String>) -> Self {
+        Self { cause: FailureCause::Content, text: text.into() }
     }
 }
 

@@ -302,7 +302,7 @@ impl Replica {
     }
 
     /// Fails this replica, whatever its role.
-    fn fail(&mut self, reason: String) {
+    fn fail(&mut self, reason: io::Failure) {
         match &mut self.primary {
             Some(primary) => primary.fail(&mut self.local, reason),
             None => _ = self.local.fail(reason),

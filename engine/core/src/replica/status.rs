@@ -16,7 +16,9 @@ impl Replica {
     /// Whether this replica is healthy enough to be promoted.
     #[must_use]
     pub fn health(&self) -> Health {
-        if let Some(reason) = self.local.failure.as_deref().or_else(|| self.local.why_unfit()) {
+        if let Some(reason) =
+            self.local.failure.as_ref().map(|why| &*why.text).or_else(|| self.local.why_unfit())
+        {
             return Health::Unhealthy(reason.into());
         }
         // Report unhealthy until the superblock records this incarnation. Until then the replica's report is
@@ -82,7 +84,8 @@ impl Replica {
             comparing: self.primary.as_ref().is_some_and(|primary| !primary.unequal.is_empty()),
             write_trouble: self.primary.as_ref().and_then(|_| self.local.write_trouble()),
             checksums: self.local.settings().checksums.then(|| self.local.sums.status(&self.local.geometry)),
-            failure: self.local.failure.clone(),
+            failure: self.local.failure.as_ref().map(|why| why.text.clone()),
+            failure_cause: self.local.failure.as_ref().map(|why| why.cause),
         }
     }
 

@@ -9,7 +9,7 @@
 
 use super::Replica;
 use super::error::CommandError;
-use super::io::{DiskErrorKind, DiskOp, DiskResult};
+use super::io::{DiskErrorKind, DiskOp, DiskResult, Failure};
 use super::local::disk::DiskPurpose;
 use super::local::flusher::FlushTicket;
 use super::zeroing::Zeroing;
@@ -36,7 +36,7 @@ pub(super) struct StoreRoom {
     is_late: bool,
     wanted: Option<Store>,
     work: Option<Work>,
-    failure: Option<String>,
+    failure: Option<Failure>,
 }
 
 #[derive(Debug)]
@@ -85,7 +85,12 @@ impl StoreRoom {
 
     pub(super) fn growth(&self) -> StoreGrowth {
         let (done, total) = self.work.as_ref().map_or((0, 0), |work| (work.done, work.total));
-        StoreGrowth { ready: self.ready, done, total, failure: self.failure.clone() }
+        StoreGrowth {
+            ready: self.ready,
+            done,
+            total,
+            failure: self.failure.as_ref().map(|why| why.text.clone()),
+        }
     }
 }
 
@@ -97,7 +102,7 @@ impl Replica {
     /// If this replica has failed, the size is not valid, or the volume has another store.
     pub fn begin_store(&mut self, now: Nanos, store: Option<Store>) -> Result<(), CommandError> {
         self.advance(now, true);
-        if let Some(failure) = &self.local.failure {
+        if let Some(failure) = self.local.failure.as_ref().map(|why| &why.text) {
             return Err(CommandError::Failed(failure.clone()));
         }
         self.local.geometry.with_store(store).check()?;
@@ -217,7 +222,9 @@ impl Replica {
         // A replica that may still become primary waits, because a primary gives the store up instead of failing.
         let may_serve = self.local.config.as_ref().is_some_and(|c| c.member(self.local.me.node).is_some());
         if let Some(why) = self.room.failure.as_ref().filter(|_| self.local.lacks_store() && !may_serve) {
-            self.fail(format!("{why}; mend the cause, which the node's log names, and restart the node"));
+            let text =
+                format!("{}; mend the cause, which the node's log names, and restart the node", why.text);
+            self.fail(Failure { text, ..*why });
         }
     }
 
@@ -246,8 +253,9 @@ impl Replica {
         let Some((mut work, to)) = self.take_work() else { return };
         match (&mut work.step, result) {
             (_, Err(kind)) => {
-                self.room.failure =
-                    Some(format!("making room for {} bytes of snapshots failed: {kind}", to.size));
+                self.room.failure = Some(
+                    kind.failure(format!("making room for {} bytes of snapshots failed: {kind}", to.size)),
+                );
                 if self.local.lacks_store() {
                     self.local.broken_store = Some(to.id);
                 }

@@ -33,7 +33,7 @@ pub use ids::{
 };
 pub use proposal::{Proposal, ProposalId, ProposalKind, ProposalOutcome};
 pub use status::{
-    Growth, Health, PeerStatus, ReplicaReport, ReplicaState, ReplicaStatus, ResyncClaim, ResyncProgress,
-    ResyncWait, Role, SuperblockTrust, WINDOW_SHARES, Written,
+    FailureCause, Growth, Health, PeerStatus, ReplicaReport, ReplicaState, ReplicaStatus, ResyncClaim,
+    ResyncProgress, ResyncWait, Role, SuperblockTrust, WINDOW_SHARES, Written,
 };
 pub use store::{CHANGE_SLOT, STORE_OFFSET, STORE_START, STORE_UNIT, Store, StoreGrowth};

@@ -5,6 +5,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{ChecksumStatus, Epoch, Incarnation, LineageId, NodeId, Reign, StoreGrowth};
 
+/// What has made a replica fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureCause {
+    /// Its disk is full, which may pass.
+    NoSpace,
+    /// Its disk has reported another error.
+    Disk,
+    /// Its content cannot be trusted.
+    Content,
+}
+
 /// A replica's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -222,6 +233,9 @@ pub struct ReplicaStatus {
     /// The replica's progress towards a new or larger store.
     #[serde(default, skip_serializing_if = "StoreGrowth::is_unused")]
     pub store_growth: StoreGrowth,
+    /// What `failure` comes from. Only the replica's own node knows it.
+    #[serde(skip)]
+    pub failure_cause: Option<FailureCause>,
     /// The replica is primary and is still comparing other members with itself, so their content may differ [R11].
     #[serde(default)]
     pub comparing: bool,

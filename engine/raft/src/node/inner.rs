@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use blkrepl_cluster::command::{Applied, ClusterOp, Command, ENTRIES_PER_MESSAGE_MAX, NOT_YET, RequestId};
+use blkrepl_cluster::command::{Applied, ClusterOp, Command, ENTRIES_PER_MESSAGE_MAX, RequestId};
 use blkrepl_cluster::failover::VolumeReport;
 use blkrepl_cluster::lease::{LeaseSnapshot, NodeLease, with_drift};
 use blkrepl_cluster::state::{ClusterState, LEASE_MAX, LEASE_MIN};
+use blkrepl_cluster::{Refused, older};
 use blkrepl_core::types::{Health, Incarnation, LogIndex, NodeId, ReplicaReport, VolumeId};
 use openraft::{Config, SnapshotPolicy};
 use tokio::sync::{Notify, watch};
@@ -343,7 +344,7 @@ impl Inner {
             return Err(SubmitError::Refused(why));
         }
         if self.current().only_votes(self.me) && !matches!(command.op, ClusterOp::Register { .. }) {
-            return Err(SubmitError::Refused(only_votes(&self.current(), self.me)));
+            return Err(SubmitError::Refused(Refused::WrongState(only_votes(&self.current(), self.me))));
         }
         let slow = self.flush_time() * FLUSHES_OF_A_COMMAND;
         let mut attempt_limit = self.attempt_timeout();
@@ -362,7 +363,9 @@ impl Inner {
             let (whom, limit) = self.whom_to_ask(&command.op, attempt_limit);
             let limit = limit.min(deadline - Instant::now());
             match self.attempt(whom, command.clone(), limit).await {
-                Attempt::Applied(Applied::Refused(why)) => return Err(SubmitError::Refused(why)),
+                Attempt::Applied(Applied::Refused(why)) => {
+                    return Err(SubmitError::Refused(older::refusal(why)));
+                }
                 Attempt::Applied(applied) => {
                     let Applied::Done { index, .. } = &applied else { continue };
                     if self.wait_applied(*index, deadline).await {
@@ -370,11 +373,13 @@ impl Inner {
                     }
                     return Err(SubmitError::Unknown("it took effect but did not arrive here yet".into()));
                 }
-                // This node has applied the feature level that the command needs. The leader has committed that level,
-                // but may apply it a moment later than a follower.
-                Attempt::Declined(why) if why == NOT_YET => last = why,
-                Attempt::Declined(why) if uncertain => return Err(SubmitError::Unknown(why)),
-                Attempt::Declined(why) => return Err(SubmitError::Refused(why)),
+                Attempt::Declined(why) => match older::refusal(Refused::Sentence(why)) {
+                    // This node has applied the feature level that the command needs. The leader has committed that
+                    // level, but may apply it a moment later than a follower.
+                    why @ Refused::NeedsLevel => last = why.to_string(),
+                    why if uncertain => return Err(SubmitError::Unknown(why.to_string())),
+                    why => return Err(SubmitError::Refused(why)),
+                },
                 Attempt::NoEffect(why) => last = why,
                 Attempt::Uncertain(why) => {
                     uncertain = true;

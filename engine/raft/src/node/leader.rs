@@ -250,7 +250,7 @@ impl Inner {
             .grant(&state, member.node, now, || table.grant(&state, leadership, read, member, nonce, now))
         {
             Ok(grant) => ReplyBody::Grant(grant),
-            Err(why) => ReplyBody::Declined(why.0),
+            Err(why) => ReplyBody::Declined(why.to_string()),
         }
     }
 
@@ -259,7 +259,7 @@ impl Inner {
         // Only the leader may set `only_under`, so discard the sender's value.
         let command = Command { only_under: None, ..command };
         if let Some(why) = command.unfit(self.current().level) {
-            return ReplyBody::Declined(why);
+            return ReplyBody::Declined(why.to_string());
         }
         if matches!(command.op, ClusterOp::Service(ServiceOp::Lapse { .. })) {
             return ReplyBody::Declined("only the leader's own judgement lets a run lapse".into());
@@ -578,7 +578,7 @@ fn check_restarted(state: &ClusterState, reports: &Reports, op: &ClusterOp) -> R
     let said = reports.get(&to.node).filter(|r| r.member == *to).and_then(|r| r.volumes.get(volume));
     let verdict = match said {
         Some(said) => eligible_restarted(v, named, said),
-        None => Err("has not reported yet".into()),
+        None => Err(blkrepl_cluster::Refused::NotInSync("has not reported yet".into())),
     };
     let name = state.node_label(to.node);
     verdict.map_err(|why| ReplyBody::Declined(format!("{name} {why}; choose another, or force")))

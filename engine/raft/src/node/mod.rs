@@ -307,7 +307,7 @@ impl Control {
         let request = RequestId::of_proposal(&proposal);
         match self.submit_as(request, ClusterOp::Propose(proposal)).await {
             Ok(_) => ProposalOutcome::Applied,
-            Err(SubmitError::Refused(why)) => ProposalOutcome::Refused(why),
+            Err(SubmitError::Refused(why)) => ProposalOutcome::Refused(why.to_string()),
             Err(SubmitError::Unknown(_)) => ProposalOutcome::Unknown,
         }
     }

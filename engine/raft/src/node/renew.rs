@@ -137,7 +137,7 @@ async fn register(inner: &Arc<Inner>) -> bool {
             true
         }
         Err(SubmitError::Refused(why)) => {
-            inner.fail(why);
+            inner.fail(why.to_string());
             false
         }
         Err(e) => {

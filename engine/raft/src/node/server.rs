@@ -179,14 +179,16 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
             tracing::warn!(
                 node = inner.me.0,
                 from = request.from.node.0,
-                why = why.0,
+                why = why.to_string(),
                 "refused a control request"
             );
             let same_cluster = receiver.me.cluster.is_some() && receiver.me.cluster == request.from.cluster;
             return match rpc::newer_run(&state, &request.from) {
                 Some(newest) if same_cluster => ReplyBody::Outdated(newest),
-                _ if same_cluster && state.retired.contains(&request.from.node) => ReplyBody::Removed(why.0),
-                _ => ReplyBody::Refused(why.0),
+                _ if same_cluster && state.retired.contains(&request.from.node) => {
+                    ReplyBody::Removed(why.to_string())
+                }
+                _ => ReplyBody::Refused(why.to_string()),
             };
         }
     }
@@ -224,7 +226,7 @@ async fn handle(inner: &Arc<Inner>, request: RpcRequest, speaks: Speaks) -> Repl
             match whole {
                 Ok(Some(data)) => install(inner, vote, meta, data).await,
                 Ok(None) => ReplyBody::PieceTaken,
-                Err(why) => ReplyBody::Failed(why.0),
+                Err(why) => ReplyBody::Failed(why.to_string()),
             }
         }
         RequestBody::Submit(command) => inner.submit_here(command).await,

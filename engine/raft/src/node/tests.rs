@@ -311,7 +311,10 @@ async fn r1_r18_moves_unhealthy_primaries_and_forces_never_make_two_primaries() 
     let v = g.volume(3);
     let op = ClusterOp::Promote { volume: VOL, expected_epoch: v.epoch, to: g.member(1), operator: true };
     let refused = g.node(3).submit(op).await;
-    assert!(matches!(&refused, Err(SubmitError::Refused(why)) if why.contains("alive")), "{refused:?}");
+    assert!(
+        matches!(&refused, Err(SubmitError::Refused(why)) if why.to_string().contains("alive")),
+        "{refused:?}"
+    );
     // The primary's disk fails. The other node takes over, but only after the primary's lease has ended.
     g.report(2, Some(g.node(2).incarnation()));
     let until = g.node(2).leases().borrow().until;

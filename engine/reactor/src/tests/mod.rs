@@ -338,6 +338,7 @@ impl Core for TestCore {
     fn status(&self) -> ReplicaStatus {
         ReplicaStatus {
             write_trouble: None,
+            failure_cause: None,
             checksums: None,
             node: NodeId(1),
             epoch: Epoch(1),

@@ -204,7 +204,7 @@ impl Model {
         }
         let grant = || lead.table.grant(&state, leadership, LogIndex(read as u64), member, nonce, now);
         let answer = lead.placer.grant(&state, member.node, now, grant);
-        self.renewal_answer(leader, &renewal, answer.map_err(|why| why.0));
+        self.renewal_answer(leader, &renewal, answer.map_err(|why| why.to_string()));
     }
 
     // Proposals.
@@ -400,8 +400,11 @@ fn check_restarted(state: &ClusterState, reports: &Reports, op: &ClusterOp) -> R
     let Some(v) = state.volumes.get(volume) else { return Ok(()) };
     let Some(named) = v.member(to.node) else { return Ok(()) };
     let said = reports.get(&to.node).filter(|r| r.member == *to).and_then(|r| r.volumes.get(volume));
-    said.map_or_else(|| Err("has not reported yet".into()), |said| eligible_restarted(v, named, said))
-        .map_err(|why| why.0)
+    said.map_or_else(
+        || Err(blkrepl_cluster::Refused::NotInSync("has not reported yet".into())),
+        |said| eligible_restarted(v, named, said),
+    )
+    .map_err(|why| why.to_string())
 }
 
 fn is_sick(reports: &Reports, volume: VolumeId, member: Member) -> bool {

@@ -236,7 +236,7 @@ impl Model {
         }
         let node = call.node;
         match reply {
-            Reply::Applied(Applied::Refused(why)) => self.finish_call(id, Err(Some(why))),
+            Reply::Applied(Applied::Refused(why)) => self.finish_call(id, Err(Some(why.to_string()))),
             Reply::Applied(Applied::Done { index, .. }) => {
                 call.waiting_for = Some(index);
                 self.applied_more(node);

@@ -11,7 +11,8 @@ use crate::{Options, Stats, run, run_lockstep};
 /// The state at an index at which `db` has a run on a node.
 fn state(applied: u64, id: u64, node: u64) -> ClusterState {
     let (id, node) = (LogIndex(id), NodeId(node));
-    let run = Run { id, node, phase: Phase::Starting, pause_ms: 0, started: None, ending: None };
+    let run =
+        Run { author: None, id, node, phase: Phase::Starting, pause_ms: 0, started: None, ending: None };
     let mut state = ClusterState { applied: LogIndex(applied), ..ClusterState::default() };
     state.services.hosts = [NodeId(1), NodeId(2)].into();
     state

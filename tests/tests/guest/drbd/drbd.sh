@@ -95,7 +95,7 @@ mount $device /mnt
 dd if=/dev/urandom of=/mnt/second bs=1M count=8 status=none
 sum=$(cat /mnt/first /mnt/second | md5sum)
 said=$("${ask[@]}" volume release db --to-drbd 2>&1) && die "a mounted volume was given away"
-[[ $said == *'uses db'* ]] || die "it says '$said'"
+[[ $said == *'uses volume db'* ]] || die "it says '$said'"
 umount /mnt
 unmap >/dev/null
 within 60 settled_db

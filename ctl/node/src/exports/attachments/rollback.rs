@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::VolumeRecord;
 use blkrepl_cluster::mirrors::ROLLBACK_CLIENT;
+use blkrepl_cluster::{Refused, User, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use tokio::time::Instant;
 
@@ -61,12 +61,6 @@ fn unused(attachments: &Attachments, volume: VolumeId) -> Result<VolumeRecord, R
         let stays = |holder: &&str| *holder != ROLLBACK_CLIENT && !connected.is_over(holder, Instant::now());
         record.holder().filter(stays).or(connected.users().next()).map(str::to_owned)
     });
-    let name = &record.name;
-    match user {
-        None => Ok(record.clone()),
-        Some(user) => Err(RefusalKind::InUse.with(format!(
-            "{user} uses volume {name}. Unmount it there and type `blkrepl unmap {name}`. If that host is gone: \
-             `blkrepl detach {name} --client {user}`"
-        ))),
-    }
+    let in_use = |host| Refused::InUse { volume: record.name.clone(), by: User::Client(host) }.into();
+    user.map_or_else(|| Ok(record.clone()), |host| Err(in_use(host)))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -10,11 +11,13 @@ use blkrepl_core::types::LineageId;
 use blkrepl_host::task;
 use blkrepl_snapshots::{Answer, ChangeSet, Command, Inventory};
 
-use super::APPLY_TIMEOUT;
 use crate::cluster::calls::{self, Handler};
 use crate::lock;
 use crate::operations::Operations;
 use crate::operations::snapshot::{command, own_inventory};
+
+/// How long a committed change may take to show on this node.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// About the most bytes of a change set in one answer.
 const PAGES_LEN: usize = 256 << 10;

@@ -26,19 +26,14 @@ mod states;
 pub(crate) mod verify;
 mod volume;
 
-use std::time::Duration;
-
+use blkrepl_api::Refusal;
 use blkrepl_api::mirrors::no_such_mirror;
-use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::mirrors::{Change, Mirror, MirrorOp};
-use blkrepl_cluster::{Applied, ClusterOp, ClusterState, VolumeRecord};
+use blkrepl_cluster::{ClusterOp, ClusterState, VolumeRecord};
 
 pub(super) use self::answer::PagedChanges;
 pub(super) use self::links::Links;
 use crate::cluster::Cluster;
-
-/// How long a committed change may take to show on this node.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Mirror, Refusal> {
     state.mirrors.get(name).ok_or_else(|| no_such_mirror(name, state.mirrors.keys().map(String::as_str)))
@@ -48,14 +43,10 @@ fn volumes_of<'a>(state: &'a ClusterState, mirror: &Mirror) -> Vec<&'a VolumeRec
     mirror.volumes.iter().filter_map(|id| state.volumes.get(id)).collect()
 }
 
-/// Commits a command about a mirror, and waits until this node has applied it.
-async fn submit(cluster: &Cluster, op: MirrorOp) -> Result<(), Refusal> {
-    match cluster.submit(ClusterOp::Mirror(op)).await? {
-        Applied::Done { index, .. } if cluster.applied(index, APPLY_TIMEOUT).await => Ok(()),
-        _ => Err(RefusalKind::Uncertain.with("the change of the mirror does not show on this node yet")),
-    }
+fn changing(id: u128, change: Change) -> ClusterOp {
+    ClusterOp::Mirror(MirrorOp::Change { id, change: Box::new(change) })
 }
 
 async fn commit(cluster: &Cluster, id: u128, change: Change) -> Result<(), Refusal> {
-    submit(cluster, MirrorOp::Change { id, change: Box::new(change) }).await
+    cluster.submit(changing(id, change)).await.map(drop)
 }

@@ -14,7 +14,7 @@ use blkrepl_cluster::{ClusterState, Level};
 
 use super::site::{NodeSite, given_up_name};
 use super::states::{free_name, keep, whole_states};
-use super::{commit, find, volumes_of};
+use super::{changing, commit, find, volumes_of};
 use crate::cluster::calls::payload::SnapshotStep;
 use crate::cluster::lookup::check_level;
 use crate::operations::Operations;
@@ -37,6 +37,7 @@ pub(super) async fn carry_out(
 ) -> Result<Done, Refusal> {
     ops.cluster.check_quorum().await?;
     if is_dry {
+        ops.cluster.judge(changing(mirror.id, change))?;
         let size = volumes_of(&ops.state(), mirror).iter().map(|volume| volume.geometry.size()).sum();
         return Ok(Done { size: Some(size), ..Done::of_cluster(plan) });
     }
@@ -66,7 +67,7 @@ async fn services_to_stop(
     let (mut idle, mut names) = (volumes_of(state, mirror), Vec::new());
     for (name, service) in state.services_on(mirror).filter(|(_, service)| service.run.is_some()) {
         let name = base_name(name);
-        state.services.maintenance_refusal().map_or(Ok(()), Err)?;
+        state.services.check_no_maintenance()?;
         if service.paused {
             return Err(RefusalKind::InUse
                 .with(format!("service {name} is paused; `blkrepl service resume {name}` first")));

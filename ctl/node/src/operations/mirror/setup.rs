@@ -9,19 +9,19 @@ use blkrepl_api::snapshots::check_volumes;
 use blkrepl_api::time::span;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::mirrors::{Adjustment, Change, Dials, FarSite, Mirror, MirrorOp, MirrorSettings, Role};
-use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level, User, VolumeRecord};
 use blkrepl_host::config::check_name;
 use blkrepl_host::random::random_id;
 use blkrepl_mirror::{Release, Token, TokenVolume, hash_of};
 
 use super::roles::view_of;
 use super::states::keep_content;
-use super::{commit, find, submit, volumes_of};
-use crate::cluster::calls::payload::SnapshotStep;
+use super::{commit, find, volumes_of};
 use crate::cluster::lookup::{check_level, find_volume};
 use crate::events::wall_seconds;
 use crate::operations::Operations;
-use crate::operations::snapshot::{on_all, reserve_missing_space};
+use crate::operations::snapshot::reserve_missing_space;
+use crate::operations::volume::users::{CLOSING_TIMEOUT, check_unused};
 
 /// Fails unless this cluster can have mirrors.
 fn check_able(state: &ClusterState) -> Result<(), Refusal> {
@@ -42,8 +42,8 @@ fn free_volumes<'a>(
     check_free(state, name)?;
     check_volumes(names)?;
     let volumes: Vec<_> = names.iter().map(|name| find_volume(state, name)).collect::<Result<_, _>>()?;
-    let taken = volumes.iter().try_for_each(|volume| state.check_not_mirrored(volume.id));
-    taken.map_err(|why| RefusalKind::InUse.with(why.0)).map(|()| volumes)
+    volumes.iter().try_for_each(|volume| state.check_users(volume, User::is_mirror))?;
+    Ok(volumes)
 }
 
 fn check_free(state: &ClusterState, name: &str) -> Result<(), Refusal> {
@@ -54,6 +54,10 @@ fn check_free(state: &ClusterState, name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
+fn creation(name: &str, mirror: &Mirror) -> ClusterOp {
+    ClusterOp::Mirror(MirrorOp::Create { name: name.into(), mirror: Box::new(mirror.clone()) })
+}
+
 /// Gives the volumes snapshot space, and then makes the mirror. A standby that is not blank keeps its content first.
 async fn make(
     ops: &Arc<Operations>,
@@ -62,22 +66,18 @@ async fn make(
     mut mirror: Mirror,
     mut text: String,
 ) -> Result<Done, Refusal> {
+    // Neither snapshot space nor a snapshot is to be left by a mirror that the cluster refuses.
+    ops.cluster.judge(creation(name, &mirror))?;
     ops.cluster.check_quorum().await?;
     let (mut lines, again) = reserve_missing_space(ops, volumes).await?;
     if !again {
         if mirror.role.is_standby() && !mirror.is_blank {
-            // The cluster would refuse the mirror, and the snapshot would stay.
-            if let Some(user) = ops.state().mirror_user(&mirror) {
-                return Err(
-                    RefusalKind::InUse.with(format!("{user}; end that, or wait if it has just ended"))
-                );
-            }
             let (snapshot, recovery) = keep_content(ops, volumes).await?;
             let names = Vec::from_iter(volumes.iter().map(|volume| volume.name.as_str())).join(",");
             text = format!("{text}. Their present content stays as the snapshot {names}@{snapshot}");
             mirror.recovery = Some(recovery);
         }
-        submit(&ops.cluster, MirrorOp::Create { name: name.into(), mirror: Box::new(mirror) }).await?;
+        ops.cluster.submit(creation(name, &mirror)).await?;
         lines.push(text);
     }
     Ok(Done { again, ..Done::of_cluster(lines.join("\n")) })
@@ -178,8 +178,10 @@ pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<
         )));
     }
     check_free(&state, name)?;
-    if request.dry_run {
-        return Ok(Done::of_cluster(format!("this site would be the standby of mirror {name}")));
+    let plan = Done::of_cluster(format!("this site would be the standby of mirror {name}"));
+    // Without `reuse`, the caller creates the volumes after its dry run.
+    if request.dry_run && !request.reuse {
+        return Ok(plan);
     }
     let volumes = free_volumes(&state, name, &request.volumes)?;
     if volumes.len() != token.volumes.len() {
@@ -190,8 +192,11 @@ pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<
     }
     let (ids, role) = (volumes.iter().map(|volume| volume.id).collect(), Role::Standby { has_handed: false });
     let mirror = Mirror::new(token.id, ids, token.settings, token.far_site(), role);
-    if volumes.iter().all(|volume| volume.geometry.store().is_some()) {
-        on_all(ops, &volumes, SnapshotStep::CheckUnused).await?;
+    for volume in &volumes {
+        check_unused(&ops.cluster, volume, |_| false, CLOSING_TIMEOUT).await?;
+    }
+    if request.dry_run {
+        return ops.cluster.judge(creation(name, &mirror)).map(|()| plan);
     }
     let text = format!("this site is the standby of mirror {name}, with {}", request.volumes.join(","));
     make(ops, name, &volumes, Mirror { is_blank: !request.reuse, ..mirror }, text).await
@@ -203,7 +208,7 @@ pub(crate) async fn set(ops: &Operations, request: &MirrorSet) -> Result<Done, R
     let MirrorSet { every_s, alert_after_s, rate, paused, .. } = *request;
     let dials = request.dial.clone().map(|at| if at.is_empty() { Dials::Never } else { Dials::At(at) });
     let change = Change::Adjust(Adjustment { every_s, alert_after_s, rate, is_paused: paused, dials });
-    mirror.changed(name, change.clone()).map_err(Refusal::invalid)?;
+    mirror.changed(name, change.clone())?;
     commit(&ops.cluster, mirror.id, change).await?;
     let settings = find(&ops.state(), name)?.settings;
     let limit = settings

@@ -176,11 +176,13 @@ impl Site for NodeSite {
 
     async fn commit(&self, change: Change) -> Result<()> {
         let id = self.id;
-        let committed = self.run(|ops, _| async move { super::commit(&ops.cluster, id, change).await }).await;
-        committed.map_err(|why| match blkrepl_cluster::Refused::is_overtaken(&why.text) {
-            true => TroubleKind::Ended.with(why),
-            false => why,
-        })
+        let commit = self.run(|ops, _| async move {
+            match super::commit(&ops.cluster, id, change).await {
+                Err(why) if why.kind == RefusalKind::Overtaken => Ok(Err(TroubleKind::Ended.with(why))),
+                committed => committed.map(Ok),
+            }
+        });
+        commit.await?
     }
 
     async fn points(&self) -> Result<Points> {

@@ -103,6 +103,7 @@ async fn check_removal(
         let text = format!("{name} cannot remove itself; run the command on another node");
         return Err(RefusalKind::Invalid.with(text));
     }
+    cluster.judge(ClusterOp::SetDuty { node: id, duty: Some(Duty::Leaving) })?;
     cluster.check_quorum().await?;
     // Do not probe a node that is already leaving: it may have stopped, and its removal must still finish.
     if state.duties.get(&id) == Some(&Duty::Leaving) {

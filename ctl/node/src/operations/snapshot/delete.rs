@@ -8,7 +8,7 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::check_one_instant;
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::VolumeRecord;
+use blkrepl_cluster::{User, VolumeRecord};
 use blkrepl_snapshots::{Origin, PointId};
 
 use super::find_volumes;
@@ -36,7 +36,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &SnapshotDelete) -> R
     check_one_instant(&points)?;
     let point = points.first().map_or_else(|| all[0].point(name), |&(_, point)| Ok(point))?;
     if point.origin == Origin::Mirror {
-        let taken = having.iter().try_for_each(|volume| state.check_not_mirrored(volume.id));
+        let taken = having.iter().try_for_each(|volume| state.check_users(volume, User::is_mirror));
         taken.map_err(|why| {
             RefusalKind::InUse.with(format!("the mirror needs {name}, and deletes it by itself: {why}"))
         })?;

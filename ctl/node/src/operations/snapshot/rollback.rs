@@ -9,8 +9,7 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointKind, PointView, VolumeSnapshots, check_one_instant, text};
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::ClusterState;
-use blkrepl_cluster::service::base_name;
+use blkrepl_cluster::User;
 
 use super::find_volumes;
 use super::list::{snapshots_of, written_since};
@@ -42,7 +41,7 @@ pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) 
     check_one_instant(&targets)?;
     let target = targets[0].1;
     for volume in &to_begin {
-        check_no_service(&state, &volume.name)?;
+        state.check_users(volume, |user| matches!(user, User::RunningService(_)))?;
     }
     ops.cluster.check_quorum().await?;
     on_all(ops, &to_begin, SnapshotStep::CheckUnused).await?;
@@ -75,20 +74,6 @@ pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) 
         ops.events.record(Some(&snapshots.volume), NewEvent::new(EventKind::RollbackStarted, line.clone()));
     }
     Ok(done(&ops.cluster, volumes[0].id, lines.join("\n")))
-}
-
-/// Fails if a service uses the volume, or may start to at any moment.
-fn check_no_service(state: &ClusterState, volume: &str) -> Result<(), Refusal> {
-    for (name, service) in &state.services.by_name {
-        let is_wanted = service.enabled || service.runs().next().is_some();
-        if is_wanted && service.spec.volumes.iter().any(|used| used.name == volume) {
-            let name = base_name(name);
-            return Err(RefusalKind::InUse.with(format!(
-                "service {name} uses volume {volume}; stop it first with `blkrepl service stop {name}`"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// What a rollback of one volume costs, in words. `written` are the bytes written since the snapshot.

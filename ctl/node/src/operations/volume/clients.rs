@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord};
-use blkrepl_cluster::{Applied, CLIENT_LEN_MAX, ClusterOp, VolumeRecord};
+use blkrepl_cluster::{CLIENT_LEN_MAX, ClusterOp, VolumeRecord};
 
 use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
@@ -12,7 +12,7 @@ use crate::cluster::lookup::find_volume;
 use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::events::NewEvent;
 use crate::operations::Operations;
-use crate::operations::outcome::{CHANGE_TIMEOUT, done, not_shown};
+use crate::operations::outcome::done;
 
 /// Ends the attachment of a client host, and its connections. The client may reconnect later. A client that shares the
 /// volume, or has only read so far, has no attachment, and only the primary knows of it.
@@ -27,7 +27,7 @@ pub(crate) async fn detach(ops: &Arc<Operations>, name: &str, client: &str) -> R
     let op = ClusterOp::Evict { volume: id, client: client.to_owned() };
     let mut text =
         format!("volume {name} is no longer attached by {client}; the primary closes its connections");
-    if let Err(refusal) = commit(&ops.cluster, name, op, "the detachment").await {
+    if let Err(refusal) = ops.cluster.submit(op).await {
         let certain = refusal.kind != RefusalKind::Uncertain;
         let Some(primary) = record.primary.filter(|_| certain) else { return Err(refusal) };
         let dismissal = calls::Dismiss { volume: id, client: client.to_owned() };
@@ -55,7 +55,7 @@ pub(crate) async fn share(ops: &Arc<Operations>, name: &str, sharing: SharingWor
     }
     if record.shared != shared {
         let op = ClusterOp::Share { volume: record.id, shared };
-        commit(&ops.cluster, name, op, "the change of sharing").await?;
+        ops.cluster.submit(op).await?;
         ops.events.record(Some(name), NewEvent::new(EventKind::SharingChanged, text.clone()));
     }
     Ok(done(&ops.cluster, record.id, text))
@@ -76,17 +76,6 @@ async fn check_alone(cluster: &Cluster, record: &VolumeRecord) -> Result<(), Ref
         others.join(", "),
         name = record.name,
     )))
-}
-
-/// Commits a command, and waits until it is applied on this node.
-async fn commit(cluster: &Cluster, name: &str, op: ClusterOp, what: &str) -> Result<(), Refusal> {
-    let Applied::Done { index, .. } = cluster.submit(op).await? else {
-        return Err(format!("{what} of {name} was refused").into());
-    };
-    if !cluster.applied(index, CHANGE_TIMEOUT).await {
-        return Err(not_shown(name, what));
-    }
-    Ok(())
 }
 
 /// Makes a newly created volume shared if `sharing` asks for that, and joins the two results.

@@ -21,5 +21,6 @@ pub(crate) mod settings;
 pub(crate) mod sites;
 pub(crate) mod snapshot_space;
 mod stored;
+pub(crate) mod users;
 pub(crate) mod verify;
 pub(crate) mod ways;

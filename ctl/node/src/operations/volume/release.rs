@@ -20,6 +20,7 @@ use blkrepl_disks::drbd::{DiskOwner, Parting};
 use tokio::time::Instant;
 
 use super::handover::demote;
+use super::users::{LEAVING_TIMEOUT, check_unused};
 use crate::cluster::calls::payload::Remains;
 use crate::cluster::lookup::find_volume;
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
@@ -28,8 +29,6 @@ use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::{CHANGE_TIMEOUT, done};
 
-/// How long to wait for the attachment of a client that has just left to end.
-const LEAVING_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The refusal for a node that has not done its part.
@@ -54,7 +53,7 @@ pub(crate) async fn release(ops: &Arc<Operations>, name: &str, to_drbd: bool) ->
         return Err(RefusalKind::Invalid.with(text));
     }
     check_in_sync(&state, record)?;
-    check_unused(&ops.cluster, record, LEAVING_TIMEOUT).await?;
+    check_unused(&ops.cluster, record, |_| true, LEAVING_TIMEOUT).await?;
     for replica in &record.replicas {
         let looked = ops.cluster.call(replica.node, calls::ReleaseLook { volume: id }, CALL_TIMEOUT).await;
         looked.map_err(refusal_of(&state, replica.node))?;
@@ -311,42 +310,6 @@ fn check_in_sync(state: &ClusterState, record: &VolumeRecord) -> Result<(), Refu
             name = record.name
         )))
     })
-}
-
-/// Fails if a client uses the volume. `leave_timeout`: how long to wait for connected clients to leave.
-pub(crate) async fn check_unused(
-    cluster: &Cluster,
-    record: &VolumeRecord,
-    leave_timeout: Duration,
-) -> Result<(), Refusal> {
-    let begun = Instant::now();
-    loop {
-        let state = cluster.state();
-        let Some(now) = state.volumes.get(&record.id) else { return Ok(()) };
-        let mut users: Vec<String> = now.holder().map(str::to_owned).into_iter().collect();
-        let mut limit = LEAVING_TIMEOUT;
-        if let Some(primary) = now.primary {
-            let clients =
-                cluster.call(primary.node, calls::Clients { volume: record.id }, CALL_TIMEOUT).await;
-            let clients = clients.map_err(refusal_of(&state, primary.node))?;
-            if !clients.is_empty() {
-                users.extend(clients);
-                limit = leave_timeout;
-            }
-        }
-        users.sort_unstable();
-        users.dedup();
-        let Some(user) = users.first() else { return Ok(()) };
-        if begun.elapsed() >= limit {
-            let name = &record.name;
-            return Err(RefusalKind::InUse.with(format!(
-                "{} uses {name}. Unmount it there and type `blkrepl unmap {name}`. If that host is gone: `blkrepl \
-                 detach {name} --client {user}`",
-                users.join(" and ")
-            )));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }
 
 #[cfg(test)]

@@ -2,21 +2,17 @@
 //! one change of cluster state, and a node that was away has nothing to make up for.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, Level};
 use blkrepl_host::config::check_name;
 
-use super::release;
+use super::users::{CLOSING_TIMEOUT, check_unused};
 use crate::cluster::lookup::{check_level, find_volume, renamed_from};
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
-
-/// How long to wait for the connections of a client that has just left to end.
-const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Renames a volume that no client uses, because a client would look for it under the old name. May be repeated.
 pub(crate) async fn rename(ops: &Arc<Operations>, volume: &str, to: &str) -> Result<Done, Refusal> {
@@ -37,7 +33,7 @@ pub(crate) async fn rename(ops: &Arc<Operations>, volume: &str, to: &str) -> Res
     }
     check_level(&state, Level::REPLACING, "rename a volume")?;
     ops.cluster.check_quorum().await?;
-    release::check_unused(&ops.cluster, record, CLOSING_TIMEOUT).await?;
+    check_unused(&ops.cluster, record, |user| !user.is_mirror(), CLOSING_TIMEOUT).await?;
     let (from, to_name) = (volume.to_owned(), to.to_owned());
     ops.cluster.submit(ClusterOp::RenameVolume { volume: record.id, from, to: to_name }).await?;
     let text = told(record.file_stem(), volume, to);

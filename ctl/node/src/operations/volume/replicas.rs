@@ -17,8 +17,8 @@ use blkrepl_disks::inspect::Inspection;
 use super::batch;
 use super::handover::{begin_at_primary, do_move};
 use super::removal::{self, RemovalOptions};
-use super::retry::is_overtaken;
 use super::sites::{self, Wish};
+use super::users::used_by;
 use super::{create, stored};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
@@ -159,9 +159,16 @@ pub(crate) async fn pass_on(
         let (jobs, mut steps) = (records.iter().map(step).collect(), Vec::new());
         for (step, &record) in batch::run(begun, jobs).await.into_iter().zip(records) {
             match step {
-                Err(refusal) if is_overtaken(&refusal) => steps.push(Ok(changing(&ops.cluster, record))),
+                Err(Refusal { kind: RefusalKind::Overtaken, .. }) => {
+                    steps.push(Ok(changing(&ops.cluster, record)))
+                }
                 // The other kinds of refusal concern a node or the cluster, and would hit every volume.
-                Err(refusal) if matches!(refusal.kind, RefusalKind::InUse | RefusalKind::Failed) => {
+                Err(
+                    refusal @ Refusal {
+                        kind: RefusalKind::InUse | RefusalKind::NoRoom | RefusalKind::Failed,
+                        ..
+                    },
+                ) => {
                     held.push((record, refusal));
                 }
                 step => steps.push(step),
@@ -391,7 +398,7 @@ pub(crate) async fn remove_from(
         if let Err(refusal) = ops.cluster.submit(op).await {
             // If the config has changed meanwhile, for example because the replica became a member, the caller tries
             // again.
-            return if is_overtaken(&refusal) {
+            return if refusal.kind == RefusalKind::Overtaken {
                 Ok(changing(&ops.cluster, record).going())
             } else {
                 Err(refusal)
@@ -516,12 +523,15 @@ pub(crate) async fn recreate(ops: &Arc<Operations>, request: &VolumeRecreate) ->
     Ok(done(&ops.cluster, record.id, text))
 }
 
-/// Deletes a volume, unless a client host is attached or connected as a writer. Its nodes remove their files.
+/// Deletes a volume, unless a service, a mirror or a client that may write uses it. Its nodes remove their files.
 pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Result<Done, Refusal> {
     let VolumeDelete { volume: ref name, lost, dry_run: is_dry } = *request;
     let state = ops.state();
     let record = find_volume(&state, name)?;
-    let mut users: Vec<String> = record.holder().map(str::to_owned).into_iter().collect();
+    // If a lost node comes back after all, its operator may be glad of the last copy.
+    let clears = !lost && state.level >= Level::LEFTOVERS;
+    let op = ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch, clears };
+    ops.cluster.judge(op.clone())?;
     if let Some(primary) = record.primary {
         let primary_name = state.node_label(primary.node);
         let is_last = successor(&state, record, primary.node).is_none();
@@ -530,7 +540,11 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
                 let text = format!("{primary_name} answers, so volume {name} is not lost; leave --lost out");
                 return Err(RefusalKind::Invalid.with(text));
             }
-            Ok(writers) => users.extend(writers.into_iter().filter(|writer| record.holder() != Some(writer))),
+            Ok(writers) => {
+                if let Some(host) = record.holder().or(writers.first().map(String::as_str)) {
+                    return Err(used_by(record, host));
+                }
+            }
             Err(CallError::Refused(why) | CallError::Unknown(why)) => {
                 return Err(format!("the primary does not say who uses {name}: {why}").into());
             }
@@ -544,13 +558,6 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
             }
         }
     }
-    if let Some(user) = users.first() {
-        return Err(RefusalKind::InUse.with(format!(
-            "volume {name} is in use by {}. Type `blkrepl unmap {name}` there first. If that client is gone for good: \
-             `blkrepl detach {name} --client {user}`",
-            users.join(", ")
-        )));
-    }
     let nodes: Vec<NodeId> = record.replicas.iter().map(|r| r.node).collect();
     let with_points = removal::with_points(&ops.cluster, record).await;
     if is_dry {
@@ -563,15 +570,11 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
     let (away, present): (Vec<NodeId>, Vec<NodeId>) =
         nodes.iter().partition(|id| answers.nodes.iter().any(|n| n.id == id.0 && !n.reachable));
     let unopened = removal::unopened(&ops.cluster, record, &present).await;
-    // If a lost node comes back after all, its operator may be glad of the last copy.
-    let clears = !lost && state.level >= Level::LEFTOVERS;
     let (later, away): (Vec<NodeId>, Vec<NodeId>) =
         away.iter().partition(|id| clears || state.pools.site(record.id, **id).is_some());
     let [later, away] =
         [later, away].map(|ids| ids.into_iter().map(|id| state.node_label(id)).collect::<Vec<_>>());
-    ops.cluster
-        .submit(ClusterOp::DeleteVolume { volume: record.id, expected_epoch: record.epoch, clears })
-        .await?;
+    ops.cluster.submit(op).await?;
     let mut text = format!(
         "volume {name} is deleted{with_points}{}{unopened}",
         removal::wait_gone(&ops.cluster, record.id, &nodes).await

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::{ClusterState, Refused};
+use blkrepl_cluster::ClusterState;
 
 use crate::cluster::Cluster;
 
@@ -13,11 +13,6 @@ use crate::cluster::Cluster;
 const TRIES_MAX: usize = 8;
 /// How long to wait for this node to apply the concurrent change that made the cluster refuse a command.
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// True if the cluster has refused a command because another change came first.
-pub(super) fn is_overtaken(refusal: &Refusal) -> bool {
-    Refused::is_overtaken(&refusal.text)
-}
 
 /// Runs a command, and repeats it with its checks as long as it fails while the volume's epoch changes.
 pub(crate) async fn while_overtaken<F: Future<Output = Result<Done, Refusal>>>(
@@ -31,13 +26,14 @@ pub(crate) async fn while_overtaken<F: Future<Output = Result<Done, Refusal>>>(
     for _ in 1..TRIES_MAX {
         let (before, result) = (standing(), command().await);
         // Wait for the change that caused the refusal: this node may not have applied that change yet.
-        if result.as_ref().is_err_and(is_overtaken) {
+        let kind = result.as_ref().err().map(|refusal| refusal.kind);
+        if kind == Some(RefusalKind::Overtaken) {
             let mut states = cluster.control.cluster_state();
             let shown = states.wait_for(|state| standing_in(state) != before);
             let _in_time = tokio::time::timeout(STATE_TIMEOUT, shown).await.is_ok();
         }
         let has_changed = before.zip(standing()).is_some_and(|(old, new)| old.0 == new.0 && old.1 != new.1);
-        if !(has_changed && result.as_ref().is_err_and(|refusal| refusal.kind == RefusalKind::Failed)) {
+        if !(has_changed && matches!(kind, Some(RefusalKind::Overtaken | RefusalKind::Failed))) {
             return result;
         }
     }

@@ -7,8 +7,7 @@ use blkrepl_api::checksums::{blocks, switch_word};
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::VolumeSet;
 use blkrepl_api::{Done, Refusal, RefusalKind, SettingsChange, SettingsView, SharingWord};
-use blkrepl_cluster::{Applied, ClusterOp, ClusterState, Command, Level, RequestId, apply};
-use blkrepl_core::types::{LogIndex, Member};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 
 use super::{clients, labels, restore};
 use crate::cluster::lookup::{check_level, find_volume};
@@ -36,7 +35,7 @@ async fn set_all_but_labels(ops: &Arc<Operations>, request: &VolumeSet) -> Resul
     let Some(seconds) = request.restore_after_s else { return set_others(ops, request).await };
     let (state, name) = (ops.state(), &request.volume);
     check_level(&state, Level::HEALTH, "restore copies")?;
-    judge(&state, ops.cluster.me(), ClusterOp::Pool(restore::op(find_volume(&state, name)?.id, seconds)))?;
+    ops.cluster.judge(ClusterOp::Pool(restore::op(find_volume(&state, name)?.id, seconds)))?;
     if request.change == SettingsChange::default() && request.sharing.is_none() && request.allow.is_none() {
         return restore::set(ops, name, seconds).await;
     }
@@ -71,7 +70,7 @@ async fn set_and_share(
     check_checksums(ops, name, change).await?;
     let op = command(&ops.state(), name, change)?;
     let changes_settings = op.is_some();
-    op.map_or(Ok(()), |op| judge(&ops.state(), ops.cluster.me(), op))?;
+    op.map_or(Ok(()), |op| ops.cluster.judge(op))?;
     let Some(sharing) = sharing else { return set_settings(ops, name, change).await };
     let shared = clients::share(ops, name, sharing).await?;
     if !changes_settings {
@@ -151,14 +150,4 @@ fn command(state: &ClusterState, name: &str, change: SettingsChange) -> Result<O
     let (volume, expected_epoch, settings) = (record.id, record.epoch, change.of(record.settings));
     let op = ClusterOp::ChangeSettings { volume, expected_epoch, settings };
     Ok((settings != record.settings).then_some(op))
-}
-
-/// Applies a command to a copy of the current state, and fails if the cluster would refuse it.
-pub(crate) fn judge(state: &ClusterState, me: Member, op: ClusterOp) -> Result<(), Refusal> {
-    let request = RequestId { node: me.node, incarnation: me.incarnation, volume: None, number: u64::MAX };
-    let next = LogIndex(state.applied.0 + 1);
-    match apply(&mut state.clone(), next, Command::new(request, op)) {
-        Applied::Refused(why) => Err(RefusalKind::Invalid.with(why)),
-        _ => Ok(()),
-    }
 }

@@ -20,8 +20,7 @@ use blkrepl_core::types::{Geometry, Member, NodeId, STORE_UNIT, Store, VolumeId}
 use blkrepl_host::task;
 use blkrepl_snapshots::{Inventory, PointKind, STORE_SIZE_MIN};
 
-use super::retry::{is_overtaken, while_overtaken};
-use super::settings::judge;
+use super::retry::while_overtaken;
 use crate::cluster::calls;
 use crate::cluster::calls::payload::SpaceStep;
 use crate::cluster::lookup::{check_level, find_volume};
@@ -97,8 +96,7 @@ async fn reserve_or_plan(
     }
     let usual = usual_size(record.geometry.size()).min(record.store_limit.unwrap_or(u64::MAX));
     let trial = set_store(record, wanted.unwrap_or(usual), record.in_sync.clone());
-    judge(&ops.state(), ops.cluster.me(), trial)
-        .or_else(|why| if is_overtaken(&why) { Ok(()) } else { Err(why) })?;
+    ops.cluster.judge(trial)?;
     ops.cluster.check_quorum().await?;
     let looked = Reports::gather(ops, record, &nodes, SpaceStep::Look).await;
     // A reservation that is under way keeps its size, although it has changed the room.
@@ -243,7 +241,7 @@ async fn prepare(
                     return Ok(None);
                 }
                 Ok(_) => return Err(not_shown(&record.name, "the snapshot space")),
-                Err(refusal) if is_overtaken(&refusal) => "the volume is changing".into(),
+                Err(Refusal { kind: RefusalKind::Overtaken, .. }) => "the volume is changing".into(),
                 Err(refusal) => return Err(refusal),
             },
         };
@@ -310,6 +308,8 @@ async fn give_up(ops: &Arc<Operations>, name: &str, dry_run: bool) -> Result<Don
         ops.cluster.check_current().await?;
         return Ok(done(&ops.cluster, id, format!("volume {name} has no snapshot space")));
     }
+    let op = set_store(record, 0, Vec::new());
+    ops.cluster.judge(op.clone())?;
     ops.cluster.check_quorum().await?;
     let mut loss =
         format!("its {} of snapshot space{}", bytes(size), loss(name, inventory(ops, id).await.as_ref())?);
@@ -321,7 +321,7 @@ async fn give_up(ops: &Arc<Operations>, name: &str, dry_run: bool) -> Result<Don
         let text = format!("volume {name} would lose {loss}");
         return Ok(Done { size: Some(size), ..done(&ops.cluster, id, text) });
     }
-    ops.cluster.submit(set_store(record, 0, Vec::new())).await?;
+    ops.cluster.submit(op).await?;
     if record.store_limit.is_some() {
         growth::commit_limit(ops, record, None).await?;
     }

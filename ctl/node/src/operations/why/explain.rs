@@ -124,7 +124,7 @@ impl Case {
             return format!("{who} is primary and has a lease; {votes}; {}", self.copies(volume));
         }
         let state = if self.run(primary.node).is_some_and(|run| run != primary) {
-            Err("has restarted".into())
+            Err(blkrepl_cluster::Refused::NotInSync("has restarted".into()))
         } else {
             scene.may_take_over(volume, primary.node)
         };
@@ -309,7 +309,8 @@ impl Case {
             None if !end.has_quorum => "does not run: it needs a quorum".into(),
             None => {
                 let held = end.state.held_back_by(name).map(|(mirror, held)| held.role.sentence(mirror));
-                let why = held.or(idle).or_else(|| end.state.starts_on(name).err().map(|why| why.0));
+                let why =
+                    held.or(idle).or_else(|| end.state.starts_on(name).err().map(|why| why.to_string()));
                 let otherwise = || match end.state.barred_nodes(after).join(" and ") {
                     barred if barred.is_empty() => "no live node may run it".to_owned(),
                     barred => format!("it failed too often on {barred}, and no other live node may run it"),

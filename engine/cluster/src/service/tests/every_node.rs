@@ -85,7 +85,7 @@ fn after_means_the_instance_on_the_same_node() {
     assert_eq!(rig.fail("log@n1"), "-db@1 +db@2 -log@n1@1");
     rig.refuses(move_to("db", 1), "starts after log, which may not run on n1");
     assert_eq!(rig.fail("log@n2"), "-db@2 -log@n2@2");
-    assert_eq!(rig.c.state.starts_on("db").unwrap_err().0, "service log has to run on n1 first");
+    assert_eq!(rig.c.state.starts_on("db").unwrap_err().to_string(), "service log has to run on n1 first");
 }
 
 #[test]

@@ -129,7 +129,7 @@ pub enum Step {
 const STANDBY: Role = Role::Standby { has_handed: false };
 
 fn outdated() -> Refused {
-    Refused::overtaken("the mirror's role has changed")
+    Refused::Overtaken("the mirror's role has changed".into())
 }
 
 impl Mirror {
@@ -183,8 +183,9 @@ impl Mirror {
             }
             (Change::GiveUp(point), STANDBY) => {
                 let recovery = next.recovery.as_mut().filter(|recovery| recovery.point == point);
-                recovery.ok_or_else(|| Refused::overtaken("the recovery point has changed"))?.is_given_up =
-                    true;
+                recovery
+                    .ok_or_else(|| Refused::Overtaken("the recovery point has changed".into()))?
+                    .is_given_up = true;
                 next.take_role(STANDBY, self.era);
             }
             (Change::GiveUp(_) | Change::PromoteTo { .. }, _) => return Err(outdated()),
@@ -199,7 +200,7 @@ impl Mirror {
             | (Change::Yield, Role::Yielding { .. })
             | (Change::Delete, Role::Dissolving) => {}
             (Change::Leave | Change::Stay | Change::Promote | Change::Yield | Change::Delete, _) => {
-                return Err(Refused(format!(
+                return Err(Refused::WrongState(format!(
                     "{}; see `blkrepl mirror show {name}`",
                     self.role.sentence(name)
                 )));
@@ -214,16 +215,18 @@ impl Mirror {
             }
             (Change::RolledBack { era }, Role::Dissolving) if era == self.era => return Ok(None),
             (Change::Close | Change::Follow { .. } | Change::RolledBack { .. }, _) => return Err(outdated()),
-            (Change::Begin { .. }, Role::Dissolving) => return Err(Refused(self.role.sentence(name))),
+            (Change::Begin { .. }, Role::Dissolving) => {
+                return Err(Refused::WrongState(self.role.sentence(name)));
+            }
             (Change::Begin { session, key, hash, now, nodes }, _) => {
                 next.admit(key, hash, now)?;
                 if session <= self.session {
-                    return Err(Refused::overtaken("another session has begun"));
+                    return Err(Refused::Overtaken("another session has begun".into()));
                 }
                 (next.session, next.far.nodes) = (session, nodes);
             }
             (Change::Step { session, step }, _) if self.is_current(session) => next.take_step(step)?,
-            (Change::Step { .. }, _) => return Err(Refused::overtaken("another session has begun")),
+            (Change::Step { .. }, _) => return Err(Refused::Overtaken("another session has begun".into())),
         }
         next.comparison.iter_mut().filter(|comparison| comparison.era < next.era).for_each(Comparison::stop);
         next.check().map(|()| Some(next))
@@ -254,9 +257,9 @@ impl Mirror {
     fn admit(&mut self, key: Fingerprint, hash: Option<u128>, now: u64) -> Result<(), Refused> {
         let is_invited = self.far.has_invited(hash, now);
         if !is_invited && !self.far.knows(key) {
-            return Err(
+            return Err(Refused::WrongState(
                 "the token has expired, or was used or replaced; `blkrepl mirror token` makes another".into(),
-            );
+            ));
         }
         // A new far site has not been compared.
         self.comparison.take_if(|_| !self.far.knows(key));

@@ -3,7 +3,6 @@
 use blkrepl_core::types::VolumeId;
 
 use super::record::{Mirror, Role};
-use crate::refused::Refused;
 use crate::state::ClusterState;
 use crate::state::services::record::Service;
 
@@ -102,19 +101,5 @@ impl ClusterState {
         // The text names no host, because the public web page shows it.
         volumes
             .find_map(|volume| volume.holder().map(|_| format!("a client still uses volume {}", volume.name)))
-    }
-
-    /// Fails if a volume belongs to a mirror.
-    ///
-    /// # Errors
-    /// It does.
-    pub fn check_not_mirrored(&self, volume: VolumeId) -> Result<(), Refused> {
-        let (Some((name, _)), Some(record)) = (self.mirror_of(volume), self.volumes.get(&volume)) else {
-            return Ok(());
-        };
-        Err(Refused(format!(
-            "volume {} belongs to mirror {name}; `blkrepl mirror delete {name}` ends that",
-            record.name
-        )))
     }
 }

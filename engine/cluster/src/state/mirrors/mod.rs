@@ -78,7 +78,7 @@ impl ClusterState {
                 && ids.insert(mirror.id)
                 && mirror.volumes.iter().all(|id| self.volumes.contains_key(id) && volumes.insert(*id));
             if !is_sound {
-                return Err("a mirror does not fit the level or the volumes".into());
+                return Err(Refused::Invalid("a mirror does not fit the level or the volumes".into()));
             }
         }
         Ok(())

@@ -255,13 +255,13 @@ impl Mirror {
         self.settings.check()?;
         self.far.check()?;
         if self.comparison.as_ref().is_some_and(|comparison| comparison.flaws.len() > FLAWS_MAX) {
-            return Err(Refused(format!("a comparison lists up to {FLAWS_MAX} ranges")));
+            return Err(Refused::Invalid(format!("a comparison lists up to {FLAWS_MAX} ranges")));
         }
         let lineages = self.position.iter().flat_map(|at| [&at.source_lineages, &at.standby_lineages]);
         if self.volumes.is_empty()
             || lineages.map(Vec::len).chain([self.volumes.len()]).any(|count| count > MIRRORED_MAX)
         {
-            return Err(Refused(format!("a mirror has 1 to {MIRRORED_MAX} volumes")));
+            return Err(Refused::Invalid(format!("a mirror has 1 to {MIRRORED_MAX} volumes")));
         }
         Ok(())
     }
@@ -299,13 +299,13 @@ impl MirrorSettings {
     /// A setting is out of range.
     pub fn check(&self) -> Result<(), Refused> {
         if !(1..=SECONDS_MAX).contains(&self.every_s) {
-            return Err("--every is between a second and a year".into());
+            return Err(Refused::Invalid("--every is between a second and a year".into()));
         }
         if self.alert_after_s.is_some_and(|age| !(self.every_s + 1..=SECONDS_MAX).contains(&age)) {
-            return Err("--alert-after is longer than --every, and at most a year".into());
+            return Err(Refused::Invalid("--alert-after is longer than --every, and at most a year".into()));
         }
         if self.rate.is_some_and(|rate| rate < RATE_MIN) {
-            return Err(Refused(format!("--rate is at least {RATE_MIN} bytes per second")));
+            return Err(Refused::Invalid(format!("--rate is at least {RATE_MIN} bytes per second")));
         }
         Ok(())
     }
@@ -349,7 +349,7 @@ impl FarSite {
             && addresses.iter().all(|address| is_word(address, ADDR_LEN_MAX));
         let text =
             || format!("a site has up to {REPLICAS_MAX} addresses, each of up to {ADDR_LEN_MAX} characters");
-        is_sound.then_some(()).ok_or_else(|| Refused(text()))
+        is_sound.then_some(()).ok_or_else(|| Refused::Invalid(text()))
     }
 }
 

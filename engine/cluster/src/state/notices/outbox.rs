@@ -88,7 +88,7 @@ impl Outbox {
         next: LogIndex,
     ) -> Result<&mut Queue, Refused> {
         let queue = self.queues.get_mut(&channel).filter(|queue| queue.turn == turn);
-        let queue = queue.ok_or("that turn is over")?;
+        let queue = queue.ok_or_else(|| Refused::WrongState("that turn is over".into()))?;
         queue.turn = next;
         Ok(queue)
     }

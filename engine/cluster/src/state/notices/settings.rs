@@ -90,17 +90,17 @@ impl Settings {
     /// Names the first key that is wrong, and the values that it accepts. No secret is quoted.
     pub fn validate(&self) -> Result<(), Refused> {
         if !codec::named_len(self).is_ok_and(|len| len <= SETTINGS_BYTES_MAX) {
-            return Err(Refused(format!(
+            return Err(Refused::Invalid(format!(
                 "the settings are larger than {SETTINGS_BYTES_MAX} bytes; shorten them"
             )));
         }
         if let Some(bad) = self.mail.iter().chain(&self.from).find(|address| !is_address(address)) {
-            return Err(Refused(format!(
+            return Err(Refused::Invalid(format!(
                 "{bad:?} is no mail address; write it as ops@example.org, without a name"
             )));
         }
         if self.interval.is_some_and(|seconds| !(1..=INTERVAL_MAX).contains(&seconds)) {
-            return Err(Refused(format!("`interval` takes 1 to {INTERVAL_MAX} seconds")));
+            return Err(Refused::Invalid(format!("`interval` takes 1 to {INTERVAL_MAX} seconds")));
         }
         let is_line = |text: &str| !text.is_empty() && !text.contains(char::is_control);
         let is_command = |text: &str| !text.trim().is_empty() && !text.contains('\0');
@@ -134,7 +134,7 @@ impl Settings {
                 "give both `smtp_user` and `smtp_password`",
             ),
         ];
-        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, why)| Err((*why).into()))
+        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, why)| Err(Refused::Invalid((*why).into())))
     }
 }
 

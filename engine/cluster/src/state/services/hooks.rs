@@ -38,16 +38,18 @@ impl SnapshotHooks {
 
     pub(super) fn validate(&self) -> Result<(), Refused> {
         if !(100..=HOOK_TIMEOUT_MS_MAX).contains(&self.timeout_ms) {
-            return Err("`snapshot.timeout` must lie between 100ms and 30s".into());
+            return Err(Refused::Invalid("`snapshot.timeout` must lie between 100ms and 30s".into()));
         }
         if self.before.iter().chain(&self.after).any(|command| command.trim().is_empty()) {
-            return Err("`snapshot.before` or `snapshot.after` has no command".into());
+            return Err(Refused::Invalid("`snapshot.before` or `snapshot.after` has no command".into()));
         }
         let is_odd = |at: &&Path| {
             !at.is_absolute() || at.parent().is_none() || at.components().any(|c| c == Component::ParentDir)
         };
         self.mounts.iter().map(Path::new).find(is_odd).map_or(Ok(()), |at| {
-            Err(Refused(format!("`snapshot.mounts`: {at:?} is not a whole path below /, such as /srv/db")))
+            Err(Refused::Invalid(format!(
+                "`snapshot.mounts`: {at:?} is not a whole path below /, such as /srv/db"
+            )))
         })
     }
 }

@@ -37,7 +37,11 @@ fn words(text: &str) -> Result<Vec<String>, Refused> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for c in text.chars() {
         match (quote, c) {
-            (_, '\0') => return Err("the parameters of an OCF agent cannot hold a zero byte".into()),
+            (_, '\0') => {
+                return Err(Refused::Invalid(
+                    "the parameters of an OCF agent cannot hold a zero byte".into(),
+                ));
+            }
             (None, '\'' | '"') => quote = Some(c),
             (Some(open), _) if open == c => quote = None,
             (None, _) if c.is_whitespace() => words.extend(word.take()),
@@ -45,7 +49,9 @@ fn words(text: &str) -> Result<Vec<String>, Refused> {
         }
     }
     if let Some(open) = quote {
-        return Err(Refused(format!("a value in the parameters of an OCF agent lacks its closing {open}")));
+        return Err(Refused::Invalid(format!(
+            "a value in the parameters of an OCF agent lacks its closing {open}"
+        )));
     }
     words.extend(word);
     Ok(words)
@@ -59,7 +65,7 @@ impl FromStr for OcfAgent {
         let name = words.next().unwrap_or_default();
         let parts = name.strip_prefix("ocf:").and_then(|rest| rest.split_once(':'));
         let Some((provider, kind)) = parts.filter(|(a, b)| is_file_name(a) && is_file_name(b)) else {
-            return Err(Refused(format!(
+            return Err(Refused::Invalid(format!(
                 "{name:?} is not ocf:PROVIDER:AGENT, such as ocf:heartbeat:nfsserver"
             )));
         };
@@ -71,12 +77,12 @@ impl FromStr for OcfAgent {
             let is_key =
                 |key: &str| !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
             let Some((key, value)) = word.split_once('=').filter(|(key, _)| is_key(key)) else {
-                return Err(Refused(format!(
+                return Err(Refused::Invalid(format!(
                     "{name}: {word:?} is not NAME=VALUE; put a value that has blanks in quotes"
                 )));
             };
             if parameters.iter().any(|(known, _)| known == key) {
-                return Err(Refused(format!("{name}: the parameter {key} is given twice")));
+                return Err(Refused::Invalid(format!("{name}: the parameter {key} is given twice")));
             }
             parameters.push((key.into(), value.into()));
         }
@@ -128,7 +134,7 @@ mod tests {
             ("ocf:a:b x=1 x=2", "x is given twice"),
             ("ocf:a:b x=\0", "zero byte"),
         ] {
-            let why = text.parse::<OcfAgent>().unwrap_err().0;
+            let why = text.parse::<OcfAgent>().unwrap_err().to_string();
             assert!(why.contains(words), "{text}: {why}");
         }
     }

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::FENCE_TIME;
 use super::spec::{RESTARTS_MAX, ServiceSpec};
+use crate::level::Level;
+use crate::refused::Refused;
 use crate::shared::Shared;
 
 /// How many past runs are remembered per service.
@@ -90,6 +92,19 @@ pub struct Run {
     pub started: Option<u64>,
     /// Why the run has to end. The run is stopped once the services that name its service in `after` have stopped.
     pub ending: Option<String>,
+    /// Who has worded `ending`; `None` below [`Level::REASONS`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author: Option<Author>,
+}
+
+/// Who has worded the reason for the end of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Author {
+    /// The cluster. Any user may read the reason.
+    Cluster,
+    /// The service's supervisor, which may quote a program, and so a password.
+    Supervisor,
 }
 
 /// The lifecycle phase of a service's run.
@@ -130,6 +145,9 @@ pub struct PastRun {
     /// The run was ended by force, without an orderly stop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub forced: bool,
+    /// Who has worded `reason`; `None` below [`Level::REASONS`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub author: Option<Author>,
 }
 
 impl Services {
@@ -149,26 +167,18 @@ impl Services {
         service.paused || self.maintenance.is_some()
     }
 
-    /// The refusal for starting, stopping or moving a service, if maintenance mode is on.
-    #[must_use]
-    pub fn maintenance_refusal(&self) -> Option<&'static str> {
-        self.maintenance.map(|_| {
-            "maintenance mode is on, so no service starts, stops or moves; `blkrepl maintenance off` ends that"
-        })
+    /// Fails while no service may start, stop or move.
+    ///
+    /// # Errors
+    /// [`Refused::Maintenance`].
+    pub fn check_no_maintenance(&self) -> Result<(), Refused> {
+        self.maintenance.map_or(Ok(()), |_| Err(Refused::Maintenance))
     }
 
     /// The time that a node has, after its service lease has expired, to stop its services or be reset by its watchdog.
     #[must_use]
     pub fn fence_time(&self, node: NodeId) -> Duration {
         FENCE_TIME + Duration::from_secs(self.slow_fences.get(&node).copied().unwrap_or(0).into())
-    }
-
-    /// The refusal for renaming or deleting `volume`, if any service uses that volume.
-    #[must_use]
-    pub fn refusal(&self, volume: &str) -> Option<String> {
-        let uses = |service: &Service| service.spec.volumes.iter().any(|used| used.name == volume);
-        let (name, _) = self.by_name.iter().find(|(_, service)| uses(service))?;
-        Some(format!("service {name} uses volume {volume}; delete or update the service first"))
     }
 
     /// Removes all references to a node that leaves the cluster. The node must have no run.
@@ -244,12 +254,15 @@ impl Service {
 
 impl Run {
     pub(crate) fn new(id: LogIndex, node: NodeId, pause_ms: u64) -> Self {
-        Self { id, node, phase: Phase::Starting, pause_ms, started: None, ending: None }
+        Self { id, node, phase: Phase::Starting, pause_ms, started: None, ending: None, author: None }
     }
 
     /// Marks the run as ending. Only the first reason is kept, as one short line.
-    pub(crate) fn end(&mut self, reason: &str) {
-        self.ending.get_or_insert_with(|| short_line(reason));
+    pub(crate) fn end(&mut self, level: Level, author: Author, reason: &str) {
+        if self.ending.is_none() {
+            (self.ending, self.author) =
+                (Some(short_line(reason)), (level >= Level::REASONS).then_some(author));
+        }
     }
 }
 

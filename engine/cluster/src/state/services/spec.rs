@@ -156,7 +156,9 @@ impl FromStr for Step {
 
     fn from_str(text: &str) -> Result<Self, Refused> {
         match text.trim().split_once(':').map(|(kind, command)| (kind, command.trim())) {
-            Some(("exec" | "daemon", "")) => Err(Refused(format!("{text:?} has no command after the colon"))),
+            Some(("exec" | "daemon", "")) => {
+                Err(Refused::Invalid(format!("{text:?} has no command after the colon")))
+            }
             Some(("exec", command)) => Ok(Self::Exec(command.into())),
             Some(("daemon", command)) => Ok(Self::Daemon(command.into())),
             // A unit's name may begin with `ocf:`, too. It is then written with its type, such as `.service`.
@@ -164,7 +166,9 @@ impl FromStr for Step {
                 text.parse().map(Self::Ocf)
             }
             _ => unit_name(text.trim()).map(Self::Unit).map_err(|why| {
-                Refused(format!("{why}; a command begins with exec: if it ends, with daemon: if it stays"))
+                Refused::Invalid(format!(
+                    "{why}; a command begins with exec: if it ends, with daemon: if it stays"
+                ))
             }),
         }
     }
@@ -174,11 +178,11 @@ impl FromStr for Step {
 fn unit_name(text: &str) -> Result<String, Refused> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || ":-_.\\@".contains(c);
     if text.is_empty() || text.starts_with('-') || !text.chars().all(allowed) {
-        return Err(Refused(format!("{text:?} is not the name of a systemd unit")));
+        return Err(Refused::Invalid(format!("{text:?} is not the name of a systemd unit")));
     }
     match text.rsplit_once('.') {
         Some((_, "target")) => {
-            Err(Refused(format!("stopping {text} would end no program, so name its units")))
+            Err(Refused::Invalid(format!("stopping {text} would end no program, so name its units")))
         }
         Some((_, kind)) if UNIT_KINDS.contains(&kind) => Ok(text.into()),
         _ => Ok(format!("{text}.service")),
@@ -211,7 +215,9 @@ impl FromStr for ServiceAddress {
 
     fn from_str(text: &str) -> Result<Self, Refused> {
         let wrong = || {
-            Refused(format!("{text:?} is not the address of a host, such as 10.0.0.100/24 or fd00::100/64"))
+            Refused::Invalid(format!(
+                "{text:?} is not the address of a host, such as 10.0.0.100/24 or fd00::100/64"
+            ))
         };
         let mut parts = text.trim().splitn(2, '/');
         let ip: IpAddr = parts.next().and_then(|ip| ip.parse().ok()).ok_or_else(wrong)?;
@@ -255,7 +261,7 @@ impl ServiceSpec {
     /// The first thing that is wrong, and what is allowed.
     pub fn validate(&self) -> Result<(), Refused> {
         if !codec::named_len(self).is_ok_and(|len| len <= SPEC_BYTES_MAX) {
-            return Err(Refused(format!(
+            return Err(Refused::Invalid(format!(
                 "the description has over {SPEC_BYTES_MAX} bytes; put long commands into scripts"
             )));
         }
@@ -291,10 +297,10 @@ impl ServiceSpec {
             (self.check.tries == 0, "`check.tries` is at least 1"),
         ];
         if let Some((_, why)) = conflicts.iter().find(|(holds, _)| *holds) {
-            return Err((*why).into());
+            return Err(Refused::Invalid((*why).into()));
         }
         if self.restarts > RESTARTS_MAX {
-            return Err(Refused(format!("`restarts` is at most {RESTARTS_MAX}")));
+            return Err(Refused::Invalid(format!("`restarts` is at most {RESTARTS_MAX}")));
         }
         let times = [
             ("check.every", self.check.every_ms),
@@ -304,7 +310,7 @@ impl ServiceSpec {
         ];
         let allowed = TIME_MIN_MS..=TIMEOUT_MAX.as_secs() * 1000;
         if let Some((key, _)) = times.iter().find(|(_, ms)| !allowed.contains(ms)) {
-            return Err(Refused(format!("`{key}` must lie between {TIME_MIN_MS}ms and 24h")));
+            return Err(Refused::Invalid(format!("`{key}` must lie between {TIME_MIN_MS}ms and 24h")));
         }
         let names =
             [("domain", &self.domain), ("interface", &self.interface), ("socket_owner", &self.socket_owner)];
@@ -315,7 +321,7 @@ impl ServiceSpec {
                     || name.contains(|c: char| c == '/' || c.is_control())
             };
             if let Some(name) = name.as_ref().filter(is_odd) {
-                return Err(Refused(format!("`{key}`: {name:?} is no name")));
+                return Err(Refused::Invalid(format!("`{key}`: {name:?} is no name")));
             }
         }
         self.volumes.iter().try_for_each(VolumeUse::validate)?;
@@ -323,7 +329,7 @@ impl ServiceSpec {
         self.check.probe.iter().try_for_each(Probe::validate)?;
         let mut seen = BTreeSet::new();
         let twice = self.resources().find(|resource| !seen.insert(resource.clone()));
-        twice.map_or(Ok(()), |resource| Err(Refused(format!("{resource} is named twice"))))
+        twice.map_or(Ok(()), |resource| Err(Refused::Invalid(format!("{resource} is named twice"))))
     }
 
     /// True if the description has a part that nodes below [`Level::HEALTH`](crate::level::Level::HEALTH) do not know.
@@ -355,10 +361,15 @@ impl ServiceSpec {
 impl VolumeUse {
     fn validate(&self) -> Result<(), Refused> {
         let Some(at) = self.mount.as_deref().map(Path::new) else {
-            return self.options.as_ref().map_or(Ok(()), |_| Err("`options` needs a `mount`".into()));
+            return self
+                .options
+                .as_ref()
+                .map_or(Ok(()), |_| Err(Refused::Invalid("`options` needs a `mount`".into())));
         };
         if !at.is_absolute() || at.parent().is_none() || at.components().any(|c| c == Component::ParentDir) {
-            return Err(Refused(format!("`mount`: {at:?} is not a whole path below /, such as /srv/db")));
+            return Err(Refused::Invalid(format!(
+                "`mount`: {at:?} is not a whole path below /, such as /srv/db"
+            )));
         }
         Ok(())
     }
@@ -370,11 +381,15 @@ impl Probe {
             text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
         match self {
-            Self::Exec(command) if command.trim().is_empty() => Err("`check.exec` has no command".into()),
-            Self::Tcp(at) if !has_port(at) => Err(Refused(format!("`check.tcp`: {at:?} is not HOST:PORT"))),
-            Self::Http(url) if !url.starts_with("http://") && !url.starts_with("https://") => {
-                Err(Refused(format!("`check.http`: {url:?} does not begin with http:// or https://")))
+            Self::Exec(command) if command.trim().is_empty() => {
+                Err(Refused::Invalid("`check.exec` has no command".into()))
             }
+            Self::Tcp(at) if !has_port(at) => {
+                Err(Refused::Invalid(format!("`check.tcp`: {at:?} is not HOST:PORT")))
+            }
+            Self::Http(url) if !url.starts_with("http://") && !url.starts_with("https://") => Err(
+                Refused::Invalid(format!("`check.http`: {url:?} does not begin with http:// or https://")),
+            ),
             Self::Unit(unit) => unit_name(unit).map(drop),
             _ => Ok(()),
         }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use super::Local;
 use crate::mutation::{Mutation, mutated};
-use crate::replica::io::{DiskErrorKind, Event};
+use crate::replica::io::{DiskErrorKind, Event, Failure};
 use crate::replica::stall::CEILING_FACTOR;
 use crate::types::{Member, Nanos};
 
@@ -28,7 +28,7 @@ const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub(crate) struct Ailment {
     /// Describes the first error. It becomes the reason of the failure, if the replica is removed.
-    pub(crate) reason: String,
+    pub(crate) reason: Failure,
     since: Nanos,
     /// The kind and the time of the last error.
     last: (DiskErrorKind, Nanos),
@@ -44,13 +44,13 @@ impl Local {
     }
 
     /// Records a disk error, and tells the peers. Unless the replica must hold out, it fails after this input.
-    pub(crate) fn ail(&mut self, kind: DiskErrorKind, reason: String) {
+    pub(crate) fn ail(&mut self, kind: DiskErrorKind, reason: Failure) {
         let last = (kind, self.now);
         if let Some(ailment) = &mut self.ailment {
             ailment.last = last;
         } else if self.failure.is_none() {
             if self.must_hold_out() {
-                self.tell_failure(&reason);
+                self.tell_failure(&reason.text);
             }
             self.ailment = Some(Ailment { reason, since: self.now, last, is_reported: false });
         }
@@ -60,7 +60,7 @@ impl Local {
     pub(super) fn report_ailment(&mut self) {
         if let Some(ailment) = self.ailment.as_mut().filter(|ailment| !ailment.is_reported) {
             ailment.is_reported = true;
-            let reason = ailment.reason.clone();
+            let reason = ailment.reason.text.clone();
             self.event(Event::Ailing(reason));
         }
     }
@@ -91,7 +91,7 @@ impl Local {
         let can_serve = *kind == DiskErrorKind::NoSpace && self.config_usable();
         let is_broken = !can_serve && self.now.since(*since) > self.settings().disk_timeout;
         let may_do_better = self.other_members().into_iter().any(|member| self.may_be_well(member));
-        (is_broken || may_do_better).then_some(reason.as_str())
+        (is_broken || may_do_better).then_some(reason.text.as_str())
     }
 
     /// True while an ailing primary must not remove `member`, because a failover may still make that member primary.

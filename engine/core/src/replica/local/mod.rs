@@ -40,7 +40,7 @@ use self::intent::IntentBook;
 use self::meta_store::MetaStore;
 use self::stop_phase::Stop;
 use self::suspects::Suspects;
-use super::io::{Boot, ClientOp, ClientRequest, Event, Lease, Output};
+use super::io::{Boot, ClientOp, ClientRequest, Event, Failure, Lease, Output};
 use super::peer::Peer;
 use super::sums::Sums;
 use crate::meta::CHAIN_MAX;
@@ -87,7 +87,7 @@ pub(super) struct Local {
     pub(super) turns: Option<Vec<(NodeId, u8)>>,
     pub(super) stop: Stop,
     pub(super) pending_force: Option<PendingForce>,
-    pub(super) failure: Option<String>,
+    pub(super) failure: Option<Failure>,
     /// Never present together with `failure`.
     pub(super) ailment: Option<Ailment>,
     /// The error that a client has last got for a write, and when.
@@ -206,7 +206,7 @@ impl Local {
             local.event(Event::MetadataDamaged(note));
         }
         if let Some(reason) = boot.failed {
-            local.fail(reason);
+            local.fail(Failure::of_content(reason));
         }
         local
     }
@@ -333,12 +333,12 @@ impl Local {
 
     /// Marks this replica as failed until the node restarts, and tells the peers. Returns false if the replica had
     /// already failed.
-    pub(super) fn fail(&mut self, reason: String) -> bool {
+    pub(super) fn fail(&mut self, reason: Failure) -> bool {
         if self.failure.is_some() {
             return false;
         }
-        self.event(Event::Failed(reason.clone()));
-        self.tell_failure(&reason);
+        self.event(Event::Failed(reason.text.clone()));
+        self.tell_failure(&reason.text);
         (self.failure, self.ailment) = (Some(reason), None);
         true
     }

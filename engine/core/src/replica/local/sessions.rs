@@ -64,7 +64,11 @@ impl Local {
         if let Some(reign) = own_reign {
             self.send(session.id, PeerMsg::Takeover { reign });
         }
-        let failure = self.failure.as_deref().or(self.ailment.as_ref().map(|ailment| &*ailment.reason));
+        let failure = self
+            .failure
+            .as_ref()
+            .or(self.ailment.as_ref().map(|ailment| &ailment.reason))
+            .map(|why| &*why.text);
         if let Some(reason) = failure.map(super::for_peers) {
             let reign = self.reign();
             self.send(session.id, PeerMsg::Failed { reign, reason });

@@ -74,7 +74,7 @@ impl Primary {
         };
         let successor = local.other_members().into_iter().find(|m| self.is_well(local, m.node) && !lacks(m));
         let Some(successor) = successor else { return false };
-        let reason = format!("it hands the role to {}, because {}", successor.node, ailment.reason);
+        let reason = format!("it hands the role to {}, because {}", successor.node, ailment.reason.text);
         local.event(Event::StoppedServing(reason));
         (self.removal, self.handover) = (None, Handover::Proposed);
         self.propose(local, ProposalKind::HandOver(successor));

@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::resync::ResyncTarget;
 use super::{PendingProposal, Primary, TakeoverPhase};
 use crate::mutation::{Mutation, mutated};
-use crate::replica::io::{Event, Output};
+use crate::replica::io::{Event, Failure, Output};
 use crate::replica::local::Local;
 use crate::replica::local::flusher::FlushTicket;
 use crate::replica::stall::CEILING_FACTOR;
@@ -362,7 +362,7 @@ impl Primary {
     }
 
     /// Fails this replica, which then hands its role over. A removal that it was preparing is not proposed.
-    pub(crate) fn fail(&mut self, local: &mut Local, reason: String) {
+    pub(crate) fn fail(&mut self, local: &mut Local, reason: Failure) {
         if local.fail(reason) {
             self.removal = None;
             local.event(Event::StoppedServing("this replica failed".into()));

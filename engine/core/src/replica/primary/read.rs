@@ -271,9 +271,9 @@ impl Primary {
         }
         self.fail(
             local,
-            "a block that was rewritten cannot be read again; the role is handed over, mend the disk and \
+            DiskErrorKind::Io.failure("a block that was rewritten cannot be read again; the role is handed over, mend the disk and \
              restart the node, it will be resynced"
-                .to_string(),
+                .to_string()),
         );
     }
 

@@ -456,7 +456,7 @@ fn r26_a_failed_replica_tells_no_error_without_a_lease() {
     world.crash(node(2));
     world.run(60);
     assert_eq!(world.config.in_sync.len(), 1, "{:#?}", world.summary());
-    world.replica(node(1)).fail("its disk is gone".into());
+    world.replica(node(1)).fail(crate::replica::DiskErrorKind::Io.failure("its disk is gone".into()));
     world.errors_allowed = true;
     world.flush(node(1));
     world.settle();

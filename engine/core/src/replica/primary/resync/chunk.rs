@@ -273,7 +273,9 @@ impl Primary {
             let what = "a block that has to be compared with the other members can't be read";
             local.ail(
                 kind,
-                format!("{what}: {kind}; mend the disk and restart the node, it will be resynced"),
+                kind.failure(format!(
+                    "{what}: {kind}; mend the disk and restart the node, it will be resynced"
+                )),
             );
             return self.end_chunk(local, node, id);
         }

@@ -1,0 +1,47 @@
+//! Checks that nothing uses a volume, including the clients that only its primary knows.
+
+use std::time::{Duration, Instant};
+
+use blkrepl_api::Refusal;
+use blkrepl_cluster::{Refused, User, VolumeRecord};
+
+use crate::cluster::rpc::CALL_TIMEOUT;
+use crate::cluster::{Cluster, calls};
+
+/// How long to wait for the attachment of a client that has just left to end.
+pub(crate) const LEAVING_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long to wait for the connections of a client that has just left to end.
+pub(crate) const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The refusal of a command that a client host is in the way of.
+pub(crate) fn used_by(volume: &VolumeRecord, host: &str) -> Refusal {
+    Refused::InUse { volume: volume.name.clone(), by: User::Client(host.into()) }.into()
+}
+
+/// Fails if a client uses the volume, also for reading, or another user that `is_in_the_way`. `leave_timeout`: how long
+/// to wait for connected clients to leave.
+pub(crate) async fn check_unused(
+    cluster: &Cluster,
+    record: &VolumeRecord,
+    is_in_the_way: fn(&User) -> bool,
+    leave_timeout: Duration,
+) -> Result<(), Refusal> {
+    let begun = Instant::now();
+    loop {
+        let state = cluster.state();
+        let Some(now) = state.volumes.get(&record.id) else { return Ok(()) };
+        state.check_users(now, |user| !user.is_client() && is_in_the_way(user))?;
+        let mut connected = Vec::new();
+        if let Some(primary) = now.primary {
+            let asked = cluster.call(primary.node, calls::Clients { volume: record.id }, CALL_TIMEOUT).await;
+            connected =
+                asked.map_err(|error| error.naming(&state.node_label(primary.node), "name its clients"))?;
+        }
+        let Some(host) = connected.first().map(String::as_str).or(now.holder()) else { return Ok(()) };
+        if begun.elapsed() >= if connected.is_empty() { LEAVING_TIMEOUT } else { leave_timeout } {
+            return Err(used_by(now, host));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
