@@ -3,6 +3,7 @@
 //!
 //! Plain text checks without a parser; they read the work tree and change nothing.
 
+mod advice;
 mod commands;
 mod errors;
 mod imports;

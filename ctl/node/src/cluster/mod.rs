@@ -36,6 +36,7 @@ pub(crate) struct Cluster {
     /// The sentry ends again and again, or cannot be started.
     pub lacks_sentry: AtomicBool,
     stopping: AtomicBool,
+    last_probe: quorum::LastProbe,
     /// Answers the calls to this node. Weak, because the responder holds the cluster.
     responder: OnceLock<Weak<dyn Responder>>,
 }
@@ -48,6 +49,7 @@ impl Cluster {
             paths,
             lacks_sentry: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
+            last_probe: quorum::LastProbe::default(),
             responder: OnceLock::new(),
         })
     }

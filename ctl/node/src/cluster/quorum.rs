@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::{MissingView, Refusal, RefusalKind};
 use blkrepl_cluster::forecast::is_quorum;
+use blkrepl_raft::Missing;
 
 use super::rpc::CallError;
 use super::{Cluster, calls};
@@ -15,28 +16,58 @@ const REACHED_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the leader may take to answer before this node looks for another one.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node with a lease waits for the next one, before it believes that the voters are missing.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The last probe of the voters, and when it began.
+#[derive(Default)]
+pub(super) struct LastProbe(tokio::sync::Mutex<Option<(Instant, Vec<Missing>)>>);
+
 impl Cluster {
-    /// Names the missing voters, if no majority of the voters is reachable.
+    /// The voters that do not answer now. Callers that ask at one time share a probe.
+    async fn probe_voters(&self) -> Vec<Missing> {
+        let asked = Instant::now();
+        let mut last = self.last_probe.0.lock().await;
+        if last.as_ref().is_none_or(|(begun, _)| *begun < asked) {
+            *last = Some((Instant::now(), self.control.missing().await));
+        }
+        last.iter().flat_map(|(_, missing)| missing.clone()).collect()
+    }
+
+    /// Names the missing voters, if no majority of the voters is reachable. A busy machine misses answers, so a voter
+    /// has to be silent twice, and this node must not get a new lease meanwhile: the leader needs a majority for each
+    /// lease that it grants, and may reach voters that this node does not.
     pub(crate) async fn missing_quorum(&self) -> Option<String> {
-        let missing = self.control.missing().await;
-        // With a lease and a reachable leader there is a quorum: the leader needs a majority for each lease that it
-        // grants, and may reach voters that this node does not.
-        let reaches_leader =
-            self.control.leader().is_some_and(|leader| missing.iter().all(|m| m.node != leader));
-        if reaches_leader && self.has_lease() {
+        let state = self.state();
+        let judge = |missing: &[Missing]| {
+            let told = |m: &Missing| format!("{} at {} ({})", state.node_label(m.node), m.addr, m.why);
+            lost_quorum(missing.iter().map(told).collect(), self.control.voters().len().max(1))
+        };
+        let first = self.probe_voters().await;
+        let is_missing = |node| first.iter().any(|m| m.node == node);
+        if self.has_lease() && self.control.leader().is_some_and(|leader| !is_missing(leader)) {
             return None;
         }
-        let state = self.state();
-        let name = |id| state.node_label(id);
-        let missing = missing.iter().map(|m| format!("{} at {} ({})", name(m.node), m.addr, m.why)).collect();
-        lost_quorum(missing, self.control.voters().len().max(1))
+        judge(&first)?;
+        let lease_end = || self.control.leases().borrow().until;
+        let (known, give_up) = (lease_end(), Instant::now() + RENEWAL_TIMEOUT);
+        while self.has_lease() && lease_end() <= known && Instant::now() < give_up {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if lease_end() > known {
+            return None;
+        }
+        judge(&Vec::from_iter(self.probe_voters().await.into_iter().filter(|m| is_missing(m.node))))
     }
 
     /// Why the cluster has no quorum, and what to do; `None` if a majority of the voters is reachable.
     pub(crate) async fn no_quorum(&self) -> Option<String> {
         let why = self.missing_quorum().await?;
+        // A recovery can lose data, and a lease shows that there was a quorum a moment ago.
+        if self.has_lease() {
+            return Some(why);
+        }
         Some(format!(
             "{why}. If they are lost for good, stop this node and run `blkrepl cluster recover --config {} --force`",
             self.config.file.display()
