@@ -155,6 +155,7 @@ pub fn mirror_record(volume: VolumeId, role: mirrors::Role) -> Mirror {
 /// A degraded volume with a resync under way.
 pub fn sample() -> VolumeView {
     VolumeView {
+        fill: None,
         verify: None,
         snapshots: None,
         schedule: None,

@@ -10,6 +10,7 @@
 //! status                    the cluster, its nodes, volumes and replicas
 //! events, facts, mirrors, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
 //!                           the types of one topic each, and their texts
+//! spec                      the description of a volume, and how it differs from a volume that exists
 //! protection                a volume's snapshots and its last backup, as part of a status
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
@@ -57,6 +58,7 @@ pub mod settings;
 mod severity;
 pub mod size;
 pub mod snapshots;
+pub mod spec;
 mod status;
 pub mod storage;
 mod summary;
@@ -72,6 +74,7 @@ pub use refusal::{Refusal, RefusalBody, RefusalKind};
 pub use reply::{Done, Invited, LevelsView, Reloaded, Reply};
 pub use request::{NodePath, Policy, REQUEST_BYTES_MAX, Request, Secrets, TypedRequest};
 pub use settings::{SettingsChange, SettingsView, SharingWord};
+pub use spec::VolumeSpec;
 pub use status::{
     GrowthView, MissingView, NodeView, ReplicaView, ResyncView, ResyncWaitView, SLOW_FLUSH_MS, StatusView,
     Traffic, VolumeView, word,

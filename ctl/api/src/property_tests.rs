@@ -38,12 +38,11 @@ fn request() -> impl Strategy<Value = Request> {
                 replicas,
                 durability,
                 checksums: overwrite.first().map(String::is_empty),
-                sharing,
+                spec: VolumeSpec { sharing: Some(sharing), ..Default::default() },
                 pool: overwrite.first().cloned(),
-                disks: Vec::new(),
-                labels: overwrite.iter().map(|text| (text.clone(), text.clone())).collect(),
                 copies: size.try_into().ok(),
-                overwrite
+                overwrite,
+                ..Default::default()
             }
         )),
         adoption().prop_map(Request::VolumeAdopt),
@@ -51,12 +50,14 @@ fn request() -> impl Strategy<Value = Request> {
             .prop_map(|(volume, to_drbd)| Request::VolumeRelease(request::VolumeRelease { volume, to_drbd })),
         (any::<String>(), change(), option::of(sharing()), option::of(grants())).prop_map(
             |(volume, change, sharing, allow)| Request::VolumeSet(request::VolumeSet {
-                labels: [(volume.clone(), sharing.map(|_| volume.clone()))].into(),
-                volume,
-                change,
-                sharing,
-                restore_after_s: None,
-                allow
+                spec: VolumeSpec {
+                    labels: [(volume.clone(), sharing.map(|_| volume.clone()))].into(),
+                    change,
+                    sharing,
+                    restore_after_s: None,
+                    allow
+                },
+                volume
             })
         ),
         any::<(String, bool, bool)>().prop_map(|(volume, discard_data, compare)| Request::VolumeRecreate(
@@ -100,8 +101,10 @@ prop_compose! {
         (replicas, overwrite) in (vec(any::<String>(), 0..3), vec(any::<String>(), 0..3)),
         (durability, sharing) in (durability(), sharing()),
     ) -> request::VolumeAdopt {
-        request::VolumeAdopt { volume, adopt, disks, size, replicas, durability, sharing, overwrite, pool: None,
-            checksums: None, labels: Default::default() }
+        let spec = VolumeSpec { sharing: Some(sharing), ..Default::default() };
+        let new = request::VolumeCreate { volume, disks, size, replicas, durability, spec, overwrite,
+            ..Default::default() };
+        request::VolumeAdopt { adopt, new }
     }
 }
 
@@ -257,6 +260,7 @@ prop_compose! {
         allow in grants(),
     ) -> VolumeView {
         VolumeView {
+            fill: None,
             name, id, size, block_size, durability, settings, sharing, attached, epoch, reign, lineage, primary,
             demoted, serving, degraded, in_sync, note, replicas, allow, verify: None, restore_after_s: None,
             snapshots: None, schedule: None, backup: None, checksums: false, labels: Default::default(),

@@ -31,7 +31,7 @@ pub enum RefusalKind {
     Denied,
     /// Another change came first, and the request had no effect. It may succeed when it is repeated.
     Overtaken,
-    /// A limit of the cluster is reached.
+    /// A disk or a pool has too little room, or a limit of the cluster is reached.
     NoRoom,
     /// Any other reason, also a kind that only a later release knows.
     #[serde(other)]
@@ -131,7 +131,7 @@ impl From<&Refused> for RefusalKind {
             R::Invalid(_) | R::Witness(_) | R::LastNode(_) => Self::Invalid,
             R::NoSuchVolume(_) | R::NoSuchNode(_) | R::NotFound(_) => Self::NotFound,
             R::NameTaken { .. } | R::Exists(_) => Self::Exists,
-            R::InUse { .. } | R::Busy(_) => Self::InUse,
+            R::InUse { .. } | R::Unfinished { .. } | R::Busy(_) => Self::InUse,
             R::NotInSync(_) => Self::NotInSync,
             R::Maximum { .. } | R::NoRoom(_) => Self::NoRoom,
             R::Paused(_) | R::Maintenance | R::WrongState(_) | R::Sentence(_) => Self::Failed,

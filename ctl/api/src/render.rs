@@ -252,6 +252,9 @@ pub fn volume(v: &VolumeView) -> String {
             span(seconds)
         ));
     }
+    if let Some(fill) = v.fill.as_ref().filter(|fill| !fill.is_finished) {
+        out.push_str(&format!("  NOT FINISHED: it is to hold {}\n", fill.what));
+    }
     if !v.labels.is_empty() {
         out.push_str(&format!("  labels: {}\n", crate::labels::text(&v.labels)));
     }

@@ -40,7 +40,7 @@ pub struct SettingsView {
     pub resync_latency_ms: u64,
 }
 
-/// The settings that `volume set` changes. The comment of a field is the help of its flag.
+/// The settings of a [`VolumeSpec`](crate::VolumeSpec). The comment of a field is the help of its flag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Args)]
 #[serde(deny_unknown_fields)]
 pub struct SettingsChange {
@@ -66,14 +66,33 @@ pub struct SettingsChange {
     #[arg(long = "resync-latency", value_name = "TIME", value_parser = millis(0..=u64::MAX))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resync_latency_ms: Option<u64>,
-    /// Keep a checksum of each block, so that a block that a disk returns wrong is healed and never served. Turning
-    /// them on starts a verification that computes them.
+    /// Keep a checksum of each block, so that a block that a disk returns wrong is healed and never served. On a volume
+    /// with data, a verification computes them [initially: off].
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<bool>,
 }
 
+impl SettingsView {
+    /// The change that gives any volume these settings, and leaves its checksums alone.
+    pub fn as_change(self) -> SettingsChange {
+        SettingsChange {
+            peer_timeout_ms: Some(self.peer_timeout_ms),
+            disk_timeout_ms: Some(self.disk_timeout_ms),
+            intent_regions_max: Some(self.intent_regions_max),
+            resync_window_bytes: Some(self.resync_window_bytes),
+            resync_latency_ms: Some(self.resync_latency_ms),
+            checksums: None,
+        }
+    }
+}
+
 impl SettingsChange {
+    /// True if no setting is given.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
     /// Returns the settings `now` with this change applied.
     #[must_use]
     pub fn of(&self, now: VolumeSettings) -> VolumeSettings {

@@ -207,6 +207,9 @@ pub struct VolumeView {
     /// Its labels.
     #[serde(default)]
     pub labels: blkrepl_cluster::labels::Labels,
+    /// The command that gives or gave it its first content, such as a restore; absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fill: Option<blkrepl_cluster::fill::Fill>,
     /// Replicas by node id.
     pub replicas: Vec<ReplicaView>,
 }
@@ -322,6 +325,11 @@ pub fn word(value: impl Serialize) -> String {
 }
 
 impl VolumeView {
+    /// Why the volume admits no client yet, if its fill is not finished.
+    pub fn unfinished(&self) -> Option<crate::Refusal> {
+        self.fill.as_ref()?.check_finished(&self.name).err().map(Into::into)
+    }
+
     /// Its last finished verification left differing, unreadable or corrupt blocks.
     pub fn copies_differ(&self) -> bool {
         self.verify.is_some_and(|verify| verify.copies_differ())

@@ -8,6 +8,9 @@ use crate::size::bytes;
 /// From this fill level on, the metadata of a thin pool counts as about to run out.
 const METADATA_PERCENT_MAX: u8 = 90;
 
+/// From this fill level on, a pool counts as nearly full.
+const FULL_PERCENT: u64 = 90;
+
 /// The kind of a node's storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -97,6 +100,14 @@ impl StorageView {
         let (free, promised) = (bytes(room.free_bytes), bytes(room.promised_bytes));
         (room.unpromised() < 0)
             .then(|| format!("{label} has {free} free, and its volumes may grow by {promised}"))
+    }
+
+    /// How full a pool is, if it is nearly full and its replicas may still grow.
+    pub fn fullness(&self) -> Option<String> {
+        let room = self.room.filter(|room| self.pool.is_some() && room.promised_bytes > 0)?;
+        let percent = room.size_bytes.saturating_sub(room.free_bytes) / room.size_bytes.div_ceil(100).max(1);
+        (percent >= FULL_PERCENT)
+            .then(|| format!("{} is {percent}% full, with {} free", self.label(), bytes(room.free_bytes)))
     }
 
     /// `pool fast`, or the directory if this is no pool.

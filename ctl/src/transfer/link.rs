@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use blkrepl_api::snapshots::{PointId, PointView};
 use blkrepl_api::{Refusal, RefusalKind, StatusView, request};
+use blkrepl_cluster::fill::EXPORT_MARK;
 use blkrepl_device::access::NbdAccess;
 use blkrepl_device::locator::target_of;
 use blkrepl_host::config::{self, NodeConfig};
@@ -66,7 +67,7 @@ pub(super) struct Link<'a> {
 }
 
 impl<'a> Link<'a> {
-    /// Makes a link, which connects when it is first used.
+    /// Makes a link, which connects when it is first used. `volume` may be the export of a fill.
     pub(super) fn new(
         invocation: &'a Invocation,
         volume: &str,
@@ -78,6 +79,7 @@ impl<'a> Link<'a> {
             Role::Reads { snapshot: Some((name, id)), .. } => (format!("{volume}@{name}"), Some(id.0)),
             _ => (volume.to_owned(), None),
         };
+        let volume = volume.split(EXPORT_MARK).next().unwrap_or(volume);
         let (volume, access, addresses) = (volume.to_owned(), NbdAccess::of_node(&config), Vec::new());
         let mut link = Self {
             invocation,
@@ -125,13 +127,24 @@ impl<'a> Link<'a> {
             let waited = troubled.get_or_insert_with(Instant::now).elapsed();
             if !may_pass(&error) || waited > PRIMARY_TIMEOUT {
                 let verb = if matches!(self.role, Role::Writes { .. }) { "write" } else { "read" };
-                bail!("cannot {verb} {}: {error}", self.export);
+                bail!("cannot {verb} {}: {error}", self.export.split(EXPORT_MARK).next().unwrap_or_default());
             }
             if waited > SEARCH_DELAY {
                 progress.tell(&format!("waiting for the primary of {}: {error}", self.volume));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    /// The bytes of an export of this `size` that are no holes. Stops counting at `enough`.
+    pub(super) fn data_bytes(&mut self, size: u64, enough: u64) -> Result<u64> {
+        let (mut at, mut data) = (0, 0);
+        while at < size && data < enough {
+            for run in self.with(|connection| connection.client.block_status(at))? {
+                (at, data) = (at + run.len, data + if run.zero { 0 } else { run.len });
+            }
+        }
+        Ok(data)
     }
 
     /// Ends the connection in good order, so that a writer's attachment ends at once.
@@ -206,7 +219,7 @@ impl<'a> Link<'a> {
     }
 }
 
-/// Whether another attempt may succeed. A node may not know a volume's new name yet, or not yet its snapshots.
+/// Whether another attempt may succeed. A node may not know a new volume yet, or not yet its snapshots.
 fn may_pass(error: &NbdError) -> bool {
     error.is_transient() || matches!(error, NbdError::Refused { kind: OptionErrorKind::Unknown, .. })
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! reader       reads a snapshot, or what has changed between two points, as runs of data and of zeroes
 //! writer       writes such runs to a volume
-//! new_volume   creates and fills a volume, which has its name only when it is whole
+//! new_volume   creates and fills a volume, which admits other clients only when it is whole
 //! link         the connection to the primary, which the three share
 //! progress     tells how far a transfer is
 //! ```
@@ -23,7 +23,7 @@ use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
 pub(crate) use blkrepl_stream::Run;
 
-pub(crate) use self::new_volume::{NewVolume, create_volume};
+pub(crate) use self::new_volume::{NewVolume, create_volume, done_with};
 pub(crate) use self::progress::Progress;
 pub(crate) use self::reader::PointReader;
 pub(crate) use self::writer::VolumeWriter;
@@ -63,7 +63,12 @@ pub(crate) fn stream_id(volume: &VolumeView, point: &PointView) -> PointId {
     if point.group <= 1 {
         return point.id;
     }
-    let hash = blake3::hash(&[&point.id.0.to_le_bytes(), volume.id.as_bytes()].concat());
+    member_id(point.id, &volume.id)
+}
+
+/// An id for the content of one `member` of a group.
+pub(crate) fn member_id(group: PointId, member: &str) -> PointId {
+    let hash = blake3::hash(&[&group.0.to_le_bytes(), member.as_bytes()].concat());
     PointId(u128::from_le_bytes(hash.as_bytes().as_chunks().0[0]))
 }
 

@@ -1,27 +1,22 @@
-//! Creates a volume and fills it, so that no half-filled volume ever has the wanted name.
-//!
-//! The volume is created under its name, because its files and its section of node.toml are named after that. While it
-//! is filled, it is called `NAME.unfinished-ID`, where ID stands for the content. So `volume list` shows what a killed
-//! command has left, no client finds it by accident, and a repeated command knows that it may go on.
+//! Creates a volume and fills it. Until the volume is whole, the cluster state records the fill as unfinished. So the
+//! volume admits no other client, `health` shows what a killed command has left, and a repeated command knows by the
+//! source that it may go on.
 
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use blkrepl_api::client::{ANSWER_TIMEOUT, time_to_create};
 use blkrepl_api::snapshots::PointId;
 use blkrepl_api::{Done, Refusal, RefusalKind, VolumeView, request};
+use blkrepl_cluster::Level;
+use blkrepl_cluster::fill::Fill;
 use blkrepl_host::config::check_name;
 use blkrepl_host::signals::Interrupt;
 
 use super::link::{Link, Role};
-use super::{POLL_INTERVAL, VolumeWriter, go_on, points_of, retold, wait_unused};
+use super::{VolumeWriter, go_on, points_of, retold, wait_unused};
 use crate::run::Invocation;
 
-const UNFINISHED: &str = ".unfinished-";
-/// This many bytes of a name, [`UNFINISHED`] and eight digits make the longest name that a volume can have.
-const STEM_LEN_MAX: usize = 44;
-/// How long the asked node may take to learn of a new name.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an attachment may stay on record after a failover.
 const FAILOVER_LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -31,106 +26,131 @@ pub(crate) fn create_volume(invocation: &Invocation, request: &request::VolumeCr
     invocation.finish(&request.clone().into(), ANSWER_TIMEOUT + time_to_create(request.size) * 2, None)
 }
 
+/// The answer of a command that has found the volume as it is.
+pub(crate) fn done_with(volume: &VolumeView, text: String) -> Done {
+    let (epoch, primary) = (Some(volume.epoch), volume.primary.clone());
+    Done { volume: Some(volume.name.clone()), epoch, primary, ..Done::of_cluster(text) }
+}
+
 /// A volume that is to be created with content.
 pub(crate) struct NewVolume<'a> {
     invocation: &'a Invocation,
     interrupt: &'a Interrupt,
+    /// Its `fill` is `None` while a node runs an older release, which keeps no such record.
     request: request::VolumeCreate,
-    working_name: String,
-    found: Found,
-}
-
-/// What an earlier run of the command has left.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Found {
-    Nothing,
-    /// A volume with the wanted name and size, which has no data and no points.
-    Blank,
-    /// The volume under its working name.
-    Unfinished,
+    /// The volume, if it exists: with the same fill, or empty as `apply` makes it in a new cluster.
+    found: Option<VolumeView>,
 }
 
 impl<'a> NewVolume<'a> {
-    /// Checks that the name can be had, and changes nothing. `content` is the id of the point that the volume will
-    /// hold.
+    /// Checks that the name can be had, and changes nothing. `source` identifies the content, and `what` describes it.
     pub(crate) fn plan(
         invocation: &'a Invocation,
-        request: request::VolumeCreate,
-        content: PointId,
+        mut request: request::VolumeCreate,
+        source: PointId,
+        what: String,
         interrupt: &'a Interrupt,
     ) -> Result<Self> {
         let name = request.volume.clone();
         check_name(&name).map_err(Refusal::invalid)?;
-        let prefix = format!("{}{UNFINISHED}", &name[..name.len().min(STEM_LEN_MAX)]);
-        // The name counts, too, because two long names may have one prefix.
-        let tag = name.bytes().fold(content.0 as u32, |tag, byte| tag.rotate_left(5) ^ u32::from(byte));
-        let working_name = format!("{prefix}{tag:08x}");
-        let mut new = Self { invocation, interrupt, request, working_name, found: Found::Nothing };
         invocation.catch_up();
-        for volume in invocation.status()?.volumes {
-            let other = &volume.name;
-            let text = if *other == name {
-                if new.found == Found::Nothing && new.is_unused(&volume)? {
-                    new.found = Found::Blank;
-                    continue;
-                }
-                format!("a volume named '{name}' exists; choose another name")
-            } else if !other.starts_with(&prefix) {
-                continue;
-            } else if *other == new.working_name
-                && volume.size == new.request.size
-                && new.found == Found::Nothing
-            {
-                new.found = Found::Unfinished;
-                continue;
-            } else {
-                format!(
-                    "another command fills {name} under the name {other}. If that command has ended, remove what it \
-                     has left with `blkrepl volume delete {other}`"
-                )
-            };
-            return Err(RefusalKind::Exists.with(text).into());
+        let status = invocation.partial_status(&[&name])?;
+        let has_records = status.feature_level >= Level::SPECS.into();
+        request.fill = has_records.then_some(Fill { source, what, is_finished: false });
+        request.fill_bytes = request.fill_bytes.filter(|_| has_records);
+        let found = status.volumes.into_iter().find(|volume| volume.name == name);
+        let new = Self { invocation, interrupt, request, found };
+        if let Some(volume) = &new.found {
+            let is_own = new.own_fill().is_some_and(|fill| !fill.is_finished || new.request.if_missing);
+            let why = volume.unfinished().map(|why| why.text);
+            let is_free = is_own || why.is_none() && new.is_unused(volume)?;
+            let taken = || format!("a volume named '{name}' exists; choose another name");
+            ensure!(is_free, RefusalKind::Exists.with(why.unwrap_or_else(taken)));
+            new.request.check_same(volume)?;
         }
         Ok(new)
     }
 
-    /// Whether [`Self::fill`] will write to a volume that exists already.
+    /// Whether the volume exists already.
     pub(crate) fn exists(&self) -> bool {
-        self.found != Found::Nothing
+        self.found.is_some()
     }
 
-    /// Creates the volume, and lets `content` write all of it, also its zeroes. Then calls `complete` with the working
-    /// name, and gives the volume its name. If `content` fails, a volume that this call has created is deleted.
+    /// The record that an earlier run of the command has left.
+    fn own_fill(&self) -> Option<&Fill> {
+        let source = self.request.fill.as_ref()?.source;
+        self.found.as_ref()?.fill.as_ref().filter(|fill| fill.source == source)
+    }
+
+    /// The answer of a command with `--if-missing` whose volume has had this content.
+    pub(crate) fn finished(&self) -> Option<Done> {
+        let fill = self.own_fill().filter(|fill| fill.is_finished && self.request.if_missing)?;
+        let text = format!("volume {} exists already, and began as {}", self.request.volume, fill.what);
+        Some(done_with(self.found.as_ref()?, text))
+    }
+
+    /// Creates the volume, and lets `content` write all of it, also its zeroes. Then calls `complete`, and finishes the
+    /// volume. If `content` fails, a volume that this call has created is deleted.
     pub(crate) fn fill(
         self,
         content: impl FnOnce(&mut VolumeWriter<'_>) -> Result<()>,
-        complete: impl FnOnce(&str) -> Result<()>,
+        complete: impl FnOnce() -> Result<()>,
     ) -> Result<Done> {
-        let (name, working) = (&self.request.volume, &self.working_name);
-        let text = match self.found {
-            Found::Nothing => create_volume(self.invocation, &self.request)?.text,
-            Found::Blank => format!("volume {name} existed already, and held no data"),
-            Found::Unfinished => format!("volume {name} was unfinished, and is whole now"),
-        };
-        if self.found != Found::Unfinished {
-            let empty = |why| format!("{why}. Volume {name} exists, but is still empty; repeat the command");
-            self.rename(name, working).map_err(|error| retold(&error, empty))?;
-        }
+        let name = &self.request.volume;
+        let (volume, text) = self.begin()?;
         if let Err(error) = self.write(content) {
-            if !self.exists() && self.delete().is_ok() {
+            if !self.exists() && self.delete(&volume).is_ok() {
                 return Err(retold(&error, |why| format!("{why}. Volume {name} was not created")));
             }
             return Err(self.unfinished(&error));
         }
-        let named =
-            complete(working).and_then(|()| self.outwait_writer()).and_then(|()| self.rename(working, name));
-        Ok(Done { text, ..named.map_err(|error| self.unfinished(&error))? })
+        let finished = self.request.fill.clone().map(|fill| Fill { is_finished: true, ..fill });
+        let ended = complete()
+            .and_then(|()| self.outwait_writer())
+            .and_then(|()| self.record(&volume, true, finished));
+        ended.map_err(|error| self.unfinished(&error))?;
+        Ok(done_with(&self.invocation.volume(name).unwrap_or(volume), text))
+    }
+
+    /// Sees to it that the volume exists, with this fill on record. Returns it, and what was done.
+    fn begin(&self) -> Result<(VolumeView, String)> {
+        let name = &self.request.volume;
+        let Some(volume) = self.found.clone() else {
+            let request = request::VolumeCreate { if_missing: false, ..self.request.clone() };
+            let text = create_volume(self.invocation, &request)?.text;
+            return Ok((self.invocation.volume(name).map_err(|why| self.unfinished(&why.into()))?, text));
+        };
+        if volume.unfinished().is_some() {
+            return Ok((volume, format!("volume {name} was unfinished, and is whole now")));
+        }
+        self.record(&volume, false, self.request.fill.clone())?;
+        // A client may have written just before the record kept it out.
+        if !self.is_blank(&self.export())? {
+            self.record(&volume, true, volume.fill.clone())?;
+            return Err(RefusalKind::Exists.with(format!("volume {name} has got data meanwhile")).into());
+        }
+        Ok((volume, format!("volume {name} existed already, and held no data")))
+    }
+
+    /// Changes the record of the fill. `has_begun`: it is on record as unfinished.
+    fn record(&self, volume: &VolumeView, has_begun: bool, fill: Option<Fill>) -> Result<()> {
+        let Some(own) = &self.request.fill else { return Ok(()) };
+        let (unfinished, fill_bytes) =
+            (has_begun.then_some(own.source), self.request.fill_bytes.filter(|_| !has_begun));
+        let (volume, id) = (volume.name.clone(), volume.id.clone());
+        self.invocation.ask(&request::VolumeFill { volume, id, unfinished, fill, fill_bytes })?;
+        Ok(())
+    }
+
+    fn export(&self) -> String {
+        let name = &self.request.volume;
+        self.request.fill.as_ref().map_or_else(|| name.clone(), |fill| fill.export(name))
     }
 
     fn write(&self, content: impl FnOnce(&mut VolumeWriter<'_>) -> Result<()>) -> Result<()> {
         // A volume on a disk begins with whatever the disk held.
-        let is_blank = self.is_blank(&self.working_name)?;
-        let mut writer = VolumeWriter::open(self.invocation, &self.working_name, self.interrupt)?;
+        let is_blank = self.is_blank(&self.export())?;
+        let mut writer = VolumeWriter::open(self.invocation, &self.export(), self.interrupt)?;
         if is_blank {
             writer.assume_blank();
         }
@@ -142,35 +162,25 @@ impl<'a> NewVolume<'a> {
     /// If the primary has died just after the writer left, the new primary keeps the writer's attachment for a minute.
     /// So the writer comes back, and leaves again.
     fn outwait_writer(&self) -> Result<()> {
-        let begun = Instant::now();
-        while wait_unused(self.invocation, &self.working_name, &Interrupt::default()).is_err() {
+        let (name, begun) = (&self.request.volume, Instant::now());
+        while wait_unused(self.invocation, name, &Interrupt::default()).is_err() {
             go_on(self.interrupt)?;
-            if begun.elapsed() > FAILOVER_LEAVE_TIMEOUT || self.invocation.volume(&self.working_name).is_err()
-            {
+            if begun.elapsed() > FAILOVER_LEAVE_TIMEOUT || self.invocation.volume(name).is_err() {
                 break;
             }
             let _ends_by_itself =
-                VolumeWriter::open(self.invocation, &self.working_name, self.interrupt).map(drop);
+                VolumeWriter::open(self.invocation, &self.export(), self.interrupt).map(drop);
         }
         Ok(())
     }
 
-    /// Deletes the volume as soon as the attachment of this command's writer has ended.
-    fn delete(&self) -> Result<Done> {
-        let volume = self.working_name.clone();
-        wait_unused(self.invocation, &volume, &Interrupt::default())?;
-        Ok(self.invocation.ask(&request::VolumeDelete { volume, lost: false, dry_run: false })?)
-    }
-
-    /// Renames the volume, and waits until the asked node knows the new name.
-    fn rename(&self, from: &str, to: &str) -> Result<Done> {
-        wait_unused(self.invocation, from, &Interrupt::default())?;
-        let done = self.invocation.ask(&request::VolumeRename { volume: from.into(), to: to.into() })?;
-        let begun = Instant::now();
-        while self.invocation.volume(to).is_err() && begun.elapsed() < CATCH_UP_TIMEOUT {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(done)
+    /// Deletes the volume as soon as the attachment of this command's writer has ended, unless another run of the
+    /// command has finished or replaced it.
+    fn delete(&self, made: &VolumeView) -> Result<Done> {
+        wait_unused(self.invocation, &made.name, &Interrupt::default())?;
+        let now = self.invocation.volume(&made.name)?;
+        ensure!((&now.id, &now.fill) == (&made.id, &made.fill), "another command has the volume");
+        Ok(self.invocation.ask(&request::VolumeDelete { volume: now.name, lost: false, dry_run: false })?)
     }
 
     fn is_unused(&self, volume: &VolumeView) -> Result<bool> {
@@ -182,30 +192,24 @@ impl<'a> NewVolume<'a> {
     }
 
     /// Whether the primary reports the whole volume as a hole.
-    fn is_blank(&self, volume: &str) -> Result<bool> {
-        let mut link = Link::new(self.invocation, volume, Role::reader(None, None), self.interrupt)?;
-        let mut at = 0;
-        while at < self.request.size {
-            let status = link.with(|connection| connection.client.block_status(at))?;
-            if status.iter().any(|run| !run.zero) {
-                break;
-            }
-            at += status.iter().map(|run| run.len).sum::<u64>();
-        }
+    fn is_blank(&self, export: &str) -> Result<bool> {
+        let mut link = Link::new(self.invocation, export, Role::reader(None, None), self.interrupt)?;
+        let data = link.data_bytes(self.request.size, 1);
         link.close();
-        Ok(at >= self.request.size)
+        Ok(data? == 0)
     }
 
     fn unfinished(&self, error: &anyhow::Error) -> anyhow::Error {
-        let (name, working) = (&self.request.volume, &self.working_name);
-        if self.invocation.volume(name).is_ok() && self.invocation.volume(working).is_err() {
-            return retold(error, |why| format!("{why}. Another command has made volume {name} meanwhile"));
-        }
-        retold(error, |why| {
-            format!(
-                "{why}. Volume {name} is not finished, and has the name {working}. Repeat the command to finish it, or \
-                 remove it with `blkrepl volume delete {working}`"
-            )
-        })
+        let name = &self.request.volume;
+        let delete = format!("remove it with `blkrepl volume delete {name}`");
+        let next = match (&self.request.fill, self.invocation.volume(name).map(|volume| volume.unfinished()))
+        {
+            (None, _) => format!("Volume {name} is not finished; {delete}"),
+            (Some(_), Ok(None)) => format!("Another command has made volume {name} meanwhile"),
+            (Some(_), _) => {
+                format!("Volume {name} is not finished. Repeat the command to finish it, or {delete}")
+            }
+        };
+        retold(error, |why| format!("{why}. {next}"))
     }
 }

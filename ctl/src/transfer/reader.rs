@@ -47,6 +47,11 @@ impl<'a> PointReader<'a> {
         })
     }
 
+    /// The bytes of the snapshot that are no holes.
+    pub(crate) fn data_bytes(&mut self) -> Result<u64> {
+        self.link.data_bytes(self.pipeline.size, u64::MAX)
+    }
+
     /// The next run; `None` after the last one. A run of data has at most 1 MiB.
     pub(crate) fn next_run(&mut self) -> Result<Option<Run>> {
         while self.ready.is_empty() && self.pipeline.done < self.pipeline.size {

@@ -9,12 +9,14 @@ use blkrepl_core::types::{
     ClusterId, Epoch, Fingerprint, Geometry, Incarnation, LineageId, Member, NodeId, Proposal, ProposalKind,
     Store, VolumeId, VolumeSettings, Written,
 };
+use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::backups::BackupOp;
+use crate::state::fill::Fill;
 use crate::state::findings::HealthOp;
 use crate::state::history::Report;
 use crate::state::labels::LabelOp;
@@ -400,6 +402,18 @@ pub enum ClusterOp {
         #[serde(with = "codec::later::variant")]
         limit: Option<u64>,
     },
+    /// Begins, finishes or withdraws the fill of a volume. Changes no config.
+    SetFill {
+        /// The volume.
+        volume: VolumeId,
+        /// The command is refused unless this is the source of the volume's unfinished fill.
+        #[serde(with = "codec::later::variant")]
+        unfinished: Option<PointId>,
+        /// The fill from now on.
+        fill: Option<Fill>,
+    },
+    /// Operations that [describe volumes](Self::describes_a_volume), and take effect in order: all of them, or none.
+    Together(#[serde(with = "codec::later::variant")] Vec<Self>),
 }
 
 impl ClusterOp {
@@ -443,6 +457,7 @@ impl ClusterOp {
             Self::Label(_) | Self::Batch(_) => Level::MANY_VOLUMES,
             Self::DeleteVolume { clears: true, .. } => Level::LEFTOVERS,
             Self::LimitStore { .. } => Level::STORE_2,
+            Self::SetFill { .. } | Self::Together(_) => Level::SPECS,
             Self::History(_) => Level::HEALTH,
             Self::Pool(_) => Level::HEALTH,
             Self::SetStore { .. } | Self::Propose(Proposal { kind: ProposalKind::DropStore(_), .. }) => {
@@ -471,6 +486,22 @@ impl ClusterOp {
         }
     }
 
+    /// True if the operation may be part of [`Self::Together`]. The leader has nothing to check for these.
+    pub(crate) fn describes_a_volume(&self) -> bool {
+        matches!(
+            self,
+            Self::CreateVolume { .. }
+                | Self::ChangeSettings { .. }
+                | Self::SetStore { .. }
+                | Self::LimitStore { .. }
+                | Self::SetFill { .. }
+                | Self::Share { .. }
+                | Self::Label(_)
+                | Self::Security(SecurityOp::Allow { .. })
+                | Self::Pool(PoolOp::RestoreAfter { .. })
+        )
+    }
+
     /// True if the command may be part of a [batch](Self::Batch): many of its kind can be due at once, and it does not
     /// use its log index as an id, as the start of a service's run does.
     #[must_use]
@@ -491,6 +522,7 @@ impl ClusterOp {
                 | Self::Pool(_)
                 | Self::Backup(_)
                 | Self::Label(_)
+                | Self::Together(_)
                 | Self::Service(ServiceOp::Report { .. } | ServiceOp::Lapse { .. })
         )
     }
@@ -552,6 +584,8 @@ impl ClusterOp {
             | Self::Label(_)
             | Self::Batch(_)
             | Self::LimitStore { .. }
+            | Self::SetFill { .. }
+            | Self::Together(_)
             | Self::Health(_)
             | Self::History(_)
             | Self::Security(_)

@@ -67,6 +67,8 @@ impl Level {
     pub const MIRROR_CARE: Self = Self::LEFTOVERS;
     /// A refusal, and the reason for the end of a service's run, are values and not only sentences.
     pub const REASONS: Self = Self::LEFTOVERS;
+    /// A volume is created or changed in one commit, and records its fill. Creations take turns, and claim room.
+    pub const SPECS: Self = Self::LEFTOVERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::LEFTOVERS;
 }

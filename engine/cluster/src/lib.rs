@@ -54,5 +54,5 @@ pub use shared_map::SharedMap;
 pub use state::schedules::{SCHEDULED_MAX, Schedule, ScheduleOp};
 pub use state::{
     Attachment, CLIENT_LEN_MAX, ClusterState, Duty, NodeAddrs, NodeKind, NodeRecord, RESYNC_WINDOW_MAX,
-    StoreId, Tenure, VolumeRecord, labels, mirrors, pools, security,
+    StoreId, Tenure, VolumeRecord, fill, labels, mirrors, pools, security,
 };

@@ -41,6 +41,11 @@ pub enum Refused {
     Exists(String),
     #[error("{}", .by.sentence(.volume))]
     InUse { volume: String, by: User },
+    #[error(
+        "volume {volume} is not finished: it is to hold {what}. If that command has ended, repeat it, or type `blkrepl \
+         volume delete {volume}`"
+    )]
+    Unfinished { volume: String, what: String },
     /// Something other than a volume is still needed.
     #[error("{0}")]
     Busy(String),

@@ -10,6 +10,7 @@ mod addrs;
 pub mod backups;
 pub mod bursts;
 mod changes;
+pub mod fill;
 pub(crate) mod findings;
 pub(crate) mod history;
 pub mod labels;
@@ -242,6 +243,9 @@ pub struct VolumeRecord {
     /// [`Level::STORE_2`].
     #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
     pub store_limit: Option<u64>,
+    /// The command that gives or gave the volume its first content; `None` below [`Level::SPECS`].
+    #[serde(default, with = "codec::later", skip_serializing_if = "Option::is_none")]
+    pub fill: Option<fill::Fill>,
 }
 
 /// A period in which only one client host may write to a volume, however often that host disconnects and returns; or a

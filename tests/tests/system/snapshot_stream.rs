@@ -345,7 +345,7 @@ fn a_transfer_outlives_a_failover_and_can_be_interrupted() {
 
         site.piped(FAR, "snapshot receive copy")?.feed(first)?;
         let left = site.volumes(FAR)?;
-        ensure!(matches!(&left[..], [name] if name.starts_with("copy.unfinished-")), "{left:?}");
+        ensure!(left == ["copy"] && site.ok(FAR, "snapshot create copy@half").is_err(), "{left:?}");
         fs::write(site.file("mon"), &stream)?;
         site.ok(FAR, "snapshot receive copy --from mon")?;
         ensure!(site.volumes(FAR)? == ["copy"]);

@@ -168,6 +168,16 @@ impl Judge<'_> {
             let text = format!("{name} cannot use {}", broken.join("; "));
             self.add(K::PoolUnusable, name, text, "mend it, or forget it with `blkrepl pool remove`");
         }
+        let full: Vec<_> = node.storage.iter().filter_map(StorageView::fullness).collect();
+        if !full.is_empty() {
+            let text = format!("on {name}, {}", full.join("; "));
+            self.add(
+                K::PoolFull,
+                name,
+                text,
+                "enlarge it, move replicas to other nodes, or delete snapshots",
+            );
+        }
         let short: Vec<_> = node.storage.iter().filter_map(StorageView::shortage).collect();
         if !short.is_empty() {
             let text = format!("thin volumes may overfill a disk of {name}: {}", short.join("; "));
@@ -204,6 +214,15 @@ impl Judge<'_> {
                 text,
                 format!("free space on {node} first, or mend its disk; no restart is needed"),
             );
+        }
+        // The command is attached while it writes.
+        if let Some(fill) = volume.fill.as_ref().filter(|fill| !fill.is_finished && volume.attached.is_none())
+        {
+            let text =
+                format!("volume {name} is not finished, and admits no client: it is to hold {}", fill.what);
+            let advice =
+                format!("if that command has ended, repeat it, or type `blkrepl volume delete {name}`");
+            self.add(K::Unfinished, name, text, advice);
         }
         if volume.copies_differ() {
             let advice = format!("`blkrepl volume verify {name} --status` tells where, and what to do");

@@ -66,10 +66,13 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         }
         K::NoTakeover => loss.volumes.push("v00".into()),
         K::NoStandby => drop(loss.services.insert("db".into(), "n2 is barred".into())),
-        K::PoolUnusable | K::Overfill => {
-            let room = json!({"size_bytes": 9, "free_bytes": 4, "promised_bytes": 5});
+        K::PoolUnusable | K::PoolFull | K::Overfill => {
+            let room = match kind {
+                K::PoolFull => json!({"size_bytes": 100, "free_bytes": 4, "promised_bytes": 1}),
+                _ => json!({"size_bytes": 9, "free_bytes": 4, "promised_bytes": 5}),
+            };
             let (room, error) =
-                if kind == K::Overfill { (Some(room), None) } else { (None, Some("it is gone")) };
+                if kind != K::PoolUnusable { (Some(room), None) } else { (None, Some("it is gone")) };
             let pool =
                 json!({"pool": "fast", "kind": "lvm_thin", "path": "vg0/thin", "room": room, "error": error});
             nodes[0].storage.push(serde_json::from_value(pool).unwrap());
@@ -114,6 +117,10 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         }
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
         K::NoSentry => nodes[0].lacks_sentry = true,
+        K::Unfinished => {
+            let fill = json!({"source": "0".repeat(32), "what": "a copy of db@monday", "is_finished": false});
+            (volume.fill, volume.attached) = (serde_json::from_value(fill).unwrap(), None);
+        }
         K::Demoted => (volume.serving, volume.demoted) = (false, true),
         K::Drained => nodes[1].duty = Some(Duty::Drained),
         K::ServicePaused => service.paused = true,

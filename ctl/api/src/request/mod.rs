@@ -127,12 +127,18 @@ macro_rules! requests {
             }
 
             /// The names of the fields that the audit line shows, in order.
-            pub fn audited_fields(&self) -> impl Iterator<Item = &'static str> {
+            pub fn audited_fields(&self) -> Vec<&'static str> {
                 // The patterns have no `..`, so a new field does not compile until its row names it.
                 let fields: &[(&str, &str)] = match self {
                     $(Self::$name($name { $($field: _),* }) => &[$((stringify!($field), stringify!($($hidden)?))),*],)*
                 };
-                fields.iter().filter(|(_, hidden)| hidden.is_empty()).map(|(name, _)| *name)
+                // These two stand flattened in JSON.
+                let in_json = |name| match name {
+                    "spec" => crate::VolumeSpec::FIELDS.to_vec(),
+                    "new" => Self::from(VolumeCreate::default()).audited_fields(),
+                    name => vec![name],
+                };
+                fields.iter().filter(|(_, hidden)| hidden.is_empty()).flat_map(|(name, _)| in_json(*name)).collect()
             }
         }
     };
@@ -167,12 +173,14 @@ requests! {
     ConfigFile {} -> std::path::PathBuf, Inspect, AnyNode;
     PoolAdd { pool, nodes, dir, lvm } -> Done, Change, FullNode;
     PoolRemove { pool, nodes } -> Done, Change, FullNode;
-    VolumeCreate { volume, size, replicas, durability, checksums, sharing, overwrite, pool, disks, copies, labels }
-        -> Done, Change, FullNode;
-    VolumeAdopt { volume, size, adopt, disks, replicas, durability, checksums, sharing, overwrite, pool, labels }
-        -> Done, Change, FullNode;
+    VolumeCreate {
+        volume, size, replicas, durability, checksums, spec, overwrite, pool, disks, copies, if_missing,
+        fill, fill_bytes: _
+    } -> Done, Change, FullNode;
+    VolumeAdopt { new, adopt } -> Done, Change, FullNode;
+    VolumeFill { volume, id: _, unfinished: _, fill, fill_bytes: _ } -> Done, Change, FullNode;
     VolumeRelease { volume, to_drbd } -> Done, Change, FullNode;
-    VolumeSet { volume, sharing, change, allow, restore_after_s, labels } -> Done, Change, FullNode;
+    VolumeSet { volume, spec } -> Done, Change, FullNode;
     SnapshotSchedule { volumes, keep, freeze } -> Done, Change, FullNode;
     SnapshotUnschedule { volumes } -> Done, Change, FullNode;
     SnapshotSchedules { volumes } -> Vec<ScheduleView>, Look(Nowhere), AnyNode;

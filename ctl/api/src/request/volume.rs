@@ -1,18 +1,18 @@
 //! Requests about one volume.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use blkrepl_cluster::fill::Fill;
 use blkrepl_core::types::Durability;
+use blkrepl_snapshots::PointId;
 use clap::{Args, ValueHint};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use crate::is_false;
-use crate::labels::{LabelChange, Labels};
 use crate::refusal::{Refusal, RefusalKind};
-use crate::security::{Access, parse_grants};
-use crate::settings::{SettingsChange, SharingWord};
+use crate::spec::VolumeSpec;
 
 /// Why a volume is served or not, and what would happen if a node died.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
@@ -26,7 +26,7 @@ pub struct Why {
 }
 
 /// Create a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeCreate {
     /// Name of the volume.
@@ -39,12 +39,12 @@ pub struct VolumeCreate {
     /// `flush` or `always`.
     #[serde(default)]
     pub durability: Durability,
-    /// Keep checksums at rest; `null`: the cluster's default.
+    /// The same as `checksums` in `change`, where released nodes do not look for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksums: Option<bool>,
-    /// `exclusive` or `shared`.
-    #[serde(default)]
-    pub sharing: SharingWord,
+    /// Settings, sharing, clients and labels.
+    #[serde(flatten)]
+    pub spec: VolumeSpec,
     /// Names of nodes whose disks or files are overwritten, whatever they hold.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overwrite: Vec<String>,
@@ -57,46 +57,54 @@ pub struct VolumeCreate {
     /// In place of `replicas`: how many nodes are chosen, by their free room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u8>,
-    /// Labels of the volume.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    pub labels: Labels,
+    /// Succeed if the volume exists and has all that the request names.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub if_missing: bool,
+    /// The content that the caller is going to write. It ends its work with [`VolumeFill`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fill: Option<Fill>,
+    /// The bytes of that content, for which each replica must have room.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fill_bytes: Option<u64>,
 }
 
-/// Adopt an existing file or disk: make it a volume in place, with its content.
+/// Adopt an existing file or disk: make it a volume in place, with its content. In JSON, `adopt` stands beside the
+/// fields of [`VolumeCreate`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(try_from = "Map<String, Value>")]
 pub struct VolumeAdopt {
-    /// Name of the volume.
-    pub volume: String,
     /// The file or disk.
     pub adopt: NodePath,
-    /// Paths of the replicas on other nodes. A node that is not named uses its node.toml, or else its pool.
-    #[serde(default)]
-    pub disks: Vec<NodePath>,
-    /// Required size in bytes; 0: the size of the file or disk.
-    #[serde(default)]
-    pub size: u64,
-    /// Names of nodes; empty: all data nodes.
-    #[serde(default)]
-    pub replicas: Vec<String>,
-    /// `flush` or `always`.
-    #[serde(default)]
-    pub durability: Durability,
-    /// Keep checksums at rest; `null`: the cluster's default.
+    /// The volume. Its `disks` are those of the other nodes, and its `size` may be 0 for that of the file or disk.
+    #[serde(flatten)]
+    pub new: VolumeCreate,
+}
+
+impl TryFrom<Map<String, Value>> for VolumeAdopt {
+    type Error = serde_json::Error;
+
+    fn try_from(mut fields: Map<String, Value>) -> Result<Self, Self::Error> {
+        let adopt = fields.remove("adopt").ok_or_else(|| serde::de::Error::missing_field("adopt"))?;
+        fields.entry("size").or_insert(0.into());
+        Ok(Self { adopt: serde_json::from_value(adopt)?, new: serde_json::from_value(fields.into())? })
+    }
+}
+
+/// Begin to fill an empty volume, or finish or withdraw a fill.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeFill {
+    /// Name of the volume.
+    pub volume: String,
+    /// Its id, as the status shows it.
+    pub id: String,
+    /// The source of its unfinished fill; `null` if it has none.
+    pub unfinished: Option<PointId>,
+    /// Its fill from now on.
+    pub fill: Option<Fill>,
+    /// As in [`VolumeCreate`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub checksums: Option<bool>,
-    /// `exclusive` or `shared`.
-    #[serde(default)]
-    pub sharing: SharingWord,
-    /// Names of other nodes whose disks or files are overwritten, whatever they hold.
-    #[serde(default)]
-    pub overwrite: Vec<String>,
-    /// Name of the pool for the replicas without a path; `null`: each node's only pool.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pool: Option<String>,
-    /// Labels of the volume.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    pub labels: Labels,
+    pub fill_bytes: Option<u64>,
 }
 
 /// Delete a volume whose disks go back to DRBD.
@@ -118,52 +126,8 @@ pub struct VolumeSet {
     pub volume: String,
     /// What changes.
     #[command(flatten)]
-    #[serde(default)]
-    pub change: SettingsChange,
-    /// How many client hosts may be attached at once. `exclusive` is refused while several hosts that may write are
-    /// connected. If only one is connected, it stays attached [initially: exclusive].
-    #[arg(long, value_enum)]
-    #[serde(default)]
-    pub sharing: Option<SharingWord>,
-    /// The complete list of the clients with a certificate that may use the volume, such as `db,backup:ro`, or `none`.
-    /// `:ro` allows only reading. The node closes the connections of clients that are not in the list.
-    #[arg(long, value_name = "CLIENTS", value_parser = parse_grants)]
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub allow: Option<BTreeMap<String, Access>>,
-    /// Once a node with a replica has been away for this long, such as 30m, restore that copy on the data node with
-    /// the most room [initially: never].
-    #[arg(long = "restore-after", value_name = "TIME|never", value_parser = parse_restore_after)]
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restore_after_s: Option<u64>,
-    /// The new value of each label that changes; `null` removes a label.
-    #[arg(skip)]
-    #[serde(default, skip_serializing_if = "LabelChange::is_empty")]
-    pub labels: LabelChange,
-}
-
-impl VolumeSet {
-    /// True if the request names any setting other than labels.
-    pub fn changes_more_than_labels(&self) -> bool {
-        let Self { volume: _, change, sharing, allow, restore_after_s, labels: _ } = self;
-        *change != SettingsChange::default()
-            || sharing.is_some()
-            || allow.is_some()
-            || restore_after_s.is_some()
-    }
-}
-
-/// Parses a time with a unit as seconds, and `never` as 0.
-///
-/// # Errors
-/// The text is neither, or the time is out of range.
-pub fn parse_restore_after(text: &str) -> Result<u64, Refusal> {
-    match text {
-        "never" => Ok(0),
-        _ if text.trim().parse::<u64>().is_ok() => {
-            Err(RefusalKind::Invalid.with("give a time such as 30m, or never"))
-        }
-        _ => crate::time::seconds(blkrepl_cluster::pools::RESTORE_AFTER_S)(text),
-    }
+    #[serde(flatten)]
+    pub spec: VolumeSpec,
 }
 
 /// Reserve, enlarge or give up the snapshot space of a volume.

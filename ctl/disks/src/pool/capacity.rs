@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use blkrepl_api::storage::{PlaceView, Room, StorageView};
+use blkrepl_api::storage::{PlaceView, Room, StorageKind, StorageView};
 use blkrepl_cluster::pools::Backing;
 use blkrepl_core::types::VolumeId;
 use serde::{Deserialize, Serialize};
@@ -95,6 +95,15 @@ pub fn measure(home: &Path, pools: &[(String, Backing)], replicas: &[Occupant]) 
         (*volume, PlaceView { path: path.to_string_lossy().into(), pool: pool.clone(), taken_bytes })
     };
     Capacity { storage, places: replicas.iter().filter(|one| !one.is_store).map(place).collect() }
+}
+
+/// A measured pool, without its room if it takes no write. The file system of a dead disk still tells its size.
+pub fn probed(storage: StorageView) -> StorageView {
+    let is_dir = storage.pool.is_some() && storage.kind == StorageKind::Dir && storage.room.is_some();
+    match is_dir.then(|| dir::write_mark(&storage.path)) {
+        Some(Err(error)) => StorageView { room: None, error: Some(error.to_string()), ..storage },
+        _ => storage,
+    }
 }
 
 fn of_group<'a>(

@@ -1,6 +1,8 @@
 //! A pool that is a directory. A mark in it shows that its file system is mounted. Without the mark, replicas would
 //! silently end up on the file system below the mount point.
 
+use std::fs::OpenOptions;
+use std::io::Write;
 use std::path::Path;
 
 use blkrepl_api::storage::Room;
@@ -20,13 +22,18 @@ pub(super) fn mark(dir: &str) -> Result<(), FilesError> {
     if blkrepl_storage::names_device(&Path::new(dir).join(MARK)) {
         return Err(FilesError::Pool(format!("{dir} is for devices; name a volume group with --lvm")));
     }
-    let text = b"blkrepl keeps replicas in this directory, as long as this file is here.\n";
-    check(dir).or_else(|_| {
-        // Only the name counts, and nodes that share a machine may write it at the same time.
-        let mark = Path::new(dir).join(MARK);
-        let written = std::fs::write(&mark, text).and_then(|()| durable::sync_directory_of(&mark));
-        written.map_err(|error| FilesError::Pool(format!("cannot write to {dir}: {error}")))
-    })
+    check(dir).or_else(|_| write_mark(dir))
+}
+
+/// Writes the mark through to the disk. Only its name counts, and nodes that share a machine may write it at once.
+pub(super) fn write_mark(dir: &str) -> Result<(), FilesError> {
+    let mark = Path::new(dir).join(MARK);
+    let write = || {
+        let mut file = OpenOptions::new().write(true).create(true).truncate(false).open(&mark)?;
+        file.write_all(b"blkrepl keeps replicas in this directory, as long as this file is here.\n")?;
+        file.sync_data().and_then(|()| durable::sync_directory_of(&mark))
+    };
+    write().map_err(|error| FilesError::Pool(format!("cannot write to {dir}: {error}")))
 }
 
 /// Fails unless the directory has the mark.

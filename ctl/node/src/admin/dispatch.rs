@@ -6,9 +6,9 @@ use std::time::Duration;
 use blkrepl_api::health::FEW_VOLUMES_MAX;
 use blkrepl_api::intent::IntentView;
 use blkrepl_api::notify::channels;
-use blkrepl_api::request::{AnsweredBy, CaughtUp, VolumeAdopt, VolumeCreate};
+use blkrepl_api::request::{AnsweredBy, CaughtUp};
 use blkrepl_api::security::ClientView;
-use blkrepl_api::{Done, Policy, Refusal, RefusalKind, Reply, Request, StatusView, TypedRequest};
+use blkrepl_api::{Policy, Refusal, RefusalKind, Reply, Request, StatusView, TypedRequest};
 use blkrepl_host::task;
 use blkrepl_raft::only_votes;
 
@@ -23,7 +23,7 @@ use crate::operations::status::{of_names, patient_status, status};
 use crate::operations::volume::replicas;
 use crate::operations::volume::retry::while_overtaken;
 use crate::operations::volume::{
-    adopt, clients, create, handover, labels, promote, release, rename, resize, settings, snapshot_space,
+    adopt, clients, create, fill, handover, promote, release, rename, resize, settings, snapshot_space,
     verify,
 };
 use crate::operations::{
@@ -70,16 +70,6 @@ async fn intent(cluster: &Cluster) -> IntentView {
     IntentView::of(&cluster.state(), outdated)
 }
 
-async fn create_volume(cluster: &Cluster, ops: &Arc<Operations>, r: &VolumeCreate) -> Result<Done, Refusal> {
-    let created = labels::create_with(cluster, &r.volume, &r.labels, create::create(ops, r)).await;
-    clients::and_share(ops, &r.volume, created, r.sharing).await
-}
-
-async fn adopt_volume(cluster: &Cluster, ops: &Arc<Operations>, r: &VolumeAdopt) -> Result<Done, Refusal> {
-    let created = labels::create_with(cluster, &r.volume, &r.labels, adopt::create(ops, r)).await;
-    clients::and_share(ops, &r.volume, created, r.sharing).await
-}
-
 async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
     let Dispatcher { cluster, operations: ops, historian, .. } = dispatcher;
     if let Err(refusal) = check_answerable(dispatcher, &request).await {
@@ -117,8 +107,9 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::ConfigFile(r) => reply(r, Ok(cluster.config.file.clone())),
         Request::PoolAdd(r) => reply(r, pools::add(ops, r).await),
         Request::PoolRemove(r) => reply(r, pools::remove(ops, r).await),
-        Request::VolumeCreate(r) => reply(r, create_volume(cluster, ops, r).await),
-        Request::VolumeAdopt(r) => reply(r, adopt_volume(cluster, ops, r).await),
+        Request::VolumeCreate(r) => reply(r, create::create(ops, r).await),
+        Request::VolumeAdopt(r) => reply(r, adopt::create(ops, r).await),
+        Request::VolumeFill(r) => reply(r, fill::set(ops, r).await),
         Request::VolumeRelease(r) => reply(r, release::release(ops, &r.volume, r.to_drbd).await),
         Request::VolumeSet(r) => {
             reply(r, while_overtaken(cluster, &r.volume, || settings::set(ops, r)).await)

@@ -58,6 +58,7 @@ pub(crate) fn cluster(in_sync: &[u64]) -> ClusterState {
         formerly: None,
         labels: Default::default(),
         store_limit: None,
+        fill: None,
         lineage: LineageId(9),
         history: Vec::new(),
         index: LogIndex(7),

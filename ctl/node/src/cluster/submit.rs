@@ -1,7 +1,7 @@
 //! Submits the commands of operators to Raft, or tries them on a copy of the cluster state.
 
 use blkrepl_api::{Refusal, RefusalKind};
-use blkrepl_cluster::{Applied, ClusterOp, Refused, judge};
+use blkrepl_cluster::{Applied, ClusterOp, Level, Refused, judge};
 use blkrepl_core::types::LogIndex;
 use blkrepl_raft::SubmitError;
 
@@ -28,10 +28,31 @@ impl Cluster {
         }
     }
 
+    /// Commits the parts of a volume's description: all of them, or none. A cluster with older releases takes them one
+    /// by one, so the first should be the one that another change can overtake.
+    pub(crate) async fn submit_together(&self, ops: Vec<ClusterOp>) -> Result<(), Refusal> {
+        if ops.len() > 1 && self.state().level >= Level::SPECS {
+            return self.submit(ClusterOp::Together(ops)).await.map(drop);
+        }
+        for (done, op) in ops.into_iter().enumerate() {
+            self.submit(op).await.map_err(|why| match done {
+                0 => why,
+                _ => RefusalKind::Uncertain
+                    .with(format!("{why}. Only a part was done; see `blkrepl volume show VOLUME`")),
+            })?;
+        }
+        Ok(())
+    }
+
     /// Fails as [`Self::submit`] would now, and changes nothing. Every dry run, and every command that has work to do
     /// before its commit, asks this. An epoch that has passed is no obstacle, because the commit is prepared again.
     pub(crate) fn judge(&self, op: ClusterOp) -> Result<(), Refusal> {
-        match judge(&self.state(), self.config.id, op) {
+        self.judge_together(vec![op])
+    }
+
+    /// As [`Self::judge`], for [`Self::submit_together`].
+    pub(crate) fn judge_together(&self, ops: Vec<ClusterOp>) -> Result<(), Refusal> {
+        match judge(&self.state(), self.config.id, ops) {
             Ok(()) | Err(Refused::Overtaken(_)) => Ok(()),
             Err(why) => Err(why.into()),
         }

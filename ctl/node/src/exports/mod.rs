@@ -16,6 +16,7 @@ mod snapshots;
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
 
+use blkrepl_cluster::fill::EXPORT_MARK;
 use blkrepl_cluster::security::Owner;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::Fingerprint;
@@ -157,7 +158,23 @@ impl NodeExports {
         self.key().is_none_or(|key| access(key).is_some())
     }
 
-    fn find<'a>(&self, state: &'a ClusterState, name: &str) -> Result<&'a VolumeRecord, ExportRefusal> {
+    /// The volume of an export. A volume that is being filled has only the export of its fill.
+    fn find<'a>(&self, state: &'a ClusterState, export: &str) -> Result<&'a VolumeRecord, ExportRefusal> {
+        let volume = self.find_allowed(state, export.split(EXPORT_MARK).next().unwrap_or(export))?;
+        if volume.unfinished().is_none_or(|fill| fill.export(&volume.name) != export) {
+            volume.check_finished().map_err(|why| ExportRefusal::Policy(why.to_string()))?;
+            if export.contains(EXPORT_MARK) {
+                return Err(ExportRefusal::Policy(format!("volume {} is not being filled", volume.name)));
+            }
+        }
+        Ok(volume)
+    }
+
+    fn find_allowed<'a>(
+        &self,
+        state: &'a ClusterState,
+        name: &str,
+    ) -> Result<&'a VolumeRecord, ExportRefusal> {
         let found = match name {
             "" => match self.allowed(state)[..] {
                 [only] => Some(only),
@@ -232,6 +249,7 @@ impl Exports for NodeExports {
         let Ok(node) = self.node() else { return Vec::new() };
         let state = node.cluster.state();
         let mut volumes = self.allowed(&state);
+        volumes.retain(|volume| volume.unfinished().is_none());
         // `nbdinfo --list` opens each export, and fails at the first refusal, so list only the volumes whose primary is
         // here. A node that is primary of no volume lists all of them, and the refusal then names the primary.
         let is_here =
@@ -274,7 +292,10 @@ impl Exports for NodeExports {
             lineage: Some(volume.lineage.0),
             fast_zero: nature.is_some_and(|nature| nature.makes_holes),
             // Use the replica's size: the cluster state may show a larger size before the volume's thread has it.
-            ..ExportInfo::new(volume.name.clone(), served.growth.size)
+            ..ExportInfo::new(
+                if name.is_empty() { &volume.name } else { name }.to_owned(),
+                served.growth.size,
+            )
         })
     }
 

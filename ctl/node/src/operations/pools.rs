@@ -150,7 +150,10 @@ impl Handler<calls::AcceptPool> for Operations {
 impl Handler<calls::Measure> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Measure) -> Result<Vec<StorageView>, Refusal> {
         catch_up(&self.cluster, Some(call.known)).await?;
-        let measured = tokio::time::timeout(CALL_TIMEOUT, self.volumes.measure()).await;
-        Ok(measured.map_err(|_| "its disks do not answer")?.storage)
+        let measuring = async {
+            let storage = self.volumes.measure().await.storage;
+            self.blocking(|_| Ok(storage.into_iter().map(pool::capacity::probed).collect())).await
+        };
+        tokio::time::timeout(CALL_TIMEOUT, measuring).await.map_err(|_| "its disks do not answer")?
     }
 }

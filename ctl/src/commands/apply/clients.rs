@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use blkrepl_api::SettingsChange;
+use blkrepl_api::VolumeSpec;
 use blkrepl_api::events::wall_ms;
 use blkrepl_api::request::{ClientAdd, ClientRemove, VolumeSet};
 use blkrepl_api::security::Access;
@@ -63,14 +63,9 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
     for volume in draft.target.volumes.keys() {
         let allow = allowed(&draft.target.clients, volume);
         if allow != allowed(&before, volume) {
-            let (volume, change) = (volume.clone(), SettingsChange::default());
             let request = VolumeSet {
-                volume,
-                change,
-                sharing: None,
-                allow: Some(allow),
-                restore_after_s: None,
-                labels: Default::default(),
+                volume: volume.clone(),
+                spec: VolumeSpec { allow: Some(allow), ..Default::default() },
             };
             draft.plan.steps.push(Step::Change(request.into()));
         }

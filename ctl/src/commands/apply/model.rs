@@ -53,7 +53,7 @@ impl Model {
             id: VolumeId(u128::from(self.0.applied.0) + 1),
             name: name.into(),
             geometry: geometry.map_err(|why| Refused::Invalid(why.to_string()))?,
-            settings: volume.settings_change().of(VolumeSettings::default()),
+            settings: volume.settings.as_change().of(VolumeSettings::default()),
             replicas: vec![HOLDER.node],
             first: HOLDER,
             lineage: LineageId(1),

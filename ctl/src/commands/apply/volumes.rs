@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blkrepl_api::request::{ReplicaAdd, ReplicaRemove, VolumeCreate, VolumeDelete, VolumeResize, VolumeSet};
-use blkrepl_api::{NodeKind, NodePath, labels, word};
+use blkrepl_api::{NodeKind, NodePath, VolumeSpec, labels, word};
 use blkrepl_cluster::Level;
 use blkrepl_core::types::REPLICAS_MAX;
 
@@ -75,30 +75,28 @@ fn create_one(draft: &mut Draft<'_>, name: &str, volume: &Volume) {
     let (replicas, later): (Vec<String>, Vec<String>) = replicas
         .into_iter()
         .partition(|node| matches!(site(volume, node), (own, disk) if own == pool || disk.is_some()));
+    let mut spec = change_of(&Volume::default(), volume);
+    let checksums = spec.change.checksums.take();
+    // An older node takes the rest only in a request of its own.
+    let is_old = draft.present.status.feature_level < u32::from(Level::SPECS);
+    let rest = is_old.then(|| VolumeSpec {
+        change: std::mem::take(&mut spec.change),
+        restore_after_s: spec.restore_after_s.take(),
+        ..Default::default()
+    });
     draft.step(Step::Create(VolumeCreate {
         volume: name.into(),
         size: volume.size,
         disks: replicas.iter().filter_map(|node| site(volume, node).1).collect(),
         replicas,
         durability: volume.durability,
-        checksums: volume.checksums,
-        sharing: volume.sharing,
-        overwrite: Vec::new(),
+        checksums,
+        spec,
         pool,
         copies: volume.copies,
-        labels: volume.labels.clone(),
+        ..Default::default()
     }));
-    set(
-        draft,
-        name,
-        &Volume {
-            checksums: volume.checksums,
-            sharing: volume.sharing,
-            labels: volume.labels.clone(),
-            ..Volume::default()
-        },
-        volume,
-    );
+    set(draft, name, rest.unwrap_or_default());
     later.iter().for_each(|node| add_replica(draft, name, volume, node));
     snapshot_space::plan(draft, name, &Volume::default(), volume);
 }
@@ -137,7 +135,7 @@ pub(super) fn change(draft: &mut Draft<'_>) {
             let why = format!("a volume cannot shrink; write \"{}\" or more", exact_size(old.size));
             draft.places.wrong(&["volume", name, "size"], why);
         }
-        set(draft, name, old, new);
+        set(draft, name, change_of(old, new));
         let checksums = new.checksums.or(old.checksums).filter(|is_on| *is_on);
         // Replicas move before the volume grows, because the disk that is left may be too small.
         let replicas = move_replicas(draft, name, old, new);
@@ -171,15 +169,19 @@ pub(super) fn delete(draft: &mut Draft<'_>) {
     }
 }
 
-fn set(draft: &mut Draft<'_>, name: &str, old: &Volume, new: &Volume) {
+/// The parts of the description that differ.
+fn change_of(old: &Volume, new: &Volume) -> VolumeSpec {
     let sharing = (new.sharing != old.sharing).then_some(new.sharing);
     let restore_after_s = (new.restore_after_s != old.restore_after_s).then_some(new.restore_after_s);
     let labels = labels::difference(&old.labels, &new.labels);
-    let mut change = if new.settings == old.settings { Default::default() } else { new.settings_change() };
+    let mut change = if new.settings == old.settings { Default::default() } else { new.settings.as_change() };
     change.checksums = new.checksums.filter(|is_on| *is_on != (old.checksums == Some(true)));
-    let request = VolumeSet { volume: name.into(), change, sharing, allow: None, restore_after_s, labels };
-    if request.changes_more_than_labels() || !request.labels.is_empty() {
-        draft.step(Step::Change(request.into()));
+    VolumeSpec { change, sharing, allow: None, restore_after_s, labels }
+}
+
+fn set(draft: &mut Draft<'_>, name: &str, spec: VolumeSpec) {
+    if !spec.is_empty() {
+        draft.step(Step::Change(VolumeSet { volume: name.into(), spec }.into()));
     }
 }
 

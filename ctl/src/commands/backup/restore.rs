@@ -3,30 +3,30 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::overview::words::span;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, parse_volumes};
-use blkrepl_api::{Durability, NodePath, Refusal, RefusalKind, SharingWord, request};
+use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_host::args::path;
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use clap::{Args, ValueHint};
 use serde::Serialize;
 
-use super::chain::read::read_whole;
+use super::chain::read::{data_bytes, read_whole};
 use super::chain::{Backup, Directory, Image, Manifest, qemu};
 use super::take::Names;
 use super::view::ImageView;
 use super::when::{self, Until};
+use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::{NewVolume, Progress, VolumeWriter};
+use crate::transfer::{NewVolume, Progress, VolumeWriter, member_id};
 
 /// Create volumes from a backup, in this cluster or in a new one.
 ///
-/// No volume with data is changed. A new volume gets its name only when its content is whole and has the hash of the
-/// backup. The command needs `qemu-img` and `qemu-nbd`.
+/// No volume with data is changed. A new volume admits clients only when its content is whole and has the hash of the
+/// backup. The command takes the flags of `volume create`, and needs `qemu-img` and `qemu-nbd`.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Restore the newest backup as the volume 'copy'", "blkrepl restore --from /mnt/backup/vol0 --as copy"),
@@ -50,18 +50,8 @@ pub(crate) struct RestoreArgs {
     /// Names of the new volumes, separated by commas: one for each restored volume.
     #[arg(long = "as", value_name = "NAMES", value_parser = parse_volumes, value_hint = ValueHint::Other)]
     names: Names,
-    /// The nodes that hold a replica, separated by commas. The first node becomes primary [default: all data nodes].
-    #[arg(long, value_delimiter = ',')]
-    replicas: Vec<String>,
-    /// The pool for the replicas [default: each node's only pool; without a pool, a file in the node's directory].
-    #[arg(long)]
-    pool: Option<String>,
-    /// The file or disk for the replica of a node, in place of a pool. May be repeated.
-    #[arg(long, value_name = "NODE:PATH")]
-    disk: Vec<NodePath>,
-    /// Keep a checksum of each block of the new volumes [default: as for `volume create`].
-    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
-    checksums: Option<bool>,
+    #[command(flatten)]
+    placement: PlacementArgs,
     /// Print which backup would be restored, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -86,7 +76,7 @@ struct RestoredVolume {
 
 impl RestoreArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
-        if self.names.len() > 1 && !self.disk.is_empty() {
+        if self.names.len() > 1 && !self.placement.disk.is_empty() {
             return Err(Refusal::invalid(
                 "--disk is for one volume; restore each by itself, with the same --at",
             )
@@ -106,8 +96,14 @@ impl RestoreArgs {
             directory.check_headers(image, interrupt).with_context(|| {
                 format!("{which} cannot be restored; `blkrepl backup check` shows which backups can")
             })?;
-            planned.push((NewVolume::plan(invocation, self.request(name, image), id, interrupt)?, image));
-            lines += &format!("\n{} as {name}, {}", image.volume, bytes(image.size));
+            let wanted = self
+                .placement
+                .request_with_data(name, image.size, || data_bytes(&directory, image, interrupt))?;
+            let what = format!("the backup of {} of {}", image.volume, when::shown(time));
+            let new = NewVolume::plan(invocation, wanted, member_id(id, &image.volume), what, interrupt)?;
+            let kept = if new.finished().is_some() { ", which exists already" } else { "" };
+            planned.extend(kept.is_empty().then_some((new, image)));
+            lines += &format!("\n{} as {name}{kept}, {}", image.volume, bytes(image.size));
             volumes.push(RestoredVolume { image: ImageView::of(image, None), name: name.clone() });
         }
         if !self.dry_run {
@@ -168,25 +164,9 @@ impl RestoreArgs {
             ))
         })
     }
-
-    fn request(&self, name: &str, image: &Image) -> request::VolumeCreate {
-        request::VolumeCreate {
-            labels: Default::default(),
-            volume: name.into(),
-            size: image.size,
-            replicas: self.replicas.iter().map(|node| node.trim().into()).collect(),
-            durability: Durability::default(),
-            checksums: self.checksums,
-            sharing: SharingWord::default(),
-            overwrite: Vec::new(),
-            pool: self.pool.clone(),
-            disks: self.disk.clone(),
-            copies: None,
-        }
-    }
 }
 
-/// Fills each volume while those before it are still unfinished. So none gets its name unless all are whole.
+/// Fills each volume while those before it are still unfinished. So none admits clients unless all are whole.
 fn fill(
     mut planned: Vec<(NewVolume<'_>, &Image)>,
     directory: &Directory,
@@ -205,5 +185,5 @@ fn fill(
         writer.flush()?;
         fill(planned, directory, interrupt)
     };
-    volume.fill(content, |_| Ok(())).map(drop)
+    volume.fill(content, || Ok(())).map(drop)
 }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::labels::Labels;
 use blkrepl_api::security::Access;
-use blkrepl_api::{Durability, SettingsChange, SettingsView, SharingWord};
+use blkrepl_api::{Durability, SettingsView, SharingWord};
 use blkrepl_cluster::Retention;
 use blkrepl_cluster::health::FindingKind;
 use blkrepl_cluster::notify::{Secret, Settings};
@@ -125,19 +125,6 @@ impl Volume {
         let placed = replicas.iter().filter_map(|(node, place)| Some((node.clone(), place.clone()?)));
         let storage = placed.filter(|_| pool.is_none()).collect();
         Self { replicas: replicas.into_keys().collect(), copies: None, pool, storage, ..self }
-    }
-
-    /// The change that gives any volume the settings of this one, and leaves its checksums alone.
-    pub(crate) fn settings_change(&self) -> SettingsChange {
-        let settings = self.settings;
-        SettingsChange {
-            peer_timeout_ms: Some(settings.peer_timeout_ms),
-            disk_timeout_ms: Some(settings.disk_timeout_ms),
-            intent_regions_max: Some(settings.intent_regions_max),
-            resync_window_bytes: Some(settings.resync_window_bytes),
-            resync_latency_ms: Some(settings.resync_latency_ms),
-            checksums: None,
-        }
     }
 }
 

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use blkrepl_api::client::{self, ClientError};
 use blkrepl_api::size::parse_volume_size;
-use blkrepl_api::{Durability, Refusal, SharingWord, StatusView, request};
+use blkrepl_api::{Durability, Refusal, StatusView, request};
 use blkrepl_host::args::{durability, path};
 use blkrepl_host::node_dir::DirLock;
 use blkrepl_host::signals::Interrupt;
@@ -204,17 +204,10 @@ impl DevCluster {
             bail!("{} has not registered yet", missing.name);
         }
         let request = request::VolumeCreate {
-            labels: Default::default(),
             volume: self.supervisor.volume.clone(),
             size,
-            replicas: Vec::new(),
             durability,
-            checksums: None,
-            sharing: SharingWord::Exclusive,
-            overwrite: Vec::new(),
-            pool: None,
-            disks: Vec::new(),
-            copies: None,
+            ..Default::default()
         };
         let admin = &self.supervisor.nodes[0].config.admin;
         let done = client::ask(admin, &request, client::STATUS_TIMEOUT)?;

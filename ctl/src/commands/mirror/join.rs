@@ -5,7 +5,6 @@ use std::io::Read;
 use anyhow::{Context, Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::mirrors::MirrorView;
-use blkrepl_api::settings::SettingsChange;
 use blkrepl_api::snapshots::{PointId, parse_volumes};
 use blkrepl_api::{Refusal, RefusalKind, request};
 use blkrepl_host::console;
@@ -70,7 +69,7 @@ impl MirrorJoinArgs {
         if is_new && !self.reuse {
             self.create_volumes(invocation, &token, &request.volumes)?;
         } else if is_new {
-            request.volumes.iter().try_for_each(|volume| self.set_checksums(invocation, volume))?;
+            request.volumes.iter().try_for_each(|volume| self.describe(invocation, volume))?;
         }
         request.dry_run = false;
         let joined = invocation.finish(&request.into(), ANSWER_TIMEOUT, None)?;
@@ -80,19 +79,12 @@ impl MirrorJoinArgs {
         })
     }
 
-    /// Gives a volume that exists the checksums that the flag asks for.
-    fn set_checksums(&self, invocation: &Invocation, volume: &str) -> Result<()> {
-        let Some(checksums) = self.placement.request(volume, 0).checksums else { return Ok(()) };
-        let change = SettingsChange { checksums: Some(checksums), ..SettingsChange::default() };
-        let (sharing, allow, restore_after_s, labels) = Default::default();
-        invocation.ask(&request::VolumeSet {
-            volume: volume.into(),
-            change,
-            sharing,
-            allow,
-            restore_after_s,
-            labels,
-        })?;
+    /// Gives a volume that exists what the flags ask for.
+    fn describe(&self, invocation: &Invocation, volume: &str) -> Result<()> {
+        let spec = self.placement.request(volume, 0).whole_spec();
+        if !spec.is_empty() {
+            invocation.ask(&request::VolumeSet { volume: volume.into(), spec })?;
+        }
         Ok(())
     }
 
@@ -101,7 +93,7 @@ impl MirrorJoinArgs {
         let (interrupt, mut missing) = (Interrupt::default(), Vec::new());
         for (name, far) in names.iter().zip(&token.volumes) {
             let wanted = self.placement.request(name, far.size);
-            let plan = NewVolume::plan(invocation, wanted.clone(), PointId(token.id), &interrupt).map_err(
+            let plan = NewVolume::plan(invocation, wanted.clone(), PointId(token.id), String::new(), &interrupt).map_err(
                 |error| {
                     let exists =
                         error.downcast_ref::<Refusal>().is_some_and(|why| why.kind == RefusalKind::Exists);

@@ -54,7 +54,7 @@ impl MirrorTestArgs {
         let (snapshot, time) = hold(invocation, &view)?;
         let copied = view.volumes.iter().zip(&names).try_for_each(|(volume, name)| {
             let from = PointName { volumes: vec![volume.clone()], name: snapshot.clone() };
-            copy(invocation, self.placement.request(name, 0), &from, &interrupt).map(drop)
+            copy(invocation, name, &self.placement, &from, &interrupt).map(drop)
         });
         let released = release(invocation, &view);
         let made =

@@ -29,7 +29,7 @@ pub(crate) enum SnapshotCommand {
     Delete(delete::SnapshotDeleteArgs),
     Rollback(rollback::SnapshotRollbackArgs),
     Send(send::SnapshotSendArgs),
-    Receive(receive::SnapshotReceiveArgs),
+    Receive(Box<receive::SnapshotReceiveArgs>),
     Schedule(schedule::SnapshotScheduleArgs),
 }
 

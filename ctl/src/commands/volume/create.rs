@@ -6,12 +6,11 @@ use blkrepl_api::{NodePath, Refusal, request};
 use blkrepl_host::config;
 use clap::{Args, ValueHint};
 
-use super::content::{ContentArgs, Wanted};
+use super::content::ContentArgs;
 use super::from_snapshot;
 use super::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::create_volume;
 
 /// Create a volume filled with zeroes, with a file system, from a snapshot, or from an existing disk.
 #[derive(Debug, Args)]
@@ -54,43 +53,12 @@ impl VolumeCreateArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         config::check_name(&self.volume).map_err(Refusal::invalid)?;
         let request = self.placement.request(&self.volume, self.size.unwrap_or_default());
-        if let Some(from) = &self.from {
-            return from_snapshot::create(invocation, request, from);
+        match (&self.from, self.adopt.clone()) {
+            (Some(from), _) => from_snapshot::create(invocation, &self.volume, &self.placement, from),
+            (None, Some(adopt)) => {
+                invocation.change_reading_disks(&self.volume, &request::VolumeAdopt { adopt, new: request })
+            }
+            (None, None) => self.content.run(invocation, &request),
         }
-        let Some(adopt) = self.adopt.clone() else {
-            let create = || {
-                let created = create_volume(invocation, &request);
-                created.map_err(|error| error.downcast::<Refusal>().unwrap_or_else(Refusal::failed))
-            };
-            let wanted = Wanted { name: &self.volume, size: request.size, sharing: request.sharing };
-            return self.content.run(invocation, &wanted, create);
-        };
-        let request::VolumeCreate {
-            volume,
-            size,
-            replicas,
-            durability,
-            checksums,
-            sharing,
-            overwrite,
-            pool,
-            disks,
-            labels,
-            ..
-        } = request;
-        let adoption = request::VolumeAdopt {
-            volume,
-            adopt,
-            disks,
-            size,
-            replicas,
-            durability,
-            checksums,
-            sharing,
-            overwrite,
-            pool,
-            labels,
-        };
-        invocation.change_reading_disks(&self.volume, &adoption)
     }
 }

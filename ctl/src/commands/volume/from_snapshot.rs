@@ -2,33 +2,44 @@
 
 use anyhow::{Context, Result};
 use blkrepl_api::snapshots::PointName;
-use blkrepl_api::{Done, render, request};
+use blkrepl_api::{Done, render};
 use blkrepl_host::signals::Interrupt;
 
+use super::placement::PlacementArgs;
 use crate::run::Invocation;
-use crate::transfer::{NewVolume, PointReader, Progress, points_of};
+use crate::transfer::{NewVolume, PointReader, Progress, points_of, stream_id};
 
-pub(super) fn create(invocation: &Invocation, wanted: request::VolumeCreate, from: &PointName) -> Result<()> {
+pub(super) fn create(
+    invocation: &Invocation,
+    name: &str,
+    placement: &PlacementArgs,
+    from: &PointName,
+) -> Result<()> {
     let interrupt = Interrupt::install().context("cannot handle signals")?;
-    let done = copy(invocation, wanted, from, &interrupt)?;
+    let done = copy(invocation, name, placement, from, &interrupt)?;
     invocation.print(&done, || render::done(&done))
 }
 
-/// Creates the volume `wanted`, with the size and the content of the snapshot `from`.
+/// Creates the volume `name`, with the size and the content of the snapshot `from`.
 pub(crate) fn copy(
     invocation: &Invocation,
-    wanted: request::VolumeCreate,
+    name: &str,
+    placement: &PlacementArgs,
     from: &PointName,
     interrupt: &Interrupt,
 ) -> Result<Done> {
     let source = from.only_volume()?;
     let points = points_of(invocation, source)?;
     let point = points.snapshot(&from.name)?;
-    let wanted = request::VolumeCreate { size: point.size, ..wanted };
-    let new = NewVolume::plan(invocation, wanted, point.id, interrupt)?;
-    let reader = PointReader::open(invocation, source, point, None, interrupt)?;
+    let id = stream_id(&invocation.volume(source)?, point);
+    let mut reader = PointReader::open(invocation, source, point, None, interrupt)?;
+    let wanted = placement.request_with_data(name, point.size, || reader.data_bytes())?;
+    let new = NewVolume::plan(invocation, wanted, id, format!("a copy of {from}"), interrupt)?;
+    if let Some(done) = new.finished() {
+        return Ok(done);
+    }
     let mut progress = Progress::new(format!("copying {from}"), point.size);
-    let mut done = new.fill(|writer| reader.copy(&mut progress, |run| writer.write(run)), |_| Ok(()))?;
+    let mut done = new.fill(|writer| reader.copy(&mut progress, |run| writer.write(run)), || Ok(()))?;
     done.text += &format!("\nit holds a copy of {from}: {}", progress.summary());
     Ok(done)
 }

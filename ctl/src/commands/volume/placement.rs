@@ -1,9 +1,8 @@
 //! The flags that say where a new volume lies and how it is used, for every command that creates one.
 
 use anyhow::bail;
-use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::labels::{Labels, parse_new};
-use blkrepl_api::{Durability, NodePath, SharingWord, request};
+use blkrepl_api::{Durability, NodePath, VolumeSpec, request};
 use blkrepl_host::args::durability;
 use clap::Args;
 
@@ -11,7 +10,7 @@ use clap::Args;
 pub(crate) struct PlacementArgs {
     /// The file or disk for the replica of a node, in place of a pool. May be repeated.
     #[arg(long, value_name = "NODE:PATH")]
-    disk: Vec<NodePath>,
+    pub(crate) disk: Vec<NodePath>,
     /// The pool for the replicas [default: each node's only pool; without a pool, a file in the node's directory].
     #[arg(long)]
     pool: Option<String>,
@@ -26,13 +25,6 @@ pub(crate) struct PlacementArgs {
     /// When a write is on stable storage.
     #[arg(long, value_parser = durability(), default_value = "flush")]
     durability: Durability,
-    /// Keep a checksum of each block, so that a block that a disk returns wrong is healed and never served [default:
-    /// off].
-    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
-    checksums: Option<bool>,
-    /// How many client hosts may be attached at once.
-    #[arg(long, value_enum, default_value_t = SharingWord::Exclusive)]
-    sharing: SharingWord,
     /// Overwrite the data that the disk or files of this node already hold. Without this option, a node that finds data
     /// there refuses. May be repeated.
     #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = parse_listed)]
@@ -40,24 +32,48 @@ pub(crate) struct PlacementArgs {
     /// Give the volume a label. May be repeated.
     #[arg(long, short, value_name = "KEY=VALUE", alias = "labels", value_parser = parse_new)]
     label: Vec<Labels>,
+    /// Succeed, and change nothing, if the volume exists and has all that this command names.
+    #[arg(long)]
+    if_missing: bool,
+    /// Copy a snapshot or a backup although its data seems not to fit, as on a disk that compresses.
+    #[arg(long)]
+    no_room_check: bool,
+    #[command(flatten)]
+    spec: VolumeSpec,
 }
 
 impl PlacementArgs {
     /// The request for a volume with this name and size.
     pub(crate) fn request(&self, volume: &str, size: u64) -> request::VolumeCreate {
+        let mut spec = self.spec.clone();
+        spec.labels =
+            self.label.iter().flatten().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
         request::VolumeCreate {
             volume: volume.into(),
             size,
             replicas: self.replicas.clone(),
             durability: self.durability,
-            checksums: self.checksums,
-            sharing: self.sharing,
+            checksums: spec.change.checksums.take(),
+            spec,
             overwrite: self.overwrite.clone(),
             pool: self.pool.clone(),
             disks: self.disk.clone(),
             copies: self.copies,
-            labels: self.label.iter().flat_map(Labels::clone).collect(),
+            if_missing: self.if_missing,
+            fill: None,
+            fill_bytes: None,
         }
+    }
+
+    /// The request for a volume that is to be filled with as many bytes as `count` finds.
+    pub(crate) fn request_with_data(
+        &self,
+        volume: &str,
+        size: u64,
+        count: impl FnOnce() -> anyhow::Result<u64>,
+    ) -> anyhow::Result<request::VolumeCreate> {
+        let fill_bytes = (!self.no_room_check).then(count).transpose()?;
+        Ok(request::VolumeCreate { fill_bytes, ..self.request(volume, size) })
     }
 }
 

@@ -3,7 +3,7 @@
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::labels::{LabelChange, LabelWords, parse_key};
 use blkrepl_api::request::parse_snapshot_space;
-use blkrepl_api::{Done, Refusal, RefusalKind, Request, render, request};
+use blkrepl_api::{Done, Refusal, RefusalKind, Request, VolumeSpec, render, request};
 use clap::Args;
 
 use crate::help::examples;
@@ -57,8 +57,8 @@ impl VolumeSetArgs {
                 return Err(RefusalKind::Invalid.with(text).into());
             }
         }
-        let (others, volume) = (request::VolumeSet { labels, ..self.request.clone() }, &self.request.volume);
-        let has_others = others.changes_more_than_labels() || !others.labels.is_empty();
+        let (spec, volume) = (VolumeSpec { labels, ..self.request.spec.clone() }, &self.request.volume);
+        let (has_others, others) = (!spec.is_empty(), request::VolumeSet { volume: volume.clone(), spec });
         if !has_others && self.snapshot_space.is_none() && self.snapshot_limit.is_none() {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
             return Err(RefusalKind::Invalid.with(text).into());

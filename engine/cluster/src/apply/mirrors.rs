@@ -40,6 +40,7 @@ fn create(state: &mut ClusterState, name: String, mirror: Mirror) -> Result<(), 
         return Err(Refused::NotFound("a mirror names each of its volumes once, and they must exist".into()));
     }
     known.iter().try_for_each(|id| state.check_users(&state.volumes[*id], User::is_mirror))?;
+    known.iter().try_for_each(|id| state.volumes[*id].check_finished())?;
     if mirror.role != Role::Source {
         check_unused(state, &mirror)?;
     }

@@ -8,6 +8,7 @@
 
 mod backups;
 mod clients;
+mod fill;
 mod findings;
 mod history;
 mod instances;
@@ -86,15 +87,29 @@ pub fn apply(state: &mut ClusterState, index: LogIndex, command: Command) -> App
     applied
 }
 
-/// Says whether `state` would refuse an operation of the node `origin`, and changes nothing.
+/// Says whether `state` would refuse one of these operations of the node `origin`, and changes nothing.
 ///
 /// # Errors
 /// The refusal that [`apply`] would give, as a value at any feature level.
-pub fn judge(state: &ClusterState, origin: NodeId, op: ClusterOp) -> Result<(), Refused> {
-    if state.cluster.is_some() && state.level < op.level() {
-        return Err(Refused::NeedsLevel);
+pub fn judge(state: &ClusterState, origin: NodeId, ops: Vec<ClusterOp>) -> Result<(), Refused> {
+    on_copy(state, LogIndex(state.applied.0 + 1), origin, ops).map(drop)
+}
+
+/// Applies operations to a copy of the state. Returns the last epoch that one of them has named, and the copy.
+fn on_copy(
+    state: &ClusterState,
+    index: LogIndex,
+    origin: NodeId,
+    ops: Vec<ClusterOp>,
+) -> Result<(Option<Epoch>, ClusterState), Refused> {
+    let (mut epoch, mut copy) = (None, state.clone());
+    for op in ops {
+        if copy.cluster.is_some() && copy.level < op.level() {
+            return Err(Refused::NeedsLevel);
+        }
+        epoch = apply_op(&mut copy, index, origin, op)?.or(epoch);
     }
-    apply_op(&mut state.clone(), LogIndex(state.applied.0 + 1), origin, op).map(drop)
+    Ok((epoch, copy))
 }
 
 /// Applies one committed command that was written under `leadership`. `None` if the command was decided under another
@@ -169,6 +184,15 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Backup(op) => backups::apply(state, op).map(|()| None),
         ClusterOp::Label(op) => labels::apply(state, &op).map(|()| None),
         ClusterOp::LimitStore { volume, limit } => volumes::limit_store(state, volume, limit),
+        ClusterOp::SetFill { volume, unfinished, fill } => fill::set(state, volume, unfinished, fill),
+        ClusterOp::Together(ops) if !ops.iter().all(ClusterOp::describes_a_volume) => {
+            Err(Refused::Invalid("only the parts of a volume's description go together".into()))
+        }
+        ClusterOp::Together(ops) => {
+            let (epoch, next) = on_copy(state, index, origin, ops)?;
+            *state = next;
+            Ok(epoch)
+        }
         ClusterOp::Mirror(op) => mirrors::apply(state, index, op).map(|()| None),
         ClusterOp::Health(op) => findings::apply(state, op).map(|()| None),
         ClusterOp::History(report) => history::add(state, report),

@@ -96,6 +96,8 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Mirror(_)
         | ClusterOp::Label(_)
         | ClusterOp::LimitStore { .. }
+        | ClusterOp::SetFill { .. }
+        | ClusterOp::Together(_)
         | ClusterOp::Health(_)
         | ClusterOp::History(_)
         | ClusterOp::RaiseLevel(_) => unreachable!("not a command about a volume's config"),
@@ -240,6 +242,7 @@ fn create(state: &mut ClusterState, index: LogIndex, new: New) -> Effect {
         formerly: None,
         labels: Default::default(),
         store_limit: None,
+        fill: None,
     };
     state.volumes.insert(record.id, record);
     Ok(Some(Epoch(1)))

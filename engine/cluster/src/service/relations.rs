@@ -186,6 +186,7 @@ impl ClusterState {
             )));
         }
         services.check_no_maintenance()?;
+        self.volumes_of(service).try_for_each(|volume| volume.check_finished())?;
         if let Some((name, mirror)) = self.mirror_holding(service) {
             return Err(Refused::WrongState(mirror.role.sentence(name)));
         }

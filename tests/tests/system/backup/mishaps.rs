@@ -100,7 +100,7 @@ fn restores_are_cut_short(cluster: &Cluster, dir: &Path, top: &Path, content: &[
     Held::before_copying(restore(), top)?.process.end(Signal::INT, SYNC_LIMIT)?;
     ensure!(copies()?.is_empty(), "Ctrl-C has left {:?}", copies()?);
     Held::before_copying(restore(), top)?.process.end(Signal::KILL, SYNC_LIMIT)?;
-    ensure!(matches!(&copies()?[..], [name] if name.contains("unfinished")), "{:?}", copies()?);
+    ensure!(cluster.cli("n3", &["volume", "show", "copy"])?.stdout.contains("NOT FINISHED"));
     finish(restore())?.ok()?;
     ensure!(copies()? == ["copy"], "{:?}", copies()?);
     check_volume(cluster, "copy", content)

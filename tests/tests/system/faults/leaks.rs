@@ -98,7 +98,9 @@ pub(super) fn check(world: &World) -> Result<()> {
         ));
     }
     let volumes = world.wait("a status", || world.status(Site::Near))?.volumes;
-    let unfinished = volumes.iter().find(|volume| volume.name.contains(".unfinished-"));
+    let unfinished = volumes
+        .iter()
+        .find(|volume| volume.more.get("fill").is_some_and(|fill| fill["is_finished"] == false));
     ensure!(unfinished.is_none(), "a repeated command has left {unfinished:?}");
     let temporary = names(&world.path("tmp"))?;
     ensure!(temporary.is_empty(), "commands have left {temporary:?}");

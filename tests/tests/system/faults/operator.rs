@@ -305,14 +305,12 @@ impl<'a> Operator<'a> {
         Ok(made)
     }
 
-    /// Deletes these volumes if they exist, also under their names as unfinished volumes.
+    /// Deletes these volumes if they exist.
     pub(crate) fn discard(&mut self, site: Site, volumes: &[&str]) -> Result<()> {
-        let is_meant =
-            |name: &str| name.split(".unfinished-").next().is_some_and(|stem| volumes.contains(&stem));
         let (world, end) = (self.world, Instant::now() + LIMIT);
         loop {
             let status = world.wait("a leader", || world.status(site))?;
-            let Some(volume) = status.volumes.iter().find(|volume| is_meant(&volume.name)) else {
+            let Some(volume) = status.volumes.iter().find(|volume| volumes.contains(&&*volume.name)) else {
                 return Ok(());
             };
             ensure!(Instant::now() < end, "{} cannot be deleted", volume.name);

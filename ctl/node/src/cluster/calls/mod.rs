@@ -30,8 +30,8 @@ use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 
 use super::reports::OwnReplicas;
 use payload::{
-    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, SnapshotStep,
-    SpaceReport, SpaceStep, Stored, VerifyRecord,
+    Allocation, ClockReading, Granted, Growing, Keys, Location, NodeStanding, Remains, ResizeStep,
+    SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
 };
 use wire::{
     AdoptAnswer, AdoptCall, DoctorAnswer, DoctorCall, NodeAnswer, NodeCall, RefusalForm, ReleaseAnswer,
@@ -199,6 +199,27 @@ calls! {
         call: [NodeCall::Examine { new, overwrite }],
         answer: |findings| [NodeAnswer::Found(findings)],
         refusal: Never,
+    }
+
+    /// Give a creation its turn; `None` if it has to wait.
+    AskTurn { wish: Box<TurnWish> } -> Option<Granted> {
+        call: [NodeCall::AskTurn(wish)],
+        answer: |granted| [NodeAnswer::Turn(granted)],
+        refusal: Plain,
+    }
+
+    /// A creation has ended, or `pauses` until its request is repeated.
+    EndTurn { ticket: u128, pauses: bool } -> () {
+        call: [NodeCall::EndTurn { ticket, pauses }],
+        answer: |()| [NodeAnswer::Ok],
+        refusal: Never,
+    }
+
+    /// Set room aside for the data of a volume, in a pool or else in your directory.
+    ClaimRoom { volume: String, pool: Option<String>, bytes: u64 } -> () {
+        call: [NodeCall::ClaimRoom { volume, pool, bytes }],
+        answer: |()| [NodeAnswer::Ok],
+        refusal: Plain,
     }
 
     /// Create the files of a volume that is about to be created with you as its first member.

@@ -183,3 +183,24 @@ pub(crate) struct Keys {
     #[serde(default)]
     pub next: Option<Fingerprint>,
 }
+
+/// A creation that asks for its turn.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct TurnWish {
+    pub wanted: blkrepl_api::request::VolumeCreate,
+    /// The node that leads the creation.
+    pub by: Member,
+    /// Stands for the turn when it ends.
+    pub ticket: u128,
+    /// The creation has had a turn, and has paused.
+    pub resumes: bool,
+}
+
+/// The turn of a creation.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Granted {
+    /// The names of the volume's nodes; empty: all data nodes.
+    pub replicas: Vec<String>,
+    /// Up to this index, the log has what earlier turns have done.
+    pub known: blkrepl_core::types::LogIndex,
+}

@@ -303,6 +303,17 @@ fn calls_of_a_verification_keep_their_lines() {
 }
 
 #[test]
+fn the_calls_about_turns_and_room_keep_their_lines() {
+    let wanted = r#"{"volume":"db","size":4096,"replicas":[],"durability":"flush","sharing":"shared"}"#;
+    let wish = format!(r#"{{"wanted":{wanted},"by":$MEMBER,"ticket":$VOLUME,"resumes":false}}"#);
+    let granted = r#"{"Turn":{"replicas":["n1"],"known":5}}"#;
+    check(AskTurn { wish: value(&wish) }, &format!(r#"{{"AskTurn":{wish}}}"#), granted);
+    check(EndTurn { ticket: 7, pauses: true }, r#"{"EndTurn":{"ticket":7,"pauses":true}}"#, r#""Ok""#);
+    let claim = ClaimRoom { volume: "db".into(), pool: None, bytes: 9 };
+    check(claim, r#"{"ClaimRoom":{"volume":"db","pool":null,"bytes":9}}"#, r#""Ok""#);
+}
+
+#[test]
 fn refusals_keep_their_lines() {
     #[track_caller]
     fn refuses<C: Call>(line: &str) {

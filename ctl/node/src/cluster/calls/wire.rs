@@ -21,8 +21,8 @@ use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 use serde::{Deserialize, Serialize};
 
 use super::payload::{
-    Allocation, ClockReading, Growing, Keys, Location, NodeStanding, Remains, ResizeStep, SnapshotStep,
-    SpaceReport, SpaceStep, Stored, VerifyRecord,
+    Allocation, ClockReading, Granted, Growing, Keys, Location, NodeStanding, Remains, ResizeStep,
+    SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
 };
 use crate::cluster::reports::OwnReplicas;
 
@@ -39,6 +39,9 @@ pub(crate) enum NodeCall {
     Move { volume: VolumeId, to: NodeId },
     Demote { volume: VolumeId },
     Examine { new: Box<NewVolume>, overwrite: bool },
+    AskTurn(Box<TurnWish>),
+    EndTurn { ticket: u128, pauses: bool },
+    ClaimRoom { volume: String, pool: Option<String>, bytes: u64 },
     Adopt(AdoptCall),
     Release(ReleaseCall),
     Prepare(Box<NewVolume>),
@@ -86,6 +89,7 @@ pub(crate) enum NodeAnswer {
     Doctor(DoctorAnswer),
     Events(Vec<EventRecord>),
     Found(Inspection),
+    Turn(Option<Granted>),
     Adopted(AdoptAnswer),
     Released(ReleaseAnswer),
     Prepared(Member),

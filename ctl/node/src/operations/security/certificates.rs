@@ -5,17 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blkrepl_api::request::ClientAdd;
-use blkrepl_api::security::{ClientFiles, grants};
+use blkrepl_api::security::ClientFiles;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::ClusterOp;
 use blkrepl_cluster::security::{Access, ClientRecord, SecurityOp};
 use blkrepl_tls::{Key, Subject};
 
 use super::{failed, secured};
-use crate::cluster::Cluster;
 use crate::cluster::lookup::find_volume;
 use crate::operations::Operations;
-use crate::operations::outcome::done;
 
 /// Longest life of a client's certificate that can be asked for, in seconds.
 const VALID_S_MAX: u64 = 100 * 365 * 24 * 3600;
@@ -83,16 +81,4 @@ pub(crate) async fn remove_client(ops: &Arc<Operations>, name: String) -> Result
     let text = format!("client {name} is shut out");
     ops.cluster.submit(ClusterOp::Security(SecurityOp::RemoveClient(name))).await?;
     Ok(Done::of_cluster(text))
-}
-
-/// Replaces the list of clients that may use a volume.
-pub(crate) async fn allow(
-    cluster: &Cluster,
-    name: &str,
-    clients: BTreeMap<String, Access>,
-) -> Result<Done, Refusal> {
-    let volume = find_volume(&cluster.state(), name)?.id;
-    let text = format!("clients of volume {name}: {}", grants(&clients));
-    cluster.submit(ClusterOp::Security(SecurityOp::Allow { volume, clients })).await?;
-    Ok(done(cluster, volume, text))
 }

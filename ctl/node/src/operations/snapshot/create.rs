@@ -103,6 +103,11 @@ pub(crate) async fn make(
     id: PointId,
     transient_since: Option<PointId>,
 ) -> Result<Option<Refusal>, Refusal> {
+    // `snapshot receive` makes its snapshot before it finishes the volume.
+    volumes
+        .iter()
+        .filter(|_| request.origin != Origin::Received)
+        .try_for_each(|volume| volume.check_finished())?;
     let (give_up, mut pause) = (Instant::now() + FAILOVER_TIMEOUT, RETRY_INTERVAL);
     loop {
         match count_made(ops, volumes, &request.name, id).await? {

@@ -159,6 +159,7 @@ impl Gathered<'_> {
             schedule,
             backup: self.state.backups.get(&v.id).map(|record| BackupStatus::of(record, self.now)),
             labels: v.labels.clone(),
+            fill: v.fill.clone(),
             replicas: v.replicas.iter().map(|r| self.replica(v, r.node, primary)).collect(),
         }
     }

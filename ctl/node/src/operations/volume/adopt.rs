@@ -15,15 +15,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::request::VolumeAdopt;
+use blkrepl_api::request::{VolumeAdopt, VolumeCreate};
 use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, NodePath, Refusal, RefusalKind};
 use blkrepl_cluster::ClusterState;
-use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, NodeId, VolumeSettings};
+use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, NodeId};
 use blkrepl_disks::drbd::{Relation, Side};
 use blkrepl_disks::files::NewVolume;
 use blkrepl_disks::inspect::Inspection;
 
+use super::begin::{Begun, Described, begin};
 use super::sites::Wish;
 use super::{create, reservation};
 use crate::cluster::calls::payload::Location;
@@ -56,15 +57,27 @@ struct AdoptionPlan<'a> {
     is_named: bool,
 }
 
-pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeAdopt) -> Result<Done, Refusal> {
-    let name = &wanted.volume;
-    let state = create::free_name(&ops.cluster, name).await?;
-    let settings = create::new_settings(&state, wanted.durability, wanted.checksums)?;
-    let first = find_node(&state, &wanted.adopt.node)?;
+pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeAdopt) -> Result<Done, Refusal> {
+    let VolumeAdopt { adopt, new: wanted } = request;
+    if wanted.copies.is_some() || wanted.fill.is_some() {
+        return Err(Refusal::invalid(
+            "an adopted volume has its content, and its nodes are named with --replicas",
+        ));
+    }
+    let disks = wanted.disks.iter().chain([adopt]).cloned().collect();
+    let _turn = match begin(ops, &VolumeCreate { disks, ..wanted.clone() }, false).await? {
+        Begun::Turn(turn) => turn,
+        Begun::Answer(done) if done.again => {
+            return Err(RefusalKind::Overtaken.with(done.text + "; repeat the command"));
+        }
+        Begun::Answer(done) => return Ok(done),
+    };
+    let (state, name) = (ops.state(), &wanted.volume);
+    let first = find_node(&state, &adopt.node)?;
     let (_, nodes) = create::replicas(&state, &wanted.replicas)?;
     let overwrite = create::overwritten(&state, &wanted.overwrite, first, &nodes)?;
-    let places = on_nodes(&state, wanted, &nodes)?;
-    let data = &wanted.adopt.path;
+    let places = on_nodes(&state, request, &nodes)?;
+    let data = &adopt.path;
     let home = state.new_home(name).unwrap_or_else(|| name.clone());
     let measured = ops
         .cluster
@@ -82,6 +95,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeAdopt) -> Resul
     for node in nodes.into_iter().filter(|node| !places.contains_key(node)) {
         new.sites.extend(wish.site(&state, node, None)?.map(|site| (node, site)));
     }
+    let described = Described::of(ops, wanted, &new).await?;
     new.known = reservation::supersede(ops, new.file_stem()).await?;
     let is_named = !wanted.replicas.is_empty();
     let mut plan = AdoptionPlan { ops, state, new, first, places, overwrite, is_named };
@@ -89,7 +103,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeAdopt) -> Resul
     plan.judge(&found).await?;
     let _hold = reservation::reserve(ops, &mut plan.new).await?;
     let id = plan.new.id;
-    let is_served = match plan.carry_out(&found, settings).await {
+    let is_served = match plan.carry_out(&found, &described).await {
         Ok(is_served) => is_served,
         Err(refusal) => return Err(plan.end(&found, refusal).await),
     };
@@ -115,7 +129,7 @@ fn on_nodes(
 ) -> Result<BTreeMap<NodeId, PathBuf>, Refusal> {
     let invalid = |text| Err(RefusalKind::Invalid.with(text));
     let mut found = BTreeMap::new();
-    for NodePath { node, path } in wanted.disks.iter().chain([&wanted.adopt]) {
+    for NodePath { node, path } in wanted.new.disks.iter().chain([&wanted.adopt]) {
         let id = find_node(state, node)?;
         if !nodes.contains(&id) {
             return invalid(format!("{node} gets no replica; name it in --replicas, too"));
@@ -306,13 +320,13 @@ impl AdoptionPlan<'_> {
     async fn carry_out(
         &self,
         found: &BTreeMap<NodeId, Inspection>,
-        settings: VolumeSettings,
+        described: &Described,
     ) -> Result<bool, Refusal> {
         for (&id, findings) in found {
             let (side, overwrite) = (findings.drbd.clone(), self.overwrite.contains(&id));
             self.call(id, calls::AdoptTake { location: self.location(id), side, overwrite }).await?;
         }
-        create::make(self.ops, self.new.clone(), self.first, settings).await
+        create::make(self.ops, self.new.clone(), self.first, described).await
     }
 
     /// Undoes the creation after a refusal, unless the volume may still appear. Adds to the refusal which disks DRBD

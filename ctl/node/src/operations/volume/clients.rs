@@ -1,9 +1,9 @@
-//! Operators' requests about clients: ending an attachment, and making a volume shared or exclusive.
+//! Operators' requests about clients: ending an attachment, and who is connected.
 
 use std::sync::Arc;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord};
+use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::{CLIENT_LEN_MAX, ClusterOp, VolumeRecord};
 
 use crate::cluster::Cluster;
@@ -40,29 +40,8 @@ pub(crate) async fn detach(ops: &Arc<Operations>, name: &str, client: &str) -> R
     Ok(done(&ops.cluster, id, text))
 }
 
-/// Makes a volume shared, or exclusive. On an exclusive volume the connected client host, if any, stays.
-pub(crate) async fn share(ops: &Arc<Operations>, name: &str, sharing: SharingWord) -> Result<Done, Refusal> {
-    let state = ops.state();
-    let record = find_volume(&state, name)?;
-    let shared = sharing == SharingWord::Shared;
-    let text = if shared {
-        format!("volume {name} is shared: any number of client hosts may write to it")
-    } else {
-        format!("volume {name} is exclusive: one client host at a time may be attached")
-    };
-    if record.shared && !shared {
-        check_alone(&ops.cluster, record).await?;
-    }
-    if record.shared != shared {
-        let op = ClusterOp::Share { volume: record.id, shared };
-        ops.cluster.submit(op).await?;
-        ops.events.record(Some(name), NewEvent::new(EventKind::SharingChanged, text.clone()));
-    }
-    Ok(done(&ops.cluster, record.id, text))
-}
-
 /// Fails if more than one client host is connected for writing, so that becoming exclusive cuts no client off.
-async fn check_alone(cluster: &Cluster, record: &VolumeRecord) -> Result<(), Refusal> {
+pub(super) async fn check_alone(cluster: &Cluster, record: &VolumeRecord) -> Result<(), Refusal> {
     let Some(primary) = record.primary else { return Ok(()) };
     // A primary of an earlier release cannot answer this, and a dead primary has no clients.
     let asked = cluster.call(primary.node, calls::Writers { volume: record.id }, CALL_TIMEOUT).await;
@@ -76,23 +55,6 @@ async fn check_alone(cluster: &Cluster, record: &VolumeRecord) -> Result<(), Ref
         others.join(", "),
         name = record.name,
     )))
-}
-
-/// Makes a newly created volume shared if `sharing` asks for that, and joins the two results.
-pub(crate) async fn and_share(
-    ops: &Arc<Operations>,
-    volume: &str,
-    created: Result<Done, Refusal>,
-    sharing: SharingWord,
-) -> Result<Done, Refusal> {
-    let created = created?;
-    if sharing == SharingWord::Exclusive || created.again {
-        return Ok(created);
-    }
-    let shared = share(ops, volume, sharing).await;
-    let but = |why| format!("{}. Its sharing was not changed: {why}", created.text);
-    let shared = shared.map_err(|refusal| refusal.reworded(but))?;
-    Ok(Done { text: format!("{}; {}", created.text, shared.text), ..shared })
 }
 
 impl Handler<calls::Writers> for Operations {

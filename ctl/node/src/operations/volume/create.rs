@@ -18,27 +18,26 @@ use blkrepl_api::client::time_to_create;
 use blkrepl_api::events::EventKind;
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::size::bytes;
-use blkrepl_api::{Done, Durability, Refusal, RefusalKind};
+use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord};
 use blkrepl_cluster::pools::Site;
-use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind};
+use blkrepl_cluster::{ClusterState, NodeKind};
 use blkrepl_core::types::{
     BLOCK_SIZE_DEFAULT, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, REPLICAS_MAX, VolumeId,
-    VolumeSettings,
 };
 use blkrepl_disks::files::{self, NewVolume};
 use blkrepl_disks::inspect::{self, Inspection};
 use blkrepl_disks::orphan_files;
 use blkrepl_disks::pool::{Provided, SitedReplica};
 use blkrepl_disks::store::StoreLocation;
-use blkrepl_host::config::check_name;
 use blkrepl_host::random::random_id;
 use blkrepl_host::task;
 
+use super::begin::{Begun, Described, begin};
 use super::reservation::{self, Plan};
+use super::room;
 use super::sites::{self, Wish};
-use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
-use crate::cluster::lookup::{check_level, find_node};
+use crate::cluster::lookup::find_node;
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::descriptors;
 use crate::events::NewEvent;
@@ -83,10 +82,17 @@ struct DiskSurvey<'a> {
 }
 
 pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Done, Refusal> {
-    let settings = new_settings(&ops.state(), wanted.durability, wanted.checksums)?;
-    let plan = match ops.reservations.resume(wanted, &ops.state()) {
+    let paused = ops.reservations.resume(wanted, &ops.state());
+    let mut turn = match begin(ops, wanted, paused.is_some()).await? {
+        Begun::Turn(turn) => turn,
+        Begun::Answer(done) => {
+            paused.filter(|_| done.again).into_iter().for_each(|plan| ops.reservations.pause(plan));
+            return Ok(done);
+        }
+    };
+    let plan = match paused {
         Some(plan) => plan,
-        None => plan(ops, wanted).await?,
+        None => plan(ops, wanted, &turn.replicas).await?,
     };
     if let Some(zeroed) = reservation::zero_first(ops, &plan).await? {
         let (name, first) = (&wanted.volume, ops.state().node_label(plan.first));
@@ -95,30 +101,31 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
             _ => format!("volume {name} is zeroed on {first}: {} of {}", bytes(zeroed), bytes(wanted.size)),
         };
         ops.reservations.pause(plan);
+        turn.pauses = true;
         return Ok(Done::of_cluster(text).going());
     }
-    let made = make(ops, plan.new.clone(), plan.first, settings).await;
+    let made = make(ops, plan.new.clone(), plan.first, &plan.described).await;
     let is_served = made.map_err(|refusal| match refusal.kind {
         RefusalKind::Uncertain => refusal.reworded(|why| {
             format!("{why}. The volume may still appear in `blkrepl volume list`; if it does not, repeat the command")
         }),
         _ => refusal,
     })?;
-    let text = format!("volume {} is created{}", wanted.volume, plan.remarks);
+    let mut text = format!("volume {} is created{}", wanted.volume, plan.remarks);
+    if wanted.spec.sharing == Some(SharingWord::Shared) {
+        text += &format!("; volume {} is shared: any number of client hosts may write to it", wanted.volume);
+    }
     Ok(done(&ops.cluster, plan.new.id, with_service_note(text, is_served)))
 }
 
-/// Chooses the nodes and sites of a new volume, has the nodes inspect them, and reserves the sites.
-async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Plan, Refusal> {
-    let state = free_name(&ops.cluster, &wanted.volume).await?;
-    let named = match wanted.copies {
-        Some(copies) => sites::for_copies(ops, &state, wanted, copies.into()).await?,
-        None => wanted.replicas.clone(),
-    };
-    let (first, nodes) = replicas(&state, &named)?;
+/// Chooses the sites of a new volume on the nodes `named`, has the nodes inspect them, and reserves the sites.
+async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) -> Result<Plan, Refusal> {
+    let state = ops.state();
+    let (first, nodes) = replicas(&state, named)?;
     let overwrite = overwritten(&state, &wanted.overwrite, first, &nodes)?;
     let sites = sites::of_new(&state, wanted, &nodes)?;
     let mut new = NewVolume { sites, ..new_volume(&state, &wanted.volume, wanted.size, nodes)? };
+    let described = Described::of(ops, wanted, &new).await?;
     new.known = reservation::supersede(ops, new.file_stem()).await?;
     let examine = |id| calls::Examine { new: Box::new(new.clone()), overwrite: overwrite.contains(&id) };
     let asked = new.replicas.iter().map(|&id| (id, id, examine(id))).collect();
@@ -136,13 +143,21 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Plan, Refu
     let is_named = !wanted.replicas.is_empty();
     let survey = DiskSurvey { state: &state, first, is_named, overwrite: &overwrite, asked };
     survey.judge()?;
+    for (&node, asked) in &survey.asked {
+        let site = new.sites.get(&node);
+        if let (Examination::Found(found), Some(bytes)) = (asked, wanted.fill_bytes)
+            && (site.is_some() || found.is_unnamed)
+        {
+            room::claim(&ops.cluster, node, &new.name, site, bytes).await?;
+        }
+    }
     let home = new.home.as_ref().map_or_else(String::new, |home| {
         format!(". Another volume had this name, so the files and the section in node.toml are named {home}")
     });
     let chosen = wanted.copies.map_or_else(String::new, |_| format!(" on {}", named.join(" and ")));
     let remarks = format!("{chosen}{}{home}", survey.remarks());
     let _hold = reservation::reserve(ops, &mut new).await?;
-    Ok(Plan { wanted: wanted.clone(), new, first, remarks, _hold })
+    Ok(Plan { wanted: wanted.clone(), described, new, first, remarks, _hold })
 }
 
 /// How long a node may take to inspect the place for its replica.
@@ -171,22 +186,6 @@ pub(crate) fn settle_site(
     Ok(())
 }
 
-/// Returns the cluster state, or fails if the cluster cannot create a volume of this name.
-pub(crate) async fn free_name(cluster: &Cluster, name: &str) -> Result<Arc<ClusterState>, Refusal> {
-    check_name(name).map_err(Refusal::invalid)?;
-    let state = cluster.state();
-    if state.cluster.is_none() {
-        let text = "the cluster is not formed yet: start every founder of node.toml";
-        return Err(RefusalKind::NoQuorum.with(text));
-    }
-    if state.volume_by_name(name).is_some() {
-        return Err(RefusalKind::Exists.with(format!("a volume named '{name}' exists; choose another name")));
-    }
-    // Detect a missing quorum sooner than a commit would, and before any files exist.
-    cluster.check_quorum().await?;
-    Ok(state)
-}
-
 pub(crate) fn new_volume(
     state: &ClusterState,
     name: &str,
@@ -202,26 +201,13 @@ pub(crate) fn new_volume(
     Ok(NewVolume { id, name, geometry, replicas, lineage, adopted: false, home, sites, known: None })
 }
 
-/// The settings of a new volume.
-pub(crate) fn new_settings(
-    state: &ClusterState,
-    durability: Durability,
-    checksums: Option<bool>,
-) -> Result<VolumeSettings, Refusal> {
-    if checksums == Some(true) {
-        check_level(state, Level::CHECKSUMS, "keep checksums")?;
-    }
-    let usual = state.default_settings();
-    Ok(VolumeSettings { durability, checksums: checksums.unwrap_or(usual.checksums), ..usual })
-}
-
 /// Creates the first member's files, commits the volume, and returns whether it is served in time. After
 /// [`RefusalKind::Uncertain`] the volume may still be committed. After any other refusal it never will be.
-pub(crate) async fn make(
+pub(super) async fn make(
     ops: &Arc<Operations>,
     new: NewVolume,
     first: NodeId,
-    settings: VolumeSettings,
+    described: &Described,
 ) -> Result<bool, Refusal> {
     let state = ops.state();
     let extra = time_to_create(new.geometry.size());
@@ -236,17 +222,7 @@ pub(crate) async fn make(
     })?;
     ops.cluster.wait_registered(first).await;
     let (id, name, geometry) = (new.id, new.name.clone(), new.geometry);
-    let op = ClusterOp::CreateVolume {
-        id,
-        name: name.clone(),
-        geometry,
-        settings,
-        replicas: new.replicas.clone(),
-        first,
-        lineage: new.lineage,
-        home: new.home.clone(),
-    };
-    if let Err(refusal) = ops.cluster.submit(op).await {
+    if let Err(refusal) = ops.cluster.submit_together(described.commit(&new, first)).await {
         // If the outcome is uncertain, the files stay, because the volume may still appear.
         if refusal.kind != RefusalKind::Uncertain {
             let undone = ops
@@ -291,7 +267,12 @@ pub(crate) fn replicas(state: &ClusterState, named: &[String]) -> Result<(NodeId
     }
     let first = *nodes.first().ok_or("there is no data node")?;
     nodes.sort_unstable();
-    nodes.dedup();
+    if let Some(twice) = nodes.windows(2).find(|pair| pair[0] == pair[1]) {
+        let name = state.node_label(twice[0]);
+        return Err(Refusal::invalid(format!(
+            "{name} is named twice, but holds only one replica; name another node"
+        )));
+    }
     if let Some(witness) =
         nodes.iter().filter_map(|n| state.nodes.get(n)).find(|n| n.kind == NodeKind::Witness)
     {

@@ -3,10 +3,12 @@
 
 pub(crate) mod adopt;
 pub(crate) mod batch;
+mod begin;
 pub(crate) mod clients;
 pub(crate) mod create;
+pub(crate) mod fill;
 pub(crate) mod handover;
-pub(crate) mod labels;
+mod placement;
 pub(crate) mod promote;
 pub(crate) mod release;
 pub(crate) mod removal;
@@ -17,10 +19,13 @@ pub(crate) mod resize;
 pub(crate) mod restore;
 mod resync;
 pub(crate) mod retry;
+mod room;
 pub(crate) mod settings;
 pub(crate) mod sites;
 pub(crate) mod snapshot_space;
+mod spec;
 mod stored;
+mod turns;
 pub(crate) mod users;
 pub(crate) mod verify;
 pub(crate) mod ways;

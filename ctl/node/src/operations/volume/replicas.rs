@@ -19,7 +19,7 @@ use super::handover::{begin_at_primary, do_move};
 use super::removal::{self, RemovalOptions};
 use super::sites::{self, Wish};
 use super::users::used_by;
-use super::{create, stored};
+use super::{create, room, stored};
 use crate::cluster::lookup::{find_node, find_volume};
 use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::cluster::{Cluster, calls};
@@ -45,13 +45,15 @@ pub(crate) struct Placing<'a> {
     pub(crate) wish: Wish<'a>,
     /// The absent node whose copy the replica restores.
     pub(crate) instead_of: Option<NodeId>,
+    /// The replica takes the place of one in a pool.
+    pub(crate) leaves_pool: bool,
 }
 
 /// Adds a replica. Repeated calls report its progress until it is in sync.
 pub(crate) async fn add(ops: &Arc<Operations>, request: &ReplicaAdd) -> Result<Done, Refusal> {
     let ReplicaAdd { ref volume, ref on, overwrite, as_file, copy_differing, ref pool, ref disk } = *request;
     let wish = Wish { disk: disk.as_ref(), pool: pool.as_deref() };
-    let placing = Placing { overwrite, as_file, wish, instead_of: None };
+    let placing = Placing { overwrite, as_file, wish, instead_of: None, leaves_pool: false };
     let state = ops.state();
     let on = find_node(&state, on)?;
     let record = find_volume(&state, volume)?;
@@ -146,12 +148,13 @@ pub(crate) async fn pass_on(
                     return remove_from(&ops, &record, old).await;
                 }
                 let wish = sites::wish_of_replacement(&request, &record.name);
+                let leaves_pool = state.pools.site(record.id, old).is_some_and(|site| site.pool().is_some());
                 add_on(
                     &ops,
                     &state,
                     &record,
                     new,
-                    Placing { overwrite: false, as_file, wish, instead_of: None },
+                    Placing { overwrite: false, as_file, wish, instead_of: None, leaves_pool },
                 )
                 .await
             }
@@ -272,7 +275,7 @@ async fn examine(
     placing: Placing<'_>,
 ) -> Result<(Option<Site>, Option<String>), Refusal> {
     let (name, on_name) = (&record.name, state.node_label(on));
-    let Placing { overwrite, as_file, wish, .. } = placing;
+    let Placing { overwrite, as_file, wish, leaves_pool, .. } = placing;
     let site = if as_file && !wish.is_named() { None } else { wish.site(state, on, Some(record.id))? };
     let mut replicas: Vec<NodeId> = record.replicas.iter().map(|r| r.node).chain([on]).collect();
     replicas.sort_unstable();
@@ -317,7 +320,19 @@ async fn examine(
                 )
                 .into());
             }
-            Ok((new.sites.remove(&on), warning.map(|warning| format!("{on_name}: {warning}"))))
+            if is_unnamed && !as_file && leaves_pool {
+                return Err(format!(
+                    "volume {name} is in a pool, but would be a file in the directory of {on_name}. Give that node a \
+                     pool (`blkrepl pool add`), or add --as-file"
+                )
+                .into());
+            }
+            let site = new.sites.remove(&on);
+            if site.is_some() || is_unnamed {
+                let bytes = room::taken_by_primary(cluster, record).await.unwrap_or(0);
+                room::claim(cluster, on, name, site.as_ref(), bytes).await?;
+            }
+            Ok((site, warning.map(|warning| format!("{on_name}: {warning}"))))
         }
     }
 }

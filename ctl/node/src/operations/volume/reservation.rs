@@ -13,6 +13,9 @@ use blkrepl_cluster::pools::PoolOp;
 use blkrepl_core::types::{LogIndex, NodeId, VolumeId};
 use blkrepl_disks::files::NewVolume;
 
+use super::begin::Described;
+use super::room::Claims;
+use super::turns::Turns;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::rpc::CALL_TIMEOUT;
 use crate::lock;
@@ -30,6 +33,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// A creation that has passed its checks.
 pub(crate) struct Plan {
     pub wanted: VolumeCreate,
+    pub(super) described: Described,
     pub new: NewVolume,
     pub first: NodeId,
     /// What the operator is told at the end.
@@ -38,12 +42,14 @@ pub(crate) struct Plan {
     pub _hold: Option<Arc<VolumeId>>,
 }
 
-/// The creations with sites that this node leads.
+/// What this node has set aside for new volumes and replicas.
 #[derive(Default)]
 pub(crate) struct Reservations {
     holds: Mutex<Vec<Weak<VolumeId>>>,
     /// The creations that wait for their request to be repeated, and since when.
     paused: Mutex<Vec<(Instant, Plan)>>,
+    pub(super) turns: Turns,
+    pub(super) claims: Claims,
 }
 
 impl Reservations {
@@ -105,7 +111,7 @@ pub(crate) async fn zero_first(ops: &Operations, plan: &Plan) -> Result<Option<u
 pub(crate) async fn sweep(ops: Arc<Operations>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let Reservations { holds, paused } = &ops.reservations;
+        let Reservations { holds, paused, .. } = &ops.reservations;
         lock(paused).retain(|(since, _)| since.elapsed() < PAUSE_TIMEOUT);
         lock(holds).retain(|hold| hold.strong_count() > 0);
         let state = ops.state();

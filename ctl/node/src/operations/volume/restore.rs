@@ -8,46 +8,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::overview::words::span;
-use blkrepl_api::{Done, Refusal, StatusView};
-use blkrepl_cluster::pools::{PoolOp, Restore};
+use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_cluster::pools::Restore;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
 
+use super::placement::Measured;
 use super::removal::{self, RemovalOptions};
 use super::replicas::{self, Placing};
-use super::sites::{self, Wish};
+use super::room;
+use super::sites::Wish;
 use crate::cluster::calls;
-use crate::cluster::lookup::find_volume;
 use crate::events::NewEvent;
-use crate::operations::outcome::{done, is_served};
-use crate::operations::status::partial_status;
-use crate::operations::{Operations, pools};
+use crate::operations::Operations;
+use crate::operations::outcome::is_served;
 
 /// Interval at which the leader asks the nodes that have fallen out of sync, and how long it waits for their answers.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest pause after a step has failed.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
-
-/// `volume set --restore-after`. 0 seconds: never.
-pub(crate) async fn set(ops: &Arc<Operations>, name: &str, seconds: u64) -> Result<Done, Refusal> {
-    let volume = find_volume(&ops.state(), name)?.id;
-    pools::submit(&ops.cluster, op(volume, seconds)).await?;
-    let text = match seconds {
-        0 => format!("the copies of volume {name} stay where they are, however long a node is away"),
-        _ => format!(
-            "a copy of volume {name} is restored on another node once its node is away for {}",
-            span(seconds)
-        ),
-    };
-    ops.events.record(Some(name), NewEvent::new(EventKind::SettingsChanged, text.clone()));
-    Ok(done(&ops.cluster, volume, text))
-}
-
-/// The command behind [`set`].
-pub(crate) fn op(volume: VolumeId, seconds: u64) -> PoolOp {
-    PoolOp::RestoreAfter { volume, seconds: Some(seconds).filter(|seconds| *seconds > 0) }
-}
 
 /// What to do next about a volume.
 #[derive(Debug, PartialEq, Eq)]
@@ -114,13 +93,6 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
     }
 }
 
-/// The bytes that the primary's replica takes on its disk, if that is known.
-fn taken_by_primary(all: &StatusView, volume: &VolumeRecord) -> Option<u64> {
-    let view = all.volumes.iter().find(|view| view.name == volume.name)?;
-    let primary = view.primary.as_ref()?;
-    view.replicas.iter().find(|replica| replica.node == *primary)?.place.as_ref()?.taken_bytes
-}
-
 async fn take(
     ops: &Arc<Operations>,
     state: &ClusterState,
@@ -141,12 +113,18 @@ async fn take(
     };
     let (wish, is_free) = (Wish::default(), |node| volume.replica(node).is_none());
     let whole = volume.geometry.size() + volume.geometry.store_size();
-    let needed = taken_by_primary(&partial_status(ops, &[volume.id]).await, volume).unwrap_or(whole);
-    let (fit, mut reasons) = sites::by_room(ops, state, wish, Some(volume.id), needed, is_free).await;
+    let needed = room::taken_by_primary(&ops.cluster, volume).await.unwrap_or(whole);
+    let measured = Measured::now(ops, is_free).await;
+    let (fit, mut reasons) = measured.rank(state, wish, Some(volume.id), needed, &[], is_free);
     for node in fit {
-        let placing = Placing { overwrite: false, as_file: false, wish, instead_of: Some(away) };
+        let placing =
+            Placing { overwrite: false, as_file: false, wish, instead_of: Some(away), leaves_pool: false };
         match replicas::add_on(ops, state, volume, node, placing).await {
             Ok(_) => return Ok(()),
+            // No figures: a reason that changes would be recorded again at each try.
+            Err(Refusal { kind: RefusalKind::NoRoom, .. }) => {
+                reasons.push(format!("{} has no room for it", state.node_label(node)))
+            }
             Err(why) => reasons.push(why.text),
         }
     }

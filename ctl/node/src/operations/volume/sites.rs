@@ -1,18 +1,14 @@
-//! Chooses where new replicas go: their nodes by free room, and on each node a pool or a disk.
+//! Chooses where a new replica lies on its node: in a pool, or on a disk.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use blkrepl_api::request::{NodeReplace, VolumeCreate};
-use blkrepl_api::storage::StorageView;
 use blkrepl_api::{NodePath, Refusal, RefusalKind};
 use blkrepl_cluster::pools::Site;
-use blkrepl_cluster::{ClusterState, Level, NodeKind};
-use blkrepl_core::types::{NodeId, REPLICAS_MAX, VolumeId};
+use blkrepl_cluster::{ClusterState, Level};
+use blkrepl_core::types::{NodeId, VolumeId};
 
 use crate::cluster::lookup::{check_level, find_node, find_volume};
-use crate::operations::{Operations, pools};
 
 /// What an operator has said about the site of a replica.
 #[derive(Clone, Copy, Default)]
@@ -141,99 +137,4 @@ pub(crate) fn of_new(
         sites.extend(wish_for(wanted, state, node).site(state, node, None)?.map(|site| (node, site)));
     }
     Ok(sites)
-}
-
-/// The names of the nodes for `volume create --copies`: those that `--disk` names, then those with the most room.
-pub(crate) async fn for_copies(
-    ops: &Arc<Operations>,
-    state: &ClusterState,
-    wanted: &VolumeCreate,
-    copies: usize,
-) -> Result<Vec<String>, Refusal> {
-    if !wanted.replicas.is_empty() || !(wanted.disks.len().max(1)..=REPLICAS_MAX).contains(&copies) {
-        return Err(RefusalKind::Invalid.with(format!(
-            "--copies takes 1 to {REPLICAS_MAX}, at least one for each --disk, and does not go with --replicas"
-        )));
-    }
-    check_level(state, Level::HEALTH, "choose nodes by their room")?;
-    let mut chosen: Vec<String> = wanted.disks.iter().map(|disk| disk.node.clone()).collect();
-    let wish = Wish { disk: None, pool: wanted.pool.as_deref() };
-    let (fit, unfit) =
-        by_room(ops, state, wish, None, 0, |node| !chosen.contains(&state.node_label(node))).await;
-    chosen.extend(fit.into_iter().map(|node| state.node_label(node)));
-    if chosen.len() < copies {
-        let can = if chosen.is_empty() { "no node".into() } else { format!("only {}", chosen.join(" and ")) };
-        let text = [format!("{copies} copies need {copies} data nodes, and {can} can take one")];
-        return Err(text.into_iter().chain(unfit).collect::<Vec<_>>().join("; ").into());
-    }
-    chosen.truncate(copies);
-    Ok(chosen)
-}
-
-/// The data nodes that can take a replica, best first, and why the others cannot. Nodes with a pool come first. Among
-/// them, the room counts that stays free when the replicas that are there have written all their blocks. A node is
-/// unfit unless it has `needed` bytes free now.
-pub(crate) async fn by_room(
-    ops: &Arc<Operations>,
-    state: &ClusterState,
-    wish: Wish<'_>,
-    volume: Option<VolumeId>,
-    needed: u64,
-    is_wanted: impl Fn(NodeId) -> bool,
-) -> (Vec<NodeId>, Vec<String>) {
-    let data = state.nodes.values().filter(|node| node.kind == NodeKind::Data && is_wanted(node.id));
-    let nodes: Vec<NodeId> = data.map(|node| node.id).collect();
-    let measured: BTreeMap<_, _> = pools::measure(ops, &nodes, state.applied).await.into_iter().collect();
-    let (mut fit, mut unfit) = (Vec::new(), Vec::new());
-    for node in nodes {
-        match room_of(state, node, measured.get(&node), wish.site(state, node, volume), needed) {
-            Ok(room) => fit.push((Reverse(room), node)),
-            Err(why) => unfit.push(why.text),
-        }
-    }
-    fit.sort_unstable();
-    (fit.into_iter().map(|(_, node)| node).collect(), unfit)
-}
-
-/// Whether the replica would be in a pool, and the bytes that are neither taken nor promised there.
-fn room_of(
-    state: &ClusterState,
-    node: NodeId,
-    measured: Option<&Vec<StorageView>>,
-    site: Result<Option<Site>, Refusal>,
-    needed: u64,
-) -> Result<(bool, i128), Refusal> {
-    let (label, site) = (state.node_label(node), site?);
-    if !state.does_full_part(node) {
-        return Err(format!("{label} is drained or leaving").into());
-    }
-    let pool = site.as_ref().and_then(Site::pool);
-    let storage = measured.into_iter().flatten().find(|storage| storage.pool.as_deref() == pool);
-    let storage = storage.ok_or_else(|| format!("{label} does not answer"))?;
-    let room =
-        storage.room.ok_or_else(|| format!("{label}: {}", storage.error.clone().unwrap_or_default()))?;
-    if room.free_bytes < needed {
-        // No figures: a reason that changes would be recorded again at each try.
-        return Err(format!("{label} has too little free room; see `blkrepl status`").into());
-    }
-    Ok((pool.is_some(), room.unpromised()))
-}
-
-#[cfg(test)]
-mod tests {
-    use blkrepl_api::storage::{Room, StorageKind};
-
-    use super::*;
-    use crate::cluster::fixture::cluster;
-
-    #[test]
-    fn a_node_without_the_room_for_a_copy_is_unfit() {
-        let room = Some(Room { size_bytes: 8 << 20, free_bytes: 1 << 20, ..Room::default() });
-        let storage =
-            StorageView { pool: None, kind: StorageKind::Dir, path: "/srv".into(), room, error: None };
-        let measured = vec![storage];
-        let room = |needed| room_of(&cluster(&[1, 2]), NodeId(2), Some(&measured), Ok(None), needed);
-        assert_eq!(room(1 << 20).unwrap(), (false, 1 << 20));
-        assert!(room(2 << 20).unwrap_err().text.starts_with("n2 has too little free room"));
-    }
 }

@@ -321,13 +321,8 @@ async fn give_up(ops: &Arc<Operations>, name: &str, dry_run: bool) -> Result<Don
         let text = format!("volume {name} would lose {loss}");
         return Ok(Done { size: Some(size), ..done(&ops.cluster, id, text) });
     }
-    ops.cluster.submit(op).await?;
-    if record.store_limit.is_some() {
-        growth::commit_limit(ops, record, None).await?;
-    }
-    if !ops.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.epoch > record.epoch).await {
-        return Err(not_shown(name, "giving up the snapshot space"));
-    }
+    let lift = record.store_limit.map(|_| ClusterOp::LimitStore { volume: id, limit: None });
+    ops.cluster.submit_together([op].into_iter().chain(lift).collect()).await?;
     Ok(changed(ops, id, name, format!("volume {name} has given up {loss}")))
 }
 

@@ -52,6 +52,12 @@ fn check_hash(image: &Image, found: ContentHash) -> Result<()> {
     Ok(())
 }
 
+/// The bytes of an image that are no holes.
+pub(crate) fn data_bytes(directory: &Directory, image: &Image, interrupt: &Interrupt) -> Result<u64> {
+    let data = qemu::layout(directory.path(), &image.file, interrupt)?.data;
+    Ok(data.0.iter().map(|range| range.end - range.start).sum())
+}
+
 /// Passes the whole content of an image to `take`, in ascending order. Then fails if that was not the right content.
 pub(crate) fn read_whole(
     directory: &Directory,

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::snapshots::{Origin, PointId, check_point_name};
-use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
+use blkrepl_api::{Done, Refusal, RefusalKind, VolumeView, render, request};
 use blkrepl_cluster::Level;
 use blkrepl_host::args::path;
 use blkrepl_host::config::check_name;
@@ -28,7 +28,7 @@ use self::input::Input;
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::{NewVolume, points_of, retold, stream_id};
+use crate::transfer::{NewVolume, done_with, points_of, retold, stream_id};
 
 /// Read a stream of `snapshot send` into a volume.
 ///
@@ -85,13 +85,16 @@ impl SnapshotReceiveArgs {
             return Err(RefusalKind::Unsupported.with(text).into());
         }
         let target = Target { invocation, interrupt: &interrupt, volume: &self.volume, header: &header };
-        let exists = status.volumes.iter().any(|volume| volume.name == self.volume);
+        let found = status.volumes.iter().find(|volume| volume.name == self.volume);
+        let unfinished = found.and_then(VolumeView::unfinished);
+        let exists = found.is_some() && unfinished.is_none();
         let done = match (exists.then(|| target.has_already()).transpose()?.flatten(), &header.base) {
             (Some(name), _) => {
                 input.drain()?;
                 increment::unmark(&target)?;
                 target.done(format!("volume {} has the snapshot {name} already", self.volume))?
             }
+            (None, Some(_)) if let Some(why) = unfinished => return Err(why.into()),
             (None, Some(base)) => increment::apply(&target, base, input)?,
             (None, None) => self.create(&target, input)?,
         };
@@ -101,15 +104,18 @@ impl SnapshotReceiveArgs {
 
     fn create(&self, target: &Target<'_>, mut input: Input<'_>) -> Result<Done> {
         let Target { invocation, interrupt, volume, header } = *target;
-        let wanted = self.placement.request(volume, header.size);
-        let new = NewVolume::plan(invocation, wanted, header.id, interrupt).map_err(|error| {
+        let (wanted, what) =
+            (self.placement.request(volume, header.size), format!("the snapshot {}", header.name));
+        let new = NewVolume::plan(invocation, wanted, header.id, what, interrupt).map_err(|error| {
             retold(&error, |why| format!("{why}. This is a full stream, which creates its volume"))
         })?;
+        if let Some(done) = new.finished() {
+            return input.drain().map(|()| done);
+        }
         if new.exists() {
             input.verify(|_| ()).map_err(untouched)?;
         }
-        let complete = |working: &str| {
-            let target = Target { volume: working, ..*target };
+        let complete = || {
             // An earlier run may have made the snapshot, and writing everything again may have evicted it.
             target.has_already()?.iter().try_for_each(|name| target.delete(name))?;
             target.make_snapshot()
@@ -157,9 +163,7 @@ impl Target<'_> {
     }
 
     fn done(&self, text: String) -> Result<Done> {
-        let volume = self.invocation.volume(self.volume)?;
-        let (epoch, primary) = (Some(volume.epoch), volume.primary);
-        Ok(Done { volume: Some(volume.name), epoch, primary, ..Done::of_cluster(text) })
+        Ok(done_with(&self.invocation.volume(self.volume)?, text))
     }
 }
 

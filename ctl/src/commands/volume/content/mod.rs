@@ -21,10 +21,14 @@ mod source;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::size::bytes;
+use blkrepl_api::snapshots::PointId;
 use blkrepl_api::{
     Done, NodeKind, Refusal, RefusalKind, SharingWord, StatusView, VolumeView, render, request,
 };
+use blkrepl_cluster::Level;
+use blkrepl_cluster::fill::Fill;
 use blkrepl_host::args::path;
 use blkrepl_host::config;
 use blkrepl_host::signals::Interrupt;
@@ -34,6 +38,7 @@ use self::device::Device;
 use self::file_system::{FileSystem, Mounted, Probed, UNFINISHED};
 use self::source::Source;
 use crate::run::Invocation;
+use crate::transfer::{create_volume, done_with, member_id};
 
 /// The flags that say what a new volume holds.
 #[derive(Debug, Args)]
@@ -47,46 +52,50 @@ pub(super) struct ContentArgs {
     from_dir: Option<PathBuf>,
 }
 
-/// The volume that the other flags describe.
-pub(super) struct Wanted<'a> {
-    pub(super) name: &'a str,
-    pub(super) size: u64,
-    pub(super) sharing: SharingWord,
-}
-
 impl ContentArgs {
     /// The file system to make, if any.
     fn kind(&self) -> Option<FileSystem> {
         self.fs.or_else(|| self.from_dir.as_ref().map(|_| FileSystem::Ext4))
     }
 
-    /// Creates the volume with `create`, gives it its content, and prints the result.
-    pub(super) fn run(
-        &self,
-        invocation: &Invocation,
-        wanted: &Wanted<'_>,
-        create: impl FnOnce() -> Result<Done, Refusal>,
-    ) -> Result<()> {
+    /// Creates the volume, gives it its content, and prints the result.
+    pub(super) fn run(&self, invocation: &Invocation, wanted: &VolumeCreate) -> Result<()> {
         let done = match self.kind() {
-            Some(kind) => self.with_file_system(invocation, wanted, kind, create)?,
-            None => create()?,
+            Some(kind) => self.with_file_system(invocation, wanted, kind)?,
+            None => create_volume(invocation, wanted)?,
         };
         invocation.print(&done, || render::done(&done))
+    }
+
+    /// What the cluster records of a finished volume, so that `--if-missing` knows it again.
+    fn record(&self, kind: FileSystem) -> Fill {
+        let copy = self.from_dir.as_ref().map(|dir| format!(" with a copy of {}", dir.display()));
+        let what = format!("a file system of the type {}{}", kind.word(), copy.unwrap_or_default());
+        Fill { source: member_id(PointId(0), &what), what, is_finished: true }
     }
 
     fn with_file_system(
         &self,
         invocation: &Invocation,
-        wanted: &Wanted<'_>,
+        wanted: &VolumeCreate,
         kind: FileSystem,
-        create: impl FnOnce() -> Result<Done, Refusal>,
     ) -> Result<Done> {
-        let name = wanted.name;
+        let (name, record) = (wanted.volume.as_str(), self.record(kind));
         check_wish(wanted, kind)?;
-        let source = self.from_dir.as_deref().map(Source::survey).transpose()?;
-        source.iter().try_for_each(|source| source.check_fits(wanted.size))?;
         invocation.catch_up();
         let status = invocation.status()?;
+        let is_same = |volume: &&VolumeView| {
+            volume.name == name && volume.fill.as_ref().is_some_and(|fill| fill.source == record.source)
+        };
+        if let Some(volume) = status.volumes.iter().find(is_same).filter(|_| wanted.if_missing) {
+            wanted.check_same(volume)?;
+            return Ok(done_with(
+                volume,
+                format!("volume {name} exists already, and began as {}", record.what),
+            ));
+        }
+        let source = self.from_dir.as_deref().map(Source::survey).transpose()?;
+        source.iter().try_for_each(|source| source.check_fits(wanted.size))?;
         let existing = existing(&status, wanted)?;
         let config = invocation.ask(&request::ConfigFile {})?;
         // `blkrepl map` reads that file, too.
@@ -94,13 +103,8 @@ impl ContentArgs {
         kind.check_tools()?;
         device::check_machine()?;
         let mut done = match existing {
-            None => create()?,
-            Some(volume) => Done {
-                volume: Some(name.into()),
-                epoch: Some(volume.epoch),
-                primary: volume.primary.clone(),
-                ..Done::of_cluster(format!("volume {name} existed already, and held no data"))
-            },
+            None => create_volume(invocation, &VolumeCreate { if_missing: false, ..wanted.clone() })?,
+            Some(volume) => done_with(volume, format!("volume {name} existed already, and held no data")),
         };
         // From here on, a signal ends the command only where a repetition can go on.
         let interrupt = Interrupt::install().context("cannot handle signals")?;
@@ -120,13 +124,23 @@ impl ContentArgs {
         let what = source.as_ref().map_or_else(|| "is empty".into(), Source::summary);
         done.text += &format!("\nits {} file system {what}", kind.word());
         device.unmap().with_context(|| format!("volume {name} is finished, but still mapped"))?;
+        if status.feature_level >= Level::SPECS.into() {
+            let (volume, id) = (name.into(), invocation.volume(name)?.id);
+            invocation.ask(&request::VolumeFill {
+                volume,
+                id,
+                unfinished: None,
+                fill: Some(record),
+                fill_bytes: None,
+            })?;
+        }
         Ok(done)
     }
 }
 
-fn check_wish(wanted: &Wanted<'_>, kind: FileSystem) -> Result<(), Refusal> {
+fn check_wish(wanted: &VolumeCreate, kind: FileSystem) -> Result<(), Refusal> {
     let (word, least) = (kind.word(), kind.size_min());
-    if wanted.sharing == SharingWord::Shared {
+    if wanted.spec.sharing == Some(SharingWord::Shared) {
         return Err(Refusal::invalid(format!(
             "{word} is destroyed if several hosts share it; leave --sharing out"
         )));
@@ -138,8 +152,8 @@ fn check_wish(wanted: &Wanted<'_>, kind: FileSystem) -> Result<(), Refusal> {
 }
 
 /// The volume, if an earlier run of the command may have created it. Fails if it cannot be that volume.
-fn existing<'s>(status: &'s StatusView, wanted: &Wanted<'_>) -> Result<Option<&'s VolumeView>, Refusal> {
-    let (name, asked) = (wanted.name, &status.asked);
+fn existing<'s>(status: &'s StatusView, wanted: &VolumeCreate) -> Result<Option<&'s VolumeView>, Refusal> {
+    let (name, asked) = (wanted.volume.as_str(), &status.asked);
     if status.nodes.iter().any(|node| node.name == *asked && node.kind == NodeKind::Witness) {
         return Err(Refusal::invalid(format!("{asked} is a witness; --fs and --from-dir need a data node")));
     }
@@ -153,7 +167,8 @@ fn existing<'s>(status: &'s StatusView, wanted: &Wanted<'_>) -> Result<Option<&'
         (_, Some(host)) => format!("{host} uses it"),
         _ if volume.sharing == SharingWord::Shared => "it is shared".into(),
         _ if volume.size != wanted.size => format!("it has {}", bytes(volume.size)),
-        _ => return Ok(Some(volume)),
+        _ if let Some(why) = volume.unfinished() => return Err(RefusalKind::Exists.with(why.text)),
+        _ => return wanted.check_same(volume).map(|()| Some(volume)),
     };
     Err(RefusalKind::Exists.with(format!("a volume named '{name}' exists, and {why}; choose another name")))
 }

@@ -95,6 +95,7 @@ finding_kinds! {
     ServiceForced = "service_forced", Warn, Service, Risk, "ended by force";
     QuorumAtRisk = "quorum_at_risk", Warn, Cluster, Fact, "quorum at risk";
     NoWitness = "no_witness", Warn, Cluster, Risk, "no witness";
+    Unfinished = "unfinished", Warn, Volume, Fact, "unfinished";
     OneCopy = "one_copy", Warn, Volume, Risk, "one copy";
     FirstSync = "first_sync", Warn, Volume, Fact, "first sync";
     NoTakeover = "no_takeover", Warn, Volume, Fact, "no takeover";
@@ -112,6 +113,7 @@ finding_kinds! {
     SnapshotEvicted = "snapshot_evicted", Warn, Volume, Risk, "snapshot evicted";
     SnapshotSpaceLow = "snapshot_space_low", Warn, Volume, Risk, "snapshot space low";
     PoolUnusable = "pool_unusable", Warn, Node, Fact, "pool unusable";
+    PoolFull = "pool_full", Warn, Node, Fact, "pool nearly full";
     Overfill = "overfill", Warn, Node, Risk, "may overfill";
     SlowStore = "slow_store", Warn, Node, Risk, "slow control store";
     NoSentry = "no_sentry", Warn, Node, Fact, "no sentry";
@@ -178,6 +180,9 @@ impl FindingKind {
         }
         if matches!(self, Self::PinnedSnapshotLost | Self::SnapshotDamaged | Self::WritesFail) {
             return Level::STORE_2;
+        }
+        if matches!(self, Self::Unfinished | Self::PoolFull) {
+            return Level::SPECS;
         }
         if self == Self::MirrorDiverged {
             return Level::MIRROR_CHOICES;

@@ -1,0 +1,131 @@
+//! What comes before a creation or an adoption: the answer for a volume that exists, and the wait for a turn.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blkrepl_api::request::VolumeCreate;
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::{ClusterOp, Level, NodeKind};
+use blkrepl_core::types::{Member, VolumeSettings};
+use blkrepl_disks::files::NewVolume;
+use blkrepl_host::config::check_name;
+
+use super::spec;
+use super::turns::Turn;
+use crate::cluster::lookup::check_level;
+use crate::operations::Operations;
+use crate::operations::outcome::{done, wait_served, with_service_note};
+use crate::operations::status::partial_status;
+
+/// How long one request waits for its turn. The caller then repeats the request.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(45);
+const QUEUE_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for a volume that another request has just created.
+const SERVED_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How a request goes on.
+pub(super) enum Begun {
+    /// It may create the volume.
+    Turn(Turn),
+    /// It has nothing to do, or has to be repeated.
+    Answer(Done),
+}
+
+/// `resumes`: the creation has paused on this node.
+pub(super) async fn begin(
+    ops: &Arc<Operations>,
+    wanted: &VolumeCreate,
+    resumes: bool,
+) -> Result<Begun, Refusal> {
+    check_name(&wanted.volume).map_err(Refusal::invalid)?;
+    if ops.state().cluster.is_none() {
+        return Err(
+            RefusalKind::NoQuorum.with("the cluster is not formed yet: start every founder of node.toml")
+        );
+    }
+    if let Some(done) = existing(ops, wanted).await? {
+        return Ok(Begun::Answer(done));
+    }
+    // Detect a missing quorum sooner than a commit would, and before any files exist.
+    ops.cluster.check_quorum().await?;
+    let give_up = Instant::now() + QUEUE_TIMEOUT;
+    while Instant::now() < give_up {
+        if let Some(turn) = Turn::ask(ops, wanted, resumes).await? {
+            return Ok(existing(ops, wanted).await?.map_or(Begun::Turn(turn), Begun::Answer));
+        }
+        tokio::time::sleep(QUEUE_INTERVAL).await;
+    }
+    Ok(Begun::Answer(Done::of_cluster(format!("volume {} waits for other creations", wanted.volume)).going()))
+}
+
+/// The answer for a volume that exists as it is asked for. Fails if another volume has the name.
+async fn existing(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Result<Option<Done>, Refusal> {
+    let (state, name) = (ops.state(), &wanted.volume);
+    let Some(record) = state.volume_by_name(name) else { return Ok(None) };
+    record.check_finished().map_err(|why| RefusalKind::Exists.with(why.to_string()))?;
+    // A caller with a fill looks at the volume itself, because it has to know whether to write.
+    if !wanted.if_missing || wanted.fill.is_some() {
+        return Err(RefusalKind::Exists.with(format!("a volume named '{name}' exists; choose another name")));
+    }
+    ops.cluster.check_current().await?;
+    let status = partial_status(ops, &[record.id]).await;
+    let Some(view) = status.volumes.iter().find(|view| view.name == *name) else { return Ok(None) };
+    wanted.check_same(view)?;
+    let is_served = view.serving || wait_served(&ops.cluster, record.id, SERVED_TIMEOUT).await;
+    Ok(Some(done(
+        &ops.cluster,
+        record.id,
+        with_service_note(format!("volume {name} exists already"), is_served),
+    )))
+}
+
+/// The description of a new volume, as far as it can be committed before its first member is known.
+pub(super) struct Described {
+    settings: VolumeSettings,
+    parts: Vec<ClusterOp>,
+}
+
+impl Described {
+    /// Fails if the cluster would refuse the description, before any files exist.
+    pub(super) async fn of(
+        ops: &Operations,
+        wanted: &VolumeCreate,
+        new: &NewVolume,
+    ) -> Result<Self, Refusal> {
+        let (state, spec) = (ops.state(), wanted.whole_spec());
+        let settings =
+            VolumeSettings { durability: wanted.durability, ..spec.change.of(state.default_settings()) };
+        let mut parts = spec::parts(ops, new.id, &spec).await?;
+        if wanted.fill.is_some() {
+            check_level(&state, Level::SPECS, "record what fills a volume")?;
+            parts.push(ClusterOp::SetFill { volume: new.id, unfinished: None, fill: wanted.fill.clone() });
+        }
+        let described = Self { settings, parts };
+        // Any node that has run stands in for the first member, which may be about to start.
+        let mut data = state.nodes.values().filter(|node| node.kind == NodeKind::Data);
+        if let Some(any) =
+            data.find_map(|node| Some(Member { node: node.id, incarnation: node.incarnation? }))
+        {
+            ops.cluster.judge_together(
+                described.commit(&NewVolume { replicas: vec![any.node], ..new.clone() }, any),
+            )?;
+        }
+        Ok(described)
+    }
+
+    /// The operations that create the volume.
+    pub(super) fn commit(&self, new: &NewVolume, first: Member) -> Vec<ClusterOp> {
+        let NewVolume { id, name, geometry, replicas, lineage, home, .. } = new.clone();
+        let create = ClusterOp::CreateVolume {
+            id,
+            name,
+            geometry,
+            settings: self.settings,
+            replicas,
+            first,
+            lineage,
+            home,
+        };
+        [create].into_iter().chain(self.parts.iter().cloned()).collect()
+    }
+}

@@ -1,0 +1,36 @@
+//! Records that a command begins to fill an empty volume, or has finished a volume.
+
+use std::sync::Arc;
+
+use blkrepl_api::request::VolumeFill;
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::{ClusterOp, Level};
+
+use super::room;
+use super::users::{CLOSING_TIMEOUT, check_unused};
+use crate::cluster::lookup::{check_level, find_volume};
+use crate::operations::Operations;
+use crate::operations::outcome::done;
+
+pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeFill) -> Result<Done, Refusal> {
+    let VolumeFill { volume: name, id, unfinished, fill, fill_bytes } = request.clone();
+    let state = ops.state();
+    check_level(&state, Level::SPECS, "record what fills a volume")?;
+    let record = find_volume(&state, &name)?;
+    if record.id.to_string() != id {
+        return Err(RefusalKind::NotFound.with(format!("volume {name} was deleted or renamed meanwhile")));
+    }
+    // No client may write beside a fill, and no second command of a fill after its end.
+    if record.unfinished().is_some() || fill.as_ref().is_some_and(|fill| !fill.is_finished) {
+        check_unused(&ops.cluster, record, |_| false, CLOSING_TIMEOUT).await?;
+    }
+    for (replica, bytes) in record.replicas.iter().filter_map(|replica| Some((replica, fill_bytes?))) {
+        if let Some(site) = state.pools.site(record.id, replica.node) {
+            room::claim(&ops.cluster, replica.node, &name, Some(site), bytes).await?;
+        }
+    }
+    let text =
+        fill.as_ref().map_or_else(|| "is not being filled".into(), |fill| format!("is for {}", fill.what));
+    ops.cluster.submit(ClusterOp::SetFill { volume: record.id, unfinished, fill }).await?;
+    Ok(done(&ops.cluster, record.id, format!("volume {name} {text}")))
+}

@@ -1,0 +1,175 @@
+//! Chooses the nodes of new replicas by their room.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use blkrepl_api::request::VolumeCreate;
+use blkrepl_api::storage::{Room, StorageView};
+use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_cluster::pools::Site;
+use blkrepl_cluster::{ClusterState, Level, NodeKind};
+use blkrepl_core::types::{NodeId, REPLICAS_MAX, VolumeId};
+
+use super::sites::Wish;
+use crate::cluster::lookup::check_level;
+use crate::operations::{Operations, pools};
+
+/// Two nodes have equal room if they differ by less than this part of a disk.
+const EQUAL_PART: u64 = 50;
+
+/// A replica that a measurement does not have yet: its node, and its size.
+pub(super) type Promise = (NodeId, u64);
+
+/// The storage of the data nodes at one time.
+pub(super) struct Measured {
+    /// The nodes have counted at least the volumes of this state.
+    pub(super) state: Arc<ClusterState>,
+    storage: BTreeMap<NodeId, Vec<StorageView>>,
+}
+
+/// A node that can take a replica.
+struct Candidate {
+    node: NodeId,
+    has_pool: bool,
+    room: Room,
+    replicas: usize,
+}
+
+impl Measured {
+    pub(super) async fn now(ops: &Arc<Operations>, is_wanted: impl Fn(NodeId) -> bool) -> Self {
+        let state = ops.state();
+        let nodes = Vec::from_iter(data_nodes(&state).filter(|node| is_wanted(*node)));
+        Self { storage: pools::measure(ops, &nodes, state.applied).await.into_iter().collect(), state }
+    }
+
+    /// The data nodes that can take a replica, best first, and why the others cannot. Nodes with a pool come first.
+    /// Among them, the room counts that stays free when all replicas have written all their blocks, and at equal room
+    /// the number of replicas. A node is unfit unless it has `needed` bytes free now.
+    pub(super) fn rank(
+        &self,
+        state: &ClusterState,
+        wish: Wish<'_>,
+        volume: Option<VolumeId>,
+        needed: u64,
+        promised: &[Promise],
+        is_wanted: impl Fn(NodeId) -> bool,
+    ) -> (Vec<NodeId>, Vec<String>) {
+        let new = state
+            .volumes
+            .differences(&self.state.volumes)
+            .filter_map(|(_, old, new)| new.filter(|_| old.is_none()));
+        let new = Vec::from_iter(
+            new.flat_map(|v| v.replicas.iter().map(|replica| (replica.node, v.geometry.size()))),
+        );
+        let (mut fit, mut unfit, mut ranked) = (Vec::new(), Vec::new(), Vec::new());
+        for node in data_nodes(state).filter(|node| is_wanted(*node)) {
+            match self.room_of(state, node, wish.site(state, node, volume), needed) {
+                Ok((has_pool, mut room)) => {
+                    let here = new.iter().chain(promised).filter(|(on, _)| *on == node);
+                    room.promised_bytes =
+                        here.fold(room.promised_bytes, |sum, (_, size)| sum.saturating_add(*size));
+                    let replicas = state.volumes.values().filter(|v| v.replica(node).is_some()).count()
+                        + promised.iter().filter(|(on, _)| *on == node).count();
+                    fit.push(Candidate { node, has_pool, room, replicas });
+                }
+                Err(why) => unfit.push(why.text),
+            }
+        }
+        fit.sort_by_key(|one| Reverse((one.has_pool, one.room.unpromised())));
+        while let Some(best) = fit.first() {
+            let enough = best.room.unpromised() - i128::from(best.room.size_bytes / EQUAL_PART);
+            let equal =
+                fit.iter().take_while(|one| one.has_pool == best.has_pool && one.room.unpromised() >= enough);
+            let at = equal.enumerate().min_by_key(|(_, one)| one.replicas).map_or(0, |(at, _)| at);
+            ranked.push(fit.remove(at).node);
+        }
+        (ranked, unfit)
+    }
+
+    /// Whether the replica would be in a pool, and the room there.
+    fn room_of(
+        &self,
+        state: &ClusterState,
+        node: NodeId,
+        site: Result<Option<Site>, Refusal>,
+        needed: u64,
+    ) -> Result<(bool, Room), Refusal> {
+        let (label, site) = (state.node_label(node), site?);
+        if !state.does_full_part(node) {
+            return Err(format!("{label} is drained or leaving").into());
+        }
+        let pool = site.as_ref().and_then(Site::pool);
+        let storage =
+            self.storage.get(&node).into_iter().flatten().find(|storage| storage.pool.as_deref() == pool);
+        let storage = storage.ok_or_else(|| format!("{label} does not answer"))?;
+        let room =
+            storage.room.ok_or_else(|| format!("{label}: {}", storage.error.clone().unwrap_or_default()))?;
+        if room.free_bytes < needed {
+            // No figures: a reason that changes would be recorded again at each try.
+            return Err(format!("{label} has too little free room; see `blkrepl status`").into());
+        }
+        Ok((pool.is_some(), room))
+    }
+
+    /// The names of the nodes for `volume create --copies`: those that `--disk` names, then those with the most room.
+    pub(super) fn for_copies(
+        &self,
+        state: &ClusterState,
+        wanted: &VolumeCreate,
+        copies: usize,
+        promised: &[Promise],
+    ) -> Result<Vec<String>, Refusal> {
+        if !wanted.replicas.is_empty() || !(wanted.disks.len().max(1)..=REPLICAS_MAX).contains(&copies) {
+            return Err(RefusalKind::Invalid.with(format!(
+                "--copies takes 1 to {REPLICAS_MAX}, at least one for each --disk, and does not go with --replicas"
+            )));
+        }
+        check_level(state, Level::HEALTH, "choose nodes by their room")?;
+        let mut chosen: Vec<String> = wanted.disks.iter().map(|disk| disk.node.clone()).collect();
+        let (wish, needed) =
+            (Wish { disk: None, pool: wanted.pool.as_deref() }, wanted.fill_bytes.unwrap_or(0));
+        let (fit, unfit) =
+            self.rank(state, wish, None, needed, promised, |node| !chosen.contains(&state.node_label(node)));
+        chosen.extend(fit.into_iter().map(|node| state.node_label(node)));
+        if chosen.len() < copies {
+            let can =
+                if chosen.is_empty() { "no node".into() } else { format!("only {}", chosen.join(" and ")) };
+            let text = [format!("{copies} copies need {copies} data nodes, and {can} can take one")];
+            return Err(text.into_iter().chain(unfit).collect::<Vec<_>>().join("; ").into());
+        }
+        chosen.truncate(copies);
+        Ok(chosen)
+    }
+}
+
+fn data_nodes(state: &ClusterState) -> impl Iterator<Item = NodeId> {
+    state.nodes.values().filter(|node| node.kind == NodeKind::Data).map(|node| node.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use blkrepl_api::storage::StorageKind;
+
+    use super::*;
+    use crate::cluster::fixture::cluster;
+
+    #[test]
+    fn nodes_rank_by_unpromised_room_and_at_equal_room_by_their_replicas() {
+        let (one, two, state) = (NodeId(1), NodeId(2), Arc::new(cluster(&[1, 2])));
+        let storage = |free_bytes| {
+            let room = Some(Room { size_bytes: 1000, free_bytes, ..Room::default() });
+            vec![StorageView { pool: None, kind: StorageKind::Dir, path: "/srv".into(), room, error: None }]
+        };
+        let measured = Measured {
+            state: Arc::clone(&state),
+            storage: [(one, storage(500)), (two, storage(600))].into(),
+        };
+        let rank = |needed, promised: &[Promise]| {
+            measured.rank(&state, Wish::default(), None, needed, promised, |node| node <= two)
+        };
+        assert_eq!([rank(0, &[(two, 70)]).0, rank(0, &[(two, 90)]).0], [[two, one], [one, two]]);
+        let (fit, unfit) = rank(550, &[]);
+        assert!(fit == [two] && unfit[0].starts_with("n1 has too little free room"), "{unfit:?}");
+    }
+}

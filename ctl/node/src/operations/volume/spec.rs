@@ -1,0 +1,45 @@
+//! Turns the description of a volume into the operations that the cluster commits together.
+
+use blkrepl_api::{Refusal, SharingWord, VolumeSpec};
+use blkrepl_cluster::labels::LabelOp;
+use blkrepl_cluster::pools::PoolOp;
+use blkrepl_cluster::security::SecurityOp;
+use blkrepl_cluster::{ClusterOp, Level};
+use blkrepl_core::types::VolumeId;
+
+use crate::cluster::lookup::check_level;
+use crate::operations::Operations;
+use crate::operations::security::certificates;
+
+/// The operations for all but the settings, which are part of the volume's config. Fails if the cluster cannot keep a
+/// part of the description.
+pub(super) async fn parts(
+    ops: &Operations,
+    volume: VolumeId,
+    spec: &VolumeSpec,
+) -> Result<Vec<ClusterOp>, Refusal> {
+    let VolumeSpec { change, sharing, allow, restore_after_s, labels } = spec.clone();
+    let (state, mut parts) = (ops.state(), Vec::new());
+    if change.checksums == Some(true) {
+        check_level(&state, Level::CHECKSUMS, "keep checksums")?;
+    }
+    let is_shared = state.volumes.get(&volume).is_some_and(|record| record.shared);
+    let shared = sharing.map(|sharing| sharing == SharingWord::Shared).filter(|shared| *shared != is_shared);
+    parts.extend(shared.map(|shared| ClusterOp::Share { volume, shared }));
+    if let Some(clients) = allow {
+        certificates::check_clients(ops, clients.keys()).await?;
+        parts.push(ClusterOp::Security(SecurityOp::Allow { volume, clients }));
+    }
+    if let Some(seconds) = restore_after_s {
+        check_level(&state, Level::HEALTH, "restore copies")?;
+        parts.push(ClusterOp::Pool(PoolOp::RestoreAfter {
+            volume,
+            seconds: (seconds > 0).then_some(seconds),
+        }));
+    }
+    if !labels.is_empty() {
+        check_level(&state, Level::MANY_VOLUMES, "keep labels")?;
+        parts.push(ClusterOp::Label(LabelOp { volume, change: labels }));
+    }
+    Ok(parts)
+}

@@ -1,0 +1,59 @@
+//! The command that records the fill of a volume.
+
+use blkrepl_core::types::VolumeId;
+use blkrepl_snapshots::PointId;
+
+use super::Effect;
+use crate::refused::{Refused, User};
+use crate::state::ClusterState;
+use crate::state::fill::Fill;
+use crate::state::services::record::short_line;
+
+pub(super) fn set(
+    state: &mut ClusterState,
+    volume: VolumeId,
+    unfinished: Option<PointId>,
+    fill: Option<Fill>,
+) -> Effect {
+    let missing = || Refused::NoSuchVolume(volume.to_string());
+    let record = state.volumes.get(&volume).ok_or_else(missing)?;
+    let fill = fill.map(|fill| Fill { what: short_line(&fill.what), ..fill });
+    if record.fill != fill && record.unfinished().map(|fill| fill.source) != unfinished {
+        record.check_finished()?;
+        return Err(Refused::Overtaken(format!("another command has finished volume {}", record.name)));
+    }
+    if fill.as_ref().is_some_and(|fill| !fill.is_finished) {
+        state.check_users(record, |user| !matches!(user, User::Service(_)))?;
+    }
+    state.volumes.get_mut(&volume).ok_or_else(missing)?.fill = fill;
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::ClusterOp;
+    use crate::fixture::{Cluster, VOL};
+    use crate::level::Level;
+
+    fn set(unfinished: Option<u128>, source: u128, is_finished: bool) -> ClusterOp {
+        let fill = Some(Fill { source: PointId(source), what: "a copy".into(), is_finished });
+        ClusterOp::SetFill { volume: VOL, unfinished: unfinished.map(PointId), fill }
+    }
+
+    #[test]
+    fn only_its_own_source_finishes_a_fill_and_a_refused_part_undoes_the_others() {
+        let mut c = Cluster::pair();
+        c.must(ClusterOp::RaiseLevel(Level::SPECS));
+        let share = ClusterOp::Share { volume: VOL, shared: true };
+        c.must(set(None, 1, false));
+        for other in [set(None, 2, false), set(Some(2), 2, true), set(None, 2, true)] {
+            assert!(c.refused(ClusterOp::Together(vec![share.clone(), other])).contains("is not finished"));
+        }
+        assert!(c.refused(ClusterOp::Together(vec![ClusterOp::RaiseLevel(Level::SPECS)])).contains("only"));
+        c.must(ClusterOp::Together(vec![share, set(Some(1), 1, true)]));
+        c.must(set(Some(1), 1, true));
+        assert!(c.vol().shared && c.vol().check_finished().is_ok());
+        assert!(c.refused(set(Some(1), 1, false)).contains("has finished"));
+    }
+}

@@ -1,0 +1,54 @@
+//! The record of a command that gives a new volume its content, such as a clone or a restore.
+
+use blkrepl_snapshots::PointId;
+use serde::{Deserialize, Serialize};
+
+use super::VolumeRecord;
+use crate::refused::Refused;
+
+/// Stands between a volume's name and the source of its fill, in the name of an export.
+pub const EXPORT_MARK: char = '#';
+
+/// Where the first content of a volume comes from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fill {
+    /// The identity of the content. Only a command with the same source may go on with an unfinished fill.
+    pub source: PointId,
+    /// The content in words, such as "a copy of db@monday".
+    pub what: String,
+    /// Until this is true, the volume admits only the command that fills it.
+    pub is_finished: bool,
+}
+
+impl Fill {
+    /// The export through which the command writes to `volume`.
+    #[must_use]
+    pub fn export(&self, volume: &str) -> String {
+        format!("{volume}{EXPORT_MARK}{}", self.source)
+    }
+
+    /// Fails until the fill of `volume` is finished.
+    ///
+    /// # Errors
+    /// [`Refused::Unfinished`].
+    pub fn check_finished(&self, volume: &str) -> Result<(), Refused> {
+        let unfinished = || Refused::Unfinished { volume: volume.into(), what: self.what.clone() };
+        self.is_finished.then_some(()).ok_or_else(unfinished)
+    }
+}
+
+impl VolumeRecord {
+    /// The fill that has begun and not ended.
+    #[must_use]
+    pub fn unfinished(&self) -> Option<&Fill> {
+        self.fill.as_ref().filter(|fill| !fill.is_finished)
+    }
+
+    /// Fails while the volume holds only a part of its content.
+    ///
+    /// # Errors
+    /// [`Refused::Unfinished`].
+    pub fn check_finished(&self) -> Result<(), Refused> {
+        self.fill.iter().try_for_each(|fill| fill.check_finished(&self.name))
+    }
+}

@@ -1,0 +1,208 @@
+//! Commands that create volumes: cut short at any moment, repeated, and many at once.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_tests::binary::blkrepl;
+use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::fleet::{Fleet, with_fleet};
+use blkrepl_tests::proc::{Finished, Proc, refused};
+use blkrepl_tests::verify::connect_any;
+use blkrepl_tests::wait::wait_for;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+const MIB: usize = 1 << 20;
+/// A description with each of its parts.
+const SPEC: &str =
+    "--replicas n1,n2 --checksums on --peer-timeout 3s --label a=b --restore-after 1h --allow web";
+
+fn ask(fleet: &Fleet, node: &str, line: &str) -> Result<Finished> {
+    fleet.ask(node, &Vec::from_iter(line.split(' ')))
+}
+
+fn must(fleet: &Fleet, line: &str) -> Result<String> {
+    Ok(ask(fleet, "n1", line)?.ok()?.stdout)
+}
+
+fn shown(fleet: &Fleet, volume: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&must(fleet, &format!("volume show {volume} --json"))?)?)
+}
+
+fn found(fleet: &mut Fleet, count: usize) -> Result<()> {
+    fleet.set_up("n1", &["init", "--name", "n1"])?.ok()?;
+    fleet.serve("n1")?;
+    (2..=count).try_for_each(|n| fleet.join(&format!("n{n}"), "n1", &[]))
+}
+
+/// Makes the volume `db` with some data, its snapshot `db@mon`, and the client `web`.
+fn with_source(fleet: &mut Fleet, count: usize) -> Result<()> {
+    found(fleet, count)?;
+    must(fleet, "volume create db --size 4MiB --replicas n1")?;
+    must(fleet, &format!("client add web --volume db --dir {}", fleet.home("web").display()))?;
+    connect_any(&fleet.targets_of("db", &["n1"]), FAILOVER_LIMIT)?.write(0, &vec![7; 2 * MIB])?;
+    must(fleet, "snapshot create db@mon").map(drop)
+}
+
+fn check_content(fleet: &Fleet, volume: &str, byte: u8) -> Result<()> {
+    let read = connect_any(&fleet.targets_of(volume, &["n1"]), FAILOVER_LIMIT)?.read(0, 2 * MIB as u32)?;
+    ensure!(read == vec![byte; 2 * MIB], "{volume} has other content");
+    Ok(())
+}
+
+fn begin(fleet: &Fleet, node: &str, line: &str) -> Result<Proc> {
+    let mut command = Command::new(blkrepl()?);
+    command.arg("--admin").arg(fleet.home(node).join("admin.sock")).args(line.split(' '));
+    Proc::spawn("command", &mut command, &fleet.home("command.log"))
+}
+
+/// Kills the asked node and the command at even steps of the time that the command takes, and repeats the command.
+fn cut_short(fleet: &mut Fleet, line: &str, stem: &str, byte: u8) -> Result<()> {
+    let named = |step: u32| {
+        (format!("{stem}{step}"), format!("{line} {SPEC}").replace("NEW", &format!("{stem}{step}")))
+    };
+    let begun = Instant::now();
+    ask(fleet, "n3", &named(0).1)?.ok()?;
+    let (whole, steps) = (begun.elapsed(), u32::try_from(blkrepl_tests::depth::rounds(4))?);
+    for step in 1..=steps {
+        let (name, line) = named(step);
+        let mut command = begin(fleet, "n3", &line)?;
+        thread::sleep(whole * step / (steps + 1));
+        fleet.end("n3", Signal::KILL)?;
+        let _may_have_ended = command.end(Signal::KILL, SYNC_LIMIT);
+        fleet.serve("n3")?;
+        wait_for(&line, SYNC_LIMIT, || ask(fleet, "n3", &format!("{line} --if-missing"))?.ok())?;
+        let volume = shown(fleet, &name)?;
+        let has = ["checksums", "labels", "restore_after_s", "allow"].map(|key| volume[key].clone());
+        ensure!(
+            has == [json!(true), json!({"a": "b"}), json!(3600), json!({"web": "read_write"})],
+            "{volume}"
+        );
+        ensure!(
+            volume["settings"]["peer_timeout_ms"] == 3000 && volume["replicas"][1]["node"] == "n2",
+            "{volume}"
+        );
+        if byte > 0 {
+            check_content(fleet, &name, byte)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_creation_that_is_cut_short_and_repeated_gives_what_was_asked_for() {
+    with_fleet("creating_cut_short", |fleet| {
+        with_source(fleet, 3)?;
+        let (backups, stream) = (fleet.home("backups"), fleet.home("stream"));
+        fs::create_dir(&backups)?;
+        must(fleet, &format!("backup db --to {}", backups.display()))?;
+        must(fleet, &format!("snapshot send db@mon --to {}", stream.display()))?;
+        cut_short(fleet, "volume create NEW --size 4MiB --sharing shared", "plain", 0)?;
+        cut_short(fleet, "volume create NEW --from db@mon", "clone", 7)?;
+        cut_short(fleet, &format!("restore --from {} --as NEW", backups.display()), "restored", 7)?;
+        cut_short(fleet, &format!("snapshot receive NEW --from {}", stream.display()), "received", 7)
+    });
+}
+
+#[test]
+fn an_existing_volume_is_taken_only_if_it_is_what_was_asked_for() {
+    with_fleet("creating_again", |fleet| {
+        with_source(fleet, 2)?;
+        let plain = "volume create new --size 4MiB --replicas n1";
+        for _twice in 0..2 {
+            must(fleet, &format!("{plain} --if-missing"))?;
+        }
+        refused(&ask(fleet, "n1", plain)?, &["exists; choose another name"])?;
+        let differences = ["replicas on n1, not n1,n2", "checksums off, not on", "the label a unset"];
+        for line in ["volume create new --size 4MiB --if-missing", "volume create new --from db@mon"] {
+            refused(&ask(fleet, "n1", &format!("{line} {SPEC}"))?, &differences)?;
+        }
+        refused(
+            &ask(fleet, "n1", "volume set new --sharing shared --peer-timeout 2s --allow nobody")?,
+            &["nobody"],
+        )?;
+        ensure!(shown(fleet, "new")?["sharing"] == "exclusive", "a part of a refused change was made");
+
+        // As in a new cluster after `apply`.
+        must(fleet, "service create app --volume new --start exec:true --stopped")?;
+        must(fleet, "volume create new --from db@mon --replicas n1")?;
+        check_content(fleet, "new", 7)?;
+        ensure!(
+            must(fleet, "volume create new --from db@mon --if-missing")?
+                .contains("began as a copy of db@mon")
+        );
+        must(fleet, "snapshot create db@tue")?;
+        refused(&ask(fleet, "n1", "volume create new --from db@tue --if-missing")?, &["exists"])?;
+
+        // The command waits for the rest of its stream.
+        let (stream, pipe) = (fleet.home("stream"), fleet.home("pipe"));
+        must(fleet, &format!("snapshot send db@mon --to {}", stream.display()))?;
+        ensure!(Command::new("mkfifo").arg(&pipe).status()?.success());
+        let mut open = fs::OpenOptions::new().read(true).write(true).open(&pipe)?;
+        let bytes = fs::read(&stream)?;
+        std::io::Write::write_all(&mut open, &bytes[..bytes.len() - 1])?;
+        let mut receive = begin(fleet, "n1", &format!("snapshot receive half --from {}", pipe.display()))?;
+        wait_for("its volume", FAILOVER_LIMIT, || shown(fleet, "half"))?;
+        receive.end(Signal::KILL, SYNC_LIMIT)?;
+        wait_for("a finding", SYNC_LIMIT, || {
+            ensure!(ask(fleet, "n1", "health")?.stdout.contains("half is not finished"));
+            Ok(())
+        })?;
+        let words = ["half is not finished: it is to hold the snapshot mon"];
+        for line in ["volume create half --from db@tue", "volume create half --size 4MiB --if-missing"] {
+            refused(&ask(fleet, "n1", line)?, &words)?;
+        }
+        refused(&ask(fleet, "n1", "mirror create far --volumes half")?, &words)?;
+        ensure!(
+            connect_any(&fleet.targets_of("half", &["n1"]), Duration::from_millis(300)).is_err(),
+            "a client got in"
+        );
+        must(fleet, &format!("snapshot receive half --from {}", stream.display()))?;
+        check_content(fleet, "half", 7)
+    });
+}
+
+/// Types the commands at once, on the nodes in turn.
+fn at_once(fleet: &Fleet, nodes: usize, lines: &[String]) -> Result<Vec<Finished>> {
+    thread::scope(|scope| {
+        let typed = lines
+            .iter()
+            .enumerate()
+            .map(|(at, line)| scope.spawn(move || ask(fleet, &format!("n{}", at % nodes + 1), line)));
+        Vec::from_iter(typed)
+            .into_iter()
+            .map(|typed| typed.join().ok().context("a thread has panicked")?)
+            .collect()
+    })
+}
+
+#[test]
+fn fifty_creations_at_once_all_succeed_and_spread_evenly() {
+    with_fleet("creating_fifty", |fleet| {
+        found(fleet, 5)?;
+        let lines =
+            Vec::from_iter((0..50).map(|n| format!("volume create v{n} --size 4MiB --copies 2 -l n={n}")));
+        at_once(fleet, 5, &lines)?.into_iter().try_for_each(|done| done.ok().map(drop))?;
+        let mut counts = [0; 5];
+        let volumes: Vec<Value> = serde_json::from_str(&must(fleet, "volume list --json")?)?;
+        for replica in volumes.iter().filter_map(|volume| volume["replicas"].as_array()).flatten() {
+            counts[usize::from(Fleet::number(replica["node"].as_str().context("no node")?)) - 1] += 1;
+        }
+        ensure!(counts.iter().all(|count| (19..=21).contains(count)), "{counts:?}");
+
+        fs::create_dir(fleet.home("pool"))?;
+        must(fleet, &format!("pool add fast --node n1,n2,n3 --dir {}", fleet.home("pool").display()))?;
+        for (round, flags) in
+            ["--replicas n4,n5", "--replicas n1,n2", "--copies 2 --if-missing"].iter().enumerate()
+        {
+            let same = vec![format!("volume create same{round} --size 4MiB {flags}"); 3];
+            let (made, others): (Vec<_>, Vec<_>) =
+                at_once(fleet, 3, &same)?.into_iter().partition(|done| done.code() == 0);
+            ensure!(made.len() == if round == 2 { 3 } else { 1 }, "{} have made it with {flags}", made.len());
+            others.iter().try_for_each(|done| refused(done, &["exists"]))?;
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,114 @@
+//! Work that brings a known amount of data leaves room for the volumes that are in a pool already.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT, scratch_dir};
+use blkrepl_tests::fleet::{Fleet, with_fleet};
+use blkrepl_tests::mount::{self, SmallDisk};
+use blkrepl_tests::proc::{Finished, refused};
+use blkrepl_tests::report::skipped;
+use blkrepl_tests::verify::connect_any;
+use blkrepl_tests::wait::wait_for;
+use serde_json::Value;
+
+const MIB: u64 = 1 << 20;
+
+fn ask(fleet: &Fleet, line: &str) -> Result<Finished> {
+    fleet.ask("n1", &Vec::from_iter(line.split(' ')))
+}
+
+fn must(fleet: &Fleet, line: &str) -> Result<String> {
+    Ok(ask(fleet, line)?.ok()?.stdout)
+}
+
+/// Creates a volume on n1 that is full of data, and waits until n1 has measured it.
+fn create_full(fleet: &Fleet, volume: &str, mib: u64) -> Result<()> {
+    must(fleet, &format!("volume create {volume} --size {mib}MiB --replicas n1"))?;
+    let mut client = connect_any(&fleet.targets_of(volume, &["n1"]), FAILOVER_LIMIT)?;
+    (0..mib).try_for_each(|at| client.write(at * MIB, &vec![7; 1 << 20]))?;
+    client.flush()
+}
+
+fn wait_measured(fleet: &Fleet, volume: &str) -> Result<()> {
+    wait_for("a measurement", SYNC_LIMIT, || {
+        let shown: Value = serde_json::from_str(&must(fleet, &format!("volume show {volume} --json"))?)?;
+        ensure!(shown["replicas"][0]["place"]["taken_bytes"].as_u64() >= shown["size"].as_u64());
+        Ok(())
+    })
+}
+
+fn has_finding(fleet: &Fleet, kind: &str) -> Result<()> {
+    wait_for(kind, SYNC_LIMIT, || {
+        ensure!(ask(fleet, "health --json")?.stdout.contains(&format!("\"{kind}\"")));
+        Ok(())
+    })
+}
+
+#[test]
+fn copies_and_clones_are_refused_before_they_fill_a_pool() {
+    if let Some(reason) = mount::unavailable() {
+        return skipped("room", &reason);
+    }
+    let scratch = scratch_dir().expect("a directory for the disk");
+    let small =
+        SmallDisk::mount(&scratch.path().join("image"), 48 * MIB, &scratch.path().join("small")).unwrap();
+    with_fleet("room", |fleet| {
+        fleet.set_up("n1", &["init", "--name", "n1"])?.ok()?;
+        fleet.serve("n1")?;
+        ["n2", "n3"].iter().try_for_each(|node| fleet.join(node, "n1", &[]))?;
+        fs::create_dir(fleet.home("large"))?;
+        must(fleet, &format!("pool add fast --node n1 --dir {}", fleet.home("large").display()))?;
+        must(fleet, &format!("pool add fast --node n2 --dir {}", small.path().display()))?;
+        must(fleet, "volume create live --size 4MiB --replicas n2,n1")?;
+        create_full(fleet, "big", 48)?;
+        must(fleet, "snapshot create big@mon")?;
+        let clone = ask(fleet, "volume create copy --from big@mon --replicas n1,n2 --json")?;
+        refused(&clone, &["brings 48 MiB to n2"])?;
+        ensure!(clone.stdout.contains("no_room") && ask(fleet, "volume show copy")?.code() == 1);
+
+        // There is room for two of them.
+        let volumes = ["a", "b", "c", "d", "e"];
+        volumes.iter().try_for_each(|volume| create_full(fleet, volume, 14))?;
+        wait_measured(fleet, "e")?;
+        let fleet = &*fleet;
+        let added = std::thread::scope(|scope| {
+            let add =
+                |volume| scope.spawn(move || ask(fleet, &format!("volume add-replica {volume} --on n2")));
+            volumes.map(add).map(|added| added.join().expect("no panic"))
+        });
+        let added = added.into_iter().collect::<Result<Vec<_>>>()?;
+        ensure!(
+            added.iter().filter(|done| done.code() == 0).count() == 2,
+            "{:?}",
+            Vec::from_iter(added.iter().map(Finished::text))
+        );
+        added
+            .iter()
+            .filter(|done| done.code() != 0)
+            .try_for_each(|done| refused(done, &["brings 14 MiB"]))?;
+        ensure!(!ask(fleet, "health --json")?.stdout.contains("replica_failed"));
+        refused(
+            &ask(fleet, "node replace n2 --by n3")?,
+            &["is in a pool, but would be a file", "--as-file"],
+        )?;
+
+        must(fleet, "health accept overfill n2")?;
+        small.fill()?;
+        has_finding(fleet, "pool_full")?;
+
+        // The file system still tells its size, as after the death of its disk.
+        ensure!(
+            Command::new("sh")
+                .args(["-c", "chattr +i \"$0\"/.blkrepl-pool"])
+                .arg(small.path())
+                .status()?
+                .success()
+        );
+        refused(
+            &ask(fleet, "volume create two --size 1MiB --copies 2 --pool fast")?,
+            &["n2: cannot write to"],
+        )
+    });
+}
