@@ -582,3 +582,20 @@ fn a_replica_that_is_recreated_while_it_joins_does_not_fail() {
         cluster.compare_replicas()
     });
 }
+
+#[test]
+fn a_restarted_member_is_not_recreated_until_another_has_taken_over() {
+    with_cluster("recreate_restarted", ClusterOptions::sized(4 * MIB), |cluster| {
+        let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
+        // Without the third node, neither member is taken out.
+        ["n3", &primary, &secondary].iter().try_for_each(|node| cluster.kill(node))?;
+        ["n3", &primary].iter().try_for_each(|node| cluster.restart(node))?;
+        wait_for("a refusal", FAILOVER_LIMIT, || {
+            let done = cluster.cli(&primary, &["volume", "recreate", "vol0", "--discard-data"])?;
+            refused(&done, &["may be the last good one"])
+        })?;
+        cluster.restart(&secondary)?;
+        cluster.wait_in_sync(SYNC_LIMIT)?;
+        cluster.compare_replicas()
+    });
+}

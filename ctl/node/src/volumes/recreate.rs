@@ -14,6 +14,8 @@ use super::{Opening, SlotPhase, Volumes};
 
 /// How long to wait until the committed in-sync set no longer names this incarnation.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long to wait for the failover or the removal that follows a restart of this node.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the old replica may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a new epoch is proposed while other changes of the volume come first.
@@ -36,6 +38,10 @@ impl Volumes {
     /// # Errors
     /// The reason, and what to do. The replica is unchanged then, unless creating its new files failed.
     pub(crate) async fn recreate(self: &Arc<Self>, id: VolumeId, old_copy: OldCopy) -> Result<(), Refusal> {
+        let has_failed = self.lock().get(&id).is_some_and(|slot| matches!(slot.phase, SlotPhase::Failed(_)));
+        if !has_failed {
+            self.cluster.wait_for(id, RESTART_TIMEOUT, |record| !self.may_take_over(record)).await;
+        }
         let state = self.cluster.state();
         let record = state.volumes.get(&id).ok_or("the volume is gone")?;
         self.check_others(record, old_copy)?;
@@ -46,6 +52,13 @@ impl Volumes {
             match &slot.phase {
                 SlotPhase::Opening => return Err("its files are being opened; try again in a moment".into()),
                 SlotPhase::Leaving => return Err("its files are being removed; try again in a moment".into()),
+                SlotPhase::Running(_) if self.may_take_over(record) => {
+                    return Err(RefusalKind::NotInSync.with(format!(
+                        "no other replica has taken over since this node restarted, so the copy here may be the last \
+                         good one. Repeat the command when another node serves {}",
+                        record.name
+                    )));
+                }
                 SlotPhase::Running(r)
                     if old_copy == OldCopy::Lost
                         && r.handle.status().failure.is_none()
@@ -68,6 +81,12 @@ impl Volumes {
         let how = if old_copy == OldCopy::Compared { Opening::Doubted } else { Opening::Anew };
         Arc::clone(self).open(id, how).await;
         self.failure(id).map_or(Ok(()), |failure| Err(failure.into()))
+    }
+
+    /// True while the in-sync set names an earlier incarnation of this node. The leader may then promote this replica
+    /// by a report that it has sent already, and drop all other members [R6].
+    fn may_take_over(&self, record: &VolumeRecord) -> bool {
+        record.member(self.cluster.config.id).is_some_and(|named| named != self.cluster.me())
     }
 
     /// Fails unless another replica can supply the content.
