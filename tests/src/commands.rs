@@ -9,7 +9,7 @@ pub const TYPED: &[&str] = &[
     "volume create", "volume set", "volume resize", "volume verify", "volume rename", "volume recreate",
     "volume add-replica", "volume remove-replica", "volume delete", "volume promote", "volume demote", "volume move",
     "volume detach",
-    "pool add", "pool remove",
+    "pool add", "pool set", "pool remove",
     "snapshot create", "snapshot delete", "snapshot rollback", "snapshot send", "snapshot receive", "snapshot schedule",
     "snapshot pin", "backup", "backup check", "backup forget", "restore",
     "mirror create", "mirror join", "mirror set", "mirror pause", "mirror resume", "mirror test", "mirror switch",

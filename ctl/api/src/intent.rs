@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::notify::Settings;
-use blkrepl_cluster::pools::{Backing, Site};
+use blkrepl_cluster::pools::{Backing, PoolLimits, Site};
 use serde::{Deserialize, Serialize};
 
 use crate::schedules::ScheduleView;
@@ -21,6 +21,9 @@ pub struct IntentView {
     pub shared_for_migration: Vec<String>,
     /// The storage of each pool, by the names of pool and node.
     pub pools: BTreeMap<String, BTreeMap<String, Backing>>,
+    /// The limits that are not the default, by the name of their pool.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pool_limits: BTreeMap<String, PoolLimits>,
     /// The pool's name, or the disk's path, of each replica that a command has placed; by volume and node.
     pub places: BTreeMap<String, BTreeMap<String, String>>,
     /// The bytes of snapshot space, by the names of the volumes that have some.
@@ -66,6 +69,7 @@ impl IntentView {
         Self {
             snapshot_limit: limits.collect(),
             pools,
+            pool_limits: state.pools.limits.clone(),
             places: places.collect(),
             snapshot_space: state
                 .volumes

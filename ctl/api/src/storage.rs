@@ -1,15 +1,13 @@
 //! Capacity: the pools and file systems of a node, and where each replica lies.
 
-use blkrepl_cluster::pools::Backing;
+use blkrepl_cluster::pools::{Backing, PoolLimits};
 use serde::{Deserialize, Serialize};
 
+use crate::refusal::Refusal;
 use crate::size::bytes;
 
 /// From this fill level on, the metadata of a thin pool counts as about to run out.
 const METADATA_PERCENT_MAX: u8 = 90;
-
-/// From this fill level on, a pool counts as nearly full.
-const FULL_PERCENT: u64 = 90;
 
 /// The kind of a node's storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +34,9 @@ pub struct StorageView {
     pub room: Option<Room>,
     /// Why the node cannot use or measure it.
     pub error: Option<String>,
+    /// The limits of a pool; absent if they are the default.
+    #[serde(default, skip_serializing_if = "PoolLimits::is_default")]
+    pub limits: PoolLimits,
 }
 
 /// The size of a pool or file system, and what is left of it.
@@ -88,7 +89,7 @@ impl StorageView {
             Backing::Lvm { thin: None, .. } => StorageKind::Lvm,
             Backing::Lvm { thin: Some(_), .. } => StorageKind::LvmThin,
         };
-        Self { pool: pool.map(Into::into), kind, path: backing.to_string(), room: None, error: None }
+        Self { pool: pool.map(Into::into), kind, path: backing.to_string(), room: None, error: None, limits: PoolLimits::default() }
     }
 
     /// Why writes to the replicas here could fail for lack of room; `None` if they cannot, as far as is known.
@@ -106,7 +107,7 @@ impl StorageView {
     pub fn fullness(&self) -> Option<String> {
         let room = self.room.filter(|room| self.pool.is_some() && room.promised_bytes > 0)?;
         let percent = room.size_bytes.saturating_sub(room.free_bytes) / room.size_bytes.div_ceil(100).max(1);
-        (percent >= FULL_PERCENT)
+        (percent >= self.limits.warn_percent.into())
             .then(|| format!("{} is {percent}% full, with {} free", self.label(), bytes(room.free_bytes)))
     }
 
@@ -114,4 +115,27 @@ impl StorageView {
     pub fn label(&self) -> String {
         self.pool.as_ref().map_or_else(|| self.path.clone(), |pool| format!("pool {pool}"))
     }
+}
+
+/// Parses a share such as `85%`. The sign is needed, because a bare number may be meant as a factor.
+///
+/// # Errors
+/// The text is no share.
+pub fn parse_percent(text: &str) -> Result<u32, Refusal> {
+    let percent = text.trim().strip_suffix('%').and_then(|number| number.trim().parse().ok());
+    percent.filter(|percent| *percent > 0).ok_or_else(|| Refusal::invalid("give a whole number with %, such as 85% or 200%"))
+}
+
+/// As [`parse_percent`], and `none` is 0.
+///
+/// # Errors
+/// The text is neither.
+pub fn parse_overbook(text: &str) -> Result<u32, Refusal> {
+    if text.trim().eq_ignore_ascii_case("none") { Ok(0) } else { parse_percent(text) }
+}
+
+/// The limits of a pool in words.
+pub fn limits_text(PoolLimits { overbook_percent, warn_percent }: PoolLimits) -> String {
+    let most = if overbook_percent == 0 { "any size".into() } else { format!("{overbook_percent}% of its size") };
+    format!("its volumes may add up to {most}, and health warns when it is {warn_percent}% full")
 }

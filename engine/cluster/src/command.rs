@@ -457,7 +457,7 @@ impl ClusterOp {
             Self::Label(_) | Self::Batch(_) => Level::MANY_VOLUMES,
             Self::DeleteVolume { clears: true, .. } => Level::LEFTOVERS,
             Self::LimitStore { .. } => Level::STORE_2,
-            Self::SetFill { .. } | Self::Together(_) => Level::SPECS,
+            Self::SetFill { .. } | Self::Together(_) | Self::Pool(PoolOp::Limit { .. }) => Level::SPECS,
             Self::History(_) => Level::HEALTH,
             Self::Pool(_) => Level::HEALTH,
             Self::SetStore { .. } | Self::Propose(Proposal { kind: ProposalKind::DropStore(_), .. }) => {

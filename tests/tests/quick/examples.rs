@@ -75,7 +75,7 @@ const OF_VOLUMES: &[Step] = &[
         let dir = fleet.home("work").to_string_lossy().into_owned();
         fleet.ask("n1", &["pool", "add", "bulk", "--node", "n1", "--dir", &dir])?.ok().map(drop)
     }),
-    Run("n1", &["pool list", "pool remove", "volume create mail", "volume create pg"]),
+    Run("n1", &["pool set", "pool list", "pool remove", "volume create mail", "volume create pg"]),
     Run("n1", &["volume verify", "volume rename", "volume delete"]),
     Run("n1", &["volume move", "move", "volume demote", "demote", "volume promote", "promote", "bench"]),
     Attached("n1", "volume detach", "vol0"),

@@ -94,6 +94,19 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
             &["is in a pool, but would be a file", "--as-file"],
         )?;
 
+        // n2 has volumes of 32 MiB in a pool of about 40 MiB.
+        must(fleet, "pool set fast --overbook 150% --warn-at 95%")?;
+        for line in ["volume create over --size 48MiB --replicas n2", "volume resize live --size 64MiB"] {
+            refused(&ask(fleet, line)?, &["its limit is 150%"])?;
+        }
+        refused(&ask(fleet, "volume create over --size 48MiB --copies 2 --pool fast")?, &["its limit is 150%"])?;
+        must(fleet, "volume create within --size 8MiB --replicas n2")?;
+        let (file, exported) = (fleet.home("cluster.toml"), must(fleet, "export")?);
+        fs::write(&file, &exported)?;
+        must(fleet, "pool set fast --overbook none")?;
+        must(fleet, &format!("apply {}", file.display()))?;
+        ensure!(exported.contains("overbook = \"150%\"") && must(fleet, "export")? == exported, "{exported}");
+
         must(fleet, "health accept overfill n2")?;
         small.fill()?;
         has_finding(fleet, "pool_full")?;

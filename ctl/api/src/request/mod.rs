@@ -172,6 +172,7 @@ requests! {
     ConfigReload {} -> Reloaded, Change, AnyNode;
     ConfigFile {} -> std::path::PathBuf, Inspect, AnyNode;
     PoolAdd { pool, nodes, dir, lvm } -> Done, Change, FullNode;
+    PoolSet { pool, overbook_percent, warn_percent } -> Done, Change, FullNode;
     PoolRemove { pool, nodes } -> Done, Change, FullNode;
     VolumeCreate {
         volume, size, replicas, durability, checksums, spec, overwrite, pool, disks, copies, if_missing,

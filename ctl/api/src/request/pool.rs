@@ -3,6 +3,8 @@
 use clap::{Args, ValueHint};
 use serde::{Deserialize, Serialize};
 
+use crate::storage::{parse_overbook, parse_percent};
+
 /// Give nodes a pool, in which they make the storage for new replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
 #[serde(deny_unknown_fields)]
@@ -21,6 +23,23 @@ pub struct PoolAdd {
     #[arg(long, value_name = "VG[/THIN]", conflicts_with = "dir")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lvm: Option<String>,
+}
+
+/// Change the limits of a pool; what is not named stays.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[serde(deny_unknown_fields)]
+pub struct PoolSet {
+    /// Name of the pool.
+    pub pool: String,
+    /// The share of the pool's size up to which the sizes of its volumes may add, such as 200% [initially: none].
+    #[arg(long = "overbook", value_name = "PERCENT|none", value_parser = parse_overbook)]
+    #[arg(required_unless_present = "warn_percent")]
+    #[serde(default)]
+    pub overbook_percent: Option<u32>,
+    /// The fill level from which health warns [initially: 90%].
+    #[arg(long = "warn-at", value_name = "PERCENT", value_parser = parse_percent)]
+    #[serde(default)]
+    pub warn_percent: Option<u32>,
 }
 
 /// Forget a pool that holds no replica.

@@ -106,6 +106,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::ConfigReload(r) => reply(r, reload::reload(ops).await),
         Request::ConfigFile(r) => reply(r, Ok(cluster.config.file.clone())),
         Request::PoolAdd(r) => reply(r, pools::add(ops, r).await),
+        Request::PoolSet(r) => reply(r, pools::set(ops, r).await),
         Request::PoolRemove(r) => reply(r, pools::remove(ops, r).await),
         Request::VolumeCreate(r) => reply(r, create::create(ops, r).await),
         Request::VolumeAdopt(r) => reply(r, adopt::create(ops, r).await),

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::request::{PoolAdd, PoolRemove};
+use blkrepl_api::request::{PoolAdd, PoolRemove, PoolSet};
 use blkrepl_api::size::bytes;
-use blkrepl_api::storage::{Room, StorageView};
+use blkrepl_api::storage::{Room, StorageView, limits_text};
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::pools::{Backing, PoolOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
@@ -94,6 +94,19 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done
     // So that the next command finds the pool and its room on these nodes.
     measure(ops, &nodes, known).await;
     let text = format!("pool {name} is {backing}, with {}", rooms.join(" and "));
+    ops.events.record(None, NewEvent::new(EventKind::PoolChanged, text.clone()));
+    Ok(Done::of_cluster(text))
+}
+
+/// Changes the limits of a pool. Volumes that exceed them stay.
+pub(crate) async fn set(ops: &Arc<Operations>, request: &PoolSet) -> Result<Done, Refusal> {
+    let (state, name) = (ops.state(), &request.pool);
+    check_level(&state, Level::SPECS, "keep the limits of a pool")?;
+    let mut limits = state.pools.limits_of(name);
+    limits.overbook_percent = request.overbook_percent.unwrap_or(limits.overbook_percent);
+    limits.warn_percent = request.warn_percent.unwrap_or(limits.warn_percent);
+    submit(&ops.cluster, PoolOp::Limit { name: name.clone(), limits }).await?;
+    let text = format!("pool {name}: on each node, {}", limits_text(limits));
     ops.events.record(None, NewEvent::new(EventKind::PoolChanged, text.clone()));
     Ok(Done::of_cluster(text))
 }

@@ -1,6 +1,7 @@
 //! Plans the steps for the tables `[pool.NAME]`, and says where a new replica will lie.
 
-use blkrepl_api::request::{PoolAdd, PoolRemove};
+use blkrepl_api::request::{PoolAdd, PoolRemove, PoolSet};
+use blkrepl_cluster::Level;
 use blkrepl_cluster::pools::Backing;
 
 use super::draft::Draft;
@@ -39,6 +40,24 @@ pub(super) fn add(draft: &mut Draft<'_>) {
             draft.step(Step::Change(
                 PoolAdd { pool: pool.clone(), nodes: vec![node.clone()], dir, lvm }.into(),
             ));
+        }
+    }
+    limit(draft);
+}
+
+/// Gives the pools that the file names their limits.
+fn limit(draft: &mut Draft<'_>) {
+    for pool in draft.target.pools.keys().cloned().collect::<Vec<_>>() {
+        let old = draft.present.setup.pool_limits.get(&pool).copied().unwrap_or_default();
+        let named = draft.wanted.pools.get(&pool).map(|_| draft.wanted.pool_limits.get(&pool).copied());
+        let new = named.map_or(old, Option::unwrap_or_default);
+        draft.target.pool_limits.extend((!new.is_default()).then(|| (pool.clone(), new)));
+        if new != old {
+            if draft.present.status.feature_level < Level::SPECS.into() {
+                draft.places.wrong_in(&["pool", &pool], "limits work only once all nodes run this release");
+            }
+            let (overbook_percent, warn_percent) = (Some(new.overbook_percent), Some(new.warn_percent));
+            draft.step(Step::Change(PoolSet { pool, overbook_percent, warn_percent }.into()));
         }
     }
 }

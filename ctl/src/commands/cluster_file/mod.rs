@@ -18,7 +18,7 @@ use blkrepl_api::{Durability, SettingsView, SharingWord};
 use blkrepl_cluster::Retention;
 use blkrepl_cluster::health::FindingKind;
 use blkrepl_cluster::notify::{Secret, Settings};
-use blkrepl_cluster::pools::Backing;
+use blkrepl_cluster::pools::{Backing, PoolLimits};
 use blkrepl_cluster::service::ServiceSpec;
 use blkrepl_core::types::VolumeSettings;
 
@@ -30,6 +30,8 @@ pub(crate) const HIDDEN: &str = "(hidden)";
 pub(crate) struct Setup {
     /// `[pool.NAME]`: the storage on each node.
     pub(crate) pools: BTreeMap<String, BTreeMap<String, Backing>>,
+    /// The limits that are not the default, by the name of their pool.
+    pub(crate) pool_limits: BTreeMap<String, PoolLimits>,
     pub(crate) volumes: BTreeMap<String, Volume>,
     pub(crate) services: BTreeMap<String, Service>,
     /// By the name of the first volume.

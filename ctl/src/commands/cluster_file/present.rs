@@ -56,9 +56,9 @@ impl Present {
             ))
         });
         let schedules = schedules.collect();
-        let IntentView { pools, notify, no_quorum, .. } = intent;
+        let IntentView { pools, pool_limits, notify, no_quorum, .. } = intent;
         let setup =
-            Setup { pools, volumes, services, schedules, clients: clients.collect(), notify, accepted };
+            Setup { pools, pool_limits, volumes, services, schedules, clients: clients.collect(), notify, accepted };
         Ok(Self { setup, status, no_quorum })
     }
 }

@@ -10,7 +10,7 @@ use blkrepl_api::verify::date;
 use blkrepl_api::word;
 use blkrepl_cluster::health::FindingKind;
 use blkrepl_cluster::notify::Settings;
-use blkrepl_cluster::pools::Backing;
+use blkrepl_cluster::pools::{Backing, PoolLimits};
 use toml::{Table, Value};
 
 use super::{Client, Schedule, Service, Setup, Volume};
@@ -44,7 +44,7 @@ impl Section {
 /// The tables that describe `setup`.
 pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
     let named = |kind, name: &String, body| Section { kind, name: Some(name.clone()), body };
-    let pools = setup.pools.iter().map(|(name, one)| named("pool", name, pool(one)));
+    let pools = setup.pools.iter().map(|(name, one)| named("pool", name, pool(one) + &limits(setup.pool_limits.get(name).copied().unwrap_or_default())));
     let volumes = setup.volumes.iter().map(|(name, one)| named("volume", name, volume(one)));
     let services = setup.services.iter().map(|(name, one)| named("service", name, service(one)));
     let schedules = setup.schedules.iter().map(|(name, one)| named("schedule", name, schedule(one)));
@@ -85,6 +85,12 @@ fn pool(nodes: &BTreeMap<String, Backing>) -> String {
         let key = if matches!(backing, Backing::Dir(_)) { "dir" } else { "lvm" };
         (format!("{}.{key}", quoted(node)), Value::from(backing.to_string()))
     }))
+}
+
+fn limits(limits: PoolLimits) -> String {
+    let keys = |limits: PoolLimits| [("overbook", limits.overbook_percent), ("warn_at", limits.warn_percent)];
+    let changed = keys(limits).into_iter().filter(|key| !keys(PoolLimits::default()).contains(key));
+    lines(changed.map(|(key, percent)| (key, Value::from(format!("{percent}%")))))
 }
 
 fn accepted(risks: &BTreeSet<(FindingKind, Option<String>)>) -> String {

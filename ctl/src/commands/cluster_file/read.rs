@@ -13,11 +13,12 @@ use blkrepl_api::request::parse_snapshot_space;
 use blkrepl_api::security::parse_grants;
 use blkrepl_api::settings::{parse_regions, parse_window};
 use blkrepl_api::size::parse_volume_size;
+use blkrepl_api::storage::{parse_overbook, parse_percent};
 use blkrepl_api::spec::parse_restore_after;
 use blkrepl_api::time::millis;
 use blkrepl_cluster::health::{About, FindingKind, Nature};
 use blkrepl_cluster::notify::Settings;
-use blkrepl_cluster::pools::{Backing, Site};
+use blkrepl_cluster::pools::{Backing, PoolLimits, Site};
 use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, Geometry, REGION_SIZE_DEFAULT, REPLICAS_MAX};
 use blkrepl_host::config::check_name;
 use blkrepl_host::config::text::decode;
@@ -70,7 +71,12 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<(Setup, Places), Refusal
     for (kind, part) in tables {
         let kind: &str = kind.get_ref();
         match kind {
-            "pool" => setup.pools = named(&mut places, kind, part, pool),
+            "pool" => {
+                for (name, (nodes, limits)) in named(&mut places, kind, part, pool) {
+                    setup.pool_limits.extend((!limits.is_default()).then(|| (name.clone(), limits)));
+                    setup.pools.insert(name, nodes);
+                }
+            }
             "accept" => setup.accepted = by_keys(&mut places, &[kind], part, accept).unwrap_or_default(),
             "volume" => setup.volumes = named(&mut places, kind, part, volume),
             "service" => setup.services = named(&mut places, kind, part, service),
@@ -187,11 +193,25 @@ fn read_labels(all: &mut Labels, above: &str, value: &Value) -> anyhow::Result<(
     Ok(())
 }
 
-fn pool(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<BTreeMap<String, Backing>> {
-    if part.get_ref().as_table().is_some_and(DeTable::is_empty) {
+fn pool(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<(BTreeMap<String, Backing>, PoolLimits)> {
+    let has_only_limits = |table: &DeTable<'_>| {
+        table.iter().all(|(key, value)| ["overbook", "warn_at"].contains(&&**key.get_ref()) && !value.get_ref().is_table())
+    };
+    if part.get_ref().as_table().is_some_and(has_only_limits) {
         places.wrong(path, "name the storage of a node, such as n1.lvm = \"vg0\"");
     }
-    by_keys(places, path, part, |nodes: &mut BTreeMap<String, Backing>, node, value| {
+    by_keys(places, path, part, |(nodes, limits): &mut (BTreeMap<String, Backing>, PoolLimits), node, value| {
+        // A node may have the name of a key, but its value is a table.
+        match node {
+            "overbook" if !value.is_table() => {
+                return Ok(parse_overbook(&text(value)).map(|percent| limits.overbook_percent = percent)?);
+            }
+            "warn_at" if !value.is_table() => {
+                limits.warn_percent = parse_percent(&text(value))?;
+                return Ok(limits.check()?);
+            }
+            _ => {}
+        }
         let only = value.as_table().filter(|keys| keys.len() == 1).and_then(|keys| keys.iter().next());
         let backing = match only.map(|(key, value)| (key.as_str(), text(value))) {
             Some(("dir", dir)) if dir.len() > 1 => Backing::Dir(dir.trim_end_matches('/').into()),

@@ -19,6 +19,9 @@ use crate::run::Invocation;
 pub(crate) struct PoolAddArgs {
     #[command(flatten)]
     request: request::PoolAdd,
+    /// Succeed if the nodes have this pool with this storage. The command does so without this option, too.
+    #[arg(long = "if-missing")]
+    _if_missing: bool,
 }
 
 impl PoolAddArgs {

@@ -3,13 +3,14 @@
 mod add;
 mod list;
 mod remove;
+mod set;
 
 use clap::Subcommand;
 
 use crate::help::examples;
 use crate::run::Invocation;
 
-/// Add, list and remove the pools in which nodes make their replicas.
+/// Add, list, limit and remove the pools in which nodes make their replicas.
 #[derive(Debug, Subcommand)]
 #[command(after_help = examples(&[
     ("Keep new replicas of n1 and n2 in their volume groups vg0", "blkrepl pool add fast --node n1,n2 --lvm vg0"),
@@ -17,6 +18,7 @@ use crate::run::Invocation;
 pub(crate) enum PoolCommand {
     Add(add::PoolAddArgs),
     List(list::PoolListArgs),
+    Set(set::PoolSetArgs),
     Remove(remove::PoolRemoveArgs),
 }
 
@@ -25,6 +27,7 @@ impl PoolCommand {
         match self {
             Self::Add(args) => args.run(invocation),
             Self::List(args) => args.run(invocation),
+            Self::Set(args) => args.run(invocation),
             Self::Remove(args) => args.run(invocation),
         }
     }

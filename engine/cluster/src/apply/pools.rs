@@ -45,6 +45,13 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, origin: NodeId, o
             state.pools.leftovers.retain(|left| (left.volume, left.node) != (volume, origin));
         }
         PoolOp::RestoreAfter { volume, seconds } => restore_after(state, volume, seconds)?,
+        PoolOp::Limit { name, limits } => {
+            limits.check()?;
+            if !state.pools.by_node.values().any(|pools| pools.contains_key(&name)) {
+                return Err(Refused::NotFound(format!("there is no such pool {name}; see `blkrepl pool list`")));
+            }
+            state.pools.limits.insert(name, limits);
+        }
     }
     Ok(None)
 }
@@ -235,6 +242,8 @@ pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, los
         pools.leftovers.truncate(max);
     }
     pools.by_node.retain(|node, _| nodes.contains_key(node));
+    let by_node = &pools.by_node;
+    pools.limits.retain(|name, limits| !limits.is_default() && by_node.values().any(|own| own.contains_key(name)));
 }
 
 #[cfg(test)]

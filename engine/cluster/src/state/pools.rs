@@ -178,6 +178,39 @@ pub struct Restore {
     pub under_way: Option<(NodeId, NodeId)>,
 }
 
+/// What an operator allows the pools of one name, on each of their nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PoolLimits {
+    /// The sizes of a pool's volumes may add up to this share of the pool's size; 0: to any.
+    pub overbook_percent: u32,
+    /// From this fill level on, health warns.
+    pub warn_percent: u32,
+}
+
+impl Default for PoolLimits {
+    fn default() -> Self {
+        Self { overbook_percent: 0, warn_percent: 90 }
+    }
+}
+
+impl PoolLimits {
+    /// True if no limit was changed.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Checks the range of the fill level.
+    ///
+    /// # Errors
+    /// Says what is allowed.
+    pub fn check(self) -> Result<(), Refused> {
+        let wrong = || Refused::Invalid("a pool can warn at a fill level of 1% to 100%".into());
+        (1..=100).contains(&self.warn_percent).then_some(()).ok_or_else(wrong)
+    }
+}
+
 /// The pools of all nodes, and the sites of replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -193,6 +226,9 @@ pub struct Pools {
     pub abandoned: VecDeque<VolumeId>,
     /// The volumes whose copies are restored automatically.
     pub restores: SharedMap<VolumeId, Restore>,
+    /// The limits that are not the default, by the name of their pools.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub limits: BTreeMap<String, PoolLimits>,
 }
 
 impl Pools {
@@ -205,6 +241,12 @@ impl Pools {
     /// The pools of a node, by name.
     pub fn of(&self, node: NodeId) -> impl Iterator<Item = (&String, &Backing)> {
         self.by_node.get(&node).into_iter().flatten()
+    }
+
+    /// The limits of the pools with this name.
+    #[must_use]
+    pub fn limits_of(&self, pool: &str) -> PoolLimits {
+        self.limits.get(pool).copied().unwrap_or_default()
     }
 
     /// The site of a replica.
@@ -300,5 +342,12 @@ pub enum PoolOp {
         volume: VolumeId,
         /// How long a node has to be away, in seconds; `None`: never.
         seconds: Option<u64>,
+    },
+    /// Change the limits of the pools with one name.
+    Limit {
+        /// The pools' name.
+        name: String,
+        /// The limits from now on.
+        limits: PoolLimits,
     },
 }

@@ -215,9 +215,9 @@ calls! {
         refusal: Never,
     }
 
-    /// Set room aside for the data of a volume, in a pool or else in your directory.
-    ClaimRoom { volume: String, pool: Option<String>, bytes: u64 } -> () {
-        call: [NodeCall::ClaimRoom { volume, pool, bytes }],
+    /// Set room aside for a volume with `bytes` of data, in a pool or else in your directory.
+    ClaimRoom { volume: String, pool: Option<String>, size: u64, bytes: u64 } -> () {
+        call: [NodeCall::ClaimRoom { volume, pool, size, bytes }],
         answer: |()| [NodeAnswer::Ok],
         refusal: Plain,
     }

@@ -309,8 +309,8 @@ fn the_calls_about_turns_and_room_keep_their_lines() {
     let granted = r#"{"Turn":{"replicas":["n1"],"known":5}}"#;
     check(AskTurn { wish: value(&wish) }, &format!(r#"{{"AskTurn":{wish}}}"#), granted);
     check(EndTurn { ticket: 7, pauses: true }, r#"{"EndTurn":{"ticket":7,"pauses":true}}"#, r#""Ok""#);
-    let claim = ClaimRoom { volume: "db".into(), pool: None, bytes: 9 };
-    check(claim, r#"{"ClaimRoom":{"volume":"db","pool":null,"bytes":9}}"#, r#""Ok""#);
+    let claim = ClaimRoom { volume: "db".into(), pool: None, size: 10, bytes: 9 };
+    check(claim, r#"{"ClaimRoom":{"volume":"db","pool":null,"size":10,"bytes":9}}"#, r#""Ok""#);
 }
 
 #[test]

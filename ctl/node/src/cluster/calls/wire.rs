@@ -41,7 +41,7 @@ pub(crate) enum NodeCall {
     Examine { new: Box<NewVolume>, overwrite: bool },
     AskTurn(Box<TurnWish>),
     EndTurn { ticket: u128, pauses: bool },
-    ClaimRoom { volume: String, pool: Option<String>, bytes: u64 },
+    ClaimRoom { volume: String, pool: Option<String>, size: u64, bytes: u64 },
     Adopt(AdoptCall),
     Release(ReleaseCall),
     Prepare(Box<NewVolume>),

@@ -101,6 +101,9 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeAdopt) -> Resu
     let mut plan = AdoptionPlan { ops, state, new, first, places, overwrite, is_named };
     let found = plan.look(wish).await?;
     plan.judge(&found).await?;
+    for (node, site) in &plan.new.sites {
+        super::room::claim(&ops.cluster, *node, name, Some(site), size, 0).await?;
+    }
     let _hold = reservation::reserve(ops, &mut plan.new).await?;
     let id = plan.new.id;
     let is_served = match plan.carry_out(&found, &described).await {

@@ -11,6 +11,7 @@ use blkrepl_cluster::pools::Site;
 use blkrepl_cluster::{ClusterState, Level, NodeKind};
 use blkrepl_core::types::{NodeId, REPLICAS_MAX, VolumeId};
 
+use super::room::check_booking;
 use super::sites::Wish;
 use crate::cluster::lookup::check_level;
 use crate::operations::{Operations, pools};
@@ -45,13 +46,14 @@ impl Measured {
 
     /// The data nodes that can take a replica, best first, and why the others cannot. Nodes with a pool come first.
     /// Among them, the room counts that stays free when all replicas have written all their blocks, and at equal room
-    /// the number of replicas. A node is unfit unless it has `needed` bytes free now.
+    /// the number of replicas. A node is unfit unless it may have `size` bytes more, and
+    /// has `needed` bytes free now.
     pub(super) fn rank(
         &self,
         state: &ClusterState,
         wish: Wish<'_>,
         volume: Option<VolumeId>,
-        needed: u64,
+        (size, needed): (u64, u64),
         promised: &[Promise],
         is_wanted: impl Fn(NodeId) -> bool,
     ) -> (Vec<NodeId>, Vec<String>) {
@@ -64,7 +66,9 @@ impl Measured {
         );
         let (mut fit, mut unfit, mut ranked) = (Vec::new(), Vec::new(), Vec::new());
         for node in data_nodes(state).filter(|node| is_wanted(*node)) {
-            match self.room_of(state, node, wish.site(state, node, volume), needed) {
+            let pending = promised.iter().filter(|(on, _)| *on == node);
+            let more = pending.fold(size, |sum, (_, size)| sum.saturating_add(*size));
+            match self.room_of(state, node, wish.site(state, node, volume), (more, needed)) {
                 Ok((has_pool, mut room)) => {
                     let here = new.iter().chain(promised).filter(|(on, _)| *on == node);
                     room.promised_bytes =
@@ -93,7 +97,7 @@ impl Measured {
         state: &ClusterState,
         node: NodeId,
         site: Result<Option<Site>, Refusal>,
-        needed: u64,
+        (more, needed): (u64, u64),
     ) -> Result<(bool, Room), Refusal> {
         let (label, site) = (state.node_label(node), site?);
         if !state.does_full_part(node) {
@@ -109,6 +113,7 @@ impl Measured {
             // No figures: a reason that changes would be recorded again at each try.
             return Err(format!("{label} has too little free room; see `blkrepl status`").into());
         }
+        pool.iter().try_for_each(|pool| check_booking(state, node, (pool, room.size_bytes), "", more))?;
         Ok((pool.is_some(), room))
     }
 
@@ -130,7 +135,7 @@ impl Measured {
         let (wish, needed) =
             (Wish { disk: None, pool: wanted.pool.as_deref() }, wanted.fill_bytes.unwrap_or(0));
         let (fit, unfit) =
-            self.rank(state, wish, None, needed, promised, |node| !chosen.contains(&state.node_label(node)));
+            self.rank(state, wish, None, (wanted.size, needed), promised, |node| !chosen.contains(&state.node_label(node)));
         chosen.extend(fit.into_iter().map(|node| state.node_label(node)));
         if chosen.len() < copies {
             let can =
@@ -149,7 +154,7 @@ fn data_nodes(state: &ClusterState) -> impl Iterator<Item = NodeId> {
 
 #[cfg(test)]
 mod tests {
-    use blkrepl_api::storage::StorageKind;
+    use blkrepl_cluster::pools::Backing;
 
     use super::*;
     use crate::cluster::fixture::cluster;
@@ -159,14 +164,14 @@ mod tests {
         let (one, two, state) = (NodeId(1), NodeId(2), Arc::new(cluster(&[1, 2])));
         let storage = |free_bytes| {
             let room = Some(Room { size_bytes: 1000, free_bytes, ..Room::default() });
-            vec![StorageView { pool: None, kind: StorageKind::Dir, path: "/srv".into(), room, error: None }]
+            vec![StorageView { room, ..StorageView::unmeasured(None, &Backing::Dir("/srv".into())) }]
         };
         let measured = Measured {
             state: Arc::clone(&state),
             storage: [(one, storage(500)), (two, storage(600))].into(),
         };
         let rank = |needed, promised: &[Promise]| {
-            measured.rank(&state, Wish::default(), None, needed, promised, |node| node <= two)
+            measured.rank(&state, Wish::default(), None, (0, needed), promised, |node| node <= two)
         };
         assert_eq!([rank(0, &[(two, 70)]).0, rank(0, &[(two, 90)]).0], [[two, one], [one, two]]);
         let (fit, unfit) = rank(550, &[]);

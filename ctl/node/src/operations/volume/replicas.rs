@@ -330,7 +330,7 @@ async fn examine(
             let site = new.sites.remove(&on);
             if site.is_some() || is_unnamed {
                 let bytes = room::taken_by_primary(cluster, record).await.unwrap_or(0);
-                room::claim(cluster, on, name, site.as_ref(), bytes).await?;
+                room::claim(cluster, on, name, site.as_ref(), record.geometry.size(), bytes).await?;
             }
             Ok((site, warning.map(|warning| format!("{on_name}: {warning}"))))
         }

@@ -84,6 +84,7 @@ pub(crate) async fn advance(ops: &Arc<Operations>, name: &str, size: u64) -> Res
         return Ok(resized(&ops.cluster, id, size, format!("volume {name} has {size} bytes already")));
     }
     ops.cluster.check_quorum().await?;
+    super::room::claim_for(&ops.cluster, record, size, 0).await?;
     Answers::gather(&ops.cluster, record, size, ResizeStep::Look).await.judge(ResizeStep::Look)?;
     let grown = grow_all(ops, id, name, size, old).await;
     if grown.as_ref().is_err_and(|refusal| refusal.kind != RefusalKind::Uncertain) {

@@ -1,5 +1,5 @@
-//! Claims room for a known amount of data, before a copy or a fill brings it to a node. Each node keeps the claims on
-//! its own disks, so commands on several nodes cannot count on the same room.
+//! Claims room before a replica is made or enlarged: its size within the limit of its pool, and a known amount of data.
+//! Each node keeps the claims on its own disks, so commands on several nodes cannot count on the same room.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,7 +9,7 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::storage::{StorageKind, StorageView};
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::pools::Site;
-use blkrepl_cluster::{Level, VolumeRecord};
+use blkrepl_cluster::{ClusterState, Level, VolumeRecord};
 use blkrepl_core::types::NodeId;
 
 use crate::cluster::Cluster;
@@ -26,6 +26,7 @@ const SPARE_MAX: u64 = 1 << 30;
 
 struct Claim {
     pool: Option<String>,
+    size: u64,
     bytes: u64,
     since: Instant,
 }
@@ -42,19 +43,47 @@ pub(super) async fn taken_by_primary(cluster: &Cluster, volume: &VolumeRecord) -
     place.taken_bytes.filter(|_| !is_whole)
 }
 
-/// Fails if a node has no room for `bytes` of a volume. `site` is `None` for the node's own directory.
+/// Fails if a pool of `pool_size` bytes would exceed its limit with the replicas that `node` has there, except that of
+/// `volume`, and `more` bytes.
+pub(super) fn check_booking(
+    state: &ClusterState,
+    node: NodeId,
+    (pool, pool_size): (&str, u64),
+    volume: &str,
+    more: u64,
+) -> Result<(), Refusal> {
+    let percent = state.pools.limits_of(pool).overbook_percent;
+    let is_there = |v: &&VolumeRecord| v.name != volume && state.pools.site(v.id, node).and_then(Site::pool) == Some(pool);
+    let booked = || state.volumes.values().filter(is_there).fold(more, |sum, v| sum.saturating_add(v.geometry.size()));
+    let most = (pool_size / 100).saturating_mul(percent.into()).saturating_add(pool_size % 100 * u64::from(percent) / 100);
+    if percent == 0 || booked() <= most {
+        return Ok(());
+    }
+    Err(RefusalKind::NoRoom.with(format!(
+        "the volumes in pool {pool} of {} would add up to {}, and its limit is {percent}% of {}. Choose another pool or \
+         node, or see `blkrepl pool set --help`",
+        state.node_label(node),
+        bytes(booked()),
+        bytes(pool_size)
+    )))
+}
+
+/// Fails if a node has no room for a volume of this `size` with `bytes` of data. `site` is `None` for the node's own directory.
 pub(super) async fn claim(
     cluster: &Cluster,
     node: NodeId,
     volume: &str,
     site: Option<&Site>,
+    size: u64,
     bytes: u64,
 ) -> Result<(), Refusal> {
-    if bytes == 0 || matches!(site, Some(Site::Disk(_))) || cluster.state().level < Level::SPECS {
+    let (state, pool) = (cluster.state(), site.and_then(Site::pool));
+    let has_limit = pool.is_some_and(|pool| state.pools.limits_of(pool).overbook_percent > 0);
+    if bytes == 0 && !has_limit || matches!(site, Some(Site::Disk(_))) || state.level < Level::SPECS {
         return Ok(());
     }
     let call =
-        calls::ClaimRoom { volume: volume.into(), pool: site.and_then(Site::pool).map(Into::into), bytes };
+        calls::ClaimRoom { volume: volume.into(), pool: pool.map(Into::into), size, bytes };
     match cluster.call(node, call, CALL_TIMEOUT).await {
         Err(CallError::Refused(why)) if why.kind == RefusalKind::NoRoom => Err(why),
         // A node that is away is no obstacle to the others.
@@ -62,18 +91,26 @@ pub(super) async fn claim(
     }
 }
 
+/// As [`claim`], for each replica of an existing volume that lies in a pool.
+pub(super) async fn claim_for(cluster: &Cluster, volume: &VolumeRecord, size: u64, bytes: u64) -> Result<(), Refusal> {
+    let state = cluster.state();
+    for (node, site) in state.pools.placed.get(&volume.id).into_iter().flat_map(|placement| &placement.sites) {
+        claim(cluster, *node, &volume.name, Some(site), size, bytes).await?;
+    }
+    Ok(())
+}
+
 impl Handler<calls::ClaimRoom> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ClaimRoom) -> Result<(), Refusal> {
-        let calls::ClaimRoom { volume, pool, bytes: wanted } = call;
+        let calls::ClaimRoom { volume, pool, size, bytes: wanted } = call;
         // A copy that ends during the measurement still counts.
         let (state, me) = (self.state(), self.config.id);
         let capacity = self.volumes.measure().await;
         let is_meant = |storage: &&StorageView| {
             storage.pool == pool && (pool.is_some() || self.config.dir.as_os_str() == storage.path.as_str())
         };
-        // A volume group gives a replica all its room at once.
         let storage =
-            capacity.storage.iter().find(is_meant).filter(|storage| storage.kind != StorageKind::Lvm);
+            capacity.storage.iter().find(is_meant);
         let Some((storage, room)) = storage.and_then(|storage| Some((storage, storage.room?))) else {
             return Ok(());
         };
@@ -95,7 +132,13 @@ impl Handler<calls::ClaimRoom> for Operations {
         let has_others = capacity.places.iter().any(|(_, place)| place.pool == pool);
         let spare = if has_others { SPARE_MAX.min(room.size_bytes / SPARE_PART) } else { 0 };
         let left = room.free_bytes.saturating_sub(claimed).saturating_sub(spare);
-        if to_come(&volume, wanted) > left {
+        if let Some(name) = &pool {
+            let pending = claims.iter().filter(|(other, claim)| claim.pool == pool && here(other).is_none());
+            let more = pending.fold(size, |sum, (_, claim)| sum.saturating_add(claim.size));
+            check_booking(&state, me, (name, room.size_bytes), &volume, more)?;
+        }
+        // A volume group gives a replica all its room at once.
+        if to_come(&volume, wanted) > left && storage.kind != StorageKind::Lvm {
             return Err(RefusalKind::NoRoom.with(format!(
                 "volume {volume} brings {} to {}, where {} has room for {}: {} are free, {} are claimed by other \
                  copies, and {} stay free for the volumes there. Free some room, or choose another pool or node",
@@ -108,7 +151,7 @@ impl Handler<calls::ClaimRoom> for Operations {
                 bytes(spare)
             )));
         }
-        claims.insert(volume, Claim { pool, bytes: wanted, since: Instant::now() });
+        claims.insert(volume, Claim { pool, size, bytes: wanted, since: Instant::now() });
         Ok(())
     }
 }

@@ -21,8 +21,8 @@ use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::lock;
 use crate::operations::{Operations, pools};
 
-/// How many volumes the cluster creates at one time. Further requests wait.
-const TURNS_MAX: usize = 16;
+/// How many volumes the cluster creates at one time, which is fewer than it keeps reservations. Further requests wait.
+const TURNS_MAX: usize = 12;
 /// A turn ends after this time, if its node has not ended it.
 const TURN_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a name stays taken between two steps of a creation.

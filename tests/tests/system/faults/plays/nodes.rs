@@ -38,6 +38,7 @@ pub(super) fn second_pool(operator: &mut Operator<'_>) -> Result<()> {
     };
     change_disk(&|| fs::create_dir(&dir))?;
     operator.must(Near, &format!("pool add second --node {name} --dir {}", dir.display()))?;
+    operator.must(Near, "pool set second --overbook 300% --warn-at 99%")?;
     operator.remove(Near, "pool remove second")?;
     change_disk(&|| fs::remove_dir_all(&dir))
 }
