@@ -10,7 +10,7 @@
 //! status                    the cluster, its nodes, volumes and replicas
 //! events, facts, mirrors, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
 //!                           the types of one topic each, and their texts
-//! spec                      the description of a volume, and how it differs from a volume that exists
+//! spec, differences         the description of a volume; how something that exists differs from its description
 //! protection                a volume's snapshots and its last backup, as part of a status
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
@@ -31,6 +31,7 @@
 pub mod checksums;
 pub mod client;
 pub mod comparison;
+mod differences;
 pub mod events;
 pub mod facts;
 pub mod filter;
@@ -70,6 +71,7 @@ pub mod why;
 pub use blkrepl_cluster::{Duty, NodeKind};
 pub use blkrepl_core::types::{Durability, ReplicaState, Role};
 
+pub use differences::Differences;
 pub use refusal::{Refusal, RefusalBody, RefusalKind};
 pub use reply::{Done, Invited, LevelsView, Reloaded, Reply};
 pub use request::{NodePath, Policy, REQUEST_BYTES_MAX, Request, Secrets, TypedRequest};

@@ -96,7 +96,9 @@ pub fn storage(all: &[NodeStorage]) -> String {
         out.extend(storage.error.as_ref().map(|error| format!("  {node}: {error}\n")));
     }
     let limited = all.iter().map(|one| &one.storage).filter(|storage| !storage.limits.is_default());
-    let line = |storage: &crate::storage::StorageView| format!("  {}: {}\n", storage.label(), crate::storage::limits_text(storage.limits));
+    let line = |storage: &crate::storage::StorageView| {
+        format!("  {}: {}\n", storage.label(), crate::storage::limits_text(storage.limits))
+    };
     out.extend(std::collections::BTreeSet::from_iter(limited.map(line)));
     out
 }

@@ -7,8 +7,9 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 
 use crate::checksums::switch_word;
+use crate::differences::Differences;
 use crate::labels::LabelChange;
-use crate::refusal::{Refusal, RefusalKind};
+use crate::refusal::Refusal;
 use crate::request::VolumeCreate;
 use crate::security::{Access, grants, parse_grants};
 use crate::settings::{SettingsChange, SettingsView, SharingWord};
@@ -58,23 +59,6 @@ pub fn parse_restore_after(text: &str) -> Result<u64, Refusal> {
     }
 }
 
-/// The differences between a volume and a description, in words.
-#[derive(Default)]
-struct Differences(Vec<String>);
-
-impl Differences {
-    /// Compares two values as they are printed. `wanted` is `None` if the description leaves the value open.
-    fn add<T>(&mut self, what: &str, has: T, wanted: Option<T>, text: impl Fn(T) -> String) {
-        let has = text(has);
-        self.0.extend(
-            wanted
-                .map(text)
-                .filter(|wanted| *wanted != has)
-                .map(|wanted| format!("{what} {has}, not {wanted}")),
-        );
-    }
-}
-
 impl VolumeSpec {
     /// The names of the fields in JSON.
     pub(crate) const FIELDS: [&str; 5] = ["sharing", "change", "allow", "restore_after_s", "labels"];
@@ -114,7 +98,7 @@ impl VolumeCreate {
     /// Fails unless an existing volume has all that this request names. Does not look at its content.
     ///
     /// # Errors
-    /// [`RefusalKind::Exists`], with each difference.
+    /// As [`Differences::check`], with each difference.
     pub fn check_same(&self, volume: &VolumeView) -> Result<(), Refusal> {
         let mut found = Differences::default();
         found.add("the size", volume.size, Some(self.size).filter(|size| *size > 0), |size| {
@@ -139,11 +123,7 @@ impl VolumeCreate {
             found.add(&format!("on {} the pool", replica.node), has, self.pool.as_deref(), String::from);
         }
         self.whole_spec().compare(volume, &mut found);
-        if found.0.is_empty() {
-            return Ok(());
-        }
-        let (name, found) = (&self.volume, found.0.join("; "));
-        Err(RefusalKind::Exists.with(format!("a volume named '{name}' exists, and differs: it has {found}")))
+        found.check("volume", &self.volume)
     }
 }
 
@@ -152,6 +132,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::RefusalKind;
     use crate::fixture::sample;
 
     #[test]

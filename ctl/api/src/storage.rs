@@ -89,7 +89,14 @@ impl StorageView {
             Backing::Lvm { thin: None, .. } => StorageKind::Lvm,
             Backing::Lvm { thin: Some(_), .. } => StorageKind::LvmThin,
         };
-        Self { pool: pool.map(Into::into), kind, path: backing.to_string(), room: None, error: None, limits: PoolLimits::default() }
+        Self {
+            pool: pool.map(Into::into),
+            kind,
+            path: backing.to_string(),
+            room: None,
+            error: None,
+            limits: PoolLimits::default(),
+        }
     }
 
     /// Why writes to the replicas here could fail for lack of room; `None` if they cannot, as far as is known.
@@ -123,7 +130,9 @@ impl StorageView {
 /// The text is no share.
 pub fn parse_percent(text: &str) -> Result<u32, Refusal> {
     let percent = text.trim().strip_suffix('%').and_then(|number| number.trim().parse().ok());
-    percent.filter(|percent| *percent > 0).ok_or_else(|| Refusal::invalid("give a whole number with %, such as 85% or 200%"))
+    percent
+        .filter(|percent| *percent > 0)
+        .ok_or_else(|| Refusal::invalid("give a whole number with %, such as 85% or 200%"))
 }
 
 /// As [`parse_percent`], and `none` is 0.
@@ -136,6 +145,7 @@ pub fn parse_overbook(text: &str) -> Result<u32, Refusal> {
 
 /// The limits of a pool in words.
 pub fn limits_text(PoolLimits { overbook_percent, warn_percent }: PoolLimits) -> String {
-    let most = if overbook_percent == 0 { "any size".into() } else { format!("{overbook_percent}% of its size") };
+    let most =
+        if overbook_percent == 0 { "any size".into() } else { format!("{overbook_percent}% of its size") };
     format!("its volumes may add up to {most}, and health warns when it is {warn_percent}% full")
 }

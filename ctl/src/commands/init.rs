@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use blkrepl_host::args::path;
 use blkrepl_host::config::{self, CONFIG_DEFAULT};
 use blkrepl_node::init;
+use blkrepl_node::setup::again::{self, Wanted};
 use blkrepl_node::setup::{self, DIR_DEFAULT, Extras, Site};
 use clap::Args;
 use serde_json::json;
@@ -20,7 +21,7 @@ use crate::run::Invocation;
 #[command(after_help = examples(&[
     ("Create a cluster on the machine with the address 10.0.0.1", "blkrepl init --listen 10.0.0.1 --name n1"),
 ]))]
-#[group(required = true, multiple = true)]
+#[command(group = clap::ArgGroup::new("what").args(["config", "listen"]).required(true).multiple(true))]
 pub(crate) struct InitArgs {
     /// The node's config file. With --listen, the command writes this file [default with --listen:
     /// /etc/blkrepl/node.toml].
@@ -52,6 +53,9 @@ pub(crate) struct InitArgs {
     /// Start the node now and at each boot, with systemd, and wait until it is up.
     #[arg(long, requires = "listen")]
     start: bool,
+    /// Succeed, and change nothing, if this machine has a node with these names and addresses.
+    #[arg(long)]
+    if_missing: bool,
 }
 
 impl InitArgs {
@@ -67,10 +71,18 @@ impl InitArgs {
                 insecure: self.insecure,
             };
             let extras = Extras { services: self.services, start: self.start };
-            let made = extras.around(file, || setup::alone(&site, self.name.as_deref()))?;
+            let name = self.name.as_deref();
+            let found =
+                self.if_missing.then(|| again::existing(&site, &Wanted::First(name), extras)).transpose()?;
+            let made =
+                found.flatten().map_or_else(|| extras.around(file, || setup::alone(&site, name)), Ok)?;
             return invocation.print(&made, || made.text.clone());
         }
         let config = config::load(file)?;
+        if self.if_missing && again::has_store(&config) {
+            let found = again::found_as_it_is(&config, file);
+            return invocation.print(&found, || found.text.clone());
+        }
         anyhow::ensure!(
             config.has_list,
             "{} has no [[cluster]] list: its node was set up by `init --listen` or `join`. If its store is lost, type \

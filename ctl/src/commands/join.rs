@@ -6,6 +6,7 @@ use blkrepl_cluster::NodeKind;
 use blkrepl_host::args::path;
 use blkrepl_host::config::CONFIG_DEFAULT;
 use blkrepl_host::log;
+use blkrepl_node::setup::again::{self, Wanted};
 use blkrepl_node::setup::{self, DIR_DEFAULT, Extras, Site};
 use blkrepl_raft::join::Token;
 use clap::Args;
@@ -62,12 +63,15 @@ pub(crate) struct JoinArgs {
     /// Start the node now and at each boot, with systemd, and wait until it is up.
     #[arg(long)]
     start: bool,
+    /// Succeed, and change nothing, if this machine has a node with these addresses. The token file may then be empty.
+    #[arg(long, requires = "listen")]
+    if_missing: bool,
 }
 
 impl JoinArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         log::set_up("warn");
-        let token = self.token.clone().map_or_else(|| setup::token_in(self.token_file.as_deref()), Ok)?;
+        let token = self.token.clone().map_or_else(|| setup::token_in(self.token_file.as_deref()), Ok);
         let (listen, advertise) = (self.listen.as_deref().unwrap_or_default(), self.advertise.as_deref());
         let site = Site {
             listen,
@@ -79,6 +83,13 @@ impl JoinArgs {
         };
         let wrong = |text| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, text).exit();
         let extras = Extras { services: self.services, start: self.start };
+        if self.if_missing
+            && !token.as_ref().is_ok_and(|token| token.rejoins.is_some())
+            && let Some(found) = again::existing(&site, &Wanted::Joined(token.as_ref().ok()), extras)?
+        {
+            return invocation.print(&found, || found.text.clone());
+        }
+        let token = token?;
         let made = match token.rejoins {
             _ if self.services && token.kind == NodeKind::Witness => {
                 wrong("--services is for a data node, and this token is for a witness\n")

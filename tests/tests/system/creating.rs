@@ -206,3 +206,52 @@ fn fifty_creations_at_once_all_succeed_and_spread_evenly() {
         Ok(())
     });
 }
+
+#[test]
+fn a_script_that_sets_two_sites_up_runs_twice() {
+    with_fleet("creating_twice", |fleet| {
+        let (token, web, pool) = (fleet.home("token"), fleet.home("web"), fleet.home("pool"));
+        fs::create_dir(&pool)?;
+        let pool = format!("pool add fast --node n1,n2 --dir {}", pool.display());
+        let client = format!("client add web --volume db --dir {}", web.display());
+        // Each command, and a flag that makes it describe something else.
+        let script = [
+            ("volume create db --size 4MiB", "--durability always"),
+            (&*client, "--read-only"),
+            ("snapshot create db@mon", "--bookmark"),
+            ("service create app --volume db --start exec:true --stopped", "--mount /srv/db"),
+        ];
+        for is_first in [true, false] {
+            for node in ["n1", "far3"] {
+                fleet.set_up(node, &["init", "--name", node, "--if-missing"])?.ok()?;
+                is_first.then(|| fleet.serve(node)).transpose()?;
+            }
+            let invited = wait_for("a token", FAILOVER_LIMIT, || must(fleet, "node add n2 --if-missing"))?;
+            ensure!(invited.trim().is_empty() != is_first, "{invited}");
+            fs::write(&token, invited)?;
+            fleet.set_up("n2", &["join", "--token-file", &token.to_string_lossy(), "--if-missing"])?.ok()?;
+            is_first.then(|| fleet.serve("n2")).transpose()?;
+            fleet.wait_part("n2")?;
+            must(fleet, &format!("{pool} --if-missing"))?;
+            script.iter().try_for_each(|(line, _)| must(fleet, &format!("{line} --if-missing")).map(drop))?;
+            let invited = must(fleet, "mirror create far --volumes db --if-missing")?;
+            ensure!(invited.trim().is_empty() != is_first, "{invited}");
+            wait_for("the far site", FAILOVER_LIMIT, || {
+                fleet.ask("far3", &["mirror", "join", invited.trim(), "--if-missing"])?.ok()
+            })?;
+        }
+        for (line, other) in script {
+            refused(&ask(fleet, "n1", &format!("{line} {other} --if-missing"))?, &["exists, and differs"])?;
+        }
+        refused(
+            &ask(fleet, "n1", "pool add fast --node n1 --dir / --if-missing")?,
+            &["has the pool fast on"],
+        )?;
+        refused(&ask(fleet, "n1", "node add n2 --witness --if-missing")?, &["the kind data, not witness"])?;
+        refused(
+            &ask(fleet, "n1", "mirror create far --volumes db --every 5m --if-missing")?,
+            &["60s, not 300s"],
+        )?;
+        refused(&fleet.set_up("n1", &["init", "--name", "n9", "--if-missing"])?, &["the name n1, not n9"])
+    });
+}

@@ -99,7 +99,10 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
         for line in ["volume create over --size 48MiB --replicas n2", "volume resize live --size 64MiB"] {
             refused(&ask(fleet, line)?, &["its limit is 150%"])?;
         }
-        refused(&ask(fleet, "volume create over --size 48MiB --copies 2 --pool fast")?, &["its limit is 150%"])?;
+        refused(
+            &ask(fleet, "volume create over --size 48MiB --copies 2 --pool fast")?,
+            &["its limit is 150%"],
+        )?;
         must(fleet, "volume create within --size 8MiB --replicas n2")?;
         let (file, exported) = (fleet.home("cluster.toml"), must(fleet, "export")?);
         fs::write(&file, &exported)?;

@@ -1,5 +1,6 @@
 //! Setting up a machine in one command: its config file, its store, and, if it joins a cluster, its admission.
 
+pub mod again;
 mod extras;
 pub mod init;
 mod rejoin;

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::Context;
-use blkrepl_api::client::{ANSWER_TIMEOUT, ask};
-use blkrepl_api::request::ClientAdd;
+use blkrepl_api::request::{ClientAdd, Clients};
 use blkrepl_api::security::{Access, ClientFiles};
 use blkrepl_api::time::parse_period;
-use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_api::{Differences, Refusal, RefusalKind, word};
 use blkrepl_host::args::path;
 use blkrepl_host::config::check_name;
 use blkrepl_storage::durable;
@@ -55,11 +54,14 @@ pub(crate) struct ClientAddArgs {
     /// expires when the old one would have.
     #[arg(long)]
     replace: bool,
+    /// Succeed, and write nothing, if the client exists and may use these volumes.
+    #[arg(long, conflicts_with = "replace")]
+    if_missing: bool,
 }
 
 impl ClientAddArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let added = add(&invocation.socket, self)?;
+        let added = add(invocation, self)?;
         invocation.print(&added, || added.text.clone())
     }
 }
@@ -73,11 +75,35 @@ struct Added {
 }
 
 /// Asks the node to add a client, and writes the client's certificate directory.
-fn add(admin: &Path, args: &ClientAddArgs) -> anyhow::Result<Added> {
+fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let name = &args.client;
     check_name(name).map_err(Refusal::invalid)?;
     let dir = std::path::absolute(args.dir.as_deref().unwrap_or(Path::new(name)))?;
     let shown = dir.display();
+    let access = if args.read_only { Access::ReadOnly } else { Access::ReadWrite };
+    let all = if args.if_missing {
+        invocation.catch_up_or_fail().and_then(|()| invocation.ask(&Clients {}))?
+    } else {
+        Vec::new()
+    };
+    if let Some(client) = all.iter().find(|client| client.name == *name) {
+        let mut found = Differences::default();
+        for volume in args.volume.iter().map(|volume| volume.trim()) {
+            let text = |access: Option<&Access>| access.map_or("none".into(), word);
+            found.add(
+                &format!("for {volume} the access"),
+                client.volumes.get(volume),
+                Some(Some(&access)),
+                text,
+            );
+        }
+        let text = |ends: bool| if ends { "expires" } else { "never expires" }.into();
+        found.add("a certificate that", client.certificate_ends.is_some(), Some(args.valid.is_some()), text);
+        found.check("client", name)?;
+        let text =
+            format!("client {name} exists already; if its files are lost, repeat the command with --replace");
+        return Ok(Added { client: name.clone(), dir, text });
+    }
     if !args.replace && holds_certificates(&dir) {
         let text = format!("{shown} holds certificates already; choose another directory with --dir");
         return Err(RefusalKind::Exists.with(text).into());
@@ -86,14 +112,13 @@ fn add(admin: &Path, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let is_new = !dir.exists();
     let writable = make_dir(&dir).and_then(|()| tempfile::tempfile_in(&dir));
     writable.with_context(|| format!("cannot write to {shown}; choose another directory with --dir"))?;
-    let access = if args.read_only { Access::ReadOnly } else { Access::ReadWrite };
     let request = ClientAdd {
         client: name.clone(),
         volumes: args.volume.iter().map(|volume| (volume.trim().to_owned(), access)).collect(),
         valid_s: args.valid,
         replace: args.replace,
     };
-    let files = ask(admin, &request, ANSWER_TIMEOUT).map_err(Refusal::from).inspect_err(|_| {
+    let files = invocation.ask(&request).inspect_err(|_| {
         if is_new {
             let _not_empty = fs::remove_dir(&dir);
         }

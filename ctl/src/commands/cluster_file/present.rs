@@ -57,8 +57,16 @@ impl Present {
         });
         let schedules = schedules.collect();
         let IntentView { pools, pool_limits, notify, no_quorum, .. } = intent;
-        let setup =
-            Setup { pools, pool_limits, volumes, services, schedules, clients: clients.collect(), notify, accepted };
+        let setup = Setup {
+            pools,
+            pool_limits,
+            volumes,
+            services,
+            schedules,
+            clients: clients.collect(),
+            notify,
+            accepted,
+        };
         Ok(Self { setup, status, no_quorum })
     }
 }

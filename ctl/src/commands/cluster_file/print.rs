@@ -44,7 +44,9 @@ impl Section {
 /// The tables that describe `setup`.
 pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
     let named = |kind, name: &String, body| Section { kind, name: Some(name.clone()), body };
-    let pools = setup.pools.iter().map(|(name, one)| named("pool", name, pool(one) + &limits(setup.pool_limits.get(name).copied().unwrap_or_default())));
+    let pools = setup.pools.iter().map(|(name, one)| {
+        named("pool", name, pool(one) + &limits(setup.pool_limits.get(name).copied().unwrap_or_default()))
+    });
     let volumes = setup.volumes.iter().map(|(name, one)| named("volume", name, volume(one)));
     let services = setup.services.iter().map(|(name, one)| named("service", name, service(one)));
     let schedules = setup.schedules.iter().map(|(name, one)| named("schedule", name, schedule(one)));

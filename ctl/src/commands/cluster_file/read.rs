@@ -13,8 +13,8 @@ use blkrepl_api::request::parse_snapshot_space;
 use blkrepl_api::security::parse_grants;
 use blkrepl_api::settings::{parse_regions, parse_window};
 use blkrepl_api::size::parse_volume_size;
-use blkrepl_api::storage::{parse_overbook, parse_percent};
 use blkrepl_api::spec::parse_restore_after;
+use blkrepl_api::storage::{parse_overbook, parse_percent};
 use blkrepl_api::time::millis;
 use blkrepl_cluster::health::{About, FindingKind, Nature};
 use blkrepl_cluster::notify::Settings;
@@ -193,40 +193,51 @@ fn read_labels(all: &mut Labels, above: &str, value: &Value) -> anyhow::Result<(
     Ok(())
 }
 
-fn pool(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<(BTreeMap<String, Backing>, PoolLimits)> {
+fn pool(
+    places: &mut Places,
+    path: &[&str],
+    part: Part<'_>,
+) -> Option<(BTreeMap<String, Backing>, PoolLimits)> {
     let has_only_limits = |table: &DeTable<'_>| {
-        table.iter().all(|(key, value)| ["overbook", "warn_at"].contains(&&**key.get_ref()) && !value.get_ref().is_table())
+        table.iter().all(|(key, value)| {
+            ["overbook", "warn_at"].contains(&&**key.get_ref()) && !value.get_ref().is_table()
+        })
     };
     if part.get_ref().as_table().is_some_and(has_only_limits) {
         places.wrong(path, "name the storage of a node, such as n1.lvm = \"vg0\"");
     }
-    by_keys(places, path, part, |(nodes, limits): &mut (BTreeMap<String, Backing>, PoolLimits), node, value| {
-        // A node may have the name of a key, but its value is a table.
-        match node {
-            "overbook" if !value.is_table() => {
-                return Ok(parse_overbook(&text(value)).map(|percent| limits.overbook_percent = percent)?);
+    by_keys(
+        places,
+        path,
+        part,
+        |(nodes, limits): &mut (BTreeMap<String, Backing>, PoolLimits), node, value| {
+            // A node may have the name of a key, but its value is a table.
+            match node {
+                "overbook" if !value.is_table() => {
+                    return Ok(parse_overbook(&text(value)).map(|percent| limits.overbook_percent = percent)?);
+                }
+                "warn_at" if !value.is_table() => {
+                    limits.warn_percent = parse_percent(&text(value))?;
+                    return Ok(limits.check()?);
+                }
+                _ => {}
             }
-            "warn_at" if !value.is_table() => {
-                limits.warn_percent = parse_percent(&text(value))?;
-                return Ok(limits.check()?);
-            }
-            _ => {}
-        }
-        let only = value.as_table().filter(|keys| keys.len() == 1).and_then(|keys| keys.iter().next());
-        let backing = match only.map(|(key, value)| (key.as_str(), text(value))) {
-            Some(("dir", dir)) if dir.len() > 1 => Backing::Dir(dir.trim_end_matches('/').into()),
-            Some(("dir", dir)) => Backing::Dir(dir),
-            Some(("lvm", lvm)) => {
-                let mut names = lvm.trim_start_matches("/dev/").splitn(2, '/').map(str::to_owned);
-                Backing::Lvm { group: names.next().unwrap_or_default(), thin: names.next() }
-            }
-            _ => bail!("write NODE.dir = \"PATH\", or NODE.lvm = \"VG\" or \"VG/THIN\""),
-        };
-        check_name(node)?;
-        backing.check()?;
-        nodes.insert(node.into(), backing);
-        Ok(())
-    })
+            let only = value.as_table().filter(|keys| keys.len() == 1).and_then(|keys| keys.iter().next());
+            let backing = match only.map(|(key, value)| (key.as_str(), text(value))) {
+                Some(("dir", dir)) if dir.len() > 1 => Backing::Dir(dir.trim_end_matches('/').into()),
+                Some(("dir", dir)) => Backing::Dir(dir),
+                Some(("lvm", lvm)) => {
+                    let mut names = lvm.trim_start_matches("/dev/").splitn(2, '/').map(str::to_owned);
+                    Backing::Lvm { group: names.next().unwrap_or_default(), thin: names.next() }
+                }
+                _ => bail!("write NODE.dir = \"PATH\", or NODE.lvm = \"VG\" or \"VG/THIN\""),
+            };
+            check_name(node)?;
+            backing.check()?;
+            nodes.insert(node.into(), backing);
+            Ok(())
+        },
+    )
 }
 
 fn accept(

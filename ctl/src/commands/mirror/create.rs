@@ -1,9 +1,10 @@
 //! `blkrepl mirror create`.
 
 use blkrepl_api::client::ANSWER_TIMEOUT;
-use blkrepl_api::request;
+use blkrepl_api::mirrors::MirrorInvited;
 use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::time::seconds;
+use blkrepl_api::{Differences, request};
 use blkrepl_host::console;
 use clap::{Args, ValueHint};
 
@@ -34,6 +35,9 @@ pub(crate) struct MirrorCreateArgs {
     pace: PaceArgs,
     #[command(flatten)]
     token: TokenArgs,
+    /// Succeed if the mirror exists and has all that this command names. Once a site has joined, print no token.
+    #[arg(long)]
+    if_missing: bool,
 }
 
 impl MirrorCreateArgs {
@@ -46,7 +50,31 @@ impl MirrorCreateArgs {
             alert_after_s: self.pace.alert_after,
             rate: self.pace.rate,
         };
-        console::err(invocation.finish(&request.into(), ANSWER_TIMEOUT, None)?.text);
+        let all = if self.if_missing {
+            invocation.catch_up_or_fail().and_then(|()| invocation.partial_status(&[]))?.mirrors
+        } else {
+            Vec::new()
+        };
+        if let Some(has) = all.iter().find(|mirror| mirror.name == self.mirror) {
+            let (mut found, seconds) = (Differences::default(), |seconds| format!("{seconds}s"));
+            found.add("the volumes", &has.volumes, Some(&request.volumes), |names| names.join(","));
+            found.add("--every", has.every_s, Some(request.every_s), seconds);
+            found.add("--alert-after", has.alert_after_s, request.alert_after_s, seconds);
+            found.add("--rate", has.rate.unwrap_or(0), request.rate, |rate| rate.to_string());
+            found.check("mirror", &self.mirror)?;
+            console::err(format_args!("mirror {} exists already", self.mirror));
+            if !has.far_nodes.is_empty() {
+                let none = MirrorInvited {
+                    mirror: self.mirror.clone(),
+                    token: String::new(),
+                    expires_s: 0,
+                    note: None,
+                };
+                return invocation.print(&none, String::new);
+            }
+        } else {
+            console::err(invocation.finish(&request.into(), ANSWER_TIMEOUT, None)?.text);
+        }
         self.token.print_token(invocation, &self.mirror, false)
     }
 }

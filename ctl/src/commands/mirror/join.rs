@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::mirrors::MirrorView;
 use blkrepl_api::snapshots::{PointId, parse_volumes};
-use blkrepl_api::{Refusal, RefusalKind, request};
+use blkrepl_api::{Done, Refusal, RefusalKind, request};
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_mirror::Token;
@@ -54,6 +54,14 @@ impl MirrorJoinArgs {
                 .take(INPUT_LEN_MAX)
                 .read_to_string(&mut text)
                 .context("cannot read the token")?;
+        }
+        // `mirror create --if-missing` prints no token once a site has joined.
+        if text.trim().is_empty()
+            && self.placement.if_missing
+            && !invocation.partial_status(&[])?.mirrors.is_empty()
+        {
+            let done = Done::of_cluster("there is no token, and a mirror exists already".into());
+            return invocation.print(&done, || done.text.clone());
         }
         let token: Token = text.parse().map_err(Refusal::invalid)?;
         let own_names =

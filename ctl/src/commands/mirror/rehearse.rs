@@ -48,7 +48,10 @@ impl MirrorTestArgs {
         for name in &names {
             check_name(name).map_err(Refusal::invalid)?;
             let text = format!("a volume named {name} exists; delete it, or choose another --suffix");
-            ensure!(invocation.volume(name).is_err(), RefusalKind::Exists.with(text));
+            ensure!(
+                self.placement.if_missing || invocation.volume(name).is_err(),
+                RefusalKind::Exists.with(text)
+            );
         }
         let interrupt = Interrupt::install().context("cannot handle signals")?;
         let (snapshot, time) = hold(invocation, &view)?;

@@ -1,6 +1,7 @@
 //! `blkrepl node add`.
 
-use blkrepl_api::request;
+use blkrepl_api::{Differences, Invited, NodeKind, Refusal, request, word};
+use blkrepl_host::console;
 use clap::Args;
 
 use crate::help::examples;
@@ -17,11 +18,30 @@ use crate::run::Invocation;
 pub(crate) struct NodeAddArgs {
     #[command(flatten)]
     request: request::NodeAdd,
+    /// Succeed, and print no token, if the cluster has this node already.
+    #[arg(long)]
+    if_missing: bool,
 }
 
 impl NodeAddArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let invited = invocation.ask(&self.request)?;
+        let found = self.if_missing.then(|| self.existing(invocation)).transpose()?.flatten();
+        let invited = found.map_or_else(|| invocation.ask(&self.request), Ok)?;
         invocation.print(&invited, || invited.token.clone())
+    }
+
+    /// The answer for a node that has joined. Fails if it is of another kind.
+    fn existing(&self, invocation: &Invocation) -> Result<Option<Invited>, Refusal> {
+        let request::NodeAdd { node: name, witness, vote_only, valid_s: _ } = &self.request;
+        invocation.catch_up_or_fail()?;
+        let nodes = invocation.partial_status(&[])?.nodes;
+        let Some(node) = nodes.iter().find(|node| node.name == *name) else { return Ok(None) };
+        let (mut found, kind) =
+            (Differences::default(), if *witness || *vote_only { NodeKind::Witness } else { NodeKind::Data });
+        found.add("the kind", node.kind, Some(kind), word);
+        found.add("--vote-only", node.vote_only, Some(*vote_only), |is| is.to_string());
+        found.check("node", name)?;
+        console::err(format_args!("node {name} exists already"));
+        Ok(Some(Invited { node: name.clone(), id: node.id, token: String::new(), expires_s: 0 }))
     }
 }

@@ -1,9 +1,11 @@
 //! `blkrepl service create`.
 
 use blkrepl_api::services::ServiceAction;
+use blkrepl_api::{Differences, Done};
 use clap::{Args, ValueHint};
 
 use super::action;
+use super::print::keys;
 use super::spec::SpecArgs;
 use crate::help::examples;
 use crate::run::Invocation;
@@ -32,11 +34,31 @@ pub(crate) struct ServiceCreateArgs {
     /// Do not start the service.
     #[arg(long)]
     stopped: bool,
+    /// Succeed, and change nothing, if the service exists with this description.
+    #[arg(long)]
+    if_missing: bool,
 }
 
 impl ServiceCreateArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let create = ServiceAction::Create { spec: self.spec.read()?, stopped: self.stopped };
+        let spec = self.spec.read()?;
+        let all = if self.if_missing {
+            invocation.catch_up_or_fail().and_then(|()| action::all(invocation))?
+        } else {
+            Vec::new()
+        };
+        if let Ok(service) = action::find(&all, &self.name) {
+            let mut found = Differences::default();
+            for ((key, has), (_, wanted)) in keys(action::spec_of(service)?).into_iter().zip(keys(&spec)) {
+                found.add(key, has, Some(wanted), |value| {
+                    value.map_or("unset".into(), |value| value.to_string())
+                });
+            }
+            found.check("service", &self.name)?;
+            let done = Done::of_cluster(format!("service {} exists already", self.name));
+            return invocation.print(&done, || done.text.clone());
+        }
+        let create = ServiceAction::Create { spec, stopped: self.stopped };
         action::send(invocation, &self.name, &create, !self.no_wait && !self.stopped)
     }
 }

@@ -12,7 +12,7 @@ pub(crate) fn to_toml(spec: &ServiceSpec) -> String {
     given.filter_map(|(key, value)| Some(format!("{key} = {}\n", value?))).collect()
 }
 
-fn keys(spec: &ServiceSpec) -> Vec<(&'static str, Option<Value>)> {
+pub(super) fn keys(spec: &ServiceSpec) -> Vec<(&'static str, Option<Value>)> {
     // The pattern has no `..`, so that a new field of `ServiceSpec` causes a compile error here.
     let ServiceSpec {
         volumes,

@@ -4,14 +4,15 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blkrepl_api::client::ANSWER_TIMEOUT;
-use blkrepl_api::snapshots::{PointId, PointName, dated_name, parse_volumes};
-use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
+use blkrepl_api::snapshots::{PointId, PointKind, PointName, check_one_instant, dated_name, parse_volumes};
+use blkrepl_api::{Differences, Done, Refusal, RefusalKind, render, request, word};
 use blkrepl_host::random::random_id;
 use clap::Args;
 use serde::Serialize;
 
 use crate::help::examples;
 use crate::run::Invocation;
+use crate::transfer::done_with;
 
 /// How often a name from the date is tried. Another point may have been made in the same second.
 const DATED_TRIES_MAX: usize = 5;
@@ -42,6 +43,9 @@ pub(crate) struct SnapshotCreateArgs {
     /// Pin the snapshot, as `snapshot pin` does.
     #[arg(long, conflicts_with = "bookmark")]
     pin: bool,
+    /// Succeed, and change nothing, if the volumes have a snapshot of this name and of one instant.
+    #[arg(long)]
+    if_missing: bool,
 }
 
 /// A new point, with or without a name.
@@ -84,8 +88,37 @@ impl SnapshotCreateArgs {
             std::thread::sleep(Duration::from_secs(1));
             created = self.create(invocation);
         }
-        let created = created?;
+        let created = match (created, &self.point.name) {
+            (Err(error), Some(name)) if self.if_missing && is_taken(&error) => {
+                self.existing(invocation, name)?
+            }
+            (created, _) => created?,
+        };
         invocation.print(&created, || render::done(&created.done))
+    }
+
+    /// The answer for a point that all volumes have. Fails if it differs.
+    fn existing(&self, invocation: &Invocation, name: &str) -> Result<Created, Refusal> {
+        let all = self
+            .point
+            .volumes
+            .iter()
+            .map(|volume| invocation.snapshots(volume))
+            .collect::<Result<Vec<_>, _>>()?;
+        let points = all.iter().map(|has| Ok((has.volume.as_str(), has.point(name)?)));
+        let points = points.collect::<Result<Vec<_>, Refusal>>()?;
+        check_one_instant(&points)?;
+        let (mut found, (volume, point)) = (Differences::default(), points[0]);
+        found.add(
+            "the kind",
+            point.kind,
+            Some(if self.bookmark { PointKind::Bookmark } else { PointKind::Snapshot }),
+            word,
+        );
+        found.add("--pin", point.is_pinned, self.pin.then_some(true), |is| is.to_string());
+        found.check(&word(point.kind), name)?;
+        let text = format!("{}@{name} exists already", self.point.volumes.join(","));
+        Ok(Created { done: done_with(&invocation.volume(volume)?, text), name: name.into(), id: point.id })
     }
 
     fn create(&self, invocation: &Invocation) -> anyhow::Result<Created> {

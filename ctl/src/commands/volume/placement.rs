@@ -34,7 +34,7 @@ pub(crate) struct PlacementArgs {
     label: Vec<Labels>,
     /// Succeed, and change nothing, if the volume exists and has all that this command names.
     #[arg(long)]
-    if_missing: bool,
+    pub(crate) if_missing: bool,
     /// Copy a snapshot or a backup although its data seems not to fit, as on a disk that compresses.
     #[arg(long)]
     no_room_check: bool,

@@ -48,7 +48,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, origin: NodeId, o
         PoolOp::Limit { name, limits } => {
             limits.check()?;
             if !state.pools.by_node.values().any(|pools| pools.contains_key(&name)) {
-                return Err(Refused::NotFound(format!("there is no such pool {name}; see `blkrepl pool list`")));
+                return Err(Refused::NotFound(format!(
+                    "there is no such pool {name}; see `blkrepl pool list`"
+                )));
             }
             state.pools.limits.insert(name, limits);
         }
@@ -243,7 +245,9 @@ pub(super) fn follow(state: &mut ClusterState, touched: &BTreeSet<VolumeId>, los
     }
     pools.by_node.retain(|node, _| nodes.contains_key(node));
     let by_node = &pools.by_node;
-    pools.limits.retain(|name, limits| !limits.is_default() && by_node.values().any(|own| own.contains_key(name)));
+    pools
+        .limits
+        .retain(|name, limits| !limits.is_default() && by_node.values().any(|own| own.contains_key(name)));
 }
 
 #[cfg(test)]

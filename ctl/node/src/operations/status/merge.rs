@@ -104,7 +104,10 @@ impl Gathered<'_> {
         let reported = || capacity.into_iter().flat_map(|capacity| &capacity.storage);
         let pools = self.state.pools.of(node).map(|(name, backing)| {
             let pool = StorageView::unmeasured(Some(name), backing);
-            let pool = reported().find(|one| one.pool == pool.pool && one.path == pool.path).cloned().unwrap_or(pool);
+            let pool = reported()
+                .find(|one| one.pool == pool.pool && one.path == pool.path)
+                .cloned()
+                .unwrap_or(pool);
             StorageView { limits: self.state.pools.limits_of(name), ..pool }
         });
         pools.chain(reported().filter(|one| one.pool.is_none()).cloned()).collect()

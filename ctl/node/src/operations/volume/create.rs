@@ -146,7 +146,8 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
     for (&node, asked) in &survey.asked {
         let site = new.sites.get(&node);
         if matches!(asked, Examination::Found(found) if site.is_some() || found.is_unnamed) {
-            room::claim(&ops.cluster, node, &new.name, site, wanted.size, wanted.fill_bytes.unwrap_or(0)).await?;
+            room::claim(&ops.cluster, node, &new.name, site, wanted.size, wanted.fill_bytes.unwrap_or(0))
+                .await?;
         }
     }
     let home = new.home.as_ref().map_or_else(String::new, |home| {

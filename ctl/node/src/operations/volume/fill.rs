@@ -24,10 +24,8 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &VolumeFill) -> Result<D
     if record.unfinished().is_some() || fill.as_ref().is_some_and(|fill| !fill.is_finished) {
         check_unused(&ops.cluster, record, |_| false, CLOSING_TIMEOUT).await?;
     }
-    for (replica, bytes) in record.replicas.iter().filter_map(|replica| Some((replica, fill_bytes?))) {
-        if let Some(site) = state.pools.site(record.id, replica.node) {
-            room::claim(&ops.cluster, replica.node, &name, Some(site), bytes).await?;
-        }
+    if let Some(bytes) = fill_bytes {
+        room::claim_for(&ops.cluster, record, record.geometry.size(), bytes).await?;
     }
     let text =
         fill.as_ref().map_or_else(|| "is not being filled".into(), |fill| format!("is for {}", fill.what));

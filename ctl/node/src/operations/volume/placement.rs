@@ -134,8 +134,9 @@ impl Measured {
         let mut chosen: Vec<String> = wanted.disks.iter().map(|disk| disk.node.clone()).collect();
         let (wish, needed) =
             (Wish { disk: None, pool: wanted.pool.as_deref() }, wanted.fill_bytes.unwrap_or(0));
-        let (fit, unfit) =
-            self.rank(state, wish, None, (wanted.size, needed), promised, |node| !chosen.contains(&state.node_label(node)));
+        let (fit, unfit) = self.rank(state, wish, None, (wanted.size, needed), promised, |node| {
+            !chosen.contains(&state.node_label(node))
+        });
         chosen.extend(fit.into_iter().map(|node| state.node_label(node)));
         if chosen.len() < copies {
             let can =

@@ -115,7 +115,8 @@ async fn take(
     let whole = volume.geometry.size() + volume.geometry.store_size();
     let needed = room::taken_by_primary(&ops.cluster, volume).await.unwrap_or(whole);
     let measured = Measured::now(ops, is_free).await;
-    let (fit, mut reasons) = measured.rank(state, wish, Some(volume.id), (volume.geometry.size(), needed), &[], is_free);
+    let (fit, mut reasons) =
+        measured.rank(state, wish, Some(volume.id), (volume.geometry.size(), needed), &[], is_free);
     for node in fit {
         let placing =
             Placing { overwrite: false, as_file: false, wish, instead_of: Some(away), leaves_pool: false };

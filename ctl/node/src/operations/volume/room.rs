@@ -53,9 +53,14 @@ pub(super) fn check_booking(
     more: u64,
 ) -> Result<(), Refusal> {
     let percent = state.pools.limits_of(pool).overbook_percent;
-    let is_there = |v: &&VolumeRecord| v.name != volume && state.pools.site(v.id, node).and_then(Site::pool) == Some(pool);
-    let booked = || state.volumes.values().filter(is_there).fold(more, |sum, v| sum.saturating_add(v.geometry.size()));
-    let most = (pool_size / 100).saturating_mul(percent.into()).saturating_add(pool_size % 100 * u64::from(percent) / 100);
+    let is_there = |v: &&VolumeRecord| {
+        v.name != volume && state.pools.site(v.id, node).and_then(Site::pool) == Some(pool)
+    };
+    let booked =
+        || state.volumes.values().filter(is_there).fold(more, |sum, v| sum.saturating_add(v.geometry.size()));
+    let most = (pool_size / 100)
+        .saturating_mul(percent.into())
+        .saturating_add(pool_size % 100 * u64::from(percent) / 100);
     if percent == 0 || booked() <= most {
         return Ok(());
     }
@@ -82,8 +87,7 @@ pub(super) async fn claim(
     if bytes == 0 && !has_limit || matches!(site, Some(Site::Disk(_))) || state.level < Level::SPECS {
         return Ok(());
     }
-    let call =
-        calls::ClaimRoom { volume: volume.into(), pool: pool.map(Into::into), size, bytes };
+    let call = calls::ClaimRoom { volume: volume.into(), pool: pool.map(Into::into), size, bytes };
     match cluster.call(node, call, CALL_TIMEOUT).await {
         Err(CallError::Refused(why)) if why.kind == RefusalKind::NoRoom => Err(why),
         // A node that is away is no obstacle to the others.
@@ -92,9 +96,15 @@ pub(super) async fn claim(
 }
 
 /// As [`claim`], for each replica of an existing volume that lies in a pool.
-pub(super) async fn claim_for(cluster: &Cluster, volume: &VolumeRecord, size: u64, bytes: u64) -> Result<(), Refusal> {
+pub(super) async fn claim_for(
+    cluster: &Cluster,
+    volume: &VolumeRecord,
+    size: u64,
+    bytes: u64,
+) -> Result<(), Refusal> {
     let state = cluster.state();
-    for (node, site) in state.pools.placed.get(&volume.id).into_iter().flat_map(|placement| &placement.sites) {
+    for (node, site) in state.pools.placed.get(&volume.id).into_iter().flat_map(|placement| &placement.sites)
+    {
         claim(cluster, *node, &volume.name, Some(site), size, bytes).await?;
     }
     Ok(())
@@ -109,8 +119,7 @@ impl Handler<calls::ClaimRoom> for Operations {
         let is_meant = |storage: &&StorageView| {
             storage.pool == pool && (pool.is_some() || self.config.dir.as_os_str() == storage.path.as_str())
         };
-        let storage =
-            capacity.storage.iter().find(is_meant);
+        let storage = capacity.storage.iter().find(is_meant);
         let Some((storage, room)) = storage.and_then(|storage| Some((storage, storage.room?))) else {
             return Ok(());
         };
