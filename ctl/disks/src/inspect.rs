@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use blkrepl_api::size::bytes;
 use blkrepl_core::meta::{Area, Layout};
-use blkrepl_core::types::{Geometry, ReplicaSlot};
+use blkrepl_core::types::{Geometry, ReplicaSlot, VolumeId};
 use blkrepl_host::config::{ConfiguredPaths, NodeConfig};
 use blkrepl_host::users;
 use blkrepl_storage::VolumePaths;
@@ -50,6 +50,9 @@ pub struct Inspection {
     /// The path that node.toml names, if the command has chosen another site. The inspection is of this path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub configured: Option<PathBuf>,
+    /// An earlier creation that may still be committed, and whose unwritten files are the reason for `refusal`.
+    #[serde(skip)]
+    pub earlier: Option<VolumeId>,
 }
 
 /// Names and files of other volumes, as `blkrepl-storage` asks for them.

@@ -3,23 +3,19 @@
 //! the files stay, and would block every later volume of that name.
 //!
 //! This module never removes files of a volume that exists or may still be committed, and never removes written data.
-//! Files that this incarnation created stay, and so does the metadata of a block device.
+//! The metadata of a block device stays.
 
 use std::io::ErrorKind;
 
 use blkrepl_cluster::ClusterState;
 use blkrepl_core::meta::Superblock;
-use blkrepl_core::types::{ClusterId, Epoch, Member, NodeId, Reign};
+use blkrepl_core::types::{ClusterId, Epoch, Member, NodeId, Reign, VolumeId};
 use blkrepl_storage::{Expected, LOCK_WAIT_DEFAULT};
 
 use crate::files::{FilesError, Place, remove_all_but_data, remove_made};
 
-/// Removes the files that an earlier incarnation of this node created at this place for a volume that can no longer be
-/// committed. Returns true if it removed any. Everything else stays, and the new creation reports it as an obstacle.
-///
-/// The command that creates a volume names the incarnation that made the files, and the cluster refuses the command
-/// once a newer incarnation has registered. If `state` knows a newer incarnation, it therefore also knows every volume
-/// that was created before.
+/// Removes the files that this node created at this place for a volume that can no longer be committed. Returns true if
+/// it removed any. Everything else stays, and the new creation reports it as an obstacle.
 ///
 /// # Errors
 /// The files cannot be removed.
@@ -29,7 +25,8 @@ pub fn remove(
     me: NodeId,
     state: &ClusterState,
 ) -> Result<bool, FilesError> {
-    let found = unborn(place, cluster, me, state).filter(|(_, maker)| state.has_restarted(*maker));
+    let found =
+        unborn(place, cluster, me, state).filter(|(found, maker)| is_over(state, found.volume, *maker));
     let Some((found, _)) = found else { return Ok(false) };
     if place.was_given_to(found.volume) {
         // Keep a file or disk that the operator named: it predates the failed creation, and the volume never wrote to
@@ -57,14 +54,30 @@ pub fn remove(
     Ok(true)
 }
 
-/// What an operator can do about orphaned files that [`remove`] has left; `None` if there are none, or they hold data.
-pub fn next_step(place: &Place, cluster: ClusterId, me: Member, state: &ClusterState) -> Option<String> {
+/// True if a volume that is not in `state` can no longer be committed.
+///
+/// The command that creates a volume names the incarnation that made the files, and the cluster refuses the command
+/// once a newer incarnation has registered, or the creation was given up. If `state` knows of either, it therefore also
+/// knows every volume that was created before.
+fn is_over(state: &ClusterState, volume: VolumeId, maker: Member) -> bool {
+    state.has_restarted(maker) || state.pools.abandoned.contains(&volume)
+}
+
+/// What an operator can do about orphaned files that [`remove`] has left, and their volume if it may still be
+/// committed. `None` if there are no such files, or they hold data.
+pub fn next_step(
+    place: &Place,
+    cluster: ClusterId,
+    me: Member,
+    state: &ClusterState,
+) -> Option<(String, Option<VolumeId>)> {
     let (found, maker) = unborn(place, cluster, me.node, state)?;
     let (data, meta) = (&place.paths().data, place.paths().meta.display());
     if place.was_given_to(found.volume) || (data.is_file() && !blkrepl_storage::holds_nothing(data)) {
         return None;
     }
-    Some(if state.has_restarted(maker) {
+    let is_over = is_over(state, found.volume, maker);
+    let step = if is_over {
         format!(
             "{meta} is the metadata of a volume that does not exist; move it away, and repeat the command"
         )
@@ -80,7 +93,8 @@ pub fn next_step(place: &Place, cluster: ClusterId, me: Member, state: &ClusterS
             "{meta} is of an earlier creation, and the cluster does not know yet that this node has restarted since; \
              repeat the command"
         )
-    })
+    };
+    Some((step, (!is_over).then_some(found.volume)))
 }
 
 /// Detects files that this node created as the first member of a volume that is not in `state`. Returns their
@@ -108,7 +122,7 @@ mod tests {
     use crate::files::NewVolume;
     use blkrepl_cluster::fixture::Cluster;
     use blkrepl_cluster::{NodeAddrs, NodeKind, NodeRecord, StoreId};
-    use blkrepl_core::types::{Geometry, Incarnation, LineageId, VolumeId};
+    use blkrepl_core::types::{Geometry, Incarnation, LineageId};
     use blkrepl_host::config;
 
     use super::*;
@@ -171,6 +185,9 @@ mod tests {
         assert!(remove(run(2), CLUSTER));
         assert!(!place.paths().data.exists() && !place.paths().meta.exists());
         create_first(&place, &new_volume(), CLUSTER, run(2), 0).unwrap();
+        let mut known = state(run(2));
+        known.pools.abandoned.push_back(VolumeId(7));
+        assert!(super::remove(&place, CLUSTER, NodeId(1), &known).unwrap(), "the creation was given up");
     }
 
     #[test]
@@ -219,7 +236,8 @@ mod tests {
         create_first(&place, &new_volume(), CLUSTER, run(1), 0).unwrap();
         for (me, known, words) in [(1, 1, "restart node n1"), (2, 1, "not know yet"), (2, 2, "move it away")]
         {
-            let told = step(run(me), &state(run(known))).unwrap();
+            let (told, earlier) = step(run(me), &state(run(known))).unwrap();
+            assert_eq!(earlier, (known == 1).then_some(VolumeId(7)));
             assert!(told.contains(words) && told.contains("move it") == (known == 2), "{told}");
         }
         let mut known = state(run(2));

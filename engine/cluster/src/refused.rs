@@ -100,8 +100,8 @@ impl User {
                 format!("volume {volume} belongs to mirror {name}; `blkrepl mirror delete {name}` ends that")
             }
             Self::Client(host) => format!(
-                "{host} uses volume {volume}. Unmount it there and type `blkrepl unmap {volume}`. If that host is gone: \
-                 `blkrepl detach {volume} --client {host}`"
+                "{host} uses volume {volume}. Unmount it there and type `blkrepl unmap {volume}`. If that host is \
+                 gone: `blkrepl detach {volume} --client {host}`"
             ),
         }
     }

@@ -194,7 +194,9 @@ impl FromStr for Retention {
         let mut rest = text.trim();
         let mut rules: Vec<(usize, Period)> = Vec::new();
         while !rest.is_empty() || rules.is_empty() {
-            let (count, period, unit) = take_rule(&mut rest).ok_or_else(|| Refused::Invalid("write each rule as COUNTxPERIOD, as in 24x1h,7x1d; the units are s, min, h, d, w, mo and y".into()))?;
+            let form =
+                "write each rule as COUNTxPERIOD, as in 24x1h,7x1d; the units are s, min, h, d, w, mo and y";
+            let (count, period, unit) = take_rule(&mut rest).ok_or_else(|| Refused::Invalid(form.into()))?;
             if !(1..=COUNT_MAX).contains(&count) {
                 return Err(Refused::Invalid(format!("the count of a rule is 1 to {COUNT_MAX}")));
             }

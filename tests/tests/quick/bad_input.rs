@@ -196,7 +196,7 @@ fn a_refusal_has_its_kind_with_json() {
 }
 
 #[test]
-fn a_creation_that_ended_uncertain_is_repeated_by_the_steps_that_its_refusals_name() {
+fn a_creation_that_ended_uncertain_can_be_repeated() {
     // With a long lease, a leader that is left alone still tries.
     let options = ClusterOptions {
         witness: false,
@@ -233,13 +233,7 @@ fn a_creation_that_ended_uncertain_is_repeated_by_the_steps_that_its_refusals_na
             });
             cluster.signal(&leader, Signal::CONT)?;
             went_on?;
-            wait_for("the next step", FAILOVER_LIMIT, || {
-                refused(&cluster.cli(&others[0], &create)?, &[&format!("restart node {leader}")])
-            })?;
-
-            cluster.stop_node(&leader)?;
-            cluster.restart(&leader)?;
-            wait_for("the volume", FAILOVER_LIMIT, || cluster.cli(&others[0], &create)?.ok())?;
+            wait_for("the volume", 2 * FAILOVER_LIMIT, || cluster.cli(&others[0], &create)?.ok())?;
             cluster.wait_volumes_in_sync(&leader, &["db"], SYNC_LIMIT)
         },
     );

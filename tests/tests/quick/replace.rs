@@ -287,7 +287,7 @@ fn a_volume_is_deleted_only_when_nobody_uses_it() {
         let mut link = connect_any(&fleet.targets(&["db1"]), FAILOVER_LIMIT)?;
         link.write(0, &[7; 4096])?;
         let refused = fleet.ask("db1", &["volume", "delete", VOLUME])?;
-        ensure!(refused.code() == 1 && refused.stderr.contains("in use by"), "{}", refused.text());
+        ensure!(refused.code() == 1 && refused.stderr.contains("db1 uses volume"), "{}", refused.text());
         drop(link);
         wait_for("the volume to be free", FAILOVER_LIMIT, || {
             fleet.ask("db1", &["volume", "delete", VOLUME])?.ok()

@@ -1,6 +1,6 @@
 //! A dry run says what its command would say, whatever uses the volume.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use blkrepl_tests::cluster::FAILOVER_LIMIT;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::verify::connect_any;
@@ -10,7 +10,7 @@ use serde_json::Value;
 /// The kind of a command's refusal, or "done".
 fn kind(fleet: &Fleet, line: &str) -> Result<String> {
     let done = fleet.ask("n1", &Vec::from_iter(line.split(' ').chain(["--json"])))?;
-    let printed: Value = serde_json::from_str(&done.stdout)?;
+    let printed: Value = serde_json::from_str(&done.stdout).with_context(|| done.text())?;
     Ok(printed["error"]["kind"].as_str().unwrap_or("done").into())
 }
 
@@ -18,8 +18,8 @@ fn must(fleet: &Fleet, line: &str) -> Result<()> {
     fleet.ask("n1", &Vec::from_iter(line.split(' ')))?.ok().map(drop)
 }
 
-/// Each command that has a dry run and concerns a volume, with the users that it does not tolerate. The commands destroy
-/// more and more.
+/// Each command that has a dry run and concerns a volume, with the users that it does not tolerate. The commands
+/// destroy more and more.
 const COMMANDS: [(&str, &[&str]); 6] = [
     ("volume set VOLUME --snapshot-limit 64MiB", &[]),
     ("snapshot rollback VOLUME@old", &["running", "client"]),
@@ -64,12 +64,12 @@ fn each_dry_run_agrees_with_its_command_for_each_kind_of_user() {
             })
         };
         users.into_iter().try_for_each(check)?;
-        for (line, wanted) in [
-            ("mirror switch far", "unreachable"),
-            ("node remove n1", "invalid"),
-            ("mirror delete far", "done"),
+        for (line, yes, wanted) in [
+            ("mirror switch far", " --yes", "unreachable"),
+            ("node remove n1", "", "invalid"),
+            ("mirror delete far", " --yes", "done"),
         ] {
-            let found = [kind(fleet, &format!("{line} --dry-run"))?, kind(fleet, &format!("{line} --yes"))?];
+            let found = [kind(fleet, &format!("{line} --dry-run"))?, kind(fleet, &format!("{line}{yes}"))?];
             ensure!(found == [wanted; 2], "{line}: {found:?}");
         }
         Ok(())

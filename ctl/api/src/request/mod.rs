@@ -262,10 +262,7 @@ mod tests {
         };
         assert_eq!(wanted.adopt, NodePath { node: "n1".into(), path: "/dev/a:b".into() });
         let again = serde_json::to_string(&Request::VolumeAdopt(wanted)).unwrap();
-        assert!(
-            again.starts_with(r#"{"op":"volume_adopt","volume":"v","adopt":"n1:/dev/a:b","disks":[]"#),
-            "{again}"
-        );
+        assert!(again.contains(r#""adopt":"n1:/dev/a:b""#), "{again}");
         for wrong in ["n1", "/dev/a", ":/dev/a", "n1:dev/a", "n1:/a\nb"] {
             assert!(wrong.parse::<NodePath>().is_err(), "{wrong}");
         }

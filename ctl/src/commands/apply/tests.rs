@@ -69,7 +69,7 @@ fn refusal(present: &Present, text: &str, deletes: bool) -> String {
 fn an_empty_cluster_gets_everything_in_order_and_an_export_changes_nothing() {
     assert_eq!(
         steps(&cluster(""), EVERYTHING, false),
-        "pool_add fast, pool_add fast, volume_create db fast, volume_set db, snapshot_space db, snapshot_limit db, \
+        "pool_add fast, pool_add fast, volume_create db fast, snapshot_space db, snapshot_limit db, \
          volume_create vm.1, health_accept no_witness, client_add backup, notify_set, create db, create vm, \
          start db, health_accept no_standby"
     );

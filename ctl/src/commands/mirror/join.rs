@@ -101,7 +101,9 @@ impl MirrorJoinArgs {
         let (interrupt, mut missing) = (Interrupt::default(), Vec::new());
         for (name, far) in names.iter().zip(&token.volumes) {
             let wanted = self.placement.request(name, far.size);
-            let plan = NewVolume::plan(invocation, wanted.clone(), PointId(token.id), String::new(), &interrupt).map_err(
+            let plan =
+                NewVolume::plan(invocation, wanted.clone(), PointId(token.id), String::new(), &interrupt);
+            let plan = plan.map_err(
                 |error| {
                     let exists =
                         error.downcast_ref::<Refusal>().is_some_and(|why| why.kind == RefusalKind::Exists);

@@ -73,7 +73,9 @@ pub(super) fn admit(
         return Ok(None);
     }
     let Some(invitation) = state.invitations.get(&id).filter(|invitation| invitation.key == key) else {
-        return Err(Refused::WrongState("this token is used up or revoked, or a later one took its place; get a new one with `blkrepl node add`".into()));
+        let why = "this token is used up or revoked, or a later one took its place; get a new one with \
+                   `blkrepl node add`";
+        return Err(Refused::WrongState(why.into()));
     };
     let (name, kind, vote_only) = (invitation.name.clone(), invitation.kind, invitation.vote_only);
     // A node that rejoins keeps its last incarnation, so its boot counter continues.

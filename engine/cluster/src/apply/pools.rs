@@ -142,10 +142,13 @@ fn reserve(
     Ok(())
 }
 
-/// Ends a reservation. [`follow`] then turns its sites into leftovers.
+/// Ends a creation. [`follow`] then turns the sites that it has reserved into leftovers.
 fn abandon(state: &mut ClusterState, volume: VolumeId) {
     let pools = &mut state.pools;
-    if pools.placed.get_mut(&volume).and_then(|placement| placement.reserved_by.take()).is_some() {
+    let was_reserved =
+        pools.placed.get_mut(&volume).and_then(|placement| placement.reserved_by.take()).is_some();
+    let may_come = !state.volumes.contains_key(&volume) && !pools.abandoned.contains(&volume);
+    if was_reserved || (may_come && state.level >= Level::SPECS) {
         if pools.abandoned.len() >= RESERVATIONS_MAX {
             pools.abandoned.pop_front();
         }
@@ -339,6 +342,19 @@ mod tests {
         c.must(remove());
         assert_eq!(left(&c), [(21, 1)]);
         assert!(c.refused(reserve(23)).contains("n2 has no pool fast"));
+    }
+
+    #[test]
+    fn a_creation_without_a_reservation_can_be_given_up_from_level_12() {
+        for (level, given_up) in [(Level::HEALTH, 0), (Level::SPECS, 1)] {
+            let mut c = pooled();
+            c.must(create(&c, 20));
+            c.state.level = level;
+            for volume in [20, 21, 21] {
+                c.must(ClusterOp::Pool(PoolOp::Abandon { volume: VolumeId(volume) }));
+            }
+            assert_eq!(c.state.pools.abandoned, vec![VolumeId(21); given_up]);
+        }
     }
 
     #[test]

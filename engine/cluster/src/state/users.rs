@@ -1,9 +1,9 @@
 //! What uses a volume, as far as the cluster state shows it. Only the primary knows the clients that have not written.
 
+use super::services::every_node::base_name;
 use super::services::record::Service;
 use super::{ClusterState, VolumeRecord};
 use crate::refused::{Refused, User};
-use crate::service::base_name;
 
 impl ClusterState {
     /// The services, the mirror and the attached client of a volume.

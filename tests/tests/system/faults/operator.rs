@@ -196,7 +196,9 @@ impl<'a> Operator<'a> {
 
     /// Ends the attachment of a client that has left. It stays on record for 4 s, and for 60 s after a failover.
     pub(crate) fn detach_gone(&mut self, site: Site, volume: &VolumeStatus) -> Result<()> {
-        let Some(client) = volume.more["attached"].as_str() else { return Ok(()) };
+        // What an interrupted rollback has left on record is in no writer's way.
+        let client = volume.more["attached"].as_str().filter(|client| *client != "a rollback");
+        let Some(client) = client else { return Ok(()) };
         let machine = self.any(site);
         self.type_on(machine, &format!("volume detach {} --client {client}", volume.name)).map(drop)
     }

@@ -19,8 +19,8 @@ use blkrepl_api::events::EventKind;
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord};
-use blkrepl_cluster::pools::Site;
-use blkrepl_cluster::{ClusterState, NodeKind};
+use blkrepl_cluster::pools::{PoolOp, Site};
+use blkrepl_cluster::{ClusterState, Level, NodeKind};
 use blkrepl_core::types::{
     BLOCK_SIZE_DEFAULT, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, REPLICAS_MAX, VolumeId,
 };
@@ -53,6 +53,7 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// The outcome of asking a node to inspect the file or disk for its replica.
+#[expect(clippy::large_enum_variant, reason = "one for each replica of one creation")]
 enum Examination {
     Found(Inspection),
     /// The node runs the first release, which cannot inspect a file or disk.
@@ -458,8 +459,11 @@ async fn examine(ops: &Arc<Operations>, new: NewVolume, overwrite: bool) -> Insp
                 inspect::examine(&place, &new.geometry, new.replicas.len().saturating_sub(1), &neighbours)
             }
         };
-        if findings.refusal.is_none() && !overwrite {
-            findings.refusal = orphan_files::next_step(&place, cluster, me, &state);
+        if findings.refusal.is_none()
+            && !overwrite
+            && let Some((step, earlier)) = orphan_files::next_step(&place, cluster, me, &state)
+        {
+            (findings.refusal, findings.earlier) = (Some(step), earlier);
         }
         if let Some(store) = new.geometry.store().filter(|_| findings.refusal.is_none()) {
             let (place, sited) = at_site.map_or((place, None), |(place, sited)| (place, Some(sited)));
@@ -533,7 +537,13 @@ async fn discard(ops: &Arc<Operations>, new: NewVolume) -> Result<(), Refusal> {
 
 impl Handler<calls::Examine> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::Examine) -> Result<Inspection, Refusal> {
-        Ok(examine(self, *call.new, call.overwrite).await)
+        let findings = examine(self, (*call.new).clone(), call.overwrite).await;
+        let Some(volume) = findings.earlier.filter(|_| self.state().level >= Level::SPECS) else {
+            return Ok(findings);
+        };
+        // The node that led that creation has ended. Once the cluster has given it up, its files are removed.
+        let known = Some(pools::submit(&self.cluster, PoolOp::Abandon { volume }).await?);
+        Ok(examine(self, NewVolume { known, ..*call.new }, call.overwrite).await)
     }
 }
 

@@ -65,15 +65,16 @@ pub(super) fn check_booking(
         return Ok(());
     }
     Err(RefusalKind::NoRoom.with(format!(
-        "the volumes in pool {pool} of {} would add up to {}, and its limit is {percent}% of {}. Choose another pool or \
-         node, or see `blkrepl pool set --help`",
+        "the volumes in pool {pool} of {} would add up to {}, and its limit is {percent}% of {}. Choose another \
+         pool or node, or see `blkrepl pool set --help`",
         state.node_label(node),
         bytes(booked()),
         bytes(pool_size)
     )))
 }
 
-/// Fails if a node has no room for a volume of this `size` with `bytes` of data. `site` is `None` for the node's own directory.
+/// Fails if a node has no room for a volume of this `size` with `bytes` of data. `site` is `None` for the
+/// node's own directory.
 pub(super) async fn claim(
     cluster: &Cluster,
     node: NodeId,

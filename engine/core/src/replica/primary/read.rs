@@ -269,12 +269,9 @@ impl Primary {
         if self.may_be_alone(local) {
             return self.repair_waits(id);
         }
-        self.fail(
-            local,
-            DiskErrorKind::Io.failure("a block that was rewritten cannot be read again; the role is handed over, mend the disk and \
-             restart the node, it will be resynced"
-                .to_string()),
-        );
+        let why = "a block that was rewritten cannot be read again; the role is handed over, mend the disk and \
+                   restart the node, it will be resynced";
+        self.fail(local, DiskErrorKind::Io.failure(why.to_string()));
     }
 
     /// Reads the next range of a repair, to see whether it needs repairing at all.
