@@ -138,7 +138,7 @@ impl Command {
 
 impl Cli {
     fn invocation(&self) -> Invocation {
-        Invocation { socket: run::admin_socket(self.admin.clone()), json: self.json }
+        Invocation::new(run::admin_socket(self.admin.clone()), self.json)
     }
 }
 

@@ -5,13 +5,12 @@
 //!
 //! A module uses only the modules after it in this line:
 //!
-//! cli -> commands -> transfer -> run, help, version, listen_fds
+//! cli -> commands -> run, help, version, listen_fds
 //!
 //! | module | job |
 //! |---|---|
 //! | `cli` | lists the commands, parses the command line and starts the command |
 //! | `commands` | one file or folder for each command: flags, help, examples, request and output |
-//! | `transfer` | reads snapshots and writes volumes, as an NBD client that follows the primary |
 //! | `run` | what commands share while they run: asking the node, printing, confirming, exit codes |
 //! | `help` | examples in a command's help, and the groups of the top-level help |
 //! | `version` | the line of `--version` |
@@ -25,7 +24,6 @@ pub mod cli;
 mod commands;
 pub mod help;
 mod run;
-mod transfer;
 mod version;
 
 pub use commands::service::file::parse as parse_service_file;

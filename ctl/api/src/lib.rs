@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! request/, reply, refusal  what crosses the socket
-//! client                    sends a request and waits for the reply
+//! client, admin             sends a request and waits for the reply; the questions that many commands share
 //! status                    the cluster, its nodes, volumes and replicas
 //! events, facts, mirrors, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
 //!                           the types of one topic each, and their texts
@@ -28,6 +28,7 @@
 
 #![forbid(unsafe_code)]
 
+mod admin;
 pub mod checksums;
 pub mod client;
 pub mod comparison;
@@ -68,6 +69,7 @@ pub mod time;
 pub mod verify;
 pub mod why;
 
+pub use admin::Admin;
 pub use blkrepl_cluster::{Duty, NodeKind};
 pub use blkrepl_core::types::{Durability, ReplicaState, Role};
 

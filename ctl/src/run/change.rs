@@ -5,14 +5,11 @@ use std::time::Duration;
 
 use blkrepl_api::client::{self, ANSWER_TIMEOUT, AdminClient, ClientError};
 use blkrepl_api::events::{EventKind, EventRecord};
-use blkrepl_api::{Done, Refusal, RefusalKind, Request, TypedRequest, render, request};
+use blkrepl_api::{Done, Refusal, Request, TypedRequest, render, request};
 use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
 
 use super::invocation::Invocation;
-
-/// Pause between two steps of a change: initial value and maximum.
-const STEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 impl Invocation {
     /// Requests a change, and prints its result. For a change in several steps, repeats the request until all are done,
@@ -58,32 +55,8 @@ impl Invocation {
         timeout: Duration,
         volume: Option<&str>,
     ) -> anyhow::Result<Done> {
-        let (mut progress, mut pause) = (ProgressLine::default(), STEP_INTERVAL.0);
-        let (mut first, mut reached) = (None, (None, None));
-        loop {
-            let done: Done = client::ask_as(&self.socket, request, timeout).map_err(Refusal::from)?;
-            if !done.again {
-                return Ok(done);
-            }
-            progress.tell(&done.text);
-            // Back off only while there is no progress: a node with many volumes needs many steps.
-            let at = (done.volume, done.epoch);
-            pause = if at == reached { (pause * 2).min(STEP_INTERVAL.1) } else { STEP_INTERVAL.0 };
-            reached = at;
-            std::thread::sleep(pause);
-            // Fail if the name no longer refers to the same volume: between two steps, another command may give the
-            // name to another volume.
-            if let Some(name) = volume {
-                let now =
-                    self.partial_status(&[name])?.volumes.into_iter().find(|volume| volume.name == name);
-                let now = now.map(|volume| volume.id);
-                if *first.get_or_insert_with(|| now.clone()) != now {
-                    let text =
-                        format!("volume {name} was renamed or deleted meanwhile; see `blkrepl volume list`");
-                    return Err(RefusalKind::NotFound.with(text).into());
-                }
-            }
-        }
+        let mut progress = ProgressLine::default();
+        Ok(self.ask_until_done(request, timeout, volume, &mut |text| progress.tell(text))?)
     }
 }
 

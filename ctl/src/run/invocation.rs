@@ -3,13 +3,10 @@
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use blkrepl_api::client::{self, ADMIN_SOCKET_DEFAULT, ANSWER_TIMEOUT};
-use blkrepl_api::snapshots::VolumeSnapshots;
-use blkrepl_api::{Refusal, RefusalKind, Reply, StatusView, TypedRequest, VolumeView, request};
-use blkrepl_cluster::Level;
+use blkrepl_api::client::ADMIN_SOCKET_DEFAULT;
+use blkrepl_api::{Admin, Refusal, Reply};
 use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use serde::Serialize;
@@ -22,9 +19,16 @@ static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
 
 /// The values of the global flags `--admin` and `--json`.
 pub(crate) struct Invocation {
-    /// The admin socket of the node to ask.
-    pub(crate) socket: PathBuf,
+    admin: Admin,
     pub(crate) json: bool,
+}
+
+impl std::ops::Deref for Invocation {
+    type Target = Admin;
+
+    fn deref(&self) -> &Admin {
+        &self.admin
+    }
 }
 
 /// The error of a command that has printed all that it has to say, and has exit codes of its own.
@@ -33,62 +37,15 @@ pub(crate) struct Invocation {
 pub(crate) struct ExitWith(pub(crate) u8);
 
 impl Invocation {
-    pub(crate) fn ask<R: TypedRequest>(&self, request: &R) -> Result<R::Reply, Refusal> {
-        Ok(client::ask(&self.socket, request, ANSWER_TIMEOUT)?)
+    pub(crate) fn new(socket: PathBuf, json: bool) -> Self {
+        Self { admin: Admin::new(socket), json }
     }
 
-    /// Waits until the node knows every change from before this command, so that the command builds on no old status.
-    /// Says why the node's view may be out of date all the same. Only the first call asks.
-    pub(crate) fn catch_up(&self) -> Option<&'static str> {
-        static OUTDATED: OnceLock<Option<String>> = OnceLock::new();
-        // An earlier release does not know the request. Any other error meets the command's next request, too.
-        OUTDATED.get_or_init(|| self.ask(&request::CatchUp {}).ok()?.outdated).as_deref()
-    }
-
-    /// [Catches up](Self::catch_up) for a command that computes a change from the status.
-    pub(crate) fn catch_up_or_fail(&self) -> Result<(), Refusal> {
-        self.catch_up().map_or(Ok(()), |why| Err(RefusalKind::NoQuorum.with(why)))
-    }
-
-    /// [Catches up](Self::catch_up) for a command that only shows the cluster, which is of use also without a quorum.
+    /// [Catches up](Admin::catch_up) for a command that only shows the cluster, which is of use also without a quorum.
     pub(crate) fn catch_up_or_warn(&self) {
         if let Some(why) = self.catch_up() {
             console::err(format_args!("blkrepl: what this node knows may be out of date: {why}"));
         }
-    }
-
-    /// Fails unless all nodes, and so also the asked one, know the feature level.
-    pub(crate) fn check_level(&self, level: Level, what: &str) -> Result<(), Refusal> {
-        self.catch_up();
-        Refusal::unless_level(self.partial_status(&[])?.feature_level, level, what)
-    }
-
-    pub(crate) fn status(&self) -> Result<StatusView, Refusal> {
-        self.ask(&request::Status {})
-    }
-
-    /// A status that has at least these volumes, if they exist. Its health is not to be used.
-    pub(crate) fn partial_status(&self, volumes: &[&str]) -> Result<StatusView, Refusal> {
-        Ok(client::partial_status(&self.socket, volumes, ANSWER_TIMEOUT)?)
-    }
-
-    pub(crate) fn volume(&self, name: &str) -> Result<VolumeView, Refusal> {
-        let mut volumes = self.partial_status(&[name])?.volumes;
-        if volumes.is_empty() {
-            // The refusal names the volumes that exist.
-            volumes = self.status()?.volumes;
-        }
-        volumes
-            .iter()
-            .find(|volume| volume.name == name)
-            .cloned()
-            .ok_or_else(|| Refusal::unknown_volume(name, volumes.iter().map(|volume| volume.name.as_str())))
-    }
-
-    /// The snapshots and bookmarks of a volume.
-    pub(crate) fn snapshots(&self, volume: &str) -> Result<VolumeSnapshots, Refusal> {
-        let mut view = self.ask(&request::SnapshotList { volume: Some(volume.to_owned()) })?;
-        view.volumes.pop().ok_or_else(|| format!("the node has not listed volume {volume}").into())
     }
 
     /// Prints the result of a command: `value` with `--json`, and `text` without.

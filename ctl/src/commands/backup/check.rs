@@ -8,6 +8,7 @@ use blkrepl_host::args::path;
 use blkrepl_host::console;
 use blkrepl_host::errors::chain;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::go_on;
 use clap::Args;
 
 use super::chain::read::Checker;
@@ -15,7 +16,6 @@ use super::chain::{Directory, qemu};
 use super::view::DirectoryView;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::go_on;
 
 /// Read all backups in a directory, and compare them with their hashes. This needs no cluster.
 ///

@@ -10,11 +10,11 @@ use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::{go_on, points_of};
 
 use super::chain::Directory;
 use super::when;
 use crate::run::Invocation;
-use crate::transfer::{go_on, points_of};
 
 /// How long a request is repeated while the cluster has a failover, or the asked node restarts.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,6 +10,7 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_host::args::path;
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::{NewVolume, Progress, VolumeWriter, member_id};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 
@@ -21,7 +22,6 @@ use super::when::{self, Until};
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::{NewVolume, Progress, VolumeWriter, member_id};
 
 /// Create volumes from a backup, in this cluster or in a new one.
 ///

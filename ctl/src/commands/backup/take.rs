@@ -17,6 +17,7 @@ use blkrepl_host::args::path;
 use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::{PointReader, Progress, points_of, retold};
 use clap::Args;
 use serde::Serialize;
 
@@ -25,7 +26,6 @@ use super::points::{Points, patiently};
 use super::view::ImageView;
 use super::when;
 use crate::run::Invocation;
-use crate::transfer::{PointReader, Progress, points_of, retold};
 
 /// The values of `--every`, in seconds.
 const EVERY_S: std::ops::RangeInclusive<u64> = 60..=366 * 86_400;

@@ -35,7 +35,7 @@ pub(crate) struct ConfigReloadArgs {
 impl ConfigReloadArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let socket = self.socket()?.unwrap_or_else(|| invocation.socket.clone());
-        let reloaded = Invocation { socket, ..*invocation }.ask(&request::ConfigReload {})?;
+        let reloaded = blkrepl_api::Admin::new(socket).ask(&request::ConfigReload {})?;
         invocation.print(&reloaded, || reloaded.text.clone())
     }
 

@@ -10,13 +10,13 @@ use blkrepl_api::{Done, Refusal, RefusalKind, request};
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_mirror::Token;
+use blkrepl_transfer::{NewVolume, create_volume, retold};
 use clap::{Args, ValueHint};
 
 use super::wait::{self, Stand};
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::{NewVolume, create_volume, retold};
 
 /// The most bytes that are read from standard input.
 const INPUT_LEN_MAX: u64 = 64 << 10;

@@ -7,6 +7,7 @@ use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind, render, request};
 use blkrepl_host::config::check_name;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::{points_of, retold};
 use clap::Args;
 
 use super::wait::find;
@@ -14,7 +15,6 @@ use crate::commands::volume::from_snapshot::copy;
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::{points_of, retold};
 
 /// The snapshot that holds the recovery point while it is copied.
 const HELD: &str = "mirror-test";

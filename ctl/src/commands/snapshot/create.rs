@@ -7,12 +7,12 @@ use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::snapshots::{PointId, PointKind, PointName, check_one_instant, dated_name, parse_volumes};
 use blkrepl_api::{Differences, Done, Refusal, RefusalKind, render, request, word};
 use blkrepl_host::random::random_id;
+use blkrepl_transfer::done_with;
 use clap::Args;
 use serde::Serialize;
 
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::done_with;
 
 /// How often a name from the date is tried. Another point may have been made in the same second.
 const DATED_TRIES_MAX: usize = 5;

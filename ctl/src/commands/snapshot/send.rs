@@ -14,13 +14,13 @@ use blkrepl_host::args::path;
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_stream::{Base, Encoder, Header};
+use blkrepl_transfer::{PointReader, Progress, points_of, stream_id};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 use tempfile::TempPath;
 
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::{PointReader, Progress, points_of, stream_id};
 
 /// The stream is written in pieces of at least this many bytes.
 const WRITE_LEN_MIN: usize = 256 << 10;

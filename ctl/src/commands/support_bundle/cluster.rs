@@ -76,7 +76,7 @@ fn of_node(bundle: &mut Bundle, socket: &Path, status: &StatusView) {
     bundle.add("status.txt", render::status(status));
     bundle.add_json("status.json", status);
     bundle.add("health.txt", health::report(status));
-    match Present::ask(&Invocation { socket: socket.into(), json: false }) {
+    match Present::ask(&Invocation::new(socket.into(), false)) {
         Ok(Present { setup, no_quorum, .. }) => {
             if let Some(why) = no_quorum {
                 bundle.miss("a quorum, so what this node knows of the cluster may be out of date", why);

@@ -4,10 +4,10 @@ use anyhow::{Context, Result};
 use blkrepl_api::snapshots::PointName;
 use blkrepl_api::{Done, render};
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::{NewVolume, PointReader, Progress, points_of, stream_id};
 
 use super::placement::PlacementArgs;
 use crate::run::Invocation;
-use crate::transfer::{NewVolume, PointReader, Progress, points_of, stream_id};
 
 pub(super) fn create(
     invocation: &Invocation,

@@ -11,10 +11,10 @@ use blkrepl_api::RefusalKind;
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::go_on;
 
 use super::manifest::{Image, Manifest};
 use super::qemu;
-use crate::transfer::go_on;
 
 const MANIFEST: &str = "manifest.json";
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;

@@ -9,12 +9,12 @@ use blkrepl_api::snapshots::PointId;
 use blkrepl_cluster::Retention;
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::go_on;
 
 use super::directory::Directory;
 use super::manifest::{Backup, Image};
 use super::qemu;
 use super::read::Checker;
-use crate::transfer::go_on;
 
 /// Prunes the backups that hold no other volumes than `volumes`. Returns the times of those that it has removed.
 pub(crate) fn prune(

@@ -14,11 +14,11 @@ use blkrepl_host::child::{self, OnGivingUp};
 use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::client::{ClientOptions, NbdClient, NbdError, Request, RequestOp};
 use blkrepl_nbd::{NbdErrno, NbdUri};
+use blkrepl_transfer::go_on;
 use serde::Deserialize;
 
 use super::hash::BLOCK_BYTES;
 use crate::run::tool;
-use crate::transfer::go_on;
 
 /// How long qemu-nbd may stay silent during negotiation. Requests have no limit, because a slow disk is no failure.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(600);

@@ -5,13 +5,13 @@ use std::ops::Range;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::{Progress, Run};
 
 use super::directory::Directory;
 use super::hash::ContentHash;
 use super::manifest::Image;
 use super::qemu::{self, Ranges, Served};
 use super::{BATCH_BYTES_MAX, BATCH_PIECES_MAX, PIECE_BYTES_MAX};
-use crate::transfer::{Progress, Run};
 
 /// Divides a range into requests.
 pub(super) fn pieces(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {

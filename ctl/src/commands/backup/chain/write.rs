@@ -5,6 +5,7 @@ use std::ops::Range;
 use anyhow::{Result, ensure};
 use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::client::Request;
+use blkrepl_transfer::Run;
 
 use super::directory::{Directory, partial};
 use super::hash::{BLOCK_BYTES, ZEROES};
@@ -12,7 +13,6 @@ use super::manifest::Image;
 use super::qemu::{self, Ranges, Served};
 use super::read::pieces;
 use super::{BATCH_BYTES_MAX, BATCH_PIECES_MAX};
-use crate::transfer::Run;
 
 /// Takes the new content of ranges that do not overlap. A block that equals the base's is not stored, so blocks that a
 /// crash has marked as changed take no room.

@@ -12,11 +12,11 @@ use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord, request};
 use blkrepl_core::wire::Run as Blocks;
 use blkrepl_snapshots::{ChangeSet, NAME_LEN_MAX, UNFINISHED_SUFFIX};
 use blkrepl_stream::{BLOCK_LEN, Base};
+use blkrepl_transfer::{VolumeWriter, points_of, retold, stream_id, wait_unused};
 
 use super::input::Input;
 use super::unchanged::{self, is_unchanged};
 use super::{Target, untouched};
-use crate::transfer::{VolumeWriter, points_of, retold, stream_id, wait_unused};
 
 pub(super) fn apply(target: &Target<'_>, base: &Base, mut input: Input<'_>) -> Result<Done> {
     let Target { invocation, interrupt, volume, header } = *target;

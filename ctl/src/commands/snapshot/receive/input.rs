@@ -11,10 +11,9 @@ use blkrepl_api::Refusal;
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_stream::{HEADER_LEN, Header, Item, Parser, Run};
+use blkrepl_transfer::{Progress, VolumeWriter, go_on};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-
-use crate::transfer::{Progress, VolumeWriter, go_on};
 
 const BUFFER_LEN: usize = 1 << 20;
 /// Pause between two looks for a signal while a pipe is silent.

@@ -21,6 +21,7 @@ use blkrepl_host::args::path;
 use blkrepl_host::config::check_name;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_stream::Header;
+use blkrepl_transfer::{NewVolume, done_with, points_of, retold, stream_id};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 
@@ -28,7 +29,6 @@ use self::input::Input;
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use crate::transfer::{NewVolume, done_with, points_of, retold, stream_id};
 
 /// Read a stream of `snapshot send` into a volume.
 ///

@@ -11,9 +11,9 @@ use blkrepl_core::zeroes::is_zero;
 use blkrepl_host::random::random_id;
 use blkrepl_snapshots::ChangeSet;
 use blkrepl_stream::{BLOCK_LEN, DATA_LEN_MAX};
+use blkrepl_transfer::{PointReader, points_of};
 
 use super::Target;
-use crate::transfer::{PointReader, points_of};
 
 const PROBE_PREFIX: &str = "receive-check-";
 

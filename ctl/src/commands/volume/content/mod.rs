@@ -32,13 +32,13 @@ use blkrepl_cluster::fill::Fill;
 use blkrepl_host::args::path;
 use blkrepl_host::config;
 use blkrepl_host::signals::Interrupt;
+use blkrepl_transfer::{create_volume, done_with, member_id};
 use clap::Args;
 
 use self::device::Device;
 use self::file_system::{FileSystem, Mounted, Probed, UNFINISHED};
 use self::source::Source;
 use crate::run::Invocation;
-use crate::transfer::{create_volume, done_with, member_id};
 
 /// The flags that say what a new volume holds.
 #[derive(Debug, Args)]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use blkrepl_api::snapshots::{PointId, PointView};
-use blkrepl_api::{Refusal, RefusalKind, StatusView, request};
+use blkrepl_api::{Admin, Refusal, RefusalKind, StatusView, request};
 use blkrepl_cluster::fill::EXPORT_MARK;
 use blkrepl_device::access::NbdAccess;
 use blkrepl_device::locator::target_of;
@@ -21,8 +21,7 @@ use blkrepl_nbd::{
 use blkrepl_reactor::ClientSession;
 use blkrepl_tls::Purpose;
 
-use super::{POLL_INTERVAL, go_on, points_of};
-use crate::run::Invocation;
+use crate::{POLL_INTERVAL, go_on, points_of};
 
 /// How long the volume may be without a primary that admits this client.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -33,7 +32,7 @@ const OPTIONS: ClientOptions =
     ClientOptions { connect_timeout: Duration::from_secs(5), io_timeout: Duration::from_secs(30) };
 
 /// What a link is for.
-pub(super) enum Role {
+pub(crate) enum Role {
     /// Reads the snapshot with this name and id, or else the live volume. Block status tells the changes `since`.
     Reads { snapshot: Option<(String, PointId)>, since: Option<String> },
     /// Writes the live volume. A client session keeps a request of a lost connection from undoing a later one.
@@ -41,18 +40,18 @@ pub(super) enum Role {
 }
 
 impl Role {
-    pub(super) fn reader(snapshot: Option<&PointView>, since: Option<&PointView>) -> Self {
+    pub(crate) fn reader(snapshot: Option<&PointView>, since: Option<&PointView>) -> Self {
         let snapshot = snapshot.map(|point| (point.name.clone(), point.id));
         Self::Reads { snapshot, since: since.map(|point| point.name.clone()) }
     }
 
-    pub(super) fn writer() -> Result<Self> {
+    pub(crate) fn writer() -> Result<Self> {
         Ok(Self::Writes { session: ClientSession { id: random_id()?, generation: 0 }, tenure: None })
     }
 }
 
-pub(super) struct Link<'a> {
-    invocation: &'a Invocation,
+pub(crate) struct Link<'a> {
+    admin: &'a Admin,
     interrupt: &'a Interrupt,
     volume: String,
     export: String,
@@ -68,37 +67,22 @@ pub(super) struct Link<'a> {
 
 impl<'a> Link<'a> {
     /// Makes a link, which connects when it is first used. `volume` may be the export of a fill.
-    pub(super) fn new(
-        invocation: &'a Invocation,
-        volume: &str,
-        role: Role,
-        interrupt: &'a Interrupt,
-    ) -> Result<Self> {
-        let config = config::load(&invocation.ask(&request::ConfigFile {})?)?;
+    pub(crate) fn new(admin: &'a Admin, volume: &str, role: Role, interrupt: &'a Interrupt) -> Result<Self> {
+        let config = config::load(&admin.ask(&request::ConfigFile {})?)?;
         let (export, lineage) = match &role {
             Role::Reads { snapshot: Some((name, id)), .. } => (format!("{volume}@{name}"), Some(id.0)),
             _ => (volume.to_owned(), None),
         };
         let volume = volume.split(EXPORT_MARK).next().unwrap_or(volume);
         let (volume, access, addresses) = (volume.to_owned(), NbdAccess::of_node(&config), Vec::new());
-        let mut link = Self {
-            invocation,
-            interrupt,
-            volume,
-            export,
-            role,
-            config,
-            access,
-            addresses,
-            lineage,
-            client: None,
-        };
-        link.learn(&invocation.partial_status(&[&link.volume])?)?;
+        let mut link =
+            Self { admin, interrupt, volume, export, role, config, access, addresses, lineage, client: None };
+        link.learn(&admin.partial_status(&[&link.volume])?)?;
         Ok(link)
     }
 
     /// Does `work` with the connection. If the connection breaks, `work` is called again with a new one.
-    pub(super) fn with<T>(
+    pub(crate) fn with<T>(
         &mut self,
         mut work: impl FnMut(Connection<'_>) -> Result<T, NbdError>,
     ) -> Result<T> {
@@ -120,7 +104,7 @@ impl<'a> Link<'a> {
                 Err(error) => error,
             };
             go_on(self.interrupt)?;
-            if let Ok(status) = self.invocation.partial_status(&[&self.volume]) {
+            if let Ok(status) = self.admin.partial_status(&[&self.volume]) {
                 self.learn(&status)?;
             }
             self.check_points()?;
@@ -137,7 +121,7 @@ impl<'a> Link<'a> {
     }
 
     /// The bytes of an export of this `size` that are no holes. Stops counting at `enough`.
-    pub(super) fn data_bytes(&mut self, size: u64, enough: u64) -> Result<u64> {
+    pub(crate) fn data_bytes(&mut self, size: u64, enough: u64) -> Result<u64> {
         let (mut at, mut data) = (0, 0);
         while at < size && data < enough {
             for run in self.with(|connection| connection.client.block_status(at))? {
@@ -148,12 +132,12 @@ impl<'a> Link<'a> {
     }
 
     /// Ends the connection in good order, so that a writer's attachment ends at once.
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         let _ends_by_itself = self.client.take().map(NbdClient::disconnect);
     }
 
     /// Drops the connection as if it had broken. A writer's attachment then waits for the next one.
-    pub(super) fn abandon(&mut self) {
+    pub(crate) fn abandon(&mut self) {
         self.client = None;
     }
 
@@ -179,7 +163,7 @@ impl<'a> Link<'a> {
     /// Fails if a point that is read is known to be gone. That is a better reason than any error of NBD.
     fn check_points(&self) -> Result<(), Refusal> {
         let Role::Reads { snapshot, since } = &self.role else { return Ok(()) };
-        let Ok(points) = points_of(self.invocation, &self.volume) else { return Ok(()) };
+        let Ok(points) = points_of(self.admin, &self.volume) else { return Ok(()) };
         snapshot.iter().try_for_each(|(name, _)| points.snapshot(name).map(drop))?;
         since.iter().try_for_each(|name| points.point(name).map(drop))
     }
@@ -225,16 +209,16 @@ fn may_pass(error: &NbdError) -> bool {
 }
 
 /// The connection during one call of [`Link::with`].
-pub(super) struct Connection<'c> {
-    pub(super) client: &'c mut NbdClient,
+pub(crate) struct Connection<'c> {
+    pub(crate) client: &'c mut NbdClient,
     /// No earlier call has had this connection, so the requests of earlier calls will never be answered.
-    pub(super) is_new: bool,
+    pub(crate) is_new: bool,
     interrupt: &'c Interrupt,
 }
 
 impl Connection<'_> {
     /// Waits for the next answer.
-    pub(super) fn answer(&mut self) -> Result<Completion, NbdError> {
+    pub(crate) fn answer(&mut self) -> Result<Completion, NbdError> {
         let begun = Instant::now();
         while begun.elapsed() < OPTIONS.io_timeout && !self.interrupt.is_set() {
             if let Some(completion) = self.client.poll(POLL_INTERVAL)? {

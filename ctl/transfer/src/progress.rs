@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use blkrepl_api::size::bytes;
 use blkrepl_host::console;
 
-use super::Run;
+use crate::Run;
 
 /// A shorter transfer prints no progress.
 const FIRST_DELAY: Duration = Duration::from_secs(2);
@@ -13,7 +13,7 @@ const FIRST_DELAY: Duration = Duration::from_secs(2);
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The progress of one pass over a volume, from its first byte to its last.
-pub(crate) struct Progress {
+pub struct Progress {
     what: String,
     size: u64,
     data_bytes: u64,
@@ -23,12 +23,12 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// `what` begins each line, such as `sending db@tue`. `size` is that of the volume.
-    pub(crate) fn new(what: impl Into<String>, size: u64) -> Self {
+    pub fn new(what: impl Into<String>, size: u64) -> Self {
         Self { what: what.into(), size, data_bytes: 0, begun: Instant::now(), due: FIRST_DELAY }
     }
 
     /// Counts a run, and prints a line if one is due.
-    pub(crate) fn count(&mut self, run: &Run) {
+    pub fn count(&mut self, run: &Run) {
         if matches!(run, Run::Data { .. }) {
             self.data_bytes += run.size();
         }
@@ -41,12 +41,12 @@ impl Progress {
     }
 
     /// The bytes of data so far. Zeroes do not count.
-    pub(crate) fn data_bytes(&self) -> u64 {
+    pub fn data_bytes(&self) -> u64 {
         self.data_bytes
     }
 
     /// The work so far, such as `1.5 GiB of data in 12.3 s`.
-    pub(crate) fn summary(&self) -> String {
+    pub fn summary(&self) -> String {
         format!("{} of data in {:.1} s", bytes(self.data_bytes), self.begun.elapsed().as_secs_f64())
     }
 }

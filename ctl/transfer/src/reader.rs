@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use anyhow::Result;
+use blkrepl_api::Admin;
 use blkrepl_api::snapshots::PointView;
 use blkrepl_core::zeroes::is_zero;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::{Handle, NbdError, Request, StatusRun};
 use blkrepl_stream::{BLOCK_LEN, DATA_LEN_MAX};
 
-use super::link::{Connection, Link, Role};
-use super::{Progress, Run};
-use crate::run::Invocation;
+use crate::link::{Connection, Link, Role};
+use crate::{Progress, Run};
 
 /// The most bytes that are asked for ahead.
 const AHEAD_BYTES_MAX: u64 = 8 << 20;
@@ -22,7 +22,7 @@ const AHEAD_PIECES_MAX: usize = 64;
 const ZERO_GRAIN: usize = 64 << 10;
 
 /// Yields runs of whole blocks in ascending order. It goes on after a failover, as long as the snapshot is the same.
-pub(crate) struct PointReader<'a> {
+pub struct PointReader<'a> {
     link: Link<'a>,
     pipeline: Pipeline,
     ready: VecDeque<Run>,
@@ -31,14 +31,14 @@ pub(crate) struct PointReader<'a> {
 impl<'a> PointReader<'a> {
     /// Reads the snapshot `point` of `volume`. Without `since`, the runs cover the whole volume. With it, they cover at
     /// least the blocks that were written or zeroed after that older point.
-    pub(crate) fn open(
-        invocation: &'a Invocation,
+    pub fn open(
+        admin: &'a Admin,
         volume: &str,
         point: &PointView,
         since: Option<&PointView>,
         interrupt: &'a Interrupt,
     ) -> Result<Self> {
-        let mut link = Link::new(invocation, volume, Role::reader(Some(point), since), interrupt)?;
+        let mut link = Link::new(admin, volume, Role::reader(Some(point), since), interrupt)?;
         link.with(|_| Ok(()))?;
         Ok(Self {
             link,
@@ -48,12 +48,12 @@ impl<'a> PointReader<'a> {
     }
 
     /// The bytes of the snapshot that are no holes.
-    pub(crate) fn data_bytes(&mut self) -> Result<u64> {
+    pub fn data_bytes(&mut self) -> Result<u64> {
         self.link.data_bytes(self.pipeline.size, u64::MAX)
     }
 
     /// The next run; `None` after the last one. A run of data has at most 1 MiB.
-    pub(crate) fn next_run(&mut self) -> Result<Option<Run>> {
+    pub fn next_run(&mut self) -> Result<Option<Run>> {
         while self.ready.is_empty() && self.pipeline.done < self.pipeline.size {
             match self.link.with(|connection| self.pipeline.advance(connection))? {
                 Some(Run::Data { offset, data }) => split_zeroes(offset, &data, &mut self.ready),
@@ -64,11 +64,7 @@ impl<'a> PointReader<'a> {
     }
 
     /// Passes all runs to `take`, and counts them in `progress`.
-    pub(crate) fn copy(
-        mut self,
-        progress: &mut Progress,
-        mut take: impl FnMut(Run) -> Result<()>,
-    ) -> Result<()> {
+    pub fn copy(mut self, progress: &mut Progress, mut take: impl FnMut(Run) -> Result<()>) -> Result<()> {
         while let Some(run) = self.next_run()? {
             progress.count(&run);
             take(run)?;
@@ -77,7 +73,7 @@ impl<'a> PointReader<'a> {
     }
 
     /// Which of the bytes from `offset` on have changed, and which are holes. The answer covers at least one byte.
-    pub(crate) fn status(&mut self, offset: u64) -> Result<Vec<StatusRun>> {
+    pub fn status(&mut self, offset: u64) -> Result<Vec<StatusRun>> {
         self.link.with(|connection| {
             self.pipeline.follow(&connection);
             connection.client.block_status(offset)
@@ -85,7 +81,7 @@ impl<'a> PointReader<'a> {
     }
 
     /// The content of up to 32 MiB, apart from the runs.
-    pub(crate) fn read(&mut self, offset: u64, len: u32) -> Result<Vec<u8>> {
+    pub fn read(&mut self, offset: u64, len: u32) -> Result<Vec<u8>> {
         self.link.with(|connection| {
             self.pipeline.follow(&connection);
             connection.client.call(Request::Read { offset, len })

@@ -7,34 +7,36 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use blkrepl_api::client::{ANSWER_TIMEOUT, time_to_create};
 use blkrepl_api::snapshots::PointId;
-use blkrepl_api::{Done, Refusal, RefusalKind, VolumeView, request};
+use blkrepl_api::{Admin, Done, Refusal, RefusalKind, VolumeView, request};
 use blkrepl_cluster::Level;
 use blkrepl_cluster::fill::Fill;
 use blkrepl_host::config::check_name;
+use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::signals::Interrupt;
 
-use super::link::{Link, Role};
-use super::{VolumeWriter, go_on, points_of, retold, wait_unused};
-use crate::run::Invocation;
+use crate::link::{Link, Role};
+use crate::{VolumeWriter, go_on, points_of, retold, wait_unused};
 
 /// How long an attachment may stay on record after a failover.
 const FAILOVER_LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Creates a volume, and waits until it is served.
-pub(crate) fn create_volume(invocation: &Invocation, request: &request::VolumeCreate) -> Result<Done> {
+pub fn create_volume(admin: &Admin, request: &request::VolumeCreate) -> Result<Done> {
     // The extra time counts twice: the node first creates the metadata, and then opens it.
-    invocation.finish(&request.clone().into(), ANSWER_TIMEOUT + time_to_create(request.size) * 2, None)
+    let (timeout, mut progress) =
+        (ANSWER_TIMEOUT + time_to_create(request.size) * 2, ProgressLine::default());
+    Ok(admin.ask_until_done(&request.clone().into(), timeout, None, &mut |text| progress.tell(text))?)
 }
 
 /// The answer of a command that has found the volume as it is.
-pub(crate) fn done_with(volume: &VolumeView, text: String) -> Done {
+pub fn done_with(volume: &VolumeView, text: String) -> Done {
     let (epoch, primary) = (Some(volume.epoch), volume.primary.clone());
     Done { volume: Some(volume.name.clone()), epoch, primary, ..Done::of_cluster(text) }
 }
 
 /// A volume that is to be created with content.
-pub(crate) struct NewVolume<'a> {
-    invocation: &'a Invocation,
+pub struct NewVolume<'a> {
+    admin: &'a Admin,
     interrupt: &'a Interrupt,
     /// Its `fill` is `None` while a node runs an older release, which keeps no such record.
     request: request::VolumeCreate,
@@ -44,8 +46,8 @@ pub(crate) struct NewVolume<'a> {
 
 impl<'a> NewVolume<'a> {
     /// Checks that the name can be had, and changes nothing. `source` identifies the content, and `what` describes it.
-    pub(crate) fn plan(
-        invocation: &'a Invocation,
+    pub fn plan(
+        admin: &'a Admin,
         mut request: request::VolumeCreate,
         source: PointId,
         what: String,
@@ -53,13 +55,13 @@ impl<'a> NewVolume<'a> {
     ) -> Result<Self> {
         let name = request.volume.clone();
         check_name(&name).map_err(Refusal::invalid)?;
-        invocation.catch_up();
-        let status = invocation.partial_status(&[&name])?;
+        admin.catch_up();
+        let status = admin.partial_status(&[&name])?;
         let has_records = status.feature_level >= Level::SPECS.into();
         request.fill = has_records.then_some(Fill { source, what, is_finished: false });
         request.fill_bytes = request.fill_bytes.filter(|_| has_records);
         let found = status.volumes.into_iter().find(|volume| volume.name == name);
-        let new = Self { invocation, interrupt, request, found };
+        let new = Self { admin, interrupt, request, found };
         if let Some(volume) = &new.found {
             let is_own = new.own_fill().is_some_and(|fill| !fill.is_finished || new.request.if_missing);
             let why = volume.unfinished().map(|why| why.text);
@@ -72,7 +74,7 @@ impl<'a> NewVolume<'a> {
     }
 
     /// Whether the volume exists already.
-    pub(crate) fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.found.is_some()
     }
 
@@ -83,7 +85,7 @@ impl<'a> NewVolume<'a> {
     }
 
     /// The answer of a command with `--if-missing` whose volume has had this content.
-    pub(crate) fn finished(&self) -> Option<Done> {
+    pub fn finished(&self) -> Option<Done> {
         let fill = self.own_fill().filter(|fill| fill.is_finished && self.request.if_missing)?;
         let text = format!("volume {} exists already, and began as {}", self.request.volume, fill.what);
         Some(done_with(self.found.as_ref()?, text))
@@ -91,7 +93,7 @@ impl<'a> NewVolume<'a> {
 
     /// Creates the volume, and lets `content` write all of it, also its zeroes. Then calls `complete`, and finishes the
     /// volume. If `content` fails, a volume that this call has created is deleted.
-    pub(crate) fn fill(
+    pub fn fill(
         self,
         content: impl FnOnce(&mut VolumeWriter<'_>) -> Result<()>,
         complete: impl FnOnce() -> Result<()>,
@@ -109,7 +111,7 @@ impl<'a> NewVolume<'a> {
             .and_then(|()| self.outwait_writer())
             .and_then(|()| self.record(&volume, true, finished));
         ended.map_err(|error| self.unfinished(&error))?;
-        Ok(done_with(&self.invocation.volume(name).unwrap_or(volume), text))
+        Ok(done_with(&self.admin.volume(name).unwrap_or(volume), text))
     }
 
     /// Sees to it that the volume exists, with this fill on record. Returns it, and what was done.
@@ -117,8 +119,8 @@ impl<'a> NewVolume<'a> {
         let name = &self.request.volume;
         let Some(volume) = self.found.clone() else {
             let request = request::VolumeCreate { if_missing: false, ..self.request.clone() };
-            let text = create_volume(self.invocation, &request)?.text;
-            return Ok((self.invocation.volume(name).map_err(|why| self.unfinished(&why.into()))?, text));
+            let text = create_volume(self.admin, &request)?.text;
+            return Ok((self.admin.volume(name).map_err(|why| self.unfinished(&why.into()))?, text));
         };
         if volume.unfinished().is_some() {
             return Ok((volume, format!("volume {name} was unfinished, and is whole now")));
@@ -138,7 +140,7 @@ impl<'a> NewVolume<'a> {
         let (unfinished, fill_bytes) =
             (has_begun.then_some(own.source), self.request.fill_bytes.filter(|_| !has_begun));
         let (volume, id) = (volume.name.clone(), volume.id.clone());
-        self.invocation.ask(&request::VolumeFill { volume, id, unfinished, fill, fill_bytes })?;
+        self.admin.ask(&request::VolumeFill { volume, id, unfinished, fill, fill_bytes })?;
         Ok(())
     }
 
@@ -150,7 +152,7 @@ impl<'a> NewVolume<'a> {
     fn write(&self, content: impl FnOnce(&mut VolumeWriter<'_>) -> Result<()>) -> Result<()> {
         // A volume on a disk begins with whatever the disk held.
         let is_blank = self.is_blank(&self.export())?;
-        let mut writer = VolumeWriter::open(self.invocation, &self.export(), self.interrupt)?;
+        let mut writer = VolumeWriter::open(self.admin, &self.export(), self.interrupt)?;
         if is_blank {
             writer.assume_blank();
         }
@@ -163,13 +165,12 @@ impl<'a> NewVolume<'a> {
     /// So the writer comes back, and leaves again.
     fn outwait_writer(&self) -> Result<()> {
         let (name, begun) = (&self.request.volume, Instant::now());
-        while wait_unused(self.invocation, name, &Interrupt::default()).is_err() {
+        while wait_unused(self.admin, name, &Interrupt::default()).is_err() {
             go_on(self.interrupt)?;
-            if begun.elapsed() > FAILOVER_LEAVE_TIMEOUT || self.invocation.volume(name).is_err() {
+            if begun.elapsed() > FAILOVER_LEAVE_TIMEOUT || self.admin.volume(name).is_err() {
                 break;
             }
-            let _ends_by_itself =
-                VolumeWriter::open(self.invocation, &self.export(), self.interrupt).map(drop);
+            let _ends_by_itself = VolumeWriter::open(self.admin, &self.export(), self.interrupt).map(drop);
         }
         Ok(())
     }
@@ -177,23 +178,23 @@ impl<'a> NewVolume<'a> {
     /// Deletes the volume as soon as the attachment of this command's writer has ended, unless another run of the
     /// command has finished or replaced it.
     fn delete(&self, made: &VolumeView) -> Result<Done> {
-        wait_unused(self.invocation, &made.name, &Interrupt::default())?;
-        let now = self.invocation.volume(&made.name)?;
+        wait_unused(self.admin, &made.name, &Interrupt::default())?;
+        let now = self.admin.volume(&made.name)?;
         ensure!((&now.id, &now.fill) == (&made.id, &made.fill), "another command has the volume");
-        Ok(self.invocation.ask(&request::VolumeDelete { volume: now.name, lost: false, dry_run: false })?)
+        Ok(self.admin.ask(&request::VolumeDelete { volume: now.name, lost: false, dry_run: false })?)
     }
 
     fn is_unused(&self, volume: &VolumeView) -> Result<bool> {
         Ok(volume.size == self.request.size
             && volume.serving
             && volume.attached.is_none()
-            && points_of(self.invocation, &volume.name)?.points.is_empty()
+            && points_of(self.admin, &volume.name)?.points.is_empty()
             && self.is_blank(&volume.name)?)
     }
 
     /// Whether the primary reports the whole volume as a hole.
     fn is_blank(&self, export: &str) -> Result<bool> {
-        let mut link = Link::new(self.invocation, export, Role::reader(None, None), self.interrupt)?;
+        let mut link = Link::new(self.admin, export, Role::reader(None, None), self.interrupt)?;
         let data = link.data_bytes(self.request.size, 1);
         link.close();
         Ok(data? == 0)
@@ -202,8 +203,7 @@ impl<'a> NewVolume<'a> {
     fn unfinished(&self, error: &anyhow::Error) -> anyhow::Error {
         let name = &self.request.volume;
         let delete = format!("remove it with `blkrepl volume delete {name}`");
-        let next = match (&self.request.fill, self.invocation.volume(name).map(|volume| volume.unfinished()))
-        {
+        let next = match (&self.request.fill, self.admin.volume(name).map(|volume| volume.unfinished())) {
             (None, _) => format!("Volume {name} is not finished; {delete}"),
             (Some(_), Ok(None)) => format!("Another command has made volume {name} meanwhile"),
             (Some(_), _) => {

@@ -8,6 +8,9 @@
 //! progress     tells how far a transfer is
 //! ```
 
+#![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 mod link;
 mod new_volume;
 mod progress;
@@ -18,16 +21,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use blkrepl_api::snapshots::{PointId, PointView, VolumeSnapshots};
-use blkrepl_api::{Refusal, RefusalKind, VolumeView, request};
+use blkrepl_api::{Admin, Refusal, RefusalKind, VolumeView, request};
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
-pub(crate) use blkrepl_stream::Run;
+pub use blkrepl_stream::Run;
 
-pub(crate) use self::new_volume::{NewVolume, create_volume, done_with};
-pub(crate) use self::progress::Progress;
-pub(crate) use self::reader::PointReader;
-pub(crate) use self::writer::VolumeWriter;
-use crate::run::Invocation;
+pub use self::new_volume::{NewVolume, create_volume, done_with};
+pub use self::progress::Progress;
+pub use self::reader::PointReader;
+pub use self::writer::VolumeWriter;
 
 /// How long to wait for a client to leave. An attachment stays on record for 4 s, and for 9 s if its client was killed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -35,9 +37,9 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until no host is attached to a volume. `interrupt` ends the wait early.
-pub(crate) fn wait_unused(invocation: &Invocation, volume: &str, interrupt: &Interrupt) -> Result<()> {
+pub fn wait_unused(admin: &Admin, volume: &str, interrupt: &Interrupt) -> Result<()> {
     let begun = Instant::now();
-    while let Some(host) = invocation.volume(volume)?.attached {
+    while let Some(host) = admin.volume(volume)?.attached {
         go_on(interrupt)?;
         ensure!(
             begun.elapsed() < LEAVE_TIMEOUT,
@@ -49,9 +51,9 @@ pub(crate) fn wait_unused(invocation: &Invocation, volume: &str, interrupt: &Int
 }
 
 /// The points of one volume.
-pub(crate) fn points_of(invocation: &Invocation, volume: &str) -> Result<VolumeSnapshots, Refusal> {
-    invocation.catch_up();
-    let listed = invocation.ask(&request::SnapshotList { volume: Some(volume.into()) })?.volumes;
+pub fn points_of(admin: &Admin, volume: &str) -> Result<VolumeSnapshots, Refusal> {
+    admin.catch_up();
+    let listed = admin.ask(&request::SnapshotList { volume: Some(volume.into()) })?.volumes;
     let none = || VolumeSnapshots { volume: volume.into(), ..VolumeSnapshots::default() };
     Ok(listed.into_iter().next().unwrap_or_else(none))
 }
@@ -59,7 +61,7 @@ pub(crate) fn points_of(invocation: &Invocation, volume: &str) -> Result<VolumeS
 /// The id under which a point of `volume` travels in a stream. The members of a group share an id but not their
 /// content, so the volume's id is mixed into theirs. A received point is in no group, and is sent on with its
 /// own id.
-pub(crate) fn stream_id(volume: &VolumeView, point: &PointView) -> PointId {
+pub fn stream_id(volume: &VolumeView, point: &PointView) -> PointId {
     if point.group <= 1 {
         return point.id;
     }
@@ -67,19 +69,19 @@ pub(crate) fn stream_id(volume: &VolumeView, point: &PointView) -> PointId {
 }
 
 /// An id for the content of one `member` of a group.
-pub(crate) fn member_id(group: PointId, member: &str) -> PointId {
+pub fn member_id(group: PointId, member: &str) -> PointId {
     let hash = blake3::hash(&[&group.0.to_le_bytes(), member.as_bytes()].concat());
     PointId(u128::from_le_bytes(hash.as_bytes().as_chunks().0[0]))
 }
 
 /// Fails once the user wants the command to end.
-pub(crate) fn go_on(interrupt: &Interrupt) -> Result<()> {
+pub fn go_on(interrupt: &Interrupt) -> Result<()> {
     ensure!(!interrupt.is_set(), "the command was interrupted");
     Ok(())
 }
 
 /// An error in other words, with the kind of refusal that it had.
-pub(crate) fn retold(error: &anyhow::Error, words: impl FnOnce(String) -> String) -> anyhow::Error {
+pub fn retold(error: &anyhow::Error, words: impl FnOnce(String) -> String) -> anyhow::Error {
     let kind = error.downcast_ref::<Refusal>().map_or(RefusalKind::Failed, |refusal| refusal.kind);
     kind.with(words(with_next_step(error))).into()
 }

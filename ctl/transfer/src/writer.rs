@@ -1,12 +1,12 @@
 //! Writes runs to a volume.
 
 use anyhow::Result;
+use blkrepl_api::Admin;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::{NbdError, Request};
 
-use super::Run;
-use super::link::{Connection, Link, Role};
-use crate::run::Invocation;
+use crate::Run;
+use crate::link::{Connection, Link, Role};
 
 /// A batch is flushed when it has this many bytes of data, or this many requests.
 const BATCH_BYTES_MAX: u64 = 32 << 20;
@@ -17,7 +17,7 @@ const IN_FLIGHT_MAX: usize = 32;
 const ZEROES_LEN_MAX: u64 = 32 << 20;
 
 /// The only writer of a volume. It keeps each run until a flush has covered it, and sends it again to a new primary.
-pub(crate) struct VolumeWriter<'a> {
+pub struct VolumeWriter<'a> {
     link: Link<'a>,
     batch: Batch,
     /// The volume is known to hold only zeroes from this offset on, so none are written there.
@@ -26,24 +26,24 @@ pub(crate) struct VolumeWriter<'a> {
 
 impl<'a> VolumeWriter<'a> {
     /// Attaches this machine to the volume.
-    pub(crate) fn open(invocation: &'a Invocation, volume: &str, interrupt: &'a Interrupt) -> Result<Self> {
-        let mut link = Link::new(invocation, volume, Role::writer()?, interrupt)?;
+    pub fn open(admin: &'a Admin, volume: &str, interrupt: &'a Interrupt) -> Result<Self> {
+        let mut link = Link::new(admin, volume, Role::writer()?, interrupt)?;
         link.with(|_| Ok(()))?;
         Ok(Self { link, batch: Batch::default(), zero_from: u64::MAX })
     }
 
     /// Lets the next request open a new connection, which knows the volume's present size.
-    pub(crate) fn follow_resize(&mut self) {
+    pub fn follow_resize(&mut self) {
         self.link.abandon();
     }
 
     /// Tells the writer that the volume holds only zeroes.
-    pub(super) fn assume_blank(&mut self) {
+    pub(crate) fn assume_blank(&mut self) {
         self.zero_from = 0;
     }
 
     /// Writes a run, without waiting for the answer. Where runs overlap, the later one counts.
-    pub(crate) fn write(&mut self, run: Run) -> Result<()> {
+    pub fn write(&mut self, run: Run) -> Result<()> {
         if matches!(run, Run::Data { .. }) {
             self.zero_from = self.zero_from.max(run.end());
             self.batch.data_bytes += run.size();
@@ -56,7 +56,7 @@ impl<'a> VolumeWriter<'a> {
     }
 
     /// Makes all runs durable on every replica.
-    pub(crate) fn flush(&mut self) -> Result<()> {
+    pub fn flush(&mut self) -> Result<()> {
         self.link.with(|connection| self.batch.flush(connection))?;
         self.batch = Batch::default();
         Ok(())

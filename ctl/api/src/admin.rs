@@ -1,0 +1,119 @@
+//! The node that one command or job asks, and the questions that many of them share.
+
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use blkrepl_cluster::Level;
+
+use crate::client::{self, ANSWER_TIMEOUT};
+use crate::snapshots::VolumeSnapshots;
+use crate::{Done, Refusal, RefusalKind, Request, StatusView, TypedRequest, VolumeView, request};
+
+/// Pause between two steps of a change: initial value and maximum.
+const STEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+
+/// A node's admin socket. Make one for each command or job, because it [catches up](Self::catch_up) only once.
+pub struct Admin {
+    /// The path of the socket.
+    pub socket: PathBuf,
+    outdated: OnceLock<Option<String>>,
+}
+
+impl Admin {
+    /// Each request opens a connection of its own.
+    #[must_use]
+    pub fn new(socket: PathBuf) -> Self {
+        Self { socket, outdated: OnceLock::new() }
+    }
+
+    /// Sends one request.
+    pub fn ask<R: TypedRequest>(&self, request: &R) -> Result<R::Reply, Refusal> {
+        Ok(client::ask(&self.socket, request, ANSWER_TIMEOUT)?)
+    }
+
+    /// Waits until the node knows every change from before this command, so that the command builds on no old status.
+    /// Says why the node's view may be out of date all the same. Only the first call asks.
+    pub fn catch_up(&self) -> Option<&str> {
+        // An earlier release does not know the request. Any other error meets the command's next request, too.
+        self.outdated.get_or_init(|| self.ask(&request::CatchUp {}).ok()?.outdated).as_deref()
+    }
+
+    /// [Catches up](Self::catch_up) for a command that computes a change from the status.
+    pub fn catch_up_or_fail(&self) -> Result<(), Refusal> {
+        self.catch_up().map_or(Ok(()), |why| Err(RefusalKind::NoQuorum.with(why)))
+    }
+
+    /// Fails unless all nodes, and so also the asked one, know the feature level.
+    pub fn check_level(&self, level: Level, what: &str) -> Result<(), Refusal> {
+        self.catch_up();
+        Refusal::unless_level(self.partial_status(&[])?.feature_level, level, what)
+    }
+
+    /// The status of the whole cluster.
+    pub fn status(&self) -> Result<StatusView, Refusal> {
+        self.ask(&request::Status {})
+    }
+
+    /// A status that has at least these volumes, if they exist. Its health is not to be used.
+    pub fn partial_status(&self, volumes: &[&str]) -> Result<StatusView, Refusal> {
+        Ok(client::partial_status(&self.socket, volumes, ANSWER_TIMEOUT)?)
+    }
+
+    /// The status of one volume.
+    pub fn volume(&self, name: &str) -> Result<VolumeView, Refusal> {
+        let mut volumes = self.partial_status(&[name])?.volumes;
+        if volumes.is_empty() {
+            // The refusal names the volumes that exist.
+            volumes = self.status()?.volumes;
+        }
+        volumes
+            .iter()
+            .find(|volume| volume.name == name)
+            .cloned()
+            .ok_or_else(|| Refusal::unknown_volume(name, volumes.iter().map(|volume| volume.name.as_str())))
+    }
+
+    /// The snapshots and bookmarks of a volume.
+    pub fn snapshots(&self, volume: &str) -> Result<VolumeSnapshots, Refusal> {
+        let mut view = self.ask(&request::SnapshotList { volume: Some(volume.to_owned()) })?;
+        view.volumes.pop().ok_or_else(|| format!("the node has not listed volume {volume}").into())
+    }
+
+    /// Repeats a request until all its steps are done, and tells `progress` of each step. Fails if the name `volume`
+    /// passes to another volume between two steps.
+    pub fn ask_until_done(
+        &self,
+        request: &Request,
+        timeout: Duration,
+        volume: Option<&str>,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<Done, Refusal> {
+        let mut pause = STEP_INTERVAL.0;
+        let (mut first, mut reached) = (None, (None, None));
+        loop {
+            let done: Done = client::ask_as(&self.socket, request, timeout)?;
+            if !done.again {
+                return Ok(done);
+            }
+            progress(&done.text);
+            // Back off only while there is no progress: a node with many volumes needs many steps.
+            let at = (done.volume, done.epoch);
+            pause = if at == reached { (pause * 2).min(STEP_INTERVAL.1) } else { STEP_INTERVAL.0 };
+            reached = at;
+            std::thread::sleep(pause);
+            // Fail if the name no longer refers to the same volume: between two steps, another command may give the
+            // name to another volume.
+            if let Some(name) = volume {
+                let now =
+                    self.partial_status(&[name])?.volumes.into_iter().find(|volume| volume.name == name);
+                let now = now.map(|volume| volume.id);
+                if *first.get_or_insert_with(|| now.clone()) != now {
+                    let text =
+                        format!("volume {name} was renamed or deleted meanwhile; see `blkrepl volume list`");
+                    return Err(RefusalKind::NotFound.with(text));
+                }
+            }
+        }
+    }
+}
