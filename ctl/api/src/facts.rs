@@ -145,6 +145,9 @@ pub struct Storage {
     /// The replicas on these disks that the cluster no longer counts as this node's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub strays: Vec<StrayReplica>,
+    /// The files that mount a volume at boot without the option `_netdev`, each with the volume's device.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub early_mounts: Vec<(PathBuf, String)>,
 }
 
 /// The files of a replica that its node no longer has.

@@ -1,5 +1,5 @@
-//! Finds out whether `/etc/fstab` uses a disk at boot. Once the disk is a replica, such a use would write to it behind
-//! the volume's back.
+//! What a machine mounts at boot. A mount of a replica's disk would write behind the volume's back, and a mount of a
+//! volume has to wait for the network.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -50,6 +50,34 @@ fn use_in(table: &str, is_it: impl Fn(&Path) -> bool) -> Option<(&str, &str)> {
         let waits = has("noauto") && !has("x-systemd.automount");
         (!waits && is_it(&path_of(named))).then_some((named, at))
     })
+}
+
+/// The files that mount a volume at boot without the option `_netdev`, each with the device: `/etc/fstab` and the mount
+/// units of the administrator. A file that cannot be read is passed over.
+pub fn without_netdev() -> Vec<(PathBuf, String)> {
+    let units =
+        std::fs::read_dir("/etc/systemd/system").into_iter().flatten().flatten().map(|entry| entry.path());
+    let units = units.filter(|unit| unit.extension().is_some_and(|kind| kind == "mount"));
+    let of_file = |file: PathBuf| {
+        let devices = early_mounts(&system_text::read(&file).unwrap_or_default());
+        devices.into_iter().map(move |device| (file.clone(), device))
+    };
+    ["/etc/fstab".into()].into_iter().chain(units).flat_map(of_file).collect()
+}
+
+/// The volumes that an fstab or a mount unit mounts at boot without `_netdev`.
+fn early_mounts(text: &str) -> Vec<String> {
+    let lines = || text.lines().map(str::trim);
+    let key = |wanted| lines().filter_map(|line| line.split_once('=')).rfind(|(key, _)| key.trim() == wanted);
+    let value = |wanted| key(wanted).map_or("", |(_, value)| value.trim());
+    let in_fstab = lines().filter_map(|line| {
+        let mut fields = line.split_ascii_whitespace();
+        Some((fields.next()?, fields.nth(2).unwrap_or_default()))
+    });
+    let waits = |options: &str| options.split(',').any(|option| ["_netdev", "noauto"].contains(&option));
+    let all = in_fstab.chain([(value("What"), value("Options"))]);
+    let early = all.filter(|(device, options)| device.starts_with("/dev/blkrepl/") && !waits(options));
+    early.map(|(device, _)| device.into()).collect()
 }
 
 /// The by-uuid and by-label links that udev would create for a disk that begins with an ext2, ext3, ext4 or XFS file
@@ -114,6 +142,16 @@ mod tests {
         assert_eq!(links(&[0x53, 0xef], 1080, 1024 + 104, 1024 + 120), expected);
         assert_eq!(links(b"XFSB", 0, 32, 108), expected);
         assert!(links(b"LUKS", 0, 32, 108).is_empty() && links_to(b"XFSB").is_empty());
+    }
+
+    #[test]
+    fn a_mount_of_a_volume_needs_netdev() {
+        let table = "/dev/blkrepl/a /a ext4 nofail 0 2\n/dev/blkrepl/b /b ext4 nofail,_netdev\n/dev/sda1 / ext4 rw\n\
+                     #/dev/blkrepl/c /c ext4 rw\n/dev/blkrepl/d /d xfs noauto\n /dev/blkrepl/e /e xfs\n";
+        assert_eq!(early_mounts(table), ["/dev/blkrepl/a", "/dev/blkrepl/e"]);
+        let unit = "[Mount]\nWhat = /dev/blkrepl/a\nWhere=/a\n#Options=_netdev\n";
+        assert_eq!(early_mounts(unit), ["/dev/blkrepl/a"]);
+        assert!(early_mounts(&format!("{unit}Options=noatime,_netdev\n")).is_empty());
     }
 
     #[test]

@@ -40,6 +40,7 @@ pub(super) enum Subject {
     DiskFlush,
     RawReplica,
     StrayReplica,
+    BootMount,
     Network,
     Latency,
     Mtu,

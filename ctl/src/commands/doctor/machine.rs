@@ -40,6 +40,11 @@ pub(super) fn judge(facts: &Facts, used: &MachineUse, found: &mut Findings) {
         }
         facts.storage.disks.iter().for_each(|said| disk(facts, said, found));
         facts.storage.strays.iter().for_each(|said| stray_replica(said, found));
+        for (file, device) in &facts.storage.early_mounts {
+            let text =
+                format!("{} mounts {device} before the network is up, which upsets the boot", file.display());
+            found.warning(Subject::BootMount, text, "add the mount option `_netdev` (docs/how-to/map.md)");
+        }
         if let Some(path) = &facts.storage.stuck_at {
             let text = format!("the examination of the disks ran out of time at {}", path.display());
             found.problem(

@@ -94,6 +94,7 @@ fn each_fault_of_a_machine_is_found() {
         (Warning, Disk, |n| n.storage.disks[0].in_memory = true),
         (Problem, Disk, |n| n.storage.disks[1].error = Some("gone".into())),
         (Problem, Disk, |n| n.storage.stuck_at = Some("/d".into())),
+        (Warning, BootMount, |n| n.storage.early_mounts.push(("/etc/fstab".into(), "/dev/blkrepl/a".into()))),
         (Warning, DiskFlush, |n| n.storage.disks[1].flush_us = Some(100_000)),
         (Warning, DiskFlush, |n| process(n).store_flush_us = 100_000),
         (Problem, DiskFlush, |n| n.storage.disks[0].flush_us = Some(400_000)),

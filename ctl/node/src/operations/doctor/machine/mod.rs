@@ -15,7 +15,7 @@ use blkrepl_api::facts::{Facts, Process, StrayReplica, micros};
 use blkrepl_cluster::NodeKind;
 use blkrepl_core::types::VolumeId;
 use blkrepl_disks::files::Place;
-use blkrepl_disks::inspect;
+use blkrepl_disks::{boot_mounts, inspect};
 use blkrepl_host::config::NodeConfig;
 use blkrepl_storage::VolumePaths;
 use rustix::process::{Resource, getrlimit};
@@ -74,6 +74,8 @@ fn look(config: Option<&NodeConfig>, running: Option<&RunningFacts>, tell: &watc
         process: config.zip(running).map(|(config, running)| process(config, running)),
         ..Facts::default()
     });
+    let early_mounts = boot_mounts::without_netdev();
+    tell.send_modify(|facts| facts.storage.early_mounts = early_mounts);
     let Some(config) = config else { return };
     tell.send_modify(|facts| facts.storage.stuck_at = Some(config.dir.clone()));
     let said = settings::of_node(config);
