@@ -80,3 +80,8 @@ fn copy_tree(from: &Path, to: &Path, listing: &mut String) -> Result<()> {
 fn is_data(path: &Path) -> bool {
     path.extension().is_some_and(|e| e == "data")
 }
+
+/// The last line of a failed test: where its evidence is, or why there is none.
+pub fn told(kept: Result<PathBuf>) -> String {
+    kept.map_or_else(|why| format!("no evidence kept: {why:#}"), |dir| format!("evidence: {}", dir.display()))
+}

@@ -230,9 +230,6 @@ impl Fleet {
 pub fn with_fleet(name: &str, body: impl FnOnce(&mut Fleet) -> Result<()>) {
     let mut fleet = Fleet::new().expect("a scratch directory");
     if let Err(reason) = body(&mut fleet) {
-        match evidence::keep_tree(name, fleet.dir.path()) {
-            Ok(dir) => panic!("{name}: {reason:#}\nevidence: {}", dir.display()),
-            Err(lost) => panic!("{name}: {reason:#}\nno evidence kept: {lost:#}"),
-        }
+        panic!("{name}: {reason:#}\n{}", evidence::told(evidence::keep_tree(name, fleet.dir.path())));
     }
 }

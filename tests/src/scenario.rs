@@ -66,8 +66,5 @@ fn told(reason: &anyhow::Error) -> String {
 /// # Panics
 /// Always.
 pub fn fail(name: &str, cluster: Option<&Cluster>, text: &str) -> ! {
-    match evidence::keep(name, cluster, text) {
-        Ok(dir) => panic!("{name}: {text}\nevidence: {}", dir.display()),
-        Err(reason) => panic!("{name}: {text}\nno evidence kept: {reason:#}"),
-    }
+    panic!("{name}: {text}\n{}", evidence::told(evidence::keep(name, cluster, text)))
 }

@@ -190,6 +190,13 @@ pub fn placed(config: &NodeConfig) -> Vec<(String, VolumePaths)> {
 /// # Errors
 /// The disk holds no replica.
 pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, FilesError> {
+    if device.is_file() {
+        let shown = device.display();
+        return Err(FilesError::Unfit(format!(
+            "{shown} is a file, and no disk; \
+            `blkrepl volume show VOLUME` names the files of replicas"
+        )));
+    }
     let volumes = placed(config);
     let may_be = |(_, paths): &&(String, VolumePaths)| {
         is_same(&paths.data, device) && blkrepl_storage::superblock_of(paths).is_err()

@@ -112,8 +112,10 @@ pub fn run(
     }
     let (mut child, begun) = (crate::sandbox::spawn(command)?, Instant::now());
     let error = loop {
-        if let Some(status) = child.try_wait()? {
-            return Ok(status);
+        match child.try_wait() {
+            Ok(Some(status)) => return Ok(status),
+            Ok(None) => {}
+            Err(error) => break error,
         }
         match watch(begun.elapsed()) {
             Ok(()) => std::thread::sleep(poll_interval(begun.elapsed())),

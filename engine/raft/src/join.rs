@@ -237,9 +237,13 @@ pub async fn ask(token: &Token, store: StoreId, request: Vec<u8>) -> Result<Join
             Err(_) => failures.push(format!("{}: no answer", contact.control)),
         }
     }
-    match refused.filter(|_| failures.is_empty()) {
-        Some(why) => Ok(JoinReply::Refused(why)),
-        None => Err(TokenError::Unreachable(failures)),
+    match refused {
+        Some(why) if failures.is_empty() => Ok(JoinReply::Refused(why)),
+        // A silent contact may have admitted the node.
+        _ => {
+            failures.extend(refused.map(|why| format!("another node refuses: {why}")));
+            Err(TokenError::Unreachable(failures))
+        }
     }
 }
 

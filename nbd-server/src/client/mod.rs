@@ -443,7 +443,12 @@ impl NbdClient {
         self.check()?;
         loop {
             let sent = self.send_queued();
-            let received = self.receive()?;
+            let answered = self.done.len();
+            let received = match self.receive() {
+                // The caller gets the last answers first, and the error at its next call.
+                Err(NbdError::Disconnected(_)) if self.done.len() > answered => true,
+                received => received?,
+            };
             if sent || received {
                 return Ok(true);
             }

@@ -281,6 +281,26 @@ fn a_read_cut_off_in_its_data_stays_open() {
 }
 
 #[test]
+fn an_answer_that_fills_the_buffer_just_before_the_end_is_returned() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, len) = (dir.path().join("nbd.sock"), (64 << 10) - SIMPLE_REPLY_LEN);
+    let listener = UnixListener::bind(&path).unwrap();
+    let server = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        accept_go(&mut stream);
+        let mut request = [0; REQUEST_LEN];
+        stream.read_exact(&mut request).unwrap();
+        let reply = encode_simple_reply(None, RequestHeader::decode(&request).unwrap().handle);
+        stream.write_all(&[&reply[..], &vec![7; len]].concat()).unwrap();
+    });
+    let mut client = NbdClient::connect(&NbdUri::unix(&path, "vol0"), quick()).unwrap();
+    client.submit(Request::Read { offset: 0, len: len as u32 }).unwrap();
+    server.join().unwrap();
+    assert_eq!(client.poll(Duration::from_secs(20)).unwrap().unwrap().result, Ok(vec![7; len]));
+    assert!(matches!(client.poll(Duration::ZERO), Err(NbdError::Disconnected(_))));
+}
+
+#[test]
 fn a_reply_to_no_request_and_a_reply_without_magic_end_the_connection() {
     for reply in [encode_simple_reply(None, 4711), [0xab; SIMPLE_REPLY_LEN]] {
         let dir = tempfile::tempdir().unwrap();

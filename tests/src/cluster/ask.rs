@@ -291,6 +291,15 @@ impl Cluster {
         Ok(())
     }
 
+    /// Makes a crash cost clients more than any test waits: a minute for the primary, five for the secondary.
+    ///
+    /// # Errors
+    /// If the cluster refuses.
+    pub fn make_crashes_dear(&self) -> Result<()> {
+        self.set_peer_timeout(Duration::from_secs(600))?;
+        self.set_lease(2 * FAILOVER_LIMIT)
+    }
+
     /// Has each volume wait so long for a silent secondary.
     ///
     /// # Errors

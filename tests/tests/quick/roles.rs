@@ -180,17 +180,11 @@ fn a_handover_that_another_change_overtakes_still_takes_effect() {
     });
 }
 
-/// Makes a crash cost clients more than any test waits: a minute for the primary, five for the secondary.
-fn make_crashes_dear(cluster: &Cluster) -> Result<()> {
-    cluster.set_peer_timeout(Duration::from_secs(600))?;
-    cluster.set_lease(2 * FAILOVER_LIMIT)
-}
-
 /// A node that is stopped in order hands its volumes over, and takes its leave, before it ends.
 #[test]
 fn a_clean_stop_costs_clients_no_more_than_a_move() {
     with_cluster("clean_stop", ClusterOptions::sized(SIZE).in_memory(), |cluster| {
-        make_crashes_dear(cluster)?;
+        cluster.make_crashes_dear()?;
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         for round in 0..6 {
             let load = verifier.start();
@@ -223,7 +217,7 @@ fn a_clean_stop_costs_clients_no_more_than_a_move() {
 #[test]
 fn a_primary_that_is_made_anew_costs_clients_no_more_than_a_move() {
     with_cluster("recreate_primary", ClusterOptions::sized(SIZE).in_memory(), |cluster| {
-        make_crashes_dear(cluster)?;
+        cluster.make_crashes_dear()?;
         let volume = cluster.volume().to_owned();
         let mut verifier = Verifier::new(cluster.targets()?, VerifierOptions::default());
         let load = verifier.start();

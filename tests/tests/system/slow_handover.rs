@@ -14,8 +14,7 @@ use rustix::process::Signal;
 fn a_handover_that_has_timed_out_is_not_restarted() {
     with_cluster("slow_handover", ClusterOptions::sized(8 << 20).long_lease().in_memory(), |cluster| {
         // The primary keeps its role, and waits for the paused secondary, for as long as the command runs.
-        cluster.set_peer_timeout(Duration::from_secs(600))?;
-        cluster.set_lease(2 * FAILOVER_LIMIT)?;
+        cluster.make_crashes_dear()?;
         cluster.wait_in_sync(SYNC_LIMIT)?;
         let (primary, secondary) = (cluster.wait_primary(FAILOVER_LIMIT)?, cluster.secondary()?);
         let mut link = connect_any(&cluster.targets()?, FAILOVER_LIMIT)?;

@@ -374,7 +374,7 @@ pub(crate) async fn admit(
     }
     let state = attachments.cluster.state();
     let is_standby = state.mirror_of(volume).is_some_and(|(_, mirror)| mirror.role.is_standby());
-    if let Some(why) = state.mirror_bars(volume).filter(|_| is_standby) {
+    if is_standby && let Some(why) = state.mirror_bars(volume) {
         return Err(ExportRefusal::Policy(why));
     }
     if let Some(why) = is_reader(&state, volume, applicant) {

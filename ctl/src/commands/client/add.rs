@@ -9,6 +9,7 @@ use blkrepl_api::request::{ClientAdd, Clients};
 use blkrepl_api::security::{Access, ClientFiles};
 use blkrepl_api::time::parse_period;
 use blkrepl_api::{Differences, Refusal, RefusalKind, word};
+use blkrepl_cluster::Level;
 use blkrepl_host::args::path;
 use blkrepl_host::config::check_name;
 use blkrepl_storage::durable;
@@ -81,6 +82,12 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let dir = std::path::absolute(args.dir.as_deref().unwrap_or(Path::new(name)))?;
     let shown = dir.display();
     let access = if args.read_only { Access::ReadOnly } else { Access::ReadWrite };
+    let keeps_end = args.replace && args.valid.is_none();
+    if keeps_end
+        && invocation.ask(&Clients {})?.iter().any(|old| old.name == *name && old.certificate_ends.is_some())
+    {
+        invocation.check_level(Level::REJOINING, "keep the end of a certificate without --valid")?;
+    }
     let all = if args.if_missing {
         invocation.catch_up_or_fail().and_then(|()| invocation.ask(&Clients {}))?
     } else {

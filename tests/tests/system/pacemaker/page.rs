@@ -150,7 +150,7 @@ fn with_site(tool: &str, then: impl FnOnce(&mut Site, &'static str) -> Result<()
         let promoted = site.configure_and_move(tool)?;
         then(&mut site, promoted)
     });
-    result.with_context(|| format!("evidence: {:?}", keep_tree(&format!("{NAME}_{tool}"), dir.path())))
+    result.with_context(|| blkrepl_tests::evidence::told(keep_tree(&format!("{NAME}_{tool}"), dir.path())))
 }
 
 #[test]

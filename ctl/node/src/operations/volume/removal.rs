@@ -62,9 +62,9 @@ pub(crate) async fn flaws(ops: &Arc<Operations>, volumes: &[&VolumeRecord]) -> O
             "{name} has blocks that fail their checksum. `blkrepl volume verify {name}` heals them if a copy is right"
         ));
     }
-    let flawed = all.iter().filter_map(|view| Some((&view.name, view.verify?.flaws()?)));
-    let flawed: Vec<_> =
-        flawed.filter(|(name, _)| volumes.iter().any(|volume| volume.name == **name)).collect();
+    let flawed = Vec::from_iter(
+        all.iter().filter(is_meant).filter_map(|view| Some((&view.name, view.verify?.flaws()?))),
+    );
     let (first, _) = flawed.first()?;
     let named: Vec<_> = flawed.iter().map(|(name, found)| format!("{name} ({})", found.words())).collect();
     Some(format!(
