@@ -5,7 +5,7 @@ use blkrepl_core::types::{BLOCK_SIZE_DEFAULT, BlockRange, ChecksumStatus};
 use serde::{Deserialize, Serialize};
 
 use crate::is_false;
-use crate::refusal::{Refusal, RefusalKind};
+use crate::refusal::Refusal;
 use crate::size::bytes;
 use crate::table::table;
 
@@ -19,7 +19,7 @@ pub fn parse_switch(text: &str) -> Result<bool, Refusal> {
     match text.trim().to_ascii_lowercase().as_str() {
         "on" | "true" | "yes" => Ok(true),
         "off" | "false" | "no" => Ok(false),
-        _ => Err(RefusalKind::Invalid.with("write on or off")),
+        _ => Err(Refusal::invalid("write on or off")),
     }
 }
 

@@ -9,7 +9,7 @@ use blkrepl_core::types::VolumeId;
 use serde::{Deserialize, Serialize};
 
 use crate::StatusView;
-use crate::refusal::{Refusal, RefusalKind};
+use crate::refusal::Refusal;
 use crate::table::table;
 use crate::verify::date;
 
@@ -144,11 +144,11 @@ pub fn parse_grants(text: &str) -> Result<BTreeMap<String, Access>, Refusal> {
     let one = |item: &str| match item.split_once(':').unwrap_or((item, "rw")) {
         (name, "ro" | "read-only") => Ok((name.to_owned(), Access::ReadOnly)),
         (name, "rw" | "read-write") => Ok((name.to_owned(), Access::ReadWrite)),
-        _ => Err(RefusalKind::Invalid.with(format!("'{item}' is not NAME, NAME:rw or NAME:ro"))),
+        _ => Err(Refusal::invalid(format!("'{item}' is not NAME, NAME:rw or NAME:ro"))),
     };
     match text.trim() {
         "none" => Ok(BTreeMap::new()),
-        "" => Err(RefusalKind::Invalid.with("name the clients, or write `none`")),
+        "" => Err(Refusal::invalid("name the clients, or write `none`")),
         text => {
             let mut all = BTreeMap::new();
             for item in text.split(',').map(str::trim).filter(|item| !item.is_empty()) {

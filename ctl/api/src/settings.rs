@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::checksums::parse_switch;
-use crate::refusal::{Refusal, RefusalKind};
+use crate::refusal::Refusal;
 use crate::size::{bytes, parse_size_up_to};
 use crate::time::millis;
 
@@ -164,7 +164,7 @@ pub fn parse_regions(text: &str) -> Result<u32, Refusal> {
     if text.eq_ignore_ascii_case(ALL) {
         return Ok(VolumeSettings::ALL_INTENT_REGIONS);
     }
-    text.parse().map_err(|_| RefusalKind::Invalid.with(format!("a number of regions of 1 MiB, or `{ALL}`")))
+    text.parse().map_err(|_| Refusal::invalid(format!("a number of regions of 1 MiB, or `{ALL}`")))
 }
 
 #[cfg(test)]

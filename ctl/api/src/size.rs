@@ -3,7 +3,7 @@
 //! One rule, that of `dd` and `truncate`: a unit with a `B` of its own counts in thousands (`KB`, `MB`, `GB`, `TB`),
 //! every other one in steps of 1024 (`K`, `KiB`, `Ki`, ...). Capitals make no difference.
 
-use crate::refusal::{Refusal, RefusalKind};
+use crate::refusal::Refusal;
 
 /// Bytes with a binary unit and at most one digit after the point.
 pub fn bytes(n: u64) -> String {
@@ -35,7 +35,7 @@ pub fn parse_size(text: &str) -> Result<u64, Refusal> {
         if text.contains(',') {
             allowed += "; write the fraction with a point, and no commas between thousands";
         }
-RefusalKind::Invalid.with(allowed)
+Refusal::invalid(allowed)
     })
 }
 
@@ -98,9 +98,10 @@ fn in_bytes(number: &str, unit: u64) -> Option<u64> {
 /// A sentence that says what is allowed.
 pub fn parse_size_up_to(text: &str, max: u32, what: &str) -> Result<u32, Refusal> {
     let size = parse_size(text)?;
-    u32::try_from(size).ok().filter(|size| *size <= max).ok_or_else(|| {
-        RefusalKind::Invalid.with(format!("{size} bytes are more than {what} may have; at most {max}"))
-    })
+    u32::try_from(size)
+        .ok()
+        .filter(|size| *size <= max)
+        .ok_or_else(|| Refusal::invalid(format!("{size} bytes are more than {what} may have; at most {max}")))
 }
 
 /// Reads a rate in bytes or bits per second, and returns bytes per second. `none` is 0.

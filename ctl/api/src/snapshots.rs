@@ -198,7 +198,7 @@ pub fn check_one_instant(points: &[(&str, &PointView)]) -> Result<(), Refusal> {
     let Some(&(volume, first)) = points.first() else { return Ok(()) };
     let Some((other, _)) = points.iter().find(|(_, point)| point.id != first.id) else { return Ok(()) };
     let name = &first.name;
-    Err(RefusalKind::Invalid.with(format!(
+    Err(Refusal::invalid(format!(
         "{volume}@{name} and {other}@{name} have the same name, but were not made at one instant; give the command \
          for each volume by itself"
     )))

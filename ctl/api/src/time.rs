@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use crate::refusal::{Refusal, RefusalKind};
+use crate::refusal::Refusal;
 
 /// The last second of the year 9999, counted from 1970. humantime cannot format a later date.
 pub(crate) const DATE_SECONDS_MAX: u64 = 253_402_300_799;
@@ -67,10 +67,10 @@ fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) ->
     };
     let count = text.trim().parse().ok().or(with_unit(text)?.and_then(whole));
     let count = count.ok_or_else(|| {
-        RefusalKind::Invalid.with(format!("give a whole number of {name}, or a time such as 2s or 1m30s"))
+        Refusal::invalid(format!("give a whole number of {name}, or a time such as 2s or 1m30s"))
     })?;
     if !range.contains(&count) {
-        return Err(RefusalKind::Invalid.with(format!("give {} to {} {name}", range.start(), range.end())));
+        return Err(Refusal::invalid(format!("give {} to {} {name}", range.start(), range.end())));
     }
     Ok(count)
 }

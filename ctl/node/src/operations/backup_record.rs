@@ -1,7 +1,7 @@
 //! Records a volume's last backup in the cluster state, and forgets it.
 
 use blkrepl_api::request::BackupRecord;
-use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::state::backups::{BackupOp, BackupRun};
 use blkrepl_cluster::{ClusterOp, Level};
 
@@ -19,7 +19,7 @@ pub(crate) async fn record(cluster: &Cluster, request: &BackupRecord) -> Result<
     check_level(&state, Level::SNAPSHOTS, "record backups")?;
     let interval_s = request.due_within.map(|time| time.as_secs());
     if interval_s == Some(0) {
-        return Err(RefusalKind::Invalid.with("the time between two backups is at least a second"));
+        return Err(Refusal::invalid("the time between two backups is at least a second"));
     }
     let cut = |text: &str| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
     // A time in the future would put off the warning about the next backup.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blkrepl_api::events::{EventKind, wall_ms};
 use blkrepl_api::health::{Finding, what_stops};
-use blkrepl_api::{Done, Refusal, RefusalKind, services};
+use blkrepl_api::{Done, Refusal, services};
 use blkrepl_cluster::health::{About, FEW_VOLUMES_MAX, FindingKind, HealthOp, Nature, OpenFinding, Settling};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
 use blkrepl_core::types::{LogIndex, NodeId};
@@ -104,21 +104,17 @@ pub(crate) async fn accept(
     let Some(kind) = FindingKind::from_word(&word.replace('-', "_")).filter(is_risk) else {
         let risks: Vec<_> = FindingKind::ALL.iter().copied().filter(is_risk).map(FindingKind::word).collect();
         let text = format!("'{word}' is no risk that can be accepted; these are: {}", risks.join(", "));
-        return Err(RefusalKind::Invalid.with(text));
+        return Err(Refusal::invalid(text));
     };
     let word = kind.word();
     match (kind.about(), subject) {
         (About::Cluster, None) => {}
         (About::Cluster, Some(_)) => {
-            return Err(
-                RefusalKind::Invalid.with(format!("{word} is about the whole cluster; leave the name out"))
-            );
+            return Err(Refusal::invalid(format!("{word} is about the whole cluster; leave the name out")));
         }
         (about, None) => {
             let noun = format!("{about:?}").to_lowercase();
-            return Err(
-                RefusalKind::Invalid.with(format!("{word} is about one {noun}; add the name of the {noun}"))
-            );
+            return Err(Refusal::invalid(format!("{word} is about one {noun}; add the name of the {noun}")));
         }
         (About::Node, Some(name)) => drop(find_node(&state, name)?),
         (About::Volume | About::Replica, Some(name)) => drop(find_volume(&state, name)?),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blkrepl_api::{LevelsView, Refusal, RefusalKind};
+use blkrepl_api::{LevelsView, Refusal};
 use blkrepl_host::log::levels;
 use blkrepl_host::task;
 
@@ -18,7 +18,7 @@ pub(crate) fn levels(wanted: Option<&str>, for_s: Option<u64>) -> Result<LevelsV
         let time = for_s.map_or(TIME_DEFAULT, Duration::from_secs);
         if time.is_zero() || time > TIME_MAX {
             let text = "other levels hold for 1s to 30d; for good, set log.levels in node.toml and reload it";
-            return Err(RefusalKind::Invalid.with(text));
+            return Err(Refusal::invalid(text));
         }
         let until = Instant::now() + time;
         switch.set(text, until).map_err(Refusal::invalid)?;

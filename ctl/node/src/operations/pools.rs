@@ -57,7 +57,7 @@ fn backing(request: &PoolAdd) -> Result<Backing, Refusal> {
             let (group, thin) = lvm.split_once('/').map_or((lvm, None), |(group, thin)| (group, Some(thin)));
             Backing::Lvm { group: group.into(), thin: thin.map(Into::into) }
         }
-        _ => return Err(RefusalKind::Invalid.with("a pool is either a directory (--dir) or on LVM (--lvm)")),
+        _ => return Err(Refusal::invalid("a pool is either a directory (--dir) or on LVM (--lvm)")),
     };
     backing.check().map_err(Refusal::invalid)?;
     Ok(backing)
@@ -71,7 +71,7 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done
     check_level(&state, Level::HEALTH, "use pools")?;
     let nodes = find_nodes(&state, &request.nodes)?;
     if nodes.is_empty() {
-        return Err(RefusalKind::Invalid.with("name the nodes that get the pool with --node"));
+        return Err(Refusal::invalid("name the nodes that get the pool with --node"));
     }
     let op = PoolOp::Add { name: name.clone(), nodes: nodes.clone(), backing: backing.clone() };
     ops.cluster.judge(ClusterOp::Pool(op.clone()))?;

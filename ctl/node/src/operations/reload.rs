@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::{Refusal, RefusalKind, Reloaded};
+use blkrepl_api::{Refusal, Reloaded};
 use blkrepl_host::config::live::{Activities, Changes};
 use blkrepl_host::config::{self, NodeConfig};
 use blkrepl_host::log::levels;
@@ -65,7 +65,7 @@ async fn read(ops: &Operations) -> Result<(NodeConfig, String), Refusal> {
     let reading = task::spawn_blocking(move || config::load_with_text(&path));
     let refusal = match tokio::time::timeout(READ_TIMEOUT, reading).await {
         Ok(Ok(Ok(read))) => return Ok(read),
-        Ok(Ok(Err(error))) => RefusalKind::Invalid.with(error.to_string()),
+        Ok(Ok(Err(error))) => Refusal::invalid(error.to_string()),
         _ => format!("{} was not read within {READ_TIMEOUT:?}", ops.config.file.display()).into(),
     };
     Err(refusal.reworded(|why| format!("{} keeps its settings: {why}", ops.config.name)))

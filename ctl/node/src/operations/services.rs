@@ -89,7 +89,7 @@ fn check(state: &ClusterState, name: &str, action: &ServiceAction) -> Result<(),
         let text = format!(
             "{name} is a part of service {whole}; name that service. Its `nodes` can leave a node out"
         );
-        return Err(RefusalKind::Invalid.with(text));
+        return Err(Refusal::invalid(text));
     }
     if !matches!(action, ServiceAction::Create { .. }) && services.named(name).is_none() {
         return Err(not_found(name, services.described().map(|(name, _)| name)));

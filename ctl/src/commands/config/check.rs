@@ -35,7 +35,7 @@ impl ConfigCheckArgs {
                 std::io::ErrorKind::PermissionDenied => RefusalKind::Denied.with(error.to_string()),
                 _ => error.to_string().into(),
             },
-            _ => RefusalKind::Invalid.with(error.to_string()),
+            _ => Refusal::invalid(error.to_string()),
         })?;
         check_addresses(&config)?;
         let findings = config_findings(&config);
@@ -74,7 +74,7 @@ fn check_addresses(config: &config::NodeConfig) -> Result<(), Refusal> {
     for (key, address) in all.into_iter().filter_map(|(key, address)| Some((key, address?))) {
         if let Some(other) = taken.insert(address.as_str(), key) {
             let file = config.file.display();
-            return Err(RefusalKind::Invalid.with(format!(
+            return Err(Refusal::invalid(format!(
                 "config file {file}: listen.{other} and listen.{key} are both {address}; give each a port of its own"
             )));
         }

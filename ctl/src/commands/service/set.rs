@@ -1,6 +1,6 @@
 //! `blkrepl service set`.
 
-use blkrepl_api::RefusalKind;
+use blkrepl_api::Refusal;
 use blkrepl_api::services::ServiceAction;
 use clap::Args;
 
@@ -28,7 +28,7 @@ impl ServiceSetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         if self.flags == SpecFlags::default() {
             let text = "name at least one part to change; see `blkrepl service set --help`";
-            return Err(RefusalKind::Invalid.with(text).into());
+            return Err(Refusal::invalid(text).into());
         }
         let all = action::all(invocation)?;
         let spec = action::spec_of(action::find(&all, &self.name)?)?.clone();

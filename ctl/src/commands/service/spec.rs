@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_api::Refusal;
 use blkrepl_cluster::service::{Probe, ServiceAddress, ServiceSpec, Step, VolumeUse};
 use blkrepl_host::args::path;
 use clap::Args;
@@ -88,7 +88,7 @@ impl SpecFlags {
             if spec.volumes.len() > 1 {
                 let text = "the service has several volumes; edit what `service show --toml` prints, and give that to \
                             `service update --file`";
-                return Err(RefusalKind::Invalid.with(text));
+                return Err(Refusal::invalid(text));
             }
             let old = spec.volumes.pop().unwrap_or_default();
             spec.volumes.push(VolumeUse {

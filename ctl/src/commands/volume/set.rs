@@ -3,7 +3,7 @@
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::labels::{LabelChange, LabelWords, parse_key};
 use blkrepl_api::request::parse_snapshot_space;
-use blkrepl_api::{Done, Refusal, RefusalKind, Request, VolumeSpec, render, request};
+use blkrepl_api::{Done, Refusal, Request, VolumeSpec, render, request};
 use clap::Args;
 
 use crate::help::examples;
@@ -54,18 +54,18 @@ impl VolumeSetArgs {
         for (key, value) in removed.chain(self.label.iter().flat_map(|words| words.0.clone())) {
             if labels.insert(key.clone(), value.clone()).is_some_and(|old| old.is_some() != value.is_some()) {
                 let text = format!("the label {key} is both set and removed; leave one of the two out");
-                return Err(RefusalKind::Invalid.with(text).into());
+                return Err(Refusal::invalid(text).into());
             }
         }
         let (spec, volume) = (VolumeSpec { labels, ..self.request.spec.clone() }, &self.request.volume);
         let (has_others, others) = (!spec.is_empty(), request::VolumeSet { volume: volume.clone(), spec });
         if !has_others && self.snapshot_space.is_none() && self.snapshot_limit.is_none() {
             let text = "name at least one setting to change; see `blkrepl volume set --help`";
-            return Err(RefusalKind::Invalid.with(text).into());
+            return Err(Refusal::invalid(text).into());
         }
         if has_others && self.confirm.is_dry_run() {
             let text = "--dry-run works only with --snapshot-space alone, or with --snapshot-limit";
-            return Err(RefusalKind::Invalid.with(text).into());
+            return Err(Refusal::invalid(text).into());
         }
         // Each request for the snapshot space with its flag, as it is tried and as it is sent.
         let mut further: Vec<(&str, Request, Request)> = Vec::new();

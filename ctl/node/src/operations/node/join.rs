@@ -32,7 +32,7 @@ const CONTACTS_MAX: usize = 4;
 fn validity(wanted: Option<u64>) -> Result<u64, Refusal> {
     let seconds =
         Some(wanted.unwrap_or(TOKEN_SECONDS)).filter(|seconds| (1..=TOKEN_SECONDS_MAX).contains(seconds));
-    seconds.ok_or_else(|| RefusalKind::Invalid.with("a token is valid for one second to seven days"))
+    seconds.ok_or_else(|| Refusal::invalid("a token is valid for one second to seven days"))
 }
 
 /// Reserves a name and an id in the cluster for a new node, and returns the node's join token.

@@ -38,7 +38,7 @@ async fn check_presence(cluster: &Cluster, id: NodeId, name: &str, lost: bool) -
     let answers = cluster.probe(id, STATUS_CALL_TIMEOUT * 2).await.is_ok();
     match (answers, lost) {
         (true, true) => {
-            Err(RefusalKind::Invalid.with(format!("{name} answers, so it is not lost; leave --lost out")))
+            Err(Refusal::invalid(format!("{name} answers, so it is not lost; leave --lost out")))
         }
         (false, false) => Err(RefusalKind::Unreachable.with(format!(
             "{name} does not answer. Start it, so that it can hand its volumes over. If it is gone for good, add \
@@ -97,11 +97,11 @@ async fn check_removal(
 ) -> Result<(), Refusal> {
     if state.nodes.len() == 1 {
         let text = format!("{name} is the only node; to end the cluster, stop it and remove its files");
-        return Err(RefusalKind::Invalid.with(text));
+        return Err(Refusal::invalid(text));
     }
     if id == cluster.config.id {
         let text = format!("{name} cannot remove itself; run the command on another node");
-        return Err(RefusalKind::Invalid.with(text));
+        return Err(Refusal::invalid(text));
     }
     cluster.judge(ClusterOp::SetDuty { node: id, duty: Some(Duty::Leaving) })?;
     cluster.check_quorum().await?;
@@ -162,7 +162,7 @@ pub(crate) async fn replace(ops: &Arc<Operations>, request: &NodeReplace) -> Res
     })?;
     let id = find_node(&state, old)?;
     if id == new.id {
-        return Err(RefusalKind::Invalid.with(format!("{old} cannot replace itself")));
+        return Err(Refusal::invalid(format!("{old} cannot replace itself")));
     }
     check_removal(&ops.cluster, &state, id, old, lost).await?;
     if new.incarnation.is_none() {

@@ -22,10 +22,10 @@ pub(crate) async fn add_client(ops: &Arc<Operations>, new: ClientAdd) -> Result<
     let ClientAdd { client: name, volumes, valid_s, replace } = new;
     blkrepl_host::config::check_name(&name).map_err(Refusal::invalid)?;
     if name == "none" {
-        return Err(RefusalKind::Invalid.with("`--allow none` means no client; choose another name"));
+        return Err(Refusal::invalid("`--allow none` means no client; choose another name"));
     }
     if valid_s.is_some_and(|seconds| !(1..=VALID_S_MAX).contains(&seconds)) {
-        return Err(RefusalKind::Invalid.with("a certificate is valid for one second to 100 years"));
+        return Err(Refusal::invalid("a certificate is valid for one second to 100 years"));
     }
     let state = secured(ops).await?;
     let security = state.security.as_ref().ok_or("the cluster is not formed yet")?;
@@ -44,7 +44,7 @@ pub(crate) async fn add_client(ops: &Arc<Operations>, new: ClientAdd) -> Result<
         let only_reads = |id| old.and_then(|client| client.volumes.get(id)) == Some(&Access::ReadOnly);
         let promoted = volumes.iter().find(|(id, access)| **access == Access::ReadWrite && only_reads(*id));
         if let Some(volume) = promoted.and_then(|(id, _)| state.volumes.get(id)) {
-            return Err(RefusalKind::Invalid.with(format!(
+            return Err(Refusal::invalid(format!(
                 "{name} may only read {0}, and --volume would let it write. Leave out --volume: a client keeps its \
                  volumes. `blkrepl volume set {0} --allow` changes its rights",
                 volume.name
@@ -54,7 +54,7 @@ pub(crate) async fn add_client(ops: &Arc<Operations>, new: ClientAdd) -> Result<
         end = end.or(before.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds))));
         if valid_s.is_none() && end.is_some_and(|end| end <= SystemTime::now()) {
             let text = format!("the certificate of {name} has ended; give the new one its time with --valid");
-            return Err(RefusalKind::Invalid.with(text));
+            return Err(Refusal::invalid(text));
         }
     }
     let certificate = authority.issue(Subject::Client(&name), &key, end).map_err(failed)?;

@@ -46,7 +46,7 @@ pub(super) fn service_of<'a>(
 ) -> Result<(&'a String, &'a Service), Refusal> {
     let uses = |service: &Service| service.spec.volumes.iter().any(|used| used.name == volume);
     state.services.by_name.iter().find(|(_, service)| uses(service)).ok_or_else(|| {
-        RefusalKind::Invalid.with(format!(
+        Refusal::invalid(format!(
             "no service uses volume {volume}, so the cluster cannot freeze it; leave out --freeze, and run `fsfreeze` \
              yourself where the volume is mounted"
         ))

@@ -88,7 +88,7 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeAdopt) -> Resu
     let size = measured.size;
     if ![0, size].contains(&wanted.size) {
         let text = format!("--size {} does not agree with {source}, which has {size} bytes", wanted.size);
-        return Err(RefusalKind::Invalid.with(text));
+        return Err(Refusal::invalid(text));
     }
     let mut new = NewVolume { adopted: true, ..create::new_volume(&state, name, size, nodes.clone())? };
     let wish = Wish { disk: None, pool: wanted.pool.as_deref() };
@@ -130,7 +130,7 @@ fn on_nodes(
     wanted: &VolumeAdopt,
     nodes: &[NodeId],
 ) -> Result<BTreeMap<NodeId, PathBuf>, Refusal> {
-    let invalid = |text| Err(RefusalKind::Invalid.with(text));
+    let invalid = |text| Err(Refusal::invalid(text));
     let mut found = BTreeMap::new();
     for NodePath { node, path } in wanted.new.disks.iter().chain([&wanted.adopt]) {
         let id = find_node(state, node)?;

@@ -175,7 +175,7 @@ pub(crate) fn settle_site(
 ) -> Result<(), Refusal> {
     let Some(configured) = &findings.configured else { return Ok(()) };
     if wish.is_named() {
-        return Err(RefusalKind::Invalid.with(format!(
+        return Err(Refusal::invalid(format!(
             "{}: node.toml puts {} on {}. Leave --pool and --disk out, or remove `data` from that section",
             state.node_label(node),
             new.file_stem(),
@@ -193,7 +193,7 @@ pub(crate) fn new_volume(
     replicas: Vec<NodeId>,
 ) -> Result<NewVolume, Refusal> {
     let geometry = Geometry::new(size, BLOCK_SIZE_DEFAULT, REGION_SIZE_DEFAULT);
-    let geometry = geometry.map_err(|e| RefusalKind::Invalid.with(e.to_string()))?;
+    let geometry = geometry.map_err(|e| Refusal::invalid(e.to_string()))?;
     let (id, lineage) =
         (VolumeId(random_id().map_err(Refusal::failed)?), LineageId(random_id().map_err(Refusal::failed)?));
     let home = state.new_home(name);
@@ -277,11 +277,11 @@ pub(crate) fn replicas(state: &ClusterState, named: &[String]) -> Result<(NodeId
         nodes.iter().filter_map(|n| state.nodes.get(n)).find(|n| n.kind == NodeKind::Witness)
     {
         let text = format!("{} is a witness and stores no blocks; name data nodes", witness.name);
-        return Err(RefusalKind::Invalid.with(text));
+        return Err(Refusal::invalid(text));
     }
     if nodes.len() > REPLICAS_MAX {
         let count = nodes.len();
-        return Err(RefusalKind::Invalid.with(format!(
+        return Err(Refusal::invalid(format!(
             "the volume would have {count} replicas, and at most {REPLICAS_MAX} are possible; name its nodes with \
              --replicas, two or three as a rule"
         )));
@@ -300,11 +300,11 @@ pub(crate) fn overwritten(
     if let Some(stranger) = overwrite.iter().find(|node| !nodes.contains(node)) {
         let name = state.node_label(*stranger);
         let text = format!("{name} gets no replica, so there is nothing to overwrite; see --replicas");
-        return Err(RefusalKind::Invalid.with(text));
+        return Err(Refusal::invalid(text));
     }
     if overwrite.contains(&first) {
         let name = state.node_label(first);
-        return Err(RefusalKind::Invalid.with(format!(
+        return Err(Refusal::invalid(format!(
             "{name} is the first replica: its content is copied to the others, and never overwritten. Leave {name} \
              out of --overwrite. If the volume is to start empty, clear its disk with `wipefs --all`"
         )));

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use blkrepl_api::Refusal;
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::storage::{Room, StorageView};
-use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::pools::Site;
 use blkrepl_cluster::{ClusterState, Level, NodeKind};
 use blkrepl_core::types::{NodeId, REPLICAS_MAX, VolumeId};
@@ -126,7 +126,7 @@ impl Measured {
         promised: &[Promise],
     ) -> Result<Vec<String>, Refusal> {
         if !wanted.replicas.is_empty() || !(wanted.disks.len().max(1)..=REPLICAS_MAX).contains(&copies) {
-            return Err(RefusalKind::Invalid.with(format!(
+            return Err(Refusal::invalid(format!(
                 "--copies takes 1 to {REPLICAS_MAX}, at least one for each --disk, and does not go with --replicas"
             )));
         }

@@ -38,7 +38,7 @@ fn refusal_of(state: &ClusterState, node: NodeId) -> impl FnOnce(CallError) -> R
 
 pub(crate) async fn release(ops: &Arc<Operations>, name: &str, to_drbd: bool) -> Result<Done, Refusal> {
     if !to_drbd {
-        return Err(RefusalKind::Invalid.with("--to-drbd is missing: a volume can be released to DRBD only"));
+        return Err(Refusal::invalid("--to-drbd is missing: a volume can be released to DRBD only"));
     }
     ops.cluster.check_quorum().await?;
     let state = ops.state();
@@ -50,7 +50,7 @@ pub(crate) async fn release(ops: &Arc<Operations>, name: &str, to_drbd: bool) ->
         let home = record.file_stem();
         let text =
             format!("{name} was created as {home}: first type `blkrepl volume rename {name} --to {home}`");
-        return Err(RefusalKind::Invalid.with(text));
+        return Err(Refusal::invalid(text));
     }
     check_in_sync(&state, record)?;
     check_unused(&ops.cluster, record, |_| true, LEAVING_TIMEOUT).await?;

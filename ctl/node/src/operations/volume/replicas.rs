@@ -517,7 +517,7 @@ fn successor(state: &ClusterState, record: &VolumeRecord, than: NodeId) -> Optio
 pub(crate) async fn recreate(ops: &Arc<Operations>, request: &VolumeRecreate) -> Result<Done, Refusal> {
     let VolumeRecreate { volume: ref name, discard_data: discard, compare, discard_differing } = *request;
     let old_copy = match (discard, compare) {
-        (true, true) => return Err(RefusalKind::Invalid.with("a copy is given up or compared, not both")),
+        (true, true) => return Err(Refusal::invalid("a copy is given up or compared, not both")),
         (true, false) => OldCopy::Discarded,
         (false, true) => OldCopy::Compared,
         (false, false) => OldCopy::Lost,
@@ -553,7 +553,7 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         match ops.cluster.call(primary.node, calls::Writers { volume: record.id }, CALL_TIMEOUT).await {
             Ok(_) | Err(CallError::Refused(_) | CallError::Unknown(_)) if lost => {
                 let text = format!("{primary_name} answers, so volume {name} is not lost; leave --lost out");
-                return Err(RefusalKind::Invalid.with(text));
+                return Err(Refusal::invalid(text));
             }
             Ok(writers) => {
                 if let Some(host) = record.holder().or(writers.first().map(String::as_str)) {

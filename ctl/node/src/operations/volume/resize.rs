@@ -71,9 +71,9 @@ pub(crate) async fn advance(ops: &Arc<Operations>, name: &str, size: u64) -> Res
     let record = find_volume(&state, name)?;
     let (id, old) = (record.id, record.geometry.size());
     check_level(&state, Level::REPLACING, "grow a volume")?;
-    record.geometry.of_size(size).map_err(|error| RefusalKind::Invalid.with(error.to_string()))?;
+    record.geometry.of_size(size).map_err(|error| Refusal::invalid(error.to_string()))?;
     if size < old {
-        return Err(RefusalKind::Invalid.with(format!(
+        return Err(Refusal::invalid(format!(
             "volume {name} has {old} bytes ({}), and a volume only grows. For a smaller one create another volume, and \
              copy the files",
             bytes(old)

@@ -110,7 +110,7 @@ async fn check_no_bad_blocks(ops: &Arc<Operations>, record: &VolumeRecord) -> Re
                 return Err(RefusalKind::NotInSync.with(text));
             };
             if bad > 0 {
-                return Err(RefusalKind::Invalid.with(bad_blocks_text(name, node, bad)));
+                return Err(Refusal::invalid(bad_blocks_text(name, node, bad)));
             }
         }
     }

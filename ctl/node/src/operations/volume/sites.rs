@@ -92,8 +92,7 @@ pub(crate) fn check_replacement(
     old: NodeId,
     new: NodeId,
 ) -> Result<(), Refusal> {
-    let invalid =
-        || Err(RefusalKind::Invalid.with("name one disk for each volume, as --disk VOLUME=NODE:PATH"));
+    let invalid = || Err(Refusal::invalid("name one disk for each volume, as --disk VOLUME=NODE:PATH"));
     for (at, disk) in request.disks.iter().enumerate() {
         volume_of(disk).map(|name| find_volume(state, name)).transpose()?;
         if request.disks[..at]
@@ -122,14 +121,10 @@ pub(crate) fn of_new(
 ) -> Result<BTreeMap<NodeId, Site>, Refusal> {
     for (at, NodePath { node, .. }) in wanted.disks.iter().enumerate() {
         if !nodes.contains(&find_node(state, node)?) {
-            return Err(
-                RefusalKind::Invalid.with(format!("{node} gets no replica; name it in --replicas, too"))
-            );
+            return Err(Refusal::invalid(format!("{node} gets no replica; name it in --replicas, too")));
         }
         if wanted.disks[..at].iter().any(|earlier| earlier.node == *node) {
-            return Err(
-                RefusalKind::Invalid.with(format!("{node} gets one replica; name one file or disk there"))
-            );
+            return Err(Refusal::invalid(format!("{node} gets one replica; name one file or disk there")));
         }
     }
     let mut sites = BTreeMap::new();

@@ -132,7 +132,7 @@ async fn reserve_or_plan(
 fn check_size(name: &str, old: u64, size: u64) -> Result<u64, Refusal> {
     let size = size.checked_next_multiple_of(STORE_UNIT).unwrap_or(size);
     if size < old {
-        return Err(RefusalKind::Invalid.with(format!(
+        return Err(Refusal::invalid(format!(
             "volume {name} has {} of snapshot space, which cannot shrink. For less, first give it up with all \
              snapshots and bookmarks (`blkrepl volume set {name} --snapshot-space none`), then reserve the new size",
             bytes(old)
@@ -140,9 +140,7 @@ fn check_size(name: &str, old: u64, size: u64) -> Result<u64, Refusal> {
     }
     if size < STORE_SIZE_MIN {
         let least = bytes(STORE_SIZE_MIN);
-        return Err(
-            RefusalKind::Invalid.with(format!("snapshot space is at least {least}; name a larger size"))
-        );
+        return Err(Refusal::invalid(format!("snapshot space is at least {least}; name a larger size")));
     }
     Ok(size)
 }

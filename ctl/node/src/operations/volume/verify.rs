@@ -55,7 +55,7 @@ pub(crate) async fn begin(ops: &Arc<Operations>, wanted: Verify) -> Result<Verif
     }
     if let Some(from) = &wanted.from {
         if !wanted.repair {
-            return Err(RefusalKind::Invalid.with("--from names the right copy for --repair; add that"));
+            return Err(Refusal::invalid("--from names the right copy for --repair; add that"));
         }
         primary = find_node(&state, from)?;
         // Check first, so that the volume is not moved for a request that the new primary would refuse.

@@ -72,7 +72,7 @@ pub(crate) fn next_run(
             Ok(Some(VerifyRun { state: RunState::Running, note: None, updated: now, ..run.clone() }))
         }
         (RunState::Stopped, Some(earlier)) if wanted.repair && wanted.from.is_none() => {
-            Err(RefusalKind::Invalid.with(format!(
+            Err(Refusal::invalid(format!(
                 "a repair of {name} from {earlier} is unfinished, and {primary} is primary now. Say whose copy is \
                  right: `--from {earlier}` goes on, `--from {primary}` begins anew"
             )))

@@ -81,7 +81,7 @@ async fn on_disk(ops: &Arc<Operations>, volume: VolumeId, parting: Option<Partin
         )));
     }
     if let Some(bad) = status.checksums.as_ref().map(|sums| sums.bad).filter(|bad| *bad > 0) {
-        return Err(RefusalKind::Invalid.with(bad_blocks_text(&record.name, &ops.config.name, bad)));
+        return Err(Refusal::invalid(bad_blocks_text(&record.name, &ops.config.name, bad)));
     }
     let (place, size) = (ops.volumes.place(record), record.geometry.size());
     let neighbours = ops.volumes.neighbours(record.file_stem());

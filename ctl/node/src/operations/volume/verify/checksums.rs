@@ -40,9 +40,7 @@ pub(crate) async fn accept(ops: &Arc<Operations>, wanted: &VerifyAccept) -> Resu
     let (state, name) = (ops.state(), &wanted.volume);
     let volume = find_volume(&state, name)?;
     if !volume.settings.checksums {
-        return Err(
-            RefusalKind::Invalid.with(format!("volume {name} has no checksums, so it has no bad blocks"))
-        );
+        return Err(Refusal::invalid(format!("volume {name} has no checksums, so it has no bad blocks")));
     }
     check_open(&state, volume)?;
     let before = inventory(ops, volume.id).await.unwrap_or_default();
