@@ -26,7 +26,9 @@ pub(super) fn look(operator: &mut Operator<'_>) -> Result<()> {
 
 pub(super) fn life_of_a_service(operator: &mut Operator<'_>) -> Result<()> {
     let exists = |status: &Status| status.more["services"][0]["name"] == "job";
-    operator.achieve(Near, "service create job --start exec:true --stopped", exists)?;
+    let create = "service create job --start exec:true --stopped --if-missing";
+    operator.achieve(Near, create, exists)?;
+    must_all(operator, &[create])?;
     must_all(operator, &["service update job --start exec:false", "service set job --restarts 2"])?;
     must_all(operator, &["service list", "service show job", "service pause job", "service resume job"])?;
     must_all(
@@ -46,7 +48,10 @@ pub(super) fn access(operator: &mut Operator<'_>) -> Result<()> {
     fs::create_dir_all(&dir)?;
     let add = format!("client add web --volume {name} --dir {}", dir.display());
     operator.achieve(Near, &add, |status| has(status, true))?;
-    must_all(operator, &["client list", "secure", "node add late --valid 7d"])?;
+    must_all(
+        operator,
+        &[&format!("{add} --if-missing"), "client list", "secure", "node add late --valid 7d"],
+    )?;
     operator.remove(Near, "node revoke late")?;
     operator.achieve(Near, "client remove web", |status| has(status, false))?;
     Ok(fs::remove_dir_all(dir)?)

@@ -96,6 +96,7 @@ pub(super) fn life_of_a_volume(operator: &mut Operator<'_>) -> Result<()> {
     let world = operator.world;
     let line = format!("volume create scratch --size 1MiB {}", placement(operator, 2));
     operator.make(Near, &line, &["scratch"])?;
+    operator.must(Near, "volume create scratch --size 1MiB --if-missing")?;
     let group = Group::new(&["scratch"], operator.below(usize::MAX) as u64);
     group.timeline().may_lose_unflushed = world.home.timeline().may_lose_unflushed;
     world.resume(Near, &group)?;
