@@ -61,6 +61,12 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
         fs::create_dir(fleet.home("large"))?;
         must(fleet, &format!("pool add fast --node n1 --dir {}", fleet.home("large").display()))?;
         must(fleet, &format!("pool add fast --node n2 --dir {}", small.path().display()))?;
+        // As if its file system were not mounted.
+        let again = format!("pool add fast --node n1 --dir {}", fleet.home("large").display());
+        must(fleet, &again)?;
+        fs::remove_file(fleet.home("large").join(".blkrepl-pool"))?;
+        refused(&ask(fleet, &again)?, &["mount its file system", "--replaced"])?;
+        must(fleet, &format!("{again} --replaced"))?;
         must(fleet, "volume create live --size 4MiB --replicas n2,n1")?;
         create_full(fleet, "big", 48)?;
         must(fleet, "snapshot create big@mon")?;

@@ -42,7 +42,8 @@ pub(crate) fn check(dir: &str) -> Result<(), FilesError> {
         return Ok(());
     }
     Err(FilesError::Pool(format!(
-        "{dir} lacks the file {MARK}; mount its file system. If that was replaced, repeat `blkrepl pool add`"
+        "{dir} lacks the file {MARK}; mount its file system. If that was replaced, repeat `blkrepl pool add` \
+         with --replaced"
     )))
 }
 

@@ -18,7 +18,7 @@ use super::Operations;
 use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::{check_level, find_node};
-use crate::cluster::rpc::CALL_TIMEOUT;
+use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::events::NewEvent;
 
 /// How long a node may take for a call that runs commands of LVM.
@@ -76,8 +76,23 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &PoolAdd) -> Result<Done
     let op = PoolOp::Add { name: name.clone(), nodes: nodes.clone(), backing: backing.clone() };
     ops.cluster.judge(ClusterOp::Pool(op.clone()))?;
     ops.cluster.check_quorum().await?;
-    let asked = nodes.iter().map(|&id| (id, id, calls::AcceptPool { backing: backing.clone() })).collect();
+    // A repeated command must not mark the empty mount point of a pool whose file system is not mounted.
+    let is_marked = |id: &NodeId| {
+        request.dir.is_some() && !request.replaced && state.pools.of(*id).any(|(pool, _)| pool == name)
+    };
+    let (marked, new): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().copied().partition(is_marked);
+    let asked = new.iter().map(|&id| (id, id, calls::AcceptPool { backing: backing.clone() })).collect();
     let mut answers = ops.cluster.call_all(asked, POOL_CALL_TIMEOUT).await;
+    let asked = marked.iter().map(|&id| (id, id, calls::Measure { known: state.applied })).collect();
+    let room_in = |all: Vec<StorageView>| {
+        let pool = all.into_iter().find(|storage| storage.pool.as_ref() == Some(name));
+        let (room, error) = pool.map_or((None, None), |pool| (pool.room, pool.error));
+        room.ok_or_else(|| {
+            CallError::Refused(error.unwrap_or_else(|| "it has not measured the pool".into()).into())
+        })
+    };
+    let measured = ops.cluster.call_all(asked, POOL_CALL_TIMEOUT).await;
+    answers.extend(measured.into_iter().map(|(id, all)| (id, all.and_then(room_in))));
     answers.sort_by_key(|(id, _)| *id);
     let (mut rooms, mut reasons) = (Vec::new(), Vec::new());
     for (id, answer) in answers {

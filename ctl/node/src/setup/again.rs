@@ -35,6 +35,13 @@ pub fn existing(site: &Site<'_>, wanted: &Wanted<'_>, extras: Extras) -> anyhow:
         Wanted::First(name) => (None, name.map_or_else(host_name, str::to_owned)),
         Wanted::Joined(token) => (token, token.map_or(&has.name, |token| &token.name).clone()),
     };
+    anyhow::ensure!(
+        token.is_some() || has_store(&has),
+        "{} exists, but {} has no store; mount the file system of that directory. Only if this node never ran, remove \
+         it with `blkrepl uninit`",
+        has.file.display(),
+        has.dir.display()
+    );
     // A `join` that was cut short goes on.
     if !has_store(&has) || token.is_some() && join::is_unused(&has.dir, has.id) {
         return Ok(None);

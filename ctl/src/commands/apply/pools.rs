@@ -38,7 +38,7 @@ pub(super) fn add(draft: &mut Draft<'_>) {
                 Backing::Lvm { .. } => (None, Some(backing.to_string())),
             };
             draft.step(Step::Change(
-                PoolAdd { pool: pool.clone(), nodes: vec![node.clone()], dir, lvm }.into(),
+                PoolAdd { pool: pool.clone(), nodes: vec![node.clone()], dir, lvm, replaced: false }.into(),
             ));
         }
     }
