@@ -78,6 +78,14 @@ impl<'a> NewVolume<'a> {
         self.found.is_some()
     }
 
+    /// Fails if the cluster would refuse to create the volume. A node of an older release cannot be asked that.
+    pub fn try_out(&self) -> Result<()> {
+        if self.found.is_none() && self.request.fill.is_some() {
+            create_volume(self.admin, &request::VolumeCreate { dry_run: true, ..self.request.clone() })?;
+        }
+        Ok(())
+    }
+
     /// The record that an earlier run of the command has left.
     fn own_fill(&self) -> Option<&Fill> {
         let source = self.request.fill.as_ref()?.source;

@@ -73,6 +73,13 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
         let clone = ask(fleet, "volume create copy --from big@mon --replicas n1,n2 --json")?;
         refused(&clone, &["brings 48 MiB to n2"])?;
         ensure!(clone.stdout.contains("no_room") && ask(fleet, "volume show copy")?.code() == 1);
+        let backups = fleet.home("backups");
+        fs::create_dir(&backups)?;
+        must(fleet, &format!("backup big --to {}", backups.display()))?;
+        let restore = format!("restore --from {} --as copy --dry-run --replicas", backups.display());
+        refused(&ask(fleet, &format!("{restore} n1,n2"))?, &["brings 48 MiB to n2"])?;
+        must(fleet, &format!("{restore} n1"))?;
+        ensure!(ask(fleet, "volume show copy")?.code() == 1, "a dry run has made the volume");
 
         // There is room for two of them.
         let volumes = ["a", "b", "c", "d", "e"];
@@ -110,7 +117,18 @@ fn copies_and_clones_are_refused_before_they_fill_a_pool() {
             &["its limit is 150%"],
         )?;
         must(fleet, "volume create within --size 8MiB --replicas n2")?;
+        // There is room for one of them.
+        let grown = std::thread::scope(|scope| {
+            let grow =
+                |volume| scope.spawn(move || ask(fleet, &format!("volume resize {volume} --size +12MiB")));
+            ["live", "within"]
+                .map(grow)
+                .map(|grown| grown.join().expect("no panic").map(|done| done.code()).ok())
+        });
+        ensure!(grown.contains(&Some(0)) && grown.contains(&Some(1)), "{grown:?}");
         let (file, exported) = (fleet.home("cluster.toml"), must(fleet, "export")?);
+        fs::write(&file, format!("{exported}\n[volume.over]\nsize = \"48MiB\"\nreplicas = [\"n2\"]\n"))?;
+        refused(&ask(fleet, &format!("apply {} --dry-run", file.display()))?, &["on n2 would add up to"])?;
         fs::write(&file, &exported)?;
         must(fleet, "pool set fast --overbook none")?;
         must(fleet, &format!("apply {}", file.display()))?;

@@ -176,7 +176,7 @@ requests! {
     PoolRemove { pool, nodes } -> Done, Change, FullNode;
     VolumeCreate {
         volume, size, replicas, durability, checksums, spec, overwrite, pool, disks, copies, if_missing,
-        fill, fill_bytes: _
+        dry_run, fill, fill_bytes: _
     } -> Done, Change, FullNode;
     VolumeAdopt { new, adopt } -> Done, Change, FullNode;
     VolumeFill { volume, id: _, unfinished: _, fill, fill_bytes: _ } -> Done, Change, FullNode;

@@ -60,6 +60,9 @@ pub struct VolumeCreate {
     /// Succeed if the volume exists and has all that the request names.
     #[serde(default, skip_serializing_if = "is_false")]
     pub if_missing: bool,
+    /// Make all checks, and create nothing.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub dry_run: bool,
     /// The content that the caller is going to write. It ends its work with [`VolumeFill`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fill: Option<Fill>,

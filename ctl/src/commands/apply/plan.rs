@@ -43,6 +43,7 @@ impl Plan {
         risks::of_services(&mut draft);
         schedules::plan(&mut draft);
         volumes::delete(&mut draft);
+        pools::check_booking(&mut draft);
         pools::remove(&mut draft);
         draft.places.check()?;
         draft.plan.report.compare(now, &draft.target);

@@ -1,6 +1,7 @@
 //! Plans the steps for the tables `[pool.NAME]`, and says where a new replica will lie.
 
 use blkrepl_api::request::{PoolAdd, PoolRemove, PoolSet};
+use blkrepl_api::size::bytes;
 use blkrepl_cluster::Level;
 use blkrepl_cluster::pools::Backing;
 
@@ -58,6 +59,34 @@ fn limit(draft: &mut Draft<'_>) {
             }
             let (overbook_percent, warn_percent) = (Some(new.overbook_percent), Some(new.warn_percent));
             draft.step(Step::Change(PoolSet { pool, overbook_percent, warn_percent }.into()));
+        }
+    }
+}
+
+/// Refuses a file whose volumes would overbook a pool that exists. Volumes with `copies` have no nodes yet.
+pub(super) fn check_booking(draft: &mut Draft<'_>) {
+    for node in &draft.present.status.nodes {
+        for (pool, room) in node.storage.iter().filter_map(|storage| storage.pool.as_ref().zip(storage.room))
+        {
+            let is_only = node.storage.iter().filter(|storage| storage.pool.is_some()).count() == 1;
+            let lies_there = |(name, volume): &(&String, &Volume)| {
+                let is_new = !draft.present.setup.volumes.contains_key(*name) && volume.copies.is_none();
+                (volume.replicas.contains(&node.name) || is_new && volume.replicas.is_empty())
+                    && volume.place(&node.name).map_or(is_new && is_only, |place| place == pool)
+            };
+            let [before, after] = [&draft.present.setup.volumes, &draft.target.volumes].map(|volumes| {
+                volumes
+                    .iter()
+                    .filter(lies_there)
+                    .fold(0, |sum: u64, (_, volume)| sum.saturating_add(volume.size))
+            });
+            let most =
+                draft.target.pool_limits.get(pool).and_then(|limits| limits.most_booked(room.size_bytes));
+            if let Some(most) = most.filter(|most| after > before.max(*most)) {
+                let (name, after, most) = (&node.name, bytes(after), bytes(most));
+                let why = format!("its volumes on {name} would add up to {after}, and its limit is {most}");
+                draft.places.wrong_in(&["pool", pool], why);
+            }
         }
     }
 }

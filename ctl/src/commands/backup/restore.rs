@@ -52,7 +52,7 @@ pub(crate) struct RestoreArgs {
     names: Names,
     #[command(flatten)]
     placement: PlacementArgs,
-    /// Print which backup would be restored, and change nothing.
+    /// Print which backup would be restored, check each new volume, and change nothing.
     #[arg(long)]
     dry_run: bool,
 }
@@ -106,7 +106,9 @@ impl RestoreArgs {
             lines += &format!("\n{} as {name}{kept}, {}", image.volume, bytes(image.size));
             volumes.push(RestoredVolume { image: ImageView::of(image, None), name: name.clone() });
         }
-        if !self.dry_run {
+        if self.dry_run {
+            planned.iter().try_for_each(|(new, _)| new.try_out())?;
+        } else {
             console::err(format_args!("restoring {which}"));
             fill(planned, &directory, interrupt)?;
         }

@@ -60,8 +60,7 @@ impl PlacementArgs {
             disks: self.disk.clone(),
             copies: self.copies,
             if_missing: self.if_missing,
-            fill: None,
-            fill_bytes: None,
+            ..Default::default()
         }
     }
 

@@ -201,6 +201,13 @@ impl PoolLimits {
         *self == Self::default()
     }
 
+    /// The most bytes that the replicas in a pool of `size` bytes may add up to; `None` without a limit.
+    #[must_use]
+    pub fn most_booked(self, size: u64) -> Option<u64> {
+        let most = u128::from(size) * u128::from(self.overbook_percent) / 100;
+        (self.overbook_percent > 0).then(|| u64::try_from(most).unwrap_or(u64::MAX))
+    }
+
     /// Checks the range of the fill level.
     ///
     /// # Errors

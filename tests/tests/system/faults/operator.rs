@@ -19,8 +19,17 @@ use super::locked;
 use super::world::{CLIENT, Counted, End, LIMIT, Machine, Site, World};
 
 /// Kinds of refusals that a fault can be the reason of. A client that has left stays attached if its primary dies.
-const PASSING: [&str; 8] =
-    ["no_quorum", "not_in_sync", "unreachable", "uncertain", "failed", "in_use", "overtaken", INTERRUPTED];
+const PASSING: [&str; 9] = [
+    "no_quorum",
+    "no_room",
+    "not_in_sync",
+    "unreachable",
+    "uncertain",
+    "failed",
+    "in_use",
+    "overtaken",
+    INTERRUPTED,
+];
 /// In place of a kind, for a command that the test has ended with a signal.
 const INTERRUPTED: &str = "interrupted";
 const RETRY_PAUSE: Duration = Duration::from_millis(400);

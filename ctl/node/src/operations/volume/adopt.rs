@@ -64,6 +64,9 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &VolumeAdopt) -> Resu
             "an adopted volume has its content, and its nodes are named with --replicas",
         ));
     }
+    if wanted.dry_run {
+        return Err(Refusal::invalid("an adoption has no dry run"));
+    }
     let disks = wanted.disks.iter().chain([adopt]).cloned().collect();
     let _turn = match begin(ops, &VolumeCreate { disks, ..wanted.clone() }, false).await? {
         Begun::Turn(turn) => turn,

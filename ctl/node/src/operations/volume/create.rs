@@ -95,6 +95,9 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
         Some(plan) => plan,
         None => plan(ops, wanted, &turn.replicas).await?,
     };
+    if wanted.dry_run {
+        return Ok(Done::of_cluster(format!("volume {} would be created{}", wanted.volume, plan.remarks)));
+    }
     if let Some(zeroed) = reservation::zero_first(ops, &plan).await? {
         let (name, first) = (&wanted.volume, ops.state().node_label(plan.first));
         let text = match zeroed {
@@ -127,7 +130,9 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
     let sites = sites::of_new(&state, wanted, &nodes)?;
     let mut new = NewVolume { sites, ..new_volume(&state, &wanted.volume, wanted.size, nodes)? };
     let described = Described::of(ops, wanted, &new).await?;
-    new.known = reservation::supersede(ops, new.file_stem()).await?;
+    if !wanted.dry_run {
+        new.known = reservation::supersede(ops, new.file_stem()).await?;
+    }
     let examine = |id| calls::Examine { new: Box::new(new.clone()), overwrite: overwrite.contains(&id) };
     let asked = new.replicas.iter().map(|&id| (id, id, examine(id))).collect();
     let mut results = ops.cluster.call_all(asked, examine_timeout(&new)).await;
@@ -144,20 +149,38 @@ async fn plan(ops: &Arc<Operations>, wanted: &VolumeCreate, named: &[String]) ->
     let is_named = !wanted.replicas.is_empty();
     let survey = DiskSurvey { state: &state, first, is_named, overwrite: &overwrite, asked };
     survey.judge()?;
-    for (&node, asked) in &survey.asked {
-        let site = new.sites.get(&node);
-        if matches!(asked, Examination::Found(found) if site.is_some() || found.is_unnamed) {
-            room::claim(&ops.cluster, node, &new.name, site, wanted.size, wanted.fill_bytes.unwrap_or(0))
-                .await?;
-        }
-    }
+    claim_room(ops, wanted, &new, &survey).await?;
     let home = new.home.as_ref().map_or_else(String::new, |home| {
         format!(". Another volume had this name, so the files and the section in node.toml are named {home}")
     });
     let chosen = wanted.copies.map_or_else(String::new, |_| format!(" on {}", named.join(" and ")));
     let remarks = format!("{chosen}{}{home}", survey.remarks());
-    let _hold = reservation::reserve(ops, &mut new).await?;
+    let _hold = if wanted.dry_run { None } else { reservation::reserve(ops, &mut new).await? };
     Ok(Plan { wanted: wanted.clone(), described, new, first, remarks, _hold })
+}
+
+/// Claims room on all nodes, or on none.
+async fn claim_room(
+    ops: &Operations,
+    wanted: &VolumeCreate,
+    new: &NewVolume,
+    survey: &DiskSurvey<'_>,
+) -> Result<(), Refusal> {
+    let (mut nodes, mut claimed) = (Vec::new(), Ok(()));
+    for (&node, asked) in &survey.asked {
+        let site = new.sites.get(&node);
+        if claimed.is_ok() && matches!(asked, Examination::Found(found) if site.is_some() || found.is_unnamed)
+        {
+            claimed =
+                room::claim(&ops.cluster, node, &new.name, site, wanted.size, wanted.fill_bytes.unwrap_or(0))
+                    .await;
+            nodes.push(node);
+        }
+    }
+    if claimed.is_err() || wanted.dry_run {
+        room::release(&ops.cluster, &nodes, &new.name).await;
+    }
+    claimed
 }
 
 /// How long a node may take to inspect the place for its replica.

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use blkrepl_api::Refusal;
 use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::storage::{Room, StorageView};
+use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::pools::Site;
 use blkrepl_cluster::{ClusterState, Level, NodeKind};
 use blkrepl_core::types::{NodeId, REPLICAS_MAX, VolumeId};
@@ -56,7 +56,7 @@ impl Measured {
         (size, needed): (u64, u64),
         promised: &[Promise],
         is_wanted: impl Fn(NodeId) -> bool,
-    ) -> (Vec<NodeId>, Vec<String>) {
+    ) -> (Vec<NodeId>, Vec<Refusal>) {
         let new = state
             .volumes
             .differences(&self.state.volumes)
@@ -77,7 +77,7 @@ impl Measured {
                         + promised.iter().filter(|(on, _)| *on == node).count();
                     fit.push(Candidate { node, has_pool, room, replicas });
                 }
-                Err(why) => unfit.push(why.text),
+                Err(why) => unfit.push(why),
             }
         }
         fit.sort_by_key(|one| Reverse((one.has_pool, one.room.unpromised())));
@@ -111,7 +111,9 @@ impl Measured {
             storage.room.ok_or_else(|| format!("{label}: {}", storage.error.clone().unwrap_or_default()))?;
         if room.free_bytes < needed {
             // No figures: a reason that changes would be recorded again at each try.
-            return Err(format!("{label} has too little free room; see `blkrepl status`").into());
+            return Err(
+                RefusalKind::NoRoom.with(format!("{label} has too little free room; see `blkrepl status`"))
+            );
         }
         pool.iter().try_for_each(|pool| check_booking(state, node, (pool, room.size_bytes), "", more))?;
         Ok((pool.is_some(), room))
@@ -142,7 +144,10 @@ impl Measured {
             let can =
                 if chosen.is_empty() { "no node".into() } else { format!("only {}", chosen.join(" and ")) };
             let text = [format!("{copies} copies need {copies} data nodes, and {can} can take one")];
-            return Err(text.into_iter().chain(unfit).collect::<Vec<_>>().join("; ").into());
+            let lacks_room = unfit.iter().any(|why| why.kind == RefusalKind::NoRoom);
+            let text =
+                Vec::from_iter(text.into_iter().chain(unfit.into_iter().map(|why| why.text))).join("; ");
+            return Err(if lacks_room { RefusalKind::NoRoom } else { RefusalKind::Failed }.with(text));
         }
         chosen.truncate(copies);
         Ok(chosen)
@@ -176,6 +181,6 @@ mod tests {
         };
         assert_eq!([rank(0, &[(two, 70)]).0, rank(0, &[(two, 90)]).0], [[two, one], [one, two]]);
         let (fit, unfit) = rank(550, &[]);
-        assert!(fit == [two] && unfit[0].starts_with("n1 has too little free room"), "{unfit:?}");
+        assert!(fit == [two] && unfit[0].text.starts_with("n1 has too little free room"), "{unfit:?}");
     }
 }

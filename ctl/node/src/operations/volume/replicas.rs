@@ -321,9 +321,10 @@ async fn examine(
                 .into());
             }
             if is_unnamed && !as_file && leaves_pool {
+                let or = if placing.instead_of.is_some() { "" } else { ", or add --as-file" };
                 return Err(format!(
                     "volume {name} is in a pool, but would be a file in the directory of {on_name}. Give that node a \
-                     pool (`blkrepl pool add`), or add --as-file"
+                     pool (`blkrepl pool add`){or}"
                 )
                 .into());
             }

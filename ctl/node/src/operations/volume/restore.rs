@@ -115,11 +115,12 @@ async fn take(
     let whole = volume.geometry.size() + volume.geometry.store_size();
     let needed = room::taken_by_primary(&ops.cluster, volume).await.unwrap_or(whole);
     let measured = Measured::now(ops, is_free).await;
-    let (fit, mut reasons) =
+    let leaves_pool = state.pools.site(volume.id, away).is_some_and(|site| site.pool().is_some());
+    let (fit, unfit) =
         measured.rank(state, wish, Some(volume.id), (volume.geometry.size(), needed), &[], is_free);
+    let mut reasons = Vec::from_iter(unfit.into_iter().map(|why| why.text));
     for node in fit {
-        let placing =
-            Placing { overwrite: false, as_file: false, wish, instead_of: Some(away), leaves_pool: false };
+        let placing = Placing { overwrite: false, as_file: false, wish, instead_of: Some(away), leaves_pool };
         match replicas::add_on(ops, state, volume, node, placing).await {
             Ok(_) => return Ok(()),
             // No figures: a reason that changes would be recorded again at each try.

@@ -52,18 +52,16 @@ pub(super) fn check_booking(
     volume: &str,
     more: u64,
 ) -> Result<(), Refusal> {
-    let percent = state.pools.limits_of(pool).overbook_percent;
+    let limits = state.pools.limits_of(pool);
     let is_there = |v: &&VolumeRecord| {
         v.name != volume && state.pools.site(v.id, node).and_then(Site::pool) == Some(pool)
     };
     let booked =
         || state.volumes.values().filter(is_there).fold(more, |sum, v| sum.saturating_add(v.geometry.size()));
-    let most = (pool_size / 100)
-        .saturating_mul(percent.into())
-        .saturating_add(pool_size % 100 * u64::from(percent) / 100);
-    if percent == 0 || booked() <= most {
+    if limits.most_booked(pool_size).is_none_or(|most| booked() <= most) {
         return Ok(());
     }
+    let percent = limits.overbook_percent;
     Err(RefusalKind::NoRoom.with(format!(
         "the volumes in pool {pool} of {} would add up to {}, and its limit is {percent}% of {}. Choose another \
          pool or node, or see `blkrepl pool set --help`",
@@ -96,6 +94,13 @@ pub(super) async fn claim(
     }
 }
 
+/// Ends the claims for a volume that will not be made.
+pub(super) async fn release(cluster: &Arc<Cluster>, nodes: &[NodeId], volume: &str) {
+    let call = calls::ClaimRoom { volume: volume.into(), pool: None, size: 0, bytes: 0 };
+    let asked = nodes.iter().map(|&node| (node, node, call.clone())).collect();
+    let _lapse_by_themselves = cluster.call_all(asked, CALL_TIMEOUT).await;
+}
+
 /// As [`claim`], for each replica of an existing volume that lies in a pool.
 pub(super) async fn claim_for(
     cluster: &Cluster,
@@ -114,6 +119,10 @@ pub(super) async fn claim_for(
 impl Handler<calls::ClaimRoom> for Operations {
     async fn handle(self: &Arc<Self>, call: calls::ClaimRoom) -> Result<(), Refusal> {
         let calls::ClaimRoom { volume, pool, size, bytes: wanted } = call;
+        if size == 0 {
+            lock(&self.reservations.claims.0).remove(&volume);
+            return Ok(());
+        }
         // A copy that ends during the measurement still counts.
         let (state, me) = (self.state(), self.config.id);
         let capacity = self.volumes.measure().await;
@@ -130,9 +139,18 @@ impl Handler<calls::ClaimRoom> for Operations {
             capacity.places.iter().find(|(of, _)| *of == id)?.1.taken_bytes
         };
         let mut claims = lock(&self.reservations.claims.0);
+        let now = self.state();
+        // The part of a claimed size that the cluster state does not show yet.
+        let unbooked = |name: &str, claim: &Claim| {
+            let record = now.volume_by_name(name).filter(|record| record.replica(me).is_some());
+            let pending = claim.size.saturating_sub(record.map_or(0, |record| record.geometry.size()));
+            if claim.since.elapsed() < PENDING_TIMEOUT { pending } else { 0 }
+        };
         claims.retain(|name, claim| match here(name) {
             _ if *name == volume => false,
-            Some((record, replica)) => replica.last_member.is_none() || record.unfinished().is_some(),
+            Some((record, replica)) => {
+                replica.last_member.is_none() || record.unfinished().is_some() || unbooked(name, claim) > 0
+            }
             None => claim.since.elapsed() < PENDING_TIMEOUT,
         });
         let to_come = |name: &str, bytes: u64| bytes.saturating_sub(taken(name).unwrap_or(0));
@@ -143,9 +161,9 @@ impl Handler<calls::ClaimRoom> for Operations {
         let spare = if has_others { SPARE_MAX.min(room.size_bytes / SPARE_PART) } else { 0 };
         let left = room.free_bytes.saturating_sub(claimed).saturating_sub(spare);
         if let Some(name) = &pool {
-            let pending = claims.iter().filter(|(other, claim)| claim.pool == pool && here(other).is_none());
-            let more = pending.fold(size, |sum, (_, claim)| sum.saturating_add(claim.size));
-            check_booking(&state, me, (name, room.size_bytes), &volume, more)?;
+            let pending = claims.iter().filter(|(_, claim)| claim.pool == pool);
+            let more = pending.fold(size, |sum, (other, claim)| sum.saturating_add(unbooked(other, claim)));
+            check_booking(&now, me, (name, room.size_bytes), &volume, more)?;
         }
         // A volume group gives a replica all its room at once.
         if to_come(&volume, wanted) > left && storage.kind != StorageKind::Lvm {

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use blkrepl_api::Refusal;
 use blkrepl_api::size::bytes;
+use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::pools::Site;
 use blkrepl_cluster::{ClusterState, VolumeRecord};
 use blkrepl_core::types::{Member, NodeId, STORE_UNIT, Store, StoreGrowth};
@@ -94,7 +94,7 @@ impl<'a> Reports<'a> {
     /// Fails, with all reasons, if a node has no place for a store of `size` bytes, or if a member cannot prepare it or
     /// does not answer. `is_unasked`: the store may take at most half of a disk that others use too.
     pub(super) fn check(&self, size: u64, is_unasked: bool) -> Result<(), Refusal> {
-        let mut reasons = Vec::new();
+        let (mut reasons, mut kind) = (Vec::new(), RefusalKind::Failed);
         for (node, report) in &self.reports {
             let (name, is_member) = (self.state.node_label(*node), self.record.member(*node).is_some());
             let why = match report {
@@ -105,7 +105,10 @@ impl<'a> Reports<'a> {
                     None
                 }
                 Err(_) => None,
-                Ok(SpaceReport { obstacle: Some(Obstacle::Room(why)), .. }) => Some(why.clone()),
+                Ok(SpaceReport { obstacle: Some(Obstacle::Room(why)), .. }) => {
+                    kind = RefusalKind::NoRoom;
+                    Some(why.clone())
+                }
                 Ok(SpaceReport { obstacle: Some(Obstacle::State(why)), .. }) if is_member => {
                     Some(why.clone())
                 }
@@ -122,7 +125,8 @@ impl<'a> Reports<'a> {
                 Ok(SpaceReport { room: Some(room), pending, .. }) => {
                     let fills = is_unasked && pending.is_none() && size > room.modest.max(room.most / 2);
                     let full = || format!("{} would fill its disk; {}", room.path.display(), room.advice);
-                    room.check(size).err().map(|why| why.to_string()).or_else(|| fills.then(full))
+                    let why = room.check(size).err().map(|why| why.to_string()).or_else(|| fills.then(full));
+                    why.inspect(|_| kind = RefusalKind::NoRoom)
                 }
                 Ok(_) => None,
             };
@@ -132,7 +136,7 @@ impl<'a> Reports<'a> {
             return Ok(());
         }
         let (name, size) = (&self.record.name, bytes(size));
-        Err(format!("volume {name} cannot get {size} of snapshot space. {}", reasons.join(". ")).into())
+        Err(kind.with(format!("volume {name} cannot get {size} of snapshot space. {}", reasons.join(". "))))
     }
 
     /// Names the nodes that are still preparing `store`, with their progress; `None` if there are none.
