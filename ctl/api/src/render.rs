@@ -271,6 +271,7 @@ pub fn volume(v: &VolumeView) -> String {
 
 fn service(v: &VolumeView) -> &'static str {
     match (v.serving, v.demoted) {
+        (true, _) if v.unfinished().is_some() => "unfinished",
         (true, _) => "serving",
         (false, true) => "demoted",
         (false, false) => "no service",

@@ -132,7 +132,7 @@ pub fn parse_percent(text: &str) -> Result<u32, Refusal> {
     let percent = text.trim().strip_suffix('%').and_then(|number| number.trim().parse().ok());
     percent
         .filter(|percent| *percent > 0)
-        .ok_or_else(|| Refusal::invalid("give a whole number with %, such as 85% or 200%"))
+        .ok_or_else(|| Refusal::invalid("give a whole number above 0 with %, such as 85% or 200%"))
 }
 
 /// As [`parse_percent`], and `none` is 0.

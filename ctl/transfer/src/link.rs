@@ -142,9 +142,13 @@ impl<'a> Link<'a> {
     }
 
     fn learn(&mut self, status: &StatusView) -> Result<(), Refusal> {
-        let known = || status.volumes.iter().map(|volume| volume.name.as_str());
         let volume = status.volumes.iter().find(|volume| volume.name == self.volume);
-        let volume = volume.ok_or_else(|| Refusal::unknown_volume(&self.volume, known()))?;
+        let name = &self.volume;
+        let volume = volume
+            .ok_or_else(|| RefusalKind::NotFound.with(format!("no volume is named '{name}' any more")))?;
+        if self.export.contains(EXPORT_MARK) && volume.unfinished().is_none() {
+            return Err(RefusalKind::Exists.with(format!("volume {name} is no longer being filled")));
+        }
         let mut nodes = Vec::from_iter(&status.nodes);
         nodes.retain(|node| volume.replicas.iter().any(|replica| replica.node == node.name));
         nodes.sort_by_key(|node| volume.primary.as_ref() != Some(&node.name));

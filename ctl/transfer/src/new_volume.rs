@@ -106,8 +106,36 @@ impl<'a> NewVolume<'a> {
         content: impl FnOnce(&mut VolumeWriter<'_>) -> Result<()>,
         complete: impl FnOnce() -> Result<()>,
     ) -> Result<Done> {
+        // With `if_missing`, a command joins another run of itself that has come first, and takes that run's result.
+        let (new, begun) = match self.begin() {
+            Ok(begun) => (self, begun),
+            Err(error) => {
+                let new = self.planned_again().ok_or(error)?;
+                if let Some(done) = new.finished() {
+                    return Ok(done);
+                }
+                let begun = new.begin()?;
+                (new, begun)
+            }
+        };
+        let filled = new.finish(begun, content, complete);
+        filled.or_else(|error| new.planned_again().and_then(|new| new.finished()).ok_or(error))
+    }
+
+    /// The plan of a command with `if_missing`, if its volume exists with its fill now.
+    fn planned_again(&self) -> Option<Self> {
+        let Fill { source, what, .. } = self.request.fill.clone().filter(|_| self.request.if_missing)?;
+        let new = Self::plan(self.admin, self.request.clone(), source, what, self.interrupt).ok()?;
+        new.own_fill().is_some().then_some(new)
+    }
+
+    fn finish(
+        &self,
+        (volume, text): (VolumeView, String),
+        content: impl FnOnce(&mut VolumeWriter<'_>) -> Result<()>,
+        complete: impl FnOnce() -> Result<()>,
+    ) -> Result<Done> {
         let name = &self.request.volume;
-        let (volume, text) = self.begin()?;
         if let Err(error) = self.write(content) {
             if !self.exists() && self.delete(&volume).is_ok() {
                 return Err(retold(&error, |why| format!("{why}. Volume {name} was not created")));

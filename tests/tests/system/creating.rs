@@ -107,6 +107,31 @@ fn a_creation_that_is_cut_short_and_repeated_gives_what_was_asked_for() {
 }
 
 #[test]
+fn a_fill_can_be_repeated_while_it_runs_and_after_a_newer_backup() {
+    with_fleet("creating_beside", |fleet| {
+        with_source(fleet, 1)?;
+        let fleet = &*fleet;
+        thread::scope(|scope| {
+            let clone = |_| scope.spawn(|| must(fleet, "volume create twin --from db@mon --if-missing"));
+            [1, 2, 3].map(clone).into_iter().try_for_each(|clone| clone.join().expect("no panic").map(drop))
+        })?;
+        check_content(fleet, "twin", 7)?;
+
+        let backups = fleet.home("backups");
+        fs::create_dir(&backups)?;
+        let backup = format!("backup db --to {}", backups.display());
+        let restore = format!("restore --from {} --as old", backups.display());
+        must(fleet, &backup)?;
+        must(fleet, &restore)?;
+        connect_any(&fleet.targets_of("db", &["n1"]), FAILOVER_LIMIT)?.write(0, &[8; 4096])?;
+        must(fleet, &backup)?;
+        refused(&ask(fleet, "n1", &restore)?, &["is of the older backup", "add --if-missing"])?;
+        ensure!(must(fleet, &format!("{restore} --if-missing"))?.contains("exists already"));
+        check_content(fleet, "old", 7)
+    });
+}
+
+#[test]
 fn an_existing_volume_is_taken_only_if_it_is_what_was_asked_for() {
     with_fleet("creating_again", |fleet| {
         with_source(fleet, 2)?;
@@ -151,6 +176,8 @@ fn an_existing_volume_is_taken_only_if_it_is_what_was_asked_for() {
             Ok(())
         })?;
         let words = ["half is not finished: it is to hold the snapshot mon"];
+        refused(&ask(fleet, "n1", "volume resize half --size 8MiB")?, &words)?;
+        ensure!(must(fleet, "volume list")?.contains("unfinished"));
         for line in ["volume create half --from db@tue", "volume create half --size 4MiB --if-missing"] {
             refused(&ask(fleet, "n1", line)?, &words)?;
         }

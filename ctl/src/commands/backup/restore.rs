@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use blkrepl_api::overview::words::span;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, parse_volumes};
@@ -86,7 +86,17 @@ impl RestoreArgs {
         let interrupt = &Interrupt::install().context("cannot handle signals")?;
         let directory = Directory::for_reading(&self.from, interrupt)?;
         let volumes = self.volumes(directory.manifest())?;
-        let backup = self.backup(directory.manifest(), &volumes)?;
+        let mut backup = self.backup(directory.manifest(), &volumes)?;
+        let begun = self.begun_with(invocation, directory.manifest(), &volumes)?;
+        if let Some((name, begun)) = begun.filter(|(_, begun)| begun.id() != backup.id()) {
+            let text = format!(
+                "volume {name} is of the older backup of {}. To keep to that backup, add --if-missing; for the newest \
+                 one, choose another name",
+                when::shown(begun.time())
+            );
+            ensure!(self.placement.if_missing, RefusalKind::Exists.with(text));
+            backup = begun;
+        }
         let images = Vec::from_iter(volumes.iter().filter_map(|volume| backup.image_of(volume)));
         let (id, time) = (backup.id(), backup.time());
         let which =
@@ -111,6 +121,10 @@ impl RestoreArgs {
         } else {
             console::err(format_args!("restoring {which}"));
             fill(planned, &directory, interrupt)?;
+            // Another run of the command may have done a part of the work.
+            self.names
+                .iter()
+                .try_for_each(|name| invocation.volume(name)?.unfinished().map_or(Ok(()), Err))?;
         }
         let verb = if self.dry_run { "would restore" } else { "restored" };
         let restored = Restored { id, time, volumes, text: format!("{verb} {which}{lines}") };
@@ -144,6 +158,25 @@ impl RestoreArgs {
             )));
         }
         Ok(volumes.clone())
+    }
+
+    /// The backup from which an earlier run without `--at` has filled the first volume, or begun to, and that volume.
+    fn begun_with<'m>(
+        &self,
+        invocation: &Invocation,
+        manifest: &'m Manifest,
+        volumes: &[String],
+    ) -> Result<Option<(&String, Backup<'m>)>> {
+        let (Some(name), Some(old), None) = (self.names.first(), volumes.first(), self.at) else {
+            return Ok(None);
+        };
+        invocation.catch_up();
+        let found =
+            invocation.partial_status(&[name])?.volumes.into_iter().find(|volume| volume.name == *name);
+        let source = found.and_then(|volume| volume.fill).map(|fill| fill.source);
+        let is_it =
+            |backup: &Backup<'_>| backup.covers(volumes) && Some(member_id(backup.id(), old)) == source;
+        Ok(manifest.backups().into_iter().find(is_it).map(|backup| (name, backup)))
     }
 
     /// The newest backup of all `volumes` that `--at` allows.

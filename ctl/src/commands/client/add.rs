@@ -104,11 +104,12 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
                 text,
             );
         }
-        let text = |ends: bool| if ends { "expires" } else { "never expires" }.into();
-        found.add("a certificate that", client.certificate_ends.is_some(), Some(args.valid.is_some()), text);
+        let text = |ends: bool| if ends { "with an end" } else { "without an end" }.into();
+        found.add("a certificate", client.certificate_ends.is_some(), Some(args.valid.is_some()), text);
         found.check("client", name)?;
-        let text =
-            format!("client {name} exists already; if its files are lost, repeat the command with --replace");
+        let text = format!(
+            "client {name} exists already; if its files are lost, use --replace in place of --if-missing"
+        );
         return Ok(Added { client: name.clone(), dir, text });
     }
     if !args.replace && holds_certificates(&dir) {

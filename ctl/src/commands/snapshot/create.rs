@@ -77,6 +77,9 @@ struct Created {
 
 impl SnapshotCreateArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
+        if self.if_missing && self.point.name.is_none() {
+            return Err(Refusal::invalid("--if-missing needs the snapshot's name, as in VOLUME@NAME").into());
+        }
         let is_taken = |error: &anyhow::Error| {
             error.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.kind == RefusalKind::Exists)
         };

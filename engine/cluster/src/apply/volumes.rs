@@ -58,7 +58,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
             change(state, index, volume, expected_epoch, |s, v| force(s, v, to, lineage, fork_epoch))
         }
         ClusterOp::Resize { volume, expected_epoch, size, prepared } => {
-            change(state, index, volume, expected_epoch, |_, v| resize(v, size, &prepared))
+            change(state, index, volume, expected_epoch, |_, v| {
+                v.check_finished().and_then(|()| resize(v, size, &prepared))
+            })
         }
         ClusterOp::ChangeSettings { volume, expected_epoch, settings } => {
             change(state, index, volume, expected_epoch, |_, v| {

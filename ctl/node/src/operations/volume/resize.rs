@@ -83,6 +83,7 @@ pub(crate) async fn advance(ops: &Arc<Operations>, name: &str, size: u64) -> Res
         ops.cluster.check_current().await?;
         return Ok(resized(&ops.cluster, id, size, format!("volume {name} has {size} bytes already")));
     }
+    record.check_finished()?;
     ops.cluster.check_quorum().await?;
     super::room::claim_for(&ops.cluster, record, size, 0).await?;
     Answers::gather(&ops.cluster, record, size, ResizeStep::Look).await.judge(ResizeStep::Look)?;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blkrepl_api::Refusal;
+use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_cluster::{Refused, User, VolumeRecord};
 
 use crate::cluster::rpc::CALL_TIMEOUT;
@@ -16,7 +16,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The refusal of a command that a client host is in the way of.
 pub(crate) fn used_by(volume: &VolumeRecord, host: &str) -> Refusal {
-    Refused::InUse { volume: volume.name.clone(), by: User::Client(host.into()) }.into()
+    let name = volume.name.clone();
+    let Some(fill) = volume.unfinished() else {
+        return Refused::InUse { volume: name, by: User::Client(host.into()) }.into();
+    };
+    let what = &fill.what;
+    RefusalKind::InUse.with(format!(
+        "a command on {host} is filling volume {name} with {what}; end it, and try again in 10 s"
+    ))
 }
 
 /// Fails if a client uses the volume, also for reading, or another user that `is_in_the_way`. `leave_timeout`: how long
