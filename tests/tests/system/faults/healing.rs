@@ -63,6 +63,12 @@ fn follow(world: &World, site: Site, status: &Status, finding: &Value, number: u
     if asks_for_restart(finding) {
         return operator.restart(world.machine(text(&finding["node"]))?);
     }
+    // The standby has one copy, so rot there can cost one of its own snapshots a block.
+    if (kind, site) == ("snapshot_damaged", Site::Far) && !locked(&world.weather.rotten).is_empty() {
+        let snapshot =
+            text(&finding["text"]).split(' ').find(|word| word.contains('@')).context("no snapshot")?;
+        return operator.type_on(world.far(), &format!("snapshot delete {snapshot}")).map(drop);
+    }
     let Some(line) = advised(advice).nth(number) else { return Ok(()) };
     // The one word that the operator has to fill in.
     let volume = status.volume(text(&finding["subject"]));
