@@ -58,36 +58,39 @@ fn begin(fleet: &Fleet, node: &str, line: &str) -> Result<Proc> {
     Proc::spawn("command", &mut command, &fleet.home("command.log"))
 }
 
-/// Kills the asked node and the command at even steps of the time that the command takes, and repeats the command.
-fn cut_short(fleet: &mut Fleet, line: &str, stem: &str, byte: u8) -> Result<()> {
-    let named = |step: u32| {
-        (format!("{stem}{step}"), format!("{line} {SPEC}").replace("NEW", &format!("{stem}{step}")))
-    };
+/// Kills the asked node and the command at even steps of the time that the command takes, repeats the command, and
+/// calls `check`. Each run has another name for `NEW`, which begins with `stem`.
+fn cut_short(
+    fleet: &mut Fleet,
+    line: &str,
+    stem: &str,
+    check: impl Fn(&Fleet, &str) -> Result<()>,
+) -> Result<()> {
     let begun = Instant::now();
-    ask(fleet, "n3", &named(0).1)?.ok()?;
+    ask(fleet, "n3", &line.replace("NEW", &format!("{stem}0")))?.ok()?;
     let (whole, steps) = (begun.elapsed(), u32::try_from(blkrepl_tests::depth::rounds(4))?);
     for step in 1..=steps {
-        let (name, line) = named(step);
+        let name = format!("{stem}{step}");
+        let line = line.replace("NEW", &name);
         let mut command = begin(fleet, "n3", &line)?;
         thread::sleep(whole * step / (steps + 1));
         fleet.end("n3", Signal::KILL)?;
         let _may_have_ended = command.end(Signal::KILL, SYNC_LIMIT);
         fleet.serve("n3")?;
         wait_for(&line, SYNC_LIMIT, || ask(fleet, "n3", &format!("{line} --if-missing"))?.ok())?;
-        let volume = shown(fleet, &name)?;
-        let has = ["checksums", "labels", "restore_after_s", "allow"].map(|key| volume[key].clone());
-        ensure!(
-            has == [json!(true), json!({"a": "b"}), json!(3600), json!({"web": "read_write"})],
-            "{volume}"
-        );
-        ensure!(
-            volume["settings"]["peer_timeout_ms"] == 3000 && volume["replicas"][1]["node"] == "n2",
-            "{volume}"
-        );
-        if byte > 0 {
-            check_content(fleet, &name, byte)?;
-        }
+        wait_for(&line, FAILOVER_LIMIT, || check(fleet, &name))?;
     }
+    Ok(())
+}
+
+fn check_spec(fleet: &Fleet, name: &str) -> Result<()> {
+    let volume = shown(fleet, name)?;
+    let has = ["checksums", "labels", "restore_after_s", "allow"].map(|key| volume[key].clone());
+    ensure!(has == [json!(true), json!({"a": "b"}), json!(3600), json!({"web": "read_write"})], "{volume}");
+    ensure!(
+        volume["settings"]["peer_timeout_ms"] == 3000 && volume["replicas"][1]["node"] == "n2",
+        "{volume}"
+    );
     Ok(())
 }
 
@@ -99,17 +102,50 @@ fn a_creation_that_is_cut_short_and_repeated_gives_what_was_asked_for() {
         fs::create_dir(&backups)?;
         must(fleet, &format!("backup db --to {}", backups.display()))?;
         must(fleet, &format!("snapshot send db@mon --to {}", stream.display()))?;
-        cut_short(fleet, "volume create NEW --size 4MiB --sharing shared", "plain", 0)?;
-        cut_short(fleet, "volume create NEW --from db@mon", "clone", 7)?;
-        cut_short(fleet, &format!("restore --from {} --as NEW", backups.display()), "restored", 7)?;
-        cut_short(fleet, &format!("snapshot receive NEW --from {}", stream.display()), "received", 7)
+        cut_short(
+            fleet,
+            &format!("volume create NEW --size 4MiB --sharing shared {SPEC}"),
+            "plain",
+            |fleet, name| {
+                ensure!(shown(fleet, name)?["sharing"] == "shared");
+                check_spec(fleet, name)
+            },
+        )?;
+        for (line, stem) in [
+            ("volume create NEW --from db@mon".to_owned(), "clone"),
+            (format!("restore --from {} --as NEW", backups.display()), "restored"),
+            (format!("snapshot receive NEW --from {}", stream.display()), "received"),
+        ] {
+            cut_short(fleet, &format!("{line} {SPEC}"), stem, |fleet, name| {
+                check_spec(fleet, name).and_then(|()| check_content(fleet, name, 7))
+            })?;
+        }
+        // These use the volumes that were made above.
+        for (line, stem, look, words) in [
+            ("snapshot create NEW@kept --pin", "plain", "snapshot list NEW", "kept"),
+            (
+                "service create NEW --volume NEW --start exec:sync --stopped",
+                "clone",
+                "service show NEW",
+                "sync",
+            ),
+            ("mirror create NEW --volumes NEW --every 7m", "restored", "mirror show NEW --json", "420"),
+            ("node add NEW --witness", "spare", "node tokens", "NEW"),
+        ] {
+            cut_short(fleet, line, stem, |fleet, name| {
+                let shown = must(fleet, &look.replace("NEW", name))?;
+                ensure!(shown.contains(&words.replace("NEW", name)), "{shown}");
+                Ok(())
+            })?;
+        }
+        Ok(())
     });
 }
 
 #[test]
 fn a_fill_can_be_repeated_while_it_runs_and_after_a_newer_backup() {
     with_fleet("creating_beside", |fleet| {
-        with_source(fleet, 1)?;
+        with_source(fleet, 2)?;
         let fleet = &*fleet;
         thread::scope(|scope| {
             let clone = |_| scope.spawn(|| must(fleet, "volume create twin --from db@mon --if-missing"));

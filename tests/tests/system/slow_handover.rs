@@ -1,7 +1,5 @@
 //! A handover whose requests do not drain. The primary holds new requests during a handover, so it tries only once.
 
-use std::time::Duration;
-
 use anyhow::ensure;
 use blkrepl_tests::client::Request;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
