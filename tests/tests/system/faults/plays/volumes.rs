@@ -47,8 +47,14 @@ pub(super) fn demote(operator: &mut Operator<'_>) -> Result<()> {
     operator.achieve(Near, &format!("volume demote {name}"), |status| is(status, name, is_demoted))?;
     let choice = operator.below(6);
     operator.steer(Near, |status| {
-        let members = &status.volume(name).ok().filter(|volume| is_demoted(volume))?.in_sync;
-        let on = world.machine(&members[choice % members.len()]).ok();
+        let volume = status.volume(name).ok().filter(|volume| is_demoted(volume))?;
+        let mut members = volume.in_sync.clone();
+        if members.is_empty() {
+            // Only the note names the members that have restarted.
+            members.extend(volume.replicas.iter().map(|replica| replica.node.clone()));
+            members.retain(|node| volume.more["note"].as_str().is_some_and(|note| note.contains(node)));
+        }
+        let on = members.get(choice % members.len().max(1)).and_then(|node| world.machine(node).ok());
         Some(Order { on, line: format!("volume promote {name}") })
     })
 }
