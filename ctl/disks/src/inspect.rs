@@ -190,13 +190,6 @@ pub fn placed(config: &NodeConfig) -> Vec<(String, VolumePaths)> {
 /// # Errors
 /// The disk holds no replica.
 pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, FilesError> {
-    if device.is_file() {
-        let shown = device.display();
-        return Err(FilesError::Unfit(format!(
-            "{shown} is a file, and no disk; \
-            `blkrepl volume show VOLUME` names the files of replicas"
-        )));
-    }
     let volumes = placed(config);
     let may_be = |(_, paths): &&(String, VolumePaths)| {
         is_same(&paths.data, device) && blkrepl_storage::superblock_of(paths).is_err()
@@ -210,11 +203,12 @@ pub fn volume_on(config: &NodeConfig, device: &Path) -> Result<String, FilesErro
         config.volumes.iter().find(names).filter(|_| is_store(device)).map(|(name, _)| name.clone())
     };
     blkrepl_storage::volume_on(device, &volumes).or_else(by_config).or_else(by_store).ok_or_else(|| {
-        FilesError::Unfit(format!(
-            "{} holds no replica of a volume in {}",
-            device.display(),
-            config.file.display()
-        ))
+        let shown = device.display();
+        FilesError::Unfit(if device.is_file() {
+            format!("{shown} is no disk; `blkrepl volume show VOLUME` names the files of replicas")
+        } else {
+            format!("{shown} holds no replica of a volume in {}", config.file.display())
+        })
     })
 }
 
