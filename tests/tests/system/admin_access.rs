@@ -93,7 +93,7 @@ fn members_change_things_and_leave_a_line(cluster: &Cluster) -> Result<()> {
         r#"daemon 1 volume_set volume="vol0" change={"resync_latency_ms":7}: done"#,
         r#"- 54321 node_add node="n9": done"#,
         r#"root 0 demote volume="none": not_found"#,
-        r#"root 0 volume_create volume="v" size=4194304 replicas=["n1"] durability="flush" sharing="exclusive": done"#,
+        r#"root 0 volume_create volume="v" size=4194304 replicas=["n1"] durability="flush": done"#,
         r#"root 0 replica_add volume="v" on="n2": begun"#,
         r#"root 0 replica_add volume="v" on="n2": done"#,
     ];

@@ -26,7 +26,7 @@ fn pages(version: u32) -> Vec<u8> {
 fn write(cluster: &Cluster, offset: u64, bytes: &[u8]) -> Result<()> {
     let mut client = connect_any(&cluster.targets()?, LIMIT)?;
     client.write(offset, bytes)?;
-    Ok(client.flush()?)
+    client.flush()
 }
 
 /// Puts `stale` on the primary's disk, and checks that a client reads `right` all the same.
