@@ -20,7 +20,7 @@ use blkrepl_api::request::VolumeCreate;
 use blkrepl_api::size::bytes;
 use blkrepl_api::{Done, Refusal, RefusalKind, SharingWord};
 use blkrepl_cluster::pools::{PoolOp, Site};
-use blkrepl_cluster::{ClusterState, Level, NodeKind};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind};
 use blkrepl_core::types::{
     BLOCK_SIZE_DEFAULT, Geometry, LineageId, Member, NodeId, REGION_SIZE_DEFAULT, REPLICAS_MAX, VolumeId,
 };
@@ -109,6 +109,9 @@ pub(crate) async fn create(ops: &Arc<Operations>, wanted: &VolumeCreate) -> Resu
         return Ok(Done::of_cluster(text).going());
     }
     let made = make(ops, plan.new.clone(), plan.first, &plan.described).await;
+    if let Err(Refusal { kind: RefusalKind::Overtaken, text }) = &made {
+        return Ok(Done::of_cluster(format!("volume {} is tried again: {text}", wanted.volume)).going());
+    }
     let is_served = made.map_err(|refusal| match refusal.kind {
         RefusalKind::Uncertain => refusal.reworded(|why| {
             format!("{why}. The volume may still appear in `blkrepl volume list`; if it does not, repeat the command")
@@ -245,7 +248,7 @@ pub(super) async fn make(
     })?;
     ops.cluster.wait_registered(first).await;
     let (id, name, geometry) = (new.id, new.name.clone(), new.geometry);
-    if let Err(refusal) = ops.cluster.submit_together(described.commit(&new, first)).await {
+    if let Err(refusal) = commit(ops, id, described.commit(&new, first)).await {
         // If the outcome is uncertain, the files stay, because the volume may still appear.
         if refusal.kind != RefusalKind::Uncertain {
             let undone = ops
@@ -263,6 +266,22 @@ pub(super) async fn make(
     let text = format!("volume of {} bytes created", geometry.size());
     ops.events.record(Some(&name), NewEvent::new(EventKind::Created, text));
     Ok(is_served)
+}
+
+/// Commits a volume. If no leader has answered in time, the next leader decides: giving the creation up has no effect
+/// on a volume that exists.
+async fn commit(ops: &Operations, volume: VolumeId, parts: Vec<ClusterOp>) -> Result<(), Refusal> {
+    let Err(refusal) = ops.cluster.submit_together(parts).await else { return Ok(()) };
+    let is_open = refusal.kind == RefusalKind::Uncertain && ops.state().level >= Level::SPECS;
+    let decide = async {
+        let index = pools::submit(&ops.cluster, PoolOp::Abandon { volume }).await?;
+        pools::catch_up(&ops.cluster, Some(index)).await
+    };
+    if !is_open || decide.await.is_err() {
+        return Err(refusal);
+    }
+    let overtaken = || RefusalKind::Overtaken.with("the leader has changed, and the volume was not created");
+    ops.state().volumes.contains_key(&volume).then_some(()).ok_or_else(overtaken)
 }
 
 /// Keeps telling an unreachable node, in the background, to remove any files that it has created or is still creating.
