@@ -9,10 +9,9 @@ use blkrepl_api::events::wall_ms;
 use blkrepl_api::request::{ClientAdd, ClientRemove, VolumeSet};
 use blkrepl_api::security::Access;
 
-use super::client_files::is_unfinished;
 use super::draft::Draft;
 use super::step::Step;
-use crate::commands::client::add;
+use crate::commands::client::files;
 use crate::commands::cluster_file::Client;
 
 pub(super) fn plan(draft: &mut Draft<'_>) {
@@ -35,7 +34,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
                     ));
                 }
                 draft.target.clients.insert(name.clone(), Client { expires: old.expires, ..new.clone() });
-                if !is_unfinished(&dir) {
+                if files::unfinished(&dir).is_none() {
                     continue;
                 }
             }
@@ -88,7 +87,7 @@ fn check_new(draft: &mut Draft<'_>, name: &str, client: &Client, dir: &Path) {
     if client.expires.is_some_and(|end| end <= wall_ms() / 1000) {
         draft.places.wrong(&["client", name, "expires"], "that date has passed; write a later one");
     }
-    if add::holds_certificates(dir) {
+    if files::holds_certificates(dir) {
         let why =
             format!("{} holds certificates already; name another directory with --client-dir", dir.display());
         draft.places.wrong(&path, why);

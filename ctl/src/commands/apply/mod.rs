@@ -2,10 +2,9 @@
 //!
 //! The command keeps no record of its progress. `plan` compares the file with what the cluster has now, so a run that
 //! was cut short continues when it is repeated. `model` tries changes without the cluster, `report` shows the
-//! difference, and `step` makes the changes, with `client_files`. The other modules each add the steps for one kind of
+//! difference, and `step` makes the changes. The other modules each add the steps for one kind of
 //! table to a `draft`.
 
-mod client_files;
 mod clients;
 mod draft;
 mod model;

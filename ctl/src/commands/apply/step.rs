@@ -9,7 +9,7 @@ use blkrepl_api::{Done, Refusal, Request, request};
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Grace;
 
-use super::client_files;
+use crate::commands::client::files;
 use crate::commands::service::action;
 use crate::run::Invocation;
 
@@ -82,7 +82,14 @@ fn take(invocation: &Invocation, step: &Step, tell: &dyn Fn(&str)) -> anyhow::Re
             tell(&invocation.finish(request, ANSWER_TIMEOUT, Some(volume))?.text)
         }
         Step::Change(request) => tell(&invocation.finish(request, ANSWER_TIMEOUT, None)?.text),
-        Step::AddClient(request, dir) => tell(&client_files::add(&invocation.socket, request, dir)?),
+        Step::AddClient(request, dir) => {
+            files::issue(invocation, request, !request.replace, dir, "--client-dir")?;
+            tell(&format!(
+                "wrote {}; move it to the machine of {}, and to no other",
+                dir.display(),
+                request.client
+            ));
+        }
         Step::Stop { services, .. } => steer(invocation, &ServiceAction::Stop, services, services, tell)?,
         Step::Start { services, awaited } => {
             steer(invocation, &ServiceAction::Start, services, awaited, tell)?

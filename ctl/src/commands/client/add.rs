@@ -1,22 +1,18 @@
 //! `blkrepl client add`.
 
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-use anyhow::Context;
 use blkrepl_api::request::{ClientAdd, Clients};
-use blkrepl_api::security::{Access, ClientFiles};
+use blkrepl_api::security::Access;
 use blkrepl_api::time::parse_period;
 use blkrepl_api::{Differences, Refusal, RefusalKind, word};
 use blkrepl_cluster::Level;
 use blkrepl_host::args::path;
 use blkrepl_host::config::check_name;
-use blkrepl_storage::durable;
-use blkrepl_tls::{CA_CERT, CLIENT_CERT, CLIENT_KEY};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 
+use super::files;
 use crate::help::examples;
 use crate::run::Invocation;
 
@@ -82,18 +78,18 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
     let dir = std::path::absolute(args.dir.as_deref().unwrap_or(Path::new(name)))?;
     let shown = dir.display();
     let access = if args.read_only { Access::ReadOnly } else { Access::ReadWrite };
-    let keeps_end = args.replace && args.valid.is_none();
-    if keeps_end
-        && invocation.ask(&Clients {})?.iter().any(|old| old.name == *name && old.certificate_ends.is_some())
+    if args.if_missing {
+        invocation.catch_up_or_fail()?;
+    } else {
+        invocation.catch_up();
+    }
+    let old = invocation.ask(&Clients {})?.into_iter().find(|client| client.name == *name);
+    if args.replace && args.valid.is_none() && old.as_ref().is_some_and(|old| old.certificate_ends.is_some())
     {
         invocation.check_level(Level::REJOINING, "keep the end of a certificate without --valid")?;
     }
-    let all = if args.if_missing {
-        invocation.catch_up_or_fail().and_then(|()| invocation.ask(&Clients {}))?
-    } else {
-        Vec::new()
-    };
-    if let Some(client) = all.iter().find(|client| client.name == *name) {
+    let was_cut_short = files::unfinished(&dir).as_ref() == Some(name);
+    if let Some(client) = old.as_ref().filter(|_| args.if_missing || was_cut_short && !args.replace) {
         let mut found = Differences::default();
         for volume in args.volume.iter().map(|volume| volume.trim()) {
             let text = |access: Option<&Access>| access.map_or("none".into(), word);
@@ -107,33 +103,21 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
         let text = |ends: bool| if ends { "with an end" } else { "without an end" }.into();
         found.add("a certificate", client.certificate_ends.is_some(), Some(args.valid.is_some()), text);
         found.check("client", name)?;
-        let text = format!(
-            "client {name} exists already; if its files are lost, use --replace in place of --if-missing"
-        );
-        return Ok(Added { client: name.clone(), dir, text });
+        if !was_cut_short {
+            let text = format!(
+                "client {name} exists already; if its files are lost, use --replace in place of --if-missing"
+            );
+            return Ok(Added { client: name.clone(), dir, text });
+        }
     }
-    if !args.replace && holds_certificates(&dir) {
+    let replace = args.replace || was_cut_short && old.is_some();
+    if !replace && files::holds_certificates(&dir) {
         let text = format!("{shown} holds certificates already; choose another directory with --dir");
         return Err(RefusalKind::Exists.with(text).into());
     }
-    // Check that the directory is writable before the cluster is changed.
-    let is_new = !dir.exists();
-    let writable = make_dir(&dir).and_then(|()| tempfile::tempfile_in(&dir));
-    writable.with_context(|| format!("cannot write to {shown}; choose another directory with --dir"))?;
-    let request = ClientAdd {
-        client: name.clone(),
-        volumes: args.volume.iter().map(|volume| (volume.trim().to_owned(), access)).collect(),
-        valid_s: args.valid,
-        replace: args.replace,
-    };
-    let files = invocation.ask(&request).inspect_err(|_| {
-        if is_new {
-            let _not_empty = fs::remove_dir(&dir);
-        }
-    })?;
-    write(&dir, &files).with_context(|| {
-        format!("cannot write to {shown}; fix that, and repeat the command with --replace")
-    })?;
+    let volumes = args.volume.iter().map(|volume| (volume.trim().to_owned(), access)).collect();
+    let request = ClientAdd { client: name.clone(), volumes, valid_s: args.valid, replace };
+    files::issue(invocation, &request, old.is_none(), &dir, "--dir")?;
     let volume = args.volume.first().map_or("VOLUME", String::as_str);
     let text = format!(
         "wrote {shown}; move it to the machine of {name}, and to no other. There:\n  \
@@ -141,21 +125,4 @@ fn add(invocation: &Invocation, args: &ClientAddArgs) -> anyhow::Result<Added> {
          nbdinfo 'nbds://NODE/{volume}?tls-certificates=DIR'"
     );
     Ok(Added { client: name.clone(), dir, text })
-}
-
-/// True if `dir` has a file that [`write`] would replace.
-pub(crate) fn holds_certificates(dir: &Path) -> bool {
-    [CA_CERT, CLIENT_CERT, CLIENT_KEY].iter().any(|file| dir.join(file).exists())
-}
-
-/// Makes a directory that only its owner may enter, unless it exists.
-pub(crate) fn make_dir(dir: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
-}
-
-/// Writes a client's files, its key last.
-pub(crate) fn write(dir: &Path, files: &ClientFiles) -> io::Result<()> {
-    durable::replace(&dir.join(CA_CERT), files.ca_cert.as_bytes())?;
-    durable::replace(&dir.join(CLIENT_CERT), files.client_cert.as_bytes())?;
-    durable::replace_private(&dir.join(CLIENT_KEY), files.client_key.as_bytes())
 }

@@ -1,6 +1,7 @@
 //! `blkrepl client`: the list of its commands.
 
-pub(crate) mod add;
+mod add;
+pub(crate) mod files;
 mod list;
 mod remove;
 
