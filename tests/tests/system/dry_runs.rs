@@ -63,6 +63,10 @@ fn each_dry_run_agrees_with_its_command_for_each_kind_of_user() {
                 Ok(())
             })
         };
+        let reader = connect_any(&fleet.targets_of("nobody@old", &["n1"]), FAILOVER_LIMIT)?;
+        let told = fleet.ask("n1", &["volume", "delete", "nobody", "--dry-run"])?.ok()?.stdout;
+        ensure!(told.contains("would cut off its readers on "), "{told}");
+        drop(reader);
         users.into_iter().try_for_each(check)?;
         for (line, yes, wanted) in [
             ("mirror switch far", " --yes", "unreachable"),

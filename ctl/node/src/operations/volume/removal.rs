@@ -105,6 +105,17 @@ pub(crate) async fn with_points(cluster: &Cluster, volume: &VolumeRecord) -> Str
     }
 }
 
+/// A remark, which begins with a semicolon, about the hosts that are connected to a volume; empty if there is none.
+pub(crate) async fn readers(cluster: &Cluster, volume: &VolumeRecord) -> String {
+    let Some(primary) = volume.primary else { return String::new() };
+    match cluster.call(primary.node, calls::Clients { volume: volume.id }, CALL_TIMEOUT).await {
+        Ok(hosts) if !hosts.is_empty() => {
+            format!("; this would cut off its readers on {}, such as a backup or a clone", hosts.join(", "))
+        }
+        _ => String::new(),
+    }
+}
+
 /// A remark, which begins with a semicolon, about the replicas that their nodes cannot open. Such a node keeps
 /// the files unless it can tell whose they are, or a command has placed them. Empty if there is no such replica.
 pub(crate) async fn unopened(cluster: &Cluster, volume: &VolumeRecord, nodes: &[NodeId]) -> String {

@@ -94,7 +94,9 @@ pub(crate) async fn add_on(
                 ClusterOp::Pool(PoolOp::AddReplica { volume: id, expected_epoch, node: on, site, instead_of })
             }
         };
-        ops.cluster.submit(op).await?;
+        if is_overtaken(&ops.cluster, op).await? {
+            return Ok(changing(&ops.cluster, record).going());
+        }
         if !ops.cluster.wait_for(id, CHANGE_TIMEOUT, |v| v.replica(on).is_some()).await {
             return Err(not_shown(name, "the new replica"));
         }
@@ -162,9 +164,6 @@ pub(crate) async fn pass_on(
         let (jobs, mut steps) = (records.iter().map(step).collect(), Vec::new());
         for (step, &record) in batch::run(begun, jobs).await.into_iter().zip(records) {
             match step {
-                Err(Refusal { kind: RefusalKind::Overtaken, .. }) => {
-                    steps.push(Ok(changing(&ops.cluster, record)))
-                }
                 // The other kinds of refusal concern a node or the cluster, and would hit every volume.
                 Err(
                     refusal @ Refusal {
@@ -203,6 +202,15 @@ pub(crate) async fn pass_on(
         held.push((record, text.into()));
     }
     none_held_up(held).map(|()| None)
+}
+
+/// Submits the change of a step. True if another change of the volume has come first, such as a replica that has become
+/// a member; the caller then chooses its step again.
+async fn is_overtaken(cluster: &Cluster, op: ClusterOp) -> Result<bool, Refusal> {
+    match cluster.submit(op).await {
+        Err(Refusal { kind: RefusalKind::Overtaken, .. }) => Ok(true),
+        result => result.map(|_| false),
+    }
 }
 
 /// The result of a step that did nothing, because the volume has changed since the step was chosen.
@@ -411,14 +419,8 @@ pub(crate) async fn remove_from(
             .into());
         }
         let op = ClusterOp::RemoveReplica { volume: id, expected_epoch: record.epoch, node: on };
-        if let Err(refusal) = ops.cluster.submit(op).await {
-            // If the config has changed meanwhile, for example because the replica became a member, the caller tries
-            // again.
-            return if refusal.kind == RefusalKind::Overtaken {
-                Ok(changing(&ops.cluster, record).going())
-            } else {
-                Err(refusal)
-            };
+        if is_overtaken(&ops.cluster, op).await? {
+            return Ok(changing(&ops.cluster, record).going());
         }
     }
     if !ops.cluster.wait_for(id, SERVICE_TIMEOUT, |v| v.replica(on).is_none()).await {
@@ -579,7 +581,8 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
     if is_dry {
         let on: Vec<String> = nodes.iter().map(|id| state.node_label(*id)).collect();
         let text = removal::describe(&ops.cluster, record).await;
-        let text = format!("{text} would be deleted on {}{with_points}", on.join(", "));
+        let readers = removal::readers(&ops.cluster, record).await;
+        let text = format!("{text} would be deleted on {}{with_points}{readers}", on.join(", "));
         return Ok(dry_run(&ops.cluster, record, text));
     }
     let answers = partial_status(ops, &[]).await;

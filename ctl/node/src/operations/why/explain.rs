@@ -57,15 +57,17 @@ impl Case {
         let own = primary.and(volume.primary).and_then(|primary| self.own(volume, primary.node));
         let rollback =
             own.and_then(|own| own.points.as_ref()?.rollback.as_ref()).filter(|_| self.has_quorum());
-        let served = primary.is_some_and(|status| status.serving) && rollback.is_none();
+        let is_serving = primary.is_some_and(|status| status.serving);
+        let unfinished = || Some(Refusal::from(volume.check_finished().err().filter(|_| is_serving)?).text);
+        let closed = rollback.map(|to| text::rollback(&volume.name, to)).or_else(unfinished);
+        let served = is_serving && closed.is_none();
         let nodes = state.nodes.keys().copied().filter(|node| only.is_none_or(|only| only == *node));
         Some(WhyView {
             volume: volume.name.clone(),
             asked: self.name(self.asked),
             served,
             primary: volume.primary.map(|primary| self.name(primary.node)),
-            reason: rollback
-                .map_or_else(|| self.reason(volume, served), |to| text::rollback(&volume.name, to)),
+            reason: closed.unwrap_or_else(|| self.reason(volume, served)),
             mirror: self.mirror(volume),
             attached: volume.holder().map(Into::into),
             quorum: self.has_quorum(),
