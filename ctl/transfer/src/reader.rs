@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use anyhow::Result;
-use blkrepl_api::Admin;
 use blkrepl_api::snapshots::PointView;
+use blkrepl_api::{Admin, Refusal};
 use blkrepl_core::zeroes::is_zero;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::{Handle, NbdError, Request, StatusRun};
 use blkrepl_stream::{BLOCK_LEN, DATA_LEN_MAX};
 
 use crate::link::{Connection, Link, Role};
-use crate::{Progress, Run};
+use crate::{Progress, Run, retold};
 
 /// The most bytes that are asked for ahead.
 const AHEAD_BYTES_MAX: u64 = 8 << 20;
@@ -55,7 +55,8 @@ impl<'a> PointReader<'a> {
     /// The next run; `None` after the last one. A run of data has at most 1 MiB.
     pub fn next_run(&mut self) -> Result<Option<Run>> {
         while self.ready.is_empty() && self.pipeline.done < self.pipeline.size {
-            match self.link.with(|connection| self.pipeline.advance(connection))? {
+            let step = self.link.with(|connection| self.pipeline.advance(connection));
+            match step.map_err(|error| located(error, self.pipeline.failed.take()))? {
                 Some(Run::Data { offset, data }) => split_zeroes(offset, &data, &mut self.ready),
                 zeroes => self.ready.extend(zeroes),
             }
@@ -82,11 +83,18 @@ impl<'a> PointReader<'a> {
 
     /// The content of up to 32 MiB, apart from the runs.
     pub fn read(&mut self, offset: u64, len: u32) -> Result<Vec<u8>> {
-        self.link.with(|connection| {
+        let read = self.link.with(|connection| {
             self.pipeline.follow(&connection);
             connection.client.call(Request::Read { offset, len })
-        })
+        });
+        read.map_err(|error| located(error, Some(offset..offset + u64::from(len))))
     }
+}
+
+/// Adds the range of a read to its error. A refusal is about the whole volume.
+fn located(error: anyhow::Error, read: Option<Range<u64>>) -> anyhow::Error {
+    let Some(Range { start, end }) = read.filter(|_| !error.is::<Refusal>()) else { return error };
+    retold(&error, |why| format!("{why} (in the {} bytes at offset {start})", end - start))
 }
 
 /// A range that will be yielded.
@@ -109,6 +117,8 @@ struct Pipeline {
     asked: VecDeque<(Piece, Option<Handle>)>,
     /// Data that has arrived before that of an earlier piece.
     arrived: BTreeMap<Handle, Vec<u8>>,
+    /// The read that the server has failed.
+    failed: Option<Range<u64>>,
 }
 
 impl Pipeline {
@@ -137,6 +147,10 @@ impl Pipeline {
                     break Run::Data { offset: range.start, data };
                 }
                 let answer = connection.answer()?;
+                if answer.result.is_err() {
+                    let later = self.asked.iter().find(|(_, read)| *read == Some(answer.handle));
+                    self.failed = Some(later.map_or(&range, |(piece, _)| &piece.range).clone());
+                }
                 self.arrived.insert(answer.handle, answer.result.map_err(NbdError::Server)?);
             },
         };

@@ -127,7 +127,8 @@ fn a_block_without_a_good_copy_is_an_error_everywhere_until_it_is_overwritten_or
             &["no good copy of 2 blocks"],
         )?;
         let backup = cluster.dir().join("backup");
-        run(cluster, "n1", &format!("backup vol0 --to {}", backup.display()), 1)?;
+        let failed = run(cluster, "n1", &format!("backup vol0 --to {}", backup.display()), 1)?;
+        expect_words(&failed, &["bytes at offset 0)"])?;
 
         // A replica that is away may have the right content.
         cluster.stop_node("n2")?;
