@@ -42,6 +42,7 @@ fish fish
 tmux tmux
 xz xz-utils
 faketime faketime
+strace strace
 libvirtd libvirt-daemon
 virsh libvirt-clients
 curl curl

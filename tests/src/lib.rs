@@ -40,6 +40,7 @@ pub mod scenario;
 pub mod services;
 pub mod sites;
 pub mod status;
+pub mod steps;
 pub mod stored;
 mod sweep;
 pub mod usage;

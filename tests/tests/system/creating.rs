@@ -1,14 +1,17 @@
 //! Commands that create volumes: cut short at any moment, repeated, and many at once.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::binary::blkrepl;
 use blkrepl_tests::cluster::{FAILOVER_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::depth;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
-use blkrepl_tests::proc::{Finished, Proc, refused};
+use blkrepl_tests::proc::{Finished, Proc, missing, refused, run_ok};
+use blkrepl_tests::report::{skipped, step};
+use blkrepl_tests::steps::Steps;
 use blkrepl_tests::verify::connect_any;
 use blkrepl_tests::wait::wait_for;
 use rustix::process::Signal;
@@ -58,24 +61,39 @@ fn begin(fleet: &Fleet, node: &str, line: &str) -> Result<Proc> {
     Proc::spawn("command", &mut command, &fleet.home("command.log"))
 }
 
-/// Kills the asked node and the command at even steps of the time that the command takes, repeats the command, and
-/// calls `check`. Each run has another name for `NEW`, which begins with `stem`.
+/// Kills the asked node and the command at a step of that node, repeats the command, and calls `check`. Does so for
+/// each step if there are rounds enough, else for evenly spread steps. Each run has another name for `NEW`, which
+/// begins with `stem`. A directory of that name is made first, and a volume if the command uses one.
 fn cut_short(
     fleet: &mut Fleet,
     line: &str,
     stem: &str,
     check: impl Fn(&Fleet, &str) -> Result<()>,
 ) -> Result<()> {
-    let begun = Instant::now();
-    ask(fleet, "n3", &line.replace("NEW", &format!("{stem}0")))?.ok()?;
-    let (whole, steps) = (begun.elapsed(), u32::try_from(blkrepl_tests::depth::rounds(4))?);
-    for step in 1..=steps {
-        let name = format!("{stem}{step}");
-        let line = line.replace("NEW", &name);
+    let prepare = |fleet: &Fleet, name: &str| {
+        if ["--volume NEW", "--volumes NEW", "NEW@"].iter().any(|used| line.contains(used)) {
+            must(fleet, &format!("volume create {name} --size 4MiB --replicas n1,n3"))?;
+            must(fleet, &format!("volume add-replica {name} --on n3"))?;
+        }
+        fs::create_dir(fleet.home(name))?;
+        let steps = Steps::follow(fleet.running["n3"].pid(), &fleet.home("steps.log"))?;
+        anyhow::Ok((line.replace("NEW", name), steps))
+    };
+    let (whole, steps) = prepare(fleet, &format!("{stem}0"))?;
+    ask(fleet, "n3", &whole)?.ok()?;
+    let all = steps.count();
+    drop(steps);
+    ensure!(all >= 2, "{line} has neither a request nor a commit");
+    let rounds = depth::rounds(6).min(all);
+    step(stem, &format!("cut short at {rounds} of {all} steps"));
+    for at in (0..rounds).map(|round| 1 + (round * all + depth::seed() % all) / rounds) {
+        let name = format!("{stem}{at}");
+        let (line, steps) = prepare(fleet, &name)?;
         let mut command = begin(fleet, "n3", &line)?;
-        thread::sleep(whole * step / (steps + 1));
+        steps.wait_for(at, &mut command)?;
         fleet.end("n3", Signal::KILL)?;
         let _may_have_ended = command.end(Signal::KILL, SYNC_LIMIT);
+        drop(steps);
         fleet.serve("n3")?;
         wait_for(&line, SYNC_LIMIT, || ask(fleet, "n3", &format!("{line} --if-missing"))?.ok())?;
         wait_for(&line, FAILOVER_LIMIT, || check(fleet, &name))?;
@@ -94,8 +112,17 @@ fn check_spec(fleet: &Fleet, name: &str) -> Result<()> {
     Ok(())
 }
 
+/// Fails unless the directory of a client has the key that the cluster admits.
+fn has_its_key(fleet: &Fleet, client: &str) -> Result<()> {
+    let uri = format!("nbds://{}/db?tls-certificates={}", fleet.address("n1"), fleet.home(client).display());
+    run_ok("nbdinfo", &["--size", &uri], FAILOVER_LIMIT).map(drop)
+}
+
 #[test]
 fn a_creation_that_is_cut_short_and_repeated_gives_what_was_asked_for() {
+    if let Some(reason) = missing(&["strace", "nbdinfo"]) {
+        return skipped("creating_cut_short", &reason);
+    }
     with_fleet("creating_cut_short", |fleet| {
         with_source(fleet, 3)?;
         let (backups, stream) = (fleet.home("backups"), fleet.home("stream"));
@@ -120,16 +147,21 @@ fn a_creation_that_is_cut_short_and_repeated_gives_what_was_asked_for() {
                 check_spec(fleet, name).and_then(|()| check_content(fleet, name, 7))
             })?;
         }
-        // These use the volumes that were made above.
+        cut_short(
+            fleet,
+            &format!("client add NEW --volume db --dir {}", fleet.home("NEW").display()),
+            "app",
+            has_its_key,
+        )?;
         for (line, stem, look, words) in [
-            ("snapshot create NEW@kept --pin", "plain", "snapshot list NEW", "kept"),
+            ("snapshot create NEW@kept --pin", "shot", "snapshot list NEW", "kept"),
             (
                 "service create NEW --volume NEW --start exec:sync --stopped",
-                "clone",
+                "used",
                 "service show NEW",
                 "sync",
             ),
-            ("mirror create NEW --volumes NEW --every 7m", "restored", "mirror show NEW --json", "420"),
+            ("mirror create NEW --volumes NEW --every 7m", "far", "mirror show NEW --json", "420"),
             ("node add NEW --witness", "spare", "node tokens", "NEW"),
         ] {
             cut_short(fleet, line, stem, |fleet, name| {
@@ -138,7 +170,12 @@ fn a_creation_that_is_cut_short_and_repeated_gives_what_was_asked_for() {
                 Ok(())
             })?;
         }
-        Ok(())
+        let pool = format!("pool add NEW --node n1,n3 --dir {}", fleet.home("NEW").display());
+        cut_short(fleet, &pool, "pool", |fleet, name| {
+            let file = must(fleet, "export")?.parse::<toml::Table>()?;
+            ensure!(["n1", "n3"].iter().all(|node| file["pool"][name].get(node).is_some()), "{file}");
+            Ok(())
+        })
     });
 }
 
@@ -214,6 +251,7 @@ fn an_existing_volume_is_taken_only_if_it_is_what_was_asked_for() {
         let words = ["half is not finished: it is to hold the snapshot mon"];
         refused(&ask(fleet, "n1", "volume resize half --size 8MiB")?, &words)?;
         ensure!(must(fleet, "volume list")?.contains("unfinished"));
+        ensure!(ask(fleet, "n1", "why half")?.stdout.contains(words[0]));
         for line in ["volume create half --from db@tue", "volume create half --size 4MiB --if-missing"] {
             refused(&ask(fleet, "n1", line)?, &words)?;
         }
