@@ -74,8 +74,9 @@ impl Refusal {
         if has >= level.into() {
             return Ok(());
         }
+        let or = if has == 0 { "the cluster has not formed yet, or " } else { "" };
         Err(RefusalKind::Unsupported.with(format!(
-            "some nodes of this cluster run an earlier release, which cannot {what}. Install this release on every \
+            "{or}some nodes of this cluster run an earlier release, which cannot {what}. Install this release on every \
              node, and try again (feature level {has} of {level})"
         )))
     }

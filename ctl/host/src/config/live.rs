@@ -30,9 +30,8 @@ const CHANGEABLE: [&str; 8] = [
 #[derive(Debug)]
 pub struct LiveConfig {
     now: watch::Sender<&'static NodeConfig>,
-    /// The text of the file that the node started with, and its keys.
+    /// The text of the file that the node started with.
     first_text: String,
-    first: BTreeMap<String, Value>,
 }
 
 /// What the node does at the moment of a reload. The keys that these activities depend on stay as they are.
@@ -80,11 +79,7 @@ impl Deref for LiveConfig {
 impl LiveConfig {
     /// The config of a node that starts. `text` is the text that `config` was read from.
     pub fn new(config: NodeConfig, text: &str) -> Self {
-        Self {
-            now: watch::Sender::new(Box::leak(Box::new(config))),
-            first_text: text.into(),
-            first: keys(text),
-        }
+        Self { now: watch::Sender::new(Box::leak(Box::new(config))), first_text: text.into() }
     }
 
     /// The text of the file that the node started with. The file may have changed since.
@@ -132,10 +127,10 @@ impl LiveConfig {
 
     /// The keys that never change at run time, and that `text` has otherwise than the first file.
     fn fixed_keys(&self, text: &str) -> Vec<String> {
-        let now = keys(text);
+        let (first, now) = (keys(&self.first_text), keys(text));
         let is_below = |key: &str, name: &str| key == name || key.starts_with(&format!("{name}."));
-        let all: BTreeSet<&String> = self.first.keys().chain(now.keys()).collect();
-        let differing = all.into_iter().filter(|key| self.first.get(*key) != now.get(*key));
+        let all: BTreeSet<&String> = first.keys().chain(now.keys()).collect();
+        let differing = all.into_iter().filter(|key| first.get(*key) != now.get(*key));
         let mut fixed: Vec<String> =
             differing.filter(|key| !CHANGEABLE.iter().any(|name| is_below(key, name))).cloned().collect();
         if fixed.is_empty() {

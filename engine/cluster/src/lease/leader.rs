@@ -83,22 +83,19 @@ impl LeaseTable {
         if self.leadership == Some(leadership) {
             return;
         }
-        *self = Self {
-            leadership: Some(leadership),
-            since: now,
-            must_apply: last_log,
-            // Keep counting ids, so that a late `lift` from an older leadership matches no exclusion.
-            next_id: self.next_id,
-            ended: std::mem::take(&mut self.ended),
-            ..Self::default()
-        };
+        *self = Self { leadership: Some(leadership), since: now, must_apply: last_log, ..self.emptied() };
     }
 
     /// Empties the table, because this node does not lead any more.
     pub fn lost_leadership(&mut self) {
         if self.leadership.is_some() {
-            *self = Self { next_id: self.next_id, ended: std::mem::take(&mut self.ended), ..Self::default() };
+            *self = self.emptied();
         }
+    }
+
+    /// Keeps counting ids, so that a late `lift` from an older leadership matches no exclusion.
+    fn emptied(&mut self) -> Self {
+        Self { next_id: self.next_id, ended: std::mem::take(&mut self.ended), ..Self::default() }
     }
 
     /// Records that the kernel of `member`'s machine has reported the end of its process. Silence, or a connection that
@@ -332,8 +329,7 @@ impl LeaseTable {
     #[must_use]
     pub fn is_alive(&self, member: Member, now: Nanos) -> bool {
         let is_valid = |granted: &Granted| granted.incarnation == member.incarnation && now < granted.until;
-        self.grants.get(&member.node).is_some_and(is_valid)
-            && self.ended.get(&member.node) != Some(&member.incarnation)
+        self.grants.get(&member.node).is_some_and(is_valid) && !self.has_ended(member)
     }
 
     /// All leases granted in this leadership.

@@ -229,8 +229,8 @@ impl Served {
         loop {
             go_on(&self.interrupt)?;
             let is_waiting = self.client.in_flight().len() > 0;
-            let patience = if is_waiting { INTERRUPT_INTERVAL } else { Duration::ZERO };
-            match self.client.poll(patience).map_err(|error| self.lost(&error))? {
+            let timeout = if is_waiting { INTERRUPT_INTERVAL } else { Duration::ZERO };
+            match self.client.poll(timeout).map_err(|error| self.lost(&error))? {
                 None if is_waiting => {}
                 None => return Ok(read.into_values().collect()),
                 Some(answer) => match answer.result {
