@@ -3,7 +3,7 @@
 //! ```text
 //! config/                node.toml
 //! log/                   the log: formats, levels, suppression of repeats
-//! child, sandbox, unconfined
+//! child, tool, sandbox, unconfined
 //!                        running other programs, inside and outside the unit's sandbox
 //! mounts, loops, users   what is mounted, and what uses a device
 //! node_dir               the lock of a directory, and the process that holds it
@@ -33,5 +33,6 @@ pub mod sandbox;
 pub mod signals;
 pub mod system_text;
 pub mod task;
+pub mod tool;
 pub mod unconfined;
 pub mod users;

@@ -2,12 +2,10 @@
 //!
 //! Standard output carries results only; reasons and next steps go to standard error. With `--json`, a refusal is a
 //! result, too. `change` has the requests that change the cluster, and `confirm` the question before data is destroyed.
-//! `tool` runs other programs.
 
 mod change;
 mod confirm;
 mod invocation;
-pub(crate) mod tool;
 
 pub(crate) use confirm::ConfirmArgs;
 pub(crate) use invocation::{ExitWith, Invocation, admin_socket, write_out};

@@ -11,11 +11,11 @@ use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::go_on;
 use clap::Args;
 
-use super::chain::read::Checker;
-use super::chain::{Directory, qemu};
 use super::view::DirectoryView;
 use crate::help::examples;
 use crate::run::Invocation;
+use blkrepl_backup::read::Checker;
+use blkrepl_backup::{Directory, qemu};
 
 /// Read all backups in a directory, and compare them with their hashes. This needs no cluster.
 ///

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use blkrepl_host::args::path;
 use clap::Args;
 
-use super::chain::Directory;
 use super::view::DirectoryView;
 use crate::help::examples;
 use crate::run::Invocation;
+use blkrepl_backup::Directory;
 
 /// List the backups in a directory. This needs no cluster.
 #[derive(Debug, Args)]

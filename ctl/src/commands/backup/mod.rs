@@ -7,10 +7,8 @@
 //! points                the snapshots and bookmarks that backups leave in a volume
 //! view                  backups as the commands print them
 //! when                  times as people name them
-//! chain/                a directory of backups
 //! ```
 
-mod chain;
 mod check;
 mod forget;
 mod list;

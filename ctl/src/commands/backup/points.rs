@@ -12,9 +12,9 @@ use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{go_on, points_of};
 
-use super::chain::Directory;
 use super::when;
 use crate::run::Invocation;
+use blkrepl_backup::Directory;
 
 /// How long a request is repeated while the cluster has a failover, or the asked node restarts.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);

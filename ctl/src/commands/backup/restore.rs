@@ -14,14 +14,14 @@ use blkrepl_transfer::{NewVolume, Progress, VolumeWriter, member_id};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 
-use super::chain::read::{data_bytes, read_whole};
-use super::chain::{Backup, Directory, Image, Manifest, qemu};
 use super::take::Names;
 use super::view::ImageView;
 use super::when::{self, Until};
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
+use blkrepl_backup::read::{data_bytes, read_whole};
+use blkrepl_backup::{Backup, Directory, Image, Manifest, qemu};
 
 /// Create volumes from a backup, in this cluster or in a new one.
 ///

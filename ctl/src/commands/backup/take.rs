@@ -21,11 +21,11 @@ use blkrepl_transfer::{PointReader, Progress, points_of, retold};
 use clap::Args;
 use serde::Serialize;
 
-use super::chain::{Directory, Image, ImageWriter, delete_unneeded, prune, qemu};
 use super::points::{Points, patiently};
 use super::view::ImageView;
 use super::when;
 use crate::run::Invocation;
+use blkrepl_backup::{Directory, Image, ImageWriter, delete_unneeded, prune, qemu};
 
 /// The values of `--every`, in seconds.
 const EVERY_S: std::ops::RangeInclusive<u64> = 60..=366 * 86_400;

@@ -6,8 +6,8 @@ use blkrepl_api::snapshots::PointId;
 use blkrepl_api::table::table;
 use serde::Serialize;
 
-use super::chain::{ContentHash, Directory, Image};
 use super::when;
+use blkrepl_backup::{ContentHash, Directory, Image};
 
 /// The result of `backup list` and `backup check`.
 #[derive(Serialize)]

@@ -16,7 +16,7 @@ use rustix::fs::{statvfs, syncfs};
 
 use super::file_system::Mounted;
 use super::source::Source;
-use crate::run::tool;
+use blkrepl_host::tool;
 
 /// The directory that holds the copy until it is whole.
 pub(super) const STAGE: &str = ".blkrepl-unfinished";

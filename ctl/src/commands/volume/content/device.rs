@@ -13,7 +13,7 @@ use blkrepl_host::child;
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::signals::Interrupt;
 
-use crate::run::tool;
+use blkrepl_host::tool;
 
 /// How long the volume may be without a primary: before it is mapped, and later until its requests fail.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(90);

@@ -9,7 +9,7 @@ use blkrepl_host::child::{self, NO_TIMEOUT};
 use clap::ValueEnum;
 
 use super::device::Device;
-use crate::run::tool;
+use blkrepl_host::tool;
 
 /// The label of a file system until it is filled. XFS allows 12 characters.
 pub(super) const UNFINISHED: &str = "blkrepl-fill";
@@ -55,7 +55,7 @@ impl FileSystem {
 
     pub(super) fn check_tools(self) -> Result<()> {
         let (package, [make, ..], [relabel, ..]) = self.tools();
-        tool::check_installed(make, package).and_then(|()| tool::check_installed(relabel, package))
+        [make, relabel].iter().try_for_each(|program| Ok(tool::check_installed(program, package)?))
     }
 
     /// Formats the device, whatever it holds.
@@ -72,7 +72,7 @@ impl FileSystem {
 
 fn run_on(device: &Device, words: &[&str]) -> Result<()> {
     device.wait_unused()?;
-    tool::run(words[0], tool::apart(words[0]).args(&words[1..]).arg(device.node()), |_| Ok(()))
+    Ok(tool::run(words[0], tool::apart(words[0]).args(&words[1..]).arg(device.node()), |_| Ok(()))?)
 }
 
 /// The signature on a device.

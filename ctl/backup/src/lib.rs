@@ -10,19 +10,21 @@
 //! prune       removes files, and merges them into those that rest on them
 //! ```
 
+#![allow(missing_docs)]
+
 mod directory;
 mod hash;
 mod manifest;
 mod prune;
-pub(super) mod qemu;
-pub(super) mod read;
+pub mod qemu;
+pub mod read;
 mod write;
 
-pub(super) use directory::Directory;
-pub(super) use hash::ContentHash;
-pub(super) use manifest::{Backup, Image, Manifest};
-pub(super) use prune::{delete_unneeded, prune};
-pub(super) use write::ImageWriter;
+pub use directory::Directory;
+pub use hash::ContentHash;
+pub use manifest::{Backup, Image, Manifest};
+pub use prune::{delete_unneeded, prune};
+pub use write::ImageWriter;
 
 /// The most bytes in one request to qemu-nbd.
 const PIECE_BYTES_MAX: u64 = 1 << 20;

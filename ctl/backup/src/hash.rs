@@ -7,18 +7,18 @@
 use serde::{Deserialize, Serialize};
 
 /// The unit of the hash, which is the block size of all volumes.
-pub(super) const BLOCK_BYTES: usize = 4096;
+pub(crate) const BLOCK_BYTES: usize = 4096;
 /// A block of zeroes.
-pub(super) static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+pub(crate) static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// The default is the hash of a volume that holds only zeroes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) struct ContentHash(u128, u128);
+pub struct ContentHash(u128, u128);
 
 impl ContentHash {
     /// Adds the blocks at `offset` to the hash, or takes them out if they were added before.
-    pub(super) fn toggle(&mut self, offset: u64, blocks: &[u8]) {
+    pub(crate) fn toggle(&mut self, offset: u64, blocks: &[u8]) {
         for (block, offset) in blocks.chunks(BLOCK_BYTES).zip((offset..).step_by(BLOCK_BYTES)) {
             if block != ZEROES {
                 let mut key = [0; 32];

@@ -7,14 +7,14 @@ use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{Progress, Run};
 
-use super::directory::Directory;
-use super::hash::ContentHash;
-use super::manifest::Image;
-use super::qemu::{self, Ranges, Served};
-use super::{BATCH_BYTES_MAX, BATCH_PIECES_MAX, PIECE_BYTES_MAX};
+use crate::directory::Directory;
+use crate::hash::ContentHash;
+use crate::manifest::Image;
+use crate::qemu::{self, Ranges, Served};
+use crate::{BATCH_BYTES_MAX, BATCH_PIECES_MAX, PIECE_BYTES_MAX};
 
 /// Divides a range into requests.
-pub(super) fn pieces(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+pub(crate) fn pieces(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let end = range.end;
     range.step_by(PIECE_BYTES_MAX as usize).map(move |start| start..end.min(start + PIECE_BYTES_MAX))
 }
@@ -53,13 +53,13 @@ fn check_hash(image: &Image, found: ContentHash) -> Result<()> {
 }
 
 /// The bytes of an image that are no holes.
-pub(crate) fn data_bytes(directory: &Directory, image: &Image, interrupt: &Interrupt) -> Result<u64> {
+pub fn data_bytes(directory: &Directory, image: &Image, interrupt: &Interrupt) -> Result<u64> {
     let data = qemu::layout(directory.path(), &image.file, interrupt)?.data;
     Ok(data.0.iter().map(|range| range.end - range.start).sum())
 }
 
 /// Passes the whole content of an image to `take`, in ascending order. Then fails if that was not the right content.
-pub(crate) fn read_whole(
+pub fn read_whole(
     directory: &Directory,
     image: &Image,
     interrupt: &Interrupt,
@@ -79,24 +79,19 @@ pub(crate) fn read_whole(
 /// Checks the images of a directory, each after its base. For an increment, it reads only the increment's blocks and
 /// those that they replace.
 #[derive(Default)]
-pub(crate) struct Checker {
+pub struct Checker {
     /// By file, the hash of the content that was found, right or wrong.
     found: BTreeMap<String, ContentHash>,
 }
 
 impl Checker {
     /// A checker that takes `base` for intact, and so can check an increment on it alone.
-    pub(super) fn trusting(base: &Image) -> Self {
+    pub(crate) fn trusting(base: &Image) -> Self {
         Self { found: BTreeMap::from([(base.file.clone(), base.hash)]) }
     }
 
     /// Fails if the image cannot be restored.
-    pub(crate) fn check(
-        &mut self,
-        directory: &Directory,
-        image: &Image,
-        interrupt: &Interrupt,
-    ) -> Result<()> {
+    pub fn check(&mut self, directory: &Directory, image: &Image, interrupt: &Interrupt) -> Result<()> {
         directory.check_headers(image, interrupt)?;
         let layout = qemu::layout(directory.path(), &image.file, interrupt)?;
         let mut parts = vec![(&image.file, layout.data.common(&layout.own))];

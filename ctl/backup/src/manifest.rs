@@ -8,73 +8,73 @@ use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_host::config::check_name;
 use serde::{Deserialize, Serialize};
 
-use super::hash::{BLOCK_BYTES, ContentHash};
+use crate::hash::{BLOCK_BYTES, ContentHash};
 
 const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub struct Manifest {
     format: u32,
     /// Random. It tells directories apart that are mounted at the same path in turn.
-    pub(crate) id: String,
+    pub id: String,
     /// In the order in which they were made. The images of one backup follow each other.
-    pub(crate) images: Vec<Image>,
+    pub images: Vec<Image>,
 }
 
 /// One qcow2 file: the content of one volume at one instant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Image {
-    pub(crate) file: String,
+pub struct Image {
+    pub file: String,
     /// The backing file; `None` for a full image.
-    pub(crate) base: Option<String>,
+    pub base: Option<String>,
     /// False for a file that is no backup, because it is unfinished or pruned. It goes as soon as it can.
-    pub(crate) kept: bool,
-    pub(crate) volume: String,
-    pub(crate) volume_id: String,
+    pub kept: bool,
+    pub volume: String,
+    pub volume_id: String,
     /// The id of the snapshot, which the images of one backup share.
-    pub(crate) id: PointId,
+    pub id: PointId,
     /// When the snapshot was taken, in seconds since 1970.
-    pub(crate) time: u64,
+    pub time: u64,
     /// The value of `--every` with which it was made, in seconds.
-    pub(crate) every_s: Option<u64>,
+    pub every_s: Option<u64>,
     /// The size of the volume.
-    pub(crate) size: u64,
+    pub size: u64,
     /// The length of the file.
-    pub(crate) file_bytes: u64,
+    pub file_bytes: u64,
     /// The hash of the volume's whole content.
-    pub(crate) hash: ContentHash,
+    pub hash: ContentHash,
 }
 
 /// The images that were taken at one instant; at least one.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Backup<'m>(pub(crate) &'m [Image]);
+pub struct Backup<'m>(pub &'m [Image]);
 
 impl<'m> Backup<'m> {
-    pub(crate) fn id(self) -> PointId {
+    pub fn id(self) -> PointId {
         self.0[0].id
     }
 
-    pub(crate) fn time(self) -> u64 {
+    pub fn time(self) -> u64 {
         self.0[0].time
     }
 
-    pub(crate) fn image_of(self, volume: &str) -> Option<&'m Image> {
+    pub fn image_of(self, volume: &str) -> Option<&'m Image> {
         self.0.iter().find(|image| image.volume == volume)
     }
 
     /// Whether it has all these volumes.
-    pub(crate) fn covers(self, volumes: &[String]) -> bool {
+    pub fn covers(self, volumes: &[String]) -> bool {
         volumes.iter().all(|volume| self.image_of(volume).is_some())
     }
 }
 
 impl Manifest {
-    pub(super) fn new(id: u128) -> Self {
+    pub(crate) fn new(id: u128) -> Self {
         Self { format: FORMAT, id: format!("{id:032x}"), images: Vec::new() }
     }
 
     /// Reads a manifest. Afterwards every name is a plain file name, and every chain has an end.
-    pub(super) fn parse(json: &[u8]) -> Result<Self> {
+    pub(crate) fn parse(json: &[u8]) -> Result<Self> {
         #[derive(Deserialize)]
         struct Head {
             format: u32,
@@ -101,13 +101,13 @@ impl Manifest {
     }
 
     /// The backups, oldest first.
-    pub(crate) fn backups(&self) -> Vec<Backup<'_>> {
+    pub fn backups(&self) -> Vec<Backup<'_>> {
         let groups = self.images.chunk_by(|one, next| one.id == next.id);
         groups.filter(|images| images.iter().all(|image| image.kept)).map(Backup).collect()
     }
 
     /// An image, its base, and so on down to the full image.
-    pub(super) fn chain<'m>(&'m self, image: &'m Image) -> impl Iterator<Item = &'m Image> {
+    pub(crate) fn chain<'m>(&'m self, image: &'m Image) -> impl Iterator<Item = &'m Image> {
         std::iter::successors(Some(image), |image| {
             let base = image.base.as_ref()?;
             self.images.iter().find(|other| other.file == *base)
@@ -115,12 +115,12 @@ impl Manifest {
     }
 
     /// The images whose base is `image`.
-    pub(super) fn resting_on(&self, image: &Image) -> Vec<&Image> {
+    pub(crate) fn resting_on(&self, image: &Image) -> Vec<&Image> {
         self.images.iter().filter(|other| other.base.as_ref() == Some(&image.file)).collect()
     }
 
     /// Records that `base` has taken the content and the name of the one image that rested on it.
-    pub(super) fn note_merged(&mut self, base: &Image, file_bytes: u64) {
+    pub(crate) fn note_merged(&mut self, base: &Image, file_bytes: u64) {
         self.images.retain(|image| image.file != base.file);
         for image in self.images.iter_mut().filter(|image| image.base.as_ref() == Some(&base.file)) {
             (image.base, image.file_bytes) = (base.base.clone(), file_bytes);

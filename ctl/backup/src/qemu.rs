@@ -17,8 +17,8 @@ use blkrepl_nbd::{NbdErrno, NbdUri};
 use blkrepl_transfer::go_on;
 use serde::Deserialize;
 
-use super::hash::BLOCK_BYTES;
-use crate::run::tool;
+use crate::hash::BLOCK_BYTES;
+use blkrepl_host::tool;
 
 /// How long qemu-nbd may stay silent during negotiation. Requests have no limit, because a slow disk is no failure.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(600);
@@ -26,10 +26,10 @@ const START_INTERVAL: Duration = Duration::from_millis(5);
 const INTERRUPT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Fails unless the programs are installed.
-pub(crate) fn check_installed() -> Result<()> {
+pub fn check_installed() -> Result<()> {
     [("qemu-img", "qemu-utils"), ("qemu-nbd", "qemu-utils"), ("setpriv", "util-linux")]
         .iter()
-        .try_for_each(|(program, package)| tool::check_installed(program, package))
+        .try_for_each(|(program, package)| Ok(tool::check_installed(program, package)?))
 }
 
 fn command(program: &str, dir: &Path, args: &[&str]) -> Command {
@@ -56,12 +56,12 @@ fn complaint(program: &str, output: &File) -> String {
 
 /// The cluster size of an increment: one block, so that it holds only what has changed, unless qcow2 needs larger
 /// clusters for a volume of this size.
-pub(crate) fn increment_cluster_bytes(size: u64) -> u64 {
+pub fn increment_cluster_bytes(size: u64) -> u64 {
     if size <= 4 << 40 { BLOCK_BYTES as u64 } else { 4 * BLOCK_BYTES as u64 }
 }
 
 /// Makes `file` an image that reads as `base`, or as zeroes.
-pub(super) fn create(
+pub(crate) fn create(
     dir: &Path,
     file: &str,
     size: u64,
@@ -75,27 +75,27 @@ pub(super) fn create(
 }
 
 /// Writes the content of `file` into its backing file. `file` stays as it is, and reads the same at every moment.
-pub(super) fn commit(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<()> {
+pub(crate) fn commit(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<()> {
     qemu_img(dir, &["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", file], interrupt).map(drop)
 }
 
 /// What the header of a file says.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) struct Header {
-    pub(super) virtual_size: u64,
-    pub(super) backing_filename: Option<String>,
+pub(crate) struct Header {
+    pub(crate) virtual_size: u64,
+    pub(crate) backing_filename: Option<String>,
 }
 
 /// The headers of `file`, of its backing file, and so on.
-pub(super) fn headers(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Vec<Header>> {
+pub(crate) fn headers(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Vec<Header>> {
     let json = qemu_img(dir, &["info", "--backing-chain", "--output=json", "-f", "qcow2", file], interrupt)?;
     blkrepl_host::system_text::parse_json(&json).context("the output of `qemu-img info` is not understood")
 }
 
 /// Ascending ranges of bytes that do not touch.
 #[derive(Default)]
-pub(super) struct Ranges(pub(super) Vec<Range<u64>>);
+pub(crate) struct Ranges(pub(super) Vec<Range<u64>>);
 
 impl Ranges {
     fn push(&mut self, range: Range<u64>) {
@@ -106,7 +106,7 @@ impl Ranges {
     }
 
     /// The parts that lie within `bounds`.
-    pub(super) fn within(&self, bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> + '_ {
+    pub(crate) fn within(&self, bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> + '_ {
         let Range { start, end } = bounds;
         let from = self.0[self.0.partition_point(|range| range.end <= start)..].iter();
         from.take_while(move |range| range.start < end)
@@ -114,22 +114,22 @@ impl Ranges {
     }
 
     /// What both have.
-    pub(super) fn common(&self, other: &Self) -> Self {
+    pub(crate) fn common(&self, other: &Self) -> Self {
         Self(other.0.iter().flat_map(|range| self.within(range.clone())).collect())
     }
 }
 
 /// Where the content of an image comes from.
 #[derive(Default)]
-pub(super) struct Layout {
+pub(crate) struct Layout {
     /// What may be other than zero, in the file or below it.
-    pub(super) data: Ranges,
+    pub(crate) data: Ranges,
     /// What the file does not take from its backing file.
-    pub(super) own: Ranges,
+    pub(crate) own: Ranges,
 }
 
 /// Asks `qemu-img map`. Its output can be huge, so it is read as it comes: one extent in each line.
-pub(super) fn layout(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Layout> {
+pub(crate) fn layout(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Layout> {
     #[derive(Deserialize)]
     struct Extent {
         start: u64,
@@ -174,7 +174,7 @@ impl Drop for Process {
 }
 
 /// An image that qemu-nbd serves to this process.
-pub(super) struct Served {
+pub(crate) struct Served {
     server: Process,
     client: NbdClient,
     output: File,
@@ -182,11 +182,11 @@ pub(super) struct Served {
 }
 
 impl Served {
-    pub(super) fn for_reading(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Self> {
+    pub(crate) fn for_reading(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Self> {
         Self::start(dir, &["--read-only", file], interrupt)
     }
 
-    pub(super) fn for_writing(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Self> {
+    pub(crate) fn for_writing(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Self> {
         Self::start(dir, &["--cache=writeback", file], interrupt)
     }
 
@@ -215,12 +215,12 @@ impl Served {
     }
 
     /// Sends a request without waiting. A later call reports its failure.
-    pub(super) fn submit(&mut self, request: Request<'_>) -> Result<()> {
+    pub(crate) fn submit(&mut self, request: Request<'_>) -> Result<()> {
         self.client.submit(request).map(drop).map_err(|error| self.lost(&error))
     }
 
-    /// Reads ranges of at most [`super::PIECE_BYTES_MAX`], and waits for all earlier requests.
-    pub(super) fn read(&mut self, ranges: &[Range<u64>]) -> Result<Vec<Vec<u8>>> {
+    /// Reads ranges of at most [`crate::PIECE_BYTES_MAX`], and waits for all earlier requests.
+    pub(crate) fn read(&mut self, ranges: &[Range<u64>]) -> Result<Vec<Vec<u8>>> {
         for range in ranges {
             self.submit(Request::Read { offset: range.start, len: u32::try_from(range.end - range.start)? })?;
         }
@@ -244,7 +244,7 @@ impl Served {
     }
 
     /// Makes all writes stable, and lets qemu-nbd close the file.
-    pub(super) fn close(mut self) -> Result<()> {
+    pub(crate) fn close(mut self) -> Result<()> {
         // A flush covers only the writes that were answered before it.
         self.read(&[])?;
         self.submit(Request::Flush)?;

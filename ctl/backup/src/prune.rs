@@ -11,13 +11,13 @@ use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::go_on;
 
-use super::directory::Directory;
-use super::manifest::{Backup, Image};
-use super::qemu;
-use super::read::Checker;
+use crate::directory::Directory;
+use crate::manifest::{Backup, Image};
+use crate::qemu;
+use crate::read::Checker;
 
 /// Prunes the backups that hold no other volumes than `volumes`. Returns the times of those that it has removed.
-pub(crate) fn prune(
+pub fn prune(
     directory: &mut Directory,
     volumes: &[String],
     keep: Option<&Retention>,
@@ -84,7 +84,7 @@ fn check_heirs(directory: &Directory, expired: &[(PointId, u64)], interrupt: &In
 }
 
 /// Deletes the files that no kept backup needs. They go before the manifest is written, which needs room.
-pub(crate) fn delete_unneeded(directory: &mut Directory) -> Result<()> {
+pub fn delete_unneeded(directory: &mut Directory) -> Result<()> {
     let (mut needed, mut unneeded) = (Vec::<&Image>::new(), Vec::new());
     for image in directory.manifest().images.iter().rev() {
         if image.kept || needed.iter().any(|top| top.base.as_ref() == Some(&image.file)) {

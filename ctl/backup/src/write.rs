@@ -7,16 +7,16 @@ use blkrepl_host::signals::Interrupt;
 use blkrepl_nbd::client::Request;
 use blkrepl_transfer::Run;
 
-use super::directory::{Directory, partial};
-use super::hash::{BLOCK_BYTES, ZEROES};
-use super::manifest::Image;
-use super::qemu::{self, Ranges, Served};
-use super::read::pieces;
-use super::{BATCH_BYTES_MAX, BATCH_PIECES_MAX};
+use crate::directory::{Directory, partial};
+use crate::hash::{BLOCK_BYTES, ZEROES};
+use crate::manifest::Image;
+use crate::qemu::{self, Ranges, Served};
+use crate::read::pieces;
+use crate::{BATCH_BYTES_MAX, BATCH_PIECES_MAX};
 
 /// Takes the new content of ranges that do not overlap. A block that equals the base's is not stored, so blocks that a
 /// crash has marked as changed take no room.
-pub(crate) struct ImageWriter {
+pub struct ImageWriter {
     image: Image,
     served: Served,
     /// Where the base may hold other than zeroes.
@@ -37,7 +37,7 @@ enum Change {
 
 impl ImageWriter {
     /// Begins the file under a temporary name. The hash of `image` is still that of its base.
-    pub(crate) fn begin(directory: &Directory, image: Image, interrupt: &Interrupt) -> Result<Self> {
+    pub fn begin(directory: &Directory, image: Image, interrupt: &Interrupt) -> Result<Self> {
         let (dir, file) = (directory.path(), partial(&image.file));
         directory.create(&file)?;
         qemu::create(dir, &file, image.size, image.base.as_deref(), interrupt)?;
@@ -46,7 +46,7 @@ impl ImageWriter {
         Ok(Self { image, served, base_data, batch: Vec::new(), batch_bytes: 0, changed_bytes: 0 })
     }
 
-    pub(crate) fn write(&mut self, run: Run) -> Result<()> {
+    pub fn write(&mut self, run: Run) -> Result<()> {
         let range = run.offset()..run.end();
         match run {
             Run::Data { data, .. } => self.add(range, Some(data)),
@@ -58,7 +58,7 @@ impl ImageWriter {
     }
 
     /// Gives the complete and stable file its name. Returns its description, and the size of the changed blocks.
-    pub(crate) fn finish(mut self, directory: &Directory) -> Result<(Image, u64)> {
+    pub fn finish(mut self, directory: &Directory) -> Result<(Image, u64)> {
         self.write_batch()?;
         self.served.close()?;
         let file_bytes = directory.rename(&partial(&self.image.file), &self.image.file)?;

@@ -13,15 +13,15 @@ use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::go_on;
 
-use super::manifest::{Image, Manifest};
-use super::qemu;
+use crate::manifest::{Image, Manifest};
+use crate::qemu;
 
 const MANIFEST: &str = "manifest.json";
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 const LOCK: &str = "lock";
 const LOCK_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) struct Directory {
+pub struct Directory {
     /// Absolute, and without symbolic links.
     path: PathBuf,
     manifest: Manifest,
@@ -31,7 +31,7 @@ pub(crate) struct Directory {
 impl Directory {
     /// Opens the directory for this process alone. Makes it if need be, but not its parent, whose absence suggests a
     /// typing error or a file system that is not mounted.
-    pub(crate) fn for_writing(path: &Path, interrupt: &Interrupt) -> Result<Self> {
+    pub fn for_writing(path: &Path, interrupt: &Interrupt) -> Result<Self> {
         let shown = path.display();
         match DirBuilder::new().mode(0o700).create(path) {
             Ok(()) => sync(&path.join(".."))?,
@@ -57,7 +57,7 @@ impl Directory {
     }
 
     /// Opens the directory, and keeps backups from changing it. It may be read-only.
-    pub(crate) fn for_reading(path: &Path, interrupt: &Interrupt) -> Result<Self> {
+    pub fn for_reading(path: &Path, interrupt: &Interrupt) -> Result<Self> {
         // A copy of the directory may lack the file.
         let lock = File::open(path.join(LOCK)).ok();
         if let Some(lock) = &lock {
@@ -67,7 +67,7 @@ impl Directory {
     }
 
     /// Opens the directory without waiting for a backup that is being written.
-    pub(crate) fn for_listing(path: &Path) -> Result<Self> {
+    pub fn for_listing(path: &Path) -> Result<Self> {
         let shown = path.display();
         let manifest = load(path)?.ok_or_else(|| {
             let why = if path.exists() { "it has no manifest.json" } else { "it does not exist" };
@@ -79,16 +79,16 @@ impl Directory {
         Ok(Self { path, manifest, _lock: None })
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
-    pub(crate) fn manifest(&self) -> &Manifest {
+    pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
     /// Changes the manifest, on stable storage and in one step.
-    pub(crate) fn change(&mut self, change: impl FnOnce(&mut Manifest)) -> Result<()> {
+    pub fn change(&mut self, change: impl FnOnce(&mut Manifest)) -> Result<()> {
         let mut manifest = self.manifest.clone();
         change(&mut manifest);
         let (json, partial) = (serde_json::to_string_pretty(&manifest)? + "\n", partial(MANIFEST));
@@ -103,12 +103,12 @@ impl Directory {
     }
 
     /// Makes an empty file that only its owner can read.
-    pub(super) fn create(&self, name: &str) -> Result<File> {
+    pub(crate) fn create(&self, name: &str) -> Result<File> {
         create(&self.path.join(name))
     }
 
     /// Makes a file stable, and then its new name. Returns its length.
-    pub(super) fn rename(&self, from: &str, to: &str) -> Result<u64> {
+    pub(crate) fn rename(&self, from: &str, to: &str) -> Result<u64> {
         sync(&self.path.join(from))?;
         let length = length(&self.path, from)
             .and_then(|length| fs::rename(self.path.join(from), self.path.join(to)).map(|()| length))
@@ -117,7 +117,7 @@ impl Directory {
     }
 
     /// Removes the file of an image, finished or not.
-    pub(super) fn remove(&self, image: &Image) -> Result<()> {
+    pub(crate) fn remove(&self, image: &Image) -> Result<()> {
         for name in [&partial(&image.file), &damaged(&image.file), &image.file] {
             match fs::remove_file(self.path.join(name)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -128,7 +128,7 @@ impl Directory {
     }
 
     /// Fails if a file that `image` needs is missing or too short. qemu-img would read zeroes past the end.
-    pub(crate) fn check_lengths(&self, image: &Image) -> Result<()> {
+    pub fn check_lengths(&self, image: &Image) -> Result<()> {
         self.manifest.chain(image).try_for_each(|Image { file, file_bytes, .. }| {
             match length(&self.path, file) {
                 Ok(length) if length >= *file_bytes => Ok(()),
@@ -141,7 +141,7 @@ impl Directory {
 
     /// Notes the result of a check for later commands. An empty file marks damage, because a check may not change the
     /// manifest.
-    pub(crate) fn note_check(&self, image: &Image, is_intact: bool) -> Result<()> {
+    pub fn note_check(&self, image: &Image, is_intact: bool) -> Result<()> {
         let mark = damaged(&image.file);
         if !is_intact {
             self.create(&mark)?;
@@ -153,7 +153,7 @@ impl Directory {
     }
 
     /// As [`Self::check_lengths`]. Also fails if the last check has found `image` damaged.
-    pub(crate) fn check_known(&self, image: &Image) -> Result<()> {
+    pub fn check_known(&self, image: &Image) -> Result<()> {
         self.check_lengths(image)?;
         let is_marked = self.path.join(damaged(&image.file)).exists();
         ensure!(!is_marked, "a check has found {} damaged", image.file);
@@ -161,7 +161,7 @@ impl Directory {
     }
 
     /// As [`Self::check_lengths`]. Also fails unless the headers of the files agree with the manifest.
-    pub(crate) fn check_headers(&self, image: &Image, interrupt: &Interrupt) -> Result<()> {
+    pub fn check_headers(&self, image: &Image, interrupt: &Interrupt) -> Result<()> {
         self.check_lengths(image)?;
         let headers = qemu::headers(&self.path, &image.file, interrupt)?;
         for (header, Image { file, base, size, kept, .. }) in headers.iter().zip(self.manifest.chain(image)) {
@@ -178,7 +178,7 @@ impl Directory {
 }
 
 /// The name of a file while it is written.
-pub(super) fn partial(name: &str) -> String {
+pub(crate) fn partial(name: &str) -> String {
     format!("{name}.partial")
 }
 
