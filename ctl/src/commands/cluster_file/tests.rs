@@ -38,6 +38,7 @@ start = ["nginx", """daemon:cd /
 echo s3cret"""]
 stop = "stop --password s3cret"
 check = { http = "http://user:s3cret@localhost/", every = "2s" }
+snapshot = { before = "lock s3cret", after = "unlock s3cret" }
 
 [service.vm]
 stopped = true

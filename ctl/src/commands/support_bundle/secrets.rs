@@ -11,9 +11,10 @@ use crate::commands::cluster_file::print::{sections, text};
 /// Replaces what may be secret.
 pub(super) const WITHHELD: &str = "(withheld)";
 
-/// The keys of services and notifications that hold neither a command nor a URL nor options.
-const PLAIN_KEYS: &str = "stopped every_node volume volumes name mount map socket_owner address interface domain check \
-                          tcp unit every timeout tries start_timeout stop_timeout restarts nodes after with interval";
+/// The keys of services and notifications that hold neither a command nor a URL nor options, each with its whole path.
+const PLAIN_KEYS: &str = "stopped every_node volume mount volumes.name volumes.mount map socket_owner address \
+                          interface domain check.tcp check.unit check.every check.timeout check.tries start_timeout \
+                          stop_timeout restarts nodes after with snapshot.timeout snapshot.mounts interval";
 /// Shorter values, such as the command `true`, are not searched for: they are parts of ordinary words.
 const SECRET_LEN_MIN: usize = 6;
 /// A join token is a longer word than this that begins with [`TOKEN_PREFIX`].
@@ -41,7 +42,9 @@ pub(super) fn cluster_file(setup: &Setup, scrubber: &mut Scrubber) -> String {
 impl Scrubber {
     fn withhold(&mut self, key: &str, value: &mut Value) {
         match value {
-            Value::Table(table) => table.iter_mut().for_each(|(key, value)| self.withhold(key, value)),
+            Value::Table(table) => {
+                table.iter_mut().for_each(|(inner, value)| self.withhold(&format!("{key}.{inner}"), value))
+            }
             Value::Array(list) => list.iter_mut().for_each(|value| self.withhold(key, value)),
             _ if PLAIN_KEYS.split_whitespace().any(|plain| plain == key) => {}
             Value::String(text) if key == "start" => {
