@@ -1,5 +1,6 @@
 //! A directory of backups on disk: its lock, its manifest, and the names of its files.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -13,18 +14,41 @@ use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::go_on;
 
-use crate::manifest::{Image, Manifest};
-use crate::qemu;
+use crate::Damage;
+use crate::hash::ContentHash;
+use crate::manifest::{Backup, Image, Manifest};
+use crate::sums::Sums;
 
-const MANIFEST: &str = "manifest.json";
+/// The manifest, and the copy that is read if the manifest is damaged.
+const MANIFESTS: [&str; 2] = ["manifest.json", "manifest-copy.json"];
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 const LOCK: &str = "lock";
 const LOCK_INTERVAL: Duration = Duration::from_millis(200);
 
+/// What a check has found of an image. An empty file beside the image says it, because a check may not change the
+/// manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mark {
+    /// The backup lacks blocks.
+    Damaged,
+    /// The backup is whole, but its file or its sums are not what was written.
+    Changed,
+}
+
+impl Mark {
+    const ALL: [Self; 2] = [Self::Damaged, Self::Changed];
+
+    fn file(self, image: &Image) -> String {
+        format!("{}.{}", image.file, if self == Self::Damaged { "damaged" } else { "changed" })
+    }
+}
+
+/// A directory of backups that is open.
 pub struct Directory {
     /// Absolute, and without symbolic links.
     path: PathBuf,
     manifest: Manifest,
+    interrupt: Interrupt,
     _lock: Option<File>,
 }
 
@@ -47,10 +71,9 @@ impl Directory {
         let lock = create(&path.join(LOCK))?;
         wait_for_lock(&path, || lock.try_lock(), interrupt)?;
         let found = load(&path)?;
-        let is_new = found.is_none();
         let manifest = found.map_or_else(|| random_id().map(Manifest::new), Ok)?;
-        let mut directory = Self { path, manifest, _lock: Some(lock) };
-        if is_new {
+        let mut directory = Self { path, manifest, interrupt: interrupt.clone(), _lock: Some(lock) };
+        if directory.manifest_damage().next().is_some() {
             directory.change(|_| ())?;
         }
         Ok(directory)
@@ -63,7 +86,7 @@ impl Directory {
         if let Some(lock) = &lock {
             wait_for_lock(path, || lock.try_lock_shared(), interrupt)?;
         }
-        Ok(Self { _lock: lock, ..Self::for_listing(path)? })
+        Ok(Self { interrupt: interrupt.clone(), _lock: lock, ..Self::for_listing(path)? })
     }
 
     /// Opens the directory without waiting for a backup that is being written.
@@ -76,30 +99,82 @@ impl Directory {
             ))
         })?;
         let path = path.canonicalize().with_context(|| format!("cannot open {shown}"))?;
-        Ok(Self { path, manifest, _lock: None })
+        Ok(Self { path, manifest, interrupt: Interrupt::default(), _lock: None })
     }
 
+    /// Absolute, and without symbolic links.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
+    /// The manifest as it is on disk.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
+    }
+
+    /// What ends the work on the directory early.
+    pub(crate) fn interrupt(&self) -> &Interrupt {
+        &self.interrupt
+    }
+
+    /// By file: why the backup in it cannot be restored, as far as lengths and the marks of the last check tell.
+    pub fn problems(&self) -> BTreeMap<&str, String> {
+        let (mut problems, mut short) = (BTreeMap::new(), BTreeMap::<&str, String>::new());
+        for image in &self.manifest.images {
+            let below = || short.get(image.base.as_deref()?).cloned();
+            if let Some(why) = self.check_length(image).err().map(|why| why.to_string()).or_else(below) {
+                short.insert(&image.file, why);
+            } else if self.mark_of(image) == Some(Mark::Damaged) {
+                problems.insert(&*image.file, format!("a check has found {} damaged", image.file));
+            }
+        }
+        problems.extend(short);
+        problems
+    }
+
+    /// The backups, oldest first. If one is damaged, the newest whole backup below it is among them, even if expired.
+    pub fn backups(&self) -> Vec<Backup<'_>> {
+        let problems = self.problems();
+        let is_whole = |image: &Image| (image.kept || image.expired) && !problems.contains_key(&*image.file);
+        let whole = BTreeSet::from_iter(
+            self.manifest.groups().filter(|group| group.0.iter().all(is_whole)).map(Backup::id),
+        );
+        let damaged = self.manifest.images.iter().filter(|image| image.kept && !is_whole(image));
+        let below = |image| {
+            self.manifest.chain(image).iter().rev().map(|below| below.id).find(|id| whole.contains(id))
+        };
+        let stand_ins = BTreeSet::from_iter(damaged.filter_map(below));
+        let is_listed =
+            |backup: &Backup<'_>| backup.0.iter().all(|image| image.kept) || stand_ins.contains(&backup.id());
+        self.manifest.groups().filter(is_listed).collect()
     }
 
     /// Changes the manifest, on stable storage and in one step.
     pub fn change(&mut self, change: impl FnOnce(&mut Manifest)) -> Result<()> {
         let mut manifest = self.manifest.clone();
         change(&mut manifest);
-        let (json, partial) = (serde_json::to_string_pretty(&manifest)? + "\n", partial(MANIFEST));
-        let mut file = self.create(&partial)?;
-        file.write_all(json.as_bytes()).with_context(|| format!("cannot write {}", self.shown(&partial)))?;
-        sync(&self.path.join(&partial))?;
-        fs::rename(self.path.join(&partial), self.path.join(MANIFEST))
-            .with_context(|| format!("cannot replace {}", self.shown(MANIFEST)))?;
-        // Even if the next step fails, this is what other processes read.
-        self.manifest = manifest;
+        let json = manifest.encode()?;
+        for name in MANIFESTS {
+            let (path, written) = (self.shown(name), self.create(&partial(name))?);
+            let stable = (&written).write_all(json.as_bytes()).and_then(|()| written.sync_all());
+            stable.with_context(|| format!("cannot write {path}"))?;
+        }
+        for name in MANIFESTS {
+            fs::rename(self.path.join(partial(name)), self.path.join(name))
+                .with_context(|| format!("cannot replace {}", self.shown(name)))?;
+            // Even if the next step fails, this is what other processes read.
+            self.manifest.clone_from(&manifest);
+        }
         sync(&self.path)
+    }
+
+    /// A sentence for each copy of the manifest that cannot be used.
+    pub(crate) fn manifest_damage(&self) -> impl Iterator<Item = String> {
+        MANIFESTS[..if self.manifest.is_old() { 1 } else { 2 }].iter().filter_map(|name| {
+            let why = load_one(&self.path, name)
+                .map_or_else(Some, |found| found.is_none().then(|| anyhow!("{name} is missing")));
+            why.map(|why| format!("{why:#}; the next backup writes it again"))
+        })
     }
 
     /// Makes an empty file that only its owner can read.
@@ -107,69 +182,110 @@ impl Directory {
         create(&self.path.join(name))
     }
 
-    /// Makes a file stable, and then its new name. Returns its length.
-    pub(crate) fn rename(&self, from: &str, to: &str) -> Result<u64> {
-        sync(&self.path.join(from))?;
-        let length = length(&self.path, from)
-            .and_then(|length| fs::rename(self.path.join(from), self.path.join(to)).map(|()| length))
-            .with_context(|| format!("cannot rename {}", self.shown(from)))?;
-        sync(&self.path).map(|()| length)
+    /// A file without a name: in the directory, which has room for backups, or else among the temporary files.
+    pub(crate) fn scratch(&self) -> Result<File> {
+        tempfile::tempfile_in(&self.path)
+            .or_else(|_| tempfile::tempfile())
+            .context("cannot make a temporary file")
     }
 
-    /// Removes the file of an image, finished or not.
-    pub(crate) fn remove(&self, image: &Image) -> Result<()> {
-        for name in [&partial(&image.file), &damaged(&image.file), &image.file] {
-            match fs::remove_file(self.path.join(name)) {
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                removed => removed.with_context(|| format!("cannot remove {}", self.shown(name)))?,
-            }
+    /// Makes a file stable, and then its new name.
+    pub(crate) fn rename(&self, from: &str, to: &str) -> Result<()> {
+        sync(&self.path.join(from))?;
+        fs::rename(self.path.join(from), self.path.join(to))
+            .with_context(|| format!("cannot rename {}", self.shown(from)))?;
+        sync(&self.path)
+    }
+
+    /// Makes the empty file for the sums of an image, under a temporary name.
+    pub(crate) fn begin_sums(&self, image: &Image) -> Result<File> {
+        self.create(&partial(&sums(image)))
+    }
+
+    pub(crate) fn finish_sums(&self, image: &Image) -> Result<()> {
+        self.rename(&partial(&sums(image)), &sums(image))
+    }
+
+    pub(crate) fn sums(&self, image: &Image) -> Result<Sums> {
+        Sums::open(self.open(&sums(image))?, image)
+    }
+
+    /// Removes the files of images, finished or not.
+    pub(crate) fn remove(&self, images: &[&Image]) -> Result<()> {
+        for image in images {
+            let files = [image.file.clone(), sums(image)].into_iter().flat_map(|name| [partial(&name), name]);
+            files
+                .chain(Mark::ALL.map(|mark| mark.file(image)))
+                .try_for_each(|name| self.remove_file(&name))?;
         }
         sync(&self.path)
     }
 
-    /// Fails if a file that `image` needs is missing or too short. qemu-img would read zeroes past the end.
-    pub fn check_lengths(&self, image: &Image) -> Result<()> {
-        self.manifest.chain(image).try_for_each(|Image { file, file_bytes, .. }| {
-            match length(&self.path, file) {
-                Ok(length) if length >= *file_bytes => Ok(()),
-                Ok(length) => bail!("{file} is truncated: it has {length} of {file_bytes} bytes"),
-                Err(error) if error.kind() == ErrorKind::NotFound => bail!("{file} is missing"),
-                Err(error) => bail!("{file} cannot be examined: {error}"),
+    fn remove_file(&self, name: &str) -> Result<()> {
+        match fs::remove_file(self.path.join(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.with_context(|| format!("cannot remove {}", self.shown(name))),
+        }
+    }
+
+    /// Opens a file for reading. Of all errors, only its absence and an error of the disk are [`Damage`].
+    pub(crate) fn open(&self, name: &str) -> Result<File> {
+        File::open(self.path.join(name)).map_err(|error| self.unreadable(name, error))
+    }
+
+    fn unreadable(&self, name: &str, error: io::Error) -> anyhow::Error {
+        match error.raw_os_error() {
+            Some(libc::ENOENT) => Damage(format!("{name} is missing")).into(),
+            Some(libc::EIO) => Damage(format!("{name} cannot be read: {error}")).into(),
+            _ => anyhow::Error::new(error).context(format!("cannot read {}", self.shown(name))),
+        }
+    }
+
+    /// The length of a file, and its hash.
+    pub(crate) fn hash_file(&self, name: &str) -> Result<(u64, ContentHash)> {
+        let (mut file, mut hasher, mut buffer) = (self.open(name)?, blake3::Hasher::new(), vec![0; 1 << 20]);
+        let mut progress = ProgressLine::default();
+        loop {
+            go_on(&self.interrupt)?;
+            match file.read(&mut buffer) {
+                Ok(0) => return Ok((hasher.count(), hasher.finalize().into())),
+                Ok(len) => drop(hasher.update(&buffer[..len])),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(self.unreadable(name, error)),
             }
-        })
-    }
-
-    /// Notes the result of a check for later commands. An empty file marks damage, because a check may not change the
-    /// manifest.
-    pub fn note_check(&self, image: &Image, is_intact: bool) -> Result<()> {
-        let mark = damaged(&image.file);
-        if !is_intact {
-            self.create(&mark)?;
-        } else if self.path.join(&mark).exists() {
-            fs::remove_file(self.path.join(&mark))
-                .with_context(|| format!("cannot remove {}", self.shown(&mark)))?;
+            if hasher.count() >= 1 << 30 {
+                progress.tell(&format!("reading {name}: {} GiB", hasher.count() >> 30));
+            }
         }
+    }
+
+    pub(crate) fn length(&self, image: &Image) -> Result<u64> {
+        Ok(fs::metadata(self.path.join(&image.file))
+            .map_err(|error| self.unreadable(&image.file, error))?
+            .len())
+    }
+
+    /// Fails if the file of `image` is missing or too short. qemu-img would read zeroes past the end.
+    pub(crate) fn check_length(&self, image: &Image) -> Result<()> {
+        let (Image { file, file_bytes, .. }, length) = (image, self.length(image)?);
+        ensure!(
+            length >= *file_bytes,
+            Damage(format!("{file} is truncated: it has {length} of {file_bytes} bytes"))
+        );
         Ok(())
     }
 
-    /// As [`Self::check_lengths`]. Also fails if the last check has found `image` damaged.
-    pub fn check_known(&self, image: &Image) -> Result<()> {
-        self.check_lengths(image)?;
-        let is_marked = self.path.join(damaged(&image.file)).exists();
-        ensure!(!is_marked, "a check has found {} damaged", image.file);
-        Ok(())
+    pub(crate) fn mark_of(&self, image: &Image) -> Option<Mark> {
+        Mark::ALL.into_iter().find(|mark| self.path.join(mark.file(image)).exists())
     }
 
-    /// As [`Self::check_lengths`]. Also fails unless the headers of the files agree with the manifest.
-    pub fn check_headers(&self, image: &Image, interrupt: &Interrupt) -> Result<()> {
-        self.check_lengths(image)?;
-        let headers = qemu::headers(&self.path, &image.file, interrupt)?;
-        for (header, Image { file, base, size, kept, .. }) in headers.iter().zip(self.manifest.chain(image)) {
-            ensure!(header.backing_filename == *base, "{file} is damaged: it names the wrong backing file");
-            // A merge that was cut short may have enlarged a pruned file.
-            ensure!(header.virtual_size == *size || !kept, "{file} is damaged: it states the wrong size");
+    /// Notes what is known of an image for later commands.
+    pub(crate) fn mark(&self, image: &Image, mark: Option<Mark>) -> Result<()> {
+        while let Some(old) = self.mark_of(image).filter(|old| Some(*old) != mark) {
+            self.remove_file(&old.file(image))?;
         }
-        Ok(())
+        mark.filter(|_| self.mark_of(image).is_none())
+            .map_or(Ok(()), |mark| self.create(&mark.file(image)).map(drop))
     }
 
     fn shown(&self, name: &str) -> String {
@@ -182,18 +298,13 @@ pub(crate) fn partial(name: &str) -> String {
     format!("{name}.partial")
 }
 
-/// The name of the file that marks an image as damaged.
-fn damaged(name: &str) -> String {
-    format!("{name}.damaged")
+fn sums(image: &Image) -> String {
+    format!("{}.sums", image.file)
 }
 
 fn create(path: &Path) -> Result<File> {
-    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
+    let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(path);
     file.with_context(|| format!("cannot write {}", path.display()))
-}
-
-fn length(dir: &Path, name: &str) -> io::Result<u64> {
-    fs::metadata(dir.join(name)).map(|found| found.len())
 }
 
 fn sync(path: &Path) -> Result<()> {
@@ -224,28 +335,41 @@ fn wait_for_lock(
 
 /// The manifest, if there is one.
 fn load(dir: &Path) -> Result<Option<Manifest>> {
-    let (path, mut json) = (dir.join(MANIFEST), Vec::new());
+    let first = load_one(dir, MANIFESTS[0]);
+    let found = if matches!(first, Ok(Some(_))) {
+        first
+    } else {
+        match load_one(dir, MANIFESTS[1]) {
+            Ok(None) => first,
+            Err(error) => first.and(Err(error)),
+            copy => copy,
+        }
+    };
+    let mut manifest = found.map_err(|error| {
+        if error.is::<Damage>() {
+            return anyhow!(
+                "{}/{error}. qemu-img still opens the files beside it (docs/how-to/backup.md); write new backups to \
+                 another directory",
+                dir.display()
+            );
+        }
+        error
+    })?;
+    if let Some(manifest) = manifest.as_mut().filter(|manifest| manifest.is_old()) {
+        // A file that cannot be examined may still be there.
+        manifest.note_merges(|file| match fs::metadata(dir.join(file)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            found => Some(found.map_or(0, |found| found.len())),
+        });
+    }
+    Ok(manifest)
+}
+
+fn load_one(dir: &Path, name: &str) -> Result<Option<Manifest>> {
+    let (path, mut json) = (dir.join(name), Vec::new());
     match File::open(&path).and_then(|file| file.take(MANIFEST_BYTES_MAX).read_to_end(&mut json)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    let mut manifest = Manifest::parse(&json).map_err(|error| {
-        anyhow!(
-            "{} cannot be used: {error}. qemu-img still opens the files beside it (docs/how-to/backup.md); write new \
-             backups to another directory",
-            path.display()
-        )
-    })?;
-    // A merge ends with the rename of the pruned file. The manifest is written only after that.
-    let merged = |manifest: &Manifest| {
-        manifest.images.iter().filter(|image| !image.kept).find_map(|base| {
-            let [top] = manifest.resting_on(base)[..] else { return None };
-            length(dir, &base.file).err().filter(|error| error.kind() == ErrorKind::NotFound)?;
-            Some((base.clone(), length(dir, &top.file).ok()?))
-        })
-    };
-    while let Some((base, file_bytes)) = merged(&manifest) {
-        manifest.note_merged(&base, file_bytes);
-    }
-    Ok(Some(manifest))
+    Ok(Some(Manifest::parse(&json).map_err(|error| Damage(format!("{name} cannot be used: {error}")))?))
 }

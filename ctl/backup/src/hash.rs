@@ -4,42 +4,60 @@
 //! So an increment updates the hash from the blocks that it replaces, and neither holes, nor growth, nor the way in
 //! which files divide the content change it. It finds accidents; it is no protection against forgery.
 
+use std::ops::BitXor;
+
+use blkrepl_core::zeroes::is_zero;
 use serde::{Deserialize, Serialize};
 
-/// The unit of the hash, which is the block size of all volumes.
-pub(crate) const BLOCK_BYTES: usize = 4096;
-/// A block of zeroes.
-pub(crate) static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+/// The unit of the hash in bytes, which is the block size of all volumes.
+pub(crate) const BLOCK: u64 = 4096;
 
-/// The default is the hash of a volume that holds only zeroes.
+/// The hash of a block, of a volume's content or of a file. The default is the hash of zeroes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct ContentHash(u128, u128);
+pub struct ContentHash([u8; 32]);
 
 impl ContentHash {
-    /// Adds the blocks at `offset` to the hash, or takes them out if they were added before.
-    pub(crate) fn toggle(&mut self, offset: u64, blocks: &[u8]) {
-        for (block, offset) in blocks.chunks(BLOCK_BYTES).zip((offset..).step_by(BLOCK_BYTES)) {
-            if block != ZEROES {
-                let mut key = [0; 32];
-                key[..8].copy_from_slice(&offset.to_le_bytes());
-                let Self(high, low) = blake3::keyed_hash(&key, block).into();
-                *self = Self(self.0 ^ high, self.1 ^ low);
-            }
-        }
+    /// The hash of each block of `data`, which lies at `offset`.
+    pub(crate) fn of_blocks(offset: u64, data: &[u8]) -> impl Iterator<Item = Self> + '_ {
+        data.chunks(BLOCK as usize).zip((offset..).step_by(BLOCK as usize)).map(|(block, offset)| {
+            let mut key = [0; 32];
+            key[..8].copy_from_slice(&offset.to_le_bytes());
+            if is_zero(block) { Self::default() } else { blake3::keyed_hash(&key, block).into() }
+        })
+    }
+}
+
+/// Adds blocks to a hash, or takes them out if they were added before.
+impl BitXor for ContentHash {
+    type Output = Self;
+
+    fn bitxor(self, other: Self) -> Self {
+        Self(std::array::from_fn(|at| self.0[at] ^ other.0[at]))
     }
 }
 
 impl From<blake3::Hash> for ContentHash {
     fn from(hash: blake3::Hash) -> Self {
-        let (halves, _) = hash.as_bytes().as_chunks::<16>();
-        Self(u128::from_be_bytes(halves[0]), u128::from_be_bytes(halves[1]))
+        Self(hash.into())
+    }
+}
+
+impl From<[u8; 32]> for ContentHash {
+    fn from(bytes: [u8; 32]) -> Self {
+        Self(bytes)
+    }
+}
+
+impl From<ContentHash> for [u8; 32] {
+    fn from(hash: ContentHash) -> Self {
+        hash.0
     }
 }
 
 impl From<ContentHash> for String {
-    fn from(ContentHash(high, low): ContentHash) -> Self {
-        format!("{high:032x}{low:032x}")
+    fn from(hash: ContentHash) -> Self {
+        blake3::Hash::from(hash.0).to_hex().as_str().into()
     }
 }
 
@@ -56,15 +74,14 @@ mod tests {
     use super::*;
 
     fn of(pieces: &[(u64, &[u8])]) -> ContentHash {
-        let mut hash = ContentHash::default();
-        pieces.iter().for_each(|(offset, blocks)| hash.toggle(*offset, blocks));
-        hash
+        let hashes = pieces.iter().flat_map(|(offset, blocks)| ContentHash::of_blocks(*offset, blocks));
+        hashes.fold(ContentHash::default(), BitXor::bitxor)
     }
 
     #[test]
     fn the_hash_depends_on_content_and_place_alone() {
-        let (a, b) = (&[1; BLOCK_BYTES][..], &[2; BLOCK_BYTES][..]);
-        let whole = of(&[(0, &[a, &ZEROES, b].concat())]);
+        let (a, b) = (&[1; 4096][..], &[2; 4096][..]);
+        let whole = of(&[(0, &[a, &[0; 4096], b].concat())]);
         assert_eq!(whole, of(&[(8192, b), (0, a)]));
         assert_eq!(whole, of(&[(0, b), (8192, b), (0, b), (0, a)]));
         assert_ne!(whole, of(&[(0, b), (8192, a)]));

@@ -1,33 +1,59 @@
 //! A directory of backups: chains of qcow2 files, and the manifest that describes them. It needs no cluster.
 //!
+//! A file that has its name never changes. docs/internals/backups.md has the format and its reasons.
+//!
 //! ```text
-//! manifest    which backups there are, and which file rests on which
+//! base        chooses what a new image rests on
+//! write       writes a backup, and proves its files
+//! read        reads the content of an image
+//! check       finds out which blocks of which backups are lost
+//! prune       removes backups, and the files that no backup needs
+//! layers      which file of a chain has each block
+//! scan        reads one file alone
+//! sums        the file beside each image, with the hash of each of its blocks
 //! directory   the lock, and stable changes of the manifest and of file names
-//! hash        the hash of a volume's content
-//! qemu        runs qemu-img and qemu-nbd, which alone know the format
-//! write       writes one new file
-//! read        reads the content of a file, and checks it
-//! prune       removes files, and merges them into those that rest on them
+//! qemu        runs qemu-img and qemu-nbd, which alone know qcow2
+//! manifest    which backups there are, and which file rests on which
+//! hash        the hashes of blocks, volumes and files
+//! ranges      sets of bytes
 //! ```
 
-#![allow(missing_docs)]
+#![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
 
+mod base;
+mod check;
 mod directory;
 mod hash;
+mod layers;
 mod manifest;
 mod prune;
-pub mod qemu;
-pub mod read;
+mod qemu;
+mod ranges;
+mod read;
+mod scan;
+mod sums;
+#[cfg(test)]
+mod tests;
 mod write;
 
+pub use base::{Obstacle, Plan, Wish, bookmarks};
+pub use check::{Findings, check};
 pub use directory::Directory;
 pub use hash::ContentHash;
 pub use manifest::{Backup, Image, Manifest};
-pub use prune::{delete_unneeded, prune};
-pub use write::ImageWriter;
+pub use prune::{Scope, delete, delete_unneeded, prune};
+pub use qemu::check_installed;
+pub use ranges::Ranges;
+pub use read::{ImageReader, Loss};
+pub use write::{Options, Source, Written, write};
 
-/// The most bytes in one request to qemu-nbd.
-const PIECE_BYTES_MAX: u64 = 1 << 20;
-/// The most bytes, and the most requests, that are sent to qemu-nbd before its answers are awaited.
-const BATCH_BYTES_MAX: u64 = 8 << 20;
-const BATCH_PIECES_MAX: usize = 256;
+/// A file of the directory is not what was written. Any other error means that a command could not look.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Damage(String);
+
+/// Tells damage from the errors that say nothing about a file.
+fn judged<T>(result: anyhow::Result<T>) -> anyhow::Result<Result<T, Damage>> {
+    result.map(Ok).or_else(|error| error.downcast().map(Err))
+}

@@ -8,13 +8,18 @@ use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_host::config::check_name;
 use serde::{Deserialize, Serialize};
 
-use crate::hash::{BLOCK_BYTES, ContentHash};
+use crate::hash::{BLOCK, ContentHash};
 
-const FORMAT: u32 = 1;
+/// Format 1 has no `sum`, and its images have neither sums nor `file_hash`.
+const FORMAT: u32 = 2;
 
+/// What a directory holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     format: u32,
+    /// Only in the file: the hash of the compact JSON of the other fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    sum: Option<ContentHash>,
     /// Random. It tells directories apart that are mounted at the same path in turn.
     pub id: String,
     /// In the order in which they were made. The images of one backup follow each other.
@@ -24,25 +29,61 @@ pub struct Manifest {
 /// One qcow2 file: the content of one volume at one instant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
+    /// The name of the file.
     pub file: String,
     /// The backing file; `None` for a full image.
     pub base: Option<String>,
-    /// False for a file that is no backup, because it is unfinished or pruned. It goes as soon as it can.
+    /// False for a file that is no backup, because it is unfinished, expired or deleted. It goes as soon as it can.
     pub kept: bool,
+    /// A retention has given it up. While the file is there, it can stand in for a damaged backup that rests on it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expired: bool,
+    /// No retention gives it up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pinned: bool,
+    /// The name that the volume had.
     pub volume: String,
+    /// What tells the volume from others of that name.
     pub volume_id: String,
     /// The id of the snapshot, which the images of one backup share.
     pub id: PointId,
     /// When the snapshot was taken, in seconds since 1970.
     pub time: u64,
-    /// The value of `--every` with which it was made, in seconds.
+    /// The interval of the schedule that has made it, in seconds; `None` if it was made by hand.
     pub every_s: Option<u64>,
     /// The size of the volume.
     pub size: u64,
     /// The length of the file.
     pub file_bytes: u64,
+    /// The BLAKE3 hash of the file. An image that has one also has sums.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_hash: Option<ContentHash>,
     /// The hash of the volume's whole content.
     pub hash: ContentHash,
+}
+
+impl Image {
+    /// The image of a snapshot that is still to be planned.
+    pub fn new(volume: &str, volume_id: &str, id: PointId, time: u64, size: u64) -> Self {
+        let (file, base, kept, expired, pinned, every_s, file_bytes, file_hash, hash) = Default::default();
+        let (volume, volume_id) = (volume.into(), volume_id.into());
+        Self {
+            file,
+            base,
+            kept,
+            expired,
+            pinned,
+            volume,
+            volume_id,
+            id,
+            time,
+            every_s,
+            size,
+            file_bytes,
+            file_hash,
+            hash,
+        }
+    }
 }
 
 /// The images that were taken at one instant; at least one.
@@ -50,19 +91,22 @@ pub struct Image {
 pub struct Backup<'m>(pub &'m [Image]);
 
 impl<'m> Backup<'m> {
+    /// The id of its snapshot.
     pub fn id(self) -> PointId {
         self.0[0].id
     }
 
+    /// When its snapshot was taken, in seconds since 1970.
     pub fn time(self) -> u64 {
         self.0[0].time
     }
 
+    /// The image of the volume that had this name.
     pub fn image_of(self, volume: &str) -> Option<&'m Image> {
         self.0.iter().find(|image| image.volume == volume)
     }
 
-    /// Whether it has all these volumes.
+    /// Whether it has volumes of all these names.
     pub fn covers(self, volumes: &[String]) -> bool {
         volumes.iter().all(|volume| self.image_of(volume).is_some())
     }
@@ -70,7 +114,22 @@ impl<'m> Backup<'m> {
 
 impl Manifest {
     pub(crate) fn new(id: u128) -> Self {
-        Self { format: FORMAT, id: format!("{id:032x}"), images: Vec::new() }
+        Self { format: FORMAT, sum: None, id: format!("{id:032x}"), images: Vec::new() }
+    }
+
+    /// Whether an earlier release has written it.
+    pub(crate) fn is_old(&self) -> bool {
+        self.format < FORMAT
+    }
+
+    fn compute_sum(&self) -> Result<ContentHash> {
+        Ok(blake3::hash(&serde_json::to_vec(self)?).into())
+    }
+
+    /// The content of the file, in the present format.
+    pub(crate) fn encode(&mut self) -> Result<String> {
+        self.format = FORMAT;
+        Ok(serde_json::to_string_pretty(&Self { sum: Some(self.compute_sum()?), ..self.clone() })? + "\n")
     }
 
     /// Reads a manifest. Afterwards every name is a plain file name, and every chain has an end.
@@ -80,17 +139,22 @@ impl Manifest {
             format: u32,
         }
         let Head { format } = serde_json::from_slice(json)?;
-        ensure!(format == FORMAT, "it has format {format}, which needs a later release of blkrepl");
-        let manifest: Self = serde_json::from_slice(json)?;
+        ensure!(
+            (1..=FORMAT).contains(&format),
+            "it has format {format}, which needs a later release of blkrepl"
+        );
+        let mut manifest: Self = serde_json::from_slice(json)?;
+        let sum = manifest.sum.take();
+        ensure!(
+            sum == (!manifest.is_old()).then(|| manifest.compute_sum()).transpose()?,
+            "it does not have its hash"
+        );
         let mut files = BTreeSet::new();
         for Image { file, base, volume, size, .. } in &manifest.images {
             check_name(volume)?;
             let label = file.strip_prefix(&format!("{volume}@")).and_then(|rest| rest.strip_suffix(".qcow2"));
             ensure!(label.is_some_and(|label| check_name(label).is_ok()), "'{file}' is no name of a backup");
-            ensure!(
-                size % BLOCK_BYTES as u64 == 0 && *size <= VOLUME_SIZE_MAX,
-                "{file} has an impossible size"
-            );
+            ensure!(size % BLOCK == 0 && *size <= VOLUME_SIZE_MAX, "{file} has an impossible size");
             ensure!(
                 base.as_ref().is_none_or(|base| files.contains(base)),
                 "the base of {file} is not listed"
@@ -100,31 +164,66 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// The backups, oldest first.
-    pub fn backups(&self) -> Vec<Backup<'_>> {
-        let groups = self.images.chunk_by(|one, next| one.id == next.id);
-        groups.filter(|images| images.iter().all(|image| image.kept)).map(Backup).collect()
+    /// The images by their instants, oldest first.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = Backup<'_>> {
+        self.images.chunk_by(|one, next| one.id == next.id).map(Backup)
     }
 
-    /// An image, its base, and so on down to the full image.
-    pub(crate) fn chain<'m>(&'m self, image: &'m Image) -> impl Iterator<Item = &'m Image> {
-        std::iter::successors(Some(image), |image| {
-            let base = image.base.as_ref()?;
-            self.images.iter().find(|other| other.file == *base)
-        })
+    /// The backups that are kept, oldest first.
+    pub(crate) fn backups(&self) -> Vec<Backup<'_>> {
+        self.groups().filter(|backup| backup.0.iter().all(|image| image.kept)).collect()
     }
 
-    /// The images whose base is `image`.
-    pub(crate) fn resting_on(&self, image: &Image) -> Vec<&Image> {
-        self.images.iter().filter(|other| other.base.as_ref() == Some(&image.file)).collect()
-    }
-
-    /// Records that `base` has taken the content and the name of the one image that rested on it.
-    pub(crate) fn note_merged(&mut self, base: &Image, file_bytes: u64) {
-        self.images.retain(|image| image.file != base.file);
-        for image in self.images.iter_mut().filter(|image| image.base.as_ref() == Some(&base.file)) {
-            (image.base, image.file_bytes) = (base.base.clone(), file_bytes);
+    /// The files of an image: the full image first, and the image itself last.
+    pub(crate) fn chain(&self, image: &Image) -> Vec<&Image> {
+        let mut wanted = Some(&image.file);
+        let mut chain = Vec::new();
+        for other in self.images.iter().rev() {
+            if wanted == Some(&other.file) {
+                wanted = other.base.as_ref();
+                chain.push(other);
+            }
         }
+        chain.reverse();
+        chain
+    }
+
+    /// The images that are kept, and those that they rest on, oldest first.
+    pub(crate) fn needed(&self) -> Vec<&Image> {
+        let (mut needed, mut bases) = (Vec::new(), BTreeSet::new());
+        for image in self.images.iter().rev() {
+            if image.kept || bases.contains(&image.file) {
+                bases.extend(&image.base);
+                needed.push(image);
+            }
+        }
+        needed.reverse();
+        needed
+    }
+
+    /// Format 1 was pruned by merging an increment into its base, and renaming the base. Records the merges that have
+    /// ended after the manifest was last written. `length` is that of a file, if it exists.
+    pub(crate) fn note_merges(&mut self, length: impl Fn(&str) -> Option<u64>) {
+        for file in
+            Vec::from_iter(self.images.iter().filter(|image| !image.kept).map(|image| image.file.clone()))
+        {
+            let Some(at) = self.images.iter().position(|image| image.file == file) else { continue };
+            let base = self.images[at].base.clone();
+            let mut tops = self.images.iter_mut().filter(|image| image.base.as_ref() == Some(&file));
+            if let (Some(top), None, None) = (tops.next(), tops.next(), length(&file))
+                && let Some(file_bytes) = length(&top.file)
+            {
+                (top.base, top.file_bytes) = (base, file_bytes);
+                self.images.remove(at);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+impl Image {
+    pub(crate) fn sample() -> Self {
+        Self { file: "db@a.qcow2".into(), ..Self::new("db", "", PointId(10), 0, 0) }
     }
 }
 
@@ -147,7 +246,8 @@ mod tests {
     fn a_manifest_names_only_files_of_its_directory_and_has_no_circle() {
         assert_eq!(Manifest::parse(STORED.as_bytes()).unwrap().backups().len(), 2);
         for (from, to, words) in [
-            (r#""format": 1"#, r#""format": 2"#, "later release"),
+            (r#""format": 1"#, r#""format": 3"#, "later release"),
+            (r#""format": 1"#, r#""format": 2"#, "its hash"),
             ("db@b.qcow2", "db@../b.qcow2", "no name of a backup"),
             ("db@b.qcow2", "db@a.qcow2", "twice"),
             (r#""base": null"#, r#""base": "db@b.qcow2""#, "not listed"),
@@ -158,13 +258,47 @@ mod tests {
         }
     }
 
+    /// Directories hold such manifests, so the sum must never change.
+    #[test]
+    fn the_sum_is_that_of_the_compact_text() {
+        let mut manifest = Manifest { images: vec![Image::sample()], ..Manifest::new(1) };
+        let zeroes = "0".repeat(64);
+        let compact = format!(
+            r#"{{"format":2,"id":"{:032x}","images":[{{"file":"db@a.qcow2","base":null,"kept":false,"volume":"db",
+            "volume_id":"","id":"{:032x}","time":0,"every_s":null,"size":0,"file_bytes":0,"hash":"{zeroes}"}}]}}"#,
+            1, 10
+        );
+        let sum = blake3::hash(String::from_iter(compact.split_whitespace()).as_bytes());
+        assert!(manifest.encode().unwrap().contains(&format!(r#""sum": "{sum}""#)));
+    }
+
+    #[test]
+    fn a_merge_that_an_earlier_release_has_not_recorded_is_noticed() {
+        let cut_short = Manifest::parse(STORED.replacen("true", "false", 1).as_bytes()).unwrap();
+        let (mut before, mut after) = (cut_short.clone(), cut_short.clone());
+        before.note_merges(|_| Some(9));
+        after.note_merges(|file| (file == "db@b.qcow2").then_some(77));
+        assert_eq!(before, cut_short);
+        assert_eq!(after.images, [Image { base: None, file_bytes: 77, ..cut_short.images[1].clone() }]);
+    }
+
     proptest! {
+        #[test]
+        fn no_flipped_bit_changes_a_manifest_unnoticed(at: usize, bit in 0..8u8) {
+            let mut manifest = Manifest::parse(STORED.as_bytes()).unwrap();
+            manifest.images[0].pinned = true;
+            let mut json = manifest.encode().unwrap().into_bytes();
+            let at = at % json.len();
+            json[at] ^= 1 << bit;
+            prop_assert!(Manifest::parse(&json).ok().is_none_or(|read| read == manifest));
+        }
+
         #[test]
         fn a_damaged_manifest_is_refused_or_has_chains_that_end(at in 0..STORED.len(), byte: u8) {
             let mut json = STORED.as_bytes().to_vec();
             json[at] = byte;
             if let Ok(manifest) = Manifest::parse(&json) {
-                prop_assert!(manifest.images.iter().all(|image| manifest.chain(image).take(3).count() < 3));
+                prop_assert!(manifest.images.iter().all(|image| manifest.chain(image)[0].base.is_none()));
             }
         }
     }

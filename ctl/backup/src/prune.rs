@@ -1,53 +1,53 @@
-//! Removes the backups that a retention does not keep, and the files of runs that were cut short.
+//! Removes backups, and the files that no backup needs. No file is changed.
 //!
-//! A backup first leaves the manifest. Then its file is deleted if no other file rests on it. If one does, that file is
-//! committed into it, and it is renamed over that file. So the work is the size of an increment, no header changes, and
-//! every kept backup reads the same after each step. Any later run goes on where this one was cut short.
+//! A backup first leaves the list. Its file stays for as long as a listed backup rests on it.
 
-use anyhow::{Context, Result};
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
 use blkrepl_api::snapshots::PointId;
 use blkrepl_cluster::Retention;
 use blkrepl_host::console;
-use blkrepl_host::signals::Interrupt;
-use blkrepl_transfer::go_on;
 
+use crate::check::check;
 use crate::directory::Directory;
-use crate::manifest::{Backup, Image};
-use crate::qemu;
-use crate::read::Checker;
+use crate::judged;
+use crate::manifest::{Backup, Image, Manifest};
 
-/// Prunes the backups that hold no other volumes than `volumes`. Returns the times of those that it has removed.
-pub fn prune(
-    directory: &mut Directory,
-    volumes: &[String],
-    keep: Option<&Retention>,
-    now: u64,
-    interrupt: &Interrupt,
-) -> Result<Vec<u64>> {
-    if let Some(keep) = keep {
-        check_heirs(directory, &expired(directory, volumes, keep, now), interrupt)?;
-    }
-    let expired = keep.map(|keep| expired(directory, volumes, keep, now)).unwrap_or_default();
-    if !expired.is_empty() {
-        directory.change(|manifest| {
-            for image in &mut manifest.images {
-                image.kept &= expired.iter().all(|(id, _)| *id != image.id);
-            }
-        })?;
-    }
-    delete_unneeded(directory)?;
-    let pruned = directory.manifest().images.iter().filter(|image| !image.kept);
-    // Oldest first, so that each increment is written once.
-    for file in Vec::from_iter(pruned.map(|image| image.file.clone())) {
-        merge(directory, &file, interrupt).with_context(|| format!("cannot prune {file}"))?;
-    }
-    Ok(expired.into_iter().map(|(_, time)| time).collect())
+/// The backups that a run may prune.
+#[derive(Clone, Copy, Debug)]
+pub struct Scope<'a> {
+    /// The ids of its volumes. A backup with any other volume stays, whatever that volume's name.
+    pub volume_ids: &'a [&'a str],
+    /// The run belongs to a schedule, so the backups that were made by hand stay.
+    pub is_scheduled: bool,
 }
 
-/// The ids and times of the backups that go.
-fn expired(directory: &Directory, volumes: &[String], keep: &Retention, now: u64) -> Vec<(PointId, u64)> {
-    let mut all = directory.manifest().backups();
-    all.retain(|backup| backup.0.iter().all(|image| volumes.contains(&image.volume)));
+/// Removes the backups that `keep` does not keep at the time `now`, and returns their times.
+pub fn prune(directory: &mut Directory, scope: Scope<'_>, keep: &Retention, now: u64) -> Result<Vec<u64>> {
+    let mut next = pruned(directory, scope, keep, now);
+    if !has_intact_heirs(directory, &next)? {
+        for sentence in check(directory)?.files {
+            console::err(format_args!("{sentence}; `blkrepl backup check` names the backups that need it"));
+        }
+        next = pruned(directory, scope, keep, now);
+    }
+    let staying = BTreeSet::from_iter(next.backups().into_iter().map(Backup::id));
+    let going = directory.manifest().backups().into_iter().filter(|backup| !staying.contains(&backup.id()));
+    let times = going.map(Backup::time).collect();
+    if next != *directory.manifest() {
+        directory.change(|manifest| *manifest = next)?;
+    }
+    delete_unneeded(directory).map(|()| times)
+}
+
+/// The manifest in which the backups that go have expired.
+fn pruned(directory: &Directory, scope: Scope<'_>, keep: &Retention, now: u64) -> Manifest {
+    let is_meant = |image: &Image| {
+        scope.volume_ids.contains(&&*image.volume_id) && (image.every_s.is_some() || !scope.is_scheduled)
+    };
+    let (mut all, problems) = (directory.backups(), directory.problems());
+    all.retain(|backup| backup.0.iter().all(is_meant));
     let kept_of = |backups: &[Backup<'_>]| -> Vec<PointId> {
         let keeps = keep.keeps(&Vec::from_iter(backups.iter().map(|backup| backup.time())), now);
         // The last one is the base of the next backup, even if the clock was set back.
@@ -57,62 +57,71 @@ fn expired(directory: &Directory, volumes: &[String], keep: &Retention, now: u64
     // A backup that lacks a volume or is damaged must not take the place of a whole one.
     let mut whole = all.clone();
     whole.retain(|backup| {
-        backup.covers(volumes) && backup.0.iter().all(|image| directory.check_known(image).is_ok())
+        backup.0.len() == scope.volume_ids.len()
+            && backup.0.iter().all(|image| !problems.contains_key(&*image.file))
     });
-    let kept = [kept_of(&all), kept_of(&whole)].concat();
-    all.iter().map(|backup| (backup.id(), backup.time())).filter(|(id, _)| !kept.contains(id)).collect()
+    let kept = BTreeSet::from_iter([kept_of(&all), kept_of(&whole)].concat());
+    let (all, mut next) =
+        (BTreeSet::from_iter(all.into_iter().map(Backup::id)), directory.manifest().clone());
+    for image in next.images.iter_mut().filter(|image| all.contains(&image.id)) {
+        image.kept = image.pinned || kept.contains(&image.id);
+        image.expired = !image.kept;
+    }
+    next
 }
 
-/// Checks the increments into which the `expired` backups would be merged. A damaged one is marked, with all that rest
-/// on it, so that none of them takes the place of an intact backup.
-fn check_heirs(directory: &Directory, expired: &[(PointId, u64)], interrupt: &Interrupt) -> Result<()> {
-    let manifest = directory.manifest();
-    for base in manifest.images.iter().filter(|image| expired.iter().any(|(id, _)| *id == image.id)) {
-        for top in manifest.resting_on(base).into_iter().filter(|top| directory.check_known(top).is_ok()) {
-            let Err(flaw) = Checker::trusting(base).check(directory, top, interrupt) else { continue };
-            go_on(interrupt)?;
-            console::err(format_args!("{flaw:#}; the next backup will be a full image"));
-            let needs_top = |image: &&Image| manifest.chain(image).any(|below| below.file == top.file);
-            manifest
-                .images
-                .iter()
-                .filter(needs_top)
-                .try_for_each(|image| directory.note_check(image, false))?;
+/// When a backup expires, the next newer backup of its volume has to prove that it is as good. Before its file is
+/// removed, all newer ones have to. The files that they share with it do not count. False if only a check can tell.
+fn has_intact_heirs(directory: &Directory, next: &Manifest) -> Result<bool> {
+    let (needed, mut unproven) =
+        (BTreeSet::from_iter(next.needed().into_iter().map(|image| &image.file)), BTreeMap::new());
+    for (at, going) in next.images.iter().enumerate().filter(|(_, image)| image.expired) {
+        let count = if needed.contains(&going.file) {
+            directory.manifest().images[at].kept.into()
+        } else {
+            usize::MAX
+        };
+        let heirs = next.images[at..].iter().filter(|heir| heir.kept && heir.volume_id == going.volume_id);
+        for heir in heirs.take(count) {
+            let shared = next.chain(going);
+            let own =
+                next.chain(heir).into_iter().enumerate().filter(|(at, file)| shared.get(*at) != Some(file));
+            unproven.extend(own.map(|(_, image)| (&image.file, image)));
         }
     }
-    Ok(())
+    for image in unproven.values().filter(|image| directory.mark_of(image).is_none()) {
+        let Some(hash) = image.file_hash else { return Ok(false) };
+        if !judged(directory.hash_file(&image.file))?.is_ok_and(|found| found.1 == hash) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Removes these backups. An expired backup that stands in for a damaged one is kept again.
+pub fn delete(directory: &mut Directory, ids: &[PointId]) -> Result<()> {
+    let listed = BTreeSet::from_iter(directory.backups().into_iter().map(Backup::id));
+    directory.change(|manifest| {
+        for image in manifest.images.iter_mut().filter(|image| listed.contains(&image.id)) {
+            (image.kept, image.expired) = (!ids.contains(&image.id), false);
+        }
+    })?;
+    delete_unneeded(directory)
 }
 
 /// Deletes the files that no kept backup needs. They go before the manifest is written, which needs room.
 pub fn delete_unneeded(directory: &mut Directory) -> Result<()> {
-    let (mut needed, mut unneeded) = (Vec::<&Image>::new(), Vec::new());
-    for image in directory.manifest().images.iter().rev() {
-        if image.kept || needed.iter().any(|top| top.base.as_ref() == Some(&image.file)) {
-            needed.push(image);
-        } else {
-            directory.remove(image)?;
-            unneeded.push(image.file.clone());
-        }
-    }
+    let manifest = directory.manifest();
+    let needed = BTreeSet::from_iter(manifest.needed().into_iter().map(|image| image.file.clone()));
+    let unneeded = Vec::from_iter(manifest.images.iter().rev().filter(|image| !needed.contains(&image.file)));
     if unneeded.is_empty() {
         return Ok(());
     }
-    directory.change(|manifest| manifest.images.retain(|image| !unneeded.contains(&image.file)))
-}
-
-/// Merges a pruned file with the one that rests on it. It stays while several do, or while the chain is damaged.
-fn merge(directory: &mut Directory, file: &str, interrupt: &Interrupt) -> Result<()> {
-    let manifest = directory.manifest();
-    let Some(base) = manifest.images.iter().find(|image| image.file == file).cloned() else { return Ok(()) };
-    let [top] = manifest.resting_on(&base)[..] else { return Ok(()) };
-    if let Err(flaw) = directory.check_headers(top, interrupt) {
-        go_on(interrupt)?;
-        console::err(format_args!("{file} is not pruned yet: {flaw:#}"));
-        return Ok(());
-    }
-    console::err(format_args!("merging {file} into {}", top.file));
-    qemu::commit(directory.path(), &top.file, interrupt)?;
-    directory.note_check(&base, true)?;
-    let file_bytes = directory.rename(file, &top.file)?;
-    directory.change(|manifest| manifest.note_merged(&base, file_bytes))
+    directory.remove(&unneeded)?;
+    let broken = BTreeSet::from_iter(unneeded.iter().map(|image| image.id));
+    directory.change(|manifest| {
+        manifest.images.retain(|image| needed.contains(&image.file));
+        // Without one of its volumes, an expired backup can stand in for no other.
+        manifest.images.iter_mut().for_each(|image| image.expired &= !broken.contains(&image.id));
+    })
 }

@@ -5,21 +5,32 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::ops::Range;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use blkrepl_core::types::VOLUME_SIZE_MAX;
 use blkrepl_host::child::{self, OnGivingUp};
 use blkrepl_host::signals::Interrupt;
-use blkrepl_nbd::client::{ClientOptions, NbdClient, NbdError, Request, RequestOp};
+use blkrepl_host::tool;
+use blkrepl_nbd::client::{ClientOptions, Completion, NbdClient, NbdError, Request};
 use blkrepl_nbd::{NbdErrno, NbdUri};
 use blkrepl_transfer::go_on;
 use serde::Deserialize;
+use serde_json::{Value, json};
 
-use crate::hash::BLOCK_BYTES;
-use blkrepl_host::tool;
+use crate::Damage;
+use crate::directory::Directory;
+use crate::hash::BLOCK;
 
+/// The cluster sizes of new files, in bytes.
+pub(crate) const CLUSTERS: [u64; 3] = [BLOCK, 16 << 10, 64 << 10];
+/// The most bytes in one request.
+pub(crate) const PIECE_BYTES_MAX: u64 = 1 << 20;
+/// The most writes that wait for their answers.
+const WRITES_MAX: usize = 32;
+/// The longest first-level table, in bytes. qemu accepts twice as much.
+const TOP_TABLE_BYTES_MAX: u64 = 16 << 20;
 /// How long qemu-nbd may stay silent during negotiation. Requests have no limit, because a slow disk is no failure.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(600);
 const START_INTERVAL: Duration = Duration::from_millis(5);
@@ -32,20 +43,35 @@ pub fn check_installed() -> Result<()> {
         .try_for_each(|(program, package)| Ok(tool::check_installed(program, package)?))
 }
 
-fn command(program: &str, dir: &Path, args: &[&str]) -> Command {
+fn command(program: &str, directory: &Directory, args: &[&str]) -> Command {
     let mut command = tool::tied(program);
-    command.current_dir(dir).args(args);
+    command.current_dir(directory.path()).args(args);
     command
 }
 
-/// Runs qemu-img, and returns what it has printed.
-fn qemu_img(dir: &Path, args: &[&str], interrupt: &Interrupt) -> Result<String> {
+/// Runs qemu-img, and returns what it has printed. `judged`: a file that is damaged if qemu-img refuses it.
+fn qemu_img(directory: &Directory, args: &[&str], judged: Option<&str>) -> Result<String> {
     let (out, err) = (child::in_memory("")?, child::in_memory("")?);
-    let mut command = command("qemu-img", dir, args);
+    let mut command = command("qemu-img", directory, args);
     command.stdout(out.try_clone()?).stderr(err.try_clone()?);
-    let status = child::run(&mut command, OnGivingUp::Kill, |_| go_on(interrupt).map_err(io::Error::other))?;
-    ensure!(status.success(), "{}", complaint("qemu-img", &err));
+    let watch = |_| go_on(directory.interrupt()).map_err(io::Error::other);
+    check_end(child::run(&mut command, OnGivingUp::Kill, watch)?, &err, judged)?;
     Ok(child::read_output(out)?)
+}
+
+/// Any other end than with the code 1 is no verdict on a file: qemu-img was killed, or has not started.
+fn check_end(status: ExitStatus, output: &File, judged: Option<&str>) -> Result<()> {
+    let why = || complaint("qemu-img", output);
+    match judged {
+        _ if status.success() => Ok(()),
+        Some(file) if status.code() == Some(1) => bail!(Damage(format!("{file} is damaged: {}", why()))),
+        _ => bail!(why()),
+    }
+}
+
+/// How qemu opens a file without its backing file.
+fn alone(file: &str) -> Value {
+    json!({"driver": "qcow2", "backing": null, "file": {"driver": "file", "filename": file}})
 }
 
 /// Why a program has failed, in its own words.
@@ -54,29 +80,41 @@ fn complaint(program: &str, output: &File) -> String {
     if words.is_empty() { format!("{program} has ended unexpectedly") } else { words }
 }
 
-/// The cluster size of an increment: one block, so that it holds only what has changed, unless qcow2 needs larger
-/// clusters for a volume of this size.
-pub fn increment_cluster_bytes(size: u64) -> u64 {
-    if size <= 4 << 40 { BLOCK_BYTES as u64 } else { 4 * BLOCK_BYTES as u64 }
+/// The bytes of a volume that one second-level table describes.
+pub(crate) fn table_span(cluster: u64) -> u64 {
+    cluster / 8 * cluster
 }
 
-/// Makes `file` an image that reads as `base`, or as zeroes.
+/// The length of an image without content: the header, two clusters of reference counts, and the first-level table.
+/// `None` if the clusters are too small for the size.
+pub(crate) fn empty_bytes(size: u64, cluster: u64) -> Option<u64> {
+    let table = size.div_ceil(table_span(cluster)) * 8;
+    (table <= TOP_TABLE_BYTES_MAX).then(|| 3 * cluster + table.next_multiple_of(cluster))
+}
+
+/// Makes `file` an image that reads as `base`, or as zeroes. Does not open `base`.
 pub(crate) fn create(
-    dir: &Path,
+    directory: &Directory,
     file: &str,
     size: u64,
+    cluster: u64,
     base: Option<&str>,
-    interrupt: &Interrupt,
+    compresses: bool,
 ) -> Result<()> {
-    let (size, clusters) = (size.to_string(), format!("cluster_size={}", increment_cluster_bytes(size)));
-    let backing = base.map_or_else(Vec::new, |base| vec!["-o", &clusters, "-F", "qcow2", "-b", base]);
-    let args = [&["create", "-q", "-f", "qcow2", "-o", "compat=1.1"][..], &backing, &[file, &size]].concat();
-    qemu_img(dir, &args, interrupt).map(drop)
+    let compression = if compresses { ",compression_type=zstd" } else { "" };
+    let (size, options) = (size.to_string(), format!("compat=1.1,cluster_size={cluster}{compression}"));
+    let backing = base.map_or_else(Vec::new, |base| vec!["-u", "-F", "qcow2", "-b", base]);
+    let args = [&["create", "-q", "-f", "qcow2", "-o", &options][..], &backing, &[file, &size]].concat();
+    qemu_img(directory, &args, None).map(drop)
 }
 
-/// Writes the content of `file` into its backing file. `file` stays as it is, and reads the same at every moment.
-pub(crate) fn commit(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<()> {
-    qemu_img(dir, &["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", file], interrupt).map(drop)
+pub(crate) fn shrink(directory: &Directory, file: &str, size: u64) -> Result<()> {
+    qemu_img(
+        directory,
+        &["resize", "-q", "--shrink", &format!("json:{}", alone(file)), &size.to_string()],
+        None,
+    )
+    .map(drop)
 }
 
 /// What the header of a file says.
@@ -87,81 +125,53 @@ pub(crate) struct Header {
     pub(crate) backing_filename: Option<String>,
 }
 
-/// The headers of `file`, of its backing file, and so on.
-pub(crate) fn headers(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Vec<Header>> {
-    let json = qemu_img(dir, &["info", "--backing-chain", "--output=json", "-f", "qcow2", file], interrupt)?;
+/// Fails with [`Damage`] if the file is no image.
+pub(crate) fn header(directory: &Directory, file: &str) -> Result<Header> {
+    directory.open(file)?;
+    let json =
+        qemu_img(directory, &["info", "--force-share", "--output=json", "-f", "qcow2", file], Some(file))?;
     blkrepl_host::system_text::parse_json(&json).context("the output of `qemu-img info` is not understood")
 }
 
-/// Ascending ranges of bytes that do not touch.
-#[derive(Default)]
-pub(crate) struct Ranges(pub(super) Vec<Range<u64>>);
-
-impl Ranges {
-    fn push(&mut self, range: Range<u64>) {
-        match self.0.last_mut() {
-            Some(last) if last.end == range.start => last.end = range.end,
-            _ => self.0.push(range),
-        }
-    }
-
-    /// The parts that lie within `bounds`.
-    pub(crate) fn within(&self, bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> + '_ {
-        let Range { start, end } = bounds;
-        let from = self.0[self.0.partition_point(|range| range.end <= start)..].iter();
-        from.take_while(move |range| range.start < end)
-            .map(move |range| range.start.max(start)..range.end.min(end))
-    }
-
-    /// What both have.
-    pub(crate) fn common(&self, other: &Self) -> Self {
-        Self(other.0.iter().flat_map(|range| self.within(range.clone())).collect())
-    }
-}
-
-/// Where the content of an image comes from.
-#[derive(Default)]
-pub(crate) struct Layout {
-    /// What may be other than zero, in the file or below it.
-    pub(crate) data: Ranges,
-    /// What the file does not take from its backing file.
-    pub(crate) own: Ranges,
-}
-
-/// Asks `qemu-img map`. Its output can be huge, so it is read as it comes: one extent in each line.
-pub(crate) fn layout(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Layout> {
+/// The ascending ranges that a file does not take from its backing file, each with whether it has data, not zeroes.
+/// The output of `qemu-img map` can be huge, so it is read as it comes: one extent in each line.
+pub(crate) fn extents(directory: &Directory, file: &str) -> Result<Vec<(Range<u64>, bool)>> {
     #[derive(Deserialize)]
     struct Extent {
         start: u64,
         length: u64,
-        depth: u32,
-        zero: bool,
+        present: bool,
+        data: bool,
     }
-    let mut command = command("qemu-img", dir, &["map", "--output=json", "-f", "qcow2", file]);
+    directory.open(file)?;
+    let args = ["map", "--force-share", "--output=json", &format!("json:{}", alone(file))];
+    let mut command = command("qemu-img", directory, &args);
     let output = tool::capture(&mut command)?;
     let mut process = Process(command.stdout(Stdio::piped()).spawn().context("cannot start qemu-img")?);
-    let (mut layout, block) = (Layout::default(), BLOCK_BYTES as u64);
+    let (mut extents, mut is_understood) = (Vec::<(Range<u64>, bool)>::new(), true);
     for line in BufReader::new(process.0.stdout.take().context("qemu-img has no output")?).lines() {
-        go_on(interrupt)?;
+        go_on(directory.interrupt())?;
         let line = line?;
         let json = line.trim_matches(['[', ']', ',']);
-        if json.is_empty() {
+        // If qemu-img fails, its last line may be cut off.
+        let Ok(Extent { start, length, present, data }) = serde_json::from_str(json) else {
+            is_understood &= json.is_empty();
             continue;
-        }
-        let Extent { start, length, depth, zero } =
-            serde_json::from_str(json).context("the output of `qemu-img map` is not understood")?;
-        // The file system may report holes that are smaller than a block.
-        let end =
-            start.saturating_add(length).checked_next_multiple_of(block).context("an extent is too long")?;
-        for (ranges, applies) in [(&mut layout.data, !zero), (&mut layout.own, depth == 0)] {
-            let start = (start - start % block).max(ranges.0.last().map_or(0, |last| last.end));
-            if applies && start < end {
-                ranges.push(start..end);
+        };
+        match extents.last_mut() {
+            Some((last, is_data)) if present && last.end == start && *is_data == data => {
+                last.end = start.saturating_add(length)
             }
+            _ => extents.extend(present.then(|| (start..start.saturating_add(length), data))),
         }
     }
-    ensure!(process.0.wait()?.success(), "{}", complaint("qemu-img", &output));
-    Ok(layout)
+    check_end(process.0.wait()?, &output, Some(file))?;
+    ensure!(is_understood, "the output of `qemu-img map` is not understood; blkrepl needs QEMU 6.1 or later");
+    let is_sound = |(range, _): &(Range<u64>, bool)| {
+        (range.start | range.end) % BLOCK == 0 && range.end <= VOLUME_SIZE_MAX
+    };
+    ensure!(extents.iter().all(is_sound), Damage(format!("{file} is damaged: it has a part of a block")));
+    Ok(extents)
 }
 
 /// A child that does not outlive this value.
@@ -173,38 +183,56 @@ impl Drop for Process {
     }
 }
 
-/// An image that qemu-nbd serves to this process.
+/// One file, without its backing file, that qemu-nbd serves to this process.
 pub(crate) struct Served {
     server: Process,
     client: NbdClient,
     output: File,
     interrupt: Interrupt,
+    /// The writes whose answers have not been looked at.
+    writes: usize,
 }
 
 impl Served {
-    pub(crate) fn for_reading(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Self> {
-        Self::start(dir, &["--read-only", file], interrupt)
+    /// Fails with [`Damage`] if the file is no image.
+    pub(crate) fn for_reading(directory: &Directory, file: &str) -> Result<Self> {
+        Self::start(directory, "--read-only", &alone(file)).or_else(|error| {
+            // qemu-nbd can fail for its socket, too. qemu-img needs only the file.
+            directory.open(file)?;
+            let image = format!("json:{}", alone(file));
+            qemu_img(
+                directory,
+                &["map", "--force-share", "--output=json", "--max-length=512", &image],
+                Some(file),
+            )?;
+            Err(error)
+        })
     }
 
-    pub(crate) fn for_writing(dir: &Path, file: &str, interrupt: &Interrupt) -> Result<Self> {
-        Self::start(dir, &["--cache=writeback", file], interrupt)
+    /// If it `compresses`, each cluster can be written only once, and only as a whole.
+    pub(crate) fn for_writing(directory: &Directory, file: &str, compresses: bool) -> Result<Self> {
+        let image = if compresses { json!({"driver": "compress", "file": alone(file)}) } else { alone(file) };
+        Self::start(directory, "--cache=writeback", &image)
     }
 
-    fn start(dir: &Path, args: &[&str], interrupt: &Interrupt) -> Result<Self> {
+    fn start(directory: &Directory, option: &str, image: &Value) -> Result<Self> {
+        let interrupt = directory.interrupt();
         let private = tempfile::Builder::new()
             .prefix("blkrepl-")
             .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700))
             .tempdir()
             .context("cannot make a temporary directory for the socket of qemu-nbd")?;
         let socket = std::path::absolute(private.path().join("nbd"))?;
-        let mut command = command("qemu-nbd", dir, &["--format=qcow2", "--socket"]);
-        let output = tool::capture(command.arg(&socket).args(args))?;
+        let mut command = command("qemu-nbd", directory, &[option, "--socket"]);
+        let output = tool::capture(command.arg(&socket).arg(format!("json:{image}")))?;
         let mut server = Process(command.spawn().context("cannot start qemu-nbd")?);
         let uri = NbdUri::unix(socket, "");
         let options = ClientOptions { connect_timeout: GREETING_TIMEOUT, io_timeout: GREETING_TIMEOUT };
         loop {
             match NbdClient::connect(&uri, options) {
-                Ok(client) => return Ok(Self { server, client, output, interrupt: interrupt.clone() }),
+                Ok(client) => {
+                    return Ok(Self { server, client, output, interrupt: interrupt.clone(), writes: 0 });
+                }
                 Err(NbdError::Connect { .. } | NbdError::Disconnected(_)) => {}
                 Err(error) => bail!("qemu-nbd cannot be used: {error}"),
             }
@@ -214,41 +242,56 @@ impl Served {
         }
     }
 
-    /// Sends a request without waiting. A later call reports its failure.
-    pub(crate) fn submit(&mut self, request: Request<'_>) -> Result<()> {
-        self.client.submit(request).map(drop).map_err(|error| self.lost(&error))
-    }
-
-    /// Reads ranges of at most [`crate::PIECE_BYTES_MAX`], and waits for all earlier requests.
-    pub(crate) fn read(&mut self, ranges: &[Range<u64>]) -> Result<Vec<Vec<u8>>> {
-        for range in ranges {
-            self.submit(Request::Read { offset: range.start, len: u32::try_from(range.end - range.start)? })?;
-        }
-        // Handles ascend, so this is the order of the ranges.
-        let mut read = BTreeMap::new();
+    fn answer(&mut self) -> Result<Completion> {
         loop {
             go_on(&self.interrupt)?;
-            let is_waiting = self.client.in_flight().len() > 0;
-            let timeout = if is_waiting { INTERRUPT_INTERVAL } else { Duration::ZERO };
-            match self.client.poll(timeout).map_err(|error| self.lost(&error))? {
-                None if is_waiting => {}
-                None => return Ok(read.into_values().collect()),
-                Some(answer) => match answer.result {
-                    Ok(data) if answer.op == RequestOp::Read => drop(read.insert(answer.handle, data)),
-                    Ok(_) => {}
-                    Err(NbdErrno::NoSpc) => bail!(io::Error::from_raw_os_error(libc::ENOSPC)),
-                    Err(errno) => bail!("qemu-nbd has answered {errno}"),
-                },
+            if let Some(answer) = self.client.poll(INTERRUPT_INTERVAL).map_err(|error| self.lost(&error))? {
+                return Ok(answer);
             }
         }
+    }
+
+    /// Reads ranges of at most [`PIECE_BYTES_MAX`]; `None` for each that the file does not give.
+    pub(crate) fn read(&mut self, ranges: &[Range<u64>]) -> Result<Vec<Option<Vec<u8>>>> {
+        let (mut read, mut places) = (vec![None; ranges.len()], BTreeMap::new());
+        let size = self.client.size();
+        for (at, range) in ranges.iter().enumerate().filter(|(_, range)| range.end <= size) {
+            let request = Request::Read { offset: range.start, len: u32::try_from(range.end - range.start)? };
+            places.insert(self.client.submit(request).map_err(|error| self.lost(&error))?, at);
+        }
+        while !places.is_empty() {
+            let Completion { handle, result, .. } = self.answer()?;
+            ensure!(result != Err(NbdErrno::NoMem), "qemu-nbd lacks memory");
+            read[places.remove(&handle).context("qemu-nbd has answered no request")?] = result.ok();
+        }
+        Ok(read)
+    }
+
+    /// Sends a request without waiting for its answer. A later call reports its failure.
+    pub(crate) fn write(&mut self, request: Request<'_>) -> Result<()> {
+        self.client.submit(request).map_err(|error| self.lost(&error))?;
+        self.writes += 1;
+        self.settle(WRITES_MAX)
+    }
+
+    fn settle(&mut self, open: usize) -> Result<()> {
+        while self.writes > open {
+            self.writes -= 1;
+            match self.answer()?.result {
+                Ok(_) => {}
+                Err(NbdErrno::NoSpc) => bail!(io::Error::from_raw_os_error(libc::ENOSPC)),
+                Err(errno) => bail!("qemu-nbd has answered {errno}"),
+            }
+        }
+        Ok(())
     }
 
     /// Makes all writes stable, and lets qemu-nbd close the file.
     pub(crate) fn close(mut self) -> Result<()> {
         // A flush covers only the writes that were answered before it.
-        self.read(&[])?;
-        self.submit(Request::Flush)?;
-        self.read(&[])?;
+        self.settle(0)?;
+        self.write(Request::Flush)?;
+        self.settle(0)?;
         let Self { mut server, client, output, .. } = self;
         client.disconnect().map_err(|error| anyhow!("qemu-nbd does not close the file: {error}"))?;
         ensure!(server.0.wait()?.success(), "{}", complaint("qemu-nbd", &output));

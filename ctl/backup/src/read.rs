@@ -1,113 +1,188 @@
-//! Reads images, and compares their content with the hashes of the manifest.
+//! Reads the content of an image: each block from the newest file that has it, and compared with its hash.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use blkrepl_host::signals::Interrupt;
-use blkrepl_transfer::{Progress, Run};
+use anyhow::{Result, bail};
+use blkrepl_api::size::bytes;
+use blkrepl_transfer::Run;
 
 use crate::directory::Directory;
-use crate::hash::ContentHash;
+use crate::hash::{BLOCK, ContentHash};
+use crate::layers::Layers;
 use crate::manifest::Image;
-use crate::qemu::{self, Ranges, Served};
-use crate::{BATCH_BYTES_MAX, BATCH_PIECES_MAX, PIECE_BYTES_MAX};
+use crate::ranges::{Ranges, divided};
+use crate::scan::{add, scan};
+use crate::sums::{Extent, Sums};
+use crate::{Damage, judged, qemu};
 
-/// Divides a range into requests.
-pub(crate) fn pieces(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-    let end = range.end;
-    range.step_by(PIECE_BYTES_MAX as usize).map(move |start| start..end.min(start + PIECE_BYTES_MAX))
+/// The most ranges that a text names.
+const NAMED_MAX: usize = 3;
+
+/// What a backup of a volume lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    /// What is wrong with the first damaged file.
+    pub why: String,
+    /// The blocks that are lost.
+    pub blocks: Ranges,
+    /// Other blocks are wrong, and no sums tell which.
+    pub is_unlocated: bool,
 }
 
-/// Toggles the content of `ranges` in `hash`, and passes it to `take`.
-fn read(
-    directory: &Directory,
-    file: &str,
-    ranges: &Ranges,
-    hash: &mut ContentHash,
-    interrupt: &Interrupt,
-    mut take: impl FnMut(Run) -> Result<()>,
-) -> Result<()> {
-    let unreadable = || format!("{file} cannot be read");
-    let mut served = Served::for_reading(directory.path(), file, interrupt).with_context(unreadable)?;
-    let mut pieces = ranges.0.iter().cloned().flat_map(pieces).peekable();
-    while pieces.peek().is_some() {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while let Some(piece) = pieces.next_if(|_| bytes < BATCH_BYTES_MAX && batch.len() < BATCH_PIECES_MAX)
-        {
-            bytes += piece.end - piece.start;
-            batch.push(piece);
-        }
-        for (piece, data) in batch.iter().zip(served.read(&batch).with_context(unreadable)?) {
-            hash.toggle(piece.start, &data);
-            take(Run::Data { offset: piece.start, data })?;
-        }
-    }
-    Ok(())
-}
-
-fn check_hash(image: &Image, found: ContentHash) -> Result<()> {
-    let below = if image.base.is_some() { " or a file below it" } else { "" };
-    ensure!(found == image.hash, "{}{below} is damaged: the content does not have its hash", image.file);
-    Ok(())
-}
-
-/// The bytes of an image that are no holes.
-pub fn data_bytes(directory: &Directory, image: &Image, interrupt: &Interrupt) -> Result<u64> {
-    let data = qemu::layout(directory.path(), &image.file, interrupt)?.data;
-    Ok(data.0.iter().map(|range| range.end - range.start).sum())
-}
-
-/// Passes the whole content of an image to `take`, in ascending order. Then fails if that was not the right content.
-pub fn read_whole(
-    directory: &Directory,
-    image: &Image,
-    interrupt: &Interrupt,
-    mut take: impl FnMut(Run) -> Result<()>,
-) -> Result<()> {
-    let data = qemu::layout(directory.path(), &image.file, interrupt)?.data;
-    let (mut hash, mut at) = (ContentHash::default(), 0);
-    let hole = |offset: u64, end: u64| (offset < end).then(|| Run::Zeroes { offset, len: end - offset });
-    read(directory, &image.file, &data, &mut hash, interrupt, |run| {
-        let before = hole(std::mem::replace(&mut at, run.end()), run.offset());
-        before.into_iter().chain([run]).try_for_each(&mut take)
-    })?;
-    check_hash(image, hash)?;
-    hole(at, image.size).map_or(Ok(()), take)
-}
-
-/// Checks the images of a directory, each after its base. For an increment, it reads only the increment's blocks and
-/// those that they replace.
-#[derive(Default)]
-pub struct Checker {
-    /// By file, the hash of the content that was found, right or wrong.
-    found: BTreeMap<String, ContentHash>,
-}
-
-impl Checker {
-    /// A checker that takes `base` for intact, and so can check an increment on it alone.
-    pub(crate) fn trusting(base: &Image) -> Self {
-        Self { found: BTreeMap::from([(base.file.clone(), base.hash)]) }
+impl Loss {
+    pub(crate) fn unlocated(why: String) -> Self {
+        Self { why, blocks: Ranges::default(), is_unlocated: true }
     }
 
-    /// Fails if the image cannot be restored.
-    pub fn check(&mut self, directory: &Directory, image: &Image, interrupt: &Interrupt) -> Result<()> {
-        directory.check_headers(image, interrupt)?;
-        let layout = qemu::layout(directory.path(), &image.file, interrupt)?;
-        let mut parts = vec![(&image.file, layout.data.common(&layout.own))];
-        let mut hash = ContentHash::default();
-        if let Some(base) = &image.base {
-            hash = *self.found.get(base).ok_or_else(|| anyhow!("its base {base} cannot be read"))?;
-            parts.push((base, qemu::layout(directory.path(), base, interrupt)?.data.common(&layout.own)));
+    pub(crate) fn wrong_hash(image: &Image) -> Self {
+        let below = if image.base.is_some() { " or a file below it" } else { "" };
+        Self::unlocated(format!("{}{below} is damaged: the content does not have its hash", image.file))
+    }
+}
+
+impl std::fmt::Display for Loss {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (all, why) = (self.blocks.all(), &self.why);
+        let named = all
+            .iter()
+            .take(NAMED_MAX)
+            .map(|range| format!("{} at offset {}", bytes(range.end - range.start), range.start));
+        let mut parts = Vec::from_iter(named);
+        if all.len() > NAMED_MAX {
+            parts.push(format!(
+                "{} more places, {} in all",
+                all.len() - NAMED_MAX,
+                bytes(self.blocks.bytes())
+            ));
         }
-        for (file, ranges) in parts.iter().filter(|(_, ranges)| !ranges.0.is_empty()) {
-            let mut progress = Progress::new(format!("reading {file}"), image.size);
-            read(directory, file, ranges, &mut hash, interrupt, |run| {
-                progress.count(&run);
-                Ok(())
+        parts.extend(self.is_unlocated.then(|| "blocks at unknown places".into()));
+        write!(f, "{why}. Lost: {}", parts.join(", "))
+    }
+}
+
+/// What a file that lacks right blocks is accused of.
+pub(crate) fn wrong_content(directory: &Directory, image: &Image) -> Result<String> {
+    let wrong = || format!("{} is damaged: a block does not have its hash", image.file);
+    Ok(judged(directory.check_length(image))?.err().map_or_else(wrong, |damage| damage.0))
+}
+
+/// An image with the files below it.
+pub struct ImageReader<'d> {
+    directory: &'d Directory,
+    image: &'d Image,
+    /// From the full image on. A file of an earlier release has no sums, and damaged sums are left out.
+    files: Vec<(&'d Image, Option<Sums>)>,
+    /// By file, the data that no newer file replaces.
+    data: Vec<Vec<Range<u64>>>,
+    /// A file of which it is unknown which blocks it has.
+    unopened: Option<Damage>,
+}
+
+impl<'d> ImageReader<'d> {
+    /// Finds out where each block is.
+    pub fn open(directory: &'d Directory, image: &'d Image) -> Result<Self> {
+        let (mut files, mut layers, mut unopened) = (Vec::new(), Layers::default(), None);
+        for file in directory.manifest().chain(image) {
+            let sums = file.file_hash.map(|_| judged(directory.sums(file))).transpose()?.and_then(Result::ok);
+            if let Some(sums) = &sums {
+                layers.push(&sums.extents);
+            } else {
+                let found =
+                    judged(directory.check_length(file).and_then(|()| qemu::extents(directory, &file.file)))?;
+                let found = match found {
+                    Err(damage) => {
+                        unopened.get_or_insert(damage);
+                        // A truncated file still has its first blocks.
+                        judged(qemu::extents(directory, &file.file))?.unwrap_or_default()
+                    }
+                    Ok(found) => found,
+                };
+                let extents =
+                    found.into_iter().map(|(range, is_data)| Extent { range, first: is_data.then_some(0) });
+                layers.push(&Vec::from_iter(extents));
+            }
+            files.push((file, sums));
+        }
+        let mut data = vec![Vec::new(); files.len()];
+        layers.within(0..image.size).for_each(|piece| data[piece.layer].push(piece.range));
+        Ok(Self { directory, image, files, data, unopened })
+    }
+
+    /// The bytes that are no holes.
+    pub fn data_bytes(&self) -> u64 {
+        self.data.iter().flatten().map(|range| range.end - range.start).sum()
+    }
+
+    /// Fails if a file that is needed is missing, or if it is unknown which blocks a file has.
+    pub fn check_files(&self) -> Result<()> {
+        if let Some(damage) = &self.unopened {
+            bail!(damage.clone());
+        }
+        let mut needed = self.files.iter().zip(&self.data).filter(|(_, data)| !data.is_empty());
+        needed.try_for_each(|((file, _), _)| self.directory.length(file).map(drop))
+    }
+
+    /// Passes each byte of the volume to `take` once, in no order. Fails at the first damage, unless it goes on
+    /// `despite_damage`, and passes zeroes for the lost blocks.
+    pub fn read(
+        &self,
+        despite_damage: bool,
+        mut take: impl FnMut(Run) -> Result<()>,
+    ) -> Result<Option<Loss>> {
+        let zeroes = |range: Range<u64>| Run::Zeroes { offset: range.start, len: range.end - range.start };
+        let data = Ranges::from_iter(self.data.iter().flatten().cloned());
+        data.gaps(0..self.image.size).map(zeroes).try_for_each(&mut take)?;
+        let (mut hash, mut lost, mut why) = (ContentHash::default(), Vec::new(), None);
+        for ((file, sums), ranges) in self.files.iter().zip(&self.data) {
+            scan(self.directory, (&file.file, file), ranges.iter().cloned(), |piece, data| {
+                let wrong = compare(&piece, data.as_deref(), sums.as_ref(), &mut hash)?;
+                if let Some(first) = wrong.first().filter(|_| why.is_none()) {
+                    let text = why.insert(wrong_content(self.directory, file)?);
+                    if !despite_damage {
+                        bail!(Damage(format!("{text} (at offset {} of the volume)", first.start)));
+                    }
+                }
+                let run = data.map_or_else(
+                    || zeroes(piece.clone()),
+                    |mut data| {
+                        let at = |offset: u64| (offset - piece.start) as usize;
+                        wrong.iter().for_each(|block| data[at(block.start)..at(block.end)].fill(0));
+                        Run::Data { offset: piece.start, data }
+                    },
+                );
+                wrong.into_iter().for_each(|block| add(&mut lost, block));
+                take(run)
             })?;
         }
-        self.found.insert(image.file.clone(), hash);
-        check_hash(image, hash)
+        let is_unlocated = hash != self.image.hash;
+        let why = why.or_else(|| {
+            let cause =
+                self.unopened.clone().map_or_else(|| Loss::wrong_hash(self.image).why, |damage| damage.0);
+            is_unlocated.then_some(cause)
+        });
+        match why {
+            Some(why) if !despite_damage => bail!(Damage(why)),
+            why => Ok(why.map(|why| Loss { why, blocks: Ranges::from_iter(lost), is_unlocated })),
+        }
     }
+}
+
+/// The blocks of a piece that are unreadable or wrong. Adds to `hash` what the blocks should be or, where no sums tell
+/// that, what they are.
+fn compare(
+    piece: &Range<u64>,
+    data: Option<&[u8]>,
+    sums: Option<&Sums>,
+    hash: &mut ContentHash,
+) -> Result<Vec<Range<u64>>> {
+    let mut found = data.into_iter().flat_map(|data| ContentHash::of_blocks(piece.start, data));
+    let (mut known, mut wrong) = (sums.into_iter().flat_map(|sums| sums.hashes(piece.clone())), Vec::new());
+    for block in divided(piece.clone(), BLOCK) {
+        let (found, known) = (found.next(), known.next().map(judged).transpose()?.and_then(Result::ok));
+        *hash = *hash ^ known.or(found).unwrap_or_default();
+        if found.is_none() || known.is_some_and(|known| Some(known) != found) {
+            wrong.push(block);
+        }
+    }
+    Ok(wrong)
 }

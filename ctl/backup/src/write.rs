@@ -1,130 +1,280 @@
-//! Writes one new image: the blocks in which a snapshot differs from the image's base.
+//! Writes a backup: for each volume, the blocks in which a snapshot differs from the image's base.
+//!
+//! The manifest names each new file before it exists. A file gets its name when it has been read back, and the backup
+//! counts when the files of all volumes have theirs. So wherever a run ends, the next one finds the remains.
 
 use std::ops::Range;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use blkrepl_host::signals::Interrupt;
+use anyhow::{Context, Result, ensure};
 use blkrepl_nbd::client::Request;
-use blkrepl_transfer::Run;
+use blkrepl_transfer::{PointReader, Progress, Run, go_on};
 
-use crate::directory::{Directory, partial};
-use crate::hash::{BLOCK_BYTES, ZEROES};
+use crate::base::{Obstacle, Plan};
+use crate::directory::{Directory, Mark, partial};
+use crate::hash::{BLOCK, ContentHash};
+use crate::judged;
+use crate::layers::Piece;
 use crate::manifest::Image;
-use crate::qemu::{self, Ranges, Served};
-use crate::read::pieces;
-use crate::{BATCH_BYTES_MAX, BATCH_PIECES_MAX};
+use crate::qemu::{self, CLUSTERS, PIECE_BYTES_MAX, Served};
+use crate::ranges::divided;
+use crate::scan::wrong_blocks;
+use crate::sums::SumsWriter;
 
-/// Takes the new content of ranges that do not overlap. A block that equals the base's is not stored, so blocks that a
-/// crash has marked as changed take no room.
-pub struct ImageWriter {
-    image: Image,
+/// The longest pause between two looks for a signal.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// The content of a volume, or what has changed since [`Plan::since`].
+pub trait Source {
+    /// Names the ranges that will be read, in ascending order, each with whether it holds only zeroes.
+    fn outline(&mut self, each: &mut dyn FnMut(Range<u64>, bool)) -> Result<()>;
+    /// The next run. Runs ascend, and begin and end at multiples of `grain`, or at the end of the volume.
+    fn next(&mut self, grain: u64) -> Result<Option<Run>>;
+}
+
+impl Source for PointReader<'_> {
+    fn outline(&mut self, each: &mut dyn FnMut(Range<u64>, bool)) -> Result<()> {
+        self.each_change(each)
+    }
+
+    fn next(&mut self, grain: u64) -> Result<Option<Run>> {
+        self.set_grain(grain);
+        self.next_run()
+    }
+}
+
+/// How a backup is written.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// With Zstandard.
+    pub compresses: bool,
+    /// The most bytes of a volume that are read in a second; 0 is no limit.
+    pub rate: u64,
+}
+
+/// An image that is part of a backup now.
+pub struct Written {
+    /// As the manifest has it.
+    pub image: Image,
+    /// The size of the blocks that differ from the base.
+    pub changed_bytes: u64,
+    /// Why the image does not rest on the previous backup.
+    pub why: Option<Obstacle>,
+}
+
+/// Writes the images of one backup. Fails with [`Damage`](crate::Damage) if the sums of a base turn out damaged; a new
+/// plan avoids that base.
+pub fn write(
+    directory: &mut Directory,
+    plans: Vec<(Plan, impl Source)>,
+    options: Options,
+) -> Result<Vec<Written>> {
+    directory.change(|manifest| manifest.images.extend(plans.iter().map(|(plan, _)| plan.image.clone())))?;
+    let written =
+        plans.into_iter().map(|(plan, mut source)| write_image(directory, plan, &mut source, options));
+    let written = written.collect::<Result<Vec<_>>>()?;
+    directory.change(|manifest| {
+        manifest.images.truncate(manifest.images.len() - written.len());
+        manifest.images.extend(written.iter().map(|one| one.image.clone()));
+    })?;
+    Ok(written)
+}
+
+fn write_image(
+    directory: &Directory,
+    plan: Plan,
+    source: &mut dyn Source,
+    options: Options,
+) -> Result<Written> {
+    let (image, path) = (&plan.image, directory.path().join(&plan.image.file));
+    let mut progress = Progress::new(format!("backing up {}", image.volume), image.size);
+    let (cluster, begun) = (choose_cluster(image, source)?, Instant::now());
+    let unwritten = || format!("cannot write {}", path.display());
+    let mut writer =
+        ImageWriter::begin(directory, plan, cluster, options.compresses).with_context(unwritten)?;
+    while let Some(run) = source.next(cluster)? {
+        progress.count(&run);
+        writer.write(run).with_context(unwritten)?;
+        let due = (u128::from(progress.data_bytes()) * 1000).checked_div(options.rate.into()).unwrap_or(0);
+        while let Some(left) = Duration::from_millis(due as u64).checked_sub(begun.elapsed()) {
+            go_on(directory.interrupt())?;
+            std::thread::sleep(left.min(PAUSE_MAX));
+        }
+    }
+    writer.finish().with_context(unwritten)
+}
+
+/// The cluster size that gives about the smallest file. Small clusters hold only what has changed. Large clusters need
+/// smaller tables, and compress better.
+fn choose_cluster(image: &Image, source: &mut dyn Source) -> Result<u64> {
+    /// Counts the units that ascending ranges touch.
+    #[derive(Clone, Copy, Default)]
+    struct Touched {
+        count: u64,
+        next: u64,
+    }
+    fn touch(touched: &mut Touched, range: &Range<u64>, unit: u64) {
+        let end = range.end.div_ceil(unit).max(touched.next);
+        *touched = Touched { count: touched.count + end - (range.start / unit).max(touched.next), next: end };
+    }
+    let mut counts = CLUSTERS.map(|cluster| (cluster, Touched::default(), Touched::default()));
+    source.outline(&mut |range, is_zero| {
+        for (cluster, data, tables) in counts.iter_mut().filter(|_| !is_zero || image.base.is_some()) {
+            touch(tables, &range, qemu::table_span(*cluster));
+            // A cluster that is only partly zeroed is stored.
+            let edges = [range.start, range.end].into_iter().filter(|edge| is_zero && edge % *cluster != 0);
+            edges
+                .map(|edge| edge..edge + 1)
+                .chain((!is_zero).then(|| range.clone()))
+                .for_each(|part| touch(data, &part, *cluster));
+        }
+    })?;
+    let length = |(cluster, data, tables): &(u64, Touched, Touched)| {
+        Some((*cluster, qemu::empty_bytes(image.size, *cluster)? + (data.count + tables.count) * cluster))
+    };
+    let lengths = Vec::from_iter(counts.iter().filter_map(length));
+    let least = lengths.iter().map(|(_, length)| *length).min().unwrap_or(0);
+    let largest = lengths.iter().rfind(|(_, length)| *length <= least + least / 20);
+    largest.map(|(cluster, _)| *cluster).context("the volume is too large for qcow2")
+}
+
+/// Takes runs as a [`Source`] yields them. A cluster that equals the base's is not stored, so blocks that a crash has
+/// marked as changed take no room. The base's sums tell that; the base itself is not read.
+struct ImageWriter<'d> {
+    directory: &'d Directory,
+    plan: Plan,
+    cluster: u64,
     served: Served,
-    /// Where the base may hold other than zeroes.
-    base_data: Ranges,
-    /// What is still to be written, with its content; none for zeroes.
-    batch: Vec<(Range<u64>, Option<Vec<u8>>)>,
-    batch_bytes: u64,
+    sums: SumsWriter,
+    /// Where the last run has ended.
+    end: u64,
     changed_bytes: u64,
 }
 
-/// What a block needs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Change {
-    Nothing,
-    Zeroes,
-    Data,
-}
-
-impl ImageWriter {
-    /// Begins the file under a temporary name. The hash of `image` is still that of its base.
-    pub fn begin(directory: &Directory, image: Image, interrupt: &Interrupt) -> Result<Self> {
-        let (dir, file) = (directory.path(), partial(&image.file));
+impl<'d> ImageWriter<'d> {
+    /// Begins the file under a temporary name. qemu compresses only whole clusters, so the size is rounded up at first.
+    fn begin(directory: &'d Directory, plan: Plan, cluster: u64, compresses: bool) -> Result<Self> {
+        let (image, file) = (&plan.image, partial(&plan.image.file));
         directory.create(&file)?;
-        qemu::create(dir, &file, image.size, image.base.as_deref(), interrupt)?;
-        let base_data = qemu::layout(dir, &file, interrupt)?.data;
-        let served = Served::for_writing(dir, &file, interrupt)?;
-        Ok(Self { image, served, base_data, batch: Vec::new(), batch_bytes: 0, changed_bytes: 0 })
+        qemu::create(
+            directory,
+            &file,
+            image.size.next_multiple_of(cluster),
+            cluster,
+            image.base.as_deref(),
+            compresses,
+        )?;
+        let served = Served::for_writing(directory, &file, compresses)?;
+        let sums = SumsWriter::new(Rc::new(directory.begin_sums(image)?), image)?;
+        Ok(Self { directory, plan, cluster, served, sums, end: 0, changed_bytes: 0 })
     }
 
-    pub fn write(&mut self, run: Run) -> Result<()> {
-        let range = run.offset()..run.end();
-        match run {
-            Run::Data { data, .. } => self.add(range, Some(data)),
-            Run::Zeroes { .. } => {
-                let covered = Vec::from_iter(self.base_data.within(range));
-                covered.into_iter().flat_map(pieces).try_for_each(|piece| self.add(piece, None))
-            }
-        }
-    }
-
-    /// Gives the complete and stable file its name. Returns its description, and the size of the changed blocks.
-    pub fn finish(mut self, directory: &Directory) -> Result<(Image, u64)> {
-        self.write_batch()?;
-        self.served.close()?;
-        let file_bytes = directory.rename(&partial(&self.image.file), &self.image.file)?;
-        Ok((Image { file_bytes, ..self.image }, self.changed_bytes))
-    }
-
-    fn add(&mut self, range: Range<u64>, content: Option<Vec<u8>>) -> Result<()> {
+    fn write(&mut self, run: Run) -> Result<()> {
+        let (range, size) = (run.offset()..run.end(), self.plan.image.size);
+        let is_whole =
+            range.start % self.cluster == 0 && (range.end % self.cluster == 0 || range.end == size);
         ensure!(
-            (range.start | range.end).is_multiple_of(BLOCK_BYTES as u64),
+            is_whole && self.end <= range.start && range.end <= size,
             "the node has sent a part of a block"
         );
-        self.batch_bytes += range.end - range.start;
-        self.batch.push((range, content));
-        let is_full = self.batch_bytes >= BATCH_BYTES_MAX || self.batch.len() >= BATCH_PIECES_MAX;
-        if is_full { self.write_batch() } else { Ok(()) }
+        self.end = range.end;
+        match run {
+            Run::Data { offset, data } => self.write_data(offset, data),
+            Run::Zeroes { .. } => self.write_zeroes(range),
+        }
     }
 
-    fn write_batch(&mut self) -> Result<()> {
-        let batch = std::mem::take(&mut self.batch);
-        self.batch_bytes = 0;
-        let had_data =
-            Vec::from_iter(batch.iter().map(|(range, _)| self.base_data.within(range.clone()).count() > 0));
-        let replaced = batch.iter().zip(&had_data).filter(|(_, had_data)| **had_data);
-        let replaced = Vec::from_iter(replaced.map(|((range, _), _)| range.clone()));
-        let mut olds = self.served.read(&replaced)?.into_iter();
-        for ((range, new), had_data) in batch.into_iter().zip(had_data) {
-            let old = if had_data { olds.next() } else { None };
-            self.write_piece(range, old.as_deref(), new.as_deref())?;
-        }
-        Ok(())
+    /// The hashes of the base's blocks in a piece.
+    fn old_hashes(&self, Piece { range, layer }: Piece) -> Result<Vec<ContentHash>> {
+        let (image, sums) = &self.plan.below[layer];
+        judged(sums.hashes(range).collect())?
+            .or_else(|damage| self.directory.mark(image, Some(Mark::Changed)).and(Err(damage.into())))
     }
 
-    /// `None` stands for zeroes.
-    fn write_piece(&mut self, range: Range<u64>, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<()> {
-        fn block(content: Option<&[u8]>, at: usize) -> &[u8] {
-            content.map_or(&ZEROES[..], |content| &content[at..at + BLOCK_BYTES])
+    fn replace(&mut self, old: &[ContentHash], new: impl Iterator<Item = ContentHash>) {
+        for (old, new) in old.iter().zip(new).filter(|(old, new)| *old != new) {
+            self.plan.image.hash = self.plan.image.hash ^ *old ^ new;
+            self.changed_bytes += BLOCK;
         }
-        let mut changes = Vec::new();
-        for at in (0..(range.end - range.start) as usize).step_by(BLOCK_BYTES) {
-            let (old, new) = (block(old, at), block(new, at));
-            if old == new {
-                changes.push(Change::Nothing);
-                continue;
-            }
-            self.image.hash.toggle(range.start + at as u64, old);
-            self.image.hash.toggle(range.start + at as u64, new);
-            self.changed_bytes += BLOCK_BYTES as u64;
-            changes.push(if new == ZEROES { Change::Zeroes } else { Change::Data });
+    }
+
+    fn write_data(&mut self, offset: u64, mut data: Vec<u8>) -> Result<()> {
+        let new = Vec::from_iter(ContentHash::of_blocks(offset, &data));
+        let mut old = vec![ContentHash::default(); new.len()];
+        for piece in self.plan.layers.within(offset..offset + data.len() as u64) {
+            let (first, hashes) = (((piece.range.start - offset) / BLOCK) as usize, self.old_hashes(piece)?);
+            old[first..first + hashes.len()].copy_from_slice(&hashes);
         }
-        let mut at = 0;
-        for run in changes.chunk_by(|one, next| one == next) {
-            let (offset, len) = (range.start + at as u64, run.len() * BLOCK_BYTES);
-            match (run[0], new) {
-                (Change::Nothing, _) => {}
-                (Change::Data, Some(new)) => {
-                    self.served.submit(Request::Write { offset, data: &new[at..at + len], fua: false })?;
+        self.replace(&old, new.iter().copied());
+        let (cluster, blocks) = (self.cluster as usize, (self.cluster / BLOCK) as usize);
+        data.resize(data.len().next_multiple_of(cluster), 0);
+        // For each cluster: whether it has changed, and if so, whether it has data.
+        let need = |(old, new): (&[_], &[_])| {
+            (old != new).then(|| new.iter().any(|hash| *hash != ContentHash::default()))
+        };
+        let (needs, mut at) = (Vec::from_iter(old.chunks(blocks).zip(new.chunks(blocks)).map(need)), 0);
+        for alike in needs.chunk_by(|one, next| one == next) {
+            let (start, end) = (at, at + alike.len());
+            let (offset, data) = (offset + (start * cluster) as u64, &data[start * cluster..end * cluster]);
+            match alike[0] {
+                Some(true) => {
+                    self.served.write(Request::Write { offset, data, fua: false })?;
+                    self.sums.add_data(offset, &new[start * blocks..new.len().min(end * blocks)])?;
                 }
-                _ => self.served.submit(Request::WriteZeroes {
-                    offset,
-                    len: len as u32,
-                    fua: false,
-                    no_hole: false,
-                })?,
+                Some(false) => self.zero(offset..offset + data.len() as u64)?,
+                None => {}
             }
-            at += len;
+            at = end;
         }
         Ok(())
+    }
+
+    fn write_zeroes(&mut self, range: Range<u64>) -> Result<()> {
+        let mut zeroed = range.start;
+        for Piece { range, layer } in Vec::from_iter(self.plan.layers.within(range)) {
+            for range in divided(range, PIECE_BYTES_MAX) {
+                let old = self.old_hashes(Piece { range: range.clone(), layer })?;
+                self.replace(&old, std::iter::repeat(ContentHash::default()));
+                let start = zeroed.max(range.start - range.start % self.cluster);
+                zeroed = range.end.next_multiple_of(self.cluster);
+                if start < zeroed {
+                    self.zero(start..zeroed)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Zeroes whole clusters.
+    fn zero(&mut self, Range { start, end }: Range<u64>) -> Result<()> {
+        self.sums.add_zeroes(start..end.min(self.plan.image.size));
+        let len = u32::try_from(end - start)?;
+        self.served.write(Request::WriteZeroes { offset: start, len, fua: false, no_hole: false })
+    }
+
+    /// Reads the complete and stable file back, and gives it its name.
+    fn finish(self) -> Result<Written> {
+        let Self { directory, plan: Plan { image, why, .. }, cluster, served, sums, changed_bytes, .. } =
+            self;
+        let file = partial(&image.file);
+        served.close()?;
+        if !image.size.is_multiple_of(cluster) {
+            qemu::shrink(directory, &file, image.size)?;
+        }
+        // The hash comes first, so that it is of no later content than the one that is proven.
+        let proof = || -> Result<_> {
+            let (hashed, sums) = (directory.hash_file(&file)?, sums.finish()?);
+            Ok(wrong_blocks(directory, (&file, &image), &sums)?.is_empty().then_some(hashed))
+        };
+        let (file_bytes, hash) =
+            judged(proof())?.ok().flatten().context("it does not read back as it was written")?;
+        directory.finish_sums(&image)?;
+        directory.rename(&file, &image.file)?;
+        Ok(Written {
+            image: Image { kept: true, file_bytes, file_hash: Some(hash), ..image },
+            changed_bytes,
+            why,
+        })
     }
 }

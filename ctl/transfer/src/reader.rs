@@ -42,7 +42,7 @@ impl<'a> PointReader<'a> {
         link.with(|_| Ok(()))?;
         Ok(Self {
             link,
-            pipeline: Pipeline { size: point.size, ..Pipeline::default() },
+            pipeline: Pipeline { size: point.size, grain: BLOCK_LEN, ..Pipeline::default() },
             ready: VecDeque::new(),
         })
     }
@@ -50,6 +50,26 @@ impl<'a> PointReader<'a> {
     /// The bytes of the snapshot that are no holes.
     pub fn data_bytes(&mut self) -> Result<u64> {
         self.link.data_bytes(self.pipeline.size, u64::MAX)
+    }
+
+    /// Lets the runs begin and end at multiples of `grain`, or at the end of the volume. That is a power of two from
+    /// one block to 64 KiB, and must not change after the first run.
+    pub fn set_grain(&mut self, grain: u64) {
+        self.pipeline.grain = grain;
+    }
+
+    /// Names the ranges that the runs have to cover, each with whether it is a hole.
+    pub fn each_change(&mut self, each: &mut dyn FnMut(Range<u64>, bool)) -> Result<()> {
+        let mut at = 0;
+        while at < self.pipeline.size {
+            for run in self.status(at)? {
+                at += run.len;
+                if run.changed {
+                    each(at - run.len..at, run.zero);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The next run; `None` after the last one. A run of data has at most 1 MiB.
@@ -108,6 +128,7 @@ struct Piece {
 #[derive(Default)]
 struct Pipeline {
     size: u64,
+    grain: u64,
     /// Everything below this offset is yielded.
     done: u64,
     /// The status of everything below this offset is known.
@@ -124,7 +145,13 @@ struct Pipeline {
 impl Pipeline {
     fn follow(&mut self, connection: &Connection<'_>) {
         if connection.is_new {
-            *self = Self { size: self.size, done: self.done, mapped: self.done, ..Self::default() };
+            *self = Self {
+                size: self.size,
+                grain: self.grain,
+                done: self.done,
+                mapped: self.done,
+                ..Self::default()
+            };
         }
     }
 
@@ -133,7 +160,7 @@ impl Pipeline {
         self.follow(&connection);
         if self.planned.is_empty() && self.mapped < self.size {
             let status = connection.client.block_status(self.mapped)?;
-            self.mapped = plan(self.mapped, &status, &mut self.planned);
+            self.mapped = plan(self.mapped..self.size, self.grain, &status, &mut self.planned);
         }
         self.ask(&mut connection)?;
         let Some((Piece { range, .. }, read)) = self.asked.pop_front() else {
@@ -183,15 +210,18 @@ impl Pipeline {
     }
 }
 
-/// Adds the changed ranges of a block status that begins at `from`, and returns how far it reaches. A block that is
-/// only partly a hole, or only partly described, is read.
-fn plan(from: u64, status: &[StatusRun], planned: &mut VecDeque<Piece>) -> u64 {
-    let (mut at, mut mapped) = (from, from);
-    for run in status {
+/// Adds the changed ranges of a block status that begins where the `rest` of the volume does, and returns how far it
+/// reaches. A grain that is only partly a hole, only partly changed, or only partly described, is read.
+fn plan(rest: Range<u64>, grain: u64, status: &[StatusRun], planned: &mut VecDeque<Piece>) -> u64 {
+    let (mut at, mut mapped) = (rest.start, rest.start);
+    for (number, run) in status.iter().enumerate() {
         at += run.len;
-        let whole = at - at % BLOCK_LEN;
+        if !run.changed && status.get(number + 1).is_some_and(|next| !next.changed) {
+            continue;
+        }
+        let whole = if at == rest.end { at } else { at - at % grain };
         for (end, is_changed, is_zero) in
-            [(whole, run.changed, run.zero), (at.next_multiple_of(BLOCK_LEN), true, false)]
+            [(whole, run.changed, run.zero), (at.next_multiple_of(grain).min(rest.end), true, false)]
         {
             if end > mapped && is_changed {
                 planned.push_back(Piece { range: mapped..end, is_zero });
@@ -223,7 +253,7 @@ mod tests {
     fn planned(status: &[(u64, bool, bool)]) -> (u64, Vec<(Range<u64>, bool)>) {
         let status = status.iter().map(|&(len, changed, zero)| StatusRun { len, changed, zero });
         let mut pieces = VecDeque::new();
-        let mapped = plan(4096, &Vec::from_iter(status), &mut pieces);
+        let mapped = plan(4096..1 << 20, 4096, &Vec::from_iter(status), &mut pieces);
         (mapped, pieces.into_iter().map(|piece| (piece.range, piece.is_zero)).collect())
     }
 
@@ -239,6 +269,19 @@ mod tests {
         let pieces =
             vec![(4096..8192, true), (8192..12288, false), (12288..16384, true), (16384..20480, false)];
         assert_eq!(planned(&status), (20480, pieces));
+    }
+
+    #[test]
+    fn a_grain_that_has_partly_changed_is_read_up_to_the_end_of_the_volume() {
+        let status =
+            [(4, false, true), (16, false, false), (4, true, false), (44, false, true), (4, true, true)];
+        let status = status.map(|(kib, changed, zero)| StatusRun { len: kib << 10, changed, zero });
+        let mut pieces = VecDeque::new();
+        assert_eq!(plan(0..72 << 10, 16 << 10, &status, &mut pieces), 72 << 10);
+        assert_eq!(
+            pieces,
+            [16 << 10..32 << 10, 64 << 10..72 << 10].map(|range| Piece { range, is_zero: false })
+        );
     }
 
     #[test]

@@ -22,9 +22,7 @@ pub(crate) struct BackupListArgs {
 impl BackupListArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let directory = Directory::for_listing(&self.dir)?;
-        let view = DirectoryView::of(&directory, |image| {
-            directory.check_known(image).err().map(|why| why.to_string())
-        });
+        let view = DirectoryView::of(&directory, None);
         invocation.print(&view, || view.text())
     }
 }

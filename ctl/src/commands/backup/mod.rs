@@ -3,6 +3,7 @@
 //! ```text
 //! take                  `backup VOLUMES --to DIR`
 //! list, check, forget   the other commands of `backup`
+//! delete, pin           those that change what the directory keeps
 //! restore               `restore`
 //! points                the snapshots and bookmarks that backups leave in a volume
 //! view                  backups as the commands print them
@@ -10,8 +11,10 @@
 //! ```
 
 mod check;
+mod delete;
 mod forget;
 mod list;
+mod pin;
 mod points;
 pub(crate) mod restore;
 mod take;
@@ -27,8 +30,8 @@ use crate::run::Invocation;
 
 /// Back up volumes into a directory: in full the first time, and then only the changes.
 ///
-/// The volumes may be in use. The command takes a snapshot, and writes it as a qcow2 file that rests on the previous
-/// backup. `qemu-img` opens these files without blkrepl. The command needs `qemu-img` and `qemu-nbd`.
+/// The volumes may be in use. The command takes a snapshot, and writes it as a compressed qcow2 file that rests on an
+/// earlier backup. `qemu-img` opens these files without blkrepl. The command needs `qemu-img` and `qemu-nbd`.
 #[derive(Debug, Args)]
 #[command(override_usage = "blkrepl backup [OPTIONS] <VOLUMES> --to <DIR>\n       blkrepl backup <COMMAND>")]
 #[command(subcommand_negates_reqs = true, after_help = examples(&[
@@ -49,6 +52,8 @@ pub(crate) struct BackupArgs {
 enum BackupCommand {
     List(list::BackupListArgs),
     Check(check::BackupCheckArgs),
+    Delete(delete::BackupDeleteArgs),
+    Pin(pin::BackupPinArgs),
     Forget(forget::BackupForgetArgs),
 }
 
@@ -59,11 +64,13 @@ impl BackupArgs {
             (Some(command), _) if self.take.is_empty() => match command {
                 BackupCommand::List(args) => args.run(invocation),
                 BackupCommand::Check(args) => args.run(invocation),
+                BackupCommand::Delete(args) => args.run(invocation),
+                BackupCommand::Pin(args) => args.run(invocation),
                 BackupCommand::Forget(args) => args.run(invocation),
             },
             (Some(_), _) => Err(Refusal::invalid(
-                "list, check and forget follow `backup` directly. To back up a volume of such a name, write \
-                 `blkrepl backup --to DIR -- list`",
+                "list, check, delete, pin and forget follow `backup` directly. To back up a volume of such a name, \
+                 write `blkrepl backup --to DIR -- list`",
             )
             .into()),
         }

@@ -90,8 +90,8 @@ impl<'a> Points<'a> {
         }
     }
 
-    /// Leaves each volume one bookmark of this directory: that of the newest backup which it has. All else goes, also
-    /// what earlier runs have left.
+    /// Leaves each volume the bookmark of the newest backup which it has, and those that a frequent schedule needs.
+    /// All other points of this directory go, also what earlier runs have left.
     pub(super) fn tidy(&self, directory: &Directory) -> Result<(), Refusal> {
         self.volumes
             .iter()
@@ -104,10 +104,11 @@ impl<'a> Points<'a> {
         let (own, others): (Vec<&PointView>, Vec<_>) =
             newest_first.partition(|point| point.name.starts_with(&self.prefix));
         let is_backed_up = |id| directory.manifest().images.iter().any(|image| image.kept && image.id == id);
-        let base = own.iter().map(|point| point.id).find(|id| is_backed_up(*id));
+        let newest = own.iter().map(|point| point.id).find(|id| is_backed_up(*id));
+        let needed = newest.map(|id| blkrepl_backup::bookmarks(directory.manifest(), id)).unwrap_or_default();
         for point in own {
-            if Some(point.id) != base || point.kind == PointKind::Snapshot {
-                self.delete(volume, point, Some(point.id) == base)?;
+            if !needed.contains(&point.id) || point.kind == PointKind::Snapshot {
+                self.delete(volume, point, needed.contains(&point.id))?;
             }
         }
         for (newer, point) in others.into_iter().enumerate() {

@@ -1,8 +1,9 @@
 //! `blkrepl restore`.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_api::overview::words::span;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, parse_volumes};
@@ -10,18 +11,17 @@ use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_host::args::path;
 use blkrepl_host::console;
 use blkrepl_host::signals::Interrupt;
-use blkrepl_transfer::{NewVolume, Progress, VolumeWriter, member_id};
+use blkrepl_transfer::{NewVolume, VolumeWriter, member_id};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 
 use super::take::Names;
-use super::view::ImageView;
+use super::view::{ImageView, namesakes};
 use super::when::{self, Until};
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;
-use blkrepl_backup::read::{data_bytes, read_whole};
-use blkrepl_backup::{Backup, Directory, Image, Manifest, qemu};
+use blkrepl_backup::{Backup, Damage, Directory, ImageReader, Loss};
 
 /// Create volumes from a backup, in this cluster or in a new one.
 ///
@@ -52,6 +52,9 @@ pub(crate) struct RestoreArgs {
     names: Names,
     #[command(flatten)]
     placement: PlacementArgs,
+    /// Restore a damaged backup as far as it is left. Its lost blocks become zeroes, and the command lists them.
+    #[arg(long)]
+    despite_damage: bool,
     /// Print which backup would be restored, check each new volume, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -82,12 +85,13 @@ impl RestoreArgs {
             )
             .into());
         }
-        qemu::check_installed()?;
+        blkrepl_backup::check_installed()?;
         let interrupt = &Interrupt::install().context("cannot handle signals")?;
         let directory = Directory::for_reading(&self.from, interrupt)?;
-        let volumes = self.volumes(directory.manifest())?;
-        let mut backup = self.backup(directory.manifest(), &volumes)?;
-        let begun = self.begun_with(invocation, directory.manifest(), &volumes)?;
+        let all = &directory.backups();
+        let volumes = self.volumes(all)?;
+        let mut backup = self.backup(all, &volumes)?;
+        let begun = self.begun_with(invocation, all, &volumes)?;
         if let Some((name, begun)) = begun.filter(|(_, begun)| begun.id() != backup.id()) {
             let text = format!(
                 "volume {name} is of the older backup of {}. To keep to that backup, add --if-missing; for the newest \
@@ -101,40 +105,49 @@ impl RestoreArgs {
         let (id, time) = (backup.id(), backup.time());
         let which =
             format!("the backup of {} ({} ago)", when::shown(time), span(when::now().saturating_sub(time)));
-        let (mut planned, mut volumes, mut lines) = (Vec::new(), Vec::new(), String::new());
-        for (image, name) in images.into_iter().zip(&self.names) {
-            directory.check_headers(image, interrupt).with_context(|| {
-                format!("{which} cannot be restored; `blkrepl backup check` shows which backups can")
-            })?;
-            let wanted = self
-                .placement
-                .request_with_data(name, image.size, || data_bytes(&directory, image, interrupt))?;
-            let what = format!("the backup of {} of {}", image.volume, when::shown(time));
+        let (mut planned, mut lines, mut losses) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for (image, name) in images.iter().zip(&self.names) {
+            let reader = ImageReader::open(&directory, image)?;
+            if !self.despite_damage {
+                reader.check_files().map_err(advised)?;
+            }
+            let wanted = self.placement.request_with_data(name, image.size, || Ok(reader.data_bytes()))?;
+            let despite = if self.despite_damage { ", despite damage" } else { "" };
+            let what = format!("the backup of {} of {}{despite}", image.volume, when::shown(time));
             let new = NewVolume::plan(invocation, wanted, member_id(id, &image.volume), what, interrupt)?;
             let kept = if new.finished().is_some() { ", which exists already" } else { "" };
-            planned.extend(kept.is_empty().then_some((new, image)));
-            lines += &format!("\n{} as {name}{kept}, {}", image.volume, bytes(image.size));
-            volumes.push(RestoredVolume { image: ImageView::of(image, None), name: name.clone() });
+            planned.extend(kept.is_empty().then_some((new, name, reader)));
+            lines.push(format!("{} as {name}{kept}, {}", image.volume, bytes(image.size)));
         }
         if self.dry_run {
-            planned.iter().try_for_each(|(new, _)| new.try_out())?;
+            planned.iter().try_for_each(|(new, ..)| new.try_out())?;
         } else {
             console::err(format_args!("restoring {which}"));
-            fill(planned, &directory, interrupt)?;
+            self.fill(planned, &mut losses)?;
             // Another run of the command may have done a part of the work.
             self.names
                 .iter()
                 .try_for_each(|name| invocation.volume(name)?.unfinished().map_or(Ok(()), Err))?;
         }
+        let (mut volumes, mut others) = (Vec::new(), namesakes(all));
+        for (image, name) in images.into_iter().zip(&self.names) {
+            volumes
+                .push(RestoredVolume { image: ImageView::of(image, losses.get(name)), name: name.clone() });
+            lines.extend(
+                losses.get(name).map(|loss| format!("{name} IS NOT WHOLE: {loss}; check its file system")),
+            );
+            let other = others.remove(&image.volume).filter(|_| self.at.is_none());
+            lines.extend(other.map(|note| format!("{note}; --at chooses one of those")));
+        }
         let verb = if self.dry_run { "would restore" } else { "restored" };
-        let restored = Restored { id, time, volumes, text: format!("{verb} {which}{lines}") };
+        let restored = Restored { id, time, volumes, text: format!("{verb} {which}\n{}", lines.join("\n")) };
         invocation.print(&restored, || restored.text.clone())
     }
 
     /// The volumes to restore, in the order of the new names.
-    fn volumes(&self, manifest: &Manifest) -> Result<Vec<String>, Refusal> {
+    fn volumes(&self, all: &[Backup<'_>]) -> Result<Vec<String>, Refusal> {
         let (dir, mut known) = (self.from.display(), Vec::new());
-        for image in manifest.backups().iter().rev().flat_map(|backup| backup.0) {
+        for image in all.iter().rev().flat_map(|backup| backup.0) {
             if !known.contains(&image.volume) {
                 known.push(image.volume.clone());
             }
@@ -164,7 +177,7 @@ impl RestoreArgs {
     fn begun_with<'m>(
         &self,
         invocation: &Invocation,
-        manifest: &'m Manifest,
+        all: &[Backup<'m>],
         volumes: &[String],
     ) -> Result<Option<(&String, Backup<'m>)>> {
         let (Some(name), Some(old), None) = (self.names.first(), volumes.first(), self.at) else {
@@ -176,12 +189,12 @@ impl RestoreArgs {
         let source = found.and_then(|volume| volume.fill).map(|fill| fill.source);
         let is_it =
             |backup: &Backup<'_>| backup.covers(volumes) && Some(member_id(backup.id(), old)) == source;
-        Ok(manifest.backups().into_iter().find(is_it).map(|backup| (name, backup)))
+        Ok(all.iter().copied().find(is_it).map(|backup| (name, backup)))
     }
 
     /// The newest backup of all `volumes` that `--at` allows.
-    fn backup<'m>(&self, manifest: &'m Manifest, volumes: &[String]) -> Result<Backup<'m>, Refusal> {
-        let mut backups = manifest.backups();
+    fn backup<'m>(&self, all: &[Backup<'m>], volumes: &[String]) -> Result<Backup<'m>, Refusal> {
+        let mut backups = all.to_vec();
         backups.retain(|backup| backup.covers(volumes));
         let (dir, volumes) = (self.from.display(), volumes.join(","));
         let (Some(oldest), Some(newest)) = (backups.first(), backups.last()) else {
@@ -199,26 +212,33 @@ impl RestoreArgs {
             ))
         })
     }
+
+    /// Fills each volume while those before it are still unfinished. So none admits clients unless all are filled.
+    fn fill<'a>(
+        &self,
+        mut planned: Vec<(NewVolume<'_>, &'a String, ImageReader<'_>)>,
+        losses: &mut BTreeMap<&'a String, Loss>,
+    ) -> Result<()> {
+        if planned.is_empty() {
+            return Ok(());
+        }
+        let (volume, name, reader) = planned.remove(0);
+        let content = |writer: &mut VolumeWriter<'_>| {
+            let loss = reader.read(self.despite_damage, |run| writer.write(run)).map_err(advised)?;
+            losses.extend(loss.map(|loss| (name, loss)));
+            writer.flush()?;
+            self.fill(planned, losses)
+        };
+        volume.fill(content, || Ok(())).map(drop)
+    }
 }
 
-/// Fills each volume while those before it are still unfinished. So none admits clients unless all are whole.
-fn fill(
-    mut planned: Vec<(NewVolume<'_>, &Image)>,
-    directory: &Directory,
-    interrupt: &Interrupt,
-) -> Result<()> {
-    if planned.is_empty() {
-        return Ok(());
+/// Adds the ways out to an error that is about a damaged backup.
+fn advised(error: anyhow::Error) -> anyhow::Error {
+    if !error.is::<Damage>() {
+        return error;
     }
-    let (volume, image) = planned.remove(0);
-    let content = |writer: &mut VolumeWriter<'_>| {
-        let mut progress = Progress::new(format!("restoring {}", image.volume), image.size);
-        read_whole(directory, image, interrupt, |run| {
-            progress.count(&run);
-            writer.write(run)
-        })?;
-        writer.flush()?;
-        fill(planned, directory, interrupt)
-    };
-    volume.fill(content, || Ok(())).map(drop)
+    anyhow!(
+        "{error}. `blkrepl backup check` shows which backups are whole; --despite-damage restores the rest of this one"
+    )
 }

@@ -1,7 +1,6 @@
 //! `blkrepl backup VOLUMES --to DIR`.
 //!
-//! The manifest names each new file before it exists, and counts it as a backup only when the files of all volumes are
-//! stable. The previous bookmark goes after that. So wherever a run ends, the next one finds a base, and the remains.
+//! The previous bookmark goes only when the new backup is whole. So wherever a run ends, the next one finds a base.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,15 +8,15 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use blkrepl_api::RefusalKind;
 use blkrepl_api::health::{is_standby, mirror_of};
-use blkrepl_api::size::bytes;
-use blkrepl_api::snapshots::{PointId, PointView, VolumeSnapshots, dated_name, parse_volumes};
+use blkrepl_api::size::{bytes, parse_rate};
+use blkrepl_api::snapshots::{PointId, parse_volumes};
 use blkrepl_api::{Refusal, StatusView, VolumeView, request, time};
 use blkrepl_cluster::Retention;
 use blkrepl_host::args::path;
 use blkrepl_host::console;
 use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
-use blkrepl_transfer::{PointReader, Progress, points_of, retold};
+use blkrepl_transfer::{PointReader, points_of, retold};
 use clap::Args;
 use serde::Serialize;
 
@@ -25,7 +24,7 @@ use super::points::{Points, patiently};
 use super::view::ImageView;
 use super::when;
 use crate::run::Invocation;
-use blkrepl_backup::{Directory, Image, ImageWriter, delete_unneeded, prune, qemu};
+use blkrepl_backup::{Damage, Directory, Image, Obstacle, Options, Plan, Scope, Wish, delete_unneeded};
 
 /// The values of `--every`, in seconds.
 const EVERY_S: std::ops::RangeInclusive<u64> = 60..=366 * 86_400;
@@ -40,12 +39,25 @@ pub(super) struct TakeArgs {
     #[arg(long, required = true, value_name = "DIR", value_parser = path())]
     to: Option<PathBuf>,
     /// Which backups to keep, such as 7x1d,4x1w: the first one of each of the last 7 days and 4 weeks that have one,
-    /// and the newest. The others are removed [default: keep all].
+    /// and the newest. The other backups of these volumes are removed, unless they are pinned. With --every, the
+    /// backups that were made without --every stay, too [default: keep all].
     #[arg(long, value_name = "RULES")]
     keep: Option<Retention>,
     /// Write a full image, which rests on no earlier backup.
     #[arg(long)]
     full: bool,
+    /// Write a full image if the last one is this old, such as 7d [default: when a chain has 64 files].
+    #[arg(long, value_name = "TIME", value_parser = time::seconds(1..=u64::MAX))]
+    full_every: Option<u64>,
+    /// Keep this backup whatever --keep says.
+    #[arg(long)]
+    pin: bool,
+    /// Store the blocks as they are, such as for storage that compresses or deduplicates by itself.
+    #[arg(long)]
+    no_compress: bool,
+    /// The most that is read from the volumes in a second, such as 20MB or 100Mbit [default: none].
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    rate: Option<u64>,
     /// Freeze the file systems of the volumes' service while the snapshot is taken.
     #[arg(long)]
     freeze: bool,
@@ -64,7 +76,10 @@ impl TakeArgs {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        matches!(self, Self { volumes: None, to: None, keep: None, full: false, freeze: false, every: None })
+        let Self { volumes, to, keep, full, full_every, pin, no_compress, rate, freeze, every } = self;
+        let has_value =
+            volumes.is_some() || to.is_some() || keep.is_some() || full_every.or(*rate).or(*every).is_some();
+        !(has_value || *full || *pin || *no_compress || *freeze)
     }
 }
 
@@ -95,13 +110,6 @@ struct Written {
     changed_bytes: u64,
     /// Why the image does not rest on the previous backup.
     why: Option<String>,
-}
-
-/// What is to be written of one volume.
-struct Plan<'a> {
-    image: Image,
-    why: Option<String>,
-    reader: PointReader<'a>,
 }
 
 impl Job<'_> {
@@ -135,15 +143,20 @@ impl Job<'_> {
             retold(&error, |why| format!("no backup was made: {why}"))
         };
         let volumes = self.find_volumes(&status).map_err(|refusal| failed(refusal.into()))?;
-        let mut directory = qemu::check_installed()
+        let mut directory = blkrepl_backup::check_installed()
             .and_then(|()| Directory::for_writing(self.to, interrupt))
             .map_err(failed)?;
-        if let Some(time) = self.recent(&directory, begun) {
+        let ids = &Vec::from_iter(volumes.iter().map(|volume| &*volume.id));
+        if let Some(time) = self.recent(&directory, ids, begun) {
             return skip(format!("no backup is due: {} has one of {}", self.to.display(), when::shown(time)));
         }
         let points = Points::of(invocation, &directory, self.volumes, interrupt);
         points.tidy(&directory).map_err(|refusal| failed(refusal.into()))?;
-        let taken = self.take(invocation, &mut directory, &points, &volumes, interrupt);
+        // This makes room on a full disk, if --keep has become shorter. If it fails, the backup is still worth trying.
+        let pruned_before = self.prune(&mut directory, ids).unwrap_or_default();
+        let mut take = || self.take(invocation, &mut directory, &points, &volumes, interrupt);
+        // A base that turns out damaged is marked, so that the second try does without it.
+        let taken = take().or_else(|error| if error.is::<Damage>() { take() } else { Err(error) });
         if taken.is_err()
             && let Err(error) = delete_unneeded(&mut directory)
         {
@@ -156,8 +169,8 @@ impl Job<'_> {
         }
         let mut taken = taken.map_err(failed)?;
         self.record(invocation, taken.time.unwrap_or(begun), None, interrupt);
-        let pruned = self.prune(&mut directory, interrupt);
-        taken.pruned.extend(pruned.iter().flatten());
+        let pruned = self.prune(&mut directory, ids);
+        taken.pruned.extend(pruned_before.iter().chain(pruned.iter().flatten()));
         for time in &taken.pruned {
             taken.text += &format!("\nremoved the backup of {}", when::shown(*time));
         }
@@ -177,16 +190,21 @@ impl Job<'_> {
     }
 
     /// The time of a backup that another run of the same timer has made instead of this one.
-    fn recent(&self, directory: &Directory, begun: u64) -> Option<u64> {
-        let every = self.args.every?;
-        let backups = directory.manifest().backups().into_iter();
-        let alike =
-            backups.filter(|backup| backup.covers(self.volumes) && backup.0[0].every_s == Some(every));
+    fn recent(&self, directory: &Directory, ids: &[&str], begun: u64) -> Option<u64> {
+        let (every, problems) = (self.args.every?, directory.problems());
+        let has = |images: &[Image], id: &str| {
+            images.iter().any(|image| image.volume_id == id && !problems.contains_key(&*image.file))
+        };
+        let backups = directory.backups().into_iter();
+        let alike = backups
+            .filter(|backup| ids.iter().all(|id| has(backup.0, id)) && backup.0[0].every_s == Some(every));
         alike.map(|backup| backup.time()).rfind(|time| time.abs_diff(begun) < every / 2)
     }
 
-    fn prune(&self, directory: &mut Directory, interrupt: &Interrupt) -> Result<Vec<u64>> {
-        prune(directory, self.volumes, self.args.keep.as_ref(), when::now(), interrupt)
+    fn prune(&self, directory: &mut Directory, volume_ids: &[&str]) -> Result<Vec<u64>> {
+        let Some(keep) = &self.args.keep else { return delete_unneeded(directory).map(|()| Vec::new()) };
+        let scope = Scope { volume_ids, is_scheduled: self.args.every.is_some() };
+        blkrepl_backup::prune(directory, scope, keep, when::now())
     }
 
     fn take(
@@ -197,8 +215,6 @@ impl Job<'_> {
         volumes: &[&VolumeView],
         interrupt: &Interrupt,
     ) -> Result<Taken> {
-        // This makes room on a full disk, if --keep has become shorter. If it fails, the backup is still worth trying.
-        let pruned = self.prune(directory, interrupt).unwrap_or_default();
         // The time names the backup, so two must not share a second.
         while directory.manifest().images.iter().any(|image| image.time == when::now()) {
             std::thread::sleep(Duration::from_millis(50));
@@ -207,62 +223,39 @@ impl Job<'_> {
         // With all connections open, the backup goes on even if the asked node dies.
         let plans = volumes.iter().map(|volume| self.plan(invocation, directory, volume, &name, interrupt));
         let plans = plans.collect::<Result<Vec<_>>>()?;
-        let (id, time) = (plans[0].image.id, plans[0].image.time);
-        directory.change(|manifest| manifest.images.extend(plans.iter().map(|plan| plan.image.clone())))?;
-        let (mut images, mut written) = (Vec::new(), Vec::new());
-        let mut text = format!("made the backup of {} in {}", when::shown(time), self.to.display());
-        for Plan { image, why, reader } in plans {
-            let (image, changed_bytes) = copy(reader, directory, image, interrupt)?;
+        let options = Options { compresses: !self.args.no_compress, rate: self.args.rate.unwrap_or(0) };
+        let written = blkrepl_backup::write(directory, plans, options)?;
+        let (id, time) = (written[0].image.id, written[0].image.time);
+        let (mut text, mut volumes) =
+            (format!("made the backup of {} in {}", when::shown(time), self.to.display()), Vec::new());
+        for blkrepl_backup::Written { image, changed_bytes, why } in written {
             let kind = if image.base.is_some() { "increment" } else { "full image" };
+            let why = why.map(|why| reason(&why, &image.volume));
             text += &format!("\n{}: {kind} of {}", image.file, bytes(image.file_bytes));
             text.extend(why.iter().map(|why| format!(", because {why}")));
-            written.push(Written { image: ImageView::of(&image, None), changed_bytes, why });
-            images.push(Image { kept: true, ..image });
+            volumes.push(Written { image: ImageView::of(&image, None), changed_bytes, why });
         }
-        directory.change(|manifest| {
-            manifest.images.retain(|image| image.id != id);
-            manifest.images.extend(images);
-        })?;
-        Ok(Taken { skipped: false, id: Some(id), time: Some(time), volumes: written, pruned, text })
+        Ok(Taken { id: Some(id), time: Some(time), volumes, text, ..Taken::default() })
     }
 
     fn plan<'a>(
         &self,
         invocation: &'a Invocation,
-        directory: &Directory,
+        directory: &mut Directory,
         volume: &VolumeView,
         snapshot: &str,
         interrupt: &'a Interrupt,
-    ) -> Result<Plan<'a>> {
-        let name = &volume.name;
-        let points = patiently(interrupt, || points_of(invocation, name))?;
-        let point = points.snapshot(snapshot)?;
-        let (base, why) = if self.args.full {
-            (None, Some("--full was given".into()))
-        } else {
-            find_base(directory, volume, &points, point, interrupt)
-        };
-        let mut file = format!("{name}@{}.qcow2", dated_name(point.time));
-        if directory.path().join(&file).exists()
-            || directory.manifest().images.iter().any(|old| old.file == file)
-        {
-            file = format!("{name}@{}-{:08x}.qcow2", dated_name(point.time), point.id.0 >> 96);
-        }
-        let image = Image {
-            file,
-            base: base.map(|(image, _)| image.file.clone()),
-            kept: false,
-            volume: name.clone(),
-            volume_id: volume.id.clone(),
-            id: point.id,
-            time: point.time,
-            every_s: self.args.every,
-            size: point.size,
-            file_bytes: 0,
-            hash: base.map(|(image, _)| image.hash).unwrap_or_default(),
-        };
-        let reader = PointReader::open(invocation, name, point, base.map(|(_, since)| since), interrupt)?;
-        Ok(Plan { image, why, reader })
+    ) -> Result<(Plan, PointReader<'a>)> {
+        let points = patiently(interrupt, || points_of(invocation, &volume.name))?;
+        let (point, find) =
+            (points.snapshot(snapshot)?, |id| points.points.iter().find(|point| point.id == id));
+        let image = Image::new(&volume.name, &volume.id, point.id, point.time, point.size);
+        let image = Image { every_s: self.args.every, pinned: self.args.pin, ..image };
+        let wish = Wish { is_full: self.args.full, full_every_s: self.args.full_every };
+        let plan = Plan::new(directory, image, wish, |id| find(id).is_some())?;
+        let reader =
+            PointReader::open(invocation, &volume.name, point, plan.since().and_then(find), interrupt)?;
+        Ok((plan, reader))
     }
 
     /// Tells the cluster how the backup has ended.
@@ -287,49 +280,22 @@ impl Job<'_> {
     }
 }
 
-/// The newest backup on which an increment up to `snapshot` can rest, with its point. Also why that is not the newest
-/// backup of the volume.
-fn find_base<'a>(
-    directory: &'a Directory,
-    volume: &VolumeView,
-    points: &'a VolumeSnapshots,
-    snapshot: &PointView,
-    interrupt: &Interrupt,
-) -> (Option<(&'a Image, &'a PointView)>, Option<String>) {
-    let (name, mut why) = (&volume.name, None);
-    for image in directory.manifest().backups().into_iter().rev().filter_map(|backup| backup.image_of(name)) {
-        let previous = format!("the backup of {}", when::shown(image.time));
-        let clusters = qemu::increment_cluster_bytes;
-        let obstacle = match points.points.iter().find(|point| point.id == image.id) {
-            _ if image.volume_id != volume.id => format!("{previous} is of another volume named {name}"),
-            None => format!("{name} no longer has the bookmark of {previous}"),
-            // Pruning could not merge such files.
-            Some(_) if image.size > snapshot.size || clusters(image.size) != clusters(snapshot.size) => {
-                format!("{name} had {} in {previous}", bytes(image.size))
-            }
-            Some(point) => {
-                match directory.check_known(image).and_then(|()| directory.check_headers(image, interrupt)) {
-                    Ok(()) => return (Some((image, point)), why),
-                    Err(flaw) => format!("{previous} is not whole: {flaw:#}"),
-                }
-            }
-        };
-        why.get_or_insert(obstacle);
+/// Why the image of a volume does not rest on its previous backup.
+fn reason(obstacle: &Obstacle, name: &str) -> String {
+    let of = |time: &u64| format!("the backup of {}", when::shown(*time));
+    match obstacle {
+        Obstacle::Wished => "--full was given".into(),
+        Obstacle::IsFirst => format!("the directory has no backup of {name} yet"),
+        Obstacle::OtherVolume(time) => {
+            format!(
+                "{} is of another volume named {name}; --keep leaves the backups of that volume alone",
+                of(time)
+            )
+        }
+        Obstacle::NoBookmark(time) => format!("{name} no longer has the bookmark of {}", of(time)),
+        Obstacle::WasLarger(time, size) => format!("{name} had {} in {}", bytes(*size), of(time)),
+        Obstacle::Damaged(time, damage) => format!("{} is not whole: {damage}", of(time)),
+        Obstacle::LongChain(files) => format!("the last chain has {files} files"),
+        Obstacle::OldChain(time) => format!("the last full image is of {}", when::shown(*time)),
     }
-    (None, why.or_else(|| Some(format!("the directory has no backup of {name} yet"))))
-}
-
-/// Writes one image. Returns its description, and the size of the changed blocks.
-fn copy(
-    reader: PointReader<'_>,
-    directory: &Directory,
-    image: Image,
-    interrupt: &Interrupt,
-) -> Result<(Image, u64)> {
-    let mut progress = Progress::new(format!("backing up {}", image.volume), image.size);
-    let path = directory.path().join(&image.file);
-    let unwritten = || format!("cannot write {}", path.display());
-    let mut writer = ImageWriter::begin(directory, image, interrupt).with_context(unwritten)?;
-    reader.copy(&mut progress, |run| writer.write(run).with_context(unwritten))?;
-    writer.finish(directory).with_context(unwritten)
 }

@@ -37,6 +37,12 @@ impl FromStr for Until {
     }
 }
 
+/// The second that a text such as [`shown`] names; `None` for a whole minute or day, or an age.
+pub(super) fn second(text: &str) -> Option<u64> {
+    let clock = split_zone(&text.trim().to_ascii_lowercase())?.0.matches([':', '-']).count();
+    parse(text, now()).filter(|_| clock == 4)
+}
+
 fn parse(text: &str, now: u64) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     if ["now", "latest"].contains(&text.as_str()) {

@@ -5,15 +5,14 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use blkrepl_tests::cluster::{STOP_LIMIT, SYNC_LIMIT};
+use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::proc::refused;
 use blkrepl_tests::{Cluster, ClusterOptions};
-use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{
-    BLOCK, Held, MIB, Model, check_file, check_no_remains, check_volume, command, file_of, finish, items,
-    json, listed, offline, points, text, time_of, with_backups,
+    BLOCK, MIB, Model, check_file, check_no_remains, check_volume, command, file_of, finish, items, json,
+    listed, offline, points, text, time_of, with_backups,
 };
 
 const BOTH: &str = "backup vol0,wal --to DIR";
@@ -67,13 +66,10 @@ fn a_group_is_backed_up_pruned_checked_and_restored() {
         };
         check_kept(5)?;
 
-        // Killed in the middle of a merge, and then as if it was killed right after the rename that ends the merge.
-        let mut held = Held::while_merging(command(cluster, "n1", dir, &format!("{BOTH} --keep 4x1s")), top)?;
-        held.process.end(Signal::KILL, STOP_LIMIT)?;
+        json(command(cluster, "n1", dir, &format!("{BOTH} --keep 5x1s")))?;
         check_kept(4)?;
-        fs::rename(dir.join(file_of(&taken[0].0)), dir.join(file_of(&taken[1].0)))?;
-        check_kept(4)?;
-        // The first and the newest backup stay, so increments are merged into an increment, across the resize.
+        // The first and the newest backup stay.
+        wal.touch(cluster)?;
         json(command(cluster, "n1", dir, &format!("{BOTH} --keep 9x10y")))?;
         let kept = listed(dir)?;
         ensure!(kept[0]["id"] == taken[1].0["id"] && kept.len() < 4, "{kept:?}");
@@ -131,6 +127,25 @@ fn damage_is_found(cluster: &Cluster, dir: &Path, newest: &Value, wal: &Model) -
     };
     harmed.write_all_at(&[!whole[data]], data as u64)?;
     check("does not have its hash")?;
+    let rest =
+        json(command(cluster, "n1", dir, "restore --from DIR --volume wal --as rest --despite-damage"))?;
+    let (lost, mut left) = (&rest["volumes"][0]["lost"], wal.content.clone());
+    let at =
+        left.chunks(BLOCK).position(|block| *block == whole[data..data + BLOCK]).context("no block")? * BLOCK;
+    ensure!(*lost == serde_json::json!([{"offset": at, "bytes": BLOCK}]), "{rest}");
+    ensure!(text(&rest["text"]).contains(&format!("rest IS NOT WHOLE: {file} is damaged")), "{rest}");
+    left[at..at + BLOCK].fill(0);
+    check_volume(cluster, "rest", &left)?;
+    // A check that cannot look leaves the marks as they are.
+    let mut blind = offline(dir, "backup check DIR")?;
+    blind.env("TMPDIR", dir.join("nowhere"));
+    refused(&finish(Ok(blind))?, &["the backups were not checked"])?;
+    let problems = listed(dir)?
+        .iter()
+        .flat_map(|backup| items(&backup["volumes"]))
+        .filter(|image| image["problem"].is_string())
+        .count();
+    ensure!(problems == 1, "{problems} backups count as damaged");
     harmed.set_len(data as u64)?;
     check("truncated")?;
     fs::remove_file(&path)?;

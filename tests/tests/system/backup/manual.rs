@@ -10,7 +10,7 @@ use blkrepl_tests::cluster::SYNC_LIMIT;
 use blkrepl_tests::proc::run;
 use serde_json::Value;
 
-use super::{MIB, Model, check_volume, listed, with_backups};
+use super::{MIB, Model, check_volume, listed, text, with_backups};
 
 #[test]
 fn the_commands_of_the_guide_and_of_the_timer_work() {
@@ -41,16 +41,18 @@ fn the_commands_of_the_guide_and_of_the_timer_work() {
         ["n3", "n2", "n1"].iter().try_for_each(|node| shell(node, &timer))?;
         ensure!(listed(&top.join("db"))?.len() == 1, "each node has made a backup");
 
-        // That backup becomes yesterday's.
+        // That backup becomes yesterday's. A manifest of format 1 has no hash that would forbid it.
         let manifest = top.join("db/manifest.json");
         let mut aged: Value = serde_json::from_slice(&fs::read(&manifest)?)?;
         aged["images"][0]["time"] = (aged["images"][0]["time"].as_u64().context("no time")? - 86_400).into();
+        (aged["format"], aged["sum"]) = (1.into(), Value::Null);
         fs::write(&manifest, aged.to_string())?;
         let yesterday = model.content.clone();
         model.touch(cluster)?;
 
         let is_run =
             |line: &&str| ["blkrepl backup ", "blkrepl restore "].iter().any(|start| line.starts_with(start));
+        let page = page.replace("db@2026-03-01T02-00-03Z.qcow2", text(&aged["images"][0]["file"]));
         page.lines().filter(is_run).try_for_each(|line| shell("n2", line))?;
         // If midnight has passed meanwhile, yesterday is the day of the newer backup.
         let day = std::time::UNIX_EPOCH.elapsed()?.as_secs() / 86_400;

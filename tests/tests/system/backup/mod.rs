@@ -1,10 +1,12 @@
 //! `blkrepl backup` and `blkrepl restore`, with the machine's qemu-img and qemu-nbd.
 
 mod chain;
+mod keeping;
 mod life;
 mod manual;
 mod mishaps;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -121,11 +123,18 @@ fn listed(dir: &Path) -> Result<Vec<Value>> {
     Ok(items(&json(offline(dir, "backup list DIR"))?["backups"]).to_vec())
 }
 
-/// Fails unless the directory holds the files of its backups, and no others.
+/// Fails unless the directory holds the files that its backups need, and no others.
 fn check_no_remains(dir: &Path) -> Result<()> {
-    let backups = listed(dir)?;
+    let (backups, manifest) =
+        (listed(dir)?, serde_json::from_slice::<Value>(&fs::read(dir.join("manifest.json"))?)?);
     let files = backups.iter().flat_map(|backup| items(&backup["volumes"])).map(|image| text(&image["file"]));
-    let mut expected = Vec::from_iter(files.chain(["lock", "manifest.json"]).map(|name| dir.join(name)));
+    let mut needed = BTreeSet::from_iter(files);
+    for image in items(&manifest["images"]).iter().rev() {
+        needed.extend(image["base"].as_str().filter(|_| needed.contains(text(&image["file"]))));
+    }
+    let needed = needed.iter().flat_map(|file| [dir.join(file), dir.join(format!("{file}.sums"))]);
+    let others = ["lock", "manifest.json", "manifest-copy.json"].map(|name| dir.join(name));
+    let mut expected = Vec::from_iter(needed.chain(others));
     let mut found = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     expected.sort();
     found.sort();
@@ -167,15 +176,7 @@ struct Held {
 impl Held {
     /// Before the first qemu-nbd starts: the snapshot of a backup exists, or the volume of a restore.
     fn before_copying(command: Result<Command>, top: &Path) -> Result<Self> {
-        Self::start(command?, top, "qemu-nbd", "hold; exec qemu-nbd \"$@\"")
-    }
-
-    /// After the first merge has changed the pruned file.
-    fn while_merging(command: Result<Command>, top: &Path) -> Result<Self> {
-        Self::start(command?, top, "qemu-img", "qemu-img \"$@\" || exit; [ \"$1\" != commit ] || hold")
-    }
-
-    fn start(mut command: Command, top: &Path, program: &str, script: &str) -> Result<Self> {
+        let (mut command, program, script) = (command?, "qemu-nbd", "hold; exec qemu-nbd \"$@\"");
         // Beside `top`, because a directory in PATH can have no colon.
         let gate = tempfile::tempdir_in(top.parent().context("no parent")?)?.keep();
         let hold = r#"hold() { : >"${0%/*}/reached"; until [ -e "${0%/*}/open" ]; do sleep 0.05; done; }"#;

@@ -39,9 +39,16 @@ pub(crate) fn check_backup(world: &World, backup: &Value, steps: RangeInclusive<
 pub(crate) fn back_up(operator: &mut Operator<'_>) -> Result<()> {
     let (world, from) = (operator.world, oldest_step(operator, &operator.world.shop));
     let dir = world.path(BACKUPS).display().to_string();
-    let made = operator.must(Near, &format!("backup db,wal --to {dir} --keep 3x1s"))?;
+    let made = operator.must(Near, &format!("backup db,wal --to {dir} --keep 3x1s --full-every 1m --pin"))?;
     check_backup(world, &made, from..=world.shop.now())?;
     *locked(&world.backup) = Some(text(&made["id"]).into());
+    // A run whose answer was lost has left a pinned backup, too.
+    let listed = operator.must(Near, &format!("backup list {dir}"))?;
+    let ids = Vec::from_iter(items(&listed["backups"]).iter().map(|backup| text(&backup["id"])));
+    operator.must(Near, &format!("backup pin {dir} {} --off", ids.join(" ")))?;
+    if ids[0] != made["id"] {
+        operator.remove(Near, &format!("backup delete {dir} {}", ids[0]))?;
+    }
     operator.must(Near, &format!("backup check {dir}"))?;
     operator.remove(Near, "backup forget wal")
 }

@@ -1,0 +1,180 @@
+//! Chooses what a new image rests on.
+//!
+//! Usually that is the previous backup. But in a frequent schedule, the first backup of a day rests on the first one of
+//! the day before, and likewise for hours. So the other backups of a day are a branch that can be removed as a whole,
+//! and the chain grows by one file a day.
+
+use anyhow::{Result, bail};
+use blkrepl_api::snapshots::{PointId, dated_name};
+
+use crate::check::adopt;
+use crate::directory::{Directory, Mark};
+use crate::layers::Layers;
+use crate::manifest::{Image, Manifest};
+use crate::sums::Sums;
+use crate::{Damage, judged};
+
+/// The most files in a chain.
+pub(crate) const CHAIN_MAX: usize = 64;
+/// The periods whose first backups rest on each other, in seconds.
+const PERIODS: [u64; 3] = [86_400, 3600, 600];
+/// A period counts only if it has at least so many backups.
+const PERIOD_BACKUPS_MIN: u64 = 4;
+
+/// When an image is to be full although an increment is possible.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Wish {
+    /// This time.
+    pub is_full: bool,
+    /// Once the last full image is so many seconds old.
+    pub full_every_s: Option<u64>,
+}
+
+/// Why an image does not rest on the previous backup. The times are those of that backup.
+#[derive(Clone, Debug)]
+pub enum Obstacle {
+    /// [`Wish::is_full`].
+    Wished,
+    /// The directory has no backup of the volume.
+    IsFirst,
+    /// The backup is of another volume with the same name.
+    OtherVolume(u64),
+    /// The volume no longer knows what has changed since the backup.
+    NoBookmark(u64),
+    /// The volume was larger, with this size.
+    WasLarger(u64, u64),
+    /// A file of the backup's chain is damaged.
+    Damaged(u64, Damage),
+    /// The chain has as many files as it may have.
+    LongChain(usize),
+    /// [`Wish::full_every_s`] has passed since the full image of this time.
+    OldChain(u64),
+}
+
+/// What is to be written of one volume.
+pub struct Plan {
+    /// Its hash is still that of the base.
+    pub(crate) image: Image,
+    pub(crate) layers: Layers,
+    /// The files below the image, from the full image on.
+    pub(crate) below: Vec<(Image, Sums)>,
+    pub(crate) why: Option<Obstacle>,
+}
+
+impl Plan {
+    /// Plans `image`, whose file, base and hashes are left open. `has_bookmark` tells whether the volume knows what has
+    /// changed since a backup.
+    pub fn new(
+        directory: &mut Directory,
+        mut image: Image,
+        wish: Wish,
+        has_bookmark: impl Fn(PointId) -> bool,
+    ) -> Result<Self> {
+        let (stem, manifest) =
+            (format!("{}@{}", image.volume, dated_name(image.time)), directory.manifest().clone());
+        image.file = format!("{stem}.qcow2");
+        if directory.path().join(&image.file).exists()
+            || manifest.images.iter().any(|old| old.file == image.file)
+        {
+            image.file = format!("{stem}-{:08x}.qcow2", image.id.0 >> 96);
+        }
+        let mut why = wish.is_full.then_some(Obstacle::Wished);
+        let is_alike =
+            |old: &&Image| old.kept && (old.volume_id == image.volume_id || old.volume == image.volume);
+        for previous in manifest.images.iter().rev().filter(is_alike).filter(|_| !wish.is_full) {
+            let obstacle = if previous.volume_id != image.volume_id {
+                Obstacle::OtherVolume(previous.time)
+            } else if !has_bookmark(previous.id) {
+                Obstacle::NoBookmark(previous.time)
+            } else if previous.size > image.size {
+                Obstacle::WasLarger(previous.time, previous.size)
+            } else {
+                let chain = manifest.chain(previous);
+                let base = &chain[..=place_of_base(&chain, &image, &has_bookmark)];
+                // A timer that fires a little earlier than last time still counts.
+                let age = image.time.abs_diff(chain[0].time) + image.every_s.unwrap_or(0) / 2;
+                if base.len() >= CHAIN_MAX || wish.full_every_s.is_some_and(|every| age >= every) {
+                    let is_long = base.len() >= CHAIN_MAX;
+                    why = Some(if is_long {
+                        Obstacle::LongChain(base.len())
+                    } else {
+                        Obstacle::OldChain(chain[0].time)
+                    });
+                    break;
+                }
+                match judged(open(directory, base))? {
+                    Ok(below) => return Ok(Self::on(image, below, why)),
+                    Err(damage) => Obstacle::Damaged(previous.time, damage),
+                }
+            };
+            why.get_or_insert(obstacle);
+        }
+        Ok(Self::on(image, Vec::new(), why.or(Some(Obstacle::IsFirst))))
+    }
+
+    fn on(mut image: Image, below: Vec<(Image, Sums)>, why: Option<Obstacle>) -> Self {
+        let (base, mut layers) = (below.last().map(|(base, _)| base), Layers::default());
+        (image.base, image.hash) =
+            (base.map(|base| base.file.clone()), base.map(|base| base.hash).unwrap_or_default());
+        below.iter().for_each(|(_, sums)| layers.push(&sums.extents));
+        Self { image, layers, below, why }
+    }
+
+    /// The backup since which the changes are needed; `None` if all content is.
+    pub fn since(&self) -> Option<PointId> {
+        self.below.last().map(|(base, _)| base.id)
+    }
+}
+
+/// The sums of a chain that is not known to be damaged.
+fn open(directory: &mut Directory, chain: &[&Image]) -> Result<Vec<(Image, Sums)>> {
+    for image in chain {
+        directory.check_length(image)?;
+        if directory.mark_of(image).is_some() {
+            bail!(Damage(format!("a check has found {} damaged", image.file)));
+        }
+    }
+    if let Some(top) = chain.last().filter(|_| chain.iter().any(|image| image.file_hash.is_none())) {
+        adopt(directory, top)?;
+    }
+    let open = |image: &&Image| match judged(directory.sums(image))? {
+        Ok(sums) => Ok(((*image).clone(), sums)),
+        Err(damage) => directory.mark(image, Some(Mark::Changed)).and(Err(damage.into())),
+    };
+    chain.iter().map(open).collect()
+}
+
+/// For each period that a schedule uses, from the longest on: its length, and the place in `chain` of the first backup
+/// of the period in which the chain ends.
+fn firsts<'c>(chain: &'c [&Image], every_s: Option<u64>) -> impl Iterator<Item = (u64, usize)> + 'c {
+    let is_used =
+        move |period: &u64| every_s.is_some_and(|every| *period >= every.saturating_mul(PERIOD_BACKUPS_MIN));
+    PERIODS.into_iter().filter(is_used).map(|period| {
+        let last = chain.last().map(|image| image.time / period);
+        (
+            period,
+            chain.iter().rposition(|image| Some(image.time / period) != last).map_or(0, |before| before + 1),
+        )
+    })
+}
+
+/// The place in the chain of the previous backup on which `image` rests.
+fn place_of_base(chain: &[&Image], image: &Image, has_bookmark: impl Fn(PointId) -> bool) -> usize {
+    // A file that is neither kept nor expired may be one that an earlier release has changed.
+    let is_usable = |first: &Image| (first.kept || first.expired) && has_bookmark(first.id);
+    let mut firsts = firsts(chain, image.every_s);
+    let found =
+        firsts.find(|(period, at)| chain[*at].time / period != image.time / period && is_usable(chain[*at]));
+    found.map_or(chain.len() - 1, |(_, at)| at)
+}
+
+/// The backups whose bookmarks later backups need, if `newest` is the newest one.
+pub fn bookmarks(manifest: &Manifest, newest: PointId) -> Vec<PointId> {
+    let mut needed = vec![newest];
+    for image in manifest.images.iter().filter(|image| image.id == newest) {
+        let chain = manifest.chain(image);
+        let every_s = chain.iter().rev().find_map(|image| image.every_s);
+        needed.extend(firsts(&chain, every_s).map(|(_, at)| chain[at].id));
+    }
+    needed
+}

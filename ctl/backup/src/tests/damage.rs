@@ -1,0 +1,129 @@
+//! Damage costs the damaged blocks, and nothing else.
+
+use super::*;
+
+fn blocks(loss: &Loss) -> Vec<u64> {
+    loss.blocks.all().iter().flat_map(|range| range.start / BLOCK..range.end / BLOCK).collect()
+}
+
+/// Writes blocks that are stored as they are.
+fn write_plain(rig: &mut Rig, blocks: Range<u64>) {
+    rig.write(blocks.clone());
+    rig.blocks.range_mut(blocks).for_each(|(_, seed)| *seed |= 1);
+}
+
+#[test]
+fn a_block_is_lost_only_for_the_backups_that_have_not_replaced_it() {
+    let Some((_top, mut rig)) = Rig::new("backup_block", 64 * BLOCK) else { return };
+    write_plain(&mut rig, 0..40);
+    let full = rig.back_up().image;
+    rig.spoil(&full, 7);
+    let second = rig.back_up().image;
+    rig.write(7..8);
+    let third = rig.back_up().image;
+    let losses = check(&rig.open()).unwrap().losses;
+    assert_eq!(
+        Vec::from_iter(losses.iter().map(|(file, loss)| (file, blocks(loss)))),
+        [(&full.file, vec![7]), (&second.file, vec![7])]
+    );
+    assert!(rig.restore(&second, false).unwrap_err().is::<Damage>());
+    assert_eq!(rig.restore(&second, true).unwrap().as_ref(), losses.get(&second.file));
+    assert_eq!(rig.restore(&third, false).unwrap(), None);
+    assert!(matches!(
+        rig.back_up(),
+        Written { why: Some(Obstacle::Damaged(..)), image: Image { base: None, .. }, .. }
+    ));
+
+    fs::remove_file(rig.path.join(&full.file)).unwrap();
+    let loss = rig.restore(&third, true).unwrap().unwrap();
+    assert!(
+        loss.why.contains("missing") && blocks(&loss) == Vec::from_iter((0..40).filter(|block| *block != 7))
+    );
+}
+
+#[test]
+fn pruning_spares_the_last_whole_backup() {
+    let Some((_top, mut rig)) = Rig::new("backup_heirs", 64 * BLOCK) else { return };
+    write_plain(&mut rig, 0..8);
+    let whole = rig.back_up().image;
+    write_plain(&mut rig, 9..10);
+    let increment = rig.back_up().image;
+    rig.keep = Some("1x1h");
+    let newest = rig.back_up().image;
+    rig.spoil(&increment, 9);
+    assert_eq!(rig.listed().len(), 1);
+    check(&rig.open()).unwrap();
+    assert_eq!(Vec::from_iter(rig.listed().iter().map(|image| image.id)), [whole.id, newest.id]);
+
+    // The next full image rots before it has taken the place of the others.
+    rig.keep = None;
+    let full = rig.back_up().image;
+    rig.spoil(&full, 3);
+    let scope = Scope { volume_ids: &["1"], is_scheduled: false };
+    prune(&mut rig.open(), scope, &"1x1h".parse().unwrap(), rig.now).unwrap();
+    assert_eq!(Vec::from_iter(rig.listed().iter().map(|image| image.id)), [whole.id, full.id]);
+    assert_eq!(rig.restore(&whole, false).unwrap(), None);
+}
+
+#[test]
+fn a_file_that_cannot_be_looked_at_is_not_marked() {
+    let Some((_top, mut rig)) = Rig::new("backup_unseen", 8 * BLOCK) else { return };
+    let image = rig.back_up().image;
+    let file = rig.path.join(&image.file);
+    fs::remove_file(&file).unwrap();
+    std::os::unix::fs::symlink(&file, &file).unwrap();
+    assert!(!check(&rig.open()).unwrap_err().is::<Damage>());
+    assert_eq!(rig.open().mark_of(&image), None);
+}
+
+#[test]
+fn a_flipped_bit_at_a_random_place_is_found_and_costs_no_other_backup() {
+    let Some((_top, mut start)) = Rig::new("backup_flips", 67 * BLOCK) else { return };
+    start.keep = Some("3x1h");
+    for number in 0..4 {
+        start.work(if number == 0 { 60 } else { 6 });
+        start.wish.is_full = number == 2;
+        start.back_up();
+    }
+    let mut files = start.files();
+    files.remove("lock");
+    for round in 0..rounds(70) {
+        let mut rig = start.clone();
+        rig.draws += (round + 1) << 16;
+        fs::remove_dir_all(&rig.path).and_then(|()| fs::create_dir(&rig.path)).unwrap();
+        files.iter().for_each(|(name, bytes)| fs::write(rig.path.join(name), bytes).unwrap());
+        let (name, bytes) = files.iter().nth(rig.below(files.len() as u64) as usize).unwrap();
+        // Headers and tables are small, and begin at the borders of clusters.
+        let (bits, cluster) = (bytes.len() as u64 * 8, rig.below(6) * BLOCK * 8);
+        let bit = if round % 2 == 0 { rig.below(bits) } else { (cluster + rig.below(1000)) % bits };
+        eprintln!("round {round}: bit {bit} of {name}");
+        rig.flip(name, bit);
+        let is_whole = |rig: &Rig, image: &Image| judged(rig.restore(image, false)).unwrap().is_ok();
+        let whole = Vec::from_iter(rig.listed().into_iter().filter(|image| is_whole(&rig, image)));
+        if round % 3 != 0 {
+            let findings = check(&Directory::for_listing(&rig.path).unwrap()).unwrap();
+            // A manifest means the same with a capital letter in a hash.
+            assert!(
+                !findings.files.is_empty() || name.starts_with("manifest"),
+                "the check has found nothing"
+            );
+            for image in rig.listed() {
+                let restored = rig.restore(&image, true).unwrap();
+                assert_eq!(restored.as_ref().map(blocks), findings.losses.get(&image.file).map(blocks));
+            }
+        }
+        rig.work(6);
+        let next = rig.back_up().image;
+        assert!(round % 3 == 0 || is_whole(&rig, &next), "the backup after a check is damaged");
+        check(&rig.open()).unwrap();
+        let left = Vec::from_iter(rig.listed().into_iter().filter(|image| is_whole(&rig, image)));
+        // Only a newer whole backup takes the place of the oldest one.
+        assert!(
+            left.len() >= whole.len().min(3),
+            "of {} whole backups, {} are left",
+            whole.len(),
+            left.len()
+        );
+        assert!(whole.iter().skip(1).all(|old| left.iter().any(|image| image.id == old.id)));
+    }
+}

@@ -1,0 +1,103 @@
+//! Schedules, retentions and volumes of one name, without damage.
+
+use std::time::Instant;
+
+use blkrepl_testkit::report::measured;
+
+use super::*;
+use crate::base::CHAIN_MAX;
+
+/// `BLKREPL_BACKUP_DAYS=365` makes it a year.
+#[test]
+fn hourly_backups_for_days_change_no_file_and_cost_no_more() {
+    let Some((_top, mut rig)) = Rig::new("backup_days", 32 << 20) else { return };
+    (rig.every_s, rig.keep) = (Some(HOUR), Some("24x1h,7x1d,4x1w,12x1mo"));
+    let (mut before, mut worst, mut costs) = (BTreeMap::new(), 0f64, Vec::new());
+    rig.write(0..2048);
+    for day in 0..number("BLKREPL_BACKUP_DAYS").unwrap_or(rounds(3).clamp(2, 9)) {
+        let (mut has_full, mut changed, begun) = (false, 0, Instant::now());
+        for _hour in 0..24 {
+            rig.work(64);
+            changed += 64 * BLOCK;
+            has_full |= rig.back_up().image.base.is_none();
+        }
+        costs.push(begun.elapsed().as_secs_f64());
+        let (now, directory) = (rig.files(), rig.open());
+        let differing = now.iter().filter(|(name, bytes)| before.get(*name) != Some(*bytes));
+        let (old, new): (Vec<_>, Vec<_>) = differing.partition(|(name, _)| before.contains_key(*name));
+        assert!(old.iter().all(|(name, _)| name.starts_with("manifest")), "day {day} has changed a file");
+        let sent =
+            old.iter().chain(&new).map(|(_, bytes)| bytes.len()).sum::<usize>() as f64 / changed as f64;
+        assert!(has_full || sent <= 2.0, "day {day} has stored {sent} times its changes");
+        worst = worst.max(if has_full { 0.0 } else { sent });
+        let manifest = directory.manifest();
+        let longest = manifest.images.iter().map(|image| manifest.chain(image).len()).max().unwrap();
+        assert!(longest <= CHAIN_MAX.min(day as usize + 25) && rig.bookmarks.len() <= 2, "{longest} files");
+        before = now;
+    }
+    rig.check_all();
+    let (files, growth) =
+        (rig.open().manifest().images.len(), costs[costs.len() - 1] / costs[4.min(costs.len() - 1)]);
+    let days = costs.len();
+    measured(
+        "backup_days",
+        &format!(
+            "{days} days: {files} files, {worst:.2} times the changes, last day {growth:.2} of the fifth"
+        ),
+    );
+}
+
+#[test]
+fn a_full_image_begins_when_the_chain_is_long_or_old() {
+    let Some((_top, mut rig)) = Rig::new("backup_full", 8 * BLOCK) else { return };
+    rig.keep = Some("2x1h");
+    for number in 0..=CHAIN_MAX + 1 {
+        rig.work(1);
+        assert_eq!(rig.back_up().image.base.is_none(), number % CHAIN_MAX == 0, "backup {number}");
+    }
+    assert_eq!(rig.open().manifest().images.len(), 2, "the old chain has stayed");
+    rig.wish.full_every_s = Some(3 * HOUR);
+    assert_eq!([(); 5].map(|()| rig.back_up().image.base.is_none()), [false, true, false, false, true]);
+    rig.check_all();
+}
+
+#[test]
+fn a_schedule_prunes_neither_namesakes_nor_pinned_nor_manual_backups() {
+    let Some((_top, mut rig)) = Rig::new("backup_scope", 70 * BLOCK) else { return };
+    (rig.every_s, rig.keep) = (Some(DAY), Some("1x1h"));
+    rig.write(0..70);
+    let real = rig.back_up().image;
+    (rig.volume_id, rig.blocks, rig.bookmarks) = ("2", Blocks::new(), Vec::new());
+    let pinned = rig.back_up();
+    assert!(matches!(pinned.why, Some(Obstacle::OtherVolume(_))));
+    rig.open().change(|manifest| manifest.images[1].pinned = true).unwrap();
+    rig.every_s = None;
+    let manual = rig.back_up().image;
+    rig.every_s = Some(DAY);
+    let [_, _, last] = [(); 3].map(|()| {
+        rig.work(3);
+        rig.back_up().image.id
+    });
+    let ids = |rig: &Rig| Vec::from_iter(rig.listed().iter().map(|image| image.id));
+    assert_eq!(ids(&rig), [real.id, pinned.image.id, manual.id, last]);
+    delete(&mut rig.open(), &[real.id, manual.id]).unwrap();
+    assert_eq!(ids(&rig), [pinned.image.id, last]);
+    assert!(!rig.files().keys().any(|name| name.starts_with(&real.file)));
+    rig.check_all();
+}
+
+#[test]
+fn space_follows_the_data_and_not_the_size_of_the_volume() {
+    let Some((_top, mut rig)) = Rig::new("backup_space", (1 << 40) + BLOCK) else { return };
+    rig.blocks.extend((0..2560).chain([1 << 28]).map(|block| (block, 2 + 2 * block)));
+    let full = rig.back_up().image;
+    assert!(full.file_bytes < 1 << 20, "10 MiB that compress take {} bytes", full.file_bytes);
+    rig.write(77..78);
+    let Written { image, changed_bytes, .. } = rig.back_up();
+    assert!(
+        changed_bytes == BLOCK && image.file_bytes < 400 << 10,
+        "one block takes {} bytes",
+        image.file_bytes
+    );
+    assert_eq!(rig.restore(&image, false).unwrap(), None);
+}

@@ -1,0 +1,73 @@
+//! `blkrepl backup delete`.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_api::RefusalKind;
+use blkrepl_api::size::bytes;
+use blkrepl_backup::Directory;
+use blkrepl_host::args::path;
+use blkrepl_host::signals::Interrupt;
+use clap::Args;
+
+use super::view::{Changed, find};
+use super::when;
+use crate::help::examples;
+use crate::run::{ConfirmArgs, Invocation};
+
+/// Delete backups, each with all its volumes. This needs no cluster.
+///
+/// All other backups stay whole. So the file of a deleted backup stays for as long as another backup rests on it.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[(
+    "Delete one backup of vol0",
+    "blkrepl backup delete /mnt/backup/vol0 vol0@2026-03-01T02-00-03Z.qcow2",
+)]))]
+pub(crate) struct BackupDeleteArgs {
+    /// The directory of the backups.
+    #[arg(value_parser = path())]
+    dir: PathBuf,
+    /// Each backup by one of its files, or by its time, as `backup list` shows them.
+    #[arg(required = true, value_name = "BACKUP", value_hint = clap::ValueHint::FilePath)]
+    backups: Vec<String>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
+}
+
+impl BackupDeleteArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
+        // The question comes before the lock, so that no backup waits for the answer.
+        let planned = self.plan(&Directory::for_listing(&self.dir)?, "would delete")?;
+        if self.confirm.is_dry_run() {
+            return invocation.print(&planned, || planned.text.clone());
+        }
+        self.confirm.consent(&planned.text)?;
+        let interrupt = Interrupt::install().context("cannot handle signals")?;
+        let mut directory = Directory::for_writing(&self.dir, &interrupt)?;
+        let stored = |directory: &Directory| {
+            directory.manifest().images.iter().map(|image| image.file_bytes).sum::<u64>()
+        };
+        let (mut deleted, before) = (self.plan(&directory, "deleted")?, stored(&directory));
+        blkrepl_backup::delete(&mut directory, &deleted.ids)?;
+        deleted.text += &format!("\nthat has freed {}", bytes(before - stored(&directory)));
+        if directory.manifest().images.iter().any(|image| deleted.ids.contains(&image.id)) {
+            deleted.text += "; some files stay, because other backups rest on them";
+        }
+        invocation.print(&deleted, || deleted.text.clone())
+    }
+
+    fn plan(&self, directory: &Directory, verb: &str) -> Result<Changed> {
+        let backups = find(directory, &self.backups)?;
+        for backup in &backups {
+            let (time, dir, file) = (when::shown(backup.time()), self.dir.display(), &backup.0[0].file);
+            let text =
+                format!("the backup of {time} is pinned; first type `blkrepl backup pin {dir} {file} --off`");
+            ensure!(!backup.0[0].pinned, RefusalKind::InUse.with(text));
+        }
+        let mut changed = Changed::of(&backups, verb);
+        if backups.len() == directory.backups().len() {
+            changed.text += &format!("\nthis leaves no backup in {}", self.dir.display());
+        }
+        Ok(changed)
+    }
+}
