@@ -130,8 +130,8 @@ impl Plan {
 fn open(directory: &mut Directory, chain: &[&Image]) -> Result<Vec<(Image, Sums)>> {
     for image in chain {
         directory.check_length(image)?;
-        if directory.mark_of(image).is_some() {
-            bail!(Damage(format!("a check has found {} damaged", image.file)));
+        if let Some(mark) = directory.mark_of(image) {
+            bail!(Damage(mark.sentence(image)));
         }
     }
     if let Some(top) = chain.last().filter(|_| chain.iter().any(|image| image.file_hash.is_none())) {

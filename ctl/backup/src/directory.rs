@@ -38,6 +38,14 @@ pub(crate) enum Mark {
 impl Mark {
     const ALL: [Self; 2] = [Self::Damaged, Self::Changed];
 
+    pub(crate) fn sentence(self, Image { file, base, .. }: &Image) -> String {
+        match (self, base) {
+            (Self::Damaged, None) => format!("a check has found {file} damaged"),
+            (Self::Damaged, Some(_)) => format!("a check has found {file} or a file below it damaged"),
+            (Self::Changed, _) => format!("a check has found {file} or its sums changed"),
+        }
+    }
+
     fn file(self, image: &Image) -> String {
         format!("{}.{}", image.file, if self == Self::Damaged { "damaged" } else { "changed" })
     }
@@ -71,10 +79,12 @@ impl Directory {
         let lock = create(&path.join(LOCK))?;
         wait_for_lock(&path, || lock.try_lock(), interrupt)?;
         let found = load(&path)?;
+        let is_new = found.is_none();
         let manifest = found.map_or_else(|| random_id().map(Manifest::new), Ok)?;
         let mut directory = Self { path, manifest, interrupt: interrupt.clone(), _lock: Some(lock) };
         if directory.manifest_damage().next().is_some() {
-            directory.change(|_| ())?;
+            // On a full disk, one copy has to do.
+            directory.change(|_| ()).or_else(|error| if is_new { Err(error) } else { Ok(()) })?;
         }
         Ok(directory)
     }
@@ -93,6 +103,12 @@ impl Directory {
     pub fn for_listing(path: &Path) -> Result<Self> {
         let shown = path.display();
         let manifest = load(path)?.ok_or_else(|| {
+            if !images_in(path).is_empty() {
+                return RefusalKind::NotFound.with(format!(
+                    "{shown} has qcow2 files, but no manifest.json. If that is lost, qemu-img still restores the files \
+                     (docs/how-to/backup.md)"
+                ));
+            }
             let why = if path.exists() { "it has no manifest.json" } else { "it does not exist" };
             RefusalKind::NotFound.with(format!(
                 "{shown} is no directory of backups: {why}. Name the directory that `blkrepl backup --to` was given"
@@ -125,7 +141,7 @@ impl Directory {
             if let Some(why) = self.check_length(image).err().map(|why| why.to_string()).or_else(below) {
                 short.insert(&image.file, why);
             } else if self.mark_of(image) == Some(Mark::Damaged) {
-                problems.insert(&*image.file, format!("a check has found {} damaged", image.file));
+                problems.insert(&*image.file, Mark::Damaged.sentence(image));
             }
         }
         problems.extend(short);
@@ -154,27 +170,57 @@ impl Directory {
         let mut manifest = self.manifest.clone();
         change(&mut manifest);
         let json = manifest.encode()?;
-        for name in MANIFESTS {
-            let (path, written) = (self.shown(name), self.create(&partial(name))?);
-            let stable = (&written).write_all(json.as_bytes()).and_then(|()| written.sync_all());
-            stable.with_context(|| format!("cannot write {path}"))?;
-        }
-        for name in MANIFESTS {
-            fs::rename(self.path.join(partial(name)), self.path.join(name))
-                .with_context(|| format!("cannot replace {}", self.shown(name)))?;
-            // Even if the next step fails, this is what other processes read.
-            self.manifest.clone_from(&manifest);
-        }
+        let [first, copy] = MANIFESTS;
+        let is_full = |error: &anyhow::Error| {
+            error.downcast_ref::<io::Error>().is_some_and(|error| {
+                matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+            })
+        };
+        // On a full disk, the copy makes room, so that backups can still be deleted.
+        self.replace(first, &json).or_else(|error| {
+            let is_spare = is_full(&error)
+                && load_one(&self.path, first).is_ok_and(|now| now.as_ref() == Some(&self.manifest));
+            if is_spare {
+                self.remove_file(copy).and_then(|()| self.replace(first, &json))
+            } else {
+                Err(error)
+            }
+        })?;
+        // Even if a later step fails, this is what other processes read.
+        self.manifest = manifest;
+        sync(&self.path)?;
+        self.replace(copy, &json)
+            .or_else(|error| if is_full(&error) { self.remove_file(copy) } else { Err(error) })?;
         sync(&self.path)
+    }
+
+    fn replace(&self, name: &str, text: &str) -> Result<()> {
+        let (mut file, written) = (self.create(&partial(name))?, self.path.join(partial(name)));
+        let stable = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+        let renamed = stable.and_then(|()| fs::rename(&written, self.path.join(name)));
+        renamed
+            .inspect_err(|_| _ = fs::remove_file(&written))
+            .with_context(|| format!("cannot write {}", self.shown(name)))
     }
 
     /// A sentence for each copy of the manifest that cannot be used.
     pub(crate) fn manifest_damage(&self) -> impl Iterator<Item = String> {
         MANIFESTS[..if self.manifest.is_old() { 1 } else { 2 }].iter().filter_map(|name| {
-            let why = load_one(&self.path, name)
-                .map_or_else(Some, |found| found.is_none().then(|| anyhow!("{name} is missing")));
-            why.map(|why| format!("{why:#}; the next backup writes it again"))
+            let why = match load_one(&self.path, name) {
+                Ok(Some(found)) if found.serial >= self.manifest.serial => return None,
+                Ok(Some(_)) => format!("{name} is out of date"),
+                Ok(None) => format!("{name} is missing"),
+                Err(error) => format!("{error:#}"),
+            };
+            Some(format!("{why}; the next backup writes it again"))
         })
+    }
+
+    /// The qcow2 files that the manifest does not know.
+    pub fn strangers(&self) -> BTreeSet<String> {
+        let mut files = images_in(&self.path);
+        self.manifest.images.iter().for_each(|image| _ = files.remove(&image.file));
+        files
     }
 
     /// Makes an empty file that only its owner can read.
@@ -298,6 +344,15 @@ pub(crate) fn partial(name: &str) -> String {
     format!("{name}.partial")
 }
 
+/// The names of the qcow2 files in a directory.
+fn images_in(dir: &Path) -> BTreeSet<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .filter(|name| name.ends_with(".qcow2"))
+        .collect()
+}
+
 fn sums(image: &Image) -> String {
     format!("{}.sums", image.file)
 }
@@ -335,15 +390,10 @@ fn wait_for_lock(
 
 /// The manifest, if there is one.
 fn load(dir: &Path) -> Result<Option<Manifest>> {
-    let first = load_one(dir, MANIFESTS[0]);
-    let found = if matches!(first, Ok(Some(_))) {
-        first
-    } else {
-        match load_one(dir, MANIFESTS[1]) {
-            Ok(None) => first,
-            Err(error) => first.and(Err(error)),
-            copy => copy,
-        }
+    let found = match MANIFESTS.map(|name| load_one(dir, name)) {
+        [Ok(Some(first)), Ok(Some(copy))] => Ok(Some(if copy.serial > first.serial { copy } else { first })),
+        [Ok(Some(found)), _] | [_, Ok(Some(found))] => Ok(Some(found)),
+        [first, copy] => first.and(copy),
     };
     let mut manifest = found.map_err(|error| {
         if error.is::<Damage>() {

@@ -20,6 +20,9 @@ pub struct Manifest {
     /// Only in the file: the hash of the compact JSON of the other fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sum: Option<ContentHash>,
+    /// Counts the changes, so that the newer one of two copies is known.
+    #[serde(default)]
+    pub(crate) serial: u64,
     /// Random. It tells directories apart that are mounted at the same path in turn.
     pub id: String,
     /// In the order in which they were made. The images of one backup follow each other.
@@ -114,7 +117,7 @@ impl<'m> Backup<'m> {
 
 impl Manifest {
     pub(crate) fn new(id: u128) -> Self {
-        Self { format: FORMAT, sum: None, id: format!("{id:032x}"), images: Vec::new() }
+        Self { format: FORMAT, sum: None, serial: 0, id: format!("{id:032x}"), images: Vec::new() }
     }
 
     /// Whether an earlier release has written it.
@@ -126,9 +129,9 @@ impl Manifest {
         Ok(blake3::hash(&serde_json::to_vec(self)?).into())
     }
 
-    /// The content of the file, in the present format.
+    /// Counts a change, and returns the content of the file in the present format.
     pub(crate) fn encode(&mut self) -> Result<String> {
-        self.format = FORMAT;
+        (self.format, self.serial) = (FORMAT, self.serial.saturating_add(1));
         Ok(serde_json::to_string_pretty(&Self { sum: Some(self.compute_sum()?), ..self.clone() })? + "\n")
     }
 
@@ -264,7 +267,8 @@ mod tests {
         let mut manifest = Manifest { images: vec![Image::sample()], ..Manifest::new(1) };
         let zeroes = "0".repeat(64);
         let compact = format!(
-            r#"{{"format":2,"id":"{:032x}","images":[{{"file":"db@a.qcow2","base":null,"kept":false,"volume":"db",
+            r#"{{"format":2,"serial":1,
+            "id":"{:032x}","images":[{{"file":"db@a.qcow2","base":null,"kept":false,"volume":"db",
             "volume_id":"","id":"{:032x}","time":0,"every_s":null,"size":0,"file_bytes":0,"hash":"{zeroes}"}}]}}"#,
             1, 10
         );

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use blkrepl_api::size::bytes;
 use blkrepl_transfer::Run;
 
-use crate::directory::Directory;
+use crate::directory::{Directory, Mark};
 use crate::hash::{BLOCK, ContentHash};
 use crate::layers::Layers;
 use crate::manifest::Image;
@@ -122,6 +122,13 @@ impl<'d> ImageReader<'d> {
         needed.try_for_each(|((file, _), _)| self.directory.length(file).map(drop))
     }
 
+    /// Keeps the next backup from resting on a damaged file, unless the directory is read-only.
+    fn note_damage(&self, file: &Image) {
+        for image in [file, self.image] {
+            let _read_only = self.directory.mark(image, Some(Mark::Damaged));
+        }
+    }
+
     /// Passes each byte of the volume to `take` once, in no order. Fails at the first damage, unless it goes on
     /// `despite_damage`, and passes zeroes for the lost blocks.
     pub fn read(
@@ -138,6 +145,7 @@ impl<'d> ImageReader<'d> {
                 let wrong = compare(&piece, data.as_deref(), sums.as_ref(), &mut hash)?;
                 if let Some(first) = wrong.first().filter(|_| why.is_none()) {
                     let text = why.insert(wrong_content(self.directory, file)?);
+                    self.note_damage(file);
                     if !despite_damage {
                         bail!(Damage(format!("{text} (at offset {} of the volume)", first.start)));
                     }
@@ -160,6 +168,9 @@ impl<'d> ImageReader<'d> {
                 self.unopened.clone().map_or_else(|| Loss::wrong_hash(self.image).why, |damage| damage.0);
             is_unlocated.then_some(cause)
         });
+        if is_unlocated {
+            self.note_damage(self.image);
+        }
         match why {
             Some(why) if !despite_damage => bail!(Damage(why)),
             why => Ok(why.map(|why| Loss { why, blocks: Ranges::from_iter(lost), is_unlocated })),

@@ -21,12 +21,13 @@ fn a_block_is_lost_only_for_the_backups_that_have_not_replaced_it() {
     let second = rig.back_up().image;
     rig.write(7..8);
     let third = rig.back_up().image;
+    assert!(rig.restore(&second, false).unwrap_err().is::<Damage>());
+    assert_eq!(Vec::from_iter(rig.open().problems().into_keys()), [&full.file, &second.file]);
     let losses = check(&rig.open()).unwrap().losses;
     assert_eq!(
         Vec::from_iter(losses.iter().map(|(file, loss)| (file, blocks(loss)))),
         [(&full.file, vec![7]), (&second.file, vec![7])]
     );
-    assert!(rig.restore(&second, false).unwrap_err().is::<Damage>());
     assert_eq!(rig.restore(&second, true).unwrap().as_ref(), losses.get(&second.file));
     assert_eq!(rig.restore(&third, false).unwrap(), None);
     assert!(matches!(
@@ -66,6 +67,18 @@ fn pruning_spares_the_last_whole_backup() {
 }
 
 #[test]
+fn an_outdated_manifest_hides_no_backup() {
+    let Some((_top, mut rig)) = Rig::new("backup_outdated", 8 * BLOCK) else { return };
+    rig.back_up();
+    let old = rig.files().remove("manifest.json").unwrap();
+    rig.back_up();
+    fs::write(rig.path.join("manifest.json"), old).unwrap();
+    assert_eq!(rig.listed().len(), 2);
+    assert!(check(&Directory::for_listing(&rig.path).unwrap()).unwrap().files[0].contains("out of date"));
+    rig.check_all();
+}
+
+#[test]
 fn a_file_that_cannot_be_looked_at_is_not_marked() {
     let Some((_top, mut rig)) = Rig::new("backup_unseen", 8 * BLOCK) else { return };
     let image = rig.back_up().image;
@@ -100,6 +113,11 @@ fn a_flipped_bit_at_a_random_place_is_found_and_costs_no_other_backup() {
         rig.flip(name, bit);
         let is_whole = |rig: &Rig, image: &Image| judged(rig.restore(image, false)).unwrap().is_ok();
         let whole = Vec::from_iter(rig.listed().into_iter().filter(|image| is_whole(&rig, image)));
+        // The restores above have left marks.
+        rig.files()
+            .keys()
+            .filter(|name| name.ends_with(".damaged"))
+            .for_each(|name| fs::remove_file(rig.path.join(name)).unwrap());
         if round % 3 != 0 {
             let findings = check(&Directory::for_listing(&rig.path).unwrap()).unwrap();
             // A manifest means the same with a capital letter in a hash.

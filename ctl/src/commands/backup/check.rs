@@ -43,12 +43,14 @@ impl BackupCheckArgs {
         ensure!(
             damaged == 0,
             "{damaged} of {all} backups cannot be restored whole. Check the disk below {}, and make a new backup. \
-             `blkrepl restore --despite-damage` brings back what is left of a damaged backup",
+             `blkrepl restore --despite-damage` brings back what is left of a damaged backup, and `blkrepl backup \
+             delete` gives it up",
             view.directory
         );
         ensure!(
             view.damaged_files.is_empty(),
-            "all backups can be restored, but files are damaged. Check the disk below {}, and make a new backup",
+            "all backups can be restored, but files are damaged. Check the disk below {}, and make a new backup. \
+             A damaged file goes with the backups that rest on it, by --keep or `blkrepl backup delete`",
             view.directory
         );
         Ok(())

@@ -1,5 +1,6 @@
 //! `blkrepl backup delete`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
@@ -65,8 +66,15 @@ impl BackupDeleteArgs {
             ensure!(!backup.0[0].pinned, RefusalKind::InUse.with(text));
         }
         let mut changed = Changed::of(&backups, verb);
-        if backups.len() == directory.backups().len() {
-            changed.text += &format!("\nthis leaves no backup in {}", self.dir.display());
+        let (mut left, problems) = (directory.backups(), directory.problems());
+        left.retain(|backup| !changed.ids.contains(&backup.id()));
+        let whole =
+            left.iter().flat_map(|backup| backup.0).filter(|image| !problems.contains_key(&*image.file));
+        let covered = BTreeSet::from_iter(whole.map(|image| &image.volume_id));
+        let bare =
+            backups.iter().flat_map(|backup| backup.0).filter(|image| !covered.contains(&image.volume_id));
+        for volume in BTreeSet::from_iter(bare.map(|image| &image.volume)) {
+            changed.text += &format!("\nthis leaves no whole backup of that volume {volume}");
         }
         Ok(changed)
     }

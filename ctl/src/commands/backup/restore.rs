@@ -129,13 +129,15 @@ impl RestoreArgs {
                 .iter()
                 .try_for_each(|name| invocation.volume(name)?.unfinished().map_or(Ok(()), Err))?;
         }
-        let (mut volumes, mut others) = (Vec::new(), namesakes(all));
+        let (mut volumes, mut others, problems) = (Vec::new(), namesakes(all), directory.problems());
         for (image, name) in images.into_iter().zip(&self.names) {
             volumes
                 .push(RestoredVolume { image: ImageView::of(image, losses.get(name)), name: name.clone() });
             lines.extend(
                 losses.get(name).map(|loss| format!("{name} IS NOT WHOLE: {loss}; check its file system")),
             );
+            let known = problems.get(&*image.file).filter(|_| self.dry_run);
+            lines.extend(known.map(|why| format!("{name} would not be whole: {why}")));
             let other = others.remove(&image.volume).filter(|_| self.at.is_none());
             lines.extend(other.map(|note| format!("{note}; --at chooses one of those")));
         }

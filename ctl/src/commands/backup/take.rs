@@ -47,7 +47,7 @@ pub(super) struct TakeArgs {
     #[arg(long)]
     full: bool,
     /// Write a full image if the last one is this old, such as 7d [default: when a chain has 64 files].
-    #[arg(long, value_name = "TIME", value_parser = time::seconds(1..=u64::MAX))]
+    #[arg(long, value_name = "TIME", value_parser = parse_age)]
     full_every: Option<u64>,
     /// Keep this backup whatever --keep says.
     #[arg(long)]
@@ -65,6 +65,12 @@ pub(super) struct TakeArgs {
     /// run has made a backup in the directory within half that time. Health warns when a backup is overdue.
     #[arg(long, value_name = "TIME", value_parser = time::seconds(EVERY_S))]
     every: Option<u64>,
+}
+
+/// A bare number is refused, because `7` more likely means days or backups than seconds.
+fn parse_age(text: &str) -> Result<u64, Refusal> {
+    let age = time::with_unit(text)?.map(|age| age.as_secs());
+    age.ok_or_else(|| Refusal::invalid("give a time with its unit, such as 7d"))
 }
 
 /// Under this name, clap takes the list for one value.
@@ -294,7 +300,7 @@ fn reason(obstacle: &Obstacle, name: &str) -> String {
         }
         Obstacle::NoBookmark(time) => format!("{name} no longer has the bookmark of {}", of(time)),
         Obstacle::WasLarger(time, size) => format!("{name} had {} in {}", bytes(*size), of(time)),
-        Obstacle::Damaged(time, damage) => format!("{} is not whole: {damage}", of(time)),
+        Obstacle::Damaged(time, damage) => format!("{} cannot be built on: {damage}", of(time)),
         Obstacle::LongChain(files) => format!("the last chain has {files} files"),
         Obstacle::OldChain(time) => format!("the last full image is of {}", when::shown(*time)),
     }

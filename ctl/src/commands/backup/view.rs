@@ -1,6 +1,7 @@
 //! Backups as the commands print them, and as people name them from that.
 
 use std::collections::BTreeMap;
+use std::fs;
 
 use blkrepl_api::overview::words::span;
 use blkrepl_api::size::bytes;
@@ -95,7 +96,10 @@ impl Changed {
 pub(super) fn find<'d>(directory: &'d Directory, names: &[String]) -> Result<Vec<Backup<'d>>, Refusal> {
     let (mut backups, mut ids) = (directory.backups(), Vec::new());
     for name in names.iter().map(|name| name.trim()) {
-        let (file, time) = (name.rsplit('/').next().unwrap_or(name), when::second(name));
+        let is_here =
+            |(dir, _): &(&str, &str)| fs::canonicalize(dir).is_ok_and(|dir| dir == directory.path());
+        let (file, time) =
+            (name.rsplit_once('/').filter(is_here).map_or(name, |(_, file)| file), when::second(name));
         let is_named = |backup: &&Backup<'_>| {
             let has_file =
                 backup.0.iter().any(|image| image.file == file || image.file == format!("{file}.qcow2"));
@@ -137,6 +141,10 @@ impl DirectoryView {
             Some(losses) => ImageView::of(image, losses.get(&image.file)),
             None => ImageView { problem: known.get(&*image.file).cloned(), ..ImageView::of(image, None) },
         };
+        let strangers = directory
+            .strangers()
+            .into_iter()
+            .map(|file| format!("{file} is not in the manifest, and is left alone"));
         let backups = all.iter().map(|backup| BackupView {
             id: backup.id(),
             time: backup.time(),
@@ -148,7 +156,7 @@ impl DirectoryView {
             directory: directory.path().display().to_string(),
             backups: backups.collect(),
             damaged_files: Vec::new(),
-            notes: namesakes(&all).into_values().collect(),
+            notes: namesakes(&all).into_values().chain(strangers).collect(),
         }
     }
 

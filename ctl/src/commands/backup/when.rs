@@ -27,6 +27,9 @@ impl FromStr for Until {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
+        // The file of a backup stands for its time.
+        let text =
+            text.trim().strip_suffix(".qcow2").and_then(|file| file.rsplit('@').next()).unwrap_or(text);
         with_unit(text.trim().trim_end_matches("ago"))?;
         parse(text, now()).map(Self).ok_or_else(|| {
             Refusal::invalid(

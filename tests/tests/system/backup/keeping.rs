@@ -57,9 +57,11 @@ fn only_an_operator_removes_the_backups_of_a_namesake_and_pinned_or_manual_ones(
         let deleted = change(&format!("delete DIR {}", file_of(&real)))?.ok()?.stdout;
         ensure!(deleted.contains("other backups rest on them"), "{deleted}");
         check(&[&renamed, &manual, &newest])?;
-        finish(command(cluster, "n1", dir, "restore --from DIR --volume old --as copy"))?.ok()?;
+        finish(command(cluster, "n1", dir, "restore --from DIR --volume old --as copy --at now"))?.ok()?;
         check_volume(cluster, "copy", &model.content)?;
-        change(&format!("delete DIR {}", file_of(&renamed)))?.ok()?;
+        refused(&change(&format!("delete DIR /{}", file_of(&renamed)))?, &["no backup is named"])?;
+        let deleted = change(&format!("delete DIR {}", file_of(&renamed)))?.ok()?.stdout;
+        ensure!(deleted.contains("leaves no whole backup of that volume old"), "{deleted}");
         check(&[&manual, &newest])
     });
 }

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{
     BLOCK, MIB, Model, check_file, check_no_remains, check_volume, command, file_of, finish, items, json,
-    listed, offline, points, text, time_of, with_backups,
+    listed, offline, points, text, with_backups,
 };
 
 const BOTH: &str = "backup vol0,wal --to DIR";
@@ -84,7 +84,7 @@ fn a_group_is_backed_up_pruned_checked_and_restored() {
         refused(&restore("--as new,wal")?, &["'wal' exists"])?;
         refused(&restore("--volume logs --as new")?, &["no backup of logs"])?;
         refused(&restore("--at 2001-02-03 --as a,b")?, &["up to 2001-02-03 23:59:59 UTC", "the oldest"])?;
-        restore(&format!("--volume wal,vol0 --at {} --as wal2,db2", time_of(&taken[3].0)))?.ok()?;
+        restore(&format!("--volume wal,vol0 --at {} --as wal2,db2", file_of(&taken[3].0)))?.ok()?;
         check_volume(cluster, "db2", &taken[1].1)?;
         check_volume(cluster, "wal2", &taken[1].2)?;
 

@@ -46,6 +46,7 @@ fn the_commands_of_the_guide_and_of_the_timer_work() {
         let mut aged: Value = serde_json::from_slice(&fs::read(&manifest)?)?;
         aged["images"][0]["time"] = (aged["images"][0]["time"].as_u64().context("no time")? - 86_400).into();
         (aged["format"], aged["sum"]) = (1.into(), Value::Null);
+        fs::remove_file(top.join("db/manifest-copy.json"))?;
         fs::write(&manifest, aged.to_string())?;
         let yesterday = model.content.clone();
         model.touch(cluster)?;

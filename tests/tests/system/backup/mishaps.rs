@@ -121,5 +121,8 @@ fn the_disk_fills(cluster: &Cluster, top: &Path, model: &mut Model) -> Result<()
     model.change(cluster, &[], &[(2 * MIB, 6 * MIB)])?;
     let next = json(command(cluster, "n1", dir, BACKUP))?;
     ensure!(next["volumes"][0]["base"].is_string(), "{next}");
-    finish(offline(dir, "backup check DIR"))?.ok().map(drop)
+    disk.fill()?;
+    finish(offline(dir, &format!("backup delete DIR {}", file_of(&next))))?.ok()?;
+    finish(offline(dir, "backup check DIR"))?.ok()?;
+    check_no_remains(dir)
 }
