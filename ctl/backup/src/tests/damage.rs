@@ -1,5 +1,7 @@
 //! Damage costs the damaged blocks, and nothing else.
 
+use blkrepl_testkit::report::step;
+
 use super::*;
 
 fn blocks(loss: &Loss) -> Vec<u64> {
@@ -109,7 +111,7 @@ fn a_flipped_bit_at_a_random_place_is_found_and_costs_no_other_backup() {
         // Headers and tables are small, and begin at the borders of clusters.
         let (bits, cluster) = (bytes.len() as u64 * 8, rig.below(6) * BLOCK * 8);
         let bit = if round % 2 == 0 { rig.below(bits) } else { (cluster + rig.below(1000)) % bits };
-        eprintln!("round {round}: bit {bit} of {name}");
+        step("backup_flips", &format!("round {round}: bit {bit} of {name}"));
         rig.flip(name, bit);
         let is_whole = |rig: &Rig, image: &Image| judged(rig.restore(image, false)).unwrap().is_ok();
         let whole = Vec::from_iter(rig.listed().into_iter().filter(|image| is_whole(&rig, image)));
