@@ -323,6 +323,7 @@ impl Peers {
             addrs.extend(hint.map(Into::into));
         }
         self.set_addrs(node, addrs);
+        self.forget_removed();
         let may_outlast = limit < APPEND_TIMEOUT && matches!(request.body, RequestBody::Append(_));
         let place = may_outlast.then(|| self.place_for_detached(node)).flatten();
         let is_detached = place.is_some();
@@ -435,6 +436,16 @@ impl Peers {
         if let Some(target) = lock(&self.inner.targets).get_mut(&node) {
             target.idle.clear();
         }
+    }
+
+    /// Closes the idle connections to removed nodes. No later call would find them dead.
+    fn forget_removed(&self) {
+        let state = Arc::clone(&self.inner.state.borrow());
+        let mut targets = lock(&self.inner.targets);
+        targets
+            .iter_mut()
+            .filter(|(node, _)| state.retired.contains(node))
+            .for_each(|(_, target)| target.idle.clear());
     }
 
     /// Sets a node's addresses. If they have changed, resets all connection state for that node.

@@ -22,6 +22,8 @@ struct Link {
     heard: Arc<AtomicU64>,
 }
 
+const REMOVED: NodeId = NodeId(9);
+
 /// Answers each heartbeat after its caller has given up.
 async fn follow(mut stream: DuplexStream, from: Sender, heard: Arc<AtomicU64>) -> io::Result<()> {
     while let Some(Ok(request)) = rpc::read_frame::<RpcRequest>(&mut stream).await? {
@@ -70,7 +72,8 @@ impl Environment for Link {
 }
 
 fn leader_with(handshake_ms: u64) -> (RaftClient, Arc<Link>) {
-    let state = Cluster::pair().state;
+    let mut state = Cluster::pair().state;
+    state.retired.insert(REMOVED);
     let sender = |id| Sender {
         cluster: state.cluster,
         node: NodeId(id),
@@ -109,4 +112,12 @@ async fn a_machine_that_is_off_ties_up_few_connections_and_is_found_soon_when_it
         beat(&leader, 9).await;
         assert!(link.heard.load(Ordering::Relaxed) > 0, "it is not found after {beats} heartbeats in vain");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_connection_to_a_removed_node_stays_open() {
+    let ((leader, _), (near, mut far)) = (leader_with(1), tokio::io::duplex(1));
+    lock(&leader.peers.inner.targets).entry(REMOVED).or_default().idle.push(Box::new(near));
+    beat(&leader, 1).await;
+    assert!(tokio::io::AsyncWriteExt::write_all(&mut far, &[0]).await.is_err());
 }
