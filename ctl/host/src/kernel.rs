@@ -1,4 +1,5 @@
-//! The system calls that need `unsafe`: reading the groups of a socket's peer, and installing a seccomp filter.
+//! The calls that need `unsafe`: reading the groups of a socket's peer, installing a seccomp filter, and setting the
+//! allocator up.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -21,6 +22,16 @@ pub fn peer_groups(socket: impl AsFd) -> io::Result<Vec<libc::gid_t>> {
     // A call with an empty buffer returns the required size. The groups of a connection never change.
     let mut groups = vec![0; ask(&mut []).1];
     ask(&mut groups).0.map_or(Ok(groups), Err)
+}
+
+/// Limits the number of heaps over which the C library spreads the threads. Call it while the process has one thread.
+pub(crate) fn limit_heaps(count: usize) {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call takes two numbers, and no other thread allocates meanwhile.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, count.try_into().unwrap_or(libc::c_int::MAX));
+    }
+    let _other_libraries_have_one = count;
 }
 
 /// Installs a seccomp filter that makes `io_uring_setup` fail in the calling thread and in the programs that it starts.

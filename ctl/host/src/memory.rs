@@ -28,6 +28,9 @@ pub fn hold_for_block_io() {
         );
         return;
     }
+    // glibc cannot give back locked pages of a thread's heap, so each heap keeps the most that it ever held. By default
+    // there are eight for each processor, and short-lived threads fill one after the other.
+    crate::kernel::limit_heaps(std::thread::available_parallelism().map_or(2, usize::from).max(2));
     // With ONFAULT, a page is locked only when it is first touched, so reserved but unused memory takes no RAM.
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
     if let Err(error) = mlockall(flags) {
