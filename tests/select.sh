@@ -29,7 +29,7 @@ declare -A again=(
     [tutorial]='binary(system) & test(/^(plain_links|hanging_disk|shared_sends|filesystem::(sqlite|postgresql))/)'
     [guests]='none()'
     [mutants]='none()'
-    [models]='binary(system) & test(/^(scale::|creating::a_creation_that_is_cut)/)'
+    [models]='binary(system) & test(/^(scale::|creating::cut_short)/)'
     [seeds]='binary(simulator) | binary(replay) | binary(system) & test(/^nbd_random::/)
         | kind(lib) & test(/random|propert|seeds_are_clean/)'
     [faults]='binary(system) & test(/^faults::nothing_is_lost/)'

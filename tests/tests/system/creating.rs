@@ -118,35 +118,46 @@ fn has_its_key(fleet: &Fleet, client: &str) -> Result<()> {
     run_ok("nbdinfo", &["--size", &uri], FAILOVER_LIMIT).map(drop)
 }
 
-#[test]
-fn a_creation_that_is_cut_short_and_repeated_gives_what_was_asked_for() {
+/// The commands are spread over three tests, which run side by side.
+fn with_steps(name: &str, body: impl FnOnce(&mut Fleet) -> Result<()>) {
     if let Some(reason) = missing(&["strace", "nbdinfo"]) {
-        return skipped("creating_cut_short", &reason);
+        return skipped(name, &reason);
     }
-    with_fleet("creating_cut_short", |fleet| {
-        with_source(fleet, 3)?;
+    with_fleet(name, |fleet| with_source(fleet, 3).and_then(|()| body(fleet)));
+}
+
+fn cut_fill_short(fleet: &mut Fleet, line: &str, stem: &str) -> Result<()> {
+    cut_short(fleet, &format!("{line} {SPEC}"), stem, |fleet, name| {
+        check_spec(fleet, name).and_then(|()| check_content(fleet, name, 7))
+    })
+}
+
+#[test]
+fn cut_short_and_repeated_a_creation_or_a_clone_gives_what_was_asked_for() {
+    with_steps("creating_cut_volumes", |fleet| {
+        let line = format!("volume create NEW --size 4MiB --sharing shared {SPEC}");
+        cut_short(fleet, &line, "plain", |fleet, name| {
+            ensure!(shown(fleet, name)?["sharing"] == "shared");
+            check_spec(fleet, name)
+        })?;
+        cut_fill_short(fleet, "volume create NEW --from db@mon", "clone")
+    });
+}
+
+#[test]
+fn cut_short_and_repeated_a_restore_or_a_stream_gives_what_was_asked_for() {
+    with_steps("creating_cut_fills", |fleet| {
         let (backups, stream) = (fleet.home("backups"), fleet.home("stream"));
-        fs::create_dir(&backups)?;
         must(fleet, &format!("backup db --to {}", backups.display()))?;
         must(fleet, &format!("snapshot send db@mon --to {}", stream.display()))?;
-        cut_short(
-            fleet,
-            &format!("volume create NEW --size 4MiB --sharing shared {SPEC}"),
-            "plain",
-            |fleet, name| {
-                ensure!(shown(fleet, name)?["sharing"] == "shared");
-                check_spec(fleet, name)
-            },
-        )?;
-        for (line, stem) in [
-            ("volume create NEW --from db@mon".to_owned(), "clone"),
-            (format!("restore --from {} --as NEW", backups.display()), "restored"),
-            (format!("snapshot receive NEW --from {}", stream.display()), "received"),
-        ] {
-            cut_short(fleet, &format!("{line} {SPEC}"), stem, |fleet, name| {
-                check_spec(fleet, name).and_then(|()| check_content(fleet, name, 7))
-            })?;
-        }
+        cut_fill_short(fleet, &format!("restore --from {} --as NEW", backups.display()), "restored")?;
+        cut_fill_short(fleet, &format!("snapshot receive NEW --from {}", stream.display()), "received")
+    });
+}
+
+#[test]
+fn cut_short_and_repeated_the_other_commands_give_what_was_asked_for() {
+    with_steps("creating_cut_others", |fleet| {
         cut_short(
             fleet,
             &format!("client add NEW --volume db --dir {}", fleet.home("NEW").display()),
@@ -167,14 +178,15 @@ fn a_creation_that_is_cut_short_and_repeated_gives_what_was_asked_for() {
             cut_short(fleet, line, stem, |fleet, name| {
                 let shown = must(fleet, &look.replace("NEW", name))?;
                 ensure!(shown.contains(&words.replace("NEW", name)), "{shown}");
-                Ok(())
+                // A cluster may have fewer mirrors, and fewer pools, than their commands have steps.
+                (stem == "far").then(|| must(fleet, &format!("mirror delete {name}"))).transpose().map(drop)
             })?;
         }
         let pool = format!("pool add NEW --node n1,n3 --dir {}", fleet.home("NEW").display());
         cut_short(fleet, &pool, "pool", |fleet, name| {
             let file = must(fleet, "export")?.parse::<toml::Table>()?;
             ensure!(["n1", "n3"].iter().all(|node| file["pool"][name].get(node).is_some()), "{file}");
-            Ok(())
+            must(fleet, &format!("pool remove {name} --node n1,n3")).map(drop)
         })
     });
 }
