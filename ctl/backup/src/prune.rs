@@ -89,7 +89,8 @@ fn has_intact_heirs(directory: &Directory, next: &Manifest) -> Result<bool> {
             unproven.extend(own.map(|(_, image)| (&image.file, image)));
         }
     }
-    for image in unproven.values().filter(|image| directory.mark_of(image).is_none()) {
+    // A marked file counts too: a restore marks it, but not all backups that rest on it.
+    for image in unproven.values() {
         let Some(hash) = image.file_hash else { return Ok(false) };
         if !judged(directory.hash_file(&image.file))?.is_ok_and(|found| found.1 == hash) {
             return Ok(false);

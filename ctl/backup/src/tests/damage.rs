@@ -69,6 +69,22 @@ fn pruning_spares_the_last_whole_backup() {
 }
 
 #[test]
+fn a_backup_on_a_file_that_a_restore_has_found_damaged_takes_no_place() {
+    let Some((_top, mut rig)) = Rig::new("backup_marked", 64 * BLOCK) else { return };
+    write_plain(&mut rig, 0..8);
+    let whole = rig.back_up().image;
+    rig.wish.is_full = true;
+    let full = rig.back_up().image;
+    rig.wish.is_full = false;
+    rig.back_up();
+    rig.spoil(&full, 3);
+    assert!(rig.restore(&full, false).unwrap_err().is::<Damage>());
+    let scope = Scope { volume_ids: &["1"], is_scheduled: false };
+    prune(&mut rig.open(), scope, &"1x1h".parse().unwrap(), rig.now).unwrap();
+    assert_eq!(rig.listed()[0].id, whole.id);
+}
+
+#[test]
 fn an_outdated_manifest_hides_no_backup() {
     let Some((_top, mut rig)) = Rig::new("backup_outdated", 8 * BLOCK) else { return };
     rig.back_up();
