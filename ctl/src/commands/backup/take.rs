@@ -47,7 +47,7 @@ pub(super) struct TakeArgs {
     #[arg(long)]
     full: bool,
     /// Write a full image if the last one is this old, such as 7d [default: when a chain has 64 files].
-    #[arg(long, value_name = "TIME", value_parser = parse_age)]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_period)]
     full_every: Option<u64>,
     /// Keep this backup whatever --keep says.
     #[arg(long)]
@@ -65,12 +65,6 @@ pub(super) struct TakeArgs {
     /// run has made a backup in the directory within half that time. Health warns when a backup is overdue.
     #[arg(long, value_name = "TIME", value_parser = time::seconds(EVERY_S))]
     every: Option<u64>,
-}
-
-/// A bare number is refused, because `7` more likely means days or backups than seconds.
-fn parse_age(text: &str) -> Result<u64, Refusal> {
-    let age = time::with_unit(text)?.map(|age| age.as_secs());
-    age.ok_or_else(|| Refusal::invalid("give a time with its unit, such as 7d"))
 }
 
 /// Under this name, clap takes the list for one value.
