@@ -63,6 +63,7 @@ pub(crate) fn seeds() -> Vec<Seed> {
         id: 9,
         name: "shop".into(),
         volumes: vec![TokenVolume { name: "db".into(), size: 1 << 30 }],
+        keys: Vec::new(),
         settings: SETTINGS,
         is_source: true,
         nodes: Vec::new(),

@@ -141,6 +141,12 @@ pub fn mirror(role: MirrorRole, age_s: Option<u64>) -> MirrorView {
         diverged: None,
         far_findings: Some(Vec::new()),
         comparison: None,
+        service: None,
+        joining: Vec::new(),
+        change: None,
+        waits: None,
+        far_services: None,
+        service_gaps: Vec::new(),
         trouble: None,
     }
 }

@@ -22,6 +22,24 @@ pub struct MirrorView {
     pub name: String,
     /// The names of its volumes at this site.
     pub volumes: Vec<String>,
+    /// The service whose volumes it follows.
+    #[serde(default)]
+    pub service: Option<String>,
+    /// At a standby: the new volumes that take passes, and are not in the recovery point yet.
+    #[serde(default)]
+    pub joining: Vec<String>,
+    /// The change of its volumes that the recovery point does not have yet, such as `adds logs`.
+    #[serde(default)]
+    pub change: Option<String>,
+    /// Why the source sends no pass for now.
+    #[serde(default)]
+    pub waits: Option<String>,
+    /// The far site's services on the mirror's volumes, as of the last contact; `null` if it tells none.
+    #[serde(default)]
+    pub far_services: Option<Vec<FarServiceView>>,
+    /// Where the services of the two sites do not match.
+    #[serde(default)]
+    pub service_gaps: Vec<ServiceGap>,
     /// This site's role.
     pub role: MirrorRole,
     /// The far site's role at the last contact; `null` if no running node has had one.
@@ -59,6 +77,28 @@ pub struct MirrorView {
     pub comparison: Option<ComparisonView>,
     /// Why the last pass or change of role has failed, or what the change of role waits for.
     pub trouble: Option<String>,
+}
+
+/// A service of the far site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FarServiceView {
+    /// Its name.
+    pub name: String,
+    /// The mirror's volumes that it uses, by their names there.
+    pub volumes: Vec<String>,
+    /// No operator has stopped it.
+    pub is_enabled: bool,
+}
+
+/// A service that runs nowhere or at both sites, or would do so after a change of roles.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceGap {
+    /// What is wrong.
+    pub text: String,
+    /// What to do about it.
+    pub advice: String,
+    /// False if a change of roles does no harm, as when only the standby can run the service.
+    pub bars_switch: bool,
 }
 
 /// A finding of the far site.
@@ -174,6 +214,19 @@ impl MirrorRole {
     }
 }
 
+impl FarServiceView {
+    /// Such as "shop on db, wal (stopped)".
+    fn words(&self) -> String {
+        let on = if self.volumes.is_empty() { "" } else { " on " };
+        format!(
+            "{}{on}{}{}",
+            self.name,
+            self.volumes.join(", "),
+            if self.is_enabled { "" } else { " (stopped)" }
+        )
+    }
+}
+
 impl PassView {
     /// Such as "120 MiB of 2 GiB".
     pub fn words(&self) -> String {
@@ -212,11 +265,22 @@ impl MirrorView {
         })
     }
 
+    /// A sentence, with a blank before it, for each service that a change of roles would leave in a wrong state.
+    pub fn service_warnings(&self) -> String {
+        let gaps = self.service_gaps.iter().filter(|gap| gap.bars_switch);
+        gaps.map(|gap| format!(" WARNING: {}; {}.", gap.text, gap.advice)).collect()
+    }
+
     /// Why the sites can be neither switched nor compared now.
     pub fn obstacle(&self) -> Option<(RefusalKind, String)> {
         let far_role =
             if self.role == MirrorRole::Standby { MirrorRole::Source } else { MirrorRole::Standby };
-        if let Some(why) = self.trouble.as_ref().filter(|_| self.is_failing()) {
+        if let Some(why) = &self.waits {
+            Some((RefusalKind::NotInSync, why.clone()))
+        } else if let Some(change) = &self.change {
+            let see = format!("see `blkrepl mirror show {}`", self.name);
+            Some((RefusalKind::NotInSync, format!("a change of its volumes has not ended ({change}); {see}")))
+        } else if let Some(why) = self.trouble.as_ref().filter(|_| self.is_failing()) {
             Some((RefusalKind::NotInSync, format!("its passes fail: {why}")))
         } else if self.link.node.is_none() {
             Some((RefusalKind::Unreachable, format!("the link is {}", self.link_words())))
@@ -253,6 +317,8 @@ impl MirrorView {
             _ if self.role == MirrorRole::Superseded || self.far_role == Some(MirrorRole::Superseded) => {
                 "split".into()
             }
+            _ if self.waits.is_some() => "waits for an unfinished volume".into(),
+            _ if self.change.is_some() => "changing its volumes".into(),
             _ => match self.comparison.as_ref().filter(|comparison| comparison.is_running()) {
                 Some(at) => format!("comparing, at {} of {}", bytes(at.done_bytes), bytes(at.total_bytes)),
                 None => "idle".into(),
@@ -292,6 +358,8 @@ impl MirrorView {
         let (every, late) = (span(self.every_s), span(self.alert_after_s));
         let rows = [
             ("volumes", Some(self.volumes.join(", "))),
+            ("follows", self.service.as_ref().map(|service| format!("service {service}"))),
+            ("change", self.change.as_ref().map(|change| format!("{change}; not in the recovery point yet"))),
             ("this site", Some(self.role.words())),
             (
                 "far site",
@@ -301,6 +369,7 @@ impl MirrorView {
             ("not sent", self.unsent_bytes.map(bytes)),
             ("passes", Some(format!("{paused}every {every}{rate}; behind after {late}"))),
             ("now", Some(self.activity())),
+            ("waits", self.waits.clone()),
             ("link", Some(self.link_words())),
             ("dials", (!self.dials.is_empty()).then(|| self.dials.join(", "))),
             ("comparison", self.comparison.as_ref().map(ComparisonView::words)),
@@ -308,8 +377,16 @@ impl MirrorView {
         ];
         let far =
             self.far_findings.iter().flatten().map(|finding| ("at the far site", Some(finding.text.clone())));
-        let lines =
-            rows.into_iter().chain(far).filter_map(|(name, text)| Some(format!("  {name:16}{}\n", text?)));
+        let services =
+            self.far_services.iter().flatten().map(|service| ("far service", Some(service.words())));
+        let gaps =
+            self.service_gaps.iter().map(|gap| ("warning", Some(format!("{}; {}", gap.text, gap.advice))));
+        let lines = rows
+            .into_iter()
+            .chain(services)
+            .chain(gaps)
+            .chain(far)
+            .filter_map(|(name, text)| Some(format!("  {name:16}{}\n", text?)));
         format!("mirror {}\n{}", self.name, lines.collect::<String>())
     }
 }

@@ -1,5 +1,5 @@
 //! Mutations: deliberate faults that show whether the tests and the simulator find bugs. There is one that breaks each
-//! of the rules [R1] to [R36], [P1] to [P35] and [C1] to [C15], and some more that a careless change could
+//! of the rules [R1] to [R36], [P1] to [P40] and [C1] to [C15], and some more that a careless change could
 //! introduce.
 //!
 //! The code calls [`mutated`] exactly where it enforces a rule. Without the feature `mutations` that is the constant
@@ -190,6 +190,16 @@ mutations! {
     P34 = "p34",
     /// P35: a repair goes on although the pass may not have brought its blocks (`lead`).
     P35 = "p35",
+    /// P36: a standby takes the new list of volumes before it has a recovery point of them (`expect`).
+    P36 = "p36",
+    /// P37: a standby keeps its position when the volumes of its passes change (`expect`).
+    P37 = "p37",
+    /// P38: a pass from a common point brings nothing of a volume that is new to the standby (`blocks_to_send`).
+    P38 = "p38",
+    /// P39: a volume leaves the mirror at the standby without a rollback (`restore_leaving`).
+    P39 = "p39",
+    /// P40: a source uses a new point without proof that all volumes were finished at its cut (`cut`).
+    P40 = "p40",
     /// C1: intent bits are cleared before the sums of their regions are stable (`save_for_clearing`).
     C1 = "c1",
     /// C2: no block is in doubt after an unclean start (`open_sums`).
@@ -373,7 +383,7 @@ mod tests {
             assert_eq!(Mutation::ALL.iter().position(|m| m.name() == mutation.name()), Some(index));
             assert!(mutation.what().ends_with('.'), "{}", mutation.what());
         }
-        assert_eq!(Mutation::ALL.len(), 36 + 35 + 15 + 34);
+        assert_eq!(Mutation::ALL.len(), 36 + 40 + 15 + 34);
         assert_eq!(Mutation::from_name("r0"), None);
     }
 

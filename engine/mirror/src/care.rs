@@ -39,7 +39,7 @@ impl Errands {
     pub(crate) fn allowed(source: &Standing, standby: &Standing) -> Option<Self> {
         let since = standby.common.map(CommonPoint::flipped).or(source.common)?.own;
         let may_compare = standby.recovery_age.is_some() && standby.common.is_some();
-        let is_steady = source.role == Role::Source && !source.settings.is_paused;
+        let is_steady = source.role == Role::Source && !source.settings.is_paused && !standby.is_changing();
         (is_steady && source.care.is_some() && standby.care.is_some()).then_some(Self { since, may_compare })
     }
 }

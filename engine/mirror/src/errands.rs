@@ -33,7 +33,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
                 _ => return Err(unexpected("the beginning of a pass")),
             };
             let record = self.record()?;
-            if volume >= record.volumes.len() || start.saturating_add(count) > VOLUME_SIZE_MAX / BLOCK_LEN {
+            if volume >= record.carried().len() || start.saturating_add(count) > VOLUME_SIZE_MAX / BLOCK_LEN {
                 return Err(Trouble::violation("it asks for blocks beyond the volumes"));
             }
             let connection = match open.take().filter(|(of, _)| *of == volume) {

@@ -3,7 +3,7 @@
 //! and so does the simulator. docs/internals/mirrors.md has the terms, and the rules that tags such as [P17] refer to.
 //!
 //! ```text
-//! simulator -> rounds, steward -> source, standby -> sender, intake, plan, care -> errands -> blocks
+//! simulator -> rounds, steward -> source, standby -> sender, intake, plan, roster, care -> errands -> blocks
 //! session -> site, wire, token -> message -> trouble
 //! ```
 //!
@@ -14,6 +14,7 @@
 //! | `source`, `standby` | a pass, at each of the two sites |
 //! | `sender`, `intake` | the blocks of a pass, at each of the two sites |
 //! | `care`, `errands` | between the passes, at each of the two sites: healing the source, and comparing the sites |
+//! | `roster` | a change of the volumes, at both sites |
 //! | `blocks` | reading around unreadable blocks, and comparing blocks by their hashes |
 //! | `plan` | where a pass starts from |
 //! | `session` | what these share: the link, and commits that only the current session may make |
@@ -28,6 +29,7 @@ mod errands;
 mod intake;
 mod message;
 mod plan;
+mod roster;
 mod rounds;
 mod sender;
 mod session;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use blkrepl_cluster::mirrors::{CommonPoint, Comparison, FarNode, MirrorSettings, Position, Role};
+use blkrepl_cluster::mirrors::{CommonPoint, Comparison, FarNode, MirrorSettings, Outline, Position, Role};
 use blkrepl_core::types::BLOCK_SIZE_DEFAULT;
 use blkrepl_core::wire::Run;
 use blkrepl_snapshots::PointId;
@@ -61,6 +61,12 @@ pub struct Standing {
     /// Present if the site runs errands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) care: Option<Care>,
+    /// Its volumes and services, from feature level 12 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) outline: Option<Outline>,
+    /// Its list of volumes is the result of a change.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_keys: bool,
 }
 
 /// What a site adds to its standing from feature level 12 on.
@@ -90,6 +96,9 @@ pub struct Holding {
     /// Runs of its blocks that cannot be read, each with the place of its volume [P32].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) bad: Vec<(usize, Range<u64>)>,
+    /// The places of the volumes that are new to it, for which no common point holds [P38].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) joining: Vec<usize>,
 }
 
 /// How far a pass has come, in bytes of the volumes.
@@ -151,11 +160,24 @@ pub enum Message {
     Done { recovery: Option<PointId> },
 }
 
+impl Standing {
+    /// True of a standby whose recovery point has other volumes than its passes.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.outline.as_ref().is_some_and(|outline| outline.is_changing)
+    }
+}
+
 impl Release {
     /// This release.
     #[must_use]
     pub fn ours() -> Self {
-        Self { version: env!("CARGO_PKG_VERSION").into(), oldest: 1, newest: 1 }
+        Self { version: env!("CARGO_PKG_VERSION").into(), oldest: 1, newest: 2 }
+    }
+
+    /// This release, in a token with keys. A release that ignores the keys would later mix the volumes up.
+    #[must_use]
+    pub fn with_keys() -> Self {
+        Self { oldest: 2, ..Self::ours() }
     }
 
     /// The newest version of the protocol that both this release and `far` speak.

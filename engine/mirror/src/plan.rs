@@ -18,18 +18,22 @@ pub(crate) fn since(start: Start) -> Option<PointId> {
 /// The position from which a source with `points` goes on. It has a pass if the standby's pass can be resumed. The
 /// standby fills in its own lineages.
 pub(crate) fn plan(holding: &Holding, points: &Points) -> Position {
-    let source_lineages = points.lineages();
+    let (source_lineages, old) = (points.lineages(), points.without(&holding.joining));
+    let has_start = |start| match start {
+        Start::Base(point) => points.has(point),
+        start => since(start).is_none_or(|point| old.has(point)),
+    };
     // The standby may have blocks of a history that the source has lost: in another lineage [P22], or if the source
     // does not know the point of the unfinished pass [P27].
     let is_valid = |position: &&Position| {
         (position.source_lineages == source_lineages || mutated(Mutation::P22))
-            && since(position.start).is_none_or(|point| points.has(point))
+            && has_start(position.start)
             && (position.pass.is_none_or(|pass| points.has(pass.point)) || mutated(Mutation::P27))
     };
     let (start, pass) = match holding.position.as_ref().filter(is_valid) {
         Some(position) => (position.start, position.pass.filter(|pass| points.has(pass.point))),
         None => {
-            let common = holding.commons.iter().find(|common| points.has(common.far));
+            let common = holding.commons.iter().find(|common| old.has(common.far));
             let start = common.map(|common| Start::Common { source: common.far, standby: common.own });
             (start.unwrap_or(if holding.is_blank { Start::Blank } else { Start::Unknown }), None)
         }

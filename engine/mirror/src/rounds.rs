@@ -10,6 +10,7 @@ use blkrepl_core::types::Fingerprint;
 
 use crate::care::Errands;
 use crate::message::{Care, FINDINGS_MAX, FarFinding, Knock, Message, Release, Standing};
+use crate::roster::{check_fit, ids_of, unmatched};
 use crate::session::{Session, receive, unexpected};
 use crate::site::{Link, Site};
 use crate::token::hash_of;
@@ -75,15 +76,16 @@ async fn converse(
 ) -> Trouble {
     let greeted = async {
         welcomed?;
-        greet(site, link, key).await
+        Ok((greet(site, link, key).await?, site.record()?))
     }
     .await;
-    let number = match greeted {
-        Ok(number) => number,
+    let ((number, far_count), record) = match greeted {
+        Ok(greeted) => greeted,
         Err(trouble) => return part(link, trouble).await,
     };
     begun(number);
-    let far_time = site.record().ok().and_then(|record| record.far_time);
+    // Whatever changes this list also ends the session.
+    let (site, far_time) = (&site.with(ids_of(&record.carried())), record.far_time);
     let mut session = Session {
         site,
         link,
@@ -93,6 +95,8 @@ async fn converse(
         counted: None,
         looked: 0,
         tried: Default::default(),
+        refused: 0,
+        far_count,
     };
     let Err(trouble) = session.rounds().await;
     let trouble = part(session.link, trouble).await;
@@ -118,11 +122,11 @@ async fn part(link: &mut impl Link, trouble: Trouble) -> Trouble {
 }
 
 /// Exchanges the greetings, and begins the session. A node with an unknown key gets no greeting before it has shown
-/// the secret of a token.
-async fn greet(site: &impl Site, link: &mut impl Link, key: Fingerprint) -> Result<u64> {
+/// the secret of a token. Returns the number of the session, and that of the far site's volumes.
+async fn greet(site: &impl Site, link: &mut impl Link, key: Fingerprint) -> Result<(u64, usize)> {
     let record = site.record()?;
     let secret = if let Some(Pairing::Joining { secret }) = record.far.pairing { Some(secret) } else { None };
-    let hello = Message::Hello { secret, nodes: site.nodes(), volumes: record.volumes.len() };
+    let hello = Message::Hello { secret, nodes: site.nodes(), volumes: record.carried().len() };
     let stranger = || {
         TroubleKind::Refused.with(
             "the other node's key is not known, and it has no valid token; `blkrepl mirror token` at the source makes \
@@ -142,16 +146,12 @@ async fn greet(site: &impl Site, link: &mut impl Link, key: Fingerprint) -> Resu
     if !is_known && !record.far.has_invited(hash, now) {
         return Err(stranger());
     }
-    if volumes != record.volumes.len() {
-        return Err(TroubleKind::Refused
-            .with("the sites have different numbers of volumes; delete the mirror at both"));
-    }
     let session = site.record()?.session.saturating_add(1);
     site.commit(Change::Begin { session, key, hash, now, nodes }).await?;
     if !is_known {
         link.send(hello).await?;
     }
-    Ok(session)
+    Ok((session, volumes))
 }
 
 /// The first findings, with texts that are safe to store and to print.
@@ -206,15 +206,27 @@ impl<S: Site, L: Link> Session<'_, S, L> {
                 .iter()
                 .any(|role| ![Role::Source, Role::Superseded, STANDBY].contains(role));
             if sends_to(&far, &own) {
-                self.follow(&far).await?;
-                continue;
-            }
-            if sends_to(&own, &far) {
-                let is_blocked = far.trouble.as_ref().is_some_and(Trouble::lasts);
+                let Some(source) = unmatched(&far, &own) else {
+                    if std::mem::take(&mut self.refused) > 0 {
+                        // The source no longer asks for that volume.
+                        self.site.report(|report| report.trouble = None);
+                    }
+                    self.follow(&far).await?;
+                    continue;
+                };
+                self.match_volumes(&record, source).await;
+                self.record()?;
+            } else if sends_to(&own, &far) && unmatched(&own, &far).is_none() {
+                if !far.is_changing() {
+                    self.settle(&record).await?;
+                }
+                let (is_blocked, is_whole) =
+                    (far.trouble.as_ref().is_some_and(Trouble::lasts), record.roster.unfinished.is_empty());
                 self.far_point = far.common.map(|common| common.far);
                 let is_turn = std::mem::replace(&mut is_turn_of_errands, true);
-                let errands = Errands::allowed(&own, &far).filter(|_| is_turn && !is_blocked);
-                if self.lead(&record, is_blocked && now.abs_diff(begun) < BLOCKED_INTERVAL, errands).await? {
+                let errands = Errands::allowed(&own, &far).filter(|_| is_turn && is_whole && !is_blocked);
+                let waits = !is_whole || is_blocked && now.abs_diff(begun) < BLOCKED_INTERVAL;
+                if self.lead(&record, waits, far.is_changing(), errands).await? {
                     continue;
                 }
                 unsent = self.count_unsent().await;
@@ -248,9 +260,15 @@ impl<S: Site, L: Link> Session<'_, S, L> {
                 .site
                 .findings()
                 .map(|all| Care { comparison: record.comparison.clone(), findings: cleaned(&all) }),
+            outline: self.site.outline(record),
+            has_keys: !record.roster.keys.is_empty() || !record.roster.next.is_empty(),
         };
         self.link.send(Message::Standing(Box::new(own.clone()))).await?;
         let Message::Standing(far) = self.receive().await? else { return Err(unexpected("its standing")) };
+        check_fit(record, &own, &far, self.far_count)?;
+        if own.outline.is_some() && far.outline != record.roster.far {
+            self.commit(Step::Outlined(far.outline.clone())).await?;
+        }
         let time = self.site.now();
         self.site.report(|report| {
             report.heard = Some(Contact { time, unsent: unsent.or(far.unsent) });

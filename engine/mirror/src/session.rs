@@ -28,6 +28,10 @@ pub(crate) struct Session<'a, S, L> {
     pub(crate) looked: u64,
     /// At a source: when it has last tried to heal, and what was bad then.
     pub(crate) tried: (u64, Blocks),
+    /// At a standby: when it has last failed to get a new volume.
+    pub(crate) refused: u64,
+    /// The number of volumes in the far site's greeting.
+    pub(crate) far_count: usize,
 }
 
 /// The next message, unless it says that the far site ends the session.

@@ -7,8 +7,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use blkrepl_cluster::mirrors::{Change, Contact, FarNode, Mirror, Role};
-use blkrepl_core::types::LineageId;
+use blkrepl_cluster::mirrors::{Change, Contact, FarNode, Mirror, Outline, OutlinedVolume, Role};
+use blkrepl_core::types::{LineageId, VolumeId};
 use blkrepl_core::wire::Run;
 use blkrepl_snapshots::{ChangeSet, PointId};
 use serde::{Deserialize, Serialize};
@@ -27,8 +27,8 @@ pub trait Link {
     async fn receive(&mut self) -> Result<Message>;
 }
 
-/// One mirror in this cluster. A volume is named by its place in [`Mirror::volumes`].
-pub trait Site {
+/// One mirror in this cluster. A volume is named by its place in the list that [`Site::with`] was given.
+pub trait Site: Sized {
     /// The most blocks in one message.
     const BATCH_BLOCKS: u64 = DATA_BLOCKS_MAX;
     /// The most blocks that are compared in one round trip. Holes are looked for in runs that are at least as long.
@@ -36,6 +36,11 @@ pub trait Site {
     /// A connection to a volume.
     type Volume: Volume;
 
+    /// The same site, whose calls are about these volumes.
+    #[must_use]
+    fn with(&self, volumes: Vec<VolumeId>) -> Self;
+    /// The volumes and services of `record`. `None` below the feature level at which volumes can change.
+    fn outline(&self, record: &Mirror) -> Option<Outline>;
     /// The mirror's record as this node has it, which may be a little old.
     fn record(&self) -> Result<Mirror>;
     /// The nodes that the far site is to accept.
@@ -57,6 +62,10 @@ pub trait Site {
     /// Commits a change, and waits until [`Self::record`] has it.
     async fn commit(&self, change: Change) -> Result<()>;
 
+    /// Finds or creates the volume that a standby may overwrite with one of the source. `None` while that goes on.
+    async fn provide(&self, wanted: &OutlinedVolume) -> Result<Option<VolumeId>>;
+    /// Tries to delete the mirror's points in those of the volumes that are in no mirror any more.
+    async fn release(&self, volumes: Vec<VolumeId>);
     /// The points of all volumes. Each primary then knows all that [`Self::record`] knew before, and has ended the
     /// connections which that forbids.
     async fn points(&self) -> Result<Points>;
@@ -81,7 +90,7 @@ pub trait Site {
     /// True if no client writes to any volume.
     async fn is_unused(&self) -> Result<bool>;
     /// Returns all volumes to the recovery point, and waits for that. A primary refuses once the promotion or deletion
-    /// of this era has ended.
+    /// of this era has ended, unless its volume is about to leave the mirror.
     async fn roll_back(&self, era: u64, point: PointId) -> Result<()>;
 }
 
@@ -188,6 +197,12 @@ pub struct Report {
 }
 
 impl Points {
+    /// The points of all volumes but those at these places.
+    pub(crate) fn without(&self, places: &[usize]) -> Self {
+        let kept = self.0.iter().enumerate().filter(|(at, _)| !places.contains(at));
+        Self(kept.map(|(_, volume)| volume.clone()).collect())
+    }
+
     pub(crate) fn lineages(&self) -> Vec<LineageId> {
         self.0.iter().map(|volume| volume.lineage).collect()
     }

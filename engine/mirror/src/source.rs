@@ -32,7 +32,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     pub(crate) async fn lead(
         &mut self,
         record: &Mirror,
-        is_blocked: bool,
+        waits: bool,
+        is_changing: bool,
         errands: Option<Errands>,
     ) -> Result<bool> {
         let settings = record.settings;
@@ -41,9 +42,9 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             None => None,
         };
         let (wanted, now) = (repair.as_ref().map_or(&[][..], |repair| &repair.blocks), self.site.now());
-        let is_due =
-            !settings.is_paused && self.far_time.is_none_or(|time| time.abs_diff(now) >= settings.every_s);
-        let rests = wanted.is_empty() && (is_blocked || !is_due && record.role != CLOSED);
+        let is_old = self.far_time.is_none_or(|time| time.abs_diff(now) >= settings.every_s);
+        let is_due = !settings.is_paused && (is_old || is_changing);
+        let rests = wanted.is_empty() && (waits || !is_due && record.role != CLOSED);
         let (mut arrival, mut has_brought) = (None, true);
         if rests {
             self.link.send(Message::Rest).await?;
@@ -105,7 +106,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let age = if is_new { 0 } else { self.site.now().saturating_sub(pass.time) + 1 };
         self.link.send(Message::Pass { position: Box::new(position), sizes: sizes.clone(), age }).await?;
 
-        let blocks = self.blocks_to_send(start, pass, &sizes).await?;
+        let blocks = self.blocks_to_send(start, pass, &sizes, &holding.joining).await?;
         let has_brought =
             wanted.iter().all(|(volume, run)| is_new && blocks[*volume].next_unchanged(run.start) >= run.end);
         // A point that has lost its content never gets it back. So if it has it at the end, all sessions have read it.
@@ -158,15 +159,27 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         let (point, time) = (self.site.new_id()?, self.site.now());
         let keeps = if let Start::Base(base) = start { Keeps::ChangesSince(base) } else { Keeps::Nothing };
         self.site.cut(Cut { id: point, time, keeps }).await?;
+        // The record may be old. A volume that has become unfinished has ended the session, so this commit fails [P40].
+        if !mutated(Mutation::P40) {
+            self.note_contact().await?;
+        }
         Ok(Pass { point, time, cursor: Cursor::default() })
     }
 
     /// For each volume, the blocks that the pass has to bring. Takes the standby's own changes in [P23].
-    async fn blocks_to_send(&mut self, start: Start, pass: Pass, sizes: &[u64]) -> Result<Vec<ChangeSet>> {
+    async fn blocks_to_send(
+        &mut self,
+        start: Start,
+        pass: Pass,
+        sizes: &[u64],
+        joining: &[usize],
+    ) -> Result<Vec<ChangeSet>> {
         let mut sets = Vec::new();
         for (volume, size) in sizes.iter().enumerate() {
-            sets.push(match since(start) {
-                _ if volume < pass.cursor.volume => ChangeSet::default(),
+            // No common point holds for a volume that is new to the standby [P38].
+            let is_new = joining.contains(&volume) && matches!(start, Start::Common { .. });
+            sets.push(match since(start).filter(|_| !is_new) {
+                _ if volume < pass.cursor.volume || is_new && mutated(Mutation::P38) => ChangeSet::default(),
                 Some(since) => self.site.changes(volume, since, Some(pass.point)).await?,
                 None => ChangeSet::everything(size / BLOCK_LEN),
             });

@@ -68,7 +68,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             }
         }
         if let Start::Common { standby, .. } = position.start {
-            self.tell_changes(standby, pass.cursor.volume, &sizes).await?;
+            self.tell_changes(standby, pass.cursor.volume, &sizes, &holding.joining).await?;
         }
         let intake = Intake::new(self, position.clone(), pass, &sizes, far.role == Role::Source);
         let is_exact = intake.take(&points).await?;
@@ -88,27 +88,43 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     async fn holding(&self, points: &Points, far: &Standing) -> Result<Holding> {
         self.note_contact().await?;
         let record = self.record()?;
+        let places = record.carried().into_iter().enumerate();
+        let joining =
+            Vec::from_iter(places.filter(|(_, (_, id))| !record.volumes.contains(id)).map(|(at, _)| at));
+        let old = points.without(&joining);
         let recovery = record.recovery.map(|recovery| recovery.point);
-        if recovery.is_some_and(|point| !points.has_content(point)) {
+        if recovery.is_some_and(|point| !old.has_content(point)) {
             self.commit(Step::LoseRecovery).await?;
         }
         let commons = record.common.into_iter().chain(far.common.map(CommonPoint::flipped));
-        let commons: Vec<CommonPoint> = commons.filter(|common| points.has(common.own)).collect();
+        let commons: Vec<CommonPoint> = commons.filter(|common| old.has(common.own)).collect();
         let kept: Vec<PointId> = commons.iter().map(|common| common.own).collect();
         // Without its recovery point, a standby can still be promoted to an older state.
-        let whole = recovery.filter(|point| points.has_content(*point)).or_else(|| points.oldest_snapshot());
+        let whole = recovery.filter(|point| old.has_content(*point)).or_else(|| old.oldest_snapshot());
         self.tidy(points, &kept, whole).await?;
         let is_valid = |position: &Position| {
             position.standby_lineages == points.lineages()
                 && !matches!(position.start, Start::Common { standby, .. } if !kept.contains(&standby))
         };
         let bad = points.bad();
-        Ok(Holding { position: record.position.filter(is_valid), commons, is_blank: record.is_blank, bad })
+        Ok(Holding {
+            position: record.position.filter(is_valid),
+            commons,
+            is_blank: record.is_blank,
+            bad,
+            joining,
+        })
     }
 
     /// Tells which blocks this site has changed since its point `since`, in the volumes from `first` on [P23].
-    async fn tell_changes(&mut self, since: PointId, first: usize, sizes: &[u64]) -> Result<()> {
-        for (volume, size) in sizes.iter().enumerate().skip(first) {
+    async fn tell_changes(
+        &mut self,
+        since: PointId,
+        first: usize,
+        sizes: &[u64],
+        joining: &[usize],
+    ) -> Result<()> {
+        for (volume, size) in sizes.iter().enumerate().skip(first).filter(|(at, _)| !joining.contains(at)) {
             let (changes, mut from) = (self.site.changes(volume, since, None).await?, Some(0));
             while let Some(start) = from {
                 let (pages, next) = changes.encode_pages(start..size / BLOCK_LEN, PAGES_LEN);
@@ -126,6 +142,8 @@ impl<S: Site, L: Link> Session<'_, S, L> {
         if mutated(Mutation::P25) {
             self.tidy(&self.site.points().await?, &[], None).await?;
         }
+        let record = self.record()?;
+        let partial = self.restore_leaving(&record).await?;
         let point = self.site.new_id()?;
         self.site.cut(Cut { id: point, time: pass.time, keeps: Keeps::Content }).await?;
         let points = self.same_points(&position.standby_lineages).await?;
@@ -133,8 +151,12 @@ impl<S: Site, L: Link> Session<'_, S, L> {
             return Err(TroubleKind::Site.with("the new recovery point is gone already"));
         }
         let recovery = RecoveryPoint { point, time: pass.time, is_given_up: false };
-        self.commit(Step::Arrive { position, recovery, common: CommonPoint { own: point, far: pass.point } })
-            .await?;
+        let common = CommonPoint { own: point, far: pass.point };
+        self.commit(Step::Arrive { position, recovery, common, partial }).await?;
+        // A volume that could not return to a recovery point keeps the snapshots that it has.
+        if record.recovery.is_some() {
+            self.site.release(record.leaving().collect()).await;
+        }
         self.tidy(&points, &[], Some(point)).await?;
         Ok(point)
     }

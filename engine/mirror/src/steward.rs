@@ -15,6 +15,7 @@ use crate::trouble::{Result, TroubleKind};
 /// The step has failed, and is to be tried again.
 pub async fn attend(site: &impl Site) -> Result<()> {
     let record = site.record()?;
+    let site = &site.with(record.volumes.clone());
     match record.role {
         Role::Leaving { is_closed: false } | Role::Yielding { is_closed: false }
             if site.is_unused().await? =>
@@ -32,7 +33,10 @@ async fn follow(site: &impl Site, record: &Mirror) -> Result<()> {
     let (era, time) = (record.era, site.now());
     let point = PointId(hash_of(record.id ^ u128::from(era)));
     site.points().await?;
-    site.cut(Cut { id: point, time, keeps: Keeps::GivenUp(era) }).await?;
+    let finished = Vec::from_iter(record.owned().filter(|id| !record.roster.unfinished.contains(id)));
+    if !finished.is_empty() {
+        site.with(finished).cut(Cut { id: point, time, keeps: Keeps::GivenUp(era) }).await?;
+    }
     site.commit(Change::Follow { era, recovery: RecoveryPoint { point, time, is_given_up: true } }).await
 }
 

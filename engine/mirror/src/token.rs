@@ -6,7 +6,7 @@ use std::str::FromStr;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use blkrepl_cluster::codec;
-use blkrepl_cluster::mirrors::{Dials, FarNode, FarSite, MirrorSettings, Pairing};
+use blkrepl_cluster::mirrors::{Dials, FarNode, FarSite, MirrorSettings, Pairing, VolumeKey};
 use serde::{Deserialize, Serialize};
 
 use crate::message::Release;
@@ -27,6 +27,9 @@ pub struct Token {
     pub name: String,
     /// Its volumes.
     pub volumes: Vec<TokenVolume>,
+    /// Their keys; empty unless the volumes were changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<VolumeKey>,
     /// Its settings.
     pub settings: MirrorSettings,
     /// The site that has made the token is the source, so an empty site may join it.
@@ -110,6 +113,7 @@ mod tests {
             id: u128::MAX,
             name: "shop".into(),
             volumes: vec![TokenVolume { name: "db".into(), size: 1 << 30 }],
+            keys: Vec::new(),
             settings: MirrorSettings::every(60),
             is_source: true,
             nodes: Vec::new(),
@@ -120,7 +124,7 @@ mod tests {
         let text = token.to_string();
         assert_eq!(format!(" {}\r\n{}\n", &text[..70], &text[70..]).parse(), Ok(token.clone()));
         assert!(text[..text.len() - 1].parse::<Token>().unwrap_err().text.contains("not all of one"));
-        (token.release.oldest, token.release.newest) = (2, 2);
+        (token.release.oldest, token.release.newest) = (3, 3);
         assert!(token.to_string().parse::<Token>().unwrap_err().text.contains("upgrade the older site"));
     }
 }

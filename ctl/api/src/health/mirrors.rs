@@ -12,14 +12,17 @@ use crate::time::span;
 
 /// The findings about one mirror.
 pub(super) fn of(mirror: &MirrorView) -> impl Iterator<Item = Found> {
-    [split, diverged, switching, differs, far_site, blocked, behind, incomplete, paused]
+    [split, diverged, switching, differs, far_site, blocked, behind, incomplete, services, paused]
         .into_iter()
         .filter_map(move |rule| rule(mirror))
 }
 
 /// The mirror that has this volume.
 pub fn mirror_of<'a>(status: &'a StatusView, volume: &str) -> Option<&'a MirrorView> {
-    status.mirrors.iter().find(|mirror| mirror.volumes.iter().any(|name| name == volume))
+    status
+        .mirrors
+        .iter()
+        .find(|mirror| mirror.volumes.iter().chain(&mirror.joining).any(|name| name == volume))
 }
 
 /// True if the mirror's volumes admit no client at this site.
@@ -148,15 +151,30 @@ fn behind(mirror: &MirrorView) -> Option<Found> {
 }
 
 fn incomplete(mirror: &MirrorView) -> Option<Found> {
-    if !matches!(mirror.role, Role::Source | Role::Standby) || mirror.age_s().is_some() {
+    if !matches!(mirror.role, Role::Source | Role::Standby)
+        || mirror.age_s().is_some() && mirror.change.is_none()
+    {
         return None;
     }
     let (why, advice) = obstacle(mirror).unwrap_or_else(|| {
         let far = mirror.pass.map(|pass| format!(", at {}", pass.words())).unwrap_or_default();
         (format!("the first pass is under way{far}"), format!("wait until it has ended; {}", show(mirror)))
     });
-    let text = format!("mirror {} has no whole copy at {} yet: {why}", mirror.name, standby(mirror));
+    let of =
+        mirror.change.as_ref().map(|change| format!(" of its new volumes ({change})")).unwrap_or_default();
+    let text = format!("mirror {} has no whole copy{of} at {} yet: {why}", mirror.name, standby(mirror));
     Some((K::MirrorIncomplete, text, advice))
+}
+
+fn services(mirror: &MirrorView) -> Option<Found> {
+    let (first, others) = mirror.service_gaps.split_first()?;
+    let more =
+        if others.is_empty() { String::new() } else { format!("; for other services, {}", show(mirror)) };
+    Some((
+        K::MirrorServices,
+        format!("mirror {}: {}", mirror.name, first.text),
+        format!("{}{more}", first.advice),
+    ))
 }
 
 fn paused(mirror: &MirrorView) -> Option<Found> {
@@ -189,7 +207,7 @@ fn obstacle(mirror: &MirrorView) -> Option<(String, String)> {
     } else if mirror.blocked.is_some() {
         ("the standby has no room for a pass".into(), free_space(mirror))
     } else {
-        (mirror.trouble.clone()?, show(mirror))
+        (mirror.waits.as_ref().or(mirror.trouble.as_ref())?.clone(), show(mirror))
     })
 }
 

@@ -110,6 +110,11 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             let far_findings = Some(vec![crate::mirrors::FarFindingView { kind, text }]);
             status.mirrors.push(MirrorView { far_findings, ..mirror(MirrorRole::Source, Some(45)) });
         }
+        K::MirrorServices => {
+            let (text, advice) = ("service db would run nowhere".into(), "create it at the far site".into());
+            let service_gaps = vec![crate::mirrors::ServiceGap { text, advice, bars_switch: true }];
+            status.mirrors.push(MirrorView { service_gaps, ..mirror(MirrorRole::Source, Some(45)) });
+        }
         K::MirrorBehind => status.mirrors.push(mirror(MirrorRole::Source, Some(900))),
         K::MirrorIncomplete => status.mirrors.push(mirror(MirrorRole::Source, None)),
         K::MirrorPaused => {

@@ -8,8 +8,12 @@ use serde::{Deserialize, Serialize};
 pub struct MirrorCreate {
     /// Name of the mirror.
     pub mirror: String,
-    /// Names of its volumes.
+    /// Names of its volumes; empty with `service`.
+    #[serde(default)]
     pub volumes: Vec<String>,
+    /// The service whose volumes it has, now and after a change of that service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
     /// The seconds from one pass to the next.
     pub every_s: u64,
     /// The promised age of the recovery point, in seconds; `None` for the default.
@@ -62,6 +66,12 @@ pub struct MirrorJoin {
 pub struct MirrorSet {
     /// Name of the mirror.
     pub mirror: String,
+    /// At the source: all volumes that it is to have. It then follows no service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<Vec<String>>,
+    /// At the source, in place of `volumes`: as in [`MirrorCreate`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
     /// As in [`MirrorCreate`].
     #[serde(default)]
     pub every_s: Option<u64>,
@@ -88,6 +98,9 @@ pub struct MirrorSwitch {
     /// Give a switch up that has not ended.
     #[serde(default)]
     pub cancel: bool,
+    /// Switch although a service would then run nowhere, at both sites, or on other volumes.
+    #[serde(default, skip_serializing_if = "crate::is_false")]
+    pub despite_services: bool,
     /// Only check the request, and report what would be done.
     #[serde(default)]
     pub dry_run: bool,

@@ -204,11 +204,11 @@ requests! {
     SnapshotDelete { volumes, name, keep_bookmark, dry_run } -> Done, Change, FullNode;
     SnapshotPin { volumes, name, off } -> Done, Change, FullNode;
     SnapshotRollback { volumes, name, dry_run } -> Done, Change, FullNode;
-    MirrorCreate { mirror, volumes, every_s, alert_after_s, rate } -> Done, Change, FullNode;
+    MirrorCreate { mirror, volumes, service, every_s, alert_after_s, rate } -> Done, Change, FullNode;
     MirrorToken { mirror, addresses, dial, valid_s, replace } -> MirrorInvited, Change, FullNode;
     MirrorJoin { token: _, volumes, reuse, dry_run } -> Done, Change, FullNode;
-    MirrorSet { mirror, every_s, alert_after_s, rate, paused, dial } -> Done, Change, FullNode;
-    MirrorSwitch { mirror, cancel, dry_run } -> Done, Change, FullNode;
+    MirrorSet { mirror, volumes, service, every_s, alert_after_s, rate, paused, dial } -> Done, Change, FullNode;
+    MirrorSwitch { mirror, cancel, despite_services, dry_run } -> Done, Change, FullNode;
     MirrorPromote { mirror, to, force, dry_run } -> Done, Change, FullNode;
     MirrorFollow { mirror, dry_run } -> Done, Change, FullNode;
     MirrorVerify { mirror, repair, stop } -> Done, Change, FullNode;

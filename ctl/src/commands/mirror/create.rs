@@ -20,14 +20,18 @@ use crate::run::Invocation;
 #[command(after_help = examples(&[
     ("Mirror two volumes each minute", "blkrepl mirror create shop --volumes db,wal --every 1m"),
     ("The same from behind NAT", "blkrepl mirror create shop --volumes db,wal --dial far.example.org:7100"),
+    ("Mirror whichever volumes a service has", "blkrepl mirror create shop --service shop"),
 ]))]
 pub(crate) struct MirrorCreateArgs {
     /// Name of the new mirror.
     #[arg(value_name = "NAME", value_hint = ValueHint::Other)]
     mirror: String,
     /// The volumes, separated by commas. The far site always has them as of one instant.
-    #[arg(long, value_name = "VOLUMES")]
-    volumes: String,
+    #[arg(long, value_name = "VOLUMES", required_unless_present = "service")]
+    volumes: Option<String>,
+    /// Mirror the volumes of this service, and follow when they change.
+    #[arg(long, value_name = "SERVICE", conflicts_with = "volumes")]
+    service: Option<String>,
     /// How often the changes are sent.
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = seconds(1..=YEAR))]
     every: u64,
@@ -45,7 +49,8 @@ impl MirrorCreateArgs {
         self.token.check()?;
         let request = request::MirrorCreate {
             mirror: self.mirror.clone(),
-            volumes: parse_volumes(&self.volumes)?,
+            volumes: self.volumes.as_deref().map(parse_volumes).transpose()?.unwrap_or_default(),
+            service: self.service.clone(),
             every_s: self.every,
             alert_after_s: self.pace.alert_after,
             rate: self.pace.rate,
@@ -57,7 +62,10 @@ impl MirrorCreateArgs {
         };
         if let Some(has) = all.iter().find(|mirror| mirror.name == self.mirror) {
             let (mut found, seconds) = (Differences::default(), |seconds| format!("{seconds}s"));
-            found.add("the volumes", &has.volumes, Some(&request.volumes), |names| names.join(","));
+            let volumes = self.volumes.as_ref().map(|_| &request.volumes);
+            found.add("the volumes", &has.volumes, volumes, |names| names.join(","));
+            let service = has.service.as_deref().unwrap_or("(none)");
+            found.add("--service", service, self.service.as_deref(), |name| name.to_string());
             found.add("--every", has.every_s, Some(request.every_s), seconds);
             found.add("--alert-after", has.alert_after_s, request.alert_after_s, seconds);
             found.add("--rate", has.rate.unwrap_or(0), request.rate, |rate| rate.to_string());

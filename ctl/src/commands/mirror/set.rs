@@ -1,6 +1,7 @@
 //! `blkrepl mirror set`.
 
 use blkrepl_api::request;
+use blkrepl_api::snapshots::parse_volumes;
 use blkrepl_api::time::seconds;
 use blkrepl_host::config::address::Address;
 use clap::{ArgGroup, Args};
@@ -9,14 +10,26 @@ use super::flags::{PaceArgs, YEAR, texts};
 use crate::help::examples;
 use crate::run::Invocation;
 
-/// Change the settings of a mirror, at either site.
+/// Change the settings of a mirror, at either site, or its volumes, at the source.
+///
+/// The standby creates the new volumes by itself, and only these are copied. A volume that leaves the mirror stays at
+/// both sites.
 #[derive(Debug, Args)]
-#[command(after_help = examples(&[("Leave most of the link to others", "blkrepl mirror set shop --rate 20Mbit")]))]
+#[command(after_help = examples(&[
+    ("Leave most of the link to others", "blkrepl mirror set shop --rate 20Mbit"),
+    ("Add the volume logs", "blkrepl mirror set shop --volumes db,wal,logs"),
+]))]
 #[command(group(ArgGroup::new("settings").required(true).multiple(true)
-    .args(["every", "alert_after", "rate", "dial", "no_dial"])))]
+    .args(["volumes", "service", "every", "alert_after", "rate", "dial", "no_dial"])))]
 pub(crate) struct MirrorSetArgs {
     /// Name of the mirror.
     mirror: String,
+    /// All volumes that the mirror is to have, separated by commas. It then follows no service.
+    #[arg(long, value_name = "VOLUMES")]
+    volumes: Option<String>,
+    /// Mirror the volumes of this service, and follow when they change.
+    #[arg(long, value_name = "SERVICE", conflicts_with = "volumes")]
+    service: Option<String>,
     /// How often the changes are sent.
     #[arg(long, value_name = "TIME", value_parser = seconds(1..=YEAR))]
     every: Option<u64>,
@@ -34,6 +47,8 @@ impl MirrorSetArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         invocation.change(&request::MirrorSet {
             mirror: self.mirror.clone(),
+            volumes: self.volumes.as_deref().map(parse_volumes).transpose()?,
+            service: self.service.clone(),
             every_s: self.every,
             alert_after_s: self.pace.alert_after,
             rate: self.pace.rate,

@@ -24,6 +24,9 @@ pub(crate) struct MirrorSwitchArgs {
     /// Give up a switch that has not ended, and stay the source.
     #[arg(long)]
     cancel: bool,
+    /// Switch although a service would then run nowhere, at both sites, or on other volumes.
+    #[arg(long, conflicts_with = "cancel")]
+    despite_services: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -34,6 +37,7 @@ impl MirrorSwitchArgs {
         let request = self.confirm.confirmed(invocation, |dry_run| request::MirrorSwitch {
             mirror: mirror.clone(),
             cancel,
+            despite_services: self.despite_services,
             dry_run,
         })?;
         if cancel || request.dry_run {

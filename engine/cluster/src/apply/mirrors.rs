@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use blkrepl_core::types::LogIndex;
+use blkrepl_core::types::{LogIndex, VolumeId};
 
 use super::nodes::check_name;
 use super::services;
 use crate::level::Level;
 use crate::refused::{Refused, User};
 use crate::state::ClusterState;
-use crate::state::mirrors::{Change, MIRRORS_MAX, Mirror, MirrorOp, Role};
+use crate::state::mirrors::{Change, MIRRORS_MAX, Mirror, MirrorOp, OFFER_LABEL, Role, Step};
 
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: MirrorOp) -> Result<(), Refused> {
     if state.level < Level::MIRRORS {
@@ -27,6 +27,9 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: MirrorOp) -> 
 fn create(state: &mut ClusterState, name: String, mirror: Mirror) -> Result<(), Refused> {
     check_name("mirror", &name)?;
     mirror.check()?;
+    if state.level < Level::MIRROR_CARE && !mirror.roster.is_empty() {
+        return Err(Refused::NeedsLevel);
+    }
     if state.mirrors.contains_key(&name) || state.mirror_by_id(mirror.id).is_some() {
         return Err(Refused::Exists(format!(
             "a mirror named {name} exists; see `blkrepl mirror show {name}`"
@@ -63,13 +66,25 @@ fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refu
     if change == Change::Close {
         check_unused(state, mirror)?;
     }
-    // The far site runs these services. They must not start here, too, only because the mirror has gone.
-    let holds_back = change == Change::Delete && mirror.role != Role::Source;
-    let idle = state
-        .services_on(mirror)
-        .filter(|(_, service)| service.run.as_ref().is_none_or(|run| run.ending.is_some()));
-    let idle: Vec<String> = idle.filter(|_| holds_back).map(|(name, _)| name.clone()).collect();
-    let (next, name) = (mirror.changed(name, change)?, name.to_owned());
+    let next = mirror.changed(name, change.clone())?;
+    let added = Vec::from_iter(next.iter().flat_map(Mirror::owned).filter(|id| !mirror.owns(*id)));
+    state.check_free_for(mirror, &added)?;
+    if let Some(next) = next.as_ref().filter(|next| next.role.is_standby()) {
+        check_offered(state, name, next, &added)?;
+    }
+    // The far site runs these services. They must not start here, too, only because a volume has left the mirror.
+    let leaves =
+        |id: &VolumeId| change == Change::Delete || next.as_ref().is_some_and(|next| !next.owns(*id));
+    let left = Vec::from_iter(mirror.owned().filter(|id| mirror.role != Role::Source && leaves(id)));
+    let idle = state.services_on(mirror).filter(|(_, service)| {
+        service.run.as_ref().is_none_or(|run| run.ending.is_some())
+            && state.volumes_of(service).any(|volume| left.contains(&volume.id))
+    });
+    let idle: Vec<String> = idle.map(|(name, _)| name.clone()).collect();
+    let (old, name) = (mirror.clone(), name.to_owned());
+    if let Some(next) = next.as_ref().filter(|next| next.role.is_standby()) {
+        mark_volumes(state, &name, &old, next, &change);
+    }
     match next {
         Some(next) => state.mirrors.insert(name, next),
         None => state.mirrors.remove(&name),
@@ -84,14 +99,51 @@ fn change(state: &mut ClusterState, id: u128, change: Change) -> Result<(), Refu
     Ok(())
 }
 
+/// Fails unless the volumes that a standby is about to overwrite were made or labelled for that, and are not in use.
+fn check_offered(state: &ClusterState, name: &str, next: &Mirror, added: &[VolumeId]) -> Result<(), Refused> {
+    for (key, id) in next.carried().into_iter().filter(|(_, id)| added.contains(id)) {
+        let volume = &state.volumes[&id];
+        if !next.may_take(name, key, volume) {
+            return Err(Refused::WrongState(format!(
+                "volume {} is not meant for mirror {name}",
+                volume.name
+            )));
+        }
+        state.check_users(volume, |user| !matches!(user, User::Service(_)))?;
+    }
+    Ok(())
+}
+
+/// Takes the marks off the volumes that a standby's role guards from now on, and marks those as unfinished that leave
+/// it without a whole state.
+fn mark_volumes(state: &mut ClusterState, name: &str, old: &Mirror, next: &Mirror, change: &Change) {
+    for id in next.owned().filter(|id| !old.owns(*id) || old.roster.unfinished.contains(id)) {
+        if let Some(volume) = state.volumes.get_mut(&id) {
+            volume.fill = None;
+            volume.labels.remove(OFFER_LABEL);
+        }
+    }
+    let is_partial = |id: &VolumeId| {
+        !old.volumes.contains(id)
+            || matches!(change, Change::Step { step: Step::Arrive { partial, .. }, .. } if partial.contains(id))
+    };
+    for (key, id) in old.all_keyed().into_iter().filter(|(_, id)| !next.owns(*id) && is_partial(id)) {
+        if let Some(volume) = state.volumes.get_mut(&id) {
+            volume.fill = Some(old.fill_for(name, key));
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use blkrepl_core::types::Fingerprint;
+    use blkrepl_core::types::{Fingerprint, LineageId, NodeId};
+    use blkrepl_snapshots::PointId;
 
     use super::*;
     use crate::command::ClusterOp;
-    use crate::fixture::{Cluster, MIRROR, VOL, create_mirror};
-    use crate::state::mirrors::{Adjustment, FarNode, Step};
+    use crate::fixture::{Cluster, MIRROR, VOL, create_mirror, member};
+    use crate::service::{ServiceOp, ServiceSpec, VolumeUse};
+    use crate::state::mirrors::{Adjustment, CommonPoint, FarNode, Position, RecoveryPoint, Start};
 
     fn change(change: Change) -> ClusterOp {
         ClusterOp::Mirror(MirrorOp::Change { id: MIRROR, change: Box::new(change) })
@@ -115,6 +167,141 @@ mod tests {
     fn attach(c: &Cluster, client: &str) -> ClusterOp {
         let by = c.vol().primary.unwrap();
         ClusterOp::Attach { volume: VOL, client: client.into(), by, tenure: None, writes: true }
+    }
+
+    const NEW: VolumeId = VolumeId(4242);
+
+    fn shop(c: &Cluster) -> &Mirror {
+        &c.state.mirrors["shop"]
+    }
+
+    fn step(c: &Cluster, step: Step) -> ClusterOp {
+        change(Change::Step { session: shop(c).session, step })
+    }
+
+    fn spec(volume: &str) -> Box<ServiceSpec> {
+        let volumes = vec![VolumeUse { name: volume.into(), ..VolumeUse::default() }];
+        Box::new(ServiceSpec { volumes, ..ServiceSpec::default() })
+    }
+
+    fn move_service(c: &mut Cluster, volume: &str) {
+        c.must(ClusterOp::Service(ServiceOp::Update { name: "pg".into(), spec: spec(volume) }));
+    }
+
+    /// A source that follows the service `pg`, and has the further volume `new`.
+    fn following() -> Cluster {
+        let mut c = mirrored();
+        c.must(ClusterOp::RaiseLevel(Level::MIRROR_CARE));
+        c.must(ClusterOp::CreateVolume {
+            id: NEW,
+            name: "new".into(),
+            geometry: c.vol().geometry,
+            settings: c.vol().settings,
+            replicas: vec![NodeId(1)],
+            first: member(1, 1),
+            lineage: LineageId(2),
+            home: None,
+        });
+        c.must(ClusterOp::Service(ServiceOp::Create {
+            name: "pg".into(),
+            spec: spec("vol0"),
+            enabled: true,
+        }));
+        c.must(change(Change::SetVolumes { volumes: vec![VOL], service: Some("pg".into()) }));
+        c
+    }
+
+    fn arrive(c: &mut Cluster, point: PointId) {
+        let position = Position {
+            source_lineages: vec![],
+            standby_lineages: vec![],
+            start: Start::Base(point),
+            pass: None,
+        };
+        let recovery = RecoveryPoint { point, time: 1, is_given_up: false };
+        let common = CommonPoint { own: point, far: point };
+        c.must(step(c, Step::Arrive { position, recovery, common, partial: vec![] }));
+    }
+
+    /// A standby that is about to replace its volume by `new`.
+    fn expecting() -> Cluster {
+        let mut c = following();
+        c.state.mirrors.get_mut("shop").unwrap().role = Role::Standby { has_handed: false };
+        arrive(&mut c, PointId(1));
+        let expect = step(&c, Step::Expect(vec![(9, NEW)]));
+        assert!(c.refused(expect.clone()).contains("volume new is not meant for mirror shop"));
+        c.must(ClusterOp::SetFill {
+            volume: NEW,
+            unfinished: None,
+            fill: Some(shop(&c).fill_for("shop", 9)),
+        });
+        c.must(expect);
+        assert!(c.state.mirror_bars(NEW).is_some() && c.state.volumes[&NEW].fill.is_none());
+        c
+    }
+
+    #[test]
+    fn a_source_follows_its_service_once_the_far_site_can_and_a_volume_that_returns_keeps_its_key() {
+        let mut c = following();
+        c.must(begin(&c, 1, Some(5), 1));
+        assert!(
+            c.refused(change(Change::SetVolumes { volumes: vec![NEW], service: None })).contains("upgrade")
+        );
+        move_service(&mut c, "new");
+        assert_eq!(shop(&c).volumes, [VOL]);
+        c.must(step(&c, Step::Outlined(Some(c.state.outline(shop(&c))))));
+        assert_eq!(shop(&c).volumes, [NEW]);
+        assert!(c.refused(change(Change::Leave)).contains("being changed"));
+        move_service(&mut c, "vol0");
+        assert_eq!(shop(&c).keyed(), [(0, VOL)]);
+        for volumes in [vec![], vec![NEW, NEW], vec![VolumeId(404)]] {
+            c.refused(change(Change::SetVolumes { volumes, service: None }));
+        }
+        c.must(step(&c, Step::Settle));
+        c.must(change(Change::Leave));
+    }
+
+    #[test]
+    fn p36_a_promotion_during_a_change_keeps_the_old_volumes_and_opens_no_partial_copy() {
+        let mut c = expecting();
+        c.must(change(Change::Promote));
+        assert_eq!(Vec::from_iter(shop(&c).owned()), [VOL]);
+        assert!(c.state.volumes[&NEW].unfinished().is_some() && c.state.services.by_name["pg"].enabled);
+    }
+
+    #[test]
+    fn the_service_of_a_volume_that_has_left_stays_stopped_and_does_not_pull_the_mirror_back() {
+        let mut c = expecting();
+        arrive(&mut c, PointId(2));
+        assert!(c.state.mirror_of(VOL).is_none() && c.vol().fill.is_none());
+        assert!(!c.state.services.by_name["pg"].enabled);
+        c.must(change(Change::Promote));
+        c.must(change(Change::RolledBack { era: 1 }));
+        assert_eq!(shop(&c).keyed(), [(9, NEW)]);
+    }
+
+    #[test]
+    fn p40_an_unfinished_volume_ends_the_session_bars_a_switch_and_is_no_state_to_return_to() {
+        let mut c = following();
+        let (late, fill) = (step(&c, Step::Settle), shop(&c).fill_for("other", 1));
+        c.state.volumes.get_mut(&VOL).unwrap().fill = Some(fill);
+        c.state.settle_mirrors();
+        c.refused(late);
+        c.refused(change(Change::Leave));
+        c.must(step(&c, Step::Supersede { era: 1 }));
+        let recovery = RecoveryPoint { point: PointId(1), time: 1, is_given_up: true };
+        for next in [Change::Yield, Change::Close, Change::Follow { era: 1, recovery }] {
+            c.must(change(next));
+        }
+        assert!(shop(&c).recovery.is_none() && c.vol().fill.is_none());
+    }
+
+    #[test]
+    fn an_outline_with_a_name_that_is_not_plain_is_not_stored() {
+        let mut c = following();
+        let mut outline = c.state.outline(shop(&c));
+        outline.services[0].name = "pg; reboot".into();
+        c.refused(step(&c, Step::Outlined(Some(outline))));
     }
 
     #[test]

@@ -184,7 +184,9 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Backup(op) => backups::apply(state, op).map(|()| None),
         ClusterOp::Label(op) => labels::apply(state, &op).map(|()| None),
         ClusterOp::LimitStore { volume, limit } => volumes::limit_store(state, volume, limit),
-        ClusterOp::SetFill { volume, unfinished, fill } => fill::set(state, volume, unfinished, fill),
+        ClusterOp::SetFill { volume, unfinished, fill } => {
+            fill::set(state, volume, unfinished, fill).inspect(|_| state.settle_mirrors())
+        }
         ClusterOp::Together(ops) if !ops.iter().all(ClusterOp::describes_a_volume) => {
             Err(Refused::Invalid("only the parts of a volume's description go together".into()))
         }

@@ -464,6 +464,7 @@ fn finish(state: &mut ClusterState, name: &str, id: LogIndex, ended: Option<u64>
 /// have stopped. In maintenance mode, all that waits until the mode is turned off.
 pub(super) fn settle(state: &mut ClusterState) {
     instances::adjust(state);
+    state.settle_mirrors();
     if state.services.maintenance.is_some() {
         return;
     }

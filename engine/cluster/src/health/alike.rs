@@ -16,7 +16,7 @@ impl ClusterState {
     pub fn volumes_behind_services(&self) -> BTreeSet<VolumeId> {
         let services = self.services.by_name.values().chain(self.services.every_node.values());
         let used = services.flat_map(|service| self.volumes_of(service)).map(|volume| volume.id);
-        used.chain(self.mirrors.values().flat_map(|mirror| mirror.volumes.iter().copied())).collect()
+        used.chain(self.mirrors.values().flat_map(|mirror| mirror.owned())).collect()
     }
 }
 

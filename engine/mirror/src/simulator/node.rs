@@ -6,14 +6,14 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use blkrepl_cluster::mirrors::{Change, FarNode, Mirror};
-use blkrepl_core::types::{Fingerprint, LineageId};
+use blkrepl_cluster::mirrors::{Change, FarNode, Mirror, Outline, OutlinedVolume};
+use blkrepl_core::types::{Fingerprint, LineageId, VolumeId};
 use blkrepl_core::wire::Run;
 use blkrepl_snapshots::{ChangeSet, PointId};
 use rand_xoshiro::rand_core::RngCore;
 
 use super::volume::Volume as Model;
-use super::world::World;
+use super::world::{World, index_of};
 use crate::{
     Access, BLOCK_LEN, Cut, FarFinding, HeldPoint, Points, Report, Result, Site, Trouble, TroubleKind,
     Volume, VolumePoints,
@@ -23,8 +23,10 @@ use crate::{
 pub(super) struct Node {
     world: Rc<RefCell<World>>,
     site: usize,
+    /// The volumes that its calls are about.
+    volumes: Vec<VolumeId>,
     /// How much of the log this node has applied.
-    applied: Cell<usize>,
+    applied: Rc<Cell<usize>>,
 }
 
 pub(super) struct Connection {
@@ -56,11 +58,16 @@ impl Node {
             let mut world = world.borrow_mut();
             (world.sites[site].log.len(), world.below(3))
         };
-        Self { world: Rc::clone(world), site, applied: Cell::new(len.saturating_sub(lag).max(1)) }
+        Self {
+            world: Rc::clone(world),
+            site,
+            volumes: Vec::new(),
+            applied: Rc::new(Cell::new(len.saturating_sub(lag).max(1))),
+        }
     }
 
     fn count(&self) -> usize {
-        self.world.borrow().sites[self.site].volumes.len()
+        self.volumes.len()
     }
 
     async fn pause(&self) -> Result<()> {
@@ -83,7 +90,8 @@ impl Node {
 
     async fn on<R>(&self, volume: usize, effect: impl FnOnce(&mut Model) -> Option<R>) -> Result<R> {
         self.call(|world| {
-            effect(&mut world.sites[self.site].volumes[volume]).ok_or_else(|| failed("no such point"))
+            effect(&mut world.sites[self.site].volumes[index_of(self.volumes[volume])])
+                .ok_or_else(|| failed("no such point"))
         })
         .await
     }
@@ -93,6 +101,32 @@ impl Site for Node {
     const BATCH_BLOCKS: u64 = 2;
     const WINDOW_BLOCKS: u64 = 3;
     type Volume = Connection;
+
+    fn with(&self, volumes: Vec<VolumeId>) -> Self {
+        Self { volumes, ..self.clone() }
+    }
+
+    fn outline(&self, record: &Mirror) -> Option<Outline> {
+        let volume = |(key, _)| OutlinedVolume { key, name: "db".into(), size: 0, is_unfinished: false };
+        let volumes = record.carried().into_iter().map(volume).collect();
+        Some(Outline { volumes, is_changing: !record.roster.next.is_empty(), ..Outline::default() })
+    }
+
+    async fn provide(&self, _: &OutlinedVolume) -> Result<Option<VolumeId>> {
+        self.call(|world| Ok(world.chance(900).then(|| world.new_volume(self.site)))).await
+    }
+
+    async fn release(&self, volumes: Vec<VolumeId>) {
+        for id in volumes {
+            let site = self.with(vec![id]);
+            let Ok(points) = site.points().await else { continue };
+            if self.record().is_ok_and(|record| !record.owns(id)) {
+                for point in &points.0[0].points {
+                    let _only_litter = site.discard(point.id, false).await;
+                }
+            }
+        }
+    }
 
     fn record(&self) -> Result<Mirror> {
         self.world.borrow().sites[self.site].log[self.applied.get() - 1]
@@ -162,16 +196,19 @@ impl Site for Node {
 
     async fn cut(&self, Cut { id, keeps, .. }: Cut) -> Result<()> {
         self.call(|world| {
-            let (failing, count) = (world.failing, world.sites[self.site].volumes.len());
+            let (failing, count) = (world.failing, self.count());
             let made = if world.chance(failing) { world.below(count) } else { count };
             let cluster = &mut world.sites[self.site];
-            if cluster.volumes.iter().all(|volume| volume.find(id).is_some()) {
+            if cluster.of(&self.volumes).all(|volume| volume.find(id).is_some()) {
                 return Ok(());
             }
-            cluster.volumes.iter_mut().for_each(|volume| volume.delete(id, false));
-            cluster.volumes[..made].iter_mut().for_each(|volume| volume.cut(id, keeps));
-            let content = cluster.content();
-            world.pasts.insert(id, cluster.volumes.iter().map(|volume| volume.past.clone()).collect());
+            self.volumes.iter().for_each(|volume| cluster.volumes[index_of(*volume)].delete(id, false));
+            self.volumes[..made].iter().for_each(|volume| cluster.volumes[index_of(*volume)].cut(id, keeps));
+            let content = cluster.content_of(&self.volumes);
+            world.pasts.insert(id, cluster.of(&self.volumes).map(|volume| volume.past.clone()).collect());
+            if cluster.record().is_some_and(|record| !record.roster.unfinished.is_empty()) {
+                world.half_restored.insert(id);
+            }
             world.note(self.site, format_args!("cuts {id:?} {keeps:?} in {made}: {content:?}"));
             world.cuts.insert(id, (content, world.now / 1000));
             if made == count { Ok(()) } else { Err(failed("half a group")) }
@@ -230,7 +267,12 @@ impl Site for Node {
             volume.applied = volume.applied.max(known);
             Some(volume.reign)
         });
-        Ok(Connection { node: self.clone(), volume, reign: reign.await?, access })
+        Ok(Connection {
+            node: self.clone(),
+            volume: index_of(self.volumes[volume]),
+            reign: reign.await?,
+            access,
+        })
     }
 
     async fn grow(&self, volume: usize, size: u64) -> Result<()> {
@@ -250,11 +292,13 @@ impl Site for Node {
     }
 
     async fn roll_back(&self, era: u64, point: PointId) -> Result<()> {
-        for volume in 0..self.count() {
+        for &volume in &self.volumes {
             self.call(|world| {
                 let cluster = &mut world.sites[self.site];
-                let is_due = cluster.record().is_some_and(|record| record.awaits_rollback(era, point));
-                let volume = &mut cluster.volumes[volume];
+                let is_due = cluster.record().is_some_and(|record| {
+                    record.awaits_rollback(era, point) || record.lets_go(volume, point)
+                });
+                let volume = &mut cluster.volumes[index_of(volume)];
                 volume.applied = cluster.log.len();
                 is_due.then(|| volume.roll_back(point)).flatten().ok_or_else(|| failed("no rollback"))
             })
@@ -272,9 +316,9 @@ impl Connection {
             // Not covered: a source that is set back into the middle of a loose pass.
             let is_in_pass =
                 |image: &Model| volume.points.last().is_some_and(|at| image.find(at.id).is_some());
-            cluster
-                .image
-                .take_if(|(_, image)| self.access == Access::Live && is_in_pass(&image[self.volume]));
+            cluster.image.take_if(|(_, image)| {
+                self.access == Access::Live && image.get(self.volume).is_some_and(is_in_pass)
+            });
             let is_admitted =
                 cluster.log[volume.applied - 1].as_ref().is_some_and(|record| match self.access {
                     Access::Standby(session) => record.admits_session(session),

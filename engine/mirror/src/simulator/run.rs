@@ -13,15 +13,15 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use super::link::{End, Wire};
 use super::node::{Node, nodes_of};
 use super::volume::Volume;
-use super::world::{Cluster, World};
+use super::world::{Cluster, FIRST_BLOCKS, World, index_of};
 use crate::{Knock, Release, TroubleKind, accept, attend, dial, hash_of};
 
 const STORMY_STEPS: usize = 6000;
 /// The calm has rounds of so many steps, before each of which the operator mends the roles.
 const CALM_ROUND_STEPS: usize = 1500;
 const CALM_ROUNDS_MAX: usize = 8;
-/// The size of a new volume.
-const FIRST_BLOCKS: usize = 5;
+/// The most volumes of the mirror.
+const VOLUMES_MAX: usize = 3;
 const STANDBY: Role = Role::Standby { has_handed: false };
 
 struct Task {
@@ -39,6 +39,8 @@ struct Run {
     step: usize,
     /// Replicas are promoted by force, stores are lost, and sites are set back to an image.
     damages: bool,
+    /// The operator changes the volumes of the mirror, and restores them in place.
+    rearranges: bool,
 }
 
 fn cluster(volumes: usize, role: Role, far: FarSite) -> Cluster {
@@ -81,7 +83,14 @@ pub(super) fn run(seed: u64) -> World {
     ];
     let world = Rc::new(RefCell::new(World::new(rng, sites)));
     world.borrow_mut().failing = failing;
-    let mut run = Run { world, tasks: Vec::new(), wire: Rc::default(), step: 0, damages };
+    let mut run = Run {
+        world,
+        tasks: Vec::new(),
+        wire: Rc::default(),
+        step: 0,
+        damages,
+        rearranges: seed.is_multiple_of(2),
+    };
     while run.step < STORMY_STEPS && run.is_clean() {
         run.disturb();
         run.advance();
@@ -166,6 +175,9 @@ impl Run {
             600..612 if self.damages => self.set_back(site),
             612..640 => give_up(&mut self.world.borrow_mut(), site),
             640..644 => self.rot(site),
+            644..656 if self.rearranges => self.change_volumes(site),
+            656..672 if self.rearranges => self.restore(site),
+            672..800 => self.world.borrow_mut().sites[site].set_unfinished(Vec::new()),
             _ => {}
         }
     }
@@ -174,9 +186,8 @@ impl Run {
     fn use_volumes(&self, site: usize) {
         let world = &mut *self.world.borrow_mut();
         let (choice, volume, block, value) =
-            (world.below(20), world.below(2), world.below(100), world.below(1000));
+            (world.below(20), index_of(world.any_volume(site)), world.below(100), world.below(1000));
         let cluster = &mut world.sites[site];
-        let volume = volume % cluster.volumes.len();
         match choice {
             _ if !cluster.is_used => cluster.is_used = cluster.role() == Some(Role::Source),
             0..2 => {
@@ -208,7 +219,7 @@ impl Run {
             34..37 => Change::Compare { repairs: world.chance(500), time: 0 },
             37 => Change::StopComparing,
             _ => {
-                let volume = world.below(world.sites[site].volumes.len());
+                let volume = index_of(world.any_volume(site));
                 let volume = &mut world.sites[site].volumes[volume];
                 return volume.grow(8.min(volume.live.len() + 1));
             }
@@ -216,11 +227,42 @@ impl Run {
         let _may_be_refused = world.commit(site, change);
     }
 
+    /// Adds, drops or replaces a volume, reorders them, or takes a change back.
+    fn change_volumes(&self, site: usize) {
+        let world = &mut *self.world.borrow_mut();
+        let is_free = |record: &&Mirror| record.role == Role::Source && record.roster.unfinished.is_empty();
+        let Some(record) = world.sites[site].record().filter(is_free).cloned() else { return };
+        let (at, mut volumes) = (world.below(record.volumes.len()), record.volumes);
+        match world.below(8) {
+            0..2 if volumes.len() < VOLUMES_MAX => volumes.insert(at, world.new_volume(site)),
+            0..4 if volumes.len() > 1 => _ = volumes.remove(at),
+            4 => volumes.rotate_left(1),
+            5..7 if !record.roster.former.is_empty() => {
+                volumes = record.roster.former.iter().take(volumes.len()).map(|(_, id)| *id).collect();
+            }
+            _ => volumes[at] = world.new_volume(site),
+        }
+        let _may_be_refused = world.commit(site, Change::SetVolumes { volumes, service: None });
+    }
+
+    /// A command begins to overwrite a volume of the source.
+    fn restore(&self, site: usize) {
+        let world = &mut *self.world.borrow_mut();
+        let (id, value) = (world.any_volume(site), world.below(1000));
+        let cluster = &mut world.sites[site];
+        if cluster.role() == Some(Role::Source) {
+            cluster.set_unfinished(vec![id]);
+            cluster.volumes[index_of(id)].write(0, value as u32);
+            cluster.volumes[index_of(id)].flush();
+            world.note(site, format_args!("restores {id:?}"));
+            world.cover("volume restored");
+        }
+    }
+
     /// A fault within a site.
     fn strike(&mut self, site: usize) {
         let world = &mut *self.world.borrow_mut();
-        let (kind, at) =
-            (world.below(if self.damages { 16 } else { 9 }), world.below(world.sites[site].volumes.len()));
+        let (kind, at) = (world.below(if self.damages { 16 } else { 9 }), index_of(world.any_volume(site)));
         let (lineage, mut keeps) = (world.rng.next_u32().into(), world.rng.next_u64());
         let cluster = &mut world.sites[site];
         let (applied, volume) = (cluster.log.len(), &mut cluster.volumes[at]);
@@ -271,7 +313,7 @@ impl Run {
     /// A standby finds that it has no good copy of a block.
     fn rot(&self, site: usize) {
         let world = &mut *self.world.borrow_mut();
-        let (volume, block) = (world.below(world.sites[site].volumes.len()), world.below(FIRST_BLOCKS));
+        let (volume, block) = (index_of(world.any_volume(site)), world.below(FIRST_BLOCKS));
         if world.sites[site].role() == Some(STANDBY) {
             world.sites[site].volumes[volume].bad.insert(block);
             world.note(site, format_args!("volume {volume}: block {block} rots"));
@@ -334,7 +376,13 @@ impl Run {
             let (standby, source) = (&sites[*site], &sites[1 - site]);
             (standby.role(), source.role()) == (Some(STANDBY), Some(Role::Source))
                 && standby.recovery() == Some(source.content())
-                && standby.volumes.iter().all(|volume| volume.bad.is_empty())
+                && standby.mirrored().all(|volume| volume.bad.is_empty())
+                && standby.record().zip(source.record()).is_some_and(|(standby, source)| {
+                    let keys = |record: &Mirror| record.keyed().into_iter().map(|(key, _)| key);
+                    standby.roster.next.is_empty()
+                        && source.roster.former.is_empty()
+                        && keys(standby).eq(keys(source))
+                })
         })
     }
 
@@ -347,6 +395,7 @@ impl Run {
 
     fn calm(&mut self) {
         self.world.borrow_mut().failing = 0;
+        self.world.borrow_mut().sites.iter_mut().for_each(|site| site.set_unfinished(Vec::new()));
         self.tasks.iter_mut().for_each(|task| task.frozen_until = 0);
         for _ in 0..CALM_ROUNDS_MAX {
             self.run_for(CALM_ROUND_STEPS, |run| run.caught_up().is_some());
@@ -374,21 +423,22 @@ impl Run {
             let sites = &run.world.borrow().sites;
             let common = sites[standby].record().and_then(|record| record.common);
             let common =
-                common.filter(|common| sites[standby].volumes.iter().all(|v| v.find(common.own).is_some()));
+                common.filter(|common| sites[standby].mirrored().all(|v| v.find(common.own).is_some()));
             let is_so = |volume: &Volume| volume.changes(common?.far, None).map(|changed| changed.is_empty());
             sites[1 - standby]
-                .volumes
-                .iter()
+                .mirrored()
                 .all(|volume| is_so(volume) == Some(true) && volume.marked.is_empty())
         };
         self.run_for(CALM_ROUND_STEPS, is_unchanged);
         if !is_unchanged(self) || self.caught_up() != Some(standby) {
             return;
         }
-        let volumes = world.borrow().sites[0].volumes.len();
-        let (volume, first) = (self.below(volumes), self.below(FIRST_BLOCKS));
+        let ids = world.borrow().sites.each_ref().map(|site| site.record().unwrap().volumes.clone());
+        let (place, first) = (self.below(ids[0].len()), self.below(FIRST_BLOCKS));
+        let at = ids.map(|ids| index_of(ids[place]));
+        let volume = at[1 - standby];
         let is_gone = |run: &Self, site: usize| {
-            let volume = &run.world.borrow().sites[site].volumes[volume];
+            let volume = &run.world.borrow().sites[site].volumes[at[site]];
             volume.lost.is_empty() && volume.wrong.is_empty()
         };
         world.borrow_mut().sites[1 - standby].volumes[volume].lost.insert(first);
@@ -404,7 +454,7 @@ impl Run {
             own != far || own.is_some_and(|comparison| comparison.is_running())
         };
         self.run_for(CALM_ROUND_STEPS, |run| !runs(run));
-        world.borrow_mut().sites[standby].volumes[volume].wrong.insert((first + 1) % FIRST_BLOCKS);
+        world.borrow_mut().sites[standby].volumes[at[standby]].wrong.insert((first + 1) % FIRST_BLOCKS);
         world.borrow_mut().commit(site, asked).unwrap();
         // A failover loses the marks of a repair.
         let is_marked = |run: &Self| !run.world.borrow().sites[1 - standby].volumes[volume].marked.is_empty();

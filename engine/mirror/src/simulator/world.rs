@@ -3,12 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_cluster::mirrors::{Change, Mirror, Role, Start, Step};
+use blkrepl_core::types::VolumeId;
 use blkrepl_snapshots::PointId;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::RngCore;
 
 use super::volume::{Volume, trimmed};
 use crate::{Report, Result, TroubleKind};
+
+/// The size of a new volume.
+pub(super) const FIRST_BLOCKS: usize = 5;
+/// Keeps the ids of the volumes that the two sites add apart.
+const IDS_PER_SITE: usize = 1 << 16;
+
+/// The place of a volume in [`Cluster::volumes`].
+pub(super) fn index_of(id: VolumeId) -> usize {
+    id.0 as usize % IDS_PER_SITE
+}
 
 /// The content of all volumes of a site.
 pub(super) type Content = Vec<Vec<u32>>;
@@ -17,6 +28,7 @@ pub(super) type Content = Vec<Vec<u32>>;
 pub(super) struct Cluster {
     /// The record after each committed change; `None` once the mirror is deleted.
     pub(super) log: Vec<Option<Mirror>>,
+    /// All volumes, also those that are not in the mirror.
     pub(super) volumes: Vec<Volume>,
     /// A replica of each volume that is out of date.
     pub(super) stale: BTreeMap<usize, Volume>,
@@ -40,6 +52,8 @@ pub(super) struct World {
     pub(super) cuts: BTreeMap<PointId, (Content, u64)>,
     /// For each cut, the points in the past of each volume.
     pub(super) pasts: BTreeMap<PointId, Vec<BTreeSet<PointId>>>,
+    /// The points that were cut while a volume was unfinished.
+    pub(super) half_restored: BTreeSet<PointId>,
     /// The content of the site that has last handed over, unless that was damaged.
     handed: Option<Content>,
     /// An operator has promoted a site by force, and no site has followed since.
@@ -61,13 +75,35 @@ impl Cluster {
         self.record().map(|record| record.role)
     }
 
+    pub(super) fn of(&self, ids: &[VolumeId]) -> impl Iterator<Item = &Volume> {
+        ids.iter().map(|id| &self.volumes[index_of(*id)])
+    }
+
+    /// The volumes of the mirror; at a standby, those of the recovery point.
+    pub(super) fn mirrored(&self) -> impl Iterator<Item = &Volume> {
+        self.record().into_iter().flat_map(|record| self.of(&record.volumes))
+    }
+
+    pub(super) fn content_of(&self, ids: &[VolumeId]) -> Content {
+        self.of(ids).map(|volume| trimmed(&volume.live)).collect()
+    }
+
     pub(super) fn content(&self) -> Content {
-        self.volumes.iter().map(|volume| trimmed(&volume.live)).collect()
+        self.mirrored().map(|volume| trimmed(&volume.live)).collect()
+    }
+
+    /// Commits which volumes a command is overwriting, if the role admits a writer.
+    pub(super) fn set_unfinished(&mut self, volumes: Vec<VolumeId>) {
+        let changes = |record: &&Mirror| record.role.keeps_writers() && record.roster.unfinished != volumes;
+        if let Some(mut record) = self.record().filter(changes).cloned() {
+            record.note_unfinished(volumes);
+            self.log.push(Some(record));
+        }
     }
 
     /// The content of a snapshot that all volumes have.
     pub(super) fn snapshot(&self, id: PointId) -> Option<Content> {
-        self.volumes.iter().map(|volume| Some(trimmed(volume.find(id)?.content.as_ref()?))).collect()
+        self.mirrored().map(|volume| Some(trimmed(volume.find(id)?.content.as_ref()?))).collect()
     }
 
     pub(super) fn recovery(&self) -> Option<Content> {
@@ -86,6 +122,7 @@ impl World {
             failing,
             cuts,
             pasts,
+            half_restored: BTreeSet::new(),
             handed,
             is_forced,
             has_common,
@@ -98,6 +135,23 @@ impl World {
 
     pub(super) fn below(&mut self, limit: usize) -> usize {
         (self.rng.next_u64() % limit as u64) as usize
+    }
+
+    /// One of the volumes that belong to the mirror at a site.
+    pub(super) fn any_volume(&mut self, site: usize) -> VolumeId {
+        let owned = Vec::from_iter(self.sites[site].record().unwrap().owned());
+        owned[self.below(owned.len())]
+    }
+
+    /// Creates a volume with some content.
+    pub(super) fn new_volume(&mut self, site: usize) -> VolumeId {
+        let mut volume = Volume::default();
+        volume.fail_over(self.sites[site].log.len());
+        volume.grow(FIRST_BLOCKS);
+        (0..3).for_each(|_| volume.write(self.below(FIRST_BLOCKS), self.below(1000) as u32));
+        volume.flush();
+        self.sites[site].volumes.push(volume);
+        VolumeId((site * IDS_PER_SITE + self.sites[site].volumes.len() - 1) as u128)
     }
 
     pub(super) fn chance(&mut self, permille: u64) -> bool {
@@ -144,10 +198,13 @@ impl World {
             Change::Promote if before.role != Role::Promoting => {
                 (self.is_forced, self.handed) = (true, None);
                 self.cover("forced promotion");
+                if !before.roster.next.is_empty() {
+                    self.cover("promotion during a change");
+                }
             }
             Change::Follow { recovery, .. } => {
                 self.require(
-                    is_damaged || self.cuts[&recovery.point].0 == own,
+                    is_damaged || !before.roster.unfinished.is_empty() || self.cuts[&recovery.point].0 == own,
                     "what is given up is not kept",
                 );
                 self.cover("follow");
@@ -178,6 +235,18 @@ impl World {
                 let (is_equal, is_as_young) = (own == far, recovery.time <= *time);
                 self.require(is_equal, "the recovery point is a state that the source never had");
                 self.require(is_as_young, "the recovery point is older than it says");
+                self.require(
+                    !self.half_restored.contains(&common.far),
+                    "the recovery point is half restored",
+                );
+                before.joining().for_each(|_| self.cover("volume joins"));
+                for id in before.leaving() {
+                    let volume = &self.sites[site].volumes[index_of(id)];
+                    let whole = before.recovery.and_then(|old| volume.find(old.point)?.content.as_ref());
+                    let is_whole = whole.is_none_or(|whole| trimmed(whole) == trimmed(&volume.live));
+                    self.require(is_whole || self.was_damaged, "a volume leaves the mirror with half a pass");
+                    self.cover("volume leaves");
+                }
                 self.has_common = true;
                 self.cover("exact pass");
             }
@@ -189,7 +258,8 @@ impl World {
                 );
                 let common = before.common.filter(|_| before.recovery.is_some_and(|at| !at.is_given_up));
                 let descends = common.zip(position.pass).is_none_or(|(common, pass)| {
-                    self.pasts[&pass.point].iter().all(|past| past.contains(&common.far))
+                    let mut pasts = self.pasts[&pass.point].iter().zip(before.carried());
+                    pasts.all(|(past, (_, id))| past.contains(&common.far) || !before.volumes.contains(&id))
                 });
                 self.require(descends, "a pass overwrites a recovery point that the source has lost");
                 let goes_on = |pass| before.position.as_ref().is_some_and(|old| old.pass == Some(pass));
@@ -228,12 +298,11 @@ impl World {
         for site in 0..2 {
             let cluster = &self.sites[site];
             let named = cluster.record().and_then(|record| record.recovery);
-            let has = |point| {
-                cluster.volumes.iter().all(|v| v.find(point).is_some_and(|held| held.content.is_some()))
-            };
+            let has =
+                |point| cluster.mirrored().all(|v| v.find(point).is_some_and(|held| held.content.is_some()));
             let is_kept = named.is_none_or(|recovery| has(recovery.point)) || self.was_damaged;
             let is_tidy =
-                cluster.volumes.iter().all(|v| v.points.iter().filter(|point| point.is_mirrors).count() < 20);
+                cluster.mirrored().all(|v| v.points.iter().filter(|point| point.is_mirrors).count() < 20);
             let is_in_its_era = cluster.record().is_none_or(|record| {
                 record.comparison.as_ref().is_none_or(|last| !last.is_running() || last.era >= record.era)
             });

@@ -264,6 +264,11 @@ table! {
     P33: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P34: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     P35: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P36: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P37: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P38: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P39: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
+    P40: Test("the simulator of two sites is a test"), ["mirror::simulator::seeds_are_clean"];
     C1: Test("a schedule on one block"), [
         "scenarios_sums::c1_an_intent_bit_stays_until_the_sums_of_its_region_are_stable"];
     C2: Test("a schedule on one block"), [

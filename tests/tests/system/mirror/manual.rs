@@ -46,7 +46,7 @@ fn serve(fleet: &mut Fleet, node: &str) -> Result<()> {
     fleet.wait_part(node)
 }
 
-fn init(fleet: &mut Fleet, node: &str) -> Result<()> {
+pub(super) fn init(fleet: &mut Fleet, node: &str) -> Result<()> {
     fleet.set_up(node, &["init", "--name", node])?.ok()?;
     let config = fleet.home(node).join("node.toml");
     let section = "\n[services]\nwatchdog = \"off: a hung node may run a service twice\"\n";
@@ -54,7 +54,7 @@ fn init(fleet: &mut Fleet, node: &str) -> Result<()> {
     serve(fleet, node)
 }
 
-fn wait_service(fleet: &Fleet, site: Site, state: &str) -> Result<()> {
+pub(super) fn wait_service(fleet: &Fleet, site: Site, state: &str) -> Result<()> {
     wait_for(&format!("the service of {} to be {state}", site.asked()), SERVICE_LIMIT, || {
         let status = fleet.status(site.asked())?;
         ensure!(status.more["services"][0]["state"] == state, "{}", status.more["services"]);

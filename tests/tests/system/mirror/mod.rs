@@ -7,6 +7,7 @@ mod link;
 mod manual;
 mod rot;
 mod switch;
+mod volumes;
 
 use std::net::{Ipv4Addr, SocketAddr};
 

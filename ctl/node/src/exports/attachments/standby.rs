@@ -41,7 +41,7 @@ pub(super) async fn admit(
     let key =
         key.ok_or_else(|| ExportRefusal::Policy("this is not the current session of a mirror".into()))?;
     let mut ticket = Ticket::new(attachments, volume, key, Grant::default(), None);
-    ticket.spares =
-        state.mirror_of(volume).and_then(|(_, mirror)| mirror.recovery).map(|recovery| recovery.point);
+    let mirror = state.mirror_of(volume).filter(|(_, mirror)| mirror.volumes.contains(&volume));
+    ticket.spares = mirror.and_then(|(_, mirror)| mirror.recovery).map(|recovery| recovery.point);
     Ok(ticket)
 }

@@ -8,6 +8,7 @@
 //! states    a standby's whole states, and the snapshots that keep what a choice overwrites
 //! runner    dials, accepts and runs the sessions; on the leader, attends to changes of role
 //! site      this cluster, as the protocol sees it
+//! provide   creates a standby's copy of a volume that the source has added
 //! answer    a primary's side of the calls that `site` makes
 //! volume    a session's NBD connection to a primary
 //! link      a session's connection to the far site
@@ -18,6 +19,7 @@ mod answer;
 mod link;
 mod links;
 pub(crate) mod promotion;
+mod provide;
 pub(crate) mod roles;
 pub(crate) mod runner;
 pub(crate) mod setup;

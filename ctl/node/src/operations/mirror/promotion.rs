@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blkrepl_api::mirrors::MirrorRole;
+use blkrepl_api::mirrors::{MirrorRole, MirrorView};
 use blkrepl_api::request::MirrorPromote;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{Origin, PointView};
@@ -90,8 +90,9 @@ async fn attempt(ops: &Arc<Operations>, request: &MirrorPromote, mirror: &Mirror
         }
         Role::Superseded => {
             let plan = format!(
-                "This site becomes the source of mirror {name} again, with the content that it has. What was written \
-                 at the far site since its promotion is not here"
+                "This site becomes the source of mirror {name} again, with the content that it has.{} What was \
+                 written at the far site since its promotion is not here",
+                view_of(ops, name).await?.service_warnings()
             );
             (plan, None)
         }
@@ -242,6 +243,17 @@ async fn loss(ops: &Arc<Operations>, name: &str, other: Option<&OtherState>) -> 
     Ok(format!(
         "This site becomes the source of mirror {name}, with {data}. All later writes are missing here.{} \
          {contact}{unsent}",
-        view.warning()
+        view.warning() + &unfinished_change(&view) + &view.service_warnings()
     ))
+}
+
+/// Sentences, with a blank before them, if the promotion gives a change of the volumes up.
+fn unfinished_change(view: &MirrorView) -> String {
+    let Some(change) = &view.change else { return String::new() };
+    let partial = match view.joining.join(",") {
+        names if names.is_empty() => names,
+        names => format!(" No client or service can use the unfinished {names}; delete that afterwards."),
+    };
+    let volumes = view.volumes.join(",");
+    format!(" A change of the volumes has NOT arrived ({change}), so the mirror keeps {volumes}.{partial}")
 }

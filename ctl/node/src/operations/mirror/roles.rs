@@ -2,6 +2,7 @@
 //! sessions do the rest.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use blkrepl_api::mirrors::MirrorView;
 use blkrepl_api::request::{MirrorDelete, MirrorFollow, MirrorSwitch};
@@ -11,6 +12,7 @@ use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::mirrors::{Change, Mirror, Role};
 use blkrepl_cluster::service::base_name;
 use blkrepl_cluster::{ClusterState, Level};
+use blkrepl_mirror::Site;
 
 use super::site::{NodeSite, given_up_name};
 use super::states::{free_name, keep, whole_states};
@@ -20,6 +22,10 @@ use crate::cluster::lookup::check_level;
 use crate::operations::Operations;
 use crate::operations::snapshot::on_all;
 use crate::operations::status::partial_status;
+
+/// How long a switch waits for the news that the far site's services were mended, and how often it looks.
+const NEWS_TIMEOUT: Duration = Duration::from_secs(2);
+const NEWS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The mirror with what all nodes know of its link.
 pub(super) async fn view_of(ops: &Arc<Operations>, name: &str) -> Result<MirrorView, Refusal> {
@@ -111,11 +117,26 @@ pub(crate) async fn switch(ops: &Arc<Operations>, request: &MirrorSwitch) -> Res
         (Role::Source, false) => {}
         (role, false) => return Err(wrong_role(name, role, &format!("see `blkrepl mirror show {name}`"))),
     }
-    let view = view_of(ops, name).await?;
+    let (mut view, begun) = (view_of(ops, name).await?, Instant::now());
+    let is_barred = |view: &MirrorView| !request.despite_services && !view.service_warnings().is_empty();
+    while is_barred(&view) && begun.elapsed() < NEWS_TIMEOUT {
+        tokio::time::sleep(NEWS_INTERVAL).await;
+        view = view_of(ops, name).await?;
+    }
     if let Some((kind, why)) = view.obstacle() {
         return Err(kind.with(format!("mirror {name} cannot be switched now: {why}")));
     }
-    let services = services_to_stop(ops, &state, mirror).await?;
+    if is_barred(&view) {
+        return Err(RefusalKind::InUse.with(format!(
+            "mirror {name} is not switched.{} To switch all the same, add --despite-services",
+            view.service_warnings()
+        )));
+    }
+    let mut services = services_to_stop(ops, &state, mirror).await?;
+    if !services.is_empty() && view.far_services.is_none() {
+        services += " Check that the far site has them: below feature level 12, the sites cannot tell.";
+    }
+    services += &view.service_warnings();
     let rest = view.unsent_bytes.map(|unsent| format!(" (about {})", bytes(unsent))).unwrap_or_default();
     let plan = format!(
         "This site sends the rest of mirror {name}{rest}, and the far site becomes the source.{services}{} Both sites \
@@ -148,11 +169,19 @@ pub(crate) async fn follow(ops: &Arc<Operations>, request: &MirrorFollow) -> Res
         Some((written, time)) => format!("at most {}, written here after {}", bytes(written), date(time)),
         None => "what it has not sent".into(),
     };
+    let volumes = volumes_of(&state, mirror);
+    let [finished, unfinished] = [false, true].map(|is_so| {
+        let alike = volumes.iter().filter(|volume| volume.unfinished().is_some() == is_so);
+        Vec::from_iter(alike.map(|volume| volume.name.as_str())).join(",")
+    });
+    let snapshot = free_name(ops, &volumes, &given_up_name(mirror.era), None).await?;
+    let kept =
+        (!finished.is_empty()).then(|| format!("Its content stays as the snapshot {finished}@{snapshot}"));
+    let lost =
+        (!unfinished.is_empty()).then(|| format!("The unfinished content of {unfinished} is not kept"));
     let plan = format!(
-        "This site becomes the standby of mirror {name}, and gives up {amount}.{services} Its content stays as the \
-         snapshot {}@{}",
-        state.mirrored_names(mirror).join(","),
-        free_name(ops, &volumes_of(&state, mirror), &given_up_name(mirror.era), None).await?
+        "This site becomes the standby of mirror {name}, and gives up {amount}.{services} {}",
+        Vec::from_iter(kept.into_iter().chain(lost)).join(". ")
     );
     carry_out(ops, mirror, Change::Yield, request.dry_run, plan).await
 }
@@ -223,6 +252,8 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &MirrorDelete) -> Res
         let ended = commit(&ops.cluster, mirror.id, Change::RolledBack { era: mirror.era }).await;
         ended.or_else(|why| ops.state().mirror_by_id(mirror.id).map_or(Ok(()), |_| Err(why)))?;
     } else if !request.dry_run && !request.lost && !mirror.role.is_standby() {
+        let former = mirror.roster.former.iter().map(|(_, id)| *id).filter(|id| !mirror.owns(*id));
+        NodeSite::new(ops, mirror.id).release(former.collect()).await;
         let discarded = NodeSite::discard_all(ops, &volumes_of(&state, mirror)).await;
         discarded.map_err(|why| {
             why.reworded(|why| {

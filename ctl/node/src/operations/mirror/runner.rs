@@ -95,16 +95,14 @@ async fn attend(ops: Arc<Operations>, id: u128) {
 /// the blocks at hand.
 fn rank(state: &ClusterState, mirror: &Mirror, node: NodeId) -> Option<u32> {
     let first = state.volumes.get(mirror.volumes.first()?)?;
-    let at = first.replicas.iter().position(|replica| replica.node == node)? as u32;
+    let at = state.link_carriers(mirror).iter().position(|carrier| *carrier == node)? as u32;
     let dials = !mirror.far.addresses().is_empty() && mirror.role != Role::Dissolving;
     dials.then_some(if first.primary.is_some_and(|primary| primary.node == node) { 0 } else { at + 1 })
 }
 
 /// True if a node of this cluster has the mirror's present session.
 async fn is_linked(ops: &Operations, state: &ClusterState, name: &str, mirror: &Mirror) -> bool {
-    let replicas =
-        mirror.volumes.first().and_then(|first| state.volumes.get(first)).map(|first| &first.replicas);
-    let asked = replicas.into_iter().flatten().map(|replica| (replica.node, replica.node));
+    let asked = state.link_carriers(mirror).into_iter().map(|node| (node, node));
     let answers = ops.cluster.reports(asked.collect(), &Scope::NODES, STATUS_CALL_TIMEOUT).await;
     answers.values().filter_map(|own| own.links.get(name)?.session).any(|session| session >= mirror.session)
 }

@@ -16,7 +16,7 @@ use blkrepl_mirror::{Release, Token, TokenVolume, hash_of};
 
 use super::roles::view_of;
 use super::states::keep_content;
-use super::{commit, find, volumes_of};
+use super::{changing, commit, find, volumes_of};
 use crate::cluster::lookup::{check_level, find_volume};
 use crate::events::wall_seconds;
 use crate::operations::Operations;
@@ -44,6 +44,26 @@ fn free_volumes<'a>(
     let volumes: Vec<_> = names.iter().map(|name| find_volume(state, name)).collect::<Result<_, _>>()?;
     volumes.iter().try_for_each(|volume| state.check_users(volume, User::is_mirror))?;
     Ok(volumes)
+}
+
+/// The volumes that a request names, itself or through a service.
+fn named_volumes(
+    state: &ClusterState,
+    volumes: &[String],
+    service: Option<&String>,
+) -> Result<Vec<String>, Refusal> {
+    let Some(name) = service else { return Ok(volumes.to_vec()) };
+    if !volumes.is_empty() {
+        return Err(Refusal::invalid("give either --volumes or --service"));
+    }
+    check_level(state, Level::MIRROR_CARE, "let a mirror follow a service")?;
+    let missing =
+        || RefusalKind::NotFound.with(format!("no service is named '{name}'; see `blkrepl service list`"));
+    let used = &state.services.named(name).ok_or_else(missing)?.1.spec.volumes;
+    if used.is_empty() {
+        return Err(Refusal::invalid(format!("service {name} has no volume, so there is nothing to mirror")));
+    }
+    Ok(used.iter().map(|used| used.name.clone()).collect())
 }
 
 fn check_free(state: &ClusterState, name: &str) -> Result<(), Refusal> {
@@ -90,10 +110,14 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &MirrorCreate) -> Res
     let rate = rate.filter(|rate| *rate > 0);
     let settings = MirrorSettings { alert_after_s, rate, ..MirrorSettings::every(every_s) };
     settings.check().map_err(Refusal::invalid)?;
-    let text = format!("mirror {name} sends {} every {}", request.volumes.join(","), span(every_s));
+    let names = named_volumes(&state, &request.volumes, request.service.as_ref())?;
+    let text = format!("mirror {name} sends {} every {}", names.join(","), span(every_s));
     // The command may be repeated until a site has joined, because its token may have been lost.
-    let is_unjoined =
-        |old: &&Mirror| old.far.nodes.is_empty() && state.mirrored_names(old) == request.volumes;
+    let is_unjoined = |old: &&Mirror| {
+        old.far.nodes.is_empty()
+            && state.mirrored_names(old) == names
+            && old.roster.service == request.service
+    };
     if let Some(old) = state.mirrors.get(name).filter(is_unjoined) {
         let (every_s, rate) = (Some(every_s), rate.or(Some(0)));
         let adjustment = Adjustment { every_s, alert_after_s, rate, ..Adjustment::default() };
@@ -101,10 +125,12 @@ pub(crate) async fn create(ops: &Arc<Operations>, request: &MirrorCreate) -> Res
             .await
             .map(|()| Done::of_cluster(text));
     }
-    let volumes = free_volumes(&state, name, &request.volumes)?;
+    let volumes = free_volumes(&state, name, &names)?;
     let (id, ids) = (random_id().map_err(Refusal::failed)?, volumes.iter().map(|volume| volume.id).collect());
     let far = FarSite { nodes: Vec::new(), dials: Dials::Never, pairing: None };
-    make(ops, name, &volumes, Mirror::new(id, ids, settings, far, Role::Source), text).await
+    let mut mirror = Mirror::new(id, ids, settings, far, Role::Source);
+    mirror.roster.service.clone_from(&request.service);
+    make(ops, name, &volumes, mirror, text).await
 }
 
 pub(crate) async fn token(ops: &Arc<Operations>, request: &MirrorToken) -> Result<MirrorInvited, Refusal> {
@@ -131,7 +157,8 @@ pub(crate) async fn token(ops: &Arc<Operations>, request: &MirrorToken) -> Resul
     let volume =
         |volume: &VolumeRecord| TokenVolume { name: volume.name.clone(), size: volume.geometry.size() };
     let token = Token {
-        release: Release::ours(),
+        release: if mirror.roster.keys.is_empty() { Release::ours() } else { Release::with_keys() },
+        keys: mirror.roster.keys.clone(),
         id: mirror.id,
         name: name.clone(),
         volumes: volumes_of(&state, mirror).into_iter().map(volume).collect(),
@@ -178,6 +205,9 @@ pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<
         )));
     }
     check_free(&state, name)?;
+    if !token.keys.is_empty() {
+        check_level(&state, Level::MIRROR_CARE, "join a mirror whose volumes were changed")?;
+    }
     let plan = Done::of_cluster(format!("this site would be the standby of mirror {name}"));
     // Without `reuse`, the caller creates the volumes after its dry run.
     if request.dry_run && !request.reuse {
@@ -191,7 +221,8 @@ pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<
         )));
     }
     let (ids, role) = (volumes.iter().map(|volume| volume.id).collect(), Role::Standby { has_handed: false });
-    let mirror = Mirror::new(token.id, ids, token.settings, token.far_site(), role);
+    let mut mirror = Mirror::new(token.id, ids, token.settings, token.far_site(), role);
+    mirror.roster.keys.clone_from(&token.keys);
     for volume in &volumes {
         check_unused(&ops.cluster, volume, |_| false, CLOSING_TIMEOUT).await?;
     }
@@ -202,22 +233,63 @@ pub(crate) async fn join(ops: &Arc<Operations>, request: &MirrorJoin) -> Result<
     make(ops, name, &volumes, Mirror { is_blank: !request.reuse, ..mirror }, text).await
 }
 
-pub(crate) async fn set(ops: &Operations, request: &MirrorSet) -> Result<Done, Refusal> {
+/// Gives the volumes that a request names snapshot space, and then makes them the mirror's.
+async fn set_volumes(ops: &Arc<Operations>, request: &MirrorSet, mirror: &Mirror) -> Result<Done, Refusal> {
+    let (state, name, service) = (ops.state(), &request.mirror, request.service.as_ref());
+    check_level(&state, Level::MIRROR_CARE, "change the volumes of a mirror")?;
+    let names = named_volumes(&state, request.volumes.as_deref().unwrap_or_default(), service)?;
+    check_volumes(&names)?;
+    let volumes: Vec<_> = names.iter().map(|name| find_volume(&state, name)).collect::<Result<_, _>>()?;
+    volumes.iter().filter(|volume| !mirror.owns(volume.id)).try_for_each(|volume| volume.check_finished())?;
+    let mut ids = Vec::from_iter(volumes.iter().map(|volume| volume.id));
+    let left = Vec::from_iter(state.mirrored_names(mirror).into_iter().filter(|old| !names.contains(old)));
+    if service.is_some() && left.is_empty() && ids.len() == mirror.volumes.len() {
+        ids.clone_from(&mirror.volumes);
+    }
+    let follows = service.map(|service| format!(", and follows service {service}")).unwrap_or_default();
+    let mut text = format!("mirror {name} sends {}{follows}", names.join(","));
+    if ids != mirror.volumes {
+        text += &format!("; `blkrepl mirror show {name}` shows the change until the standby has it");
+    }
+    if !left.is_empty() {
+        text += &format!(". No longer mirrored, and kept at both sites: {}", left.join(","));
+    }
+    let change = Change::SetVolumes { volumes: ids, service: service.cloned() };
+    ops.cluster.judge(changing(mirror.id, change.clone()))?;
+    ops.cluster.check_quorum().await?;
+    let (mut lines, again) = reserve_missing_space(ops, &volumes).await?;
+    if !again {
+        commit(&ops.cluster, mirror.id, change).await?;
+        lines.push(text);
+    }
+    Ok(Done { again, ..Done::of_cluster(lines.join("\n")) })
+}
+
+pub(crate) async fn set(ops: &Arc<Operations>, request: &MirrorSet) -> Result<Done, Refusal> {
     let (state, name) = (ops.state(), &request.mirror);
     let mirror = find(&state, name)?;
     let MirrorSet { every_s, alert_after_s, rate, paused, .. } = *request;
     let dials = request.dial.clone().map(|at| if at.is_empty() { Dials::Never } else { Dials::At(at) });
     let change = Change::Adjust(Adjustment { every_s, alert_after_s, rate, is_paused: paused, dials });
     mirror.changed(name, change.clone())?;
+    let mut told = String::new();
+    if request.volumes.is_some() || request.service.is_some() {
+        let done = set_volumes(ops, request, mirror).await?;
+        if done.again || change == Change::Adjust(Adjustment::default()) {
+            return Ok(done);
+        }
+        told = done.text + "\n";
+    }
     commit(&ops.cluster, mirror.id, change).await?;
     let settings = find(&ops.state(), name)?.settings;
     let limit = settings
         .rate
         .map_or_else(|| "without a limit".into(), |rate| format!("at most {} a second", bytes(rate)));
     let (every, late) = (span(settings.every_s), span(settings.promised_age()));
-    Ok(Done::of_cluster(match paused {
+    let text = match paused {
         Some(true) => format!("mirror {name} is paused; changes are tracked, and the recovery point ages"),
         Some(false) => format!("mirror {name} goes on"),
         None => format!("mirror {name} sends every {every}, {limit}, and is behind after {late}"),
-    }))
+    };
+    Ok(Done::of_cluster(told + &text))
 }

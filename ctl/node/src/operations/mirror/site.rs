@@ -14,7 +14,7 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::text;
 use blkrepl_api::{Done, Refusal, RefusalKind};
 use blkrepl_cluster::health::{OpenFinding, Severity, Subject};
-use blkrepl_cluster::mirrors::{Change, FarNode, Mirror};
+use blkrepl_cluster::mirrors::{Change, FarNode, Mirror, Outline, OutlinedVolume};
 use blkrepl_cluster::{Level, VolumeRecord};
 use blkrepl_core::types::VolumeId;
 use blkrepl_core::wire::Run;
@@ -26,6 +26,7 @@ use blkrepl_mirror::{
 };
 use blkrepl_snapshots::{ChangeSet, ListedPoint, Origin, PointId, PointKind};
 
+use super::provide::provide;
 use super::states::free_name;
 use super::volume::{NbdVolume, Primary};
 use crate::cluster::calls;
@@ -43,7 +44,7 @@ use crate::operations::volume::{resize, snapshot_space};
 pub(super) struct NodeSite {
     ops: Arc<Operations>,
     id: u128,
-    /// The volumes, which the record no longer names once the mirror is deleted.
+    /// The volumes that the calls are about. The record may no longer name them.
     volumes: Vec<VolumeId>,
 }
 
@@ -110,11 +111,12 @@ impl NodeSite {
         Some((self.written_since(oldest.id).await.ok()?, oldest.time))
     }
 
-    /// Deletes all points that a mirror has made in these volumes.
+    /// Deletes all points that a mirror has made in those of the volumes that are in no mirror any more.
     pub(super) async fn discard_all(ops: &Arc<Operations>, volumes: &[&VolumeRecord]) -> Outcome<()> {
+        let is_free = |volume: &VolumeRecord| ops.state().mirror_of(volume.id).is_none();
         for volume in volumes {
-            for listed in inventory(ops, volume).await?.points.iter().filter(|listed| held(listed).is_mirrors)
-            {
+            let points = inventory(ops, volume).await?.points;
+            for listed in points.iter().filter(|listed| held(listed).is_mirrors && is_free(volume)) {
                 on_all(ops, &[volume], SnapshotStep::Discard { id: listed.point.id, keep_bookmark: false })
                     .await?;
             }
@@ -125,6 +127,15 @@ impl NodeSite {
 
 impl Site for NodeSite {
     type Volume = NbdVolume;
+
+    fn with(&self, volumes: Vec<VolumeId>) -> Self {
+        Self { ops: Arc::clone(&self.ops), id: self.id, volumes }
+    }
+
+    fn outline(&self, record: &Mirror) -> Option<Outline> {
+        let state = self.ops.state();
+        (state.level >= Level::MIRROR_CARE).then(|| state.outline(record))
+    }
 
     fn record(&self) -> Result<Mirror> {
         if self.ops.cluster.is_stopping() {
@@ -183,6 +194,22 @@ impl Site for NodeSite {
             }
         });
         commit.await?
+    }
+
+    async fn provide(&self, wanted: &OutlinedVolume) -> Result<Option<VolumeId>> {
+        let (id, wanted) = (self.id, wanted.clone());
+        self.run(|ops, _| async move { provide(&ops, id, &wanted).await }).await
+    }
+
+    async fn release(&self, volumes: Vec<VolumeId>) {
+        for id in volumes.into_iter().filter(|id| self.ops.state().mirror_of(*id).is_none()) {
+            let site = self.with(vec![id]);
+            let released =
+                site.run(|ops, volumes| async move { Self::discard_all(&ops, &[&volumes[0]]).await });
+            if let Err(why) = released.await {
+                tracing::debug!("a volume keeps the points of the mirror that it has left: {why}");
+            }
+        }
     }
 
     async fn points(&self) -> Result<Points> {

@@ -132,7 +132,11 @@ async fn begin_rollback(
 ) -> Result<(), Refusal> {
     let check = || {
         let state = ops.state();
-        let is_due = |era| state.mirror_of(volume).is_some_and(|(_, mirror)| mirror.awaits_rollback(era, id));
+        let is_due = |era| {
+            state
+                .mirror_of(volume)
+                .is_some_and(|(_, mirror)| mirror.awaits_rollback(era, id) || mirror.lets_go(volume, id))
+        };
         match era {
             None => state.mirror_bars(volume).map_or(Ok(()), |why| Err(RefusalKind::InUse.with(why))),
             Some(era) if is_due(era) => Ok(()),

@@ -1,14 +1,19 @@
 //! The mirrors in the status: the cluster state, merged with what each node reports of the link.
 
+mod services;
+
 use std::collections::BTreeMap;
 
 use blkrepl_api::comparison::ComparisonView;
-use blkrepl_api::mirrors::{FarFindingView, LinkView, MirrorView, PassView, REDIAL_TIME_S, RecoveryView};
+use blkrepl_api::mirrors::{
+    FarFindingView, FarServiceView, LinkView, MirrorView, PassView, REDIAL_TIME_S, RecoveryView, ServiceGap,
+};
 use blkrepl_cluster::ClusterState;
-use blkrepl_cluster::mirrors::{Mirror, Role};
+use blkrepl_cluster::mirrors::{Mirror, Outline, OutlinedService, Role, VolumeKey};
 use blkrepl_core::types::NodeId;
 use blkrepl_mirror::{Report, Trouble, TroubleKind};
 
+use self::services::Sites;
 use crate::cluster::reports::{LinkReport, OwnReplicas};
 
 /// All mirrors. `now` is in seconds since 1970.
@@ -64,6 +69,12 @@ fn view(
     MirrorView {
         name: name.into(),
         volumes: state.mirrored_names(mirror),
+        service: mirror.roster.service.clone(),
+        joining: mirror.joining().filter_map(|id| Some(state.volumes.get(&id)?.name.clone())).collect(),
+        change: change(state, mirror),
+        waits: unfinished(state, mirror),
+        far_services: mirror.roster.far.as_ref().map(far_services),
+        service_gaps: service_gaps(state, name, mirror),
         role: mirror.role.into(),
         far_role: report.far_role.map(Into::into),
         far_nodes: mirror.far.nodes.iter().map(|node| node.name.clone()).collect(),
@@ -101,5 +112,65 @@ fn view(
             .as_ref()
             .map(|comparison| ComparisonView::of(comparison, state, mirror)),
         trouble: waits.or(others.into_iter().next().map(|why| why.text)),
+    }
+}
+
+/// The change of the volumes that the recovery point does not have yet, in words.
+fn change(state: &ClusterState, mirror: &Mirror) -> Option<String> {
+    type Named<'a> = Vec<(VolumeKey, &'a str)>;
+    let named =
+        |(key, id)| (key, state.volumes.get(&id).map_or("a deleted volume", |volume| volume.name.as_str()));
+    let (roster, own) = (&mirror.roster, Named::from_iter(mirror.keyed().into_iter().map(named)));
+    let (old, new): (Named<'_>, Named<'_>) = match &roster.far {
+        Some(far)
+            if matches!(mirror.role, Role::Standby { .. }) && own.iter().map(|one| one.0).ne(far.keys()) =>
+        {
+            (own, far.volumes.iter().map(|volume| (volume.key, volume.name.as_str())).collect())
+        }
+        _ if !roster.former.is_empty() => (roster.former.iter().copied().map(named).collect(), own),
+        _ => return None,
+    };
+    let only_in = |verb: &str, these: &Named<'_>, those: &Named<'_>| {
+        let only = these.iter().filter(|one| those.iter().all(|other| other.0 != one.0));
+        let names = Vec::from_iter(only.map(|one| one.1));
+        (!names.is_empty()).then(|| format!("{verb} {}", names.join(",")))
+    };
+    let parts = Vec::from_iter(only_in("adds", &new, &old).into_iter().chain(only_in("drops", &old, &new)));
+    Some(if parts.is_empty() { "rearranges them".into() } else { parts.join(" and ") })
+}
+
+/// Why the source sends no pass, if a command is overwriting one of its volumes.
+fn unfinished(state: &ClusterState, mirror: &Mirror) -> Option<String> {
+    let name = if mirror.role.is_standby() {
+        &mirror.roster.far.as_ref()?.volumes.iter().find(|volume| volume.is_unfinished)?.name
+    } else {
+        &state.volumes.get(mirror.roster.unfinished.first()?)?.name
+    };
+    Some(format!(
+        "volume {name} is unfinished at the source; the passes go on when the command that fills it has ended, so \
+         repeat that command if it was interrupted"
+    ))
+}
+
+fn far_services(far: &Outline) -> Vec<FarServiceView> {
+    let view = |one: &OutlinedService| FarServiceView {
+        name: one.name.clone(),
+        volumes: far.names_for(one),
+        is_enabled: one.is_enabled,
+    };
+    far.services.iter().filter(|service| service.is_bound).map(view).collect()
+}
+
+/// A superseded site counts as the standby, because a promotion would move the services to it.
+fn service_gaps(state: &ClusterState, name: &str, mirror: &Mirror) -> Vec<ServiceGap> {
+    let (own, far) = (&state.outline(mirror), mirror.roster.far.as_ref());
+    match (mirror.role, far) {
+        (Role::Source | Role::Leaving { .. }, standby) => {
+            Sites { name, source: own, standby, called: ["this site", "the far site"] }.gaps()
+        }
+        (Role::Dissolving, _) | (_, None) => Vec::new(),
+        (_, Some(source)) => {
+            Sites { name, source, standby: Some(own), called: ["the far site", "this site"] }.gaps()
+        }
     }
 }

@@ -106,6 +106,7 @@ finding_kinds! {
     MirrorBlocked = "mirror_blocked", Warn, Mirror, Fact, "mirror blocked";
     MirrorBehind = "mirror_behind", Warn, Mirror, Fact, "mirror behind";
     MirrorIncomplete = "mirror_incomplete", Warn, Mirror, Fact, "mirror incomplete";
+    MirrorServices = "mirror_services", Warn, Mirror, Risk, "services do not match";
     BackupFailed = "backup_failed", Warn, Volume, Fact, "backup failed";
     BackupOverdue = "backup_overdue", Warn, Volume, Fact, "backup overdue";
     ScheduleOverdue = "schedule_overdue", Warn, Volume, Fact, "snapshot overdue";
@@ -187,7 +188,7 @@ impl FindingKind {
         if self == Self::MirrorDiverged {
             return Level::MIRROR_CHOICES;
         }
-        if matches!(self, Self::MirrorDiffers | Self::MirrorFarSite) {
+        if matches!(self, Self::MirrorDiffers | Self::MirrorFarSite | Self::MirrorServices) {
             return Level::MIRROR_CARE;
         }
         if self.about() == About::Mirror {

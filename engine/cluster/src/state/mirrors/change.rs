@@ -10,7 +10,7 @@
 //! ```
 
 use blkrepl_core::mutation::{Mutation, mutated};
-use blkrepl_core::types::Fingerprint;
+use blkrepl_core::types::{Fingerprint, VolumeId};
 use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,7 @@ use super::record::{
     CommonPoint, Contact, Dials, FarNode, FarSite, Mirror, MirrorSettings, Pairing, Position, RecoveryPoint,
     Role,
 };
+use super::roster::{Keyed, Outline};
 use crate::level::Level;
 use crate::refused::Refused;
 
@@ -32,7 +33,7 @@ pub enum MirrorOp {
     Change { id: u128, change: Box<Change> },
 }
 
-/// A change of one mirror. The first eight and the last four are an operator's.
+/// A change of one mirror. The first eight and the last five are an operator's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant explains its fields")]
 pub enum Change {
@@ -70,6 +71,8 @@ pub enum Change {
     Compare { repairs: bool, time: u64 },
     /// Stop the comparison.
     StopComparing,
+    /// Give a source these volumes, and let it follow this service or none.
+    SetVolumes { volumes: Vec<VolumeId>, service: Option<String> },
 }
 
 impl Change {
@@ -77,9 +80,13 @@ impl Change {
     pub(crate) fn level(&self) -> Level {
         match self {
             Self::GiveUp(_) | Self::PromoteTo { .. } => Level::MIRROR_CHOICES,
-            Self::Compare { .. } | Self::StopComparing | Self::Step { step: Step::Compared(_), .. } => {
-                Level::MIRROR_CARE
-            }
+            Self::Compare { .. }
+            | Self::StopComparing
+            | Self::SetVolumes { .. }
+            | Self::Step {
+                step: Step::Compared(_) | Step::Outlined(_) | Step::Expect(_) | Step::Settle,
+                ..
+            } => Level::MIRROR_CARE,
             _ => Level::MIRRORS,
         }
     }
@@ -114,8 +121,15 @@ pub enum Step {
     Adopt { era: u64 },
     /// A standby has come so far.
     Advance(Position),
-    /// A pass has ended exact, and all volumes have the new recovery point [P25].
-    Arrive { position: Position, recovery: RecoveryPoint, common: CommonPoint },
+    /// A pass has ended exact, and all volumes have the new recovery point [P25]. The volumes that it has not carried
+    /// leave the mirror [P36]; those in `partial` have no whole state.
+    Arrive {
+        position: Position,
+        recovery: RecoveryPoint,
+        common: CommonPoint,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        partial: Vec<VolumeId>,
+    },
     /// A volume lacks the snapshot of the recovery point.
     LoseRecovery,
     /// The standby has the last state of a closed source, which now becomes a standby itself [P24].
@@ -124,6 +138,12 @@ pub enum Step {
     TakeOver { era: u64 },
     /// A comparison has come so far, here or at the far site. The greater record stays.
     Compared(Comparison),
+    /// The far site has these volumes and services, or tells none.
+    Outlined(Option<Outline>),
+    /// A standby has a volume for each of the source's. That ends the session.
+    Expect(Keyed),
+    /// The standby has the same volumes as this source, and no others.
+    Settle,
 }
 
 const STANDBY: Role = Role::Standby { has_handed: false };
@@ -169,7 +189,16 @@ impl Mirror {
                 next.comparison = Some(Comparison::asked(next.comparison, repairs, self.era, time));
             }
             (Change::StopComparing, _) => next.comparison.iter_mut().for_each(Comparison::stop),
-            (Change::Leave, Role::Source) => next.role = Role::Leaving { is_closed: false },
+            (Change::SetVolumes { volumes, service }, Role::Source) => {
+                next.set_volumes(name, &volumes)?;
+                next.roster.served.retain(|_| volumes == self.volumes);
+                (next.roster.follows, next.roster.service) = (service.is_some(), service);
+            }
+            (Change::SetVolumes { .. }, role) => {
+                let role = role.sentence(name);
+                return Err(Refused::WrongState(format!("{role}; only the source changes the volumes")));
+            }
+            (Change::Leave, Role::Source) => next.leave(name)?,
             (Change::Stay, Role::Leaving { .. }) => next.take_role(Role::Source, self.era),
             (Change::Promote, Role::Standby { .. }) if self.recovery.is_some() => {
                 next.take_role(Role::Promoting, self.era.saturating_add(1));
@@ -208,7 +237,7 @@ impl Mirror {
             (Change::Close, Role::Leaving { .. }) => next.role = Role::Leaving { is_closed: true },
             (Change::Close, Role::Yielding { .. }) => next.role = Role::Yielding { is_closed: true },
             (Change::Follow { era, recovery }, Role::Yielding { is_closed: true }) if era == self.era => {
-                (next.role, next.recovery, next.far_time) = (STANDBY, Some(recovery), None);
+                next.follow(recovery);
             }
             (Change::RolledBack { era }, Role::Promoting) if era == self.era => {
                 (next.role, next.recovery) = (Role::Source, None);
@@ -228,8 +257,27 @@ impl Mirror {
             (Change::Step { session, step }, _) if self.is_current(session) => next.take_step(step)?,
             (Change::Step { .. }, _) => return Err(Refused::Overtaken("another session has begun".into())),
         }
+        // A promotion or a deletion keeps the volumes of the recovery point [P36].
+        next.roster.next.retain(|_| next.role == STANDBY);
         next.comparison.iter_mut().filter(|comparison| comparison.era < next.era).for_each(Comparison::stop);
         next.check().map(|()| Some(next))
+    }
+
+    fn leave(&mut self, name: &str) -> Result<(), Refused> {
+        if !self.roster.former.is_empty() || !self.roster.unfinished.is_empty() {
+            return Err(Refused::WrongState(format!(
+                "the volumes of mirror {name} are being changed or restored; see `blkrepl mirror show {name}`"
+            )));
+        }
+        self.role = Role::Leaving { is_closed: false };
+        Ok(())
+    }
+
+    /// Becomes the standby. Content with an unfinished volume is no state to return to [P40].
+    fn follow(&mut self, recovery: RecoveryPoint) {
+        let is_whole = std::mem::take(&mut self.roster.unfinished).is_empty();
+        (self.role, self.recovery, self.far_time) = (STANDBY, is_whole.then_some(recovery), None);
+        self.roster.former.clear();
     }
 
     fn adjust(&mut self, Adjustment { every_s, alert_after_s, rate, is_paused, dials }: Adjustment) {
@@ -250,7 +298,7 @@ impl Mirror {
     /// Takes a role by an operator's word. That ends the session, and voids the position [P21].
     fn take_role(&mut self, role: Role, era: u64) {
         (self.role, self.era, self.position) = (role, era, None);
-        self.session = self.session.saturating_add(1);
+        self.end_session();
     }
 
     /// Admits a far node by its key, or by a token, which that uses up.
@@ -261,8 +309,10 @@ impl Mirror {
                 "the token has expired, or was used or replaced; `blkrepl mirror token` makes another".into(),
             ));
         }
-        // A new far site has not been compared.
-        self.comparison.take_if(|_| !self.far.knows(key));
+        if !self.far.knows(key) {
+            // What is known of the old far site does not hold for a new one.
+            (self.comparison, self.roster.far, self.roster.has_lost) = (None, None, false);
+        }
         self.far.pairing.take_if(|pairing| is_invited || matches!(pairing, Pairing::Joining { .. }));
         Ok(())
     }
@@ -288,7 +338,18 @@ impl Mirror {
                 (self.role, self.era, self.position) = (STANDBY, era, None);
             }
             (Step::Advance(position), STANDBY) => (self.position, self.is_blank) = (Some(position), false),
-            (Step::Arrive { position, recovery, common }, STANDBY) => {
+            (Step::Outlined(far), role) => {
+                if let Some(far) = far.as_ref().filter(|_| role == STANDBY) {
+                    self.roster.service.clone_from(&far.service);
+                }
+                self.roster.far = far;
+            }
+            (Step::Expect(volumes), STANDBY) => self.expect(volumes),
+            (Step::Settle, _) => self.roster.former.clear(),
+            (Step::Arrive { position, recovery, common, .. }, STANDBY) => {
+                if !self.roster.next.is_empty() {
+                    self.take_volumes(self.carried());
+                }
                 (self.position, self.recovery, self.common) = (Some(position), Some(recovery), Some(common));
             }
             (Step::LoseRecovery, STANDBY) => self.recovery = None,

@@ -44,7 +44,7 @@ pub enum ComparisonState {
     /// It goes on whenever the link is up.
     #[default]
     Running,
-    /// An operator has stopped it, or the sites have changed their roles.
+    /// An operator has stopped it, or the sites have changed their roles or volumes.
     Stopped,
     /// It has reached the end of the last volume.
     Finished,
@@ -71,6 +71,20 @@ impl Comparison {
 
     pub(super) fn stop(&mut self) {
         self.state = self.state.max(ComparisonState::Stopped);
+    }
+
+    /// Stops it, because the mirror's volumes change. `moved` gives the new place of each volume that stays.
+    pub(super) fn rearrange(&mut self, moved: impl Fn(usize) -> Option<usize>) {
+        (self.number, self.state) = (self.number.saturating_add(1), ComparisonState::Stopped);
+        self.flaws.retain_mut(|flaw| {
+            let total = if flaw.is_unreadable { &mut self.unreadable } else { &mut self.differing };
+            let place = moved(flaw.start.volume);
+            match place {
+                Some(place) => flaw.start.volume = place,
+                None => *total = total.saturating_sub(flaw.count),
+            }
+            place.is_some()
+        });
     }
 
     /// True until it has ended.

@@ -85,8 +85,7 @@ impl ClusterState {
 
     /// The services that use a mirror's volumes, with their names.
     pub fn services_on<'a>(&'a self, mirror: &'a Mirror) -> impl Iterator<Item = (&'a String, &'a Service)> {
-        let uses =
-            |service: &Service| self.volumes_of(service).any(|volume| mirror.volumes.contains(&volume.id));
+        let uses = |service: &Service| self.volumes_of(service).any(|volume| mirror.owns(volume.id));
         self.services.by_name.iter().filter(move |(_, service)| uses(service))
     }
 

@@ -4,6 +4,9 @@
 //! ```text
 //! record      what a site knows of a mirror
 //! comparison  the part of the record about `mirror verify`
+//! roster      the part of the record about which volumes and services belong to the mirror
+//! volumes     the rules by which the volumes change
+//! outline     what this site tells the far site of its volumes and services
 //! change      the commands that change the record, and the rules of the roles
 //! gate        what the role means for clients and services
 //! ```
@@ -11,9 +14,14 @@
 mod change;
 mod comparison;
 mod gate;
+mod outline;
 mod record;
+mod roster;
+mod volumes;
 
 use std::collections::BTreeSet;
+
+use blkrepl_core::types::{NodeId, REPLICAS_MAX, VolumeId};
 
 pub use self::change::{Adjustment, Change, MirrorOp, Step};
 pub use self::comparison::{Comparison, ComparisonState, FLAWS_MAX, Flaw};
@@ -22,6 +30,7 @@ pub use self::record::{
     CommonPoint, Contact, Cursor, Dials, FarNode, FarSite, Mirror, MirrorSettings, Pairing, Pass, Position,
     RecoveryPoint, Role, Start,
 };
+pub use self::roster::{Keyed, OFFER_LABEL, Outline, OutlinedService, OutlinedVolume, Roster, VolumeKey};
 use super::ClusterState;
 use crate::level::Level;
 use crate::refused::Refused;
@@ -32,8 +41,8 @@ pub const MIRRORS_MAX: usize = 32;
 impl ClusterState {
     /// The mirror that has this volume, with its name.
     #[must_use]
-    pub fn mirror_of(&self, volume: blkrepl_core::types::VolumeId) -> Option<(&str, &Mirror)> {
-        let found = self.mirrors.iter().find(|(_, mirror)| mirror.volumes.contains(&volume));
+    pub fn mirror_of(&self, volume: VolumeId) -> Option<(&str, &Mirror)> {
+        let found = self.mirrors.iter().find(|(_, mirror)| mirror.owns(volume));
         found.map(|(name, mirror)| (name.as_str(), mirror))
     }
 
@@ -49,22 +58,40 @@ impl ClusterState {
         mirror.volumes.iter().filter_map(|id| Some(self.volumes.get(id)?.name.clone())).collect()
     }
 
-    /// The nodes through which the far site reaches a mirror: those with a replica of its first volume.
+    /// The nodes that may carry a mirror's link: those with a replica of its first volume. While the volumes change,
+    /// both the old and the new first volume count, so that the far site learns of the new nodes from the old ones.
+    #[must_use]
+    pub fn link_carriers(&self, mirror: &Mirror) -> Vec<NodeId> {
+        let [former, next] =
+            [&mirror.roster.former, &mirror.roster.next].map(|all| all.first().map(|(_, id)| id));
+        let firsts =
+            [former, mirror.volumes.first(), next].into_iter().filter_map(|id| self.volumes.get(id?));
+        let (nodes, mut seen) = (firsts.flat_map(|first| &first.replicas).map(|at| at.node), BTreeSet::new());
+        nodes.filter(|node| seen.insert(*node)).take(REPLICAS_MAX).collect()
+    }
+
+    /// Those nodes, as the far site knows them.
     #[must_use]
     pub fn link_nodes(&self, mirror: &Mirror) -> Vec<FarNode> {
-        let replicas =
-            mirror.volumes.first().and_then(|id| self.volumes.get(id)).map(|first| &first.replicas);
         let of = |node| {
             let (record, key) = (self.nodes.get(&node)?, *self.security.as_ref()?.nodes.get(&node)?);
             Some(FarNode { name: record.name.clone(), key, address: record.addrs.control.clone() })
         };
-        replicas.into_iter().flatten().filter_map(|replica| of(replica.node)).collect()
+        self.link_carriers(mirror).into_iter().filter_map(of).collect()
     }
 
     /// Takes the volumes that no longer exist out of their mirrors. Only a recovery of the cluster drops such volumes.
     pub fn forget_gone_mirrors(&mut self) {
         let volumes = &self.volumes;
         self.mirrors.retain(|_, mirror| {
+            let left =
+                |all: Keyed| Vec::from_iter(all.into_iter().filter(|(_, id)| volumes.contains_key(id)));
+            if self.level >= Level::MIRROR_CARE && !mirror.owned().all(|id| volumes.contains_key(&id)) {
+                let (kept, next) = (left(mirror.keyed()), left(mirror.carried()));
+                mirror.roster.has_lost |= kept.len() < mirror.volumes.len();
+                mirror.take_volumes(kept);
+                mirror.expect(next);
+            }
             mirror.volumes.retain(|id| volumes.contains_key(id));
             !mirror.volumes.is_empty()
         });
@@ -76,7 +103,7 @@ impl ClusterState {
             mirror.check()?;
             let is_sound = self.level >= Level::MIRRORS
                 && ids.insert(mirror.id)
-                && mirror.volumes.iter().all(|id| self.volumes.contains_key(id) && volumes.insert(*id));
+                && mirror.owned().all(|id| self.volumes.contains_key(&id) && volumes.insert(id));
             if !is_sound {
                 return Err(Refused::Invalid("a mirror does not fit the level or the volumes".into()));
             }

@@ -5,11 +5,9 @@ use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
 
 use super::comparison::{Comparison, FLAWS_MAX};
+use super::roster::{MIRRORED_MAX, Roster, is_list};
 use crate::refused::Refused;
 use crate::state::{ADDR_LEN_MAX, NAME_LEN_MAX};
-
-/// Maximum number of volumes of one mirror.
-const MIRRORED_MAX: usize = 64;
 
 /// The longest time between two passes, and the longest promised age, in seconds.
 const SECONDS_MAX: u64 = 366 * 24 * 3600;
@@ -23,7 +21,7 @@ const RATE_MIN: u64 = 10_000;
 pub struct Mirror {
     /// Random, and the same at both sites.
     pub id: u128,
-    /// The volumes, in the same order at both sites. Never empty.
+    /// The volumes, in the same order at both sites. Never empty. At a standby, those of the recovery point.
     pub volumes: Vec<VolumeId>,
     /// The settings, which the sites keep equal.
     pub settings: MirrorSettings,
@@ -50,6 +48,9 @@ pub struct Mirror {
     /// The newest comparison of the sites.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comparison: Option<Comparison>,
+    /// What lets the volumes change, and the services of both sites.
+    #[serde(default, skip_serializing_if = "Roster::is_empty")]
+    pub roster: Roster,
 }
 
 /// What a site does with the volumes of a mirror.
@@ -211,7 +212,7 @@ pub struct Pass {
 /// A block of one of a mirror's volumes. A pass goes through them in ascending order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Cursor {
-    /// The place of the volume in [`Mirror::volumes`].
+    /// The place of the volume in [`Mirror::carried`].
     pub volume: usize,
     /// The block.
     pub block: u64,
@@ -247,6 +248,7 @@ impl Mirror {
             position,
             contact,
             comparison,
+            roster: Roster::default(),
         }
     }
 
@@ -262,6 +264,9 @@ impl Mirror {
             || lineages.map(Vec::len).chain([self.volumes.len()]).any(|count| count > MIRRORED_MAX)
         {
             return Err(Refused::Invalid(format!("a mirror has 1 to {MIRRORED_MAX} volumes")));
+        }
+        if !is_list(self.volumes.iter()) || !self.roster.fits(self.volumes.len()) {
+            return Err(Refused::Invalid("a mirror names each volume once, and only by a plain name".into()));
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use blkrepl_tests::status::{items, text};
 use serde_json::Value;
 
 use super::nodes::VALID;
-use super::{checksums, snapshots};
+use super::{checksums, placement, snapshots};
 use crate::faults::locked;
 use crate::faults::operator::Operator;
 use crate::faults::world::Site::{Far, Near};
@@ -63,6 +63,27 @@ pub(super) fn rehearse(operator: &mut Operator<'_>) -> Result<()> {
     let images = world.read_group(Far, &world.shop, "-test")?;
     world.shop.check(&images, world.shop.since_audit()).context("the rehearsal")?;
     operator.discard(Far, &names)
+}
+
+/// A copy of a snapshot joins the mirror in any place, and leaves it again. The standby keeps that copy.
+pub(super) fn change_volumes(operator: &mut Operator<'_>) -> Result<()> {
+    let world = operator.world;
+    let _turn = locked(&world.shop.turn);
+    let snapshot = snapshots::borrow(operator, &world.shop)?;
+    let line = format!("volume create guest --from db@{} {}", snapshot.name, placement(operator, 2));
+    operator.make(Near, &line, &["guest"])?;
+    let content = snapshot.images[0].clone();
+    locked(&world.shop.snapshots).push(snapshot);
+    for volumes in [operator.pick(&["guest,db,wal", "wal,guest,db", "db,wal,guest"]), "db,wal"] {
+        operator.must(Near, &format!("mirror set shop --volumes {volumes}"))?;
+        let has_them = |mirror: &Value| {
+            items(&mirror["volumes"]).iter().map(text).eq(volumes.split(',')) && mirror["change"].is_null()
+        };
+        [Far, Near].into_iter().try_for_each(|site| world.wait_mirror(site, volumes, has_them).map(drop))?;
+    }
+    check_recovery_point(operator)?;
+    world.read(Far, "guest")?.check_equals(&content).context("the volume that has left the mirror")?;
+    [Near, Far].into_iter().try_for_each(|site| operator.discard(site, &["guest"]))
 }
 
 /// Ends the mirror, and makes a new one of the same name between the same volumes.

@@ -81,6 +81,7 @@ plays! {
     mirror::pause_mirror: Mirror "mirror";
     mirror::compare_sites: Mirror "mirror";
     mirror::rehearse: Mirror "mirror";
+    mirror::change_volumes: Mirror "mirror";
     mirror::rebuild_mirror: Mirror "mirror";
     mirror::recover_standby: Mirror "mirror";
     mirror::switch: Roles "mirror";

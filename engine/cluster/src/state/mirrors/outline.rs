@@ -1,0 +1,57 @@
+//! Makes the outline of this site, which the far site gets in each round.
+
+use std::collections::BTreeMap;
+
+use super::record::Mirror;
+use super::roster::{OUTLINED_MAX, Outline, OutlinedService, OutlinedVolume};
+use crate::state::ClusterState;
+use crate::state::services::every_node::base_name;
+use crate::state::services::record::Service;
+
+impl ClusterState {
+    /// The services that run only while this site is the source of the mirror.
+    pub(super) fn services_bound_to(&self, mirror: &Mirror) -> BTreeMap<&String, &Service> {
+        self.services_on(mirror).flat_map(|(name, _)| self.services.downstream(base_name(name))).collect()
+    }
+
+    /// This site's volumes and services, as far as they have to do with the mirror.
+    #[must_use]
+    pub fn outline(&self, mirror: &Mirror) -> Outline {
+        let (roster, keyed, bound) = (&mirror.roster, mirror.all_keyed(), self.services_bound_to(mirror));
+        let volume = |(key, id)| {
+            let (volume, is_unfinished) = (self.volumes.get(&id)?, roster.unfinished.contains(&id));
+            Some(OutlinedVolume {
+                key,
+                name: volume.name.clone(),
+                size: volume.geometry.size(),
+                is_unfinished,
+            })
+        };
+        let is_told = |(name, _): &(&String, &Service)| {
+            bound.contains_key(name)
+                || roster.served.iter().chain(&roster.service).any(|known| known == *name)
+                || roster
+                    .far
+                    .iter()
+                    .flat_map(|far| &far.services)
+                    .any(|far| far.is_bound && far.name == **name)
+        };
+        let key_of = |volume| keyed.iter().find(|(_, id)| *id == volume).map(|(key, _)| *key);
+        let service = |(name, service): (&String, &Service)| OutlinedService {
+            name: name.clone(),
+            volumes: self.volumes_of(service).filter_map(|volume| key_of(volume.id)).collect(),
+            has_others: self.volumes_of(service).any(|volume| !mirror.owns(volume.id)),
+            is_bound: bound.contains_key(name),
+            is_enabled: service.enabled,
+            is_suspended: self.services.leaves_alone(service),
+            has_node: self.services.hosts.iter().any(|node| self.is_meant_for(service, *node)),
+            has_served: roster.served.contains(name),
+        };
+        Outline {
+            volumes: mirror.carried().into_iter().filter_map(volume).collect(),
+            is_changing: !roster.next.is_empty(),
+            service: roster.service.clone(),
+            services: self.services.described().filter(is_told).take(OUTLINED_MAX).map(service).collect(),
+        }
+    }
+}
