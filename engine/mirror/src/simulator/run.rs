@@ -5,7 +5,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-use blkrepl_cluster::mirrors::{Adjustment, Change, Dials, FarSite, Mirror, MirrorSettings, Pairing, Role};
+use blkrepl_cluster::mirrors::{
+    Adjustment, Change, Dials, FarSite, Mirror, MirrorSettings, Pairing, Role, Start,
+};
 use blkrepl_core::types::VolumeId;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
@@ -171,13 +173,14 @@ impl Run {
             572..584 if task < self.tasks.len() => {
                 self.tasks[task].frozen_until = self.step + self.below(500)
             }
-            584..600 => self.strike(site),
+            584..600 => self.strike(site, self.below(if self.damages { 16 } else { 9 })),
             600..612 if self.damages => self.set_back(site),
             612..640 => give_up(&mut self.world.borrow_mut(), site),
             640..644 => self.rot(site),
             644..656 if self.rearranges => self.change_volumes(site),
             656..672 if self.rearranges => self.restore(site),
             672..800 => self.world.borrow_mut().sites[site].set_unfinished(Vec::new()),
+            800..950 if self.damages && !self.rearranges && self.is_loose(site) => self.strike(site, 9),
             _ => {}
         }
     }
@@ -259,10 +262,19 @@ impl Run {
         }
     }
 
-    /// A fault within a site.
-    fn strike(&mut self, site: usize) {
+    /// True if the far site may have blocks that were written here after the point of its position [P22].
+    fn is_loose(&self, site: usize) -> bool {
+        let world = self.world.borrow();
+        let Some(Mirror { position: Some(at), common, .. }) = world.sites[1 - site].record() else {
+            return false;
+        };
+        common.is_none_or(|common| at.start != Start::Base(common.far))
+    }
+
+    /// A fault within a site. From the kind 9 on, it may destroy data.
+    fn strike(&mut self, site: usize, kind: usize) {
         let world = &mut *self.world.borrow_mut();
-        let (kind, at) = (world.below(if self.damages { 16 } else { 9 }), index_of(world.any_volume(site)));
+        let at = index_of(world.any_volume(site));
         let (lineage, mut keeps) = (world.rng.next_u32().into(), world.rng.next_u64());
         let cluster = &mut world.sites[site];
         let (applied, volume) = (cluster.log.len(), &mut cluster.volumes[at]);
