@@ -31,7 +31,7 @@ pub struct MirrorView {
     /// The change of its volumes that the recovery point does not have yet, such as `adds logs`.
     #[serde(default)]
     pub change: Option<String>,
-    /// Why the source sends no pass for now.
+    /// Why the source sends no pass, while one of its volumes is unfinished.
     #[serde(default)]
     pub waits: Option<String>,
     /// The far site's services on the mirror's volumes, as of the last contact; `null` if it tells none.

@@ -110,11 +110,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             let far_findings = Some(vec![crate::mirrors::FarFindingView { kind, text }]);
             status.mirrors.push(MirrorView { far_findings, ..mirror(MirrorRole::Source, Some(45)) });
         }
-        K::MirrorServices => {
-            let (text, advice) = ("service db would run nowhere".into(), "create it at the far site".into());
-            let service_gaps = vec![crate::mirrors::ServiceGap { text, advice, bars_switch: true }];
-            status.mirrors.push(MirrorView { service_gaps, ..mirror(MirrorRole::Source, Some(45)) });
-        }
+        K::MirrorServices => status.mirrors.push(mirror_with_gap()),
         K::MirrorBehind => status.mirrors.push(mirror(MirrorRole::Source, Some(900))),
         K::MirrorIncomplete => status.mirrors.push(mirror(MirrorRole::Source, None)),
         K::MirrorPaused => {
@@ -162,4 +158,10 @@ pub fn all() -> impl Iterator<Item = (K, StatusView, String)> {
         let phrase = status.judged().groups().find(|group| group[0].is(kind)).map(super::HealthView::phrase);
         (kind, status, phrase.unwrap_or_else(|| panic!("the sample of {kind:?} has no such finding")))
     })
+}
+
+fn mirror_with_gap() -> MirrorView {
+    let (text, advice) = ("service db would run nowhere".into(), "create it at the far site".into());
+    let service_gaps = vec![crate::mirrors::ServiceGap { text, advice, bars_switch: true }];
+    MirrorView { service_gaps, ..mirror(MirrorRole::Source, Some(45)) }
 }

@@ -47,8 +47,8 @@ pub(super) async fn provide(
     }
     let created = async { create(ops, &request(&state, name, mirror, wanted)?).await }.await;
     created.map_err(|why| {
-        let command = by_hand(volume);
-        why.reworded(|why| format!("the standby needs a new volume; type there {command} with --pool or --disk, or mend this: {why}"))
+        let advice = format!("type there {} with --pool or --disk", by_hand(volume));
+        why.reworded(|why| format!("the standby needs a new volume; {advice}, or mend this: {why}"))
     })?;
     Ok(ops.state().volume_by_name(volume).filter(is_meant).map(|volume| volume.id))
 }
