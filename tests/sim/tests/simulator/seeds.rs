@@ -59,6 +59,11 @@ fn some_seeds_of_each_simulator_are_clean() -> Result<()> {
 }
 
 #[test]
+fn a_node_may_lose_its_store_before_it_is_admitted() -> Result<()> {
+    output(SIM_CONTROL, "--services --first 9216753").map(drop)
+}
+
+#[test]
 #[ignore = "many seeds: tests/run"]
 fn whole_clusters() -> Result<()> {
     many_seeds(SIM, "", 1400)

@@ -162,6 +162,10 @@ impl World<'_> {
                 ClusterOp::Invite { name, kind: NodeKind::Data, key, now: 0, expires: 1, vote_only: false };
             return self.submit(at, "invite", op);
         };
+        // With the store that it has now and an unused token, it would be a new node and no outcast.
+        if self.outcast == Some(id.0) {
+            return;
+        }
         if !self.cluster.machines.contains_key(&id.0) {
             let clock = Clock::new(self.cluster.now.get(), S, 0);
             self.cluster.add_joining(id.0, clock, cluster, 0);
