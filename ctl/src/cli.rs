@@ -150,7 +150,11 @@ pub fn tree() -> clap::Command {
 /// Parses this process' command line and runs the command. `passed` are the sockets from a service manager, which only
 /// `serve` uses. Wrong usage ends the process with exit code 2.
 pub fn main(passed: anyhow::Result<Vec<Passed>>) -> ExitCode {
-    let parsed = tree().try_get_matches().and_then(|mut found| Cli::from_arg_matches_mut(&mut found));
+    let parsed = tree().try_get_matches().or_else(|error| {
+        let words = commands::backup::with_volume_last(std::env::args_os().collect());
+        words.and_then(|words| tree().try_get_matches_from(words).ok()).ok_or(error)
+    });
+    let parsed = parsed.and_then(|mut found| Cli::from_arg_matches_mut(&mut found));
     let cli = parsed.unwrap_or_else(|error| commands::check::exit_for(&error, &tree()));
     let invocation = cli.invocation();
     invocation.exit_code(cli.command.run(&invocation, passed))

@@ -431,7 +431,8 @@ fn control_values() -> Vec<Seed> {
     let pool =
         ClusterOp::Pool(PoolOp::Add { name: "fast".into(), nodes: vec![control::member(1).node], backing });
     let keep = "24x1h,7x1d".parse().expect("a retention");
-    let schedule = blkrepl_cluster::Schedule { volumes: vec![volume], keep, freeze: true, since: 1 };
+    let schedule =
+        blkrepl_cluster::Schedule { service: None, volumes: vec![volume], keep, freeze: true, since: 1 };
     let schedule = ClusterOp::Schedule(blkrepl_cluster::ScheduleOp::Set(schedule));
     let mut raised = control::founded();
     apply(&mut raised, LogIndex(90), control::command(90, raise.clone()));

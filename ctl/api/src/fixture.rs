@@ -3,15 +3,16 @@
 #![allow(missing_docs, clippy::unwrap_used, clippy::new_without_default, reason = "only tests use it")]
 
 use blkrepl_cluster::mirrors::{self, Dials, FarSite, Mirror, MirrorSettings};
-use blkrepl_cluster::state::backups::{BackupRecord, BackupRun};
+use blkrepl_cluster::state::backups::{Failure, Holding, Target};
 use blkrepl_core::types::VolumeSettings;
 use blkrepl_core::types::{ReplicaState, Role, VolumeId};
 use blkrepl_snapshots::{Inventory, ListedPoint, Origin, Point, PointId, PointKind};
 use serde_json::{Map, Value, json};
 
+use crate::backups::{BackupStatus, TargetStatus};
 use crate::events::EventRecord;
 use crate::mirrors::{LinkView, MirrorRole, MirrorView, RecoveryView};
-use crate::protection::{BackupStatus, PointsSummary, ScheduleStatus, SnapshotStatus};
+use crate::protection::{PointsSummary, ScheduleStatus, SnapshotStatus};
 use crate::verify::{FlawedBytes, LastResult, RunState, Summary};
 use crate::{Durability, ReplicaView, ResyncView, SharingWord, StatusView, VolumeView};
 
@@ -96,14 +97,21 @@ pub fn snapshots(inventory: &Inventory) -> SnapshotStatus {
 
 /// An hourly schedule that is on time.
 pub fn schedule() -> ScheduleStatus {
-    ScheduleStatus { keep: "24x1h".into(), every: "1h".into(), is_overdue: false, evicted_age_s: None }
+    ScheduleStatus {
+        keep: "24x1h".into(),
+        with: Vec::new(),
+        every: "1h".into(),
+        is_overdue: false,
+        evicted_age_s: None,
+    }
 }
 
 /// A daily backup that has succeeded `age_s` ago. With a `failure`, a later one has failed just now.
 pub fn backup(age_s: u64, failure: Option<&str>) -> BackupStatus {
-    let run = |time| BackupRun { time, place: "/mnt/backup".into() };
-    let failed = failure.map(|why| (run(age_s), why.into()));
-    BackupStatus::of(&BackupRecord { last: Some(run(0)), failed, interval_s: Some(86_400) }, age_s)
+    let failed = failure.map(|why| Failure { time: age_s, why: why.into(), is_repeated: false });
+    let holding = Holding { times: vec![0], count: 1, proven: Some(0), ..Holding::default() };
+    let target = Target { holding, failed, interval_s: Some(86_400), ..Target::default() };
+    BackupStatus::sum(vec![TargetStatus::of("/mnt/backup".into(), None, target, false, age_s)])
 }
 
 /// Gives a volume two snapshots that fill 12% of their room, and a backup that is 3 h 5 min old.

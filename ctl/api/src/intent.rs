@@ -7,6 +7,7 @@ use blkrepl_cluster::notify::Settings;
 use blkrepl_cluster::pools::{Backing, PoolLimits, Site};
 use serde::{Deserialize, Serialize};
 
+use crate::plans::PlanSpec;
 use crate::schedules::ScheduleView;
 
 /// The reply to `intent`. It holds secrets, so only operators get it.
@@ -33,6 +34,9 @@ pub struct IntentView {
     pub snapshot_limit: BTreeMap<String, u64>,
     /// The snapshot schedules.
     pub schedules: Vec<ScheduleView>,
+    /// The backup plans, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub plans: BTreeMap<String, PlanSpec>,
     /// Why the node has no quorum, so that its view may be out of date; `null` if it has one.
     pub no_quorum: Option<String>,
 }
@@ -77,6 +81,12 @@ impl IntentView {
                 .filter_map(|volume| Some((volume.name.clone(), volume.geometry.store()?.size)))
                 .collect(),
             schedules: ScheduleView::all(state),
+            plans: state
+                .plans
+                .by_name
+                .iter()
+                .map(|(name, plan)| (name.clone(), PlanSpec::of(state, plan)))
+                .collect(),
             notify: state.outbox.as_ref().map(|outbox| outbox.settings.clone()),
             stopped: services()
                 .filter(|(_, service)| !service.enabled)

@@ -11,7 +11,8 @@
 //! events, facts, mirrors, notify, paths, schedules, security, services, settings, snapshots, storage, verify, why
 //!                           the types of one topic each, and their texts
 //! spec, differences         the description of a volume; how something that exists differs from its description
-//! protection                a volume's snapshots and its last backup, as part of a status
+//! protection, backups       a volume's snapshots and its backups, as part of a status
+//! plans                     backup plans
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
 //! health/                   judges a status: the findings that every view shows
@@ -22,13 +23,14 @@
 //! overview/                 a status at a glance, for `status --watch` and the web page
 //! checksums                 what the checksums of a replica cover and have found
 //! severity                  the scale on which events and states are rated
-//! size, time, table         sizes, durations and tables as people write and read them
+//! size, time, when, table   sizes, durations, dates and tables as people write and read them
 //! fixture                   sample clusters for tests
 //! ```
 
 #![forbid(unsafe_code)]
 
 mod admin;
+pub mod backups;
 pub mod checksums;
 pub mod client;
 pub mod comparison;
@@ -48,6 +50,7 @@ pub mod notify;
 pub mod overview;
 mod path_table;
 pub mod paths;
+pub mod plans;
 pub mod protection;
 pub mod refusal;
 pub mod render;
@@ -67,6 +70,7 @@ mod summary;
 pub mod table;
 pub mod time;
 pub mod verify;
+pub mod when;
 pub mod why;
 
 pub use admin::Admin;

@@ -1,7 +1,6 @@
-//! A volume's snapshots and its last backup, as the status shows them: a few figures each, and their lines of text.
+//! A volume's snapshots and its schedule, as the status shows them: a few figures each, and their lines of text.
 
 use blkrepl_cluster::history::EntryKind;
-use blkrepl_cluster::state::backups::{BackupRecord, BackupRun};
 use blkrepl_cluster::{ClusterState, Schedule, VolumeRecord};
 use blkrepl_snapshots::{Inventory, Origin, Point, PointKind, Rollback};
 use serde::{Deserialize, Serialize};
@@ -78,6 +77,9 @@ pub struct DatedPoint {
 pub struct ScheduleStatus {
     /// Its retention, such as `24x1h,7x1d`.
     pub keep: String,
+    /// The names of its other volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub with: Vec<String>,
     /// The time from one snapshot to the next, such as `1h`.
     pub every: String,
     /// The next snapshot should have been made by now. False while the snapshots are not known.
@@ -85,32 +87,6 @@ pub struct ScheduleStatus {
     /// The seconds since a recent eviction, if neither the space nor the schedule was changed since. A schedule deletes
     /// its evicted snapshots, so the points do not tell of them for long.
     pub evicted_age_s: Option<u64>,
-}
-
-/// What the cluster has on record about the backups of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupStatus {
-    /// The last backup that has succeeded.
-    pub last: Option<DatedBackup>,
-    /// The last backup, if it has failed.
-    pub failed: Option<DatedBackup>,
-    /// Why it has failed.
-    pub failure: Option<String>,
-    /// The seconds from one backup to the next, if known.
-    pub interval_s: Option<u64>,
-    /// The next backup should have ended by now.
-    pub is_overdue: bool,
-}
-
-/// One run of a backup, and its age.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DatedBackup {
-    /// Where it was written.
-    pub place: String,
-    /// The instant that it holds, or at which it has failed, in seconds since 1970.
-    pub time: u64,
-    /// The seconds since then.
-    pub age_s: u64,
 }
 
 /// True of a time that only a clock explains which has stepped. It must not keep anything from being overdue.
@@ -250,6 +226,7 @@ impl ScheduleStatus {
         let age = evicted.filter(|time| *time >= schedule.since).map(|time| now.saturating_sub(time));
         Some(Self {
             keep: schedule.keep.to_string(),
+            with: state.scheduled_names(schedule).into_iter().filter(|name| *name != volume.name).collect(),
             every: schedule.keep.interval_text(),
             is_overdue: is_known && now > due,
             evicted_age_s: age.filter(|age| *age < RECENT_SECONDS_MIN.max(2 * schedule.keep.interval())),
@@ -260,47 +237,6 @@ impl ScheduleStatus {
     pub fn line(&self) -> String {
         let late = if self.is_overdue { "; the next snapshot is overdue" } else { "" };
         format!("schedule: every {}, keeps {}{late}", self.every, self.keep)
-    }
-}
-
-impl BackupStatus {
-    /// The status of a record. `now` is in seconds since 1970.
-    pub fn of(record: &BackupRecord, now: u64) -> Self {
-        let dated = |run: &BackupRun| DatedBackup {
-            place: run.place.clone(),
-            time: run.time,
-            age_s: now.saturating_sub(run.time),
-        };
-        Self {
-            last: record.last.as_ref().map(dated),
-            failed: record.failed.as_ref().map(|(run, _)| dated(run)),
-            failure: record.failed.as_ref().map(|(_, why)| why.clone()),
-            interval_s: record.interval_s,
-            is_overdue: record.overdue_at().is_some_and(|at| {
-                now > at || record.last.as_ref().is_some_and(|last| is_in_future(last.time, now))
-            }),
-        }
-    }
-
-    /// One line, such as "last backup: 3 h 5 min ago, to /mnt/backup".
-    pub fn line(&self) -> String {
-        let told = |run: &DatedBackup| format!("{} ago, to {}", span(run.age_s), run.place);
-        let mut line = format!("last backup: {}", self.last.as_ref().map_or_else(|| "none".into(), told));
-        if self.is_overdue {
-            line += "; the next is overdue";
-        }
-        if let Some(failed) = &self.failed {
-            line += &format!("; an attempt failed {} ago", span(failed.age_s));
-        }
-        line
-    }
-
-    /// The same for a table, such as "3 h 5 min ago".
-    pub fn cell(&self) -> String {
-        match &self.last {
-            Some(last) if self.failed.is_none() => format!("{} ago", span(last.age_s)),
-            _ => "failed".into(),
-        }
     }
 }
 
@@ -371,7 +307,7 @@ mod tests {
         let mut volume = state.volumes[&VOL].clone();
         assert_eq!(ScheduleStatus::of(&state, &volume, None, 0), None);
         let keep = "24x1h".parse().unwrap();
-        state.schedules.push(Schedule { volumes: vec![VOL], keep, freeze: false, since: 100 });
+        state.schedules.push(Schedule { service: None, volumes: vec![VOL], keep, freeze: false, since: 100 });
         assert!(ScheduleStatus::of(&state, &volume, None, 9000).unwrap().is_overdue, "it has no space");
         volume.geometry = volume.geometry.with_store(Some(Store { id: 1, size: 8 * MIB }));
         let points = PointsSummary { last_scheduled: Some(1000), ..PointsSummary::default() };
@@ -392,19 +328,5 @@ mod tests {
         assert_eq!(of(&state, None, 400 + 86_400).evicted_age_s, None);
         let freed = Some(PointsSummary::of(&inventory(&[PointKind::Snapshot], MIB), 0));
         assert!(SnapshotStatus::of(0, freed, true, Some(&of(&state, None, 1000))).is_low);
-    }
-
-    #[test]
-    fn a_backup_may_be_late_by_half_its_interval() {
-        let run = |time| BackupRun { time, place: "/mnt".into() };
-        let mut record = BackupRecord { last: Some(run(0)), failed: None, interval_s: Some(7200) };
-        let told = |record: &BackupRecord, now| {
-            let status = BackupStatus::of(record, now);
-            format!("{} | {}", status.cell(), status.line())
-        };
-        assert_eq!(told(&record, 10_800), "3 h 0 min ago | last backup: 3 h 0 min ago, to /mnt");
-        assert!(told(&record, 10_801).ends_with("to /mnt; the next is overdue"));
-        (record.last, record.failed) = (None, Some((run(5), "full".into())));
-        assert_eq!(told(&record, 50), "failed | last backup: none; an attempt failed 45 s ago");
     }
 }

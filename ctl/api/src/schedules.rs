@@ -8,6 +8,9 @@ use crate::table::table;
 /// One schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleView {
+    /// The service whose volumes it follows; absent if it names volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
     /// Names of its volumes.
     pub volumes: Vec<String>,
     /// Which snapshots are kept.
@@ -22,6 +25,7 @@ impl ScheduleView {
     /// All schedules, sorted by their volumes.
     pub fn all(state: &ClusterState) -> Vec<Self> {
         let views = state.schedules.iter().map(|schedule| Self {
+            service: schedule.service.clone(),
             volumes: state.scheduled_names(schedule),
             keep: schedule.keep.clone(),
             freeze: schedule.freeze,
@@ -41,7 +45,8 @@ pub fn list(schedules: &[ScheduleView]) -> String {
     }
     let row = |one: &ScheduleView| {
         let freeze = if one.freeze { "yes" } else { "no" };
-        vec![one.volumes.join(","), one.keep.interval_text(), one.keep.to_string(), freeze.into()]
+        let service = one.service.as_ref().map(|name| format!(" (service {name})")).unwrap_or_default();
+        vec![one.volumes.join(",") + &service, one.keep.interval_text(), one.keep.to_string(), freeze.into()]
     };
     table(&["VOLUMES", "EVERY", "KEEP", "FREEZE"], &schedules.iter().map(row).collect::<Vec<_>>())
 }

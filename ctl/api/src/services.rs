@@ -85,6 +85,9 @@ pub struct ServiceView {
     /// The IP address or host name of `node`, at which the other nodes reach it.
     #[serde(default)]
     pub node_address: Option<String>,
+    /// Names of its volumes.
+    #[serde(default)]
+    pub volumes: Vec<String>,
     /// The IP addresses that move with the service.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
@@ -211,6 +214,7 @@ impl ServiceView {
             state,
             node: run.map(|run| cluster.node_label(run.node)),
             node_address: run.and_then(|run| address_of(cluster, run.node)),
+            volumes: service.spec.volumes.iter().map(|used| used.name.clone()).collect(),
             addresses: service.spec.addresses.iter().map(|address| address.ip).collect(),
             possible_nodes: cluster
                 .hosts_of_group(name)

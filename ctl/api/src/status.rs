@@ -6,10 +6,11 @@ use blkrepl_cluster::{Duty, NodeKind};
 use blkrepl_core::types::{Durability, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
+use crate::backups::BackupStatus;
 use crate::checksums::ChecksumView;
 use crate::findings::HealthView;
 use crate::mirrors::MirrorView;
-use crate::protection::{BackupStatus, ScheduleStatus, SnapshotStatus};
+use crate::protection::{ScheduleStatus, SnapshotStatus};
 use crate::settings::{SettingsView, SharingWord};
 use crate::storage::{PlaceView, StorageView};
 use crate::{security, services, verify};
@@ -42,6 +43,9 @@ pub struct StatusView {
     /// Mirrors, by name; absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mirrors: Vec<MirrorView>,
+    /// A volume without regular backups is a finding; absent if not.
+    #[serde(default, skip_serializing_if = "crate::is_false")]
+    pub requires_backups: bool,
     /// When maintenance mode was turned on, in seconds since 1970; `null` while it is off.
     #[serde(default)]
     pub maintenance: Option<u64>,
@@ -55,6 +59,11 @@ pub struct StatusView {
 }
 
 impl StatusView {
+    /// The volume with this name.
+    pub fn volume(&self, name: &str) -> Option<&VolumeView> {
+        self.volumes.iter().find(|volume| volume.name == name)
+    }
+
     /// The asked node, if it has joined a cluster that has not reached it yet.
     pub fn unreached(&self) -> Option<&MissingView> {
         self.missing.iter().find(|missing| missing.node == self.asked)
@@ -201,7 +210,7 @@ pub struct VolumeView {
     /// Its snapshot schedule; absent if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<ScheduleStatus>,
-    /// Its last backup; absent if none is on record.
+    /// Its backups; absent if none is on record or planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
     /// Its labels.
@@ -325,6 +334,16 @@ pub fn word(value: impl Serialize) -> String {
 }
 
 impl VolumeView {
+    /// The directories that have backups of it, or are to get some.
+    pub fn targets(&self) -> &[crate::backups::TargetStatus] {
+        self.backup.as_ref().map_or(&[], |backup| &backup.targets)
+    }
+
+    /// True if a plan or a timer backs it up.
+    pub fn has_regular_backups(&self) -> bool {
+        self.backup.as_ref().is_some_and(|backup| backup.runs.interval_s.is_some())
+    }
+
     /// Why the volume admits no client yet, if its fill is not finished.
     pub fn unfinished(&self) -> Option<crate::Refusal> {
         self.fill.as_ref()?.check_finished(&self.name).err().map(Into::into)

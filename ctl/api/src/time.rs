@@ -60,6 +60,14 @@ pub fn span(seconds: u64) -> String {
     }
 }
 
+/// Seconds in the largest unit that needs no rounding, as an option takes them: `90s`, `15min`, `7d`.
+pub fn exact_span(seconds: u64) -> String {
+    let units = [(86_400, "d"), (3600, "h"), (60, "min")];
+    let (length, unit) =
+        units.into_iter().find(|(length, _)| seconds.is_multiple_of(*length)).unwrap_or((1, "s"));
+    format!("{}{unit}", seconds / length)
+}
+
 fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u64>) -> Result<u64, Refusal> {
     let whole = |time: Duration| {
         let (time, unit) = (time.as_nanos(), unit.as_nanos());

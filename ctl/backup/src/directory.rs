@@ -22,6 +22,7 @@ use crate::sums::Sums;
 /// The manifest, and the copy that is read if the manifest is damaged.
 const MANIFESTS: [&str; 2] = ["manifest.json", "manifest-copy.json"];
 const MANIFEST_BYTES_MAX: u64 = 64 << 20;
+const CHECKED: &str = "last-check";
 const LOCK: &str = "lock";
 const LOCK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -150,6 +151,11 @@ impl Directory {
 
     /// The backups, oldest first. If one is damaged, the newest whole backup below it is among them, even if expired.
     pub fn backups(&self) -> Vec<Backup<'_>> {
+        self.listing().0
+    }
+
+    /// The [backups](Self::backups), and the [problems](Self::problems) of their files.
+    pub fn listing(&self) -> (Vec<Backup<'_>>, BTreeMap<&str, String>) {
         let problems = self.problems();
         let is_whole = |image: &Image| (image.kept || image.expired) && !problems.contains_key(&*image.file);
         let whole = BTreeSet::from_iter(
@@ -162,7 +168,22 @@ impl Directory {
         let stand_ins = BTreeSet::from_iter(damaged.filter_map(below));
         let is_listed =
             |backup: &Backup<'_>| backup.0.iter().all(|image| image.kept) || stand_ins.contains(&backup.id());
-        self.manifest.groups().filter(is_listed).collect()
+        (self.manifest.groups().filter(is_listed).collect(), problems)
+    }
+
+    /// True if `path` is known to have no manifest.
+    pub fn is_absent(path: &Path) -> bool {
+        MANIFESTS.iter().all(|name| fs::exists(path.join(name)).is_ok_and(|exists| !exists))
+    }
+
+    /// When the last check has ended, in seconds since 1970.
+    pub(crate) fn checked(&self) -> Option<u64> {
+        io::read_to_string(self.open(CHECKED).ok()?.take(32)).ok()?.trim().parse().ok()
+    }
+
+    /// Notes that a check has ended at the time `now`.
+    pub fn note_check(&self, now: u64) -> Result<()> {
+        self.replace(CHECKED, &format!("{now}\n"))
     }
 
     /// Changes the manifest, on stable storage and in one step.

@@ -7,6 +7,7 @@
 //! write       writes a backup, and proves its files
 //! read        reads the content of an image
 //! check       finds out which blocks of which backups are lost
+//! holding     sums up what a directory holds of a volume
 //! prune       removes backups, and the files that no backup needs
 //! layers      which file of a chain has each block
 //! scan        reads one file alone
@@ -25,6 +26,7 @@ mod base;
 mod check;
 mod directory;
 mod hash;
+mod holding;
 mod layers;
 mod manifest;
 mod prune;
@@ -41,6 +43,7 @@ pub use base::{Obstacle, Plan, Wish, bookmarks};
 pub use check::{Findings, check};
 pub use directory::Directory;
 pub use hash::ContentHash;
+pub use holding::Survey;
 pub use manifest::{Backup, Image, Manifest};
 pub use prune::{Scope, delete, delete_unneeded, prune};
 pub use qemu::check_installed;

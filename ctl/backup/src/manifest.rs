@@ -66,6 +66,11 @@ pub struct Image {
 }
 
 impl Image {
+    /// True if the volume held only zeroes.
+    pub fn is_blank(&self) -> bool {
+        self.hash == ContentHash::default()
+    }
+
     /// The image of a snapshot that is still to be planned.
     pub fn new(volume: &str, volume_id: &str, id: PointId, time: u64, size: u64) -> Self {
         let (file, base, kept, expired, pinned, every_s, file_bytes, file_hash, hash) = Default::default();

@@ -46,7 +46,7 @@ fn pruned(directory: &Directory, scope: Scope<'_>, keep: &Retention, now: u64) -
     let is_meant = |image: &Image| {
         scope.volume_ids.contains(&&*image.volume_id) && (image.every_s.is_some() || !scope.is_scheduled)
     };
-    let (mut all, problems) = (directory.backups(), directory.problems());
+    let (mut all, problems) = directory.listing();
     all.retain(|backup| backup.0.iter().all(is_meant));
     let kept_of = |backups: &[Backup<'_>]| -> Vec<PointId> {
         let keeps = keep.keeps(&Vec::from_iter(backups.iter().map(|backup| backup.time())), now);

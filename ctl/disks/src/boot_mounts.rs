@@ -40,6 +40,33 @@ pub fn of(data: &Path, volume: &str) -> Option<String> {
     ))
 }
 
+/// Fails if `/etc/fstab` has a file system for the absolute path `dir`, and that is not mounted.
+///
+/// # Errors
+/// Names the mount point.
+pub fn check_mounted(dir: &Path) -> io::Result<()> {
+    let real = |path: &Path| {
+        path.ancestors()
+            .find_map(|above| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?)))
+    };
+    let (dir, table) =
+        (real(dir).unwrap_or_else(|| dir.into()), system_text::read("/etc/fstab").unwrap_or_default());
+    let mounted = Vec::from_iter(blkrepl_host::mounts::own().into_iter().map(|mount| mount.at));
+    unmounted_in(&table, &dir, &mounted).map_or(Ok(()), |at| {
+        Err(io::Error::other(format!(
+            "/etc/fstab has a file system for {}, which is not mounted; mount it",
+            at.display()
+        )))
+    })
+}
+
+fn unmounted_in(table: &str, dir: &Path, mounted: &[PathBuf]) -> Option<PathBuf> {
+    let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mut points =
+        lines.filter_map(|line| Some(PathBuf::from(unescape(line.split_ascii_whitespace().nth(1)?))));
+    points.find(|at| dir.starts_with(at) && at.parent().is_some() && !mounted.contains(at))
+}
+
 /// The first fstab line that uses the disk automatically: the line's name for the disk, and the mount point.
 fn use_in(table: &str, is_it: impl Fn(&Path) -> bool) -> Option<(&str, &str)> {
     let lines = table.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
@@ -127,6 +154,14 @@ fn link_name(label: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_directory_below_an_empty_mount_point_is_noticed() {
+        let table = "a / ext4\n#b /srv nfs\nnas:/c /mnt/my\\040share/ nfs noauto\nd /mnt/d ext4";
+        let found = |dir: &str| unmounted_in(table, Path::new(dir), &["/mnt/d".into()]);
+        assert_eq!(found("/mnt/my share/db"), Some("/mnt/my share".into()));
+        assert_eq!(["/srv/db", "/mnt/d/db", "/mnt/my shares"].map(found), [None, None, None]);
+    }
 
     #[test]
     fn a_file_system_tells_the_links_that_it_gives_its_disk() {

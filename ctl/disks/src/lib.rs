@@ -9,6 +9,7 @@
 //! size           the size of the content of a disk that is to be adopted
 //! signature      file systems and other signatures on a disk
 //! file_users     what has a file or disk in use
+//! backup_target  the mark in the target of a backup plan
 //! boot_mounts    what would mount a disk at boot
 //! place          where the files of a replica lie
 //! drbd           DRBD's metadata on a disk that blkrepl takes over or gives back
@@ -17,6 +18,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod backup_target;
 pub mod boot_mounts;
 pub mod drbd;
 mod error;

@@ -38,6 +38,11 @@ pub fn hold_for_block_io() {
     }
 }
 
+/// Gives up the flag that a child of a node has inherited, and lets other processes go first.
+pub fn step_back() {
+    let _best_effort = (configure_io_flusher_behavior(false), rustix::process::nice(10));
+}
+
 /// Whether the process may lock memory without a limit. Under a finite `RLIMIT_MEMLOCK`, `mlockall` could make later
 /// allocations fail, because reserved but unused memory counts against the limit too.
 fn may_lock_all() -> bool {

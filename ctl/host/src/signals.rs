@@ -23,6 +23,11 @@ impl Interrupt {
         Ok(flag)
     }
 
+    /// Sets the flag as a signal would.
+    pub fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
     /// True once the user wants the program to end.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)

@@ -27,15 +27,34 @@ const NOT_FOUND: i32 = 127;
 /// # Errors
 /// The tool is not found ([`io::ErrorKind::NotFound`]), or does not exit in time ([`io::ErrorKind::TimedOut`]).
 pub fn ask(tool: &str, args: &[impl AsRef<OsStr>], timeout: Duration) -> io::Result<ChildOutput> {
-    let mut command = Command::new(tool);
-    command.env("PATH", child::path()).env("LC_ALL", "C").args(args);
+    run(tool, Command::new(tool).args(args), &[], timeout)
+}
+
+/// As [`ask`], for any program. `tool` is a word for it, and its unit gets these further `properties`.
+///
+/// # Errors
+/// As [`ask`].
+pub fn run(
+    tool: &str,
+    command: &mut Command,
+    properties: &[&str],
+    timeout: Duration,
+) -> io::Result<ChildOutput> {
+    command.env("PATH", child::path()).env("LC_ALL", "C");
     if !sandbox::needs_systemd() {
-        return wait(tool, &mut command, timeout);
+        return wait(tool, command, timeout);
     }
     let name = format!("blkrepl-{tool}-{:016x}", random_id()? as u64);
     let dir = Path::new(RUN_DIR).join(&name);
     DirBuilder::new().mode(0o700).create(&dir)?;
-    let output = outside(tool, &command, &format!("{name}.service"), &dir, timeout);
+    let output = outside(
+        tool,
+        command,
+        &format!("{name}.service"),
+        &[&PROPERTIES, properties].concat(),
+        &dir,
+        timeout,
+    );
     let _in_memory_anyway = fs::remove_dir_all(&dir);
     output
 }
@@ -51,13 +70,14 @@ fn outside(
     tool: &str,
     command: &Command,
     unit: &str,
+    properties: &[&str],
     dir: &Path,
     timeout: Duration,
 ) -> io::Result<ChildOutput> {
     let [out, err, ended] = ["out", "err", "status"].map(|name| dir.join(name));
     let after = [b">", &quoted(&out)[..], b" 2>", &quoted(&err), b"\necho $? >", &quoted(&ended)];
     let script = sandbox::script("", command, &after.concat());
-    let systemd = wait(tool, &mut sandbox::outside(unit, &PROPERTIES, dir, &script)?, timeout)?;
+    let systemd = wait(tool, &mut sandbox::outside(unit, properties, dir, &script)?, timeout)?;
     match fs::read_to_string(ended).ok().and_then(|code| code.trim().parse::<u8>().ok()).map(i32::from) {
         None => Err(io::Error::other(format!("systemd has not run {tool}: {}", systemd.err.trim()))),
         Some(NOT_FOUND) => Err(io::ErrorKind::NotFound.into()),

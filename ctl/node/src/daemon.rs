@@ -281,6 +281,7 @@ fn start_tasks(
     tasks.spawn(Arc::clone(volumes).follow_capacity());
     tasks.spawn(Arc::clone(&volumes.resyncs).run(Arc::clone(cluster)));
     tasks.spawn(reservation::sweep(Arc::clone(operations)));
+    tasks.spawn(crate::backups::turns::follow(Arc::clone(cluster)));
     tasks.spawn(scheduler::follow(Arc::clone(operations)));
     tasks.spawn(crate::operations::volume::snapshot_space::grow_on_wish(Arc::clone(operations)));
     tasks.spawn(restore::follow(Arc::clone(operations)));

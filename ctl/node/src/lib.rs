@@ -8,6 +8,7 @@
 //! sentry      the child process that tells the other nodes when this process has ended
 //! services    orders for the supervisor, and its reports
 //! operations  one file for each request, with the calls that it makes to other nodes and their handlers
+//! backups     carries out the backup plans
 //! notify      sends notifications by program, mail or webhook
 //! exports     admits NBD clients, and decides which client host may write
 //! volumes     opens, runs and retires the replicas on this node
@@ -24,13 +25,14 @@
 //! The modules form layers, called floors. Each module uses only the modules that come after it in this chain, which
 //! fills two lines:
 //!
-//! daemon -> setup -> admin -> monitor -> sentry -> services -> operations -> notify -> exports -> volumes -> peers
-//! cluster -> paths -> access -> listener -> events, descriptors, crowd
+//! daemon -> setup -> admin -> monitor -> sentry -> services -> operations -> backups, notify -> exports -> volumes
+//! peers -> cluster -> paths -> access -> listener -> events, descriptors, crowd
 
 #![forbid(unsafe_code)]
 
 mod access;
 mod admin;
+mod backups;
 mod cluster;
 mod crowd;
 mod daemon;

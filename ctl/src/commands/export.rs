@@ -12,9 +12,9 @@ use crate::run::Invocation;
 
 /// Print the setup of the cluster as TOML.
 ///
-/// The output describes pools, volumes, services, snapshot schedules, clients, notifications and accepted risks, and
-/// `blkrepl apply` reads it. It holds neither data nor keys. It does show the commands of services and notifications,
-/// so keep passwords out of those.
+/// The output describes pools, volumes, services, snapshot schedules, backup plans, mirrors, clients, notifications
+/// and accepted risks, and `blkrepl apply` reads it. It holds neither data nor keys. It does show the commands of
+/// services and notifications, so keep passwords out of those.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Save the setup, to edit it or to keep it in git", "blkrepl export > cluster.toml"),

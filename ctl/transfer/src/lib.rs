@@ -26,7 +26,7 @@ use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
 pub use blkrepl_stream::Run;
 
-pub use self::new_volume::{NewVolume, create_volume, done_with};
+pub use self::new_volume::{NewVolume, create_volume, done_with, is_blank};
 pub use self::progress::Progress;
 pub use self::reader::PointReader;
 pub use self::writer::VolumeWriter;

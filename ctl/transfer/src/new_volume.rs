@@ -34,6 +34,14 @@ pub fn done_with(volume: &VolumeView, text: String) -> Done {
     Done { volume: Some(volume.name.clone()), epoch, primary, ..Done::of_cluster(text) }
 }
 
+/// Whether the primary reports the whole export, which has this size, as a hole.
+pub fn is_blank(admin: &Admin, export: &str, size: u64, interrupt: &Interrupt) -> Result<bool> {
+    let mut link = Link::new(admin, export, Role::reader(None, None), interrupt)?;
+    let data = link.data_bytes(size, 1);
+    link.close();
+    Ok(data? == 0)
+}
+
 /// A volume that is to be created with content.
 pub struct NewVolume<'a> {
     admin: &'a Admin,
@@ -228,12 +236,8 @@ impl<'a> NewVolume<'a> {
             && self.is_blank(&volume.name)?)
     }
 
-    /// Whether the primary reports the whole volume as a hole.
     fn is_blank(&self, export: &str) -> Result<bool> {
-        let mut link = Link::new(self.admin, export, Role::reader(None, None), self.interrupt)?;
-        let data = link.data_bytes(self.request.size, 1);
-        link.close();
-        Ok(data? == 0)
+        is_blank(self.admin, export, self.request.size, self.interrupt)
     }
 
     fn unfinished(&self, error: &anyhow::Error) -> anyhow::Error {

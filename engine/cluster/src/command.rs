@@ -22,6 +22,7 @@ use crate::state::history::Report;
 use crate::state::labels::LabelOp;
 use crate::state::mirrors::MirrorOp;
 use crate::state::notices::NoticeOp;
+use crate::state::plans::PlanOp;
 use crate::state::pools::PoolOp;
 pub use crate::state::requests::{Applied, RequestId};
 use crate::state::schedules::ScheduleOp;
@@ -414,6 +415,8 @@ pub enum ClusterOp {
     },
     /// Operations that [describe volumes](Self::describes_a_volume), and take effect in order: all of them, or none.
     Together(#[serde(with = "codec::later::variant")] Vec<Self>),
+    /// A change of backup plans.
+    Plan(#[serde(with = "codec::later::variant")] PlanOp),
 }
 
 impl ClusterOp {
@@ -432,6 +435,7 @@ impl ClusterOp {
             {
                 Level::CHECKSUMS
             }
+            Self::Schedule(ScheduleOp::Set(schedule)) if schedule.service.is_some() => Level::PLANS,
             Self::Schedule(_) => Level::SNAPSHOTS,
             Self::Service(op) if op.has_snapshot_hooks() => Level::SNAPSHOTS,
             Self::Service(op) if op.needs_health_level() => Level::HEALTH,
@@ -451,7 +455,8 @@ impl ClusterOp {
             Self::Service(_) | Self::Notice(_) => Level::SERVICES,
             Self::Security(_) => Level::SECURITY,
             Self::Health(op) => op.level(),
-            Self::Backup(_) => Level::SNAPSHOTS,
+            Self::Backup(op) => op.level(),
+            Self::Plan(_) => Level::PLANS,
             Self::Mirror(MirrorOp::Change { change, .. }) => change.level(),
             Self::Mirror(_) => Level::MIRRORS,
             Self::Label(_) | Self::Batch(_) => Level::MANY_VOLUMES,
@@ -578,6 +583,7 @@ impl ClusterOp {
             | Self::Service(_)
             | Self::Pool(_)
             | Self::Schedule(_)
+            | Self::Plan(_)
             | Self::Notice(_)
             | Self::Backup(_)
             | Self::Mirror(_)

@@ -69,6 +69,8 @@ impl Level {
     pub const REASONS: Self = Self::LEFTOVERS;
     /// A volume is created or changed in one commit, and records its fill. Creations take turns, and claim room.
     pub const SPECS: Self = Self::LEFTOVERS;
+    /// The cluster runs backups and records each target, schedules follow services, and volumes are restored in place.
+    pub const PLANS: Self = Self::LEFTOVERS;
     /// The highest feature level that this release knows.
     pub const NEWEST: Self = Self::LEFTOVERS;
 }

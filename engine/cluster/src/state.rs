@@ -12,11 +12,13 @@ pub mod bursts;
 mod changes;
 pub mod fill;
 pub(crate) mod findings;
+mod following;
 pub(crate) mod history;
 pub mod labels;
 pub mod mirrors;
 mod names;
 pub(crate) mod notices;
+pub mod plans;
 pub mod pools;
 pub(crate) mod requests;
 pub(crate) mod schedules;
@@ -48,6 +50,7 @@ use labels::Labels;
 use mirrors::Mirror;
 use names::Names;
 use notices::Outbox;
+use plans::Plans;
 use pools::Pools;
 use requests::{Applied, RequestId};
 use schedules::Schedule;
@@ -463,9 +466,12 @@ pub struct ClusterState {
     /// Pools, and the sites of replicas.
     #[serde(default, with = "codec::later", skip_serializing_if = "Pools::is_unused")]
     pub pools: Pools,
-    /// The last backup of each volume that is backed up.
+    /// What is known of the backups of each volume that is backed up.
     #[serde(default, with = "codec::later", skip_serializing_if = "SharedMap::is_empty")]
     pub backups: SharedMap<VolumeId, BackupRecord>,
+    /// Backup plans.
+    #[serde(default, with = "codec::later", skip_serializing_if = "Plans::is_unused")]
+    pub plans: Plans,
     /// Services.
     #[serde(default, with = "codec::later")]
     pub services: Services,
@@ -521,6 +527,7 @@ impl Default for ClusterState {
             written: SharedMap::new(),
             pools: Pools::default(),
             backups: SharedMap::new(),
+            plans: Plans::default(),
             services: Services::default(),
             schedules: Shared::default(),
             mirrors: BTreeMap::new(),

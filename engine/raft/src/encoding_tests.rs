@@ -180,8 +180,13 @@ proptest! {
 #[test]
 fn a_schedule_comes_back_in_its_command_and_in_the_state() {
     use blkrepl_cluster::{Schedule, ScheduleOp};
-    let schedule =
-        Schedule { volumes: vec![VOL], keep: "24x1h,3x1mo".parse().unwrap(), freeze: true, since: 9 };
+    let schedule = Schedule {
+        service: None,
+        volumes: vec![VOL],
+        keep: "24x1h,3x1mo".parse().unwrap(),
+        freeze: true,
+        since: 9,
+    };
     let mut c = Cluster::pair();
     c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
     for op in [ScheduleOp::Remove(vec![VOL]), ScheduleOp::Set(schedule)].map(ClusterOp::Schedule) {

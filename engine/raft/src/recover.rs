@@ -213,7 +213,7 @@ fn rewrite(
             None => report.dropped.push((id, name)),
         }
     }
-    state.forget_gone_schedules();
+    state.follow_services();
     state.forget_gone_mirrors();
     for client in state.security.iter_mut().flat_map(|security| security.clients.values_mut()) {
         client.volumes.retain(|volume, _| state.volumes.contains_key(volume));

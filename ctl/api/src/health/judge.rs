@@ -92,6 +92,9 @@ impl Judge<'_> {
                 Some(instances) => self.every_node(service, instances),
                 None => self.service(service),
             }
+            if let Some((kind, text, advice)) = super::backups::of_service(status, service) {
+                self.add(kind, &service.name, text, advice);
+            }
         }
         for mirror in &status.mirrors {
             for (kind, text, advice) in mirrors::of(mirror) {
@@ -241,6 +244,7 @@ impl Judge<'_> {
         let has_recovery_point = mirror.is_some_and(|mirror| is_standby(mirror) && mirror.recovery.is_some());
         for (kind, text, advice) in super::protection::of(volume, has_recovery_point)
             .into_iter()
+            .chain(super::backups::of_volume(self.status, volume))
             .chain(super::checksums::of(volume, mirror))
         {
             self.add(kind, name, text, advice);

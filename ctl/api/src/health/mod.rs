@@ -1,12 +1,14 @@
 //! The cluster's health: findings, and what to do about them (docs/how-to/health.md). Pure.
 //!
 //! - `judge` is the only place that decides what is a finding. Every view shows its result;
-//! - `protection`: its rules for snapshots and backups;
+//! - `protection`: its rules for snapshots;
+//! - `backups`: its rules for backups, and for a service of which only a part is protected;
 //! - `checksums`: its rules for checksums;
 //! - `mirrors`: its rules for mirrors;
 //! - `words`: that result as text;
 //! - `samples`: a status with each kind of finding, for the tests of the views.
 
+mod backups;
 mod checksums;
 mod judge;
 mod mirrors;
@@ -25,6 +27,7 @@ pub use blkrepl_cluster::health::{
 
 use crate::StatusView;
 pub use crate::findings::{Finding, HealthView, Risk};
+pub use backups::quoted;
 pub use judge::{judge, judge_with_record};
 pub use mirrors::{is_standby, mirror_line, mirror_of};
 pub use words::{level_word, listed, report, what_stops};

@@ -1,8 +1,8 @@
-//! The rules for the findings about a volume's snapshots and backups.
+//! The rules for the findings about a volume's snapshots.
 
 use super::FindingKind as K;
 use crate::VolumeView;
-use crate::protection::{BackupStatus, PointsSummary};
+use crate::protection::PointsSummary;
 use crate::size::bytes;
 use crate::time::span;
 
@@ -29,9 +29,6 @@ pub(super) fn of(volume: &VolumeView, has_recovery_point: bool) -> Vec<Found> {
     }
     if let Some(schedule) = volume.schedule.as_ref().filter(|schedule| schedule.is_overdue) {
         found.push(overdue(name, &schedule.every, volume.snapshots.is_some()));
-    }
-    if let Some(status) = &volume.backup {
-        found.extend(backup(name, status));
     }
     found
 }
@@ -120,20 +117,4 @@ fn overdue(name: &str, every: &str, has_space: bool) -> Found {
          schedule {name} --off` ends it"
     );
     (K::ScheduleOverdue, text, advice)
-}
-
-fn backup(name: &str, status: &BackupStatus) -> impl Iterator<Item = Found> {
-    let forget = format!("if {name} needs no more backups, `blkrepl backup forget {name}`");
-    let failed = status.failed.as_ref().zip(status.failure.as_ref()).map(|(run, why)| {
-        let text = format!("the last backup of volume {name}, to {}, has failed: {why}", run.place);
-        (K::BackupFailed, text, format!("mend the cause, and run the backup again; {forget}"))
-    });
-    let late = status.last.as_ref().zip(status.interval_s).filter(|_| status.is_overdue);
-    let overdue = late.map(|(last, interval)| {
-        let (age, interval) = (span(last.age_s), span(interval));
-        let text =
-            format!("the last good backup of volume {name} is {age} old, and one is due every {interval}");
-        (K::BackupOverdue, text, format!("check the timer that backs it up to {}; {forget}", last.place))
-    });
-    failed.into_iter().chain(overdue)
 }

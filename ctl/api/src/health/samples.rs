@@ -88,8 +88,10 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             volume.snapshots = Some(snapshots(&inventory(&[PointKind::Snapshot; 2], 85 << 20)))
         }
         K::ScheduleOverdue => volume.schedule = Some(ScheduleStatus { is_overdue: true, ..schedule() }),
-        K::BackupFailed => volume.backup = Some(backup(86_400, Some("the disk is full"))),
-        K::BackupOverdue => volume.backup = Some(backup(2 * 86_400, None)),
+        K::BackupFailed | K::BackupOverdue | K::BackupDamaged | K::BackupMissing => {
+            volume.backup = Some(backups(kind))
+        }
+        K::Unprotected | K::HalfProtected => expose(kind, status),
         K::MirrorSplit => status.mirrors.push(mirror(MirrorRole::Superseded, Some(45))),
         K::MirrorSwitching => status.mirrors.push(mirror(MirrorRole::Leaving, Some(45))),
         K::MirrorBlocked => {
@@ -125,6 +127,24 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::Demoted => (volume.serving, volume.demoted) = (false, true),
         K::Drained => nodes[1].duty = Some(Duty::Drained),
         K::ServicePaused => service.paused = true,
+    }
+}
+
+/// Backups that cause a finding of this kind.
+fn backups(kind: K) -> crate::backups::BackupStatus {
+    let days = if kind == K::BackupOverdue { 2 } else { 1 };
+    let mut status = backup(days * 86_400, (kind == K::BackupFailed).then_some("the disk is full"));
+    status.targets[0].holding.damage = (kind == K::BackupDamaged).then(|| "a file is missing".into());
+    status.targets[0].runs.last.take_if(|_| kind == K::BackupMissing);
+    status
+}
+
+/// Leaves the volume without protection, or else a second volume of the service.
+fn expose(kind: K, status: &mut StatusView) {
+    (status.feature_level, status.requires_backups) = (kind.level().into(), kind == K::Unprotected);
+    if kind == K::HalfProtected {
+        (status.volumes, status.services[0].volumes) = (cluster(2).volumes, vec!["v00".into(), "v01".into()]);
+        status.volumes[0].schedule = Some(schedule());
     }
 }
 

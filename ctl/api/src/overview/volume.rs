@@ -17,7 +17,12 @@ const OF_SNAPSHOTS: [FindingKind; 5] = [
     FindingKind::SnapshotEvicted,
     FindingKind::SnapshotSpaceLow,
 ];
-const OF_BACKUPS: [FindingKind; 2] = [FindingKind::BackupFailed, FindingKind::BackupOverdue];
+const OF_BACKUPS: [FindingKind; 4] = [
+    FindingKind::BackupDamaged,
+    FindingKind::BackupMissing,
+    FindingKind::BackupFailed,
+    FindingKind::BackupOverdue,
+];
 
 /// A volume's row in the overview.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -1,9 +1,12 @@
-//! Requests about the record of a volume's last backup.
+//! Requests about backup plans, and about the record of backups.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::Args;
 use serde::{Deserialize, Serialize};
+
+use crate::backups::Holding;
+use crate::plans::PlanSpec;
 
 /// Record that a backup has ended, so that the status shows its age and health warns of a failed or missing one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,12 +27,85 @@ pub struct BackupRecord {
     pub due_within: Option<Duration>,
 }
 
-/// Forget the last backup of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+/// Record what a directory of backups holds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupFound {
+    /// The directory.
+    pub place: String,
+    /// By the id of each volume.
+    pub holdings: BTreeMap<String, Holding>,
+}
+
+/// Forget the backups of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupForget {
     /// Name of the volume.
     pub volume: String,
+    /// Only those in this directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<String>,
+}
+
+/// Add a backup plan, or replace the one of this name. The asked node marks a new target.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupPlan {
+    /// Name of the plan.
+    pub name: String,
+    /// The plan.
+    pub plan: PlanSpec,
+    /// The directory at the plan's path is its target from now on, although it lacks the plan's mark.
+    #[serde(default)]
+    pub replaced: bool,
+}
+
+/// Remove a backup plan. Its backups stay.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupUnplan {
+    /// Name of the plan.
+    pub name: String,
+}
+
+/// List backup plans.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupPlans {
+    /// Only the plan of this name.
+    #[serde(default)]
+    pub name: Option<String>,
+}
+
+/// Say whether a volume without regular backups is a finding.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupRequire {
+    /// It is one.
+    pub on: bool,
+}
+
+/// From the process that a node has started for a plan: it is alive. The reply says whether it may go on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupJob {
+    /// The id that the node has given the job.
+    pub job: String,
+    /// The id of the process.
+    pub pid: u32,
+    /// How the job has ended; `None` while it runs.
+    pub end: Option<JobEnd>,
+}
+
+/// How one node's work on a plan has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JobEnd {
+    /// The node has worked on all directories. Any failure is on record with its volumes.
+    Worked,
+    /// The node could not work on the plan, for this reason.
+    Failed(String),
 }
 
 mod seconds {

@@ -8,7 +8,11 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields)]
 pub struct SnapshotSchedule {
     /// Names of the volumes, which are cut at one instant.
+    #[serde(default)]
     pub volumes: Vec<String>,
+    /// In place of `volumes`: the service whose volumes the schedule follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
     /// Which snapshots are kept. One is taken in each of the shortest periods.
     pub keep: Retention,
     /// Freeze the volumes' services for each snapshot.

@@ -14,7 +14,7 @@ use blkrepl_raft::only_votes;
 
 use super::server::{AdminApi, ReplyFuture, to_reply};
 use crate::cluster::Cluster;
-use crate::operations::backup_record;
+use crate::operations::backup::{plans, record};
 use crate::operations::history::Historian;
 use crate::operations::mirror::{self, promotion, roles, setup};
 use crate::operations::node::{drain, join, remove};
@@ -42,6 +42,10 @@ pub(crate) struct Dispatcher {
 }
 
 impl AdminApi for Dispatcher {
+    fn is_own(&self, pid: i32) -> bool {
+        plans::is_job(&self.operations, pid)
+    }
+
     fn handle(&self, request: Request) -> ReplyFuture {
         let dispatcher = self.clone();
         Box::pin(async move { dispatch(&dispatcher, request).await })
@@ -89,8 +93,14 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::HealthUnaccept(r) => {
             reply(r, health::accept(cluster, &r.risk, r.subject.as_deref(), false).await)
         }
-        Request::BackupRecord(r) => reply(r, backup_record::record(cluster, r).await),
-        Request::BackupForget(r) => reply(r, backup_record::forget(cluster, &r.volume).await),
+        Request::BackupRecord(r) => reply(r, record::record(cluster, r).await),
+        Request::BackupForget(r) => reply(r, record::forget(cluster, r).await),
+        Request::BackupFound(r) => reply(r, record::found(cluster, r).await),
+        Request::BackupPlan(r) => reply(r, plans::set(ops, r).await),
+        Request::BackupUnplan(r) => reply(r, plans::remove(cluster, &r.name).await),
+        Request::BackupPlans(r) => reply(r, plans::list(&cluster.state(), r.name.as_deref())),
+        Request::BackupRequire(r) => reply(r, plans::require(cluster, r.on).await),
+        Request::BackupJob(r) => reply(r, plans::hear(ops, r)),
         Request::Service(r) => reply(r, services::change(ops, &r.name, r.action.clone()).await),
         Request::Maintenance(r) => reply(r, maintenance::set(ops, r.on).await),
         Request::NotifySet(r) => reply(r, notify::set(cluster, r.settings.clone()).await),

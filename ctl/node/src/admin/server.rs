@@ -39,6 +39,11 @@ pub(crate) type ReplyFuture = Pin<Box<dyn Future<Output = Reply> + Send>>;
 /// Carries out requests other than events.
 pub(crate) trait AdminApi: Send + Sync + 'static {
     fn handle(&self, request: Request) -> ReplyFuture;
+
+    /// True if the node itself has started this process. Its steps would push the operators' commands out of the history.
+    fn is_own(&self, _pid: i32) -> bool {
+        false
+    }
 }
 
 /// Why the socket cannot be served.
@@ -220,7 +225,7 @@ impl AdminServer {
     }
 
     async fn carry_out(&self, caller: &Caller, request: &Request) -> Reply {
-        if request.policy() != Policy::Change {
+        if request.policy() != Policy::Change || self.api.is_own(caller.pid) {
             return self.api.handle(request.clone()).await;
         }
         let entry = self.audit.begin(caller, self.gate.user_name(caller).await, request);

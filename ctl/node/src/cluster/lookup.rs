@@ -37,3 +37,23 @@ pub(crate) fn renamed_from<'a>(
 pub(crate) fn check_open(state: &ClusterState, volume: &VolumeRecord) -> Result<(), Refusal> {
     state.mirror_closes(volume.id).map_or(Ok(()), |why| Err(RefusalKind::InUse.with(why)))
 }
+
+/// The volumes of a service, or else those with these names. They can have a snapshot together.
+pub(crate) fn find_group<'a>(
+    state: &'a ClusterState,
+    service: Option<&str>,
+    names: &[String],
+) -> Result<Vec<&'a VolumeRecord>, Refusal> {
+    let mut names = names.to_vec();
+    if let Some(name) = service {
+        let unknown =
+            || blkrepl_api::services::not_found(name, state.services.described().map(|(name, _)| name));
+        let used = &state.services.named(name).ok_or_else(unknown)?.1.spec.volumes;
+        if used.is_empty() {
+            return Err(Refusal::invalid(format!("service {name} has no volume")));
+        }
+        names = used.iter().map(|used| used.name.clone()).collect();
+    }
+    blkrepl_api::snapshots::check_volumes(&names)?;
+    names.iter().map(|name| find_volume(state, name)).collect()
+}

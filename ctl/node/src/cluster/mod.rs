@@ -42,6 +42,11 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    /// True while this node does the leader's periodic work.
+    pub(crate) fn leads(&self) -> bool {
+        self.control.leader() == Some(self.config.id) && self.has_lease() && !self.is_stopping()
+    }
+
     pub(crate) fn new(config: Arc<LiveConfig>, control: Control, paths: Paths) -> Arc<Self> {
         Arc::new(Self {
             config,

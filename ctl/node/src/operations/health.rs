@@ -35,12 +35,10 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// While this node leads, records the findings that begin and end. Runs until the task is dropped.
 pub(crate) async fn record(ops: Arc<Operations>) {
     let cluster = &ops.cluster;
-    let leads =
-        || cluster.control.leader() == Some(ops.config.id) && cluster.has_lease() && !cluster.is_stopping();
     let (mut settling, mut judged) = (Settling::default(), None);
     loop {
         sleep(POLL_INTERVAL).await;
-        if !leads() || ops.state().level < Level::HEALTH {
+        if !cluster.leads() || ops.state().level < Level::HEALTH {
             (settling, judged) = (Settling::default(), None);
             continue;
         }
@@ -53,7 +51,7 @@ pub(crate) async fn record(ops: Arc<Operations>) {
         judged = None;
         let (view, state) = status_within(&ops, ANSWER_TIMEOUT).await;
         // A leader that was cut off meanwhile has taken the other nodes for dead.
-        let Some(health) = view.health.filter(|health| health.if_it_dies.is_some() && leads()) else {
+        let Some(health) = view.health.filter(|health| health.if_it_dies.is_some() && cluster.leads()) else {
             continue;
         };
         let present: Vec<_> = health.open().filter_map(|finding| for_the_record(&state, finding)).collect();

@@ -5,7 +5,7 @@
 //! starts at the primary; a new volume's first files are created on its first member), it calls that node. Every check
 //! here only gives a better answer sooner: the control plane and the core check again and have the last word.
 
-pub(crate) mod backup_record;
+pub(crate) mod backup;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod health;
@@ -37,6 +37,7 @@ use blkrepl_host::config::live::LiveConfig;
 use blkrepl_host::task;
 use blkrepl_nbd::Misbehaviour;
 
+use crate::backups::jobs::Jobs;
 use crate::cluster::Cluster;
 use crate::cluster::reports::{OwnReplica, OwnReplicas};
 use crate::events::EventLog;
@@ -58,6 +59,7 @@ pub(crate) struct Operations {
     reservations: volume::reservation::Reservations,
     preparations: volume::snapshot_space::Preparations,
     holds: snapshot::Holds,
+    backup_jobs: Arc<Jobs>,
     links: mirror::Links,
     paged_changes: mirror::PagedChanges,
     attachments: Arc<Attachments>,
@@ -88,6 +90,7 @@ impl Operations {
             reservations: volume::reservation::Reservations::default(),
             preparations: volume::snapshot_space::Preparations::default(),
             holds: snapshot::Holds::default(),
+            backup_jobs: Jobs::new(),
             links: mirror::Links::default(),
             paged_changes: mirror::PagedChanges::default(),
             attachments: Arc::clone(attachments),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use blkrepl_api::{NodeKind, Refusal, RefusalKind, Request};
+use blkrepl_cluster::Level;
 
 use super::model::Model;
 use super::report::Report;
@@ -77,6 +78,21 @@ impl Draft<'_> {
         if !self.target.volumes.contains_key(volume) {
             self.places
                 .wrong(path, format!("the file has no [volume.{volume}]; add it, or correct the name"));
+        }
+    }
+
+    /// Records a mistake at `path` unless the cluster will have this service, with a volume, and can follow it.
+    pub(super) fn need_service(&mut self, path: &[&str], service: &str) {
+        self.need_level(path, Level::PLANS);
+        if self.target.volumes_of(service).is_empty() {
+            self.places.wrong(path, format!("the file has no [service.{service}] with a volume"));
+        }
+    }
+
+    /// Records a mistake at `path` unless the cluster has this feature level.
+    pub(super) fn need_level(&mut self, path: &[&str], level: Level) {
+        if self.present.status.feature_level < level.into() {
+            self.places.wrong(path, "this works only once all nodes run this release");
         }
     }
 

@@ -5,6 +5,7 @@
 //! difference, and `step` makes the changes. The other modules each add the steps for one kind of
 //! table to a `draft`.
 
+mod backups;
 mod clients;
 mod draft;
 mod model;
@@ -47,8 +48,8 @@ pub(crate) struct ApplyArgs {
     /// The cluster file, or - for standard input.
     #[arg(value_parser = path())]
     file: PathBuf,
-    /// Delete the pools, volumes, replicas, services, schedules, clients, notification settings and accepted risks that
-    /// the file does not name.
+    /// Delete the pools, volumes, replicas, services, schedules, backup plans, mirrors, clients, notification settings
+    /// and accepted risks that the file does not name.
     #[arg(long)]
     delete: bool,
     /// Write the certificate and key of each new client to DIR/CLIENT.

@@ -5,7 +5,7 @@ use blkrepl_api::Refusal;
 use super::draft::{Draft, Options, Plan};
 use super::model::Model;
 use super::report::Report;
-use super::{clients, notify, pools, risks, schedules, services, volumes};
+use super::{backups, clients, notify, pools, risks, schedules, services, volumes};
 use crate::commands::cluster_file::Setup;
 use crate::commands::cluster_file::places::Places;
 use crate::commands::cluster_file::present::Present;
@@ -42,6 +42,7 @@ impl Plan {
         services::plan(&mut draft)?;
         risks::of_services(&mut draft);
         schedules::plan(&mut draft);
+        backups::plan(&mut draft);
         volumes::delete(&mut draft);
         pools::check_booking(&mut draft);
         pools::remove(&mut draft);

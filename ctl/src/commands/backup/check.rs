@@ -8,6 +8,7 @@ use blkrepl_host::args::path;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
 
+use super::record;
 use super::view::DirectoryView;
 use crate::help::examples;
 use crate::run::Invocation;
@@ -15,6 +16,7 @@ use crate::run::Invocation;
 /// Read all backups in a directory, and compare them with their hashes. This needs no cluster.
 ///
 /// The command fails if a file is missing, truncated or damaged. It names the blocks that each backup has lost.
+/// On a node, health learns the result.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[("Check the backups of vol0", "blkrepl backup check /mnt/backup/vol0")]))]
 pub(crate) struct BackupCheckArgs {
@@ -27,8 +29,13 @@ impl BackupCheckArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         blkrepl_backup::check_installed()?;
         let interrupt = Interrupt::install().context("cannot handle signals")?;
+        if Directory::is_absent(&self.dir) {
+            record::update(invocation, &self.dir, None, None);
+        }
         let directory = Directory::for_reading(&self.dir, &interrupt)?;
         let findings = blkrepl_backup::check(&directory).context("the backups were not checked")?;
+        let _read_only = directory.note_check(blkrepl_api::when::now());
+        record::update(invocation, &self.dir, Some(&directory), Some(&findings));
         let mut view = DirectoryView::of(&directory, Some(&findings.losses));
         view.damaged_files = findings.files;
         let all = view.backups.len();

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use blkrepl_api::RefusalKind;
 use blkrepl_api::size::bytes;
+use blkrepl_api::when;
 use blkrepl_backup::Directory;
 use blkrepl_host::args::path;
 use blkrepl_host::signals::Interrupt;
 use clap::Args;
 
 use super::view::{Changed, find};
-use super::when;
 use crate::help::examples;
 use crate::run::{ConfirmArgs, Invocation};
 
@@ -54,6 +54,7 @@ impl BackupDeleteArgs {
         if directory.manifest().images.iter().any(|image| deleted.ids.contains(&image.id)) {
             deleted.text += "; some files stay, because other backups rest on them";
         }
+        super::record::update(invocation, &self.dir, Some(&directory), None);
         invocation.print(&deleted, || deleted.text.clone())
     }
 
@@ -66,7 +67,7 @@ impl BackupDeleteArgs {
             ensure!(!backup.0[0].pinned, RefusalKind::InUse.with(text));
         }
         let mut changed = Changed::of(&backups, verb);
-        let (mut left, problems) = (directory.backups(), directory.problems());
+        let (mut left, problems) = directory.listing();
         left.retain(|backup| !changed.ids.contains(&backup.id()));
         let whole =
             left.iter().flat_map(|backup| backup.0).filter(|image| !problems.contains_key(&*image.file));

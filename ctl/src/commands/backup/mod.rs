@@ -2,26 +2,31 @@
 //!
 //! ```text
 //! take                  `backup VOLUMES --to DIR`
+//! plan, run, require    backups that the cluster makes
 //! list, check, forget   the other commands of `backup`
 //! delete, pin           those that change what the directory keeps
 //! restore               `restore`
+//! job                   makes one backup, and prunes
+//! record                tells the cluster what a directory holds
 //! points                the snapshots and bookmarks that backups leave in a volume
 //! view                  backups as the commands print them
-//! when                  times as people name them
 //! ```
 
 mod check;
 mod delete;
 mod forget;
+mod job;
 mod list;
 mod pin;
+mod plan;
 mod points;
+mod record;
+mod require;
 pub(crate) mod restore;
+mod run;
 mod take;
 mod view;
-mod when;
 
-use anyhow::Context;
 use blkrepl_api::Refusal;
 use clap::{Args, Subcommand};
 
@@ -50,29 +55,42 @@ pub(crate) struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 enum BackupCommand {
+    Plan(Box<plan::BackupPlanArgs>),
+    Run(run::BackupRunArgs),
     List(list::BackupListArgs),
     Check(check::BackupCheckArgs),
     Delete(delete::BackupDeleteArgs),
     Pin(pin::BackupPinArgs),
     Forget(forget::BackupForgetArgs),
+    Require(require::BackupRequireArgs),
 }
 
 impl BackupArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        match (&self.command, self.take.job()) {
-            (None, job) => job.context("name the volumes, and the directory with --to")?.run(invocation),
-            (Some(command), _) if self.take.is_empty() => match command {
-                BackupCommand::List(args) => args.run(invocation),
+        match &self.command {
+            None => self.take.run(invocation),
+            Some(command) if self.take.is_empty() => match command {
+                BackupCommand::Plan(args) => args.run(invocation),BackupCommand::Run(args) => args.run(invocation),BackupCommand::Require(args) => args.run(invocation),BackupCommand::List(args) => args.run(invocation),
                 BackupCommand::Check(args) => args.run(invocation),
                 BackupCommand::Delete(args) => args.run(invocation),
                 BackupCommand::Pin(args) => args.run(invocation),
                 BackupCommand::Forget(args) => args.run(invocation),
             },
-            (Some(_), _) => Err(Refusal::invalid(
-                "list, check, delete, pin and forget follow `backup` directly. To back up a volume of such a name, \
+            Some(_) => Err(Refusal::invalid(
+                "commands such as list and plan follow `backup` directly. To back up a volume of such a name, \
                  write `blkrepl backup --to DIR -- list`",
             )
             .into()),
         }
     }
+}
+
+/// Release 0.4.0 takes `backup run --to DIR` for a backup of the volume `run`. Returns such a command line in the form
+/// that means the same today; `None` for any other.
+pub(crate) fn with_volume_last(mut words: Vec<std::ffi::OsString>) -> Option<Vec<std::ffi::OsString>> {
+    let at = words.iter().position(|word| word == "backup")? + 1;
+    ["plan", "run", "require", "delete", "pin"].contains(&words.get(at)?.to_str()?).then(|| {
+        let volume = words.remove(at);
+        [words, vec!["--".into(), volume]].concat()
+    })
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use blkrepl_api::snapshots::{Origin, PointId, PointKind, PointView};
+use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind, request};
 use blkrepl_host::console;
 use blkrepl_host::progress::ProgressLine;
@@ -12,7 +13,6 @@ use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{go_on, points_of};
 
-use super::when;
 use crate::run::Invocation;
 use blkrepl_backup::Directory;
 

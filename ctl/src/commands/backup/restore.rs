@@ -7,6 +7,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use blkrepl_api::overview::words::span;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, parse_volumes};
+use blkrepl_api::when::{self, Until};
 use blkrepl_api::{Refusal, RefusalKind};
 use blkrepl_host::args::path;
 use blkrepl_host::console;
@@ -17,7 +18,6 @@ use serde::Serialize;
 
 use super::take::Names;
 use super::view::{ImageView, namesakes};
-use super::when::{self, Until};
 use crate::commands::volume::placement::PlacementArgs;
 use crate::help::examples;
 use crate::run::Invocation;

@@ -7,10 +7,10 @@ use blkrepl_api::overview::words::span;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::PointId;
 use blkrepl_api::table::table;
+use blkrepl_api::when;
 use blkrepl_api::{Refusal, RefusalKind};
 use serde::Serialize;
 
-use super::when;
 use blkrepl_backup::{Backup, ContentHash, Directory, Image, Loss};
 
 /// The result of `backup list` and `backup check`.
@@ -136,7 +136,7 @@ pub(super) fn namesakes(backups: &[Backup<'_>]) -> BTreeMap<String, String> {
 impl DirectoryView {
     /// Without the `losses` that a check has just found, it has the problems that are known.
     pub(super) fn of(directory: &Directory, losses: Option<&BTreeMap<String, Loss>>) -> Self {
-        let (all, known) = (directory.backups(), directory.problems());
+        let (all, known) = directory.listing();
         let image = |image: &Image| match losses {
             Some(losses) => ImageView::of(image, losses.get(&image.file)),
             None => ImageView { problem: known.get(&*image.file).cloned(), ..ImageView::of(image, None) },

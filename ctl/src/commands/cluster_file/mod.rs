@@ -1,11 +1,12 @@
 //! The cluster file: what operators have set up, as TOML (docs/how-to/apply.md). `export` prints it, `apply` reads it.
 //!
 //! `present` asks a node for the [`Setup`], `print` writes one, and `read` reads one. `places` says where in a file a
-//! mistake is.
+//! mistake is. `protection` has the keys of the tables about backups and mirrors.
 
 pub(crate) mod places;
 pub(crate) mod present;
 pub(crate) mod print;
+pub(crate) mod protection;
 pub(crate) mod read;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -13,6 +14,7 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blkrepl_api::labels::Labels;
+use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::security::Access;
 use blkrepl_api::{Durability, SettingsView, SharingWord};
 use blkrepl_cluster::Retention;
@@ -34,8 +36,12 @@ pub(crate) struct Setup {
     pub(crate) pool_limits: BTreeMap<String, PoolLimits>,
     pub(crate) volumes: BTreeMap<String, Volume>,
     pub(crate) services: BTreeMap<String, Service>,
-    /// By the name of the first volume.
+    /// By the name of the first volume. A file may give any name to the schedule of a service.
     pub(crate) schedules: BTreeMap<String, Schedule>,
+    /// `[backup.NAME]`.
+    pub(crate) plans: BTreeMap<String, PlanSpec>,
+    /// `require_backups` of `[health]`; `None` if the file leaves it as it is, or the cluster has it off.
+    pub(crate) requires_backups: Option<bool>,
     pub(crate) clients: BTreeMap<String, Client>,
     pub(crate) notify: Option<Settings>,
     /// `[accept]`: each risk with the name of its volume, service or node.
@@ -78,6 +84,8 @@ pub(crate) struct Service {
 /// `[schedule.VOLUME]`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Schedule {
+    /// The service whose volumes it follows.
+    pub(crate) service: Option<String>,
     /// The other volumes, which are cut at the same instant.
     pub(crate) with: Vec<String>,
     /// `None` only in a file with a mistake.
@@ -140,6 +148,16 @@ pub(crate) fn secrets(settings: &mut Settings) -> [(&'static str, &mut Option<Se
 }
 
 impl Setup {
+    /// The names of a service's volumes; empty if there is no such service.
+    pub(crate) fn volumes_of(&self, service: &str) -> Vec<String> {
+        self.services
+            .get(service)
+            .iter()
+            .flat_map(|it| &it.spec.volumes)
+            .map(|used| used.name.clone())
+            .collect()
+    }
+
     /// Replaces each secret with [`HIDDEN`].
     pub(crate) fn hide_secrets(&mut self) {
         for secret in self.notify.iter_mut().flat_map(secrets).filter_map(|(_, secret)| secret.as_mut()) {

@@ -50,19 +50,27 @@ impl Present {
             .collect();
         let schedules = intent.schedules.iter().filter_map(|view| {
             let (first, with) = view.volumes.split_first()?;
+            let with = if view.service.is_some() { Vec::new() } else { with.to_vec() };
             Some((
                 first.clone(),
-                Schedule { with: with.to_vec(), keep: Some(view.keep.clone()), freeze: view.freeze },
+                Schedule {
+                    service: view.service.clone(),
+                    with,
+                    keep: Some(view.keep.clone()),
+                    freeze: view.freeze,
+                },
             ))
         });
         let schedules = schedules.collect();
-        let IntentView { pools, pool_limits, notify, no_quorum, .. } = intent;
+        let IntentView { pools, pool_limits, plans, notify, no_quorum, .. } = intent;
         let setup = Setup {
             pools,
             pool_limits,
             volumes,
             services,
             schedules,
+            plans,
+            requires_backups: status.requires_backups.then_some(true),
             clients: clients.collect(),
             notify,
             accepted,

@@ -13,6 +13,7 @@ use blkrepl_cluster::notify::Settings;
 use blkrepl_cluster::pools::{Backing, PoolLimits};
 use toml::{Table, Value};
 
+use super::protection::{Keys, plan_keys};
 use super::{Client, Schedule, Service, Setup, Volume};
 use crate::commands::service::print::to_toml;
 
@@ -50,6 +51,12 @@ pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
     let volumes = setup.volumes.iter().map(|(name, one)| named("volume", name, volume(one)));
     let services = setup.services.iter().map(|(name, one)| named("service", name, service(one)));
     let schedules = setup.schedules.iter().map(|(name, one)| named("schedule", name, schedule(one)));
+    let plans = setup.plans.iter().map(|(name, one)| named("backup", name, given(plan_keys(one))));
+    let health = setup.requires_backups.map(|is_on| Section {
+        kind: "health",
+        name: None,
+        body: lines([("require_backups", is_on.into())]),
+    });
     let clients = setup.clients.iter().map(|(name, one)| named("client", name, client(one)));
     let notify = setup.notify.iter().map(|one| Section { kind: "notify", name: None, body: notify(one) });
     let accepted = Section { kind: "accept", name: None, body: accepted(&setup.accepted) };
@@ -58,8 +65,10 @@ pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
         .chain(volumes)
         .chain(services)
         .chain(schedules)
+        .chain(plans)
         .chain(clients)
         .chain(notify)
+        .chain(health)
         .chain(accepted)
         .collect()
 }
@@ -75,6 +84,10 @@ pub(crate) fn text(sections: &[Section]) -> String {
 
 fn lines<K: std::fmt::Display>(keys: impl IntoIterator<Item = (K, Value)>) -> String {
     keys.into_iter().map(|(key, value)| format!("{key} = {value}\n")).collect()
+}
+
+fn given(keys: Keys) -> String {
+    lines(keys.into_iter().filter_map(|(key, value)| Some((key, value?))))
 }
 
 /// A name as a key of TOML, where a dot would begin another table.
@@ -162,10 +175,11 @@ fn service(service: &Service) -> String {
     format!("{}{}", if service.stopped { "stopped = true\n" } else { "" }, to_toml(&service.spec))
 }
 
-fn schedule(Schedule { with, keep, freeze }: &Schedule) -> String {
+fn schedule(Schedule { service, with, keep, freeze }: &Schedule) -> String {
+    let service = service.clone().map(|name| ("service", Value::from(name)));
     let with = (!with.is_empty()).then(|| ("with", Value::from(with.clone())));
     let keep = keep.as_ref().map(|keep| ("keep", Value::from(keep.to_string())));
-    lines([with, keep, freeze.then(|| ("freeze", Value::from(true)))].into_iter().flatten())
+    lines([service, with, keep, freeze.then(|| ("freeze", Value::from(true)))].into_iter().flatten())
 }
 
 fn client(client: &Client) -> String {

@@ -9,6 +9,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use blkrepl_api::Refusal;
 use blkrepl_api::checksums::parse_switch;
 use blkrepl_api::labels::{self, Labels};
+use blkrepl_api::plans::PlanSpec;
 use blkrepl_api::request::parse_snapshot_space;
 use blkrepl_api::security::parse_grants;
 use blkrepl_api::settings::{parse_regions, parse_window};
@@ -29,7 +30,7 @@ use toml::{Spanned, Table, Value};
 use super::places::Places;
 use super::present::parse_date;
 use super::print::volume_keys;
-use super::{Client, Schedule, Service, Setup, Volume};
+use super::{Client, Schedule, Service, Setup, Volume, protection};
 use crate::commands::service;
 
 /// Longest file, in bytes. The largest cluster that the limits allow needs less.
@@ -81,12 +82,14 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<(Setup, Places), Refusal
             "volume" => setup.volumes = named(&mut places, kind, part, volume),
             "service" => setup.services = named(&mut places, kind, part, service),
             "schedule" => setup.schedules = named(&mut places, kind, part, schedule),
+"backup" => setup.plans = named(&mut places, kind, part, plan),
+"health" => setup.requires_backups = by_keys(&mut places, &[kind], part, health).flatten(),
             "client" => setup.clients = named(&mut places, kind, part, client),
             "notify" => setup.notify = notify(&mut places, part),
             _ => places.wrong(
                 &[kind],
-                "a cluster file has [pool.NAME], [volume.NAME], [service.NAME], [schedule.VOLUME], [client.NAME], \
-                 [notify] and [accept]",
+                "a cluster file has [pool.NAME], [volume.NAME], [service.NAME], [schedule.VOLUME], [backup.NAME], \
+                 [mirror.NAME], [client.NAME], [notify], [health] and [accept]",
             ),
         }
     }
@@ -138,13 +141,13 @@ fn by_keys<T: Default>(
     Some(read)
 }
 
-fn unknown<K: AsRef<str>>(known: impl IntoIterator<Item = K>) -> anyhow::Error {
+pub(super) fn unknown<K: AsRef<str>>(known: impl IntoIterator<Item = K>) -> anyhow::Error {
     let known: Vec<String> = known.into_iter().map(|key| key.as_ref().to_owned()).collect();
     anyhow!("there is no such key; the keys are {}", known.join(", "))
 }
 
 /// A value as one would type it after a flag.
-fn text(value: &Value) -> String {
+pub(super) fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.trim().to_owned(),
         Value::Datetime(date) => date.to_string(),
@@ -153,7 +156,7 @@ fn text(value: &Value) -> String {
 }
 
 /// The names in an array, or in one string with commas.
-fn names(value: &Value) -> anyhow::Result<Vec<String>> {
+pub(super) fn names(value: &Value) -> anyhow::Result<Vec<String>> {
     let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     let items: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
     let items = items.context("write a list of names, such as [\"a\", \"b\"]")?;
@@ -174,7 +177,7 @@ fn one_of<T: DeserializeOwned>(value: &Value, words: &str) -> anyhow::Result<T> 
 
 /// Reads a table of labels, or a list of `KEY=VALUE`. TOML makes nested tables of a key with dots and without quotes;
 /// `above` is the part of such a key before `value`.
-fn read_labels(all: &mut Labels, above: &str, value: &Value) -> anyhow::Result<()> {
+pub(super) fn read_labels(all: &mut Labels, above: &str, value: &Value) -> anyhow::Result<()> {
     match value {
         Value::Table(table) => {
             let dot = if above.is_empty() { "" } else { "." };
@@ -335,18 +338,33 @@ fn schedule(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Schedu
     if part.get_ref().get("keep").is_none() {
         places.wrong(path, "add `keep`, such as keep = \"24x1h,7x1d\"");
     }
+    if part.get_ref().get("service").is_some() && part.get_ref().get("with").is_some() {
+        places.wrong_in(path, "`service` takes the place of `with`; leave one of them out");
+    }
     by_keys(places, path, part, |schedule: &mut Schedule, key, value| {
         match key {
+            "service" => schedule.service = Some(text(value)),
             "with" => schedule.with = names(value)?,
             "keep" => {
                 let rules = names(value).map_or_else(|_| text(value), |rules| rules.join(","));
                 blkrepl_cluster::Schedule::check_keep(schedule.keep.insert(rules.parse()?))?;
             }
             "freeze" => schedule.freeze = value.as_bool().context("write true or false")?,
-            _ => bail!(unknown(["with", "keep", "freeze"])),
+            _ => bail!(unknown(["service", "with", "keep", "freeze"])),
         }
         Ok(())
     })
+}
+
+fn plan(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<PlanSpec> {
+    let plan = by_keys(places, path, part, protection::set_of_plan)?;
+    plan.check().inspect_err(|why| places.wrong_in(path, why)).ok().map(|()| plan)
+}
+
+fn health(requires_backups: &mut Option<bool>, key: &str, value: &Value) -> anyhow::Result<()> {
+    ensure!(key == "require_backups", unknown(["require_backups"]));
+    *requires_backups = Some(parse_switch(&text(value))?);
+    Ok(())
 }
 
 fn client(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Client> {

@@ -5,6 +5,7 @@ use blkrepl_api::{request, schedules};
 use blkrepl_cluster::Retention;
 use clap::Args;
 
+use crate::commands::service::action;
 use crate::help::examples;
 use crate::run::Invocation;
 
@@ -20,24 +21,36 @@ use crate::run::Invocation;
 ]))]
 pub(crate) struct SnapshotScheduleArgs {
     /// The volumes, separated by commas. They are cut at one instant.
-    #[arg(value_name = "VOLUMES")]
+    #[arg(value_name = "VOLUMES", group = "subject")]
     volumes: Option<String>,
+    /// In place of VOLUMES: the volumes that this service has at the time.
+    #[arg(long, group = "subject")]
+    service: Option<String>,
     /// How many snapshots to keep for which periods, such as 24x1h,7x1d,4x1w,12x1mo.
-    #[arg(long, value_name = "RULES", requires = "volumes")]
+    #[arg(long, value_name = "RULES", requires = "subject")]
     keep: Option<Retention>,
     /// Freeze the volumes' service for each snapshot, as `snapshot create --freeze` does.
     #[arg(long, requires = "keep", conflicts_with = "off")]
     freeze: bool,
     /// Take the volumes out of their schedule. Their snapshots stay.
-    #[arg(long, requires = "volumes", conflicts_with = "keep")]
+    #[arg(long, requires = "subject", conflicts_with = "keep")]
     off: bool,
 }
 
 impl SnapshotScheduleArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let volumes = self.volumes.as_deref().map(parse_volumes).transpose()?.unwrap_or_default();
+        let mut volumes = self.volumes.as_deref().map(parse_volumes).transpose()?.unwrap_or_default();
         if let Some(keep) = self.keep.clone() {
-            return invocation.change(&request::SnapshotSchedule { volumes, keep, freeze: self.freeze });
+            return invocation.change(&request::SnapshotSchedule {
+                volumes,
+                service: self.service.clone(),
+                keep,
+                freeze: self.freeze,
+            });
+        }
+        if let Some(name) = &self.service {
+            invocation.catch_up();
+            volumes.clone_from(&action::find(&action::all(invocation)?, name)?.volumes);
         }
         if self.off {
             return invocation.change(&request::SnapshotUnschedule { volumes });

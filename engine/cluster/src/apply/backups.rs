@@ -1,21 +1,26 @@
 //! The commands about the record of backups.
 
+use std::collections::BTreeMap;
+
+use blkrepl_core::types::{NodeId, VolumeId};
+
 use crate::level::Level;
 use crate::refused::Refused;
 use crate::state::ClusterState;
-use crate::state::backups::{BackupOp, BackupRun};
+use crate::state::backups::{BackupOp, BackupRecord, BackupRun, TARGETS_MAX, TIMES_MAX, Target, place_of};
 use crate::state::services::record::short_line;
 
-pub(super) fn apply(state: &mut ClusterState, op: BackupOp) -> Result<(), Refused> {
-    if state.level < Level::SNAPSHOTS {
+pub(super) fn apply(state: &mut ClusterState, origin: NodeId, op: BackupOp) -> Result<(), Refused> {
+    if state.level < op.level() {
         return Err(Refused::NeedsLevel);
     }
     match op {
         BackupOp::Forget { volume } => drop(state.backups.remove(&volume)),
-        BackupOp::Record { volume, run, failure, interval_s } => {
-            if !state.volumes.contains_key(&volume) {
-                return Err(Refused::NoSuchVolume(volume.to_string()));
-            }
+        BackupOp::ForgetPlace { volume, place } => forget_place(state, volume, &place_of(&place)),
+        BackupOp::Record { volume, .. } if !state.volumes.contains_key(&volume) => {
+            return Err(Refused::NoSuchVolume(volume.to_string()));
+        }
+        BackupOp::Record { volume, run, failure, interval_s } if state.level < Level::PLANS => {
             let run = BackupRun { place: short_line(&run.place), ..run };
             let record = state.backups.get_or_insert_with(volume, Default::default);
             record.interval_s = interval_s.or(record.interval_s);
@@ -24,8 +29,59 @@ pub(super) fn apply(state: &mut ClusterState, op: BackupOp) -> Result<(), Refuse
                 None => (record.last, record.failed) = (Some(run), None),
             }
         }
+        BackupOp::Record { volume, run, failure, interval_s } => {
+            if failure.is_none() {
+                targets(state, volume).retain(|_, target| !target.is_slip());
+            }
+            target(state, volume, &run.place).note(run.time, failure.as_deref().map(short_line), interval_s);
+        }
+        BackupOp::Found { place, mut holdings } => {
+            holdings.retain(|(volume, _)| state.volumes.contains_key(volume));
+            for (volume, mut holding) in holdings {
+                holding.times.drain(..holding.times.len().saturating_sub(TIMES_MAX));
+                for text in
+                    [&mut holding.damage, &mut holding.directory, &mut holding.mount].into_iter().flatten()
+                {
+                    *text = short_line(text);
+                }
+                let target = target(state, volume, &place);
+                target.seen_by.insert(origin);
+                target.holding = holding;
+            }
+        }
     }
     Ok(())
+}
+
+pub(super) fn forget_place(state: &mut ClusterState, volume: VolumeId, place: &str) {
+    let all = targets(state, volume);
+    all.remove(place);
+    if all.is_empty() {
+        state.backups.remove(&volume);
+    }
+}
+
+fn targets(state: &mut ClusterState, volume: VolumeId) -> &mut BTreeMap<String, Target> {
+    let record = state.backups.get_or_insert_with(volume, Default::default);
+    *record = BackupRecord { by_place: record.targets().into_owned(), ..BackupRecord::default() };
+    &mut record.by_place
+}
+
+/// The record of a target, which is made if need be.
+fn target<'s>(state: &'s mut ClusterState, volume: VolumeId, place: &str) -> &'s mut Target {
+    let plans = state.plans.by_name.values();
+    let planned =
+        Vec::from_iter(plans.filter_map(|plan| state.planned_place(plan, state.volumes.get(&volume)?)));
+    let (all, place) = (targets(state, volume), place_of(place));
+    let worth =
+        |(_, target): &(_, &Target)| (target.interval_s.is_some(), target.holding.times.last().copied());
+    if all.len() >= TARGETS_MAX
+        && !all.contains_key(&place)
+        && let Some((least, _)) = all.iter().filter(|(place, _)| !planned.contains(place)).min_by_key(worth)
+    {
+        all.remove(&least.clone());
+    }
+    all.entry(place).or_default()
 }
 
 #[cfg(test)]
@@ -49,12 +105,32 @@ mod tests {
         c.must(record(1100, Some(&"full ".repeat(999)), None));
         let known = &c.state.backups[&VOL];
         let (run, why) = known.failed.as_ref().unwrap();
-        assert_eq!((known.overdue_at(), run.place.as_str(), why.len()), (Some(1150), "/mnt/ backup", 300));
+        assert_eq!((known.interval_s, run.place.as_str(), why.len()), (Some(100), "/mnt/ backup", 300));
         c.must(record(1200, None, None));
         let known = &c.state.backups[&VOL];
-        assert_eq!((known.overdue_at(), &known.failed), (Some(1350), &None));
-        c.must(record(u64::MAX, None, Some(u64::MAX)));
-        assert_eq!(c.state.backups[&VOL].overdue_at(), Some(u64::MAX));
+        assert_eq!((known.last.as_ref().map(|run| run.time), &known.failed), (Some(1200), &None));
+    }
+
+    #[test]
+    fn a_backup_to_another_directory_ends_no_failure_but_that_of_a_typing_error() {
+        let mut c = Cluster::pair();
+        c.must(ClusterOp::RaiseLevel(Level::SNAPSHOTS));
+        c.must(record(1, Some("full"), Some(100)));
+        c.must(ClusterOp::RaiseLevel(Level::PLANS));
+        let mut to = |place: &str, time, failure: Option<&str>| {
+            let (run, failure) = (BackupRun { time, place: place.into() }, failure.map(Into::into));
+            c.must(ClusterOp::Backup(BackupOp::Record { volume: VOL, run, failure, interval_s: None }));
+            let all = c.state.backups[&VOL].targets();
+            let failed =
+                all.iter().filter(|(_, target)| target.failed.is_some()).map(|(place, _)| place.clone());
+            (all.len(), Vec::from_iter(failed).join(","))
+        };
+        for (place, time) in [("/cron", 2), ("/cron/", 3), ("/typo", 4)] {
+            to(place, time, Some("missing"));
+        }
+        assert_eq!(to("/other", 5, None), (3, "/cron,/mnt/ backup".into()));
+        let dated = Vec::from_iter((6..99).map(|day| to(&format!("/dated/{day}"), day, None)));
+        assert_eq!(dated.last(), Some(&(TARGETS_MAX, "/mnt/ backup".into())));
     }
 
     #[test]

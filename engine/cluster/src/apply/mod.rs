@@ -20,6 +20,7 @@ mod many_tests;
 mod mirrors;
 mod nodes;
 mod notices;
+mod plans;
 mod pools;
 #[cfg(test)]
 mod refusal_tests;
@@ -181,7 +182,8 @@ fn apply_op(state: &mut ClusterState, index: LogIndex, origin: NodeId, op: Clust
         ClusterOp::Service(op) => services::apply(state, index, op),
         ClusterOp::Schedule(op) => schedules::apply(state, op).map(|()| None),
         ClusterOp::Notice(op) => notices::apply(state, index, op).map(|()| None),
-        ClusterOp::Backup(op) => backups::apply(state, op).map(|()| None),
+        ClusterOp::Backup(op) => backups::apply(state, origin, op).map(|()| None),
+        ClusterOp::Plan(op) => plans::apply(state, op).map(|()| None),
         ClusterOp::Label(op) => labels::apply(state, &op).map(|()| None),
         ClusterOp::LimitStore { volume, limit } => volumes::limit_store(state, volume, limit),
         ClusterOp::SetFill { volume, unfinished, fill } => {

@@ -28,10 +28,15 @@ pub(super) fn apply(state: &mut ClusterState, op: ScheduleOp) -> Result<(), Refu
             }
         }
         ScheduleOp::Remove(volumes) => {
-            state.schedules.iter_mut().for_each(|old| old.volumes.retain(|id| !volumes.contains(id)));
-            state.forget_gone_schedules();
+            for old in
+                state.schedules.iter_mut().filter(|old| old.volumes.iter().any(|id| volumes.contains(id)))
+            {
+                old.volumes.retain(|id| !volumes.contains(id));
+                old.service = None;
+            }
         }
     }
+    state.follow_services();
     Ok(())
 }
 
@@ -48,7 +53,7 @@ mod tests {
 
     fn set(volumes: &[VolumeId], keep: &str, since: u64) -> ClusterOp {
         let (volumes, keep) = (volumes.into(), keep.parse().unwrap());
-        ClusterOp::Schedule(ScheduleOp::Set(Schedule { volumes, keep, freeze: false, since }))
+        ClusterOp::Schedule(ScheduleOp::Set(Schedule { service: None, volumes, keep, freeze: false, since }))
     }
 
     #[test]

@@ -51,8 +51,9 @@ impl Earlier {
         if lost_node {
             touched.extend(state.pools.placed.keys());
         }
-        if lost_volume {
-            state.forget_gone_schedules();
+        let has_other_services = !state.services.by_name.is_copy_of(&self.services);
+        if lost_volume || has_other_services {
+            state.follow_services();
         }
         pools::follow(state, &touched, lost_node);
         for volume in touched {
@@ -64,8 +65,7 @@ impl Earlier {
                 written::follow(state, volume);
             }
         }
-        let lost_other =
-            state.mirrors.len() < self.mirrors || !state.services.by_name.is_copy_of(&self.services);
+        let lost_other = state.mirrors.len() < self.mirrors || has_other_services;
         lost_volume || lost_replica || lost_node || lost_other
     }
 }

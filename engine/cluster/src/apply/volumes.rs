@@ -95,6 +95,7 @@ pub(super) fn apply(state: &mut ClusterState, index: LogIndex, op: ClusterOp) ->
         | ClusterOp::Service(_)
         | ClusterOp::Notice(_)
         | ClusterOp::Backup(_)
+        | ClusterOp::Plan(_)
         | ClusterOp::Mirror(_)
         | ClusterOp::Label(_)
         | ClusterOp::LimitStore { .. }

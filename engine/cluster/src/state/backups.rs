@@ -1,17 +1,33 @@
-//! The record of each volume's last backup. It serves only to show the backup's age, and to warn.
+//! What the cluster knows of each volume's backups. The directories have the truth; the record serves to show it, to
+//! warn, and to tell when a plan is due.
 
-use blkrepl_core::types::VolumeId;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use blkrepl_core::types::{NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-/// What is known of the backups of one volume.
+use crate::level::Level;
+
+/// The most targets on record for one volume. Beyond that, the least used one is forgotten.
+pub const TARGETS_MAX: usize = 16;
+/// So many of the newest backups in a target have their times on record.
+pub const TIMES_MAX: usize = 12;
+/// The longest path of a target on record, in bytes.
+const PLACE_BYTES_MAX: usize = 1000;
+
+/// What is known of the backups of one volume. Read it through [`Self::targets`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRecord {
-    /// The last backup that has succeeded.
+    /// Below [`Level::PLANS`]: the last backup that has succeeded.
     pub last: Option<BackupRun>,
-    /// The last backup and the reason, if it has failed.
+    /// Below that level: the last backup and the reason, if it has failed.
     pub failed: Option<(BackupRun, String)>,
-    /// The seconds from one backup to the next, if a backup has named them.
+    /// Below that level: the seconds from one backup to the next, if a backup has named them.
     pub interval_s: Option<u64>,
+    /// From that level on: a record for each directory, by its path.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub by_place: BTreeMap<String, Target>,
 }
 
 /// One run of a backup.
@@ -23,6 +39,54 @@ pub struct BackupRun {
     pub place: String,
 }
 
+/// What is known of the backups of one volume in one directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    /// What the directory held when a command last looked.
+    pub holding: Holding,
+    /// The last run, if it has failed.
+    pub failed: Option<Failure>,
+    /// The seconds from one backup to the next, if a timer has named them.
+    pub interval_s: Option<u64>,
+    /// The nodes that have found backups at this path.
+    pub seen_by: BTreeSet<NodeId>,
+}
+
+/// A run that has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// When, in seconds since 1970.
+    pub time: u64,
+    /// The reason.
+    pub why: String,
+    /// The run before it has failed, too.
+    pub is_repeated: bool,
+}
+
+/// What a directory holds of one volume. Times are seconds since 1970.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Holding {
+    /// The times of the newest whole backups, in the order in which they were made.
+    pub times: Vec<u64>,
+    /// The number of whole backups.
+    pub count: usize,
+    /// The time of the oldest one.
+    pub oldest: Option<u64>,
+    /// Since this time, each file of the newest backup was read and had its hash.
+    pub proven: Option<u64>,
+    /// What is damaged or gone.
+    pub damage: Option<String>,
+    /// The directory has lost all its earlier backups, and was not checked since.
+    pub has_vanished: bool,
+    /// The id in the directory's manifest; `None` until a command has looked.
+    pub directory: Option<String>,
+    /// The mount point below which the directory lies.
+    pub mount: Option<String>,
+    /// The directory is on a disk of the machine that has looked.
+    pub is_local: bool,
+}
+
 /// A change of the record of backups. Repeating it changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant explains its fields")]
@@ -31,14 +95,59 @@ pub enum BackupOp {
     Record { volume: VolumeId, run: BackupRun, failure: Option<String>, interval_s: Option<u64> },
     /// The volume is no longer backed up.
     Forget { volume: VolumeId },
+    /// The volume is no longer backed up to this directory.
+    ForgetPlace { volume: VolumeId, place: String },
+    /// The requesting node has found this in a directory.
+    Found { place: String, holdings: Vec<(VolumeId, Holding)> },
+}
+
+impl BackupOp {
+    pub(crate) fn level(&self) -> Level {
+        match self {
+            Self::Record { .. } | Self::Forget { .. } => Level::SNAPSHOTS,
+            Self::ForgetPlace { .. } | Self::Found { .. } => Level::PLANS,
+        }
+    }
+}
+
+/// A path as the record has it.
+#[must_use]
+pub fn place_of(path: &str) -> String {
+    let path = path[..path.floor_char_boundary(PLACE_BYTES_MAX)].replace(char::is_control, " ");
+    let parts = std::path::Path::new(&path).components();
+    if path.starts_with('/') { std::path::PathBuf::from_iter(parts).display().to_string() } else { path }
 }
 
 impl BackupRecord {
-    /// The time from which the next backup is overdue, if that is known. A backup takes time, and timers are not exact,
-    /// so it may be late by half the interval.
+    /// The record of each directory, by its path, at any feature level.
     #[must_use]
-    pub fn overdue_at(&self) -> Option<u64> {
-        let (last, interval) = (self.last.as_ref()?, self.interval_s?);
-        Some(last.time.saturating_add(interval).saturating_add(interval / 2))
+    pub fn targets(&self) -> Cow<'_, BTreeMap<String, Target>> {
+        let (mut all, mut interval_s) = (Cow::Borrowed(&self.by_place), self.interval_s);
+        let runs = self.last.iter().map(|run| (run, None));
+        for (run, why) in runs.chain(self.failed.iter().map(|(run, why)| (run, Some(why.clone())))) {
+            all.to_mut().entry(place_of(&run.place)).or_default().note(run.time, why, interval_s.take());
+        }
+        all
+    }
+}
+
+impl Target {
+    /// Records the end of a run.
+    pub(crate) fn note(&mut self, time: u64, failure: Option<String>, interval_s: Option<u64>) {
+        let Holding { times, count, oldest, .. } = &mut self.holding;
+        if failure.is_none() && !times.contains(&time) {
+            times.push(time);
+            times.drain(..times.len().saturating_sub(TIMES_MAX));
+            (*count, *oldest) = (count.saturating_add(1), oldest.or(Some(time)));
+        }
+        let is_repeated = self.failed.as_ref().is_some_and(|last| last.is_repeated || last.time != time);
+        self.failed = failure.map(|why| Failure { time, why, is_repeated });
+        self.interval_s = interval_s.or(self.interval_s);
+    }
+
+    /// True if all that is known is one failed command, as after a typing error.
+    pub(crate) fn is_slip(&self) -> bool {
+        self.failed.as_ref().is_some_and(|failed| !failed.is_repeated)
+            && (self.interval_s, &self.holding) == (None, &Holding::default())
     }
 }

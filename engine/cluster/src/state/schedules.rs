@@ -23,6 +23,9 @@ const LATENESS_MAX: u64 = 300;
 /// [`Self::overdue_at`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
+    /// The service whose volumes the schedule follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
     /// The volumes, which are cut at one instant. Never empty.
     pub volumes: Vec<VolumeId>,
     /// Which of its snapshots are kept.
@@ -94,7 +97,7 @@ impl ClusterState {
     }
 
     /// Takes the volumes that no longer exist out of their schedules.
-    pub fn forget_gone_schedules(&mut self) {
+    pub(super) fn forget_gone_schedules(&mut self) {
         let volumes = &self.volumes;
         self.schedules.retain_mut(|schedule| {
             schedule.volumes.retain(|id| volumes.contains_key(id));

@@ -30,7 +30,7 @@ use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 
 use super::reports::OwnReplicas;
 use payload::{
-    Allocation, ClockReading, Granted, Growing, Keys, Location, NodeStanding, Remains, ResizeStep,
+    Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, Remains, ResizeStep,
     SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
 };
 use wire::{
@@ -467,6 +467,20 @@ calls! {
     ResyncRoom { source: NodeId } -> u32 {
         call: [NodeCall::ResyncRoom { source }],
         answer: |shares| [NodeAnswer::Shares(shares)],
+        refusal: Plain,
+    }
+
+    /// Say how far your job for a backup plan is. With `starts`, first start one unless one runs.
+    BackupJob { plan: String, starts: bool } -> JobState {
+        call: [NodeCall::BackupJob { plan, starts }],
+        answer: |state| [NodeAnswer::Job(state)],
+        refusal: Plain,
+    }
+
+    /// Fail unless you have the target of a backup plan, and the programs to write to it.
+    FindTarget { plan: String } -> () {
+        call: [NodeCall::FindTarget(plan)],
+        answer: |()| [NodeAnswer::Ok],
         refusal: Plain,
     }
 

@@ -204,3 +204,12 @@ pub(crate) struct Granted {
     /// Up to this index, the log has what earlier turns have done.
     pub known: blkrepl_core::types::LogIndex,
 }
+
+/// How far a node's newest job for a backup plan is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum JobState {
+    /// The node has had none since it started.
+    Unknown,
+    Running,
+    Ended(blkrepl_api::request::JobEnd),
+}

@@ -83,6 +83,13 @@ fn the_call_about_resyncs_keeps_its_lines() {
 }
 
 #[test]
+fn calls_about_backups_keep_their_lines() {
+    let sent = r#"{"BackupJob":{"plan":"db","starts":true}}"#;
+    check(BackupJob { plan: "db".into(), starts: true }, sent, r#"{"Job":{"Ended":{"failed":"full"}}}"#);
+    check(FindTarget { plan: "db".into() }, r#"{"FindTarget":"db"}"#, r#""Ok""#);
+}
+
+#[test]
 fn calls_about_pools_keep_their_lines() {
     let room = r#"{"size_bytes":9,"free_bytes":8,"promised_bytes":7,"metadata_percent":null}"#;
     let backing = Backing::Lvm { group: "vg0".into(), thin: Some("thin".into()) };

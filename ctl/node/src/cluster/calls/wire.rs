@@ -21,7 +21,7 @@ use blkrepl_supervisor::exchange::{FreezeAnswer, FreezeStep};
 use serde::{Deserialize, Serialize};
 
 use super::payload::{
-    Allocation, ClockReading, Granted, Growing, Keys, Location, NodeStanding, Remains, ResizeStep,
+    Allocation, ClockReading, Granted, Growing, JobState, Keys, Location, NodeStanding, Remains, ResizeStep,
     SnapshotStep, SpaceReport, SpaceStep, Stored, TurnWish, VerifyRecord,
 };
 use crate::cluster::reports::OwnReplicas;
@@ -62,6 +62,8 @@ pub(crate) enum NodeCall {
     ResyncRoom { source: NodeId },
     Keys,
     Enrol { from: NodeId, index: LogIndex },
+    BackupJob { plan: String, starts: bool },
+    FindTarget(String),
 }
 
 impl NodeCall {
@@ -106,6 +108,7 @@ pub(crate) enum NodeAnswer {
     Zeroed(Option<u64>),
     Shares(u32),
     Keys(Keys),
+    Job(JobState),
     Refused(RefusalBody),
 }
 

@@ -1,7 +1,8 @@
-//! The metrics of a volume's snapshots and of its last backup. A volume that has neither has none of these series.
+//! The metrics of a volume's snapshots and of its backups. A volume that has neither has none of these series.
 
 use blkrepl_api::VolumeView;
-use blkrepl_api::protection::{BackupStatus, PointsSummary};
+use blkrepl_api::backups::{BackupRuns, TargetStatus};
+use blkrepl_api::protection::PointsSummary;
 
 use super::sheet::{Labels, Sheet};
 
@@ -15,7 +16,8 @@ pub(super) fn fill(sheet: &mut Sheet, view: &VolumeView) {
         }
     }
     if let Some(status) = &view.backup {
-        backup(sheet, labels, status);
+        backup(sheet, labels, &status.runs);
+        status.targets.iter().for_each(|one| target(sheet, &[labels[0], ("target", &one.place)], one));
     }
 }
 
@@ -40,7 +42,7 @@ fn points(sheet: &mut Sheet, labels: Labels<'_>, all: &PointsSummary) {
     }
 }
 
-fn backup(sheet: &mut Sheet, labels: Labels<'_>, status: &BackupStatus) {
+fn backup(sheet: &mut Sheet, labels: Labels<'_>, status: &BackupRuns) {
     sheet.flag("backup_failed", labels, status.failed.is_some(), "1 if the last backup has failed.");
     if let Some(last) = &status.last {
         let help = "The instant that the last good backup holds.";
@@ -48,6 +50,21 @@ fn backup(sheet: &mut Sheet, labels: Labels<'_>, status: &BackupStatus) {
     }
     if let Some(interval) = status.interval_s {
         sheet.gauge("backup_interval_seconds", labels, interval as f64, "Time from one backup to the next.");
+    }
+}
+
+fn target(sheet: &mut Sheet, labels: Labels<'_>, target: &TargetStatus) {
+    sheet.gauge("backup_target_backups", labels, target.holding.count as f64, "Whole backups in the target.");
+    if let Some(last) = &target.runs.last {
+        let help = "Age of the newest whole backup in the target.";
+        sheet.gauge("backup_target_age_seconds", labels, last.age_s as f64, help);
+        if let Some(proven) = target.holding.proven {
+            let (age, help) = (
+                (last.time + last.age_s).saturating_sub(proven),
+                "Time since all files of that backup were read.",
+            );
+            sheet.gauge("backup_target_proven_age_seconds", labels, age as f64, help);
+        }
     }
 }
 
@@ -60,7 +77,11 @@ mod tests {
     fn series(view: &VolumeView) -> Vec<String> {
         let mut sheet = Sheet::default();
         fill(&mut sheet, view);
-        let text = sheet.text("n1").unwrap().replace("{node=\"n1\",volume=\"vol0\"}", "");
+        let text = sheet
+            .text("n1")
+            .unwrap()
+            .replace(",target=\"/mnt/backup\"", "")
+            .replace("{node=\"n1\",volume=\"vol0\"}", "");
         text.lines().filter_map(|line| line.strip_prefix("blkrepl_")).map(Into::into).collect()
     }
 
@@ -72,6 +93,9 @@ mod tests {
         let all = [
             "backup_failed 0.0",
             "backup_interval_seconds 86400.0",
+            "backup_target_age_seconds 11100.0",
+            "backup_target_backups 1.0",
+            "backup_target_proven_age_seconds 11100.0",
             "backup_timestamp_seconds 0.0",
             "bookmarks 0.0",
             "snapshot_room_bytes 104857600.0",
@@ -83,6 +107,6 @@ mod tests {
         ];
         assert_eq!(series(&view), all);
         (view.snapshots.as_mut().unwrap().points, view.backup) = (None, None);
-        assert_eq!(series(&view), [all[5]]);
+        assert_eq!(series(&view), [all[8]]);
     }
 }

@@ -40,7 +40,7 @@ pub(super) struct Part {
 }
 
 /// The service that uses a volume, with its name.
-pub(super) fn service_of<'a>(
+pub(crate) fn service_of<'a>(
     state: &'a ClusterState,
     volume: &str,
 ) -> Result<(&'a String, &'a Service), Refusal> {

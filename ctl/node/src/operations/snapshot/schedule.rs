@@ -5,14 +5,13 @@ use std::sync::Arc;
 use blkrepl_api::events::{EventKind, wall_ms};
 use blkrepl_api::request::SnapshotSchedule;
 use blkrepl_api::schedules::ScheduleView;
-use blkrepl_api::snapshots::check_volumes;
 use blkrepl_api::{Done, Refusal};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, SCHEDULED_MAX, Schedule, ScheduleOp, VolumeRecord};
 use blkrepl_snapshots::POINTS_MAX;
 
 use super::create::reserve_missing_space;
 use super::freeze::service_of;
-use crate::cluster::lookup::{check_level, find_volume};
+use crate::cluster::lookup::{check_level, find_group, find_volume};
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
@@ -20,29 +19,42 @@ use crate::operations::outcome::done;
 // Beside the counts there are the newest snapshot, and the next one before the pruning.
 const _: () = assert!(SCHEDULED_MAX + 2 <= POINTS_MAX);
 
-fn find<'a>(state: &'a ClusterState, names: &[String]) -> Result<Vec<&'a VolumeRecord>, Refusal> {
-    check_volumes(names)?;
-    let volumes = names.iter().map(|name| find_volume(state, name)).collect::<Result<_, _>>()?;
+fn find<'a>(
+    state: &'a ClusterState,
+    service: Option<&str>,
+    names: &[String],
+) -> Result<Vec<&'a VolumeRecord>, Refusal> {
+    let volumes = find_group(state, service, names)?;
+    if service.is_some() {
+        check_level(state, Level::PLANS, "let a schedule follow a service")?;
+    }
     check_level(state, Level::SNAPSHOTS, "take snapshots by a schedule")?;
     Ok(volumes)
 }
 
 pub(crate) async fn set(ops: &Arc<Operations>, request: &SnapshotSchedule) -> Result<Done, Refusal> {
     let (state, keep, freeze) = (ops.state(), &request.keep, request.freeze);
-    let volumes = find(&state, &request.volumes)?;
+    let volumes = find(&state, request.service.as_deref(), &request.volumes)?;
+    let names = Vec::from_iter(volumes.iter().map(|volume| &*volume.name));
     let ids: Vec<_> = volumes.iter().map(|volume| volume.id).collect();
     Schedule::check_keep(keep).map_err(Refusal::invalid)?;
     state.check_splits_no_schedule(&ids).map_err(Refusal::invalid)?;
     if freeze {
-        request.volumes.iter().try_for_each(|name| service_of(&state, name).map(drop))?;
+        names.iter().try_for_each(|name| service_of(&state, name).map(drop))?;
     }
     let (mut lines, again) = reserve_missing_space(ops, &volumes).await?;
     if !again {
-        let schedule = Schedule { volumes: ids, keep: keep.clone(), freeze, since: wall_ms() / 1000 };
+        let schedule = Schedule {
+            service: request.service.clone(),
+            volumes: ids,
+            keep: keep.clone(),
+            freeze,
+            since: wall_ms() / 1000,
+        };
         ops.cluster.submit(ClusterOp::Schedule(ScheduleOp::Set(schedule))).await?;
         let text = format!(
             "the cluster takes a snapshot of {} every {}{}, and keeps {keep}",
-            request.volumes.join(","),
+            names.join(","),
             keep.interval_text(),
             if freeze { " with --freeze" } else { "" }
         );
@@ -54,7 +66,7 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &SnapshotSchedule) -> Re
 
 pub(crate) async fn remove(ops: &Arc<Operations>, names: &[String]) -> Result<Done, Refusal> {
     let state = ops.state();
-    let volumes = find(&state, names)?;
+    let volumes = find(&state, None, names)?;
     // Submit the command even if this node's state shows no schedule: that state may be out of date.
     let ids = volumes.iter().map(|volume| volume.id).collect();
     ops.cluster.submit(ClusterOp::Schedule(ScheduleOp::Remove(ids))).await?;

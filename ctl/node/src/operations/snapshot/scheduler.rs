@@ -58,7 +58,7 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
             }
             known.extend(ended.schedule.volumes.first().copied().map(|first| (first, ended)));
         }
-        let (state, leads, now) = (ops.state(), leads(&ops), Instant::now());
+        let (state, leads, now) = (ops.state(), ops.cluster.leads(), Instant::now());
         let (mut before, time) = (std::mem::take(&mut known), wall_ms() / 1000);
         let mut due = Vec::new();
         for schedule in state.schedules.iter().filter(|_| leads) {
@@ -93,13 +93,8 @@ pub(crate) async fn follow(ops: Arc<Operations>) {
     }
 }
 
-fn leads(ops: &Operations) -> bool {
-    let cluster = &ops.cluster;
-    cluster.control.leader() == Some(ops.config.id) && cluster.has_lease() && !cluster.is_stopping()
-}
-
 fn is_in_force(ops: &Operations, schedule: &Schedule) -> bool {
-    leads(ops) && ops.state().schedules.contains(schedule)
+    ops.cluster.leads() && ops.state().schedules.contains(schedule)
 }
 
 /// Gives a schedule its turn, and notes the outcome.

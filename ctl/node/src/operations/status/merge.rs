@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blkrepl_api::backups::BackupStatus;
 use blkrepl_api::checksums::ChecksumView;
-use blkrepl_api::protection::{BackupStatus, ScheduleStatus, SnapshotStatus};
+use blkrepl_api::protection::{ScheduleStatus, SnapshotStatus};
 use blkrepl_api::security::{self, TlsView};
 use blkrepl_api::services::ServiceView;
 use blkrepl_api::snapshots::text;
@@ -65,6 +66,7 @@ impl Gathered<'_> {
             volumes,
             services: ServiceView::all(self.state),
             mirrors: mirrors::all(self.state, &self.answers, self.now),
+            requires_backups: self.state.plans.are_required,
             maintenance: self.state.services.maintenance,
             missing: Vec::new(),
             health: None,
@@ -161,7 +163,7 @@ impl Gathered<'_> {
             verify: verified.max_by_key(|(_, version, _)| version).map(|(.., summary)| *summary),
             snapshots,
             schedule,
-            backup: self.state.backups.get(&v.id).map(|record| BackupStatus::of(record, self.now)),
+            backup: BackupStatus::of(self.state, v, self.now),
             labels: v.labels.clone(),
             fill: v.fill.clone(),
             replicas: v.replicas.iter().map(|r| self.replica(v, r.node, primary)).collect(),

@@ -107,8 +107,12 @@ finding_kinds! {
     MirrorBehind = "mirror_behind", Warn, Mirror, Fact, "mirror behind";
     MirrorIncomplete = "mirror_incomplete", Warn, Mirror, Fact, "mirror incomplete";
     MirrorServices = "mirror_services", Warn, Mirror, Risk, "services do not match";
+    BackupDamaged = "backup_damaged", Warn, Volume, Fact, "backup damaged";
     BackupFailed = "backup_failed", Warn, Volume, Fact, "backup failed";
     BackupOverdue = "backup_overdue", Warn, Volume, Fact, "backup overdue";
+    BackupMissing = "backup_missing", Warn, Volume, Fact, "no backup yet";
+    HalfProtected = "half_protected", Warn, Service, Risk, "half protected";
+    Unprotected = "unprotected", Warn, Volume, Risk, "unprotected";
     ScheduleOverdue = "schedule_overdue", Warn, Volume, Fact, "snapshot overdue";
     SnapshotDamaged = "snapshot_damaged", Warn, Volume, Risk, "snapshot damaged";
     SnapshotEvicted = "snapshot_evicted", Warn, Volume, Risk, "snapshot evicted";
@@ -175,6 +179,10 @@ impl FindingKind {
     pub fn level(self) -> Level {
         if matches!(self, Self::BadBlocks | Self::DiskRots | Self::ChecksumsMissing) {
             return Level::CHECKSUMS;
+        }
+        if matches!(self, Self::BackupDamaged | Self::BackupMissing | Self::HalfProtected | Self::Unprotected)
+        {
+            return Level::PLANS;
         }
         if self == Self::NoSentry {
             return Level::MANY_VOLUMES;

@@ -3,25 +3,25 @@
 use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use blkrepl_api::Refusal;
-use blkrepl_api::time::with_unit;
-use blkrepl_api::verify::date;
+use crate::Refusal;
+use crate::time::with_unit;
+use crate::verify::date;
 
 const DAY: i64 = 86_400;
 
 /// Seconds since 1970.
-pub(super) fn now() -> u64 {
+pub fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 /// A time such as `2026-03-01 02:00:03 UTC`, which [`Until`] reads again.
-pub(super) fn shown(time: u64) -> String {
+pub fn shown(time: u64) -> String {
     date(time).replace('T', " ").replace('Z', " UTC")
 }
 
 /// The last second of the day, minute or second that a text names. So `02:00` includes a backup of 02:00:03.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Until(pub(super) u64);
+pub struct Until(pub u64);
 
 impl FromStr for Until {
     type Err = Refusal;
@@ -41,9 +41,23 @@ impl FromStr for Until {
 }
 
 /// The second that a text such as [`shown`] names; `None` for a whole minute or day, or an age.
-pub(super) fn second(text: &str) -> Option<u64> {
+pub fn second(text: &str) -> Option<u64> {
     let clock = split_zone(&text.trim().to_ascii_lowercase())?.0.matches([':', '-']).count();
     parse(text, now()).filter(|_| clock == 4)
+}
+
+/// Reads a time of day such as `02:00` or `2:00 +01:00`, as the seconds since midnight UTC.
+///
+/// # Errors
+/// The text is no such time.
+pub fn parse_time_of_day(text: &str) -> Result<u64, Refusal> {
+    let lower = text.trim().to_ascii_lowercase();
+    let (clock, offset) = split_zone(&lower).filter(|(clock, _)| clock.contains(':')).unzip();
+    let time =
+        clock.and_then(last_second).zip(offset).map(|(time, offset)| (time - offset).rem_euclid(DAY) as u64);
+    let advice =
+        "give a time of day such as 02:00. It is in UTC, unless it ends with an offset such as +01:00";
+    time.map(|time| time / 60 * 60).ok_or_else(|| Refusal::invalid(advice))
 }
 
 fn parse(text: &str, now: u64) -> Option<u64> {
@@ -115,6 +129,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_time_of_day_may_have_an_offset() {
+        let read = ["2:00", "02:00:00 UTC", "00:30 +01:00", "22:00-05:00", "2", "24:00", ""]
+            .map(|text| parse_time_of_day(text).ok());
+        assert_eq!(read, [Some(7200), Some(7200), Some(84_600), Some(10_800), None, None, None]);
+    }
 
     /// 2026-03-02 23:30:00 UTC.
     const NOW: u64 = 1_772_494_200;

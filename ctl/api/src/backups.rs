@@ -1,0 +1,206 @@
+//! A volume's backups, as the status shows them.
+
+use std::collections::BTreeMap;
+
+use blkrepl_cluster::mirrors::Role;
+use blkrepl_cluster::state::backups::Target;
+pub use blkrepl_cluster::state::backups::{Holding, TIMES_MAX, place_of};
+use blkrepl_cluster::{ClusterState, VolumeRecord};
+use serde::{Deserialize, Serialize};
+
+use crate::protection::is_in_future;
+use crate::time::span;
+
+/// The backup of a plan may be late by at least so many seconds, which a change of node can take.
+const LATENESS_MIN: u64 = 60;
+
+/// What the cluster knows about the backups of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStatus {
+    /// The newest backup of all targets, and the trouble of any.
+    #[serde(flatten)]
+    pub runs: BackupRuns,
+    /// Each directory that has backups of the volume, or is to get some. Empty from a node of an earlier release.
+    #[serde(default)]
+    pub targets: Vec<TargetStatus>,
+}
+
+/// How the last backups have gone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRuns {
+    /// The newest backup that is whole.
+    pub last: Option<DatedBackup>,
+    /// The last run, if it has failed.
+    pub failed: Option<DatedBackup>,
+    /// Why it has failed.
+    pub failure: Option<String>,
+    /// The seconds from one backup to the next, if a plan or a timer makes them.
+    pub interval_s: Option<u64>,
+    /// The next backup should have ended by now.
+    pub is_overdue: bool,
+}
+
+/// The backups of a volume in one directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetStatus {
+    /// The path of the directory.
+    pub place: String,
+    /// The plan that backs up there.
+    pub plan: Option<String>,
+    /// No backup is expected now: the volume is unfinished, or this site is not the source of its mirror.
+    pub is_suspended: bool,
+    /// How the last backups have gone.
+    #[serde(flatten)]
+    pub runs: BackupRuns,
+    /// What the directory holds.
+    #[serde(flatten)]
+    pub holding: Holding,
+    /// The nodes that have found backups at this path.
+    pub seen_by: Vec<String>,
+}
+
+/// One run of a backup, and its age.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatedBackup {
+    /// Where it was written.
+    pub place: String,
+    /// The instant that it holds, or at which it has failed, in seconds since 1970.
+    pub time: u64,
+    /// The seconds since then.
+    pub age_s: u64,
+}
+
+/// True while no backup of a volume can be made, and none is expected.
+pub fn is_suspended(state: &ClusterState, volume: &VolumeRecord) -> bool {
+    volume.unfinished().is_some()
+        || state.mirror_of(volume.id).is_some_and(|(_, mirror)| mirror.role != Role::Source)
+}
+
+impl BackupStatus {
+    /// The status of a volume's backups; `None` if none is on record or planned. `now` is in seconds since 1970.
+    pub fn of(state: &ClusterState, volume: &VolumeRecord, now: u64) -> Option<Self> {
+        let plans = state.plans.by_name.iter();
+        let plans =
+            BTreeMap::from_iter(plans.filter_map(|plan| Some((state.planned_place(plan.1, volume)?, plan))));
+        let mut all =
+            state.backups.get(&volume.id).map(|record| record.targets().into_owned()).unwrap_or_default();
+        for (place, (_, plan)) in &plans {
+            let target = all.entry(place.clone()).or_default();
+            target.interval_s = Some(plan.settings.interval());
+            target.failed = plan.trouble.clone().or(target.failed.take());
+        }
+        let status = |(place, target): (String, Target)| {
+            let seen_by =
+                target.seen_by.iter().filter_map(|id| Some(state.nodes.get(id)?.name.clone())).collect();
+            let plan = plans.get(&place).map(|(name, _)| (*name).clone());
+            TargetStatus {
+                seen_by,
+                ..TargetStatus::of(place, plan, target, is_suspended(state, volume), now)
+            }
+        };
+        (!all.is_empty()).then(|| Self::sum(all.into_iter().map(status).collect()))
+    }
+
+    pub(crate) fn sum(targets: Vec<TargetStatus>) -> Self {
+        let all = || targets.iter().map(|target| &target.runs);
+        let failed = all().max_by_key(|runs| runs.failed.as_ref().map(|run| run.time));
+        let runs = BackupRuns {
+            last: all().filter_map(|runs| runs.last.clone()).max_by_key(|run| run.time),
+            failed: failed.and_then(|runs| runs.failed.clone()),
+            failure: failed.and_then(|runs| runs.failure.clone()),
+            interval_s: all().filter_map(|runs| runs.interval_s).min(),
+            is_overdue: all().any(|runs| runs.is_overdue),
+        };
+        Self { runs, targets }
+    }
+
+    /// One line, such as "last backup: 3 h 5 min ago, to /mnt/backup".
+    pub fn line(&self) -> String {
+        let told = |run: &DatedBackup| format!("{} ago, to {}", span(run.age_s), run.place);
+        let mut line =
+            format!("last backup: {}", self.runs.last.as_ref().map_or_else(|| "none".into(), told));
+        if self.runs.is_overdue {
+            line += "; the next is overdue";
+        }
+        if let Some(failed) = &self.runs.failed {
+            line += &format!("; an attempt failed {} ago", span(failed.age_s));
+        }
+        if self.is_damaged() {
+            line += "; backups are damaged";
+        }
+        line
+    }
+
+    /// The same for a table, such as "3 h 5 min ago".
+    pub fn cell(&self) -> String {
+        match &self.runs.last {
+            _ if self.runs.failed.is_some() => "failed".into(),
+            _ if self.is_damaged() => "damaged".into(),
+            Some(last) => format!("{} ago", span(last.age_s)),
+            None => "none yet".into(),
+        }
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.targets.iter().any(|target| target.holding.damage.is_some())
+    }
+}
+
+impl TargetStatus {
+    pub(crate) fn of(
+        place: String,
+        plan: Option<String>,
+        target: Target,
+        is_suspended: bool,
+        now: u64,
+    ) -> Self {
+        let Target { holding, failed, interval_s, .. } = target;
+        let dated = |time| DatedBackup { place: place.clone(), time, age_s: now.saturating_sub(time) };
+        let (last, failed) = (holding.times.last().copied(), failed.filter(|_| !is_suspended));
+        // A backup takes time, and timers are not exact, so it may be late by half the interval.
+        let is_late = |(last, interval): (u64, u64)| {
+            let lateness = (interval / 2).max(if plan.is_some() { LATENESS_MIN } else { 0 });
+            now > last.saturating_add(interval).saturating_add(lateness) || is_in_future(last, now)
+        };
+        let runs = BackupRuns {
+            last: last.map(dated),
+            failed: failed.as_ref().map(|failed| dated(failed.time)),
+            failure: failed.map(|failed| failed.why),
+            interval_s,
+            is_overdue: !is_suspended && last.zip(interval_s).is_some_and(is_late),
+        };
+        Self { place, plan, is_suspended, runs, holding, seen_by: Vec::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::backup;
+
+    #[test]
+    fn a_backup_may_be_late_by_half_its_interval() {
+        let told = |status: BackupStatus| format!("{} | {}", status.cell(), status.line());
+        assert_eq!(
+            told(backup(129_600, None)),
+            "36 h 0 min ago | last backup: 36 h 0 min ago, to /mnt/backup"
+        );
+        assert!(told(backup(129_601, None)).ends_with("; the next is overdue"));
+        assert_eq!(
+            told(backup(50, Some("full"))),
+            "failed | last backup: 50 s ago, to /mnt/backup; an attempt failed 0 s ago"
+        );
+    }
+
+    #[test]
+    fn a_backup_of_the_future_is_overdue_and_none_is_at_a_standby() {
+        let is_overdue = |time, interval, is_suspended| {
+            let holding = Holding { times: vec![time], ..Holding::default() };
+            let target = Target { holding, interval_s: Some(interval), ..Target::default() };
+            TargetStatus::of("/mnt".into(), None, target, is_suspended, 1000).runs.is_overdue
+        };
+        assert!(
+            is_overdue(u64::MAX, u64::MAX, false) && is_overdue(0, 60, false) && !is_overdue(0, 60, true)
+        );
+    }
+}

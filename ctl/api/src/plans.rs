@@ -1,0 +1,190 @@
+//! Backup plans, as `backup plan` takes and shows them.
+
+use blkrepl_cluster::plans::BackupPlan;
+pub use blkrepl_cluster::plans::{CHECK_INTERVAL_S, EVERY_S, PlanSettings};
+use blkrepl_cluster::{ClusterState, Retention};
+use serde::{Deserialize, Serialize};
+
+use crate::backups::is_suspended;
+use crate::labels::{self, Labels};
+use crate::protection::is_in_future;
+use crate::refusal::Refusal;
+use crate::table::table;
+use crate::time::{exact_span, parse_period, span};
+
+/// What an operator asks of a plan. Exactly one of `service`, `volumes` and `labels` is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PlanSpec {
+    /// The service whose volumes the plan follows.
+    pub service: Option<String>,
+    /// Names of volumes.
+    pub volumes: Vec<String>,
+    /// The plan covers each volume that has all these labels.
+    pub labels: Labels,
+    /// Where to, how often, and what to keep.
+    #[serde(flatten)]
+    pub settings: PlanSettings,
+}
+
+/// One plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanView {
+    /// Its name.
+    pub name: String,
+    /// What the operator has asked for.
+    #[serde(flatten)]
+    pub spec: PlanSpec,
+    /// What the mark in its target says.
+    pub mark: String,
+    /// Its directories.
+    pub groups: Vec<GroupView>,
+    /// Why no node could work on the plan at its last turn.
+    pub trouble: Option<String>,
+}
+
+/// Volumes that a plan backs up at one instant, to one directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupView {
+    /// The directory.
+    pub place: String,
+    /// Names of the volumes.
+    pub volumes: Vec<String>,
+    /// A volume is unfinished, or this site is not the source of its mirror.
+    pub is_suspended: bool,
+    /// The newest whole backup that has all of them, in seconds since 1970.
+    pub last: Option<u64>,
+    /// Why the last run has failed.
+    pub failure: Option<String>,
+}
+
+/// True if a plan has to make a backup at the time `now`, when its newest one is of the time `last`.
+pub fn is_due(settings: &PlanSettings, last: Option<u64>, now: u64) -> bool {
+    last.is_none_or(|last| last < settings.last_due(now) || is_in_future(last, now))
+}
+
+impl PlanSpec {
+    /// What the cluster state says of a plan.
+    pub fn of(state: &ClusterState, plan: &BackupPlan) -> Self {
+        let ids = plan.volumes.iter().filter(|_| plan.service.is_none());
+        let volumes = ids.filter_map(|id| Some(state.volumes.get(id)?.name.clone())).collect();
+        Self {
+            service: plan.service.clone(),
+            volumes,
+            labels: plan.labels.clone(),
+            settings: plan.settings.clone(),
+        }
+    }
+
+    /// Checks what can be checked without the cluster.
+    ///
+    /// # Errors
+    /// Says what is wrong.
+    pub fn check(&self) -> Result<(), Refusal> {
+        let named = [self.service.is_some(), !self.volumes.is_empty(), !self.labels.is_empty()];
+        if named.into_iter().filter(|is_named| *is_named).count() != 1 {
+            return Err(Refusal::invalid("a plan needs exactly one of `service`, `volumes` and `label`"));
+        }
+        Ok(self.settings.check()?)
+    }
+
+    /// What the plan covers, such as "service db".
+    pub fn subject(&self) -> String {
+        match &self.service {
+            Some(service) => format!("service {service}"),
+            None if self.labels.is_empty() => self.volumes.join(","),
+            None => format!("label {}", labels::text(&self.labels)),
+        }
+    }
+
+    /// How often it backs up, such as "1d at 02:00 UTC".
+    pub fn rhythm(&self) -> String {
+        let (every, at) = (self.settings.interval(), self.settings.at_s);
+        let at = (at > 0 || every >= 86_400).then(|| format!(" at {} UTC", time_of_day(at)));
+        exact_span(every) + &at.unwrap_or_default()
+    }
+
+    /// What it keeps, such as "7x1d" or "all".
+    pub fn kept(&self) -> String {
+        self.settings.keep.as_ref().map_or_else(|| "all".into(), ToString::to_string)
+    }
+}
+
+/// Reads a retention, or `all`.
+///
+/// # Errors
+/// The text is neither.
+pub fn parse_keep(text: &str) -> Result<Option<Retention>, Refusal> {
+    Ok((!text.trim().eq_ignore_ascii_case("all")).then(|| text.parse::<Retention>()).transpose()?)
+}
+
+/// Reads a period, or `none`.
+///
+/// # Errors
+/// The text is neither.
+pub fn parse_full_every(text: &str) -> Result<Option<u64>, Refusal> {
+    (!text.trim().eq_ignore_ascii_case("none")).then(|| parse_period(text)).transpose()
+}
+
+/// Seconds since midnight as `02:00`.
+pub fn time_of_day(seconds: u64) -> String {
+    format!("{:02}:{:02}", seconds / 3600, seconds / 60 % 60)
+}
+
+impl PlanView {
+    /// The view of a plan in a cluster state.
+    pub fn of(state: &ClusterState, name: &str, plan: &BackupPlan) -> Self {
+        let groups = state.planned_groups(plan).into_iter().map(|(place, volumes)| {
+            let targets = || volumes.iter().map(|volume| state.backups.get(&volume.id)?.by_place.get(&place));
+            let is_common =
+                |time: &u64| targets().all(|target| target.is_some_and(|it| it.holding.times.contains(time)));
+            GroupView {
+                volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
+                is_suspended: volumes.iter().any(|volume| is_suspended(state, volume)),
+                last: targets()
+                    .next()
+                    .flatten()
+                    .and_then(|first| first.holding.times.iter().copied().rfind(is_common)),
+                failure: targets().find_map(|target| Some(target?.failed.as_ref()?.why.clone())),
+                place: place.clone(),
+            }
+        });
+        let trouble = plan.trouble.as_ref().map(|trouble| trouble.why.clone());
+        Self {
+            name: name.into(),
+            spec: PlanSpec::of(state, plan),
+            mark: plan.mark.clone(),
+            groups: groups.collect(),
+            trouble,
+        }
+    }
+
+    /// The groups that can be backed up now.
+    pub fn active(&self) -> impl Iterator<Item = &GroupView> {
+        self.groups.iter().filter(|group| !group.is_suspended)
+    }
+}
+
+/// The plans as a table, and below it their failures. `now` is in seconds since 1970.
+pub fn list(plans: &[PlanView], now: u64) -> String {
+    if plans.is_empty() {
+        return "There is no backup plan; `blkrepl backup plan SERVICE --to DIR --keep 7x1d,4x1w` makes one.\n".into();
+    }
+    let row = |plan: &PlanView| {
+        let last = match plan.active().map(|group| group.last).min() {
+            Some(Some(last)) => format!("{} ago", span(now.saturating_sub(last))),
+            Some(None) => "none yet".into(),
+            None if plan.groups.is_empty() => "no volume has the label".into(),
+            None => "waits: standby or unfinished".into(),
+        };
+        let spec = &plan.spec;
+        vec![plan.name.clone(), spec.subject(), spec.settings.to.clone(), spec.rhythm(), spec.kept(), last]
+    };
+    let mut text =
+        table(&["PLAN", "OF", "TO", "EVERY", "KEEP", "LAST BACKUP"], &Vec::from_iter(plans.iter().map(row)));
+    for plan in plans {
+        let why = plan.active().find_map(|group| plan.trouble.as_ref().or(group.failure.as_ref()));
+        text.extend(why.map(|why| format!("plan {} has failed: {why}\n", plan.name)));
+    }
+    text
+}

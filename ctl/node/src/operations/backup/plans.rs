@@ -1,0 +1,156 @@
+//! `backup plan` and `backup require`. The module `backups` carries the plans out.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blkrepl_api::health::listed;
+use blkrepl_api::plans::{PlanSpec, PlanView};
+use blkrepl_api::{Done, Refusal, RefusalKind, request};
+use blkrepl_cluster::plans::{BackupPlan, PlanOp};
+use blkrepl_cluster::{ClusterOp, ClusterState, Level};
+use blkrepl_disks::backup_target;
+use blkrepl_host::tool;
+
+use crate::cluster::Cluster;
+use crate::cluster::calls::payload::JobState;
+use crate::cluster::calls::{self, Handler};
+use crate::cluster::lookup::{check_level, find_group};
+use crate::operations::Operations;
+use crate::operations::snapshot::freeze::service_of;
+
+/// How long a share may take to answer.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) -> Result<Done, Refusal> {
+    let (cluster, state, name, spec) = (&ops.cluster, ops.state(), &request.name, &request.plan);
+    check_level(&state, Level::PLANS, "run backups by a plan")?;
+    spec.check()?;
+    let PlanSpec { service, volumes, labels, settings } = spec.clone();
+    let volumes =
+        if labels.is_empty() { find_group(&state, service.as_deref(), &volumes)? } else { Vec::new() };
+    if settings.freeze {
+        volumes.iter().try_for_each(|volume| service_of(&state, &volume.name).map(drop))?;
+    }
+    let (volumes, to) = (volumes.iter().map(|volume| volume.id).collect(), settings.to.clone());
+    let plan = BackupPlan { service, volumes, labels, settings, mark: String::new(), trouble: None };
+    let op = |mark| ClusterOp::Plan(PlanOp::Set(name.clone(), Box::new(BackupPlan { mark, ..plan.clone() })));
+    cluster.judge(op(String::new()))?;
+    // A repeated command must not mark an empty mount point.
+    let mark = match state.plans.by_name.get(name).filter(|old| old.settings.to == to && !request.replaced) {
+        Some(old) => old.mark.clone(),
+        None => at_target(&to, backup_target::claim).await?,
+    };
+    cluster.submit(op(mark)).await?;
+    let mut text = format!(
+        "the cluster backs up {} to {to} every {}, and keeps {}",
+        spec.subject(),
+        spec.rhythm(),
+        spec.kept()
+    );
+    let view = PlanView::of(&state, name, &plan);
+    if view.groups.is_empty() {
+        text += "\nno volume has that label yet";
+    } else if view.active().next().is_none() {
+        text += "\nthe plan waits while this site is a standby, or a volume is unfinished";
+    }
+    Ok(Done::of_cluster(text + &reach(cluster, &state, name).await))
+}
+
+/// Lines that say which nodes can work on a plan.
+async fn reach(cluster: &Arc<Cluster>, state: &ClusterState, plan: &str) -> String {
+    let nodes = state.nodes.values().filter(|node| !state.only_votes(node.id));
+    let calls =
+        nodes.map(|node| (node.name.clone(), node.id, calls::FindTarget { plan: plan.into() })).collect();
+    let mut answers = cluster.call_all(calls, TARGET_TIMEOUT / 4).await;
+    answers.sort_by(|one, other| one.0.cmp(&other.0));
+    let (mut able, mut text) = (Vec::new(), String::new());
+    for (node, answer) in answers {
+        match answer {
+            Ok(()) => able.push(node),
+            Err(why) => text += &format!("\n{node} cannot make them now: {}", Refusal::from(why)),
+        }
+    }
+    match &able[..] {
+        [] => format!("\nNO NODE can make these backups{text}"),
+        [only] => format!("\nonly {only} can make these backups{text}"),
+        _ => format!("\n{} can make these backups{text}", listed(&able)),
+    }
+}
+
+/// Does `work` on a thread of its own, which a share that hangs may keep for good.
+async fn at_target<T: Send + 'static>(
+    to: &str,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> Result<T, Refusal> {
+    let ((answer, answered), dir) = (tokio::sync::oneshot::channel(), to.to_owned());
+    std::thread::Builder::new()
+        .spawn(move || drop(answer.send(work(Path::new(&dir)))))
+        .map_err(Refusal::failed)?;
+    let result = tokio::time::timeout(TARGET_TIMEOUT, answered).await.ok().and_then(Result::ok);
+    result.ok_or_else(|| format!("{to} does not answer; check its server"))?.map_err(Refusal::failed)
+}
+
+pub(crate) async fn remove(cluster: &Cluster, name: &str) -> Result<Done, Refusal> {
+    let to = find(&cluster.state(), name)?.settings.to.clone();
+    cluster.submit(ClusterOp::Plan(PlanOp::Remove(name.into()))).await?;
+    Ok(Done::of_cluster(format!(
+        "plan {name} is removed; its backups stay in {to}, and nothing checks them any more"
+    )))
+}
+
+fn find<'s>(state: &'s ClusterState, name: &str) -> Result<&'s BackupPlan, Refusal> {
+    let unknown = || {
+        RefusalKind::NotFound
+            .with(format!("no backup plan is named '{name}'; `blkrepl backup plan` lists them"))
+    };
+    state.plans.by_name.get(name).ok_or_else(unknown)
+}
+
+/// The plan with this name, or all plans.
+pub(crate) fn list(state: &ClusterState, name: Option<&str>) -> Result<Vec<PlanView>, Refusal> {
+    Ok(match name {
+        Some(name) => vec![PlanView::of(state, name, find(state, name)?)],
+        None => state.plans.by_name.iter().map(|(name, plan)| PlanView::of(state, name, plan)).collect(),
+    })
+}
+
+pub(crate) async fn require(cluster: &Cluster, is_on: bool) -> Result<Done, Refusal> {
+    check_level(&cluster.state(), Level::PLANS, "require backups")?;
+    cluster.submit(ClusterOp::Plan(PlanOp::Require(is_on))).await?;
+    Ok(Done::of_cluster(String::from(match is_on {
+        true => {
+            "health warns of each volume without regular backups; `blkrepl health accept unprotected VOLUME` excuses one"
+        }
+        false => "health does not warn of volumes without backups",
+    })))
+}
+
+pub(crate) fn hear(ops: &Operations, request: &request::BackupJob) -> Result<bool, Refusal> {
+    ops.backup_jobs.hear(&ops.cluster, request)
+}
+
+/// True if this process works on a plan for this node.
+pub(crate) fn is_job(ops: &Operations, pid: i32) -> bool {
+    ops.backup_jobs.has_process(pid)
+}
+
+impl Handler<calls::BackupJob> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::BackupJob) -> Result<JobState, Refusal> {
+        if call.starts {
+            self.cluster.catch_up().await?;
+            self.backup_jobs.start(&self.cluster, &call.plan)?;
+        }
+        Ok(self.backup_jobs.state(&call.plan))
+    }
+}
+
+impl Handler<calls::FindTarget> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::FindTarget) -> Result<(), Refusal> {
+        self.cluster.catch_up().await?;
+        let BackupPlan { settings, mark, .. } = find(&self.state(), &call.plan)?.clone();
+        at_target(&settings.to, move |dir| backup_target::check(dir, &call.plan, &mark)).await?;
+        tool::check_installed("qemu-nbd", "qemu-utils").map_err(|_| "install qemu-utils there".into())
+    }
+}

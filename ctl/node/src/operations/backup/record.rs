@@ -1,0 +1,80 @@
+//! Records a volume's backups in the cluster state, and forgets them.
+
+use blkrepl_api::backups::{BackupStatus, place_of};
+use blkrepl_api::request::{BackupForget, BackupFound, BackupRecord};
+use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::plans::PlanOp;
+use blkrepl_cluster::state::backups::{BackupOp, BackupRun};
+use blkrepl_cluster::{ClusterOp, Level};
+use blkrepl_core::types::VolumeId;
+
+use crate::cluster::Cluster;
+use crate::cluster::lookup::{check_level, find_volume};
+use crate::events::wall_seconds;
+use crate::operations::outcome::done;
+
+/// Texts are cut to this many characters, so that the command is not too large. The cluster state keeps fewer.
+const TEXT_CHARS_MAX: usize = 1000;
+
+pub(crate) async fn record(cluster: &Cluster, request: &BackupRecord) -> Result<Done, Refusal> {
+    let (state, name) = (cluster.state(), &request.volume);
+    let record = find_volume(&state, name)?;
+    let volume = record.id;
+    check_level(&state, Level::SNAPSHOTS, "record backups")?;
+    let interval_s = request.due_within.map(|time| time.as_secs());
+    if interval_s == Some(0) {
+        return Err(Refusal::invalid("the time between two backups is at least a second"));
+    }
+    let cut = |text: &str| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
+    // A time in the future would put off the warning about the next backup.
+    let run = BackupRun { time: request.time.min(wall_seconds()), place: cut(&request.place) };
+    let failure = request.failure.as_deref().map(cut);
+    let what = if failure.is_some() { "failed backup" } else { "backup" };
+    cluster.submit(ClusterOp::Backup(BackupOp::Record { volume, run, failure, interval_s })).await?;
+    // A plan that has worked by hand need not wait for its next turn to be well again.
+    let is_over = |plan| {
+        request.failure.is_none() && state.planned_place(plan, record) == Some(place_of(&request.place))
+    };
+    for (plan, _) in state.plans.by_name.iter().filter(|(_, plan)| plan.trouble.is_some() && is_over(plan)) {
+        cluster.submit(ClusterOp::Plan(PlanOp::Trouble(plan.clone(), None))).await?;
+    }
+    Ok(done(cluster, volume, format!("the {what} of {name} is on record")))
+}
+
+pub(crate) async fn found(cluster: &Cluster, request: &BackupFound) -> Result<Done, Refusal> {
+    check_level(&cluster.state(), Level::PLANS, "record what a directory holds")?;
+    let mut holdings = Vec::new();
+    for (id, holding) in &request.holdings {
+        let id = u128::from_str_radix(id, 16)
+            .map_err(|_| Refusal::invalid(format!("'{id}' is no id of a volume")))?;
+        holdings.push((VolumeId(id), holding.clone()));
+    }
+    let place = place_of(&request.place);
+    cluster.submit(ClusterOp::Backup(BackupOp::Found { place: place.clone(), holdings })).await?;
+    Ok(Done::of_cluster(format!("what {place} holds is on record")))
+}
+
+pub(crate) async fn forget(cluster: &Cluster, request: &BackupForget) -> Result<Done, Refusal> {
+    let (state, name, place) = (cluster.state(), &request.volume, request.place.as_deref().map(place_of));
+    let record = find_volume(&state, name)?;
+    check_level(&state, Level::SNAPSHOTS, "record backups")?;
+    let targets = BackupStatus::of(&state, record, 0).map(|status| status.targets).unwrap_or_default();
+    let mut meant = targets.iter().filter(|target| place.as_ref().is_none_or(|place| *place == target.place));
+    if let Some(plan) = meant.find_map(|target| target.plan.as_ref()) {
+        return Err(RefusalKind::InUse.with(format!(
+            "plan {plan} backs up volume {name}; `blkrepl backup plan {plan} --off` ends that, and `--to DIR` forgets \
+             another directory"
+        )));
+    }
+    let (volume, mut which) = (record.id, name.clone());
+    // Submit the command even if this node's state has no record: that state may be out of date.
+    let mut op = BackupOp::Forget { volume };
+    if let Some(place) = place {
+        check_level(&state, Level::PLANS, "forget one directory")?;
+        which += &format!(" in {place}");
+        op = BackupOp::ForgetPlace { volume, place };
+    }
+    cluster.submit(ClusterOp::Backup(op)).await?;
+    let text = format!("no backup of {which} is on record or expected any more; no backup file was changed");
+    Ok(done(cluster, volume, text))
+}

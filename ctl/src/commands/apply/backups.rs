@@ -1,0 +1,44 @@
+//! Plans the steps for the tables `[backup.NAME]` and `[health]`.
+
+use blkrepl_api::request::{BackupPlan, BackupRequire, BackupUnplan};
+use blkrepl_cluster::Level;
+
+use super::draft::Draft;
+use super::step::Step;
+
+pub(super) fn plan(draft: &mut Draft<'_>) {
+    let (wanted, now) = (draft.wanted, &draft.present.setup);
+    draft.target.plans = draft.merged("backup", &now.plans, &wanted.plans);
+    for name in now.plans.keys().filter(|name| draft.options.deletes && !wanted.plans.contains_key(*name)) {
+        draft.step(Step::Change(BackupUnplan { name: name.clone() }.into()));
+    }
+    for (name, plan) in &wanted.plans {
+        draft.need_level(&["backup", name], Level::PLANS);
+        plan.service.iter().for_each(|service| draft.need_service(&["backup", name, "service"], service));
+        plan.volumes.iter().for_each(|volume| draft.need_volume(&["backup", name, "volumes"], volume));
+        if draft.target.plans.iter().any(|(other, its)| other != name && its.settings.to == plan.settings.to)
+        {
+            draft.places.wrong(&["backup", name, "to"], "another plan has this directory");
+        }
+        let old = now.plans.get(name);
+        if plan.settings.keep.is_some() && old.is_some_and(|old| old.settings.keep != plan.settings.keep) {
+            draft.plan.report.remark(
+                "backup",
+                name,
+                "deletes the backups that the new rules do not keep".into(),
+            );
+        }
+        if old != Some(plan) {
+            draft.step(Step::Change(
+                BackupPlan { name: name.clone(), plan: plan.clone(), replaced: false }.into(),
+            ));
+        }
+    }
+    let on =
+        wanted.requires_backups.or(now.requires_backups.filter(|_| !draft.options.deletes)) == Some(true);
+    draft.target.requires_backups = on.then_some(true);
+    if draft.target.requires_backups != now.requires_backups {
+        draft.need_level(&["health"], Level::PLANS);
+        draft.step(Step::Change(BackupRequire { on }.into()));
+    }
+}

@@ -1,0 +1,156 @@
+//! `blkrepl backup plan`.
+
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use blkrepl_api::checksums::parse_switch;
+use blkrepl_api::labels::{Labels, parse_new};
+use blkrepl_api::plans::{self, PlanSpec};
+use blkrepl_api::size::parse_rate;
+use blkrepl_api::snapshots::parse_volumes;
+use blkrepl_api::time::parse_period;
+use blkrepl_api::{Refusal, request, when};
+use blkrepl_cluster::{Level, Retention};
+use blkrepl_host::args::path;
+use clap::{Args, ValueHint};
+
+use super::record;
+use super::take::Names;
+use crate::help::examples;
+use crate::run::Invocation;
+
+/// Have the cluster make backups regularly, prune them, and check them.
+///
+/// Any node that has the directory and qemu-utils can make them; the first backup begins at once. A new plan covers
+/// the service or else the volume of its name, unless a flag names something else. For a plan that exists, the flags
+/// change only what they name. Without flags, the command lists plans.
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    ("Back up the service db every night", "blkrepl backup plan db --to /mnt/backup/db --at 02:00 --keep 7x1d,4x1w"),
+    ("Back up all volumes with a label", "blkrepl backup plan gold --label tier=gold --to /mnt/backup/gold"),
+    ("List the plans", "blkrepl backup plan"),
+]))]
+pub(crate) struct BackupPlanArgs {
+    /// Name of the plan.
+    #[arg(value_name = "PLAN", value_hint = ValueHint::Other)]
+    name: Option<String>,
+    #[command(flatten)]
+    change: Option<Change>,
+    /// Remove the plan. Its backups stay.
+    #[arg(long, requires = "name", conflicts_with = "Change")]
+    off: bool,
+}
+
+/// Under these names, clap takes "all" and "none" for values.
+type Keep = Option<Retention>;
+type Period = Option<u64>;
+
+#[derive(Clone, Debug, Args)]
+#[group(requires = "name")]
+struct Change {
+    /// Back up the volumes that this service has at the time, at one instant.
+    #[arg(long, conflicts_with_all = ["volumes", "label"])]
+    service: Option<String>,
+    /// Back up these volumes, separated by commas, at one instant.
+    #[arg(long, alias = "volume", value_parser = parse_volumes, conflicts_with = "label")]
+    volumes: Option<Names>,
+    /// Back up each volume with this label. Each service, and each other volume, gets a directory below DIR.
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_new)]
+    label: Option<Labels>,
+    /// The directory of the backups, at the same path on each node. It is made if the directory above it exists.
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    to: Option<PathBuf>,
+    /// The time from one backup to the next [default: the shortest period of --keep, and at most 1d].
+    #[arg(long, value_name = "TIME", value_parser = parse_period)]
+    every: Option<u64>,
+    /// A time of day at which a backup is due: in UTC, unless it ends with an offset such as +01:00 [default: 00:00].
+    #[arg(long, value_name = "HH:MM", value_parser = when::parse_time_of_day)]
+    at: Option<u64>,
+    /// Which backups to keep, such as 24x1h,7x1d,12x1mo. Those that `backup VOLUMES` has made stay [default: all].
+    #[arg(long, value_name = "RULES", value_parser = plans::parse_keep)]
+    keep: Option<Keep>,
+    /// Write a full image if the last one is this old, such as 7d; `none`: when a chain has 64 files [default: none].
+    #[arg(long, value_name = "TIME", value_parser = plans::parse_full_every)]
+    full_every: Option<Period>,
+    /// How often all backups are read again [default: 7d].
+    #[arg(long, value_name = "TIME", value_parser = parse_period)]
+    check_every: Option<u64>,
+    /// The most that is read from the volumes in a second, such as 20MB or 100Mbit [default: none].
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    rate: Option<u64>,
+    /// Freeze the file systems of the volumes' service while the snapshot is taken.
+    #[arg(long, value_name = "off", value_parser = parse_switch)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    freeze: Option<bool>,
+    /// Store the blocks as they are, such as for storage that compresses or deduplicates by itself.
+    #[arg(long, value_name = "off", value_parser = parse_switch)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    no_compress: Option<bool>,
+    /// The storage at DIR was replaced: mark what is there now as the plan's target.
+    #[arg(long)]
+    replaced: bool,
+}
+
+impl BackupPlanArgs {
+    pub(crate) fn run(&self, invocation: &Invocation) -> Result<()> {
+        match (self.name.clone(), self.change.clone()) {
+            (Some(name), _) if self.off => invocation.change(&request::BackupUnplan { name }),
+            (Some(name), Some(change)) => {
+                invocation.check_level(Level::PLANS, "run backups by a plan")?;
+                invocation.catch_up_or_fail()?;
+                let replaced = change.replaced;
+                invocation.change(&request::BackupPlan {
+                    plan: change.applied(invocation, &name)?,
+                    name,
+                    replaced,
+                })
+            }
+            (name, _) => {
+                invocation.catch_up_or_warn();
+                let all = invocation.ask(&request::BackupPlans { name })?;
+                invocation.print(&all, || plans::list(&all, when::now()))
+            }
+        }
+    }
+}
+
+impl Change {
+    /// The plan of this name, or a new one, with this change.
+    fn applied(self, invocation: &Invocation, name: &str) -> Result<PlanSpec> {
+        let old =
+            invocation.ask(&request::BackupPlans { name: None })?.into_iter().find(|plan| plan.name == name);
+        ensure!(
+            old.is_some() || self.to.is_some(),
+            Refusal::invalid(format!("plan {name} is new, so it needs --to DIR"))
+        );
+        let (is_new, mut plan) = (old.is_none(), old.map(|old| old.spec).unwrap_or_default());
+        if self.service.is_some() || self.volumes.is_some() || self.label.is_some() {
+            (plan.service, plan.volumes, plan.labels) =
+                (self.service, self.volumes.unwrap_or_default(), self.label.unwrap_or_default());
+        } else if is_new {
+            let status = invocation.partial_status(&[name])?;
+            plan.service = status
+                .services
+                .iter()
+                .find(|it| it.name == name && !it.volumes.is_empty())
+                .map(|_| name.into());
+            plan.volumes.extend(status.volume(name).filter(|_| plan.service.is_none()).map(|_| name.into()));
+            let advice =
+                format!("no service or volume is named '{name}'; add --service, --volumes or --label");
+            ensure!(plan.service.is_some() || !plan.volumes.is_empty(), Refusal::invalid(advice));
+        }
+        let old = plan.settings;
+        plan.settings = plans::PlanSettings {
+            to: self.to.map_or(old.to, |to| record::place(&to)),
+            every_s: self.every.or(old.every_s),
+            at_s: self.at.unwrap_or(old.at_s),
+            keep: self.keep.unwrap_or(old.keep),
+            full_every_s: self.full_every.unwrap_or(old.full_every_s),
+            check_every_s: self.check_every.or(old.check_every_s),
+            rate: self.rate.unwrap_or(old.rate),
+            freeze: self.freeze.unwrap_or(old.freeze),
+            no_compress: self.no_compress.unwrap_or(old.no_compress),
+        };
+        Ok(plan)
+    }
+}

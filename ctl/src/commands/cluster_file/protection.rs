@@ -1,0 +1,60 @@
+//! The keys of the tables `[backup.NAME]` and `[mirror.NAME]`, for reading and for printing.
+
+use anyhow::{Result, bail};
+use blkrepl_api::backups::place_of;
+use blkrepl_api::checksums::parse_switch;
+use blkrepl_api::plans::{self, PlanSettings, PlanSpec};
+use blkrepl_api::size::parse_rate;
+use blkrepl_api::time::{exact_span, parse_period};
+use blkrepl_api::when::parse_time_of_day;
+use toml::Value;
+
+use super::print::exact_size;
+use super::read::{names, read_labels, text, unknown};
+
+/// Every key of a table; `None` for a default.
+pub(crate) type Keys = Vec<(&'static str, Option<Value>)>;
+
+fn period(seconds: Option<u64>) -> Option<Value> {
+    seconds.map(|seconds| exact_span(seconds).into())
+}
+
+/// The keys are named like the flags of `backup plan`.
+pub(crate) fn plan_keys(PlanSpec { service, volumes, labels, settings }: &PlanSpec) -> Keys {
+    let PlanSettings { to, every_s, at_s, keep, full_every_s, check_every_s, rate, freeze, no_compress } =
+        settings;
+    vec![
+        ("service", service.clone().map(Value::from)),
+        ("volumes", (!volumes.is_empty()).then(|| volumes.clone().into())),
+        ("label", (!labels.is_empty()).then(|| labels.clone().into())),
+        ("to", Some(to.clone().into())),
+        ("every", period(*every_s)),
+        ("at", (*at_s > 0).then(|| plans::time_of_day(*at_s).into())),
+        ("keep", keep.as_ref().map(|keep| keep.to_string().into())),
+        ("full_every", period(*full_every_s)),
+        ("check_every", period(*check_every_s)),
+        ("rate", (*rate > 0).then(|| exact_size(*rate).into())),
+        ("freeze", freeze.then(|| true.into())),
+        ("no_compress", no_compress.then(|| true.into())),
+    ]
+}
+
+pub(super) fn set_of_plan(plan: &mut PlanSpec, key: &str, value: &Value) -> Result<()> {
+    let (settings, text) = (&mut plan.settings, text(value));
+    match key {
+        "service" => plan.service = Some(text),
+        "volumes" => plan.volumes = names(value)?,
+        "label" | "labels" => read_labels(&mut plan.labels, "", value)?,
+        "to" => settings.to = place_of(&text),
+        "every" => settings.every_s = Some(parse_period(&text)?),
+        "at" => settings.at_s = parse_time_of_day(&text)?,
+        "keep" => settings.keep = plans::parse_keep(&names(value).map_or(text, |rules| rules.join(",")))?,
+        "full_every" => settings.full_every_s = plans::parse_full_every(&text)?,
+        "check_every" => settings.check_every_s = Some(parse_period(&text)?),
+        "rate" => settings.rate = parse_rate(&text)?,
+        "freeze" => settings.freeze = parse_switch(&text)?,
+        "no_compress" => settings.no_compress = parse_switch(&text)?,
+        _ => bail!(unknown(plan_keys(plan).into_iter().map(|(key, _)| key))),
+    }
+    Ok(())
+}

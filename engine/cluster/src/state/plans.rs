@@ -1,0 +1,182 @@
+//! Backup plans: what the cluster backs up, where to, and how often. [`backups`](super::backups) has the results.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use blkrepl_core::types::VolumeId;
+use serde::{Deserialize, Serialize};
+
+use super::backups::{Failure, place_of};
+use super::labels::Labels;
+use super::services::every_node::base_name;
+use super::{ClusterState, VolumeRecord};
+use crate::refused::Refused;
+use crate::retention::Retention;
+use crate::shared::Shared;
+
+/// The most plans in a cluster.
+pub const PLANS_MAX: usize = 256;
+/// The seconds from one backup to the next, and from one check to the next.
+pub const EVERY_S: RangeInclusive<u64> = 1..=366 * DAY;
+/// The seconds from one check of a target to the next, unless a plan says otherwise.
+pub const CHECK_INTERVAL_S: u64 = 7 * DAY;
+/// The longest path of a plan's target, in bytes.
+const TO_BYTES_MAX: usize = 512;
+const DAY: u64 = 86_400;
+
+/// The backup plans of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plans {
+    /// The plans.
+    pub by_name: Shared<BTreeMap<String, BackupPlan>>,
+    /// A volume without regular backups is a finding.
+    pub are_required: bool,
+}
+
+/// One plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupPlan {
+    /// The service whose volumes the plan follows.
+    pub service: Option<String>,
+    /// The volumes, which are backed up at one instant. Empty exactly if the plan has `labels`.
+    pub volumes: Vec<VolumeId>,
+    /// The plan covers each volume that has all these labels.
+    pub labels: Labels,
+    /// Where to, how often, and what to keep.
+    pub settings: PlanSettings,
+    /// What the mark in the target says. A directory without it is not the target, whatever its path.
+    pub mark: String,
+    /// Why no node could work on the plan at its last turn.
+    pub trouble: Option<Failure>,
+}
+
+/// How a plan backs up. Times are seconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PlanSettings {
+    /// The absolute path of the target.
+    pub to: String,
+    /// The time from one backup to the next; see [`Self::interval`] for the default.
+    pub every_s: Option<u64>,
+    /// A time of day in UTC at which a backup is due.
+    pub at_s: u64,
+    /// Which backups are kept; `None` keeps all.
+    pub keep: Option<Retention>,
+    /// The age of the last full image at which a new one is written.
+    pub full_every_s: Option<u64>,
+    /// The time from one check to the next; `None` for [`CHECK_INTERVAL_S`].
+    pub check_every_s: Option<u64>,
+    /// The most bytes that are read from the volumes in a second; 0 is no limit.
+    pub rate: u64,
+    /// The volumes' service is frozen for each snapshot.
+    pub freeze: bool,
+    /// The blocks are stored as they are.
+    pub no_compress: bool,
+}
+
+/// A change of plans.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PlanOp {
+    /// Add a plan, or replace the one of this name.
+    Set(String, Box<BackupPlan>),
+    /// Remove the plan of this name, if there is one.
+    Remove(String),
+    /// Set [`BackupPlan::trouble`].
+    Trouble(String, Option<Failure>),
+    /// Set [`Plans::are_required`].
+    Require(bool),
+}
+
+impl Plans {
+    pub(super) fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl PlanSettings {
+    /// The seconds from one backup to the next. By default that is the shortest period that is kept, and at most a day.
+    #[must_use]
+    pub fn interval(&self) -> u64 {
+        self.every_s.unwrap_or_else(|| self.keep.as_ref().map_or(DAY, |keep| keep.interval().min(DAY))).max(1)
+    }
+
+    /// When the last backup up to `now` was due. Weeks begin on Monday, as those of a retention do.
+    #[must_use]
+    pub fn last_due(&self, now: u64) -> u64 {
+        now.saturating_sub(now.saturating_add(3 * DAY).saturating_sub(self.at_s) % self.interval())
+    }
+
+    /// Checks what can be checked without the cluster.
+    ///
+    /// # Errors
+    /// Names the wrong setting.
+    pub fn check(&self) -> Result<(), Refused> {
+        let (to, mut times) = (&self.to, [self.every_s, self.check_every_s].into_iter().flatten());
+        let is_plain = to.starts_with('/') && *to == place_of(to) && to.split('/').all(|part| part != "..");
+        let why = if !is_plain || !(2..=TO_BYTES_MAX).contains(&to.len()) {
+            format!(
+                "`to` must be a whole path of at most {TO_BYTES_MAX} bytes without '..', such as /mnt/backup/db"
+            )
+        } else if !times.all(|time| EVERY_S.contains(&time)) || self.at_s >= DAY {
+            "`every` and `check_every` lie between 1s and 366d, and `at` within a day".into()
+        } else {
+            return Ok(());
+        };
+        Err(Refused::Invalid(why))
+    }
+}
+
+impl ClusterState {
+    /// The directory to which a plan backs a volume up; `None` if the plan does not cover the volume. A plan with labels
+    /// gives each service, and each other volume, a directory of its own.
+    #[must_use]
+    pub fn planned_place(&self, plan: &BackupPlan, volume: &VolumeRecord) -> Option<String> {
+        if plan.labels.is_empty() {
+            return plan.volumes.contains(&volume.id).then(|| plan.settings.to.clone());
+        }
+        plan.labels.iter().all(|(key, value)| volume.labels.get(key) == Some(value)).then(|| {
+            let mut services = self.services.by_name.iter();
+            let user = services
+                .find(|(_, service)| service.spec.volumes.iter().any(|used| used.name == volume.name));
+            format!("{}/{}", plan.settings.to, user.map_or(&*volume.name, |(name, _)| base_name(name)))
+        })
+    }
+
+    /// The directories of a plan, each with the volumes that are backed up there at one instant.
+    #[must_use]
+    pub fn planned_groups(&self, plan: &BackupPlan) -> BTreeMap<String, Vec<&VolumeRecord>> {
+        let listed = plan.volumes.iter().filter_map(|id| self.volumes.get(id));
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for volume in listed.chain(self.volumes.values().take_while(|_| !plan.labels.is_empty())) {
+            if let Some(place) = self.planned_place(plan, volume) {
+                groups.entry(place).or_default().push(volume);
+            }
+        }
+        groups
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_is_due_once_in_each_interval_at_its_time_of_day() {
+        // Friday, 16 February 2024, 00:00.
+        const FRIDAY: u64 = 1_708_041_600;
+        let plan = |keep: &str, every_s, at_s| PlanSettings {
+            keep: keep.parse().ok(),
+            every_s,
+            at_s,
+            ..Default::default()
+        };
+        let nightly = plan("12x1mo", None, 7200);
+        assert_eq!(
+            [7199, 7200].map(|time| nightly.last_due(FRIDAY + time)),
+            [FRIDAY + 7200 - DAY, FRIDAY + 7200]
+        );
+        assert_eq!(plan("7x1d,24x1h", None, 600).last_due(FRIDAY + 9000), FRIDAY + 7800);
+        assert_eq!(plan("", Some(7 * DAY), 0).last_due(FRIDAY), FRIDAY - 4 * DAY);
+        assert_eq!(nightly.last_due(5), 0);
+    }
+}
