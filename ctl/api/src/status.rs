@@ -216,7 +216,7 @@ pub struct VolumeView {
     /// Its labels.
     #[serde(default)]
     pub labels: blkrepl_cluster::labels::Labels,
-    /// The command that gives or gave it its first content, such as a restore; absent if there is none.
+    /// The command that gives or gave it its content, such as a restore; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fill: Option<blkrepl_cluster::fill::Fill>,
     /// Replicas by node id.

@@ -110,6 +110,10 @@ impl Directory {
                      (docs/how-to/backup.md)"
                 ));
             }
+let mut below = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+if let Some(one) = below.find(|dir| dir.join(MANIFESTS[0]).exists()) {
+return RefusalKind::NotFound.with(format!("{shown} is no directory of backups, but has such directories; name one of them, such as {}", one.display()));
+}
             let why = if path.exists() { "it has no manifest.json" } else { "it does not exist" };
             RefusalKind::NotFound.with(format!(
                 "{shown} is no directory of backups: {why}. Name the directory that `blkrepl backup --to` was given"

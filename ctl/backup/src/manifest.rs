@@ -1,6 +1,6 @@
 //! The manifest of a directory of backups: plain data, stored as JSON.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use blkrepl_api::snapshots::PointId;
@@ -27,6 +27,9 @@ pub struct Manifest {
     pub id: String,
     /// In the order in which they were made. The images of one backup follow each other.
     pub images: Vec<Image>,
+    /// Cluster files that describe the volumes of a backup and their services. Most backups share theirs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) descriptions: BTreeMap<String, String>,
 }
 
 /// One qcow2 file: the content of one volume at one instant.
@@ -63,6 +66,9 @@ pub struct Image {
     pub file_hash: Option<ContentHash>,
     /// The hash of the volume's whole content.
     pub hash: ContentHash,
+    /// The key of its backup's description.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub description: Option<String>,
 }
 
 impl Image {
@@ -90,6 +96,7 @@ impl Image {
             file_bytes,
             file_hash,
             hash,
+            description: None,
         }
     }
 }
@@ -122,7 +129,19 @@ impl<'m> Backup<'m> {
 
 impl Manifest {
     pub(crate) fn new(id: u128) -> Self {
-        Self { format: FORMAT, sum: None, serial: 0, id: format!("{id:032x}"), images: Vec::new() }
+        Self {
+            format: FORMAT,
+            sum: None,
+            serial: 0,
+            id: format!("{id:032x}"),
+            images: Vec::new(),
+            descriptions: BTreeMap::new(),
+        }
+    }
+
+    /// The cluster file that describes a backup's volumes and their services; `None` for one of an earlier release.
+    pub fn description(&self, backup: Backup<'_>) -> Option<&str> {
+        self.descriptions.get(backup.0[0].description.as_ref()?).map(String::as_str)
     }
 
     /// Whether an earlier release has written it.
@@ -136,6 +155,8 @@ impl Manifest {
 
     /// Counts a change, and returns the content of the file in the present format.
     pub(crate) fn encode(&mut self) -> Result<String> {
+        let used = BTreeSet::from_iter(self.images.iter().flat_map(|image| &image.description));
+        self.descriptions.retain(|key, _| used.contains(key));
         (self.format, self.serial) = (FORMAT, self.serial.saturating_add(1));
         Ok(serde_json::to_string_pretty(&Self { sum: Some(self.compute_sum()?), ..self.clone() })? + "\n")
     }

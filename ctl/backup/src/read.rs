@@ -76,6 +76,8 @@ pub struct ImageReader<'d> {
     data: Vec<Vec<Range<u64>>>,
     /// A file of which it is unknown which blocks it has.
     unopened: Option<Damage>,
+    /// The ranges that are not read.
+    skipped: Ranges,
 }
 
 impl<'d> ImageReader<'d> {
@@ -105,7 +107,15 @@ impl<'d> ImageReader<'d> {
         }
         let mut data = vec![Vec::new(); files.len()];
         layers.within(0..image.size).for_each(|piece| data[piece.layer].push(piece.range));
-        Ok(Self { directory, image, files, data, unopened })
+        Ok(Self { directory, image, files, data, unopened, skipped: Ranges::default() })
+    }
+
+    /// From now on, reads only these ranges. The hash of the whole content cannot vouch for them, so read all of it first.
+    pub fn narrow(&mut self, wanted: &Ranges) {
+        self.skipped = wanted.gaps(0..self.image.size).collect();
+        for ranges in &mut self.data {
+            *ranges = ranges.iter().flat_map(|range| self.skipped.gaps(range.clone())).collect();
+        }
     }
 
     /// The bytes that are no holes.
@@ -137,7 +147,7 @@ impl<'d> ImageReader<'d> {
         mut take: impl FnMut(Run) -> Result<()>,
     ) -> Result<Option<Loss>> {
         let zeroes = |range: Range<u64>| Run::Zeroes { offset: range.start, len: range.end - range.start };
-        let data = Ranges::from_iter(self.data.iter().flatten().cloned());
+        let data = Ranges::from_iter(self.data.iter().flatten().chain(self.skipped.all()).cloned());
         data.gaps(0..self.image.size).map(zeroes).try_for_each(&mut take)?;
         let (mut hash, mut lost, mut why) = (ContentHash::default(), Vec::new(), None);
         for ((file, sums), ranges) in self.files.iter().zip(&self.data) {
@@ -162,7 +172,7 @@ impl<'d> ImageReader<'d> {
                 take(run)
             })?;
         }
-        let is_unlocated = hash != self.image.hash;
+        let is_unlocated = hash != self.image.hash && self.skipped.is_empty();
         let why = why.or_else(|| {
             let cause =
                 self.unopened.clone().map_or_else(|| Loss::wrong_hash(self.image).why, |damage| damage.0);

@@ -67,10 +67,16 @@ pub struct Written {
 /// plan avoids that base.
 pub fn write(
     directory: &mut Directory,
-    plans: Vec<(Plan, impl Source)>,
+    mut plans: Vec<(Plan, impl Source)>,
+    description: &str,
     options: Options,
 ) -> Result<Vec<Written>> {
-    directory.change(|manifest| manifest.images.extend(plans.iter().map(|(plan, _)| plan.image.clone())))?;
+    let key = blake3::hash(description.as_bytes()).to_hex()[..32].to_owned();
+    plans.iter_mut().for_each(|(plan, _)| plan.image.description = Some(key.clone()));
+    directory.change(|manifest| {
+        manifest.images.extend(plans.iter().map(|(plan, _)| plan.image.clone()));
+        manifest.descriptions.insert(key, description.into());
+    })?;
     let written =
         plans.into_iter().map(|(plan, mut source)| write_image(directory, plan, &mut source, options));
     let written = written.collect::<Result<Vec<_>>>()?;

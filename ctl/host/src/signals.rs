@@ -23,6 +23,17 @@ impl Interrupt {
         Ok(flag)
     }
 
+    /// Lets signals end the process again.
+    ///
+    /// # Errors
+    /// The handlers cannot be installed.
+    pub fn end(&self) -> std::io::Result<()> {
+        // The earlier handler has set the flag when this one runs.
+        let register =
+            |signal| signal_hook::flag::register_conditional_default(signal, Arc::clone(&self.0)).map(drop);
+        [SIGINT, SIGTERM, SIGHUP].into_iter().try_for_each(register)
+    }
+
     /// Sets the flag as a signal would.
     pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);

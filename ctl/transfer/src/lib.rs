@@ -3,14 +3,16 @@
 //! ```text
 //! reader       reads a snapshot, or what has changed between two points, as runs of data and of zeroes
 //! writer       writes such runs to a volume
+//! comparer     finds the blocks in which a volume differs from such runs
 //! new_volume   creates and fills a volume, which admits other clients only when it is whole
-//! link         the connection to the primary, which the three share
+//! link         the connection to the primary, which these share
 //! progress     tells how far a transfer is
 //! ```
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+mod comparer;
 mod link;
 mod new_volume;
 mod progress;
@@ -26,7 +28,8 @@ use blkrepl_host::errors::with_next_step;
 use blkrepl_host::signals::Interrupt;
 pub use blkrepl_stream::Run;
 
-pub use self::new_volume::{NewVolume, create_volume, done_with, is_blank};
+pub use self::comparer::{Comparer, is_blank};
+pub use self::new_volume::{NewVolume, create_volume, done_with, outwait_writer};
 pub use self::progress::Progress;
 pub use self::reader::PointReader;
 pub use self::writer::VolumeWriter;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use blkrepl_api::client::{ANSWER_TIMEOUT, time_to_create};
-use blkrepl_api::snapshots::PointId;
+use blkrepl_api::snapshots::{Origin, PointId, PointView};
 use blkrepl_api::{Admin, Done, Refusal, RefusalKind, VolumeView, request};
 use blkrepl_cluster::Level;
 use blkrepl_cluster::fill::Fill;
@@ -15,7 +15,7 @@ use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::signals::Interrupt;
 
 use crate::link::{Link, Role};
-use crate::{VolumeWriter, go_on, points_of, retold, wait_unused};
+use crate::{VolumeWriter, go_on, is_blank, points_of, retold, wait_unused};
 
 /// How long an attachment may stay on record after a failover.
 const FAILOVER_LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -34,12 +34,18 @@ pub fn done_with(volume: &VolumeView, text: String) -> Done {
     Done { volume: Some(volume.name.clone()), epoch, primary, ..Done::of_cluster(text) }
 }
 
-/// Whether the primary reports the whole export, which has this size, as a hole.
-pub fn is_blank(admin: &Admin, export: &str, size: u64, interrupt: &Interrupt) -> Result<bool> {
-    let mut link = Link::new(admin, export, Role::reader(None, None), interrupt)?;
-    let data = link.data_bytes(size, 1);
-    link.close();
-    Ok(data? == 0)
+/// Waits until the writer of the volume `name` has left. If the primary has died just after that, the new primary keeps
+/// the writer's attachment for a minute. So the writer comes back to its `export`, and leaves again.
+pub fn outwait_writer(admin: &Admin, name: &str, export: &str, interrupt: &Interrupt) -> Result<()> {
+    let begun = Instant::now();
+    while wait_unused(admin, name, &Interrupt::default()).is_err() {
+        go_on(interrupt)?;
+        if begun.elapsed() > FAILOVER_LEAVE_TIMEOUT || admin.volume(name).is_err() {
+            break;
+        }
+        let _ends_by_itself = VolumeWriter::open(admin, export, interrupt).map(drop);
+    }
+    Ok(())
 }
 
 /// A volume that is to be created with content.
@@ -66,7 +72,7 @@ impl<'a> NewVolume<'a> {
         admin.catch_up();
         let status = admin.partial_status(&[&name])?;
         let has_records = status.feature_level >= Level::SPECS.into();
-        request.fill = has_records.then_some(Fill { source, what, is_finished: false });
+        request.fill = has_records.then_some(Fill { source, what, is_finished: false, before: None });
         request.fill_bytes = request.fill_bytes.filter(|_| has_records);
         let found = status.volumes.into_iter().find(|volume| volume.name == name);
         let new = Self { admin, interrupt, request, found };
@@ -152,7 +158,7 @@ impl<'a> NewVolume<'a> {
         }
         let finished = self.request.fill.clone().map(|fill| Fill { is_finished: true, ..fill });
         let ended = complete()
-            .and_then(|()| self.outwait_writer())
+            .and_then(|()| outwait_writer(self.admin, name, &self.export(), self.interrupt))
             .and_then(|()| self.record(&volume, true, finished));
         ended.map_err(|error| self.unfinished(&error))?;
         Ok(done_with(&self.admin.volume(name).unwrap_or(volume), text))
@@ -195,28 +201,16 @@ impl<'a> NewVolume<'a> {
 
     fn write(&self, content: impl FnOnce(&mut VolumeWriter<'_>) -> Result<()>) -> Result<()> {
         // A volume on a disk begins with whatever the disk held.
-        let is_blank = self.is_blank(&self.export())?;
+        let mut link = Link::new(self.admin, &self.export(), Role::reader(None, None), self.interrupt)?;
+        let is_hole = link.data_bytes(self.request.size, 1)? == 0;
+        link.close();
         let mut writer = VolumeWriter::open(self.admin, &self.export(), self.interrupt)?;
-        if is_blank {
+        if is_hole {
             writer.assume_blank();
         }
         content(&mut writer)?;
         writer.flush()?;
         go_on(self.interrupt)
-    }
-
-    /// If the primary has died just after the writer left, the new primary keeps the writer's attachment for a minute.
-    /// So the writer comes back, and leaves again.
-    fn outwait_writer(&self) -> Result<()> {
-        let (name, begun) = (&self.request.volume, Instant::now());
-        while wait_unused(self.admin, name, &Interrupt::default()).is_err() {
-            go_on(self.interrupt)?;
-            if begun.elapsed() > FAILOVER_LEAVE_TIMEOUT || self.admin.volume(name).is_err() {
-                break;
-            }
-            let _ends_by_itself = VolumeWriter::open(self.admin, &self.export(), self.interrupt).map(drop);
-        }
-        Ok(())
     }
 
     /// Deletes the volume as soon as the attachment of this command's writer has ended, unless another run of the
@@ -229,10 +223,14 @@ impl<'a> NewVolume<'a> {
     }
 
     fn is_unused(&self, volume: &VolumeView) -> Result<bool> {
+        // A schedule, plan or mirror that `apply` has set up makes points of the empty volume.
+        let is_automatic = |point: &PointView| {
+            !matches!(point.origin, Origin::Manual | Origin::Received) && point.kept_bytes == 0
+        };
         Ok(volume.size == self.request.size
             && volume.serving
             && volume.attached.is_none()
-            && points_of(self.admin, &volume.name)?.points.is_empty()
+            && points_of(self.admin, &volume.name)?.points.iter().all(is_automatic)
             && self.is_blank(&volume.name)?)
     }
 

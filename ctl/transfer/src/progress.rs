@@ -29,14 +29,23 @@ impl Progress {
 
     /// Counts a run, and prints a line if one is due.
     pub fn count(&mut self, run: &Run) {
+        self.tell(run, run.end(), "volume");
+    }
+
+    /// As [`Self::count`], for runs in no order. The size is that of all data.
+    pub fn count_data(&mut self, run: &Run) {
+        self.tell(run, self.data_bytes, "data");
+    }
+
+    fn tell(&mut self, run: &Run, done: u64, whole: &str) {
         if matches!(run, Run::Data { .. }) {
             self.data_bytes += run.size();
         }
         let age = self.begun.elapsed();
         if age >= self.due {
             self.due = age + LINE_INTERVAL;
-            let percent = run.end().saturating_mul(100) / self.size.max(1);
-            console::err(format_args!("{}: {percent}% of the volume, {}", self.what, self.summary()));
+            let percent = done.saturating_mul(100) / self.size.max(1);
+            console::err(format_args!("{}: {percent}% of the {whole}, {}", self.what, self.summary()));
         }
     }
 

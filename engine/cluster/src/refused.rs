@@ -42,10 +42,10 @@ pub enum Refused {
     #[error("{}", .by.sentence(.volume))]
     InUse { volume: String, by: User },
     #[error(
-        "volume {volume} is not finished: it is to hold {what}. If that command has ended, repeat it, or type `blkrepl \
-         volume delete {volume}`"
+        "volume {volume} is not finished: it is to hold {what}. If that command has ended, repeat it, or type \
+         `{way_out}`"
     )]
-    Unfinished { volume: String, what: String },
+    Unfinished { volume: String, what: String, way_out: String },
     /// Something other than a volume is still needed.
     #[error("{0}")]
     Busy(String),

@@ -223,8 +223,7 @@ impl Judge<'_> {
         {
             let text =
                 format!("volume {name} is not finished, and admits no client: it is to hold {}", fill.what);
-            let advice =
-                format!("if that command has ended, repeat it, or type `blkrepl volume delete {name}`");
+            let advice = format!("if that command has ended, repeat it, or type `{}`", fill.way_out(name));
             self.add(K::Unfinished, name, text, advice);
         }
         if volume.copies_differ() {

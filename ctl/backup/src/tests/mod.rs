@@ -162,7 +162,13 @@ impl Rig {
                 changed: changed.map(|(block, _)| *block).collect(),
                 size: self.size,
             };
-            Ok(write(&mut directory, vec![(plan, changes)], Options { compresses: true, rate: 0 })?.remove(0))
+            Ok(write(
+                &mut directory,
+                vec![(plan, changes)],
+                "[volume.db]",
+                Options { compresses: true, rate: 0 },
+            )?
+            .remove(0))
         };
         let written = judged(take()).unwrap().or_else(|_| take()).unwrap();
         self.taken.insert(written.image.id, self.blocks.clone());

@@ -170,6 +170,17 @@ impl NodeExports {
         Ok(volume)
     }
 
+    /// As [`Self::find`], for an export that may be a snapshot. These stay readable during a restore in place.
+    fn find_any<'a>(&self, state: &'a ClusterState, export: &str) -> Result<&'a VolumeRecord, ExportRefusal> {
+        let (name, snapshot) = split_export(export);
+        if snapshot.is_some()
+            && state.volume_by_name(name).is_some_and(|volume| volume.before_restore().is_some())
+        {
+            return self.find_allowed(state, name);
+        }
+        self.find(state, name)
+    }
+
     fn find_allowed<'a>(
         &self,
         state: &'a ClusterState,
@@ -273,8 +284,8 @@ impl Exports for NodeExports {
     fn open(&self, name: &str) -> Result<ExportInfo, ExportRefusal> {
         let node = self.node()?;
         let state = node.cluster.state();
+        let volume = self.find_any(&state, name)?;
         let (name, snapshot) = split_export(name);
-        let volume = self.find(&state, name)?;
         let handle = node.volumes.handle(volume.id).filter(|handle| !handle.is_stopped());
         let served = handle.map(|handle| (handle.status(), handle)).filter(|(status, _)| status.serving);
         let Some((served, handle)) = served else {
@@ -301,7 +312,7 @@ impl Exports for NodeExports {
 
     fn places(&self, name: &str) -> Result<Vec<ReplicaAddress>, ExportRefusal> {
         let state = self.node()?.cluster.state();
-        let volume = self.find(&state, split_export(name).0)?;
+        let volume = self.find_any(&state, name)?;
         let nodes = volume.replicas.iter().filter_map(|replica| state.nodes.get(&replica.node));
         let placed = nodes.filter(|node| !node.addrs.nbd.is_empty());
         let is_primary = |id| volume.primary.is_some_and(|primary| primary.node == id);
@@ -358,8 +369,7 @@ impl Exports for NodeExports {
         client: Applicant,
     ) -> Admitting {
         let client = Applicant { key: self.key(), ..client };
-        let volume =
-            self.node().and_then(|node| Ok(self.find(&node.cluster.state(), split_export(name).0)?.id));
+        let volume = self.node().and_then(|node| Ok(self.find_any(&node.cluster.state(), name)?.id));
         let (started, since) = (Arc::clone(&self.started), since.to_vec());
         Box::pin(async move {
             let gone = || ExportRefusal::Policy("the volume has stopped on this node; try again".into());

@@ -19,6 +19,7 @@ use blkrepl_host::signals::Interrupt;
 use blkrepl_transfer::{PointReader, points_of};
 use serde::Serialize;
 
+use super::description;
 use super::points::{Points, patiently};
 use super::view::ImageView;
 use crate::run::Invocation;
@@ -130,6 +131,7 @@ impl<'a> Job<'a> {
         while directory.manifest().images.iter().any(|image| image.time == when::now()) {
             std::thread::sleep(Duration::from_millis(50));
         }
+        let description = patiently(self.interrupt, || description::of(self.invocation, &self.volumes))?;
         let name = points.snapshot(self.freezes)?;
         // With all connections open, the backup goes on even if the asked node dies.
         let plans = self
@@ -137,7 +139,7 @@ impl<'a> Job<'a> {
             .iter()
             .map(|volume| self.plan(directory, volume, &name))
             .collect::<Result<Vec<_>>>()?;
-        let written = blkrepl_backup::write(directory, plans, self.options)?;
+        let written = blkrepl_backup::write(directory, plans, &description, self.options)?;
         let (id, time) = (written[0].image.id, written[0].image.time);
         let (mut text, mut volumes) =
             (format!("made the backup of {} in {}", when::shown(time), self.to.display()), Vec::new());

@@ -7,6 +7,7 @@
 //! delete, pin           those that change what the directory keeps
 //! restore               `restore`
 //! job                   makes one backup, and prunes
+//! description           what a backup holds beside the blocks: the setup of its volumes and their services
 //! record                tells the cluster what a directory holds
 //! points                the snapshots and bookmarks that backups leave in a volume
 //! view                  backups as the commands print them
@@ -14,6 +15,7 @@
 
 mod check;
 mod delete;
+mod description;
 mod forget;
 mod job;
 mod list;

@@ -176,7 +176,6 @@ fn check_not_lost(job: &Job<'_>, directory: &Directory, plan: &str) -> Result<()
         let mut images = directory.manifest().images.iter().filter(|image| image.kept && !image.is_blank());
         if images.any(|image| image.volume == volume.name && image.volume_id != volume.id)
             && volume.fill.is_none()
-            && volume.attached.is_none()
             && is_blank(job.invocation, &volume.name, volume.size, job.interrupt)?
         {
             bail!(

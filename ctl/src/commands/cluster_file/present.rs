@@ -33,6 +33,11 @@ impl Present {
         Self::of(intent, invocation.status()?, invocation.ask(&request::Clients {})?)
     }
 
+    /// As [`Self::ask`], but the setup may lack other volumes than these, and has neither clients nor risks.
+    pub(crate) fn with_volumes(invocation: &Invocation, volumes: &[&str]) -> Result<Self, Refusal> {
+        Self::of(invocation.ask(&request::Intent {})?, invocation.partial_status(volumes)?, Vec::new())
+    }
+
     fn of(intent: IntentView, status: StatusView, clients: Vec<ClientView>) -> Result<Self, Refusal> {
         let volumes = status.volumes.iter().map(|view| (view.name.clone(), volume(view, &intent))).collect();
         let services = status.services.iter().map(|view| {

@@ -22,9 +22,9 @@ pub(crate) struct PlacementArgs {
     /// nodes].
     #[arg(long, value_delimiter = ',', value_parser = parse_listed)]
     replicas: Vec<String>,
-    /// When a write is on stable storage.
-    #[arg(long, value_parser = durability(), default_value = "flush")]
-    durability: Durability,
+    /// When a write is on stable storage [default: flush; in a restore, what the backup describes].
+    #[arg(long, value_parser = durability())]
+    pub(crate) durability: Option<Durability>,
     /// Overwrite the data that the disk or files of this node already hold. Without this option, a node that finds data
     /// there refuses. May be repeated.
     #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = parse_listed)]
@@ -37,7 +37,7 @@ pub(crate) struct PlacementArgs {
     pub(crate) if_missing: bool,
     /// Copy a snapshot or a backup although its data seems not to fit, as on a disk that compresses.
     #[arg(long)]
-    no_room_check: bool,
+    pub(crate) no_room_check: bool,
     #[command(flatten)]
     spec: VolumeSpec,
 }
@@ -52,7 +52,7 @@ impl PlacementArgs {
             volume: volume.into(),
             size,
             replicas: self.replicas.clone(),
-            durability: self.durability,
+            durability: self.durability.unwrap_or_default(),
             checksums: spec.change.checksums.take(),
             spec,
             overwrite: self.overwrite.clone(),

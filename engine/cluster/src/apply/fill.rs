@@ -18,14 +18,28 @@ pub(super) fn set(
     let missing = || Refused::NoSuchVolume(volume.to_string());
     let record = state.volumes.get(&volume).ok_or_else(missing)?;
     let fill = fill.map(|fill| Fill { what: short_line(&fill.what), ..fill });
+    fill.iter()
+        .flat_map(|fill| &fill.before)
+        .try_for_each(|name| super::nodes::check_name("snapshot", name))?;
     if record.fill != fill && record.unfinished().map(|fill| fill.source) != unfinished {
         record.check_finished()?;
         return Err(Refused::Overtaken(format!("another command has finished volume {}", record.name)));
     }
     if fill.as_ref().is_some_and(|fill| !fill.is_finished) {
-        state.check_users(record, |user| !matches!(user, User::Service(_)))?;
+        // A source sends no pass while a volume is unfinished.
+        let is_source = state.mirror_bars(volume).is_none();
+        state.check_users(record, |user| {
+            !(matches!(user, User::Service(_)) || user.is_mirror() && is_source)
+        })?;
     }
-    state.volumes.get_mut(&volume).ok_or_else(missing)?.fill = fill;
+    let record = state.volumes.get_mut(&volume).ok_or_else(missing)?;
+    record.fill = fill;
+    // A device that is away must learn that its cache is out of date, even on the host that restores.
+    if record.before_restore().is_some()
+        && let Some(tenure) = &mut record.tenure
+    {
+        tenure.share();
+    }
     Ok(None)
 }
 
@@ -37,8 +51,24 @@ mod tests {
     use crate::level::Level;
 
     fn set(unfinished: Option<u128>, source: u128, is_finished: bool) -> ClusterOp {
-        let fill = Some(Fill { source: PointId(source), what: "a copy".into(), is_finished });
+        let fill = Some(Fill { source: PointId(source), what: "a copy".into(), is_finished, before: None });
         ClusterOp::SetFill { volume: VOL, unfinished: unfinished.map(PointId), fill }
+    }
+
+    #[test]
+    fn a_restore_in_place_ends_the_tenure_and_is_not_given_up_by_a_deletion() {
+        let mut c = Cluster::pair();
+        c.must(ClusterOp::RaiseLevel(Level::PLANS));
+        let tenure = c.vol().tenure.clone().unwrap().number;
+        let fill = Fill {
+            source: PointId(1),
+            what: "a backup".into(),
+            is_finished: false,
+            before: Some("old".into()),
+        };
+        c.must(ClusterOp::SetFill { volume: VOL, unfinished: None, fill: Some(fill) });
+        assert!(c.vol().outlived("n1", tenure).is_some());
+        assert!(c.refused(set(None, 2, false)).ends_with("`blkrepl snapshot rollback vol0@old`"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The record of a command that gives a new volume its content, such as a clone or a restore.
+//! The record of a command that gives a volume its content, such as a clone or a restore.
 
 use blkrepl_snapshots::PointId;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use crate::refused::Refused;
 /// Stands between a volume's name and the source of its fill, in the name of an export.
 pub const EXPORT_MARK: char = '#';
 
-/// Where the first content of a volume comes from.
+/// Where the content of a volume comes from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fill {
     /// The identity of the content. Only a command with the same source may go on with an unfinished fill.
@@ -18,6 +18,9 @@ pub struct Fill {
     pub what: String,
     /// Until this is true, the volume admits only the command that fills it.
     pub is_finished: bool,
+    /// In a restore in place: the name of the snapshot that keeps what the volume held before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before: Option<String>,
 }
 
 impl Fill {
@@ -27,12 +30,25 @@ impl Fill {
         format!("{volume}{EXPORT_MARK}{}", self.source)
     }
 
+    /// The command that gives the unfinished fill of `volume` up.
+    #[must_use]
+    pub fn way_out(&self, volume: &str) -> String {
+        match &self.before {
+            Some(snapshot) => format!("blkrepl snapshot rollback {volume}@{snapshot}"),
+            None => format!("blkrepl volume delete {volume}"),
+        }
+    }
+
     /// Fails until the fill of `volume` is finished.
     ///
     /// # Errors
     /// [`Refused::Unfinished`].
     pub fn check_finished(&self, volume: &str) -> Result<(), Refused> {
-        let unfinished = || Refused::Unfinished { volume: volume.into(), what: self.what.clone() };
+        let unfinished = || Refused::Unfinished {
+            volume: volume.into(),
+            what: self.what.clone(),
+            way_out: self.way_out(volume),
+        };
         self.is_finished.then_some(()).ok_or_else(unfinished)
     }
 }
@@ -42,6 +58,12 @@ impl VolumeRecord {
     #[must_use]
     pub fn unfinished(&self) -> Option<&Fill> {
         self.fill.as_ref().filter(|fill| !fill.is_finished)
+    }
+
+    /// During a restore in place: the name of the snapshot with the former content. All snapshots are whole then.
+    #[must_use]
+    pub fn before_restore(&self) -> Option<&str> {
+        self.unfinished()?.before.as_deref()
     }
 
     /// Fails while the volume holds only a part of its content.

@@ -103,10 +103,10 @@ pub(crate) async fn make(
     id: PointId,
     transient_since: Option<PointId>,
 ) -> Result<Option<Refusal>, Refusal> {
-    // `snapshot receive` makes its snapshot before it finishes the volume.
+    // `snapshot receive` makes its snapshot before it finishes the volume, and a restore in place before it writes.
     volumes
         .iter()
-        .filter(|_| request.origin != Origin::Received)
+        .filter(|volume| request.origin != Origin::Received && volume.before_restore() != Some(&request.name))
         .try_for_each(|volume| volume.check_finished())?;
     let (give_up, mut pause) = (Instant::now() + FAILOVER_TIMEOUT, RETRY_INTERVAL);
     loop {

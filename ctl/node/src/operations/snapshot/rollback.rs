@@ -9,7 +9,7 @@ use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointKind, PointView, VolumeSnapshots, check_one_instant, text};
 use blkrepl_api::verify::date;
 use blkrepl_api::{Done, Refusal, RefusalKind};
-use blkrepl_cluster::User;
+use blkrepl_cluster::{ClusterOp, User};
 
 use super::find_volumes;
 use super::list::{snapshots_of, written_since};
@@ -40,7 +40,8 @@ pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) 
     }
     check_one_instant(&targets)?;
     let target = targets[0].1;
-    for volume in &to_begin {
+    // A service waits for an unfinished volume.
+    for volume in to_begin.iter().filter(|volume| volume.before_restore().is_none()) {
         state.check_users(volume, |user| matches!(user, User::RunningService(_)))?;
     }
     ops.cluster.check_quorum().await?;
@@ -69,6 +70,11 @@ pub(crate) async fn rollback(ops: &Arc<Operations>, request: &SnapshotRollback) 
         let advice =
             "Other volumes may have begun their rollback: repeat the command before you use any of them";
         return Err(refusal.reworded(|why| if volumes.len() > 1 { format!("{why}. {advice}") } else { why }));
+    }
+    // The rollback keeps clients out from now on, and ends in a whole state.
+    for volume in volumes.iter().filter(|volume| volume.before_restore().is_some()) {
+        let unfinished = volume.unfinished().map(|fill| fill.source);
+        ops.cluster.submit(ClusterOp::SetFill { volume: volume.id, unfinished, fill: None }).await?;
     }
     for (snapshots, line) in all.iter().zip(&lines).filter(|(snapshots, _)| snapshots.rollback.is_none()) {
         ops.events.record(Some(&snapshots.volume), NewEvent::new(EventKind::RollbackStarted, line.clone()));

@@ -1,0 +1,34 @@
+//! What a backup holds beside the blocks: the part of the cluster file that is about its volumes.
+
+use blkrepl_api::{Refusal, VolumeView};
+use blkrepl_backup::{Backup, Directory};
+use blkrepl_host::console;
+
+use crate::commands::cluster_file::present::Present;
+use crate::commands::cluster_file::{Setup, print, read};
+use crate::run::Invocation;
+
+/// Describes these volumes, their services, and what protects them.
+pub(super) fn of(invocation: &Invocation, views: &[&VolumeView]) -> Result<String, Refusal> {
+    let names = Vec::from_iter(views.iter().map(|view| &*view.name));
+    let is_meant = |name: &String| names.contains(&&**name);
+    let Setup { mut volumes, mut services, mut schedules, mut plans, .. } =
+        Present::with_volumes(invocation, &names)?.setup;
+    volumes.retain(|name, _| is_meant(name));
+    services.retain(|_, service| service.spec.volumes.iter().any(|used| is_meant(&used.name)));
+    schedules.retain(|first, schedule| is_meant(first) || schedule.with.iter().any(is_meant));
+    plans.retain(|name, _| {
+        views.iter().flat_map(|view| view.targets()).any(|target| target.plan.as_ref() == Some(name))
+    });
+    Ok(print::text(&print::sections(&Setup { volumes, services, schedules, plans, ..Setup::default() })))
+}
+
+/// The description in a backup; empty if it has none. One that cannot be read must not keep the data from coming back.
+pub(super) fn read(directory: &Directory, backup: Backup<'_>) -> Setup {
+    let Some(text) = directory.manifest().description(backup) else { return Setup::default() };
+    let read = read::parse("the description in manifest.json", text.as_bytes());
+    let told = |why: &Refusal| {
+        console::err(format_args!("ignoring {}", why.text.lines().next().unwrap_or_default()))
+    };
+    read.inspect_err(told).map(|(setup, _)| setup).unwrap_or_default()
+}

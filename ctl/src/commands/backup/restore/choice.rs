@@ -1,0 +1,134 @@
+//! Chooses the backup, its volumes, and the names that they get.
+
+use anyhow::{Result, ensure};
+use blkrepl_api::when::{self, Until};
+use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_backup::{Backup, Image};
+use blkrepl_host::console;
+use blkrepl_transfer::member_id;
+
+use super::RestoreArgs;
+use crate::run::Invocation;
+
+impl RestoreArgs {
+    /// The backup to restore, and each of its chosen images with the name of the volume that gets it.
+    pub(super) fn choose<'m>(
+        &self,
+        invocation: &Invocation,
+        all: &[Backup<'m>],
+    ) -> Result<(Backup<'m>, Vec<(&'m Image, String)>)> {
+        let volumes = self.volumes(all)?;
+        let (mut backup, names) = (self.backup(all, &volumes)?, self.names.as_ref().unwrap_or(&volumes));
+        let begun = self.begun_with(invocation, all, &volumes, &names[0])?;
+        if let Some(begun) = begun.filter(|begun| begun.id() != backup.id()) {
+            let text = format!(
+                "volume {} is of the older backup of {}. To keep to that backup, add --if-missing; for the newest one, \
+                 choose another name, or add --in-place",
+                names[0],
+                when::shown(begun.time())
+            );
+            ensure!(self.placement.if_missing, RefusalKind::Exists.with(text));
+            backup = begun;
+        }
+        Ok((backup, volumes.iter().filter_map(|volume| backup.image_of(volume)).zip(names.clone()).collect()))
+    }
+
+    /// The volumes to restore, in the order of the new names.
+    fn volumes(&self, all: &[Backup<'_>]) -> Result<Vec<String>, Refusal> {
+        let (dir, mut known) = (self.from.display(), Vec::new());
+        for image in all.iter().rev().flat_map(|backup| backup.0) {
+            if !known.contains(&image.volume) {
+                known.push(image.volume.clone());
+            }
+        }
+        if known.is_empty() {
+            return Err(RefusalKind::NotFound.with(format!("{dir} holds no backup")));
+        }
+        let listed = known.join(",");
+        let volumes = match (&self.volume, &self.names) {
+            (Some(volumes), _) => volumes.clone(),
+            // Under their old names, volumes may be given in any order.
+            (None, Some(names)) if names.iter().all(|name| known.contains(name)) => names.clone(),
+            (None, Some(_)) => known.clone(),
+            (None, None) => self.only_group(all).ok_or_else(|| {
+                Refusal::invalid(format!("{dir} has separate backups of {listed}; choose with --volume"))
+            })?,
+        };
+        if let Some(unknown) = volumes.iter().find(|volume| !known.contains(volume)) {
+            return Err(
+                RefusalKind::NotFound.with(format!("{dir} has no backup of {unknown}, only of {listed}"))
+            );
+        }
+        if self.names.as_ref().is_some_and(|names| names.len() != volumes.len()) {
+            return Err(Refusal::invalid(format!(
+                "--as needs one name for each of {}; choose other volumes with --volume",
+                volumes.join(",")
+            )));
+        }
+        Ok(volumes)
+    }
+
+    /// The volumes of the newest backup that `--at` allows; `None` if another backup has none of them.
+    fn only_group(&self, all: &[Backup<'_>]) -> Option<Vec<String>> {
+        let allowed = all.iter().rfind(|backup| self.at.is_none_or(|Until(until)| backup.time() <= until));
+        let newest = allowed.or(all.first())?.0;
+        let is_kin = |image: &Image| {
+            newest.iter().any(|own| own.volume == image.volume || own.volume_id == image.volume_id)
+        };
+        all.iter()
+            .all(|backup| backup.0.iter().any(is_kin))
+            .then(|| newest.iter().map(|image| image.volume.clone()).collect())
+    }
+
+    /// The backup from which an earlier run without `--at` has filled the volume `name` as the first one, or begun to.
+    fn begun_with<'m>(
+        &self,
+        invocation: &Invocation,
+        all: &[Backup<'m>],
+        volumes: &[String],
+        name: &str,
+    ) -> Result<Option<Backup<'m>>> {
+        if self.at.is_some() || self.in_place {
+            return Ok(None);
+        }
+        invocation.catch_up();
+        let source =
+            invocation.partial_status(&[name])?.volume(name).and_then(|it| Some(it.fill.as_ref()?.source));
+        let is_it = |backup: &Backup<'_>| {
+            backup.covers(volumes) && Some(member_id(backup.id(), &volumes[0])) == source
+        };
+        Ok(all.iter().copied().find(is_it))
+    }
+
+    /// The newest backup of all `volumes` that `--at` allows.
+    fn backup<'m>(&self, all: &[Backup<'m>], volumes: &[String]) -> Result<Backup<'m>, Refusal> {
+        let mut backups = all.to_vec();
+        backups.retain(|backup| backup.covers(volumes));
+        let (dir, volumes) = (self.from.display(), volumes.join(","));
+        let (Some(oldest), Some(newest)) = (backups.first(), backups.last()) else {
+            return Err(RefusalKind::NotFound.with(format!(
+                "no backup in {dir} has {volumes} at one instant; restore each by itself with --volume"
+            )));
+        };
+        let Some(Until(until)) = self.at else { return Ok(with_data(&backups, *newest)) };
+        let allowed = backups.iter().copied().filter(|backup| backup.time() <= until);
+        allowed.max_by_key(|backup| backup.time()).ok_or_else(|| {
+            RefusalKind::NotFound.with(format!(
+                "{dir} has no backup of {volumes} up to {}; the oldest is of {}",
+                when::shown(until),
+                when::shown(oldest.time())
+            ))
+        })
+    }
+}
+
+/// The `newest` backup, unless that is of empty volumes which have only taken the names of others.
+fn with_data<'m>(backups: &[Backup<'m>], newest: Backup<'m>) -> Backup<'m> {
+    let filled = backups.iter().copied().rfind(|backup| !backup.0.iter().all(Image::is_blank));
+    let is_other =
+        |backup: &Backup<'_>| backup.0.iter().all(|image| image.volume_id != newest.0[0].volume_id);
+    let told = |_: &Backup<'_>| {
+        console::err("the newer backups are of another volume that was empty; --at chooses those")
+    };
+    filled.filter(is_other).inspect(told).unwrap_or(newest)
+}

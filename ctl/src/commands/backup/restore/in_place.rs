@@ -1,0 +1,341 @@
+//! `restore --in-place` (docs/internals/backups.md).
+//!
+//! Nothing is overwritten until the volumes are closed to clients, their content is in a snapshot, the whole backup has
+//! its hash, and the snapshot has room for all that changes. Only the blocks that differ are written, so the snapshot,
+//! the mirror and the next backup pay only for those.
+
+use std::ops::Range;
+
+use anyhow::{Context, Result, ensure};
+use blkrepl_api::client::ANSWER_TIMEOUT;
+use blkrepl_api::health::mirror_of;
+use blkrepl_api::mirrors::MirrorRole;
+use blkrepl_api::size::bytes;
+use blkrepl_api::snapshots::{PointId, dated_name};
+use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request, when};
+use blkrepl_backup::Ranges;
+use blkrepl_cluster::fill::Fill;
+use blkrepl_cluster::{Level, Refused, User};
+use blkrepl_host::console;
+use blkrepl_host::random::random_id;
+use blkrepl_transfer::{
+    Comparer, Run, VolumeWriter, go_on, is_blank, outwait_writer, points_of, retold, wait_unused,
+};
+
+use super::super::points::patiently;
+use super::{Part, Restore, advised, counter};
+
+/// A snapshot keeps whole chunks. They have at least so many bytes, and a volume has at most so many of them.
+const CHUNK_LEN_MIN: u64 = 16 << 10;
+const CHUNKS_MAX: u64 = 1 << 24;
+
+impl Restore<'_> {
+    /// Returns the lines to print, and the services that are starting.
+    pub(super) fn in_place(&self, parts: &mut [Part<'_>]) -> Result<(Vec<String>, Vec<String>)> {
+        self.invocation.check_level(Level::PLANS, "restore in place")?;
+        self.invocation.catch_up_or_fail()?;
+        let status = self.invocation.status()?;
+        let volumes = parts.iter_mut().map(|part| self.find(part, &status)).collect::<Result<Vec<_>>>()?;
+        let names = Vec::from_iter(parts.iter().map(|part| part.name.clone()));
+        let enabled = self.enabled_services(&status, &names)?;
+        let mut plan =
+            vec![format!("this overwrites {}, and keeps the present content as a snapshot", names.join(","))];
+        plan.extend(self.check_users(&status, &volumes, &enabled)?);
+        if self.args.confirm.is_dry_run() {
+            return Ok((plan, Vec::new()));
+        }
+        self.args.confirm.consent(&format!("would restore {}\n{}", self.which(), plan.join("\n")))?;
+        go_on(self.interrupt)?;
+        console::err(format_args!("restoring {}", self.which()));
+        let mut starting = enabled.clone();
+        let differences = self.prepare(parts, &volumes, &mut starting).map_err(|error| {
+            let is_undone = self.undo(parts, &volumes).is_ok_and(|is_undone| is_undone);
+            self.enable(&enabled).unwrap_or_else(console::err);
+            if is_undone {
+                retold(&error, |why| format!("{why}. Nothing was changed"))
+            } else {
+                unfinished(&error, parts)
+            }
+        })?;
+        let mut lines =
+            self.overwrite(parts, &volumes, &differences).map_err(|error| unfinished(&error, parts))?;
+        if self.args.despite_damage {
+            self.start(&mut starting, parts)?;
+        }
+        lines.extend(self.left_stopped(parts, &starting)?);
+        Ok((lines, starting))
+    }
+
+    /// The volume to overwrite. Unless `--as` names it, that is the very volume that was backed up, or an empty one.
+    fn find<'s>(&self, part: &mut Part<'_>, status: &'s StatusView) -> Result<&'s VolumeView> {
+        let (image, is_named) = (part.image, self.args.names.is_some());
+        let same = status.volumes.iter().find(|volume| volume.id == image.volume_id && !is_named);
+        let missing =
+            format!("no volume is named '{}'; without --in-place, the command creates it", part.name);
+        let volume = same.or(status.volume(&part.name)).ok_or(RefusalKind::NotFound.with(missing))?;
+        let name = &volume.name;
+        if let Some(mirror) = mirror_of(status, name).filter(|mirror| mirror.role != MirrorRole::Source) {
+            let text =
+                format!("this site is not the source of mirror {}; restore at the source", mirror.name);
+            return Err(RefusalKind::InUse.with(text).into());
+        }
+        let fill = volume.fill.as_ref();
+        volume.unfinished().filter(|_| fill.is_some_and(|fill| fill.before.is_none())).map_or(Ok(()), Err)?;
+        let mut kin =
+            self.directory.manifest().images.iter().filter(|other| other.volume_id == image.volume_id);
+        let is_heir = fill.is_some_and(|fill| kin.any(|other| self.source(other).0 == fill.source));
+        let other = format!(
+            "{} is of another volume named {name}, such as that of another cluster. Choose another backup with --at, or \
+             confirm this one by naming the volumes with --as",
+            self.which()
+        );
+        let is_meant = same.is_some()
+            || is_named
+            || is_heir
+            || is_blank(self.invocation, name, volume.size, self.interrupt)?;
+        ensure!(is_meant, Refusal::invalid(other));
+        let small =
+            format!("{name} is too small; first type `blkrepl volume resize {name} --size {}`", image.size);
+        ensure!(volume.size >= image.size, Refusal::invalid(small));
+        part.name.clone_from(name);
+        Ok(volume)
+    }
+
+    /// Fails if something is in the way. Returns lines about the services.
+    fn check_users(
+        &self,
+        status: &StatusView,
+        volumes: &[&VolumeView],
+        enabled: &[String],
+    ) -> Result<Vec<String>> {
+        let (is_restored, mut lines) =
+            (|name: &String| volumes.iter().any(|volume| volume.name == *name), Vec::new());
+        let (mut served, users) =
+            (Vec::new(), status.services.iter().filter(|it| it.volumes.iter().any(is_restored)));
+        for service in users {
+            let name = &service.name;
+            if let Some(left) = service.volumes.iter().find(|volume| !is_restored(volume)) {
+                let text = format!(
+                    "service {name} also uses volume {left}, which stays as it is and may not fit the rest"
+                );
+                let advice = "if that is right, name the volumes to restore with --volume";
+                ensure!(self.args.volume.is_some(), Refusal::invalid(format!("{text}; {advice}")));
+                lines.push(text);
+            }
+            if enabled.contains(name) {
+                ensure!(!service.maintenance, Refusal::from(Refused::Maintenance));
+                ensure!(!service.paused, Refusal::from(Refused::Paused(name.clone())));
+                lines.push(format!("service {name} is stopped meanwhile"));
+                served.extend(&service.volumes);
+            }
+        }
+        for volume in
+            volumes.iter().filter(|volume| volume.unfinished().is_some() || !served.contains(&&volume.name))
+        {
+            wait_unused(self.invocation, &volume.name, self.interrupt).map_err(|error| {
+                match volume.attached.clone() {
+                    Some(_) if volume.unfinished().is_some() => {
+                        retold(&error, |why| format!("{why} for another restore"))
+                    }
+                    Some(host) => {
+                        Refusal::from(Refused::InUse { volume: volume.name.clone(), by: User::Client(host) })
+                            .into()
+                    }
+                    None => error,
+                }
+            })?;
+        }
+        Ok(lines)
+    }
+
+    /// Does all that comes before the first write. Returns the blocks that differ in each volume.
+    fn prepare(
+        &self,
+        parts: &mut [Part<'_>],
+        volumes: &[&VolumeView],
+        services: &mut Vec<String>,
+    ) -> Result<Vec<Ranges>> {
+        self.stop(services)?;
+        let id = PointId(random_id()?);
+        let name = format!("before-restore-{}-{:04x}", dated_name(when::now()), id.0 >> 112);
+        let mut snapshot = request::SnapshotCreate { name, pin: true, id: Some(id), ..Default::default() };
+        for (part, volume) in parts.iter_mut().zip(volumes) {
+            // The snapshot of a run that was cut short has the content from before that run.
+            let points = patiently(self.interrupt, || points_of(self.invocation, &volume.name))?;
+            let earlier = volume.fill.as_ref().filter(|fill| !fill.is_finished);
+            let kept = earlier.and_then(|fill| fill.before.clone()).filter(|name| points.point(name).is_ok());
+            snapshot.volumes.extend(kept.is_none().then(|| volume.name.clone()));
+            part.before = kept.or(Some(snapshot.name.clone()));
+            self.record(volume, earlier.map(|fill| fill.source), Some(self.fill_of(part, false)))?;
+        }
+        // So the services start when the volumes are whole again, even if this command is killed.
+        if !self.args.despite_damage {
+            self.start(services, parts)?;
+        }
+        if !snapshot.volumes.is_empty() {
+            self.finish(&snapshot.into())?;
+        }
+        parts.iter_mut().zip(volumes).map(|(part, volume)| self.compare(part, volume)).collect()
+    }
+
+    /// Reads a whole image, and makes room in the snapshot space. Returns the blocks in which the volume differs.
+    fn compare(&self, part: &mut Part<'_>, volume: &VolumeView) -> Result<Ranges> {
+        let (name, export) = (&volume.name, self.fill_of(part, false).export(&volume.name));
+        // What a killed run has written must not vanish after it was found equal.
+        let mut writer = VolumeWriter::open(self.invocation, &export, self.interrupt)?;
+        writer.flush()?;
+        let mut comparer = Comparer::open(self.invocation, &export, volume.size, self.interrupt)?;
+        let (mut differing, mut copied) = (Vec::new(), Vec::new());
+        let chunk = volume.size.div_ceil(CHUNKS_MAX).next_power_of_two().max(CHUNK_LEN_MIN);
+        let mut count = counter(format!("comparing {name} with the backup"), &part.reader);
+        let mut compare = |run: Run| {
+            count(&run);
+            comparer.differences(&run, |block, has_data| {
+                if has_data {
+                    join(&mut copied, block.start / chunk * chunk..block.end.next_multiple_of(chunk));
+                }
+                join(&mut differing, block);
+            })
+        };
+        part.loss = part.reader.read(self.args.despite_damage, &mut compare).map_err(advised)?;
+        compare(Run::Zeroes { offset: part.image.size, len: volume.size - part.image.size })?;
+        let points = patiently(self.interrupt, || points_of(self.invocation, name))?;
+        let lacking =
+            (points.used_bytes + Ranges::from_iter(copied).bytes()).saturating_sub(points.room_bytes);
+        if lacking > 0 && !self.args.placement.no_room_check {
+            let size = (points.space_bytes + lacking + lacking / 8).next_multiple_of(1 << 20) + (1 << 20);
+            self.finish(&request::SnapshotSpace { volume: name.clone(), size, dry_run: false }.into())
+                .map_err(|why| {
+                    why.reworded(|why| {
+                        format!(
+                            "the present content of {name} cannot be kept: {why}. --no-room-check risks it"
+                        )
+                    })
+                })?;
+        }
+        Ok(Ranges::from_iter(differing))
+    }
+
+    /// Writes the blocks that differ, and then opens all volumes.
+    fn overwrite(
+        &self,
+        parts: &mut [Part<'_>],
+        volumes: &[&VolumeView],
+        differences: &[Ranges],
+    ) -> Result<Vec<String>> {
+        let mut lines = Vec::new();
+        for (part, differing) in parts.iter_mut().zip(differences) {
+            let (export, size) = (self.fill_of(part, false).export(&part.name), part.image.size);
+            let mut writer = VolumeWriter::open(self.invocation, &export, self.interrupt)?;
+            part.reader.narrow(differing);
+            let mut count = counter(format!("writing {}", part.name), &part.reader);
+            let write = |run| {
+                count(&run);
+                writer.write(run)
+            };
+            let loss = part.reader.read(self.args.despite_damage, write).map_err(advised)?;
+            part.loss = part.loss.take().or(loss);
+            for beyond in differing.all().iter().filter(|range| range.end > size) {
+                writer.write(Run::Zeroes {
+                    offset: beyond.start.max(size),
+                    len: beyond.end - beyond.start.max(size),
+                })?;
+            }
+            writer.flush()?;
+            lines.push(format!(
+                "{} in place: {} of {} had changed",
+                part.name,
+                bytes(differing.bytes()),
+                bytes(size)
+            ));
+        }
+        for (part, volume) in parts.iter().zip(volumes) {
+            let fill = self.fill_of(part, true);
+            outwait_writer(self.invocation, &part.name, &fill.export(&part.name), self.interrupt)?;
+            self.record(volume, Some(fill.source), Some(fill))?;
+        }
+        for part in parts.iter() {
+            let before = part.before.as_deref().unwrap_or_default();
+            let lost =
+                points_of(self.invocation, &part.name).ok().and_then(|points| points.snapshot(before).err());
+            lines.extend(lost.map(|why| format!("THE FORMER CONTENT of {} IS LOST: {why}", part.name)));
+        }
+        lines.extend(former(parts).map(|point| {
+            format!("the former content is in a pinned snapshot; when all is well, type `blkrepl snapshot delete {point}`")
+        }));
+        Ok(lines)
+    }
+
+    /// Opens the volumes again that this run has closed, if nothing was written to them. True if all are open then.
+    fn undo(&self, parts: &[Part<'_>], volumes: &[&VolumeView]) -> Result<bool> {
+        for (part, old) in parts.iter().zip(volumes).filter(|(_, old)| old.unfinished().is_none()) {
+            let (fill, volume) = (self.fill_of(part, false), old.name.clone());
+            if self.invocation.volume(&volume)?.fill.as_ref() != Some(&fill) {
+                continue;
+            }
+            let name = fill.before.context("no snapshot")?;
+            let has_snapshot = points_of(self.invocation, &volume)?.point(&name).is_ok();
+            let changed = request::SnapshotChanged { volume: volume.clone(), since: name.clone() };
+            ensure!(!has_snapshot || self.invocation.ask(&changed)?.bytes == 0, "another run has written");
+            self.record(old, Some(fill.source), old.fill.clone())?;
+            if has_snapshot {
+                self.invocation.ask(&request::SnapshotDelete {
+                    volumes: vec![volume],
+                    name,
+                    ..Default::default()
+                })?;
+            }
+        }
+        Ok(volumes.iter().all(|old| old.unfinished().is_none()))
+    }
+
+    fn fill_of(&self, part: &Part<'_>, is_finished: bool) -> Fill {
+        let (source, what) = self.source(part.image);
+        Fill { source, what, is_finished, before: part.before.clone() }
+    }
+
+    fn record(
+        &self,
+        volume: &VolumeView,
+        unfinished: Option<PointId>,
+        fill: Option<Fill>,
+    ) -> Result<(), Refusal> {
+        let (volume, id) = (volume.name.clone(), volume.id.clone());
+        self.finish(&request::VolumeFill { volume, id, unfinished, fill, fill_bytes: None }.into())
+    }
+
+    fn finish(&self, request: &request::Request) -> Result<(), Refusal> {
+        patiently(self.interrupt, || {
+            self.invocation.ask_until_done(request, ANSWER_TIMEOUT, None, &mut |_| ())
+        })
+        .map(drop)
+    }
+}
+
+/// Adds a range to a list, or extends the last one.
+fn join(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
+    match ranges.last_mut().filter(|last| (last.start..=last.end).contains(&range.start)) {
+        Some(last) => last.end = last.end.max(range.end),
+        None => ranges.push(range),
+    }
+}
+
+/// The snapshots with the former content, as commands take them.
+fn former(parts: &[Part<'_>]) -> impl Iterator<Item = String> {
+    parts.chunk_by(|one, next| one.before == next.before).filter_map(|group| {
+        Some(format!(
+            "{}@{}",
+            Vec::from_iter(group.iter().map(|part| &*part.name)).join(","),
+            group[0].before.as_ref()?
+        ))
+    })
+}
+
+fn unfinished(error: &anyhow::Error, parts: &[Part<'_>]) -> anyhow::Error {
+    let back = String::from_iter(
+        former(parts).map(|point| format!("; `blkrepl snapshot rollback {point}` gives it up")),
+    );
+    retold(error, |why| {
+        format!("{why}. The restore is not finished, and keeps clients out. Repeat the command{back}")
+    })
+}

@@ -1,0 +1,95 @@
+//! Restores into new volumes, or into empty ones.
+
+use anyhow::{Result, ensure};
+use blkrepl_api::size::bytes;
+use blkrepl_api::{RefusalKind, StatusView};
+use blkrepl_host::console;
+use blkrepl_transfer::{NewVolume, VolumeWriter, is_blank};
+
+use super::super::description;
+use super::{Part, Restore, advised, counter};
+use crate::commands::cluster_file::Setup;
+
+impl Restore<'_> {
+    /// Returns the lines to print, and the services that are starting.
+    pub(super) fn fill_new(&self, parts: &mut [Part<'_>]) -> Result<(Vec<String>, Vec<String>)> {
+        self.invocation.catch_up();
+        let (setup, status) = (description::read(self.directory, self.backup), self.invocation.status()?);
+        if self.args.names.is_some() {
+            return Ok((self.fill_all(parts, &setup, &status)?, Vec::new()));
+        }
+        let mut empty = Vec::new();
+        for part in parts.iter() {
+            empty.extend(self.is_to_fill(part, &status)?.then(|| part.name.clone()));
+        }
+        // A service that `apply` has started on empty volumes fails again and again.
+        let mut services = self.enabled_services(&status, &empty)?;
+        let filled = self.stop(&services).and_then(|()| self.fill_all(parts, &setup, &status));
+        self.start(&mut services, parts)?;
+        let mut lines = filled?;
+        self.set_up(setup, &status, parts, &mut lines, &mut services)?;
+        Ok((lines, services))
+    }
+
+    /// True if the volume exists, and is empty or unfinished. Fails if it has data that is not this backup's.
+    fn is_to_fill(&self, Part { image, name, .. }: &Part<'_>, status: &StatusView) -> Result<bool> {
+        let Some(volume) = status.volume(name) else { return Ok(false) };
+        let is_own = volume.fill.as_ref().is_some_and(|fill| fill.source == self.source(image).0);
+        if volume.unfinished().is_some() || is_own && self.args.placement.if_missing {
+            return Ok(volume.unfinished().is_some());
+        }
+        let rest = if is_own { ". To finish a restore that was cut short, add --if-missing" } else { "" };
+        let text = format!(
+            "volume {name} has data; --in-place overwrites it, and --as NAME makes a copy beside it{rest}"
+        );
+        ensure!(
+            is_blank(self.invocation, name, volume.size, self.interrupt)?,
+            RefusalKind::Exists.with(text)
+        );
+        Ok(true)
+    }
+
+    fn fill_all(&self, parts: &mut [Part<'_>], setup: &Setup, status: &StatusView) -> Result<Vec<String>> {
+        let (mut planned, mut lines) = (Vec::new(), Vec::new());
+        for part in parts.iter_mut() {
+            let (image, name) = (part.image, &part.name);
+            let mut wanted =
+                self.args.placement.request_with_data(name, image.size, || Ok(part.reader.data_bytes()))?;
+            self.inherit(&mut wanted, setup.volumes.get(&image.volume), status);
+            let (source, what) = self.source(image);
+            let new = NewVolume::plan(self.invocation, wanted, source, what, self.interrupt)?;
+            let kept = if new.finished().is_some() { ", which exists already" } else { "" };
+            lines.push(format!("{} as {name}{kept}, {}", image.volume, bytes(image.size)));
+            planned.extend(kept.is_empty().then_some((new, part)));
+        }
+        if self.args.confirm.is_dry_run() {
+            return planned.iter().try_for_each(|(new, _)| new.try_out()).map(|()| lines);
+        }
+        console::err(format_args!("restoring {}", self.which()));
+        self.fill(planned)?;
+        // Another run of the command may have done a part of the work.
+        parts
+            .iter()
+            .try_for_each(|part| self.invocation.volume(&part.name)?.unfinished().map_or(Ok(()), Err))?;
+        Ok(lines)
+    }
+
+    /// Fills each volume while those before it are still unfinished. So none admits clients unless all are filled.
+    fn fill(&self, mut planned: Vec<(NewVolume<'_>, &mut Part<'_>)>) -> Result<()> {
+        if planned.is_empty() {
+            return Ok(());
+        }
+        let (volume, part) = planned.remove(0);
+        let content = |writer: &mut VolumeWriter<'_>| {
+            let mut count = counter(format!("writing {}", part.name), &part.reader);
+            let write = |run| {
+                count(&run);
+                writer.write(run)
+            };
+            part.loss = part.reader.read(self.args.despite_damage, write).map_err(advised)?;
+            writer.flush()?;
+            self.fill(planned)
+        };
+        volume.fill(content, || Ok(())).map(drop)
+    }
+}

@@ -1,0 +1,159 @@
+//! Brings back what a backup describes, as far as this cluster can have it.
+
+use anyhow::Result;
+use blkrepl_api::client::ANSWER_TIMEOUT;
+use blkrepl_api::health::quoted;
+use blkrepl_api::plans::PlanSpec;
+use blkrepl_api::services::ServiceAction;
+use blkrepl_api::{NodeKind, SettingsView, StatusView, labels, request};
+use blkrepl_cluster::Level;
+use blkrepl_core::types::VolumeSettings;
+use blkrepl_transfer::retold;
+use toml::Value;
+
+use super::{Part, Restore};
+use crate::commands::cluster_file::protection::plan_keys;
+use crate::commands::cluster_file::{Service, Setup, Volume};
+use crate::commands::service::print::to_toml;
+
+impl Restore<'_> {
+    /// Gives a new volume the `described` settings that no flag names. A copy gets only those that guard its data.
+    pub(super) fn inherit(
+        &self,
+        wanted: &mut request::VolumeCreate,
+        described: Option<&Volume>,
+        status: &StatusView,
+    ) {
+        let (given, is_copy) = (self.args.placement.durability, self.args.names.is_some());
+        if let Some(found) = status.volume(&wanted.volume) {
+            wanted.durability = given.unwrap_or(found.durability);
+            // A cluster file may be newer than the backup.
+            wanted.size = wanted.size.max(found.size);
+            return;
+        }
+        let Some(old) = described else { return };
+        (wanted.durability, wanted.checksums) =
+            (given.unwrap_or(old.durability), wanted.checksums.or(old.checksums));
+        if is_copy || status.feature_level < Level::SPECS.into() {
+            return;
+        }
+        let spec = &mut wanted.spec;
+        let settings = spec.change.of(old.settings.as_change().of(VolumeSettings::default()));
+        spec.change = SettingsView::from(settings).as_change();
+        spec.sharing.get_or_insert(old.sharing);
+        spec.restore_after_s.get_or_insert(old.restore_after_s);
+        old.labels
+            .iter()
+            .for_each(|(key, value)| _ = spec.labels.entry(key.clone()).or_insert(Some(value.clone())));
+        let nodes = Vec::from_iter(status.nodes.iter().filter(|node| node.kind == NodeKind::Data));
+        let has_pool = nodes.iter().all(|node| node.storage.iter().any(|storage| storage.pool == old.pool));
+        wanted.pool = wanted.pool.take().or(old.pool.clone().filter(|_| has_pool));
+        if wanted.replicas.is_empty()
+            && wanted.disks.is_empty()
+            && (1..nodes.len()).contains(&old.replicas.len())
+        {
+            wanted.copies = wanted.copies.or(u8::try_from(old.replicas.len()).ok());
+        }
+    }
+
+    /// Creates the services and schedules that the cluster lacks. Adds the services that start to `starting`.
+    pub(super) fn set_up(
+        &self,
+        setup: Setup,
+        status: &StatusView,
+        parts: &[Part<'_>],
+        lines: &mut Vec<String>,
+        starting: &mut Vec<String>,
+    ) -> Result<()> {
+        let (is_restored, mut requests) =
+            (|name: &String| parts.iter().any(|part| part.name == *name), Vec::new());
+        let mut known = Vec::from_iter(status.services.iter().map(|service| service.name.clone()));
+        let mut services =
+            Vec::from_iter(setup.services.clone().into_iter().filter(|(name, _)| !known.contains(name)));
+        services.sort_by_key(|(_, service)| service.spec.after.len() + service.spec.with.len());
+        for (name, Service { mut spec, stopped }) in services {
+            if let Some(lacking) = spec.volumes.iter().find(|used| !is_restored(&used.name)) {
+                lines.push(format!(
+                    "service {name} is not created, because it also needs volume {}",
+                    lacking.name
+                ));
+                continue;
+            }
+            let mut dropped = Vec::from_iter(
+                spec.nodes.extract_if(.., |name| status.nodes.iter().all(|it| it.name != *name)),
+            );
+            for others in [&mut spec.after, &mut spec.with] {
+                dropped.extend(others.extract_if(.., |other| !known.contains(other)));
+            }
+            lines.push(format!("service {name}:\n  {}", to_toml(&spec).trim_end().replace('\n', "\n  ")));
+            if !dropped.is_empty() {
+                lines.push(format!(
+                    "service {name} no longer names what this cluster lacks: {}",
+                    dropped.join(", ")
+                ));
+            }
+            let stopped = stopped || !self.may_start(parts);
+            starting.extend((!stopped).then(|| name.clone()));
+            known.push(name.clone());
+            requests.push(
+                request::Service { name, action: ServiceAction::Create { spec: spec.into(), stopped } }
+                    .into(),
+            );
+        }
+        for (first, schedule) in setup.schedules.clone() {
+            let volumes = schedule
+                .service
+                .as_ref()
+                .map_or([vec![first], schedule.with].concat(), |it| setup.volumes_of(it));
+            let is_free = |name: &String| {
+                is_restored(name) && status.volume(name).is_none_or(|it| it.schedule.is_none())
+            };
+            let Some(keep) = schedule.keep.filter(|_| volumes.iter().all(is_free)) else { continue };
+            lines.push(format!("a snapshot schedule of {} that keeps {keep}", volumes.join(",")));
+            requests.push(
+                request::SnapshotSchedule {
+                    volumes,
+                    service: schedule.service,
+                    keep,
+                    freeze: schedule.freeze,
+                }
+                .into(),
+            );
+        }
+        for request in requests.iter().filter(|_| !self.args.confirm.is_dry_run()) {
+            self.invocation.finish(request, ANSWER_TIMEOUT, None).map_err(|error| {
+                retold(&error, |why| {
+                    format!("the volumes are restored, but {why}. Then repeat this with --if-missing")
+                })
+            })?;
+        }
+        lines.extend(self.left_stopped(parts, starting)?);
+        // In a rehearsal, a plan would put its backups on top of the real ones.
+        if !parts
+            .iter()
+            .all(|part| self.invocation.volume(&part.name).is_ok_and(|it| it.has_regular_backups()))
+        {
+            lines.extend(setup.plans.iter().map(|(name, plan)| {
+                format!(
+                    "NO BACKUPS are made here yet. Unless this is a rehearsal, type `{}`",
+                    command(name, plan)
+                )
+            }));
+        }
+        Ok(())
+    }
+}
+
+/// The command that makes a plan.
+fn command(name: &str, plan: &PlanSpec) -> String {
+    let flags = plan_keys(plan).into_iter().filter_map(|(key, value)| {
+        let value = match value? {
+            Value::String(text) => format!(" {}", quoted(&text)),
+            Value::Array(_) => format!(" {}", plan.volumes.join(",")),
+            Value::Table(_) => format!(" {}", quoted(&labels::text(&plan.labels))),
+            _ => String::new(),
+        };
+        Some(format!(" --{}{value}", key.replace('_', "-")))
+    });
+    format!("blkrepl backup plan {name}{}", String::from_iter(flags))
+}

@@ -1,0 +1,98 @@
+//! Compares a live volume with the content that it is to get.
+
+use std::ops::Range;
+
+use anyhow::Result;
+use blkrepl_api::Admin;
+use blkrepl_core::zeroes::is_zero;
+use blkrepl_host::signals::Interrupt;
+use blkrepl_nbd::{NbdErrno, NbdError, Request};
+use blkrepl_stream::{BLOCK_LEN, DATA_LEN_MAX};
+
+use crate::Run;
+use crate::link::{Link, Role};
+
+/// Reads a volume that nobody writes meanwhile. It reads no holes.
+pub struct Comparer<'a> {
+    link: Link<'a>,
+    /// What is no hole, in ascending order.
+    data: Vec<Range<u64>>,
+}
+
+/// Whether an export of this size holds only zeroes.
+pub fn is_blank(admin: &Admin, export: &str, size: u64, interrupt: &Interrupt) -> Result<bool> {
+    let mut comparer = Comparer::open(admin, export, size, interrupt)?;
+    for piece in comparer.pieces(0..size) {
+        if !comparer.read(&piece)?.is_some_and(|data| is_zero(&data)) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+impl<'a> Comparer<'a> {
+    /// Connects to an export of this size.
+    pub fn open(admin: &'a Admin, export: &str, size: u64, interrupt: &'a Interrupt) -> Result<Self> {
+        let link = Link::new(admin, export, Role::reader(None, None), interrupt)?;
+        let (mut comparer, mut at) = (Self { link, data: Vec::new() }, 0);
+        while at < size {
+            for run in comparer.link.with(|connection| connection.client.block_status(at))? {
+                let blocks = at / BLOCK_LEN * BLOCK_LEN..(at + run.len).next_multiple_of(BLOCK_LEN);
+                comparer.data.extend((!run.zero).then_some(blocks));
+                at += run.len;
+            }
+        }
+        Ok(comparer)
+    }
+
+    /// Names the blocks of `run` in which the volume differs or cannot be read, each with whether it holds data now.
+    pub fn differences(&mut self, run: &Run, mut each: impl FnMut(Range<u64>, bool)) -> Result<()> {
+        let whole = run.offset()..run.end();
+        let (pieces, wanted) = match run {
+            Run::Data { data, .. } => {
+                (Box::new(std::iter::once(whole)) as Box<dyn Iterator<Item = _>>, Some(data))
+            }
+            Run::Zeroes { .. } => (Box::new(self.pieces(whole)) as _, None),
+        };
+        for piece in pieces {
+            let found = self.read(&piece)?;
+            for (start, at) in piece.step_by(BLOCK_LEN as usize).zip((0..).step_by(BLOCK_LEN as usize)) {
+                let [found, wanted] =
+                    [found.as_ref(), wanted].map(|data| data?.get(at..at + BLOCK_LEN as usize));
+                let has_data = !found.is_some_and(is_zero);
+                if wanted.map_or(has_data, |wanted| found != Some(wanted)) {
+                    each(start..start + BLOCK_LEN, has_data);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The parts of `range` that are no holes, each short enough for one read.
+    fn pieces(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
+        let from = self.data[self.data.partition_point(|data| data.end <= range.start)..].iter();
+        Vec::from_iter(from.take_while(|data| data.start < range.end).cloned()).into_iter().flat_map(
+            move |data| {
+                let end = data.end.min(range.end);
+                (data.start.max(range.start)..end)
+                    .step_by(DATA_LEN_MAX)
+                    .map(move |at| at..end.min(at + DATA_LEN_MAX as u64))
+            },
+        )
+    }
+
+    /// `None` if no replica can read it.
+    fn read(&mut self, piece: &Range<u64>) -> Result<Option<Vec<u8>>> {
+        let (offset, len) = (piece.start, u32::try_from(piece.end - piece.start)?);
+        self.link.with(|connection| match connection.client.call(Request::Read { offset, len }) {
+            Err(NbdError::Server(NbdErrno::Io)) => Ok(None),
+            read => read.map(Some),
+        })
+    }
+}
+
+impl Drop for Comparer<'_> {
+    fn drop(&mut self) {
+        self.link.close();
+    }
+}
