@@ -16,6 +16,7 @@
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
 //! health/                   judges a status: the findings that every view shows
+//! recovery                  what each disaster leaves of a service or a volume
 //! history                   the cluster's history as events
 //! labels, filter            the labels of volumes; selects volumes by name, label and health
 //! render, path_table        a status as text
@@ -52,6 +53,7 @@ mod path_table;
 pub mod paths;
 pub mod plans;
 pub mod protection;
+pub mod recovery;
 pub mod refusal;
 pub mod render;
 mod reply;

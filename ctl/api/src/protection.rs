@@ -2,7 +2,7 @@
 
 use blkrepl_cluster::history::EntryKind;
 use blkrepl_cluster::{ClusterState, Schedule, VolumeRecord};
-use blkrepl_snapshots::{Inventory, Origin, Point, PointKind, Rollback};
+use blkrepl_snapshots::{Inventory, Origin, Point, PointId, PointKind, Rollback};
 use serde::{Deserialize, Serialize};
 
 use crate::size::bytes;
@@ -14,6 +14,8 @@ const LOW_PERCENT_MIN: u64 = 80;
 const STILL_LOW_PERCENT_MIN: u64 = 70;
 /// An eviction under a schedule counts as recent for this long, or for two of the schedule's periods.
 const RECENT_SECONDS_MIN: u64 = 86_400;
+/// So many snapshots are named in a summary.
+const RECENT_MAX: usize = 6;
 /// The seconds by which the clocks of two nodes may differ.
 const CLOCK_SKEW_MAX: u64 = 300;
 
@@ -45,6 +47,9 @@ pub struct PointsSummary {
     pub may_fill: bool,
     /// The newest snapshot.
     pub newest: Option<DatedPoint>,
+    /// The newest whole snapshots that an operator can return to, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub recent: Vec<DatedPoint>,
     /// The name of the snapshot that is evicted next.
     pub next_evicted: Option<String>,
     /// The name of the newest snapshot that was evicted, and not pinned.
@@ -66,6 +71,9 @@ pub struct PointsSummary {
 pub struct DatedPoint {
     /// Its name.
     pub name: String,
+    /// Its id, which the snapshots of one instant share; `null` from a node of an earlier release.
+    #[serde(default)]
+    pub id: Option<PointId>,
     /// When it was made, in seconds since 1970.
     pub time: u64,
     /// The seconds since then.
@@ -106,9 +114,14 @@ impl PointsSummary {
         let is_target = |point: &Point| inventory.rollback.as_ref().is_some_and(|to| to.name == point.name);
         let dated = |point: &Point| DatedPoint {
             name: point.name.clone(),
+            id: Some(point.id),
             time: point.time,
             age_s: now.saturating_sub(point.time),
         };
+        let whole =
+            inventory.points.iter().filter(|listed| listed.lost_bytes == 0).map(|listed| &listed.point);
+        let lasts = |point: &&Point| point.kind == PointKind::Snapshot && point.origin != Origin::Backup;
+        let whole = Vec::from_iter(whole.filter(is_operators).filter(lasts));
         // No snapshot needs more than a whole copy of the volume.
         let left = |listed: &blkrepl_snapshots::ListedPoint| match listed.point.kind {
             PointKind::Snapshot => listed.point.size.saturating_sub(listed.kept_bytes),
@@ -123,6 +136,7 @@ impl PointsSummary {
             room_bytes: inventory.room_bytes,
             may_fill: most > inventory.room_bytes,
             newest: snapshots().next_back().map(dated),
+            recent: whole[whole.len().saturating_sub(RECENT_MAX)..].iter().copied().map(dated).collect(),
             next_evicted: snapshots()
                 .filter(is_operators)
                 .filter(|point| !is_target(point))
@@ -275,7 +289,7 @@ mod tests {
             "a rollback keeps its target"
         );
         let full = PointsSummary::of(&inventory(&[Snapshot; blkrepl_snapshots::POINTS_MAX], MIB), 0);
-        assert!(serde_json::to_string(&full).unwrap().len() < 400);
+        assert!(serde_json::to_string(&full).unwrap().len() < 1000);
     }
 
     #[test]

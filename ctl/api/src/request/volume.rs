@@ -15,7 +15,7 @@ use crate::refusal::{Refusal, RefusalKind};
 use crate::spec::VolumeSpec;
 
 /// Why a volume is served or not, and what would happen if a node died.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Why {
     /// Name of the volume.

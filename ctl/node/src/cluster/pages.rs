@@ -12,8 +12,8 @@ use super::reports::OwnReplicas;
 use super::rpc::{CallError, answered};
 use super::{Cluster, calls};
 
-/// Most replicas in one answer, which may have 1 MiB. The report of a replica has 1 to 3 KiB.
-const PAGE_REPLICAS_MAX: usize = 256;
+/// Most replicas in one answer, which may have 1 MiB. The report of a replica has 1 to 4 KiB.
+const PAGE_REPLICAS_MAX: usize = 192;
 
 /// The volumes that a report is to cover.
 #[derive(Clone, Debug)]

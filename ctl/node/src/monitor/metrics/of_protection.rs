@@ -1,4 +1,4 @@
-//! The metrics of a volume's snapshots and of its backups. A volume that has neither has none of these series.
+//! The metrics of a volume's snapshots and of its backups.
 
 use blkrepl_api::VolumeView;
 use blkrepl_api::backups::{BackupRuns, TargetStatus};
@@ -8,6 +8,12 @@ use super::sheet::{Labels, Sheet};
 
 pub(super) fn fill(sheet: &mut Sheet, view: &VolumeView) {
     let labels = &[("volume", view.name.as_str())];
+    sheet.flag(
+        "unprotected",
+        labels,
+        !view.has_regular_backups(),
+        "1 if no plan or timer backs the volume up.",
+    );
     if let Some(snapshots) = &view.snapshots {
         let size = snapshots.space_bytes as f64;
         sheet.gauge("snapshot_space_bytes", labels, size, "Size of the volume's snapshot space.");
@@ -88,7 +94,7 @@ mod tests {
     #[test]
     fn a_series_exists_only_where_its_value_is_known() {
         let mut view = sample();
-        assert_eq!(series(&view), [""; 0]);
+        assert_eq!(series(&view), ["unprotected 1.0"]);
         protect(&mut view);
         let all = [
             "backup_failed 0.0",
@@ -104,9 +110,10 @@ mod tests {
             "snapshot_used_bytes 12582912.0",
             "snapshots 2.0",
             "snapshots_evicted 0.0",
+            "unprotected 0.0",
         ];
         assert_eq!(series(&view), all);
         (view.snapshots.as_mut().unwrap().points, view.backup) = (None, None);
-        assert_eq!(series(&view), [all[8]]);
+        assert_eq!(series(&view), [all[8], "unprotected 1.0"]);
     }
 }

@@ -11,11 +11,14 @@ mod route;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use blkrepl_api::StatusView;
 use blkrepl_api::events::{EventKind, EventRecord, wall_ms};
 use blkrepl_api::history::events_after;
 use blkrepl_api::overview::Overview;
 use blkrepl_api::overview::journal::{Journal, JournalLine};
 use blkrepl_api::overview::load::Meter;
+use blkrepl_api::recovery::Recovery;
+use blkrepl_host::task;
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -35,6 +38,8 @@ use route::{answer, refusal};
 const CACHE_AGE_MAX: Duration = Duration::from_secs(2);
 /// How long a viewer waits for a fresh cluster status.
 const READING_TIMEOUT: Duration = Duration::from_secs(4);
+/// For how many services and volumes the page says what a disaster leaves.
+const RECOVERY_SHOWN: usize = 64;
 /// How many events the page shows.
 const EVENTS_SHOWN: usize = 40;
 
@@ -53,6 +58,10 @@ struct Now {
     time_ms: u64,
     #[serde(flatten)]
     overview: Overview,
+    /// Those that are least safe come first.
+    recovery: Vec<Recovery>,
+    /// How many more there are.
+    recovery_left_out: usize,
     events: Vec<JournalLine>,
 }
 
@@ -83,7 +92,15 @@ impl Page {
             }
             journal.compare(&status, time_ms);
             let overview = Overview::of(&status, &meter.read(&status, at.into_std()));
-            let now = Now { time_ms, overview, events: journal.last(EVENTS_SHOWN, None) };
+            let (recovery, recovery_left_out) =
+                task::compute(status.volumes.len() > RECOVERY_SHOWN, move || least_safe(&status)).await;
+            let now = Now {
+                time_ms,
+                overview,
+                recovery,
+                recovery_left_out,
+                events: journal.last(EVENTS_SHOWN, None),
+            };
             self.latest.send_replace(serde_json::to_string(&now).ok().map(|json| (at, json.into())));
             // Discard a wake-up that arrived during this reading: the viewer that sent it has just got this reading.
             let _served = timeout(Duration::ZERO, self.wanted.notified()).await;
@@ -121,6 +138,16 @@ impl Page {
     fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// The answers that the page shows, and how many others there are.
+fn least_safe(status: &StatusView) -> (Vec<Recovery>, usize) {
+    let mut all = Recovery::all(status);
+    all.sort_by_key(|one| {
+        std::cmp::Reverse((one.data_ruined.level, one.is_unprotected, one.site_lost.level))
+    });
+    let left_out = all.drain(all.len().min(RECOVERY_SHOWN)..).len();
+    (all, left_out)
 }
 
 /// An event as filtered for unauthenticated viewers; `None` if it is private.

@@ -18,7 +18,7 @@ const HEADERS: &[(&str, &str)] = &[
 ];
 
 /// Path, type and content.
-const FILES: [(&str, &str, &str); 10] = [
+const FILES: [(&str, &str, &str); 11] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/page/style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
     ("/page/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
@@ -28,6 +28,7 @@ const FILES: [(&str, &str, &str); 10] = [
     ("/page/cluster.js", SCRIPT, include_str!("assets/cluster.js")),
     ("/page/curves.js", SCRIPT, include_str!("assets/curves.js")),
     ("/page/lists.js", SCRIPT, include_str!("assets/lists.js")),
+    ("/page/recovery.js", SCRIPT, include_str!("assets/recovery.js")),
     ("/page/mirrors.js", SCRIPT, include_str!("assets/mirrors.js")),
 ];
 

@@ -32,6 +32,7 @@ pub(super) enum Item {
 pub(super) enum Dialog {
     Help,
     Events,
+    Recovery,
     Details(Item),
     /// Why a key does nothing here.
     Hint(String),
@@ -258,6 +259,7 @@ impl App {
                 return None;
             }
             (KeyCode::Char('?' | 'h') | KeyCode::F(1), _) => Dialog::Help,
+            (KeyCode::Char('r'), _) => Dialog::Recovery,
             (KeyCode::Char('e'), _) => Dialog::Events,
             (KeyCode::Char('o'), _) if self.outputs[JobKind::Change as usize].is_some() => {
                 Dialog::Output(JobKind::Change)
@@ -266,7 +268,7 @@ impl App {
             (KeyCode::Char('w' | 'm' | 'd' | 'u'), _) if self.lost.is_some() => {
                 hint("The node does not answer. Wait for it, or watch on another node.")
             }
-            (KeyCode::Char('w'), Some(Item::Volume(name))) => {
+            (KeyCode::Char('w'), Some(Item::Volume(name) | Item::Service(name))) => {
                 return Some(self.run(JobKind::Question, vec!["why".into(), name]));
             }
             (KeyCode::Char('m'), Some(Item::Volume(name))) => self.offer_move(self.volume(&name)?),
@@ -281,8 +283,9 @@ impl App {
                 format!("Undrain {name}? It may serve again; nothing moves back by itself."),
                 ["node", "undrain", &name],
             ),
-            (KeyCode::Char('m'), _) => hint("Select a volume or a service first. Tab goes to the next list."),
-            (KeyCode::Char('w'), _) => hint("Select a volume first. Tab goes to the next list."),
+            (KeyCode::Char('m' | 'w'), _) => {
+                hint("Select a volume or a service first. Tab goes to the next list.")
+            }
             (KeyCode::Char('d' | 'u'), _) => hint("Select a machine first. Tab goes to the next list."),
             _ => return None,
         };

@@ -5,6 +5,7 @@ use blkrepl_api::mirrors::MirrorView;
 use blkrepl_api::overview::Load;
 use blkrepl_api::overview::journal::JournalLine;
 use blkrepl_api::overview::words::{count, latency, time_of_day};
+use blkrepl_api::recovery::{self, Recovery};
 use blkrepl_api::size::bytes;
 use blkrepl_api::{render, security, services};
 
@@ -15,7 +16,8 @@ Up Down j k    select a line; PgUp, PgDn, Home and End go further
 Tab            go to the next list
 /              find volumes by name or by KEY=VALUE; Esc shows all again
 Enter          details of the selected line
-w              why the volume is served or not
+w              why the volume is served or not, and its restore points
+r              what a dead node, ruined data or a lost site would leave
 m              move the volume or the service to another node
 d  u           drain or undrain the machine
 o              output of the last of these changes
@@ -35,6 +37,11 @@ pub(super) fn of(dialog: &Dialog, app: &App) -> (String, String, &'static str) {
     match dialog {
         Dialog::Help => ("Keys".into(), HELP.into(), closes),
         Dialog::Events => (format!("Events on {} (UTC)", app.status.asked), events(&app.events), closes),
+        Dialog::Recovery => (
+            "What is left if".into(),
+            recovery::list(&Recovery::all(&app.status)),
+            "Esc closes; w on a line lists its restore points",
+        ),
         Dialog::Hint(text) => ("Not possible".into(), text.clone(), closes),
         Dialog::Details(item) => {
             let (name, text) = match item {

@@ -5,12 +5,13 @@ import { showCurves } from "./curves.js";
 import { byId, html, show } from "./dom.js";
 import { showEvents, showServices, showVolumes } from "./lists.js";
 import { showMirrors } from "./mirrors.js";
+import { showRecovery } from "./recovery.js";
 import { clock, sign } from "./words.js";
 
 const [PAUSE_MS, TIMEOUT_MS, HISTORY_MS] = [2000, 6000, 3000];
 const HEADLINES = { good: "All is well", busy: "Work in progress", warn: "Needs attention", bad: "Not everything is served" };
 
-const view = { minutes: 60, pointer: null, showsAll: false };
+const view = { minutes: 60, pointer: null, showsAll: false, opened: new Set() };
 // The last reading, whether the node has missed one since, and the last history with its path.
 let now = null;
 let isLost = false;
@@ -81,6 +82,7 @@ function paint() {
   showVolumes(now.volumes, { ...view, chosen: chosen() });
   showServices(now.services);
   showMirrors(now);
+  showRecovery(now, view.opened);
   showEvents(now.events, now.time_ms);
   showCluster(now);
   paintCurves();
@@ -105,6 +107,11 @@ byId("all-volumes").addEventListener("click", () => (location.hash = ""));
 byId("filter").addEventListener("input", paint);
 byId("more").addEventListener("click", () => {
   view.showsAll = !view.showsAll;
+  paint();
+});
+byId("recovery").addEventListener("click", ({ target }) => {
+  const key = target.closest("button")?.closest("li").dataset.key;
+  if (key && !view.opened.delete(key)) view.opened.add(key);
   paint();
 });
 addEventListener("hashchange", () => {

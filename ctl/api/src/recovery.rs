@@ -1,0 +1,354 @@
+//! What is left of a service or a volume after each of three disasters: a node dies, the data is ruined, the site is
+//! lost. `why`, the page and the live view show it. Pure.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use blkrepl_cluster::mirrors::ComparisonState;
+use serde::Serialize;
+
+use crate::backups::TargetStatus;
+use crate::health::{Severity, is_standby, listed, mirror_of, quoted};
+use crate::protection::{DatedPoint, is_in_future};
+use crate::table::table;
+use crate::time::span;
+use crate::verify::date;
+use crate::{StatusView, VolumeView, when, word};
+
+/// The answers for one service, or one volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Recovery {
+    /// `service` or `volume`.
+    pub kind: &'static str,
+    /// Its name.
+    pub name: String,
+    /// The volumes that it needs.
+    pub volumes: Vec<String>,
+    /// No plan or timer backs up all of them, and this site is no standby.
+    pub is_unprotected: bool,
+    /// What if any one node dies.
+    pub node_dies: Answer,
+    /// What if the data is ruined on all replicas, as by a dropped table.
+    pub data_ruined: Answer,
+    /// What if all nodes are lost.
+    pub site_lost: Answer,
+    /// The newest points of each kind that have all its volumes, newest first.
+    pub points: Vec<RestorePoint>,
+}
+
+/// What one disaster leaves.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Answer {
+    /// `good`; `warn` if the service stops, or the point is older than it should be; `bad` if nothing is left.
+    pub level: Severity,
+    /// A few words for a table.
+    pub cell: String,
+    /// A sentence.
+    pub text: String,
+    /// The newest point to return to.
+    pub point: Option<RestorePoint>,
+}
+
+/// A state of all volumes at one instant.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RestorePoint {
+    /// What keeps it.
+    pub kind: Keeper,
+    /// The name of the snapshot or mirror, or the directory of the backup.
+    pub name: String,
+    /// The instant, in seconds since 1970.
+    pub time: u64,
+    /// The seconds since then.
+    pub age_s: u64,
+    /// The seconds since it was last read and found right; `null` if that is not known.
+    pub proven_age_s: Option<u64>,
+    /// It is not on a disk of this cluster's machines.
+    pub is_elsewhere: bool,
+    /// There should be a newer one by now.
+    pub is_overdue: bool,
+    /// The command that returns to it.
+    pub command: String,
+}
+
+/// What keeps a restore point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the names say it")]
+pub enum Keeper {
+    Snapshot,
+    Backup,
+    Mirror,
+}
+
+impl Recovery {
+    /// The answers for each service with volumes, and then for each other volume.
+    pub fn all(status: &StatusView) -> Vec<Self> {
+        let mut all =
+            Vec::from_iter(status.services.iter().filter_map(|it| Self::of_service(status, &it.name)));
+        let used = BTreeSet::from_iter(status.services.iter().flat_map(|service| &service.volumes));
+        let others = status.volumes.iter().filter(|volume| !used.contains(&volume.name));
+        all.extend(others.map(|volume| Self::of(status, "volume", &volume.name, &[volume])));
+        all
+    }
+
+    /// `None` if there is no such service, or it has no volume.
+    pub fn of_service(status: &StatusView, name: &str) -> Option<Self> {
+        let names = &status.services.iter().find(|service| service.name == name)?.volumes;
+        let volumes = names.iter().map(|name| status.volume(name)).collect::<Option<Vec<_>>>()?;
+        (!volumes.is_empty()).then(|| Self::of(status, "service", name, &volumes))
+    }
+
+    /// The answers for a volume, or for its service, because one volume alone may be of no use.
+    pub fn of_volume(status: &StatusView, name: &str) -> Option<Self> {
+        match status.services.iter().find(|service| service.volumes.iter().any(|used| used == name)) {
+            Some(service) => Self::of_service(status, &service.name),
+            None => Some(Self::of(status, "volume", name, &[status.volume(name)?])),
+        }
+    }
+
+    fn of(status: &StatusView, kind: &'static str, name: &str, volumes: &[&VolumeView]) -> Self {
+        let mut points = snapshots(volumes);
+        points.extend(volumes[0].targets().iter().flat_map(|target| backups(volumes, target)));
+        points.extend(mirrored(status, volumes));
+        points.sort_by_key(|point| Reverse(point.time));
+        let ruined = points.iter().find(|point| point.kind != Keeper::Mirror);
+        let data_ruined = Answer::of(ruined, "no snapshot or backup has all its data");
+        let far = points.iter().find(|point| point.is_elsewhere).cloned().map(|point| match point.kind {
+            Keeper::Backup => {
+                RestorePoint { command: format!("blkrepl restore --from {}", quoted(&point.name)), ..point }
+            }
+            _ => point,
+        });
+        let near = points.iter().find(|point| point.kind == Keeper::Backup);
+        let why =
+            near.map(|near| format!("{} is on a disk of a node, and no other copy is known", near.name));
+        let mut site_lost =
+            Answer::of(far.as_ref(), why.as_deref().unwrap_or("no mirror or backup has all its data"));
+        if far.is_some_and(|point| point.kind == Keeper::Backup) {
+            site_lost.text += ", if that storage outlives the site";
+        }
+        let standby = mirror_of(status, &volumes[0].name).filter(|mirror| is_standby(mirror));
+        if let Some(mirror) = standby {
+            let text = format!("the source of mirror {} has the data", mirror.name);
+            site_lost = Answer { level: Severity::Good, cell: "the source has it".into(), text, point: None };
+        }
+        Self {
+            kind,
+            name: name.into(),
+            volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
+            is_unprotected: standby.is_none() && !volumes.iter().all(|volume| volume.has_regular_backups()),
+            node_dies: node_dies(status, (kind == "service").then_some(name), volumes),
+            data_ruined,
+            site_lost,
+            points,
+        }
+    }
+
+    /// The three answers, and the restore points.
+    pub fn text(&self) -> String {
+        let mut text = format!("What is left of {} {}:\n", self.kind, self.name);
+        let questions = ["a node dies", "the data is ruined", "the site is lost"];
+        for (question, answer) in questions.iter().zip([&self.node_dies, &self.data_ruined, &self.site_lost])
+        {
+            text += &format!("  if {question}: {}\n", answer.text);
+            text.extend(answer.point.iter().map(|point| format!("      {}\n", point.command)));
+        }
+        if self.is_unprotected {
+            text +=
+                &format!("  It is unprotected: `blkrepl backup plan {} --to DIR` backs it up.\n", self.name);
+        }
+        if !self.points.is_empty() {
+            let row = |it: &RestorePoint| {
+                vec![when::shown(it.time), span(it.age_s), word(it.kind), it.name.clone()]
+            };
+            text += "\nThe newest restore points; `blkrepl snapshot list` and `blkrepl backup list DIR` have all:\n";
+            text += &table(&["TIME", "AGE", "KIND", "WHERE"], &Vec::from_iter(self.points.iter().map(row)));
+        }
+        text
+    }
+}
+
+/// The answers of several as a table.
+pub fn list(all: &[Recovery]) -> String {
+    let row = |one: &Recovery| {
+        let mut row = vec![one.name.clone(), one.kind.into()];
+        row.push(if one.is_unprotected { "unprotected" } else { "yes" }.into());
+        row.extend([&one.node_dies, &one.data_ruined, &one.site_lost].map(|answer| answer.cell.clone()));
+        row
+    };
+    let heads = ["NAME", "KIND", "PROTECTED", "A NODE DIES", "THE DATA IS RUINED", "THE SITE IS LOST"];
+    table(&heads, &Vec::from_iter(all.iter().map(row)))
+}
+
+impl Answer {
+    fn of(point: Option<&RestorePoint>, why_none: &str) -> Self {
+        let Some(point) = point else {
+            let text = format!("nothing, because {why_none}");
+            return Self { level: Severity::Bad, cell: "all is lost".into(), text, point: None };
+        };
+        let proven =
+            point.proven_age_s.map_or_else(|| "not proven".into(), |age| format!("proven {} ago", span(age)));
+        let (name, age) = (&point.name, span(point.age_s));
+        let what = match point.kind {
+            Keeper::Snapshot => format!("the snapshot {name}"),
+            Keeper::Backup => format!("the backup in {name}"),
+            Keeper::Mirror => format!("at the far site, the recovery point of mirror {name}"),
+        };
+        Self {
+            level: if point.is_overdue { Severity::Warn } else { Severity::Good },
+            cell: format!("{} {age} old, {proven}", word(point.kind)),
+            text: format!("{what} of {} ({age} old, {proven})", when::shown(point.time)),
+            point: Some(point.clone()),
+        }
+    }
+}
+
+fn node_dies(status: &StatusView, service: Option<&str>, volumes: &[&VolumeView]) -> Answer {
+    let answer = |level, cell: &str, text: String| Answer { level, cell: cell.into(), text, point: None };
+    let losses = status.health.as_ref().and_then(|health| health.if_it_dies.as_ref());
+    let Some(losses) = losses.filter(|all| !all.is_empty() && volumes.iter().all(|volume| volume.serving))
+    else {
+        return answer(Severity::Warn, "not known", "not known, because it is not served now".into());
+    };
+    if let Some((volume, only)) = volumes
+        .iter()
+        .find_map(|it| it.in_sync.first().filter(|_| it.in_sync.len() == 1).map(|only| (it, only)))
+    {
+        return answer(
+            Severity::Bad,
+            &format!("lost with {only}"),
+            format!("only {only} has the newest data of {}", volume.name),
+        );
+    }
+    let fatal = losses.iter().filter(|(_, loss)| {
+        loss.quorum
+            || service.is_some_and(|name| loss.services.contains_key(name))
+            || volumes.iter().any(|volume| loss.volumes.binary_search(&volume.name).is_ok())
+    });
+    match &Vec::from_iter(fatal.map(|(node, _)| node.as_str()))[..] {
+        [] => answer(Severity::Good, "goes on", "all data, and it goes on by itself".into()),
+        nodes => {
+            answer(Severity::Warn, "may stop", format!("all data, but it needs {} to go on", listed(nodes)))
+        }
+    }
+}
+
+fn snapshots(volumes: &[&VolumeView]) -> Vec<RestorePoint> {
+    fn recent(volume: &VolumeView) -> &[DatedPoint] {
+        volume.snapshots.as_ref().and_then(|all| all.points.as_ref()).map_or(&[], |points| &points.recent)
+    }
+    let is_common =
+        |point: &&DatedPoint| volumes.iter().all(|it| recent(it).iter().any(|its| its.id == point.id));
+    // A verification reads the snapshot space, too.
+    let verified =
+        volumes.iter().map(|it| it.verify?.last.filter(|last| !last.found.remains()).map(|last| last.time));
+    let (verified, names) =
+        (verified.min().flatten(), Vec::from_iter(volumes.iter().map(|it| &*it.name)).join(","));
+    let point = |&DatedPoint { ref name, time, age_s, .. }: &DatedPoint| RestorePoint {
+        kind: Keeper::Snapshot,
+        name: name.clone(),
+        time,
+        age_s,
+        proven_age_s: verified.and_then(|verified| Some(age_s.saturating_sub(verified.checked_sub(time)?))),
+        is_elsewhere: false,
+        is_overdue: volumes[0].schedule.as_ref().is_some_and(|schedule| schedule.is_overdue),
+        command: format!("blkrepl snapshot rollback {names}@{name}"),
+    };
+    recent(volumes[0]).iter().rev().filter(is_common).map(point).collect()
+}
+
+fn backups(volumes: &[&VolumeView], target: &TargetStatus) -> Vec<RestorePoint> {
+    let all = volumes.iter().map(|volume| volume.targets().iter().find(|its| its.place == target.place));
+    let (Some(all), Some(last)) = (all.collect::<Option<Vec<_>>>(), &target.runs.last) else {
+        return Vec::new();
+    };
+    let (now, proven) =
+        (last.time.saturating_add(last.age_s), all.iter().map(|its| its.holding.proven).min().flatten());
+    let is_common =
+        |time: &u64| all.iter().all(|its| its.holding.times.contains(time)) && !is_in_future(*time, now);
+    let names = Vec::from_iter(volumes.iter().map(|it| &*it.name)).join(",");
+    let point = |time| RestorePoint {
+        kind: Keeper::Backup,
+        name: target.place.clone(),
+        time,
+        age_s: now.saturating_sub(time),
+        proven_age_s: proven.filter(|_| time == last.time).map(|proven| now.saturating_sub(proven)),
+        is_elsewhere: !target.holding.is_local,
+        is_overdue: target.runs.is_overdue || target.runs.failed.is_some(),
+        command: format!(
+            "blkrepl restore --from {} --volume {names} --at {} --in-place",
+            quoted(&target.place),
+            date(time)
+        ),
+    };
+    target.holding.times.iter().copied().filter(is_common).map(point).collect()
+}
+
+fn mirrored(status: &StatusView, volumes: &[&VolumeView]) -> Option<RestorePoint> {
+    let mirror = mirror_of(status, &volumes[0].name)?;
+    let has_all = volumes.iter().all(|volume| mirror.volumes.contains(&volume.name));
+    let point = mirror.recovery.as_ref().filter(|point| has_all && !point.is_given_up)?;
+    let compared = mirror
+        .comparison
+        .as_ref()
+        .filter(|it| it.state == ComparisonState::Finished && it.differing_bytes == 0);
+    Some(RestorePoint {
+        kind: Keeper::Mirror,
+        name: mirror.name.clone(),
+        time: point.time,
+        age_s: point.age_s,
+        proven_age_s: compared.map(|it| point.time.saturating_add(point.age_s).saturating_sub(it.updated)),
+        is_elsewhere: !is_standby(mirror),
+        is_overdue: point.age_s > mirror.alert_after_s,
+        command: format!("blkrepl mirror promote {} --force", mirror.name),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, mirror, protect};
+    use crate::health::{FindingKind, samples};
+    use crate::mirrors::MirrorRole;
+
+    fn cells(status: &StatusView) -> String {
+        let one = Recovery::of_volume(status, "v00").unwrap();
+        format!(
+            "{} | {} | {} | {}",
+            one.is_unprotected, one.node_dies.cell, one.data_ruined.cell, one.site_lost.cell
+        )
+    }
+
+    #[test]
+    fn each_disaster_gets_the_newest_point_that_survives_it() {
+        let mut status = samples::with(None);
+        assert_eq!(cells(&status), "true | goes on | all is lost | all is lost");
+        assert!(cells(&samples::with(Some(FindingKind::NoTakeover))).contains("may stop"));
+        assert!(cells(&samples::with(Some(FindingKind::Degraded))).contains("lost with n1"));
+        status.mirrors.push(mirror(MirrorRole::Source, Some(45)));
+        assert_eq!(cells(&status), "true | goes on | all is lost | mirror 45 s old, not proven");
+        status.mirrors.clear();
+        protect(&mut status.volumes[0]);
+        let backup = "backup 3 h 5 min old, proven 3 h 5 min ago";
+        assert_eq!(cells(&status), format!("false | goes on | snapshot 5 min old, not proven | {backup}"));
+        status.volumes[0].snapshots = None;
+        status.volumes[0].backup.as_mut().unwrap().targets[0].holding.is_local = true;
+        assert_eq!(cells(&status), format!("false | goes on | {backup} | all is lost"));
+    }
+
+    #[test]
+    fn a_point_counts_for_a_service_only_if_it_has_all_volumes_at_one_instant() {
+        let mut status = StatusView { volumes: cluster(2).volumes, ..samples::with(None) };
+        status.services[0].volumes = vec!["v00".into(), "v01".into()];
+        status.mirrors.push(mirror(MirrorRole::Source, Some(45)));
+        status.volumes.iter_mut().for_each(protect);
+        let kinds = |status: &StatusView| {
+            Vec::from_iter(Recovery::all(status)[0].points.iter().map(|point| point.kind))
+        };
+        assert_eq!(kinds(&status), [Keeper::Snapshot, Keeper::Snapshot, Keeper::Backup]);
+        let other = &mut status.volumes[1];
+        other.backup.as_mut().unwrap().targets[0].holding.times[0] += 1;
+        other.snapshots.as_mut().unwrap().points.as_mut().unwrap().recent[1].id = None;
+        assert_eq!(kinds(&status), [Keeper::Snapshot]);
+    }
+}
