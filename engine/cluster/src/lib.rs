@@ -9,7 +9,7 @@
 //! - [`plans`]: which backups the cluster makes;
 //! - [`mirrors`]: this site's role in each mirror, and how far a standby has come;
 //! - [`pools`]: the storage of the nodes, and where replicas lie;
-//! - [`security`]: the keys of the nodes and clients that are admitted;
+//! - [`security`]: the keys of the nodes and clients that are admitted; [`secrecy`]: which texts hold passwords;
 //! - [`shared_map`]: the map that makes a copy of the state cheap;
 //! - [`Refused`]: why something is not allowed; [`older`]: the same in the words of older releases;
 //! - [`codec`]: the envelope of everything on disk and on the wire; [`level`]: the features that all nodes understand.
@@ -37,6 +37,7 @@ pub mod notify;
 pub mod older;
 mod refused;
 mod retention;
+pub mod secrecy;
 pub mod service;
 mod shared;
 pub mod shared_map;

@@ -21,6 +21,7 @@ use blkrepl_cluster::Retention;
 use blkrepl_cluster::health::FindingKind;
 use blkrepl_cluster::notify::{Secret, Settings};
 use blkrepl_cluster::pools::{Backing, PoolLimits};
+use blkrepl_cluster::secrecy::{Hide, Withhold};
 use blkrepl_cluster::service::ServiceSpec;
 use blkrepl_core::types::VolumeSettings;
 
@@ -145,6 +146,26 @@ pub(crate) fn secrets(settings: &mut Settings) -> [(&'static str, &mut Option<Se
         ("webhook_token", &mut settings.webhook_token),
         ("smtp_password", &mut settings.smtp_password),
     ]
+}
+
+impl Withhold for Setup {
+    fn withhold(&mut self, hide: Hide<'_>) {
+        // The pattern has no `..`, so that a new table causes a compile error here.
+        let Self {
+            services,
+            notify,
+            pools: _,
+            pool_limits: _,
+            volumes: _,
+            schedules: _,
+            plans: _,
+            requires_backups: _,
+            clients: _,
+            accepted: _,
+        } = self;
+        services.values_mut().for_each(|Service { spec, stopped: _ }| spec.withhold(hide));
+        notify.iter_mut().for_each(|settings| settings.withhold(hide));
+    }
 }
 
 impl Setup {

@@ -1,9 +1,9 @@
-//! Keeps secrets out of a bundle. The cluster file shows only keys that are known to be harmless, and the [`Scrubber`]
-//! removes the other values from any part in which they turn up all the same.
+//! Keeps secrets out of a bundle. The types of the cluster file say which of their texts are secret, and the
+//! [`Scrubber`] removes those from any part in which they turn up all the same.
 
 use std::collections::BTreeSet;
 
-use toml::Value;
+use blkrepl_cluster::secrecy::{Secrecy, Withhold};
 
 use crate::commands::cluster_file::Setup;
 use crate::commands::cluster_file::print::{sections, text};
@@ -11,10 +11,6 @@ use crate::commands::cluster_file::print::{sections, text};
 /// Replaces what may be secret.
 pub(super) const WITHHELD: &str = "(withheld)";
 
-/// The keys of services and notifications that hold neither a command nor a URL nor options, each with its whole path.
-const PLAIN_KEYS: &str = "stopped every_node volume mount volumes.name volumes.mount map socket_owner address \
-                          interface domain check.tcp check.unit check.every check.timeout check.tries start_timeout \
-                          stop_timeout restarts nodes after with snapshot.timeout snapshot.mounts interval";
 /// Shorter values, such as the command `true`, are not searched for: they are parts of ordinary words.
 const SECRET_LEN_MIN: usize = 6;
 /// A join token is a longer word than this that begins with [`TOKEN_PREFIX`].
@@ -27,42 +23,19 @@ pub(super) struct Scrubber(BTreeSet<String>);
 
 /// The cluster file without the values that may be secret. `scrubber` learns those values.
 pub(super) fn cluster_file(setup: &Setup, scrubber: &mut Scrubber) -> String {
-    let mut sections = sections(setup);
-    for section in sections.iter_mut().filter(|section| ["service", "notify"].contains(&section.kind)) {
-        let lines = section.table().into_iter().map(|(key, mut value)| {
-            scrubber.withhold(&key, &mut value);
-            format!("{key} = {value}\n")
-        });
-        section.body = lines.collect();
-    }
+    let mut setup = setup.clone();
+    setup.withhold(&mut |text, secrecy| {
+        // A user's name or a mail address may well be a part of a harmless text.
+        if secrecy == Secrecy::Secret {
+            scrubber.learn(text);
+        }
+        *text = WITHHELD.into();
+    });
     // The first line makes the file invalid, so that nobody applies it by mistake.
-    format!("withheld = \"this file is only for reading\"\n{}", text(&sections))
+    format!("withheld = \"this file is only for reading\"\n{}", text(&sections(&setup)))
 }
 
 impl Scrubber {
-    fn withhold(&mut self, key: &str, value: &mut Value) {
-        match value {
-            Value::Table(table) => {
-                table.iter_mut().for_each(|(inner, value)| self.withhold(&format!("{key}.{inner}"), value))
-            }
-            Value::Array(list) => list.iter_mut().for_each(|value| self.withhold(key, value)),
-            _ if PLAIN_KEYS.split_whitespace().any(|plain| plain == key) => {}
-            Value::String(text) if key == "start" => {
-                // The name of a unit stays, and so does the kind of any other step.
-                if let Some((kind, command)) = text.split_once(':') {
-                    self.learn(command);
-                    *text = format!("{kind}:{WITHHELD}");
-                }
-            }
-            other => {
-                // A user's name or a mail address is private, but may well be a part of a harmless text.
-                let is_secret = !["mail", "from", "smtp", "smtp_user"].contains(&key);
-                self.learn(other.as_str().filter(|_| is_secret).unwrap_or_default());
-                *other = WITHHELD.into();
-            }
-        }
-    }
-
     fn learn(&mut self, secret: &str) {
         self.0.extend(
             secret.lines().map(str::trim).filter(|line| line.len() >= SECRET_LEN_MIN).map(str::to_owned),
