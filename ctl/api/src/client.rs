@@ -162,6 +162,12 @@ impl AdminClient {
         }
     }
 
+    /// The connection itself, after the reply to a request that changes its protocol.
+    #[must_use]
+    pub fn into_stream(self) -> UnixStream {
+        self.stream.into_inner()
+    }
+
     fn broken(&self, source: std::io::Error) -> ClientError {
         // A socket reports a timeout as EAGAIN, whose text is "Resource temporarily unavailable".
         let timed_out = source.kind() == std::io::ErrorKind::WouldBlock;

@@ -6,6 +6,7 @@
 //! comparer     finds the blocks in which a volume differs from such runs
 //! new_volume   creates and fills a volume, which admits other clients only when it is whole
 //! link         the connection to the primary, which these share
+//! route        opens such a connection, also for a user who may not read the node's key
 //! progress     tells how far a transfer is
 //! ```
 
@@ -17,6 +18,7 @@ mod link;
 mod new_volume;
 mod progress;
 mod reader;
+mod route;
 mod writer;
 
 use std::time::{Duration, Instant};

@@ -7,20 +7,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use blkrepl_api::snapshots::{PointId, PointView};
-use blkrepl_api::{Admin, Refusal, RefusalKind, StatusView, request};
+use blkrepl_api::{Admin, Refusal, RefusalKind, StatusView};
 use blkrepl_cluster::fill::EXPORT_MARK;
-use blkrepl_device::access::NbdAccess;
-use blkrepl_device::locator::target_of;
-use blkrepl_host::config::{self, NodeConfig};
 use blkrepl_host::progress::ProgressLine;
 use blkrepl_host::random::random_id;
 use blkrepl_host::signals::Interrupt;
-use blkrepl_nbd::{
-    ClientOptions, Completion, Membership, NbdClient, NbdError, OptionErrorKind, ServerAddress,
-};
+use blkrepl_nbd::{ClientOptions, Completion, Membership, NbdClient, NbdError, OptionErrorKind};
 use blkrepl_reactor::ClientSession;
-use blkrepl_tls::Purpose;
 
+use crate::route::{Dialer, Route};
 use crate::{POLL_INTERVAL, go_on, points_of};
 
 /// How long the volume may be without a primary that admits this client.
@@ -56,10 +51,9 @@ pub(crate) struct Link<'a> {
     volume: String,
     export: String,
     role: Role,
-    config: NodeConfig,
-    access: NbdAccess,
+    dialer: Dialer,
     /// The addresses of the nodes with a replica, beginning with the last known primary.
-    addresses: Vec<ServerAddress>,
+    addresses: Vec<Route>,
     /// What every connection must report: the snapshot's id, or the volume's lineage at the first connection.
     lineage: Option<u128>,
     client: Option<NbdClient>,
@@ -68,15 +62,14 @@ pub(crate) struct Link<'a> {
 impl<'a> Link<'a> {
     /// Makes a link, which connects when it is first used. `volume` may be the export of a fill.
     pub(crate) fn new(admin: &'a Admin, volume: &str, role: Role, interrupt: &'a Interrupt) -> Result<Self> {
-        let config = config::load(&admin.ask(&request::ConfigFile {})?)?;
         let (export, lineage) = match &role {
             Role::Reads { snapshot: Some((name, id)), .. } => (format!("{volume}@{name}"), Some(id.0)),
             _ => (volume.to_owned(), None),
         };
         let volume = volume.split(EXPORT_MARK).next().unwrap_or(volume);
-        let (volume, access, addresses) = (volume.to_owned(), NbdAccess::of_node(&config), Vec::new());
+        let (volume, dialer, addresses) = (volume.to_owned(), Dialer::new(admin)?, Vec::new());
         let mut link =
-            Self { admin, interrupt, volume, export, role, config, access, addresses, lineage, client: None };
+            Self { admin, interrupt, volume, export, role, dialer, addresses, lineage, client: None };
         link.learn(&admin.partial_status(&[&link.volume])?)?;
         Ok(link)
     }
@@ -152,15 +145,8 @@ impl<'a> Link<'a> {
         let mut nodes = Vec::from_iter(&status.nodes);
         nodes.retain(|node| volume.replicas.iter().any(|replica| replica.node == node.name));
         nodes.sort_by_key(|node| volume.primary.as_ref() != Some(&node.name));
-        self.addresses.clear();
-        for node in nodes {
-            if node.name == status.asked {
-                self.addresses.push(ServerAddress::Unix(self.config.nbd_unix.clone()));
-            } else if let Some(ServerAddress::Tcp { host, port }) = target_of(&node.nbd) {
-                let hosts = [host].into_iter().chain(node.second.clone());
-                self.addresses.extend(hosts.map(|host| ServerAddress::Tcp { host, port }));
-            }
-        }
+        self.addresses =
+            nodes.iter().flat_map(|node| self.dialer.routes(node, node.name == status.asked)).collect();
         Ok(())
     }
 
@@ -192,8 +178,8 @@ impl<'a> Link<'a> {
         Err(first.unwrap_or_else(|| NbdError::Usage("none of its nodes has an NBD address".into())))
     }
 
-    fn connect_to(&mut self, address: &ServerAddress) -> Result<NbdClient, NbdError> {
-        let open = self.access.open(address, OPTIONS, Purpose::Plain, || true)?;
+    fn connect_to(&mut self, address: &Route) -> Result<NbdClient, NbdError> {
+        let open = self.dialer.open(address, OPTIONS)?;
         match &mut self.role {
             Role::Reads { since, .. } => open.into_reader(&self.export, since.as_deref(), OPTIONS),
             Role::Writes { session, tenure } => {

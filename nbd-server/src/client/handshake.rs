@@ -95,6 +95,21 @@ impl ClientNegotiation {
         Self::open(&uri.target, options)?.start_tls(&identity, Purpose::Plain, host, WithoutTls::Fail)
     }
 
+    /// Lets the process at the other end of `local` go on with this connection, without TLS. Blocks until one side ends.
+    ///
+    /// # Errors
+    /// A connection has broken.
+    pub fn relay(mut self, local: std::os::fd::OwnedFd) -> std::io::Result<()> {
+        self.sock.settle();
+        super::relay::relay([self.sock, local.into()])
+    }
+
+    /// Goes on with a connection that another process has opened, and [relays](Self::relay) to `socket`.
+    #[must_use]
+    pub fn relayed(socket: std::os::fd::OwnedFd, options: ClientOptions) -> Self {
+        Self { sock: socket.into(), deadline: super::deadline_after(options.connect_timeout) }
+    }
+
     /// True if the server is on this machine.
     #[must_use]
     pub fn is_local(&self) -> bool {

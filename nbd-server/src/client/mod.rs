@@ -10,6 +10,7 @@
 mod chunks;
 mod error;
 mod handshake;
+mod relay;
 mod sock;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -178,6 +178,7 @@ requests! {
     Log { levels, for_s } -> LevelsView, Change, AnyNode;
     ConfigReload {} -> Reloaded, Change, AnyNode;
     ConfigFile {} -> std::path::PathBuf, Inspect, AnyNode;
+    NbdRelay { node, second } -> bool, Inspect, FullNode;
     PoolAdd { pool, nodes, dir, lvm, replaced } -> Done, Change, FullNode;
     PoolSet { pool, overbook_percent, warn_percent } -> Done, Change, FullNode;
     PoolRemove { pool, nodes } -> Done, Change, FullNode;

@@ -126,3 +126,14 @@ pub struct NodeUndrain {
     /// Name of the node.
     pub node: String,
 }
+
+/// Turn this connection into one to the NBD port of a node, past the greeting and with the asked node's certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NbdRelay {
+    /// Name of that node.
+    pub node: String,
+    /// Use its second address.
+    #[serde(default)]
+    pub second: bool,
+}

@@ -42,6 +42,14 @@ pub(crate) struct Dispatcher {
 }
 
 impl AdminApi for Dispatcher {
+    fn relay(
+        &self,
+        request: &blkrepl_api::request::NbdRelay,
+        stream: std::os::unix::net::UnixStream,
+    ) -> anyhow::Result<()> {
+        super::relay::start(&self.cluster, request, stream)
+    }
+
     fn is_own(&self, pid: i32) -> bool {
         plans::is_job(&self.operations, pid)
     }
@@ -114,6 +122,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::History(r) => reply(r, historian.read(r.after).await),
         Request::Log(r) => reply(r, log::levels(r.levels.as_deref(), r.for_s)),
         Request::ConfigReload(r) => reply(r, reload::reload(ops).await),
+        Request::NbdRelay(r) => reply(r, super::relay::address(cluster, r).map(|_| true)),
         Request::ConfigFile(r) => reply(r, Ok(cluster.config.file.clone())),
         Request::PoolAdd(r) => reply(r, pools::add(ops, r).await),
         Request::PoolSet(r) => reply(r, pools::set(ops, r).await),

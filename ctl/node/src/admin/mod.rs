@@ -2,5 +2,6 @@
 
 mod audit;
 pub(crate) mod dispatch;
+mod relay;
 pub(crate) mod secrets;
 pub(crate) mod server;

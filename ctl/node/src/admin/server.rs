@@ -40,6 +40,11 @@ pub(crate) type ReplyFuture = Pin<Box<dyn Future<Output = Reply> + Send>>;
 pub(crate) trait AdminApi: Send + Sync + 'static {
     fn handle(&self, request: Request) -> ReplyFuture;
 
+    /// Takes over the connection on which this request was granted.
+    fn relay(&self, _: &request::NbdRelay, _: std::os::unix::net::UnixStream) -> anyhow::Result<()> {
+        Ok(())
+    }
+
     /// True if the node itself has started this process. Its steps would push the operators' commands out of the history.
     fn is_own(&self, _pid: i32) -> bool {
         false
@@ -202,6 +207,11 @@ impl AdminServer {
                     busy.store(true, Ordering::Relaxed);
                     let reply = self.carry_out(caller, &request).await;
                     busy.store(false, Ordering::Relaxed);
+                    if let (Request::NbdRelay(relay), Reply::Ok(_)) = (&request, &reply) {
+                        write.write_all(&self.line(rights, reply).await?).await?;
+                        let stream = read.into_inner().reunite(write).map_err(std::io::Error::other)?;
+                        return self.api.relay(relay, stream.into_std()?).map_err(std::io::Error::other);
+                    }
                     match request.policy() {
                         Policy::Look(hidden) if rights != Rights::Change => secrets::without(hidden, reply),
                         _ => reply,
