@@ -16,7 +16,7 @@ guests_of_tutorial='test(/^first::the_page/)'
 declare -A taken=(
     [tutorial]="binary(guest) & ($guests_of_tutorial) | test(=readme::the_package_is_built)"
     [guests]="binary(guest) - ($guests_of_gate | $guests_of_tutorial)
-        | binary(system) & test(/^(pacemaker::device|filesystem::.*_xfs_)/)"
+        | binary(system) & test(/^(backup::s3|pacemaker::device|filesystem::.*_xfs_)/)"
     [mutants]='test(/^checks::(every_mutation|the_benches)/)
         | test(/model_of_the_data_path_(fails_without|with_three_nodes_in_wide)/)'
     [models]='test(/in_wide_bounds|control_plane_with_a_crash/) - test(three_nodes_in_wide)'

@@ -57,6 +57,7 @@ crm crmsh
 pcs pcs
 wirefilter vde-wirefilter
 dpipe vdeplug
+rclone rclone
 LIST
 }
 
@@ -110,10 +111,18 @@ unpack_prometheus() {
     done
 }
 
+# The S3 server for the test of docs/how-to/backup-s3.md. Debian 12 has no small one.
+install_moto() {
+    ! has moto_server && may_install || return 0
+    python3 -m ensurepip --version >/dev/null 2>&1 || install_packages python3-venv
+    { python3 -m venv "$target/moto" && "$target/moto/bin/pip" install -q 'moto[s3]==5.2.7' flask flask-cors; } \
+        >>"$logs/set-up.log" 2>&1 || echo "moto could not be installed, see $logs/set-up.log"
+}
+
 # What building and running tests needs.
 set_up_tools() {
     local component
-    PATH=$target/tools/bin:$PATH:$target/qemu/bin:$target/prometheus/usr/bin
+    PATH=$target/tools/bin:$PATH:$target/qemu/bin:$target/prometheus/usr/bin:$target/moto/bin
     # shellcheck disable=SC1091
     has cargo || . "$HOME/.cargo/env" 2>/dev/null || give_up "cargo is not in PATH; install Rust from https://rustup.rs"
     has cc || install_packages build-essential
@@ -141,6 +150,7 @@ set_up_machine() {
     mapfile -t missing < <(missing_packages)
     install_packages "${missing[@]}"
     unpack_prometheus
+    [[ "${parts[*]} ${names[*]}" != *@(guests|backup|s3)* ]] || install_moto
     if may_install; then
         tests/vm/build >>"$logs/set-up.log" 2>&1 || echo "the guests' system could not be built, see $logs/set-up.log"
         for module in fuse loop; do modprobe $module >/dev/null 2>&1; done

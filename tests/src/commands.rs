@@ -12,6 +12,7 @@ pub const TYPED: &[&str] = &[
     "pool add", "pool set", "pool remove",
     "snapshot create", "snapshot delete", "snapshot rollback", "snapshot send", "snapshot receive", "snapshot schedule",
     "snapshot pin", "backup", "backup check", "backup pin", "backup delete", "backup forget", "restore",
+    "backup plan", "backup run", "backup require",
     "mirror create", "mirror join", "mirror set", "mirror pause", "mirror resume", "mirror test", "mirror switch",
     "mirror promote", "mirror follow", "mirror token", "mirror delete", "mirror verify",
     "service create", "service update", "service set", "service delete", "service start", "service stop",

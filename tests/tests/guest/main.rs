@@ -11,5 +11,6 @@ mod map;
 mod nbd;
 mod package;
 mod power;
+mod recovery;
 mod stops;
 mod tls;

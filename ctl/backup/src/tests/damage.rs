@@ -143,6 +143,14 @@ fn a_flipped_bit_at_a_random_place_is_found_and_costs_no_other_backup() {
                 !findings.files.is_empty() || name.starts_with("manifest"),
                 "the check has found nothing"
             );
+            let holding = crate::Survey::new(&rig.open(), None, rig.now).holding(rig.volume_id);
+            let is_told = holding.damage.is_some() || holding.count == rig.listed().len();
+            let restorable =
+                rig.listed().into_iter().filter(|image| is_whole(&rig, image)).map(|image| image.time);
+            assert!(
+                is_told && holding.times == Vec::from_iter(restorable),
+                "health would be told {holding:?}"
+            );
             for image in rig.listed() {
                 let restored = rig.restore(&image, true).unwrap();
                 assert_eq!(restored.as_ref().map(blocks), findings.losses.get(&image.file).map(blocks));

@@ -101,3 +101,18 @@ fn space_follows_the_data_and_not_the_size_of_the_volume() {
     );
     assert_eq!(rig.restore(&image, false).unwrap(), None);
 }
+
+#[test]
+fn a_backup_is_as_proven_as_its_oldest_file_and_a_check_is_due_by_that() {
+    let Some((_top, mut rig)) = Rig::new("backup_proven", 8 * BLOCK) else { return };
+    let [full, _] = [(); 2].map(|()| rig.back_up().image.time);
+    let directory = rig.open();
+    let at = |now| {
+        let survey = crate::Survey::new(&directory, None, now);
+        (survey.holding("1").proven, survey.is_check_due(DAY, now))
+    };
+    assert_eq!([at(full + DAY - 1), at(full + DAY)], [(Some(full), false), (Some(full), true)]);
+    directory.note_check(full + 3 * DAY).unwrap();
+    assert_eq!(at(full + 3 * DAY), (Some(full + 3 * DAY), false));
+    assert_eq!(at(full + 2 * DAY), (Some(full), true), "a check of the future counts for nothing");
+}

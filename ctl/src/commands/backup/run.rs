@@ -132,12 +132,11 @@ impl BackupRunArgs {
             options: Options { compresses: !settings.no_compress, rate: settings.rate },
             every_s: Some(settings.interval()),
             pins: self.pin,
-            // A label also covers volumes without a service.
+            // A service that runs nowhere has nothing to freeze, and a label also covers volumes without a service.
             freezes: settings.freeze
-                && group
-                    .volumes
-                    .iter()
-                    .all(|name| status.services.iter().any(|service| service.volumes.contains(name))),
+                && group.volumes.iter().all(|name| {
+                    status.services.iter().any(|it| it.volumes.contains(name) && it.place().is_some())
+                }),
         };
         let worked = directory.and_then(|mut directory| {
             record.holdings(&directory, None);

@@ -44,7 +44,9 @@ fn only_an_operator_removes_the_backups_of_a_namesake_and_pinned_or_manual_ones(
         let last = back_up("--every 3d --keep 1x1s")?;
         check(&[&real, &renamed, &first, &manual, &last])?;
         let told = json(command(cluster, "n1", dir, "restore --from DIR --volume db --as copy --dry-run"))?;
-        ensure!(text(&told["text"]).contains("also has backups of another volume named db"), "{told}");
+        ensure!(told["id"] == real["id"], "the backup of an empty namesake is chosen: {told}");
+        let list = finish(offline(dir, "backup list DIR"))?.stdout;
+        ensure!(list.contains("also has backups of another volume named db"), "{list}");
 
         let change = |line: &str| finish(offline(dir, &format!("backup {line}")));
         refused(&change(&format!("delete DIR {} {}", file_of(&real), file_of(&first)))?, &["is pinned"])?;

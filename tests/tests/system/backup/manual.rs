@@ -1,13 +1,11 @@
 //! The commands of docs/how-to/backup.md, and that of the timer's unit with the page's settings.
 
 use std::fs;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use blkrepl_tests::ClusterOptions;
-use blkrepl_tests::binary::{blkrepl, workspace};
+use blkrepl_tests::binary::workspace;
 use blkrepl_tests::cluster::SYNC_LIMIT;
-use blkrepl_tests::proc::run;
 use serde_json::Value;
 
 use super::{MIB, Model, check_volume, listed, text, with_backups};
@@ -25,11 +23,7 @@ fn the_commands_of_the_guide_and_of_the_timer_work() {
         model.touch(cluster)?;
         let shell = |node: &str, script: &str| -> Result<()> {
             let script = script.replace("/mnt/backup", ".").replace("/usr/bin/blkrepl", "blkrepl");
-            let mut shell = Command::new("sh");
-            shell.arg("-ec").arg(format!("blkrepl() {{ \"$0\" \"$@\"; }}\n{script}")).arg(blkrepl()?);
-            run(shell.current_dir(top).env("BLKREPL_ADMIN", cluster.node(node)?.admin), SYNC_LIMIT)?
-                .ok()
-                .map(drop)
+            super::shell(cluster, node, top, &script)?.ok().map(drop)
         };
 
         let key =
@@ -51,10 +45,13 @@ fn the_commands_of_the_guide_and_of_the_timer_work() {
         let yesterday = model.content.clone();
         model.touch(cluster)?;
 
-        let is_run =
-            |line: &&str| ["blkrepl backup ", "blkrepl restore "].iter().any(|start| line.starts_with(start));
+        let is_run = |line: &&str| {
+            ["backup ", "restore ", "why"].iter().any(|verb| line.starts_with(&format!("blkrepl {verb}")))
+        };
         let page = page.replace("db@2026-03-01T02-00-03Z.qcow2", text(&aged["images"][0]["file"]));
-        page.lines().filter(is_run).try_for_each(|line| shell("n2", line))?;
+        // `guest::recovery` has the new machine.
+        let sections = page.split("\n## ").filter(|section| !section.starts_with("The cluster is lost"));
+        sections.flat_map(str::lines).filter(is_run).try_for_each(|line| shell("n2", line))?;
         // If midnight has passed meanwhile, yesterday is the day of the newer backup.
         let day = std::time::UNIX_EPOCH.elapsed()?.as_secs() / 86_400;
         let is_same_day = aged["images"][0]["time"].as_u64().map(|time| time / 86_400 + 1) == Some(day);

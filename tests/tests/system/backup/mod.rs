@@ -1,10 +1,14 @@
 //! `blkrepl backup` and `blkrepl restore`, with the machine's qemu-img and qemu-nbd.
 
 mod chain;
+mod in_place;
 mod keeping;
 mod life;
 mod manual;
 mod mishaps;
+mod plans;
+mod s3;
+mod whole_service;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -136,10 +140,74 @@ fn check_no_remains(dir: &Path) -> Result<()> {
     let others = ["lock", "manifest.json", "manifest-copy.json"].map(|name| dir.join(name));
     let mut expected = Vec::from_iter(needed.chain(others));
     let mut found = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    found.retain(|path| !path.ends_with("last-check") && !path.ends_with(".blkrepl-target"));
     expected.sort();
     found.sort();
     ensure!(found == expected, "the directory has {found:?}, not {expected:?}");
     Ok(())
+}
+
+/// Waits until the findings about backups and protection are of these kinds. Returns them.
+fn findings(cluster: &Cluster, kinds: &[&str]) -> Result<Vec<Value>> {
+    wait_for(&format!("the findings {kinds:?}"), SYNC_LIMIT, || {
+        let health: Value = serde_json::from_str(&cluster.cli("n3", &["health", "--json"])?.stdout)?;
+        let mut all = items(&health["findings"]).to_vec();
+        all.retain(|it| {
+            ["backup", "protected", "unfinished"].iter().any(|word| text(&it["kind"]).contains(word))
+        });
+        let found =
+            BTreeSet::from_iter(all.iter().filter(|it| it["accepted"] != true).map(|it| text(&it["kind"])));
+        ensure!(found == kinds.iter().copied().collect(), "{all:?}");
+        Ok(all)
+    })
+}
+
+/// Types the commands that a text advises, word for word.
+fn follow(cluster: &Cluster, advice: &str) -> Result<()> {
+    let commands = Vec::from_iter(advice.split('`').filter_map(|part| part.strip_prefix("blkrepl ")));
+    ensure!(!commands.is_empty(), "no advice in: {advice}");
+    commands
+        .iter()
+        .try_for_each(|line| shell(cluster, "n1", cluster.dir(), &format!("blkrepl {line}"))?.ok().map(drop))
+}
+
+/// Runs a script in `dir`, in which `blkrepl` asks `node`.
+fn shell(cluster: &Cluster, node: &str, dir: &Path, script: &str) -> Result<Finished> {
+    let mut shell = Command::new("sh");
+    shell.arg("-ec").arg(format!("blkrepl() {{ \"$0\" \"$@\"; }}\n{script}")).arg(blkrepl()?);
+    run(shell.current_dir(dir).env("BLKREPL_ADMIN", cluster.node(node)?.admin), SYNC_LIMIT)
+}
+
+/// Flips a bit of `block` in a file that has it as it is.
+fn spoil(file: &Path, block: &[u8]) -> Result<()> {
+    let mut bytes = fs::read(file)?;
+    let at =
+        bytes.windows(32).position(|window| *window == block[..32]).context("the file lacks the block")?;
+    bytes[at] ^= 1;
+    Ok(fs::write(file, bytes)?)
+}
+
+/// Creates the volume wal, and the stopped service shop on vol0 and wal. Returns the models of both, with some data.
+fn open_shop(cluster: &Cluster) -> Result<[Model; 2]> {
+    cluster.must(&format!(
+        "volume create wal --size {MIB} --checksums on --durability always --label app=shop"
+    ))?;
+    cluster.wait_volumes_in_sync("n1", &["wal"], SYNC_LIMIT)?;
+    describe_shop(cluster, "create --stopped", &["vol0", "wal"])?;
+    let mut models = [Model::blank("vol0", cluster.size() as usize, 1), Model::blank("wal", MIB, 2)];
+    models.iter_mut().try_for_each(|model| model.change(cluster, &[(0, MIB / 2)], &[]))?;
+    Ok(models)
+}
+
+/// Creates or updates the service shop.
+fn describe_shop(cluster: &Cluster, verb: &str, volumes: &[&str]) -> Result<()> {
+    let (file, volumes) =
+        (cluster.dir().join("shop.toml"), volumes.iter().map(|name| format!("{{ name = '{name}' }},")));
+    fs::write(
+        &file,
+        format!("volumes = [{}]\nmap = false\nstart = 'exec:true'\n", String::from_iter(volumes)),
+    )?;
+    cluster.must(&format!("service {verb} shop --file {}", file.display())).map(drop)
 }
 
 /// The kinds of a volume's points, oldest first.
@@ -176,7 +244,14 @@ struct Held {
 impl Held {
     /// Before the first qemu-nbd starts: the snapshot of a backup exists, or the volume of a restore.
     fn before_copying(command: Result<Command>, top: &Path) -> Result<Self> {
-        let (mut command, program, script) = (command?, "qemu-nbd", "hold; exec qemu-nbd \"$@\"");
+        Self::before_file(1, command, top)
+    }
+
+    /// Before the qemu-nbd with this number starts.
+    fn before_file(number: usize, command: Result<Command>, top: &Path) -> Result<Self> {
+        let (mut command, program) = (command?, "qemu-nbd");
+        let script =
+            format!(r#"echo >>"$0.runs"; [ $(wc -l <"$0.runs") -lt {number} ] || hold; exec qemu-nbd "$@""#);
         // Beside `top`, because a directory in PATH can have no colon.
         let gate = tempfile::tempdir_in(top.parent().context("no parent")?)?.keep();
         let hold = r#"hold() { : >"${0%/*}/reached"; until [ -e "${0%/*}/open" ]; do sleep 0.05; done; }"#;

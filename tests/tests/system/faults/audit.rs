@@ -12,7 +12,7 @@ use super::oracle::{Group, Image, Trouble};
 use super::plays::{BACKUPS, check_backup, check_recovery_point};
 use super::world::{Site, World, read_file};
 
-/// More points of one volume are a leak: the kept snapshots, the schedule's, and those of the backup and the mirror.
+/// More points of one volume are a leak: the kept snapshots, the schedule's, and those of the backups and the mirror.
 const POINTS_MAX: usize = 14;
 
 /// The points of a group by their ids, each with the places of the volumes that have it.

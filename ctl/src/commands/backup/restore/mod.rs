@@ -139,8 +139,11 @@ impl RestoreArgs {
             }
             parts.push(Part { image, reader, name, loss: None, before: None });
         }
-        let (mut lines, services) =
-            if self.in_place { restore.in_place(&mut parts)? } else { restore.fill_new(&mut parts)? };
+        let filled = if self.in_place { restore.in_place(&mut parts) } else { restore.fill_new(&mut parts) };
+        if directory.problems() != problems {
+            super::record::update(invocation, &self.from, Some(directory), None);
+        }
+        let (mut lines, services) = filled?;
         let (mut volumes, mut others) = (Vec::new(), namesakes(&all));
         for Part { image, name, loss, before, .. } in parts {
             lines.extend(

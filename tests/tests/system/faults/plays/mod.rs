@@ -78,6 +78,8 @@ plays! {
     snapshots::reschedule: Little "snapshots";
     backups::back_up: Little "snapshots";
     backups::restore: Little "snapshots";
+    backups::restore_in_place: Little "snapshots";
+    backups::plan_backups: Little "snapshots";
     mirror::pause_mirror: Mirror "mirror";
     mirror::compare_sites: Mirror "mirror";
     mirror::rehearse: Mirror "mirror";

@@ -1,0 +1,95 @@
+//! `restore --in-place`.
+
+use blkrepl_tests::proc::refused;
+use rustix::process::Signal;
+
+use super::*;
+
+const RESTORE: &str = "restore --from DIR --in-place";
+
+#[test]
+fn only_the_differences_are_written_and_the_former_content_stays() {
+    with_backups("backup_in_place", ClusterOptions::sized(16 * MIB as u64), |cluster, top| {
+        let (dir, [mut db, mut wal]) = (&top.join("shop"), open_shop(cluster)?);
+        let must = |line: &str| json(command(cluster, "n2", dir, line));
+        must("volume set vol0 --snapshot-space 8MiB")?;
+        must("backup vol0,wal --to DIR")?;
+        let (old_db, old_wal) = (db.content.clone(), [wal.content.clone(), vec![0; MIB]].concat());
+        must("volume resize wal --size 2MiB")?;
+        wal.content.resize(2 * MIB, 0);
+        wal.change(cluster, &[(BLOCK, 512), (MIB - BLOCK, 2 * BLOCK)], &[(8 * BLOCK, BLOCK)])?;
+        db.change(cluster, &Vec::from_iter((0..16).map(|at| (at * MIB, MIB))), &[])?;
+        let id = must("volume show wal")?["id"].clone();
+        must(&format!("{RESTORE} --dry-run"))?;
+        refused(&finish(command(cluster, "n2", dir, &format!("{RESTORE} --copies 1")))?, &["settings"])?;
+        let restored = must(RESTORE)?;
+        ensure!(text(&restored["text"]).contains("wal in place: 16 KiB of"), "{restored}");
+        for (model, old) in [(&db, &old_db), (&wal, &old_wal)] {
+            check_volume(cluster, model.name, old)?;
+            check_volume(
+                cluster,
+                &format!("{}@{}", model.name, text(&restored["volumes"][0]["before"])),
+                &model.content,
+            )?;
+        }
+        let (now, next) = (must("volume show wal")?, must("backup vol0,wal --to DIR")?);
+        ensure!(now["id"] == id && now["checksums"] == true && now["labels"]["app"] == "shop", "{now}");
+        ensure!(next["volumes"][0]["changed_bytes"] == 0 && next["volumes"][0]["base"].is_string(), "{next}");
+
+        must("backup wal --to DIR")?;
+        refused(&finish(command(cluster, "n2", dir, RESTORE))?, &["also uses volume vol0"])?;
+        must("service delete shop")?;
+        must("volume rename wal --to log")?;
+        must(&format!("volume create wal --size {}", 2 * MIB))?;
+        let mut stranger = Model::blank("wal", 2 * MIB, 9);
+        stranger.touch(cluster)?;
+        ensure!(must(RESTORE)?["volumes"][0]["as"] == "log", "a name was taken for an identity");
+        must("volume delete log")?;
+        refused(&finish(command(cluster, "n2", dir, RESTORE))?, &["another volume named wal"])?;
+        check_volume(cluster, "wal", &stranger.content)
+    });
+}
+
+#[test]
+fn a_damaged_backup_changes_nothing_and_a_killed_restore_is_repeated_or_given_up() {
+    with_backups("backup_in_place_cut", ClusterOptions::sized(MIB as u64), |cluster, top| {
+        let (dir, mut models) = (&top.join("shop"), open_shop(cluster)?);
+        let first = json(command(cluster, "n1", dir, "backup vol0,wal --to DIR"))?;
+        let old = models.each_ref().map(|model| model.content.clone());
+        let mut change =
+            || models.iter_mut().try_for_each(|model| model.change(cluster, &[(0, 2 * BLOCK)], &[]));
+        change()?;
+        let second = json(command(cluster, "n1", dir, "backup vol0,wal --to DIR"))?;
+        spoil(&dir.join(text(&second["volumes"][1]["file"])), &models[1].content)?;
+        models.iter_mut().try_for_each(|model| model.touch(cluster))?;
+        let check = |suffix: &str| {
+            models
+                .iter()
+                .try_for_each(|it| check_volume(cluster, &format!("{}{suffix}", it.name), &it.content))
+        };
+        refused(&finish(command(cluster, "n1", dir, RESTORE))?, &["damaged", "Nothing was changed"])?;
+        check("")?;
+        ensure!(points(cluster, "vol0")? == ["bookmark"], "a snapshot is left");
+        findings(cluster, &["backup_damaged"])?;
+        json(command(cluster, "n1", dir, &format!("backup delete DIR {}", file_of(&second))))?;
+
+        // Each volume is compared, and then each is written. So vol0 is restored now, and wal is not.
+        let kill = || {
+            Held::before_file(4, command(cluster, "n1", dir, RESTORE), top)?
+                .process
+                .end(Signal::KILL, SYNC_LIMIT)?;
+            wait_for("both findings", SYNC_LIMIT, || {
+                Some(findings(cluster, &["unfinished"])?).filter(|all| all.len() == 2).context("one")
+            })
+        };
+        let left = kill()?;
+        refused(&cluster.cli("n1", &["snapshot", "create", "vol0@half"])?, &["not finished", "rollback"])?;
+        left.iter().try_for_each(|finding| follow(cluster, text(&finding["advice"])))?;
+        check("")?;
+        kill()?;
+        let restored = json(command(cluster, "n2", dir, RESTORE))?;
+        ensure!(restored["id"] == first["id"], "{restored}");
+        models.iter().zip(&old).try_for_each(|(model, old)| check_volume(cluster, model.name, old))?;
+        check(&format!("@{}", text(&restored["volumes"][0]["before"])))
+    });
+}
