@@ -37,6 +37,9 @@ pub struct IntentView {
     /// The backup plans, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub plans: BTreeMap<String, PlanSpec>,
+    /// The `--alert-after` in seconds, by the names of the mirrors that were given one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub mirror_alerts: BTreeMap<String, u64>,
     /// Why the node has no quorum, so that its view may be out of date; `null` if it has one.
     pub no_quorum: Option<String>,
 }
@@ -81,6 +84,11 @@ impl IntentView {
                 .filter_map(|volume| Some((volume.name.clone(), volume.geometry.store()?.size)))
                 .collect(),
             schedules: ScheduleView::all(state),
+            mirror_alerts: state
+                .mirrors
+                .iter()
+                .filter_map(|(name, it)| Some((name.clone(), it.settings.alert_after_s?)))
+                .collect(),
             plans: state
                 .plans
                 .by_name

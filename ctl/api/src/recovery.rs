@@ -286,7 +286,8 @@ fn backups(volumes: &[&VolumeView], target: &TargetStatus) -> Vec<RestorePoint> 
 
 fn mirrored(status: &StatusView, volumes: &[&VolumeView]) -> Option<RestorePoint> {
     let mirror = mirror_of(status, &volumes[0].name)?;
-    let has_all = volumes.iter().all(|volume| mirror.volumes.contains(&volume.name));
+    let has_all =
+        mirror.change.is_none() && volumes.iter().all(|volume| mirror.volumes.contains(&volume.name));
     let point = mirror.recovery.as_ref().filter(|point| has_all && !point.is_given_up)?;
     let compared = mirror
         .comparison

@@ -116,7 +116,8 @@ pub(crate) async fn accept(
         }
         (About::Node, Some(name)) => drop(find_node(&state, name)?),
         (About::Volume | About::Replica, Some(name)) => drop(find_volume(&state, name)?),
-        (About::Service | About::Mirror, Some(_)) => {}
+        (About::Mirror, Some(name)) => drop(super::mirror::find(&state, name)?),
+        (About::Service, Some(_)) => {}
     }
     let name = subject.unwrap_or_default();
     let risk = state.finding_key(kind, name, None);

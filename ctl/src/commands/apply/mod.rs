@@ -8,6 +8,7 @@
 mod backups;
 mod clients;
 mod draft;
+mod mirrors;
 mod model;
 mod notify;
 mod plan;

@@ -8,7 +8,7 @@ use blkrepl_cluster::service::base_name;
 use super::draft::Draft;
 use super::step::Step;
 
-/// Checks the risks, and accepts or withdraws all but the new ones of services.
+/// Checks the risks, and accepts or withdraws all but the new ones of services and mirrors.
 pub(super) fn plan(draft: &mut Draft<'_>) {
     let (wanted, now) = (&draft.wanted.accepted, &draft.present.setup.accepted);
     draft.target.accepted.clone_from(wanted);
@@ -18,6 +18,11 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
             (About::Node, Some(node)) => draft.need_node(&path, node),
             (About::Service, Some(service)) if !draft.target.services.contains_key(base_name(service)) => {
                 draft.places.wrong(&path, format!("the file has no [service.{service}]"));
+            }
+            (About::Mirror, Some(mirror))
+                if [draft.wanted, &draft.present.setup].iter().all(|it| !it.mirrors.contains_key(mirror)) =>
+            {
+                draft.places.wrong(&path, format!("the file has no [mirror.{mirror}]"));
             }
             (About::Volume | About::Replica, Some(volume)) => draft.need_volume(&path, volume),
             _ => {}
@@ -35,12 +40,12 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
             draft.target.accepted.insert((kind, subject));
         }
     }
-    accept(draft, |kind| kind.about() != About::Service);
+    accept(draft, |kind| !matches!(kind.about(), About::Service | About::Mirror));
 }
 
-/// Accepts the new risks of services, which have to exist by now.
+/// Accepts the new risks of services and mirrors, which have to exist by now.
 pub(super) fn of_services(draft: &mut Draft<'_>) {
-    accept(draft, |kind| kind.about() == About::Service);
+    accept(draft, |kind| matches!(kind.about(), About::Service | About::Mirror));
 }
 
 fn accept(draft: &mut Draft<'_>, is_due: fn(FindingKind) -> bool) {

@@ -113,6 +113,65 @@ fn schedules_are_made_changed_regrouped_and_removed() {
     }
 }
 
+const SHOP: &str =
+    "[volume.a]\nsize = '1G'\n[volume.b]\nsize = '1G'\n[service.shop]\nvolume = 'a'\nstart = 'x'\n";
+
+#[test]
+fn plans_and_the_schedule_of_a_service_are_made_changed_and_removed() {
+    let plan =
+        "[backup.p]\nservice = 'shop'\nto = '/mnt/b/'\nat = 03:00:00\nkeep = ['7x1d']\nfreeze = true\n";
+    let all = format!(
+        "{SHOP}[health]\nrequire_backups = true\n[schedule.a]\nservice = 'shop'\nkeep = '2x1h'\n{plan}"
+    );
+    assert_eq!(steps(&cluster(SHOP), &all, false), "snapshot_schedule, backup_plan, backup_require");
+    let present = cluster(&all);
+    for (text, deletes, expected) in [
+        (print::text(&print::sections(&present.setup)), true, ""),
+        (all.replace("schedule.a", "schedule.shop"), true, ""),
+        (all.clone() + "every = '6h'", false, "backup_plan"),
+        (SHOP.into(), false, ""),
+        (SHOP.into(), true, "snapshot_unschedule, backup_unplan, backup_require"),
+    ] {
+        assert_eq!(steps(&present, &text, deletes), expected, "{text}");
+    }
+    for (from, to, why) in [
+        ("'shop'", "'web'", "no [service.web]"),
+        ("service =", "volumes =", "no [volume.shop]"),
+        ("freeze = true", "label = 'a=b'", "exactly one"),
+        ("'/mnt/b/'", "'b'", "whole path"),
+        ("backup.p", "backup.q", "another plan"),
+    ] {
+        let text = refusal(&present, &format!("{SHOP}{}", plan.replace(from, to)), false);
+        assert!(text.contains(why), "{text}");
+    }
+}
+
+#[test]
+fn a_file_changes_no_role_of_a_mirror_and_one_without_mirrors_deletes_none() {
+    let file = |keys: &str| format!("{SHOP}[mirror.m]\n{keys}");
+    let (source, standby) =
+        (file("volumes = 'a,b'\nalert_after = '1h'"), file("volumes = 'a,b'\nstandby = true"));
+    assert!(refusal(&cluster(SHOP), &standby, false).contains("mirror join"));
+    assert!(refusal(&cluster(SHOP), &file("volumes = 'a'\nalert_after = '1s'"), false).contains("longer"));
+    for (now, text, expected) in [
+        (
+            SHOP,
+            source.clone() + "\n[accept]\nmirror_services = 'm'",
+            "mirror_create, health_accept mirror_services",
+        ),
+        (&source, print::text(&print::sections(&setup(&source))), ""),
+        (&source, standby.clone(), ""),
+        (&source, file("volumes = 'b,a'\nevery = '1m'"), ""),
+        (&source, file("service = 'shop'"), "mirror_set"),
+        (&standby, file("service = 'shop'"), ""),
+        (&standby, file("volumes = 'a,b'\nrate = '1MB'"), "mirror_set"),
+        (&source, SHOP.into(), ""),
+        (&source, format!("{SHOP}[mirror]"), "mirror_delete"),
+    ] {
+        assert_eq!(steps(&cluster(now), &text, true), expected, "{text}");
+    }
+}
+
 #[test]
 fn nothing_is_deleted_without_the_flag() {
     let present = cluster(EVERYTHING);

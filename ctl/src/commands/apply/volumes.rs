@@ -10,8 +10,8 @@ use blkrepl_core::types::REPLICAS_MAX;
 use super::draft::Draft;
 use super::step::Step;
 use super::{pools, snapshot_space};
-use crate::commands::cluster_file::Volume;
 use crate::commands::cluster_file::print::exact_size;
+use crate::commands::cluster_file::{Mirror, Volume};
 
 /// Checks every volume's settings, and creates the new volumes.
 pub(super) fn create(draft: &mut Draft<'_>) {
@@ -161,8 +161,12 @@ pub(super) fn delete(draft: &mut Draft<'_>) {
             continue;
         }
         let request = |dry_run| VolumeDelete { volume: name.clone(), lost: false, dry_run }.into();
-        // A node would refuse the dry run for a volume whose service is not deleted or changed yet.
-        if now.services.values().flat_map(|service| &service.spec.volumes).all(|used| used.name != *name) {
+        // A node would refuse the dry run for a volume whose service or mirror is not deleted or changed yet.
+        let has_it = |mirror: &Mirror| mirror.volumes.contains(name);
+        let leaves_mirror = now.mirrors.values().any(has_it) && !draft.target.mirrors.values().any(has_it);
+        if !leaves_mirror
+            && now.services.values().flat_map(|service| &service.spec.volumes).all(|used| used.name != *name)
+        {
             draft.plan.trials.push(request(true));
         }
         draft.step(Step::Change(request(false)));

@@ -12,7 +12,7 @@ use crate::run::Invocation;
 pub(super) fn of(invocation: &Invocation, views: &[&VolumeView]) -> Result<String, Refusal> {
     let names = Vec::from_iter(views.iter().map(|view| &*view.name));
     let is_meant = |name: &String| names.contains(&&**name);
-    let Setup { mut volumes, mut services, mut schedules, mut plans, .. } =
+    let Setup { mut volumes, mut services, mut schedules, mut plans, mut mirrors, .. } =
         Present::with_volumes(invocation, &names)?.setup;
     volumes.retain(|name, _| is_meant(name));
     services.retain(|_, service| service.spec.volumes.iter().any(|used| is_meant(&used.name)));
@@ -20,7 +20,17 @@ pub(super) fn of(invocation: &Invocation, views: &[&VolumeView]) -> Result<Strin
     plans.retain(|name, _| {
         views.iter().flat_map(|view| view.targets()).any(|target| target.plan.as_ref() == Some(name))
     });
-    Ok(print::text(&print::sections(&Setup { volumes, services, schedules, plans, ..Setup::default() })))
+    mirrors.retain(|_, it| {
+        it.volumes.iter().any(is_meant) || it.service.as_ref().is_some_and(|name| services.contains_key(name))
+    });
+    Ok(print::text(&print::sections(&Setup {
+        volumes,
+        services,
+        schedules,
+        plans,
+        mirrors,
+        ..Setup::default()
+    })))
 }
 
 /// The description in a backup; empty if it has none. One that cannot be read must not keep the data from coming back.

@@ -41,6 +41,7 @@ pub(crate) struct Setup {
     pub(crate) schedules: BTreeMap<String, Schedule>,
     /// `[backup.NAME]`.
     pub(crate) plans: BTreeMap<String, PlanSpec>,
+    pub(crate) mirrors: BTreeMap<String, Mirror>,
     /// `require_backups` of `[health]`; `None` if the file leaves it as it is, or the cluster has it off.
     pub(crate) requires_backups: Option<bool>,
     pub(crate) clients: BTreeMap<String, Client>,
@@ -92,6 +93,28 @@ pub(crate) struct Schedule {
     /// `None` only in a file with a mistake.
     pub(crate) keep: Option<Retention>,
     pub(crate) freeze: bool,
+}
+
+/// `[mirror.NAME]`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Mirror {
+    /// The service whose volumes it follows.
+    pub(crate) service: Option<String>,
+    /// Empty with a `service`.
+    pub(crate) volumes: Vec<String>,
+    /// A site that lacks the mirror has to join it, and must not create it.
+    pub(crate) is_standby: bool,
+    /// `None` for [`Self::EVERY_S`].
+    pub(crate) every_s: Option<u64>,
+    /// `None` if the file leaves it as it is, or the cluster's mirror has the default.
+    pub(crate) alert_after_s: Option<u64>,
+    /// 0 is no limit.
+    pub(crate) rate: u64,
+}
+
+impl Mirror {
+    /// The default of `every`, as in `mirror create`.
+    pub(crate) const EVERY_S: u64 = 60;
 }
 
 /// `[client.NAME]`.
@@ -159,6 +182,7 @@ impl Withhold for Setup {
             volumes: _,
             schedules: _,
             plans: _,
+            mirrors: _,
             requires_backups: _,
             clients: _,
             accepted: _,

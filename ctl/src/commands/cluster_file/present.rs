@@ -3,11 +3,12 @@
 use std::time::UNIX_EPOCH;
 
 use blkrepl_api::intent::IntentView;
+use blkrepl_api::mirrors::{MirrorRole, MirrorView};
 use blkrepl_api::security::ClientView;
 use blkrepl_api::{Refusal, RefusalKind, SharingWord, StatusView, VolumeView, request};
 use blkrepl_cluster::health::FindingKind;
 
-use super::{Client, Schedule, Service, Setup, Volume};
+use super::{Client, Mirror, Schedule, Service, Setup, Volume};
 use crate::run::Invocation;
 
 /// The cluster as the asked node knows it.
@@ -67,6 +68,7 @@ impl Present {
             ))
         });
         let schedules = schedules.collect();
+        let mirrors = status.mirrors.iter().map(|view| (view.name.clone(), mirror(view, &intent))).collect();
         let IntentView { pools, pool_limits, plans, notify, no_quorum, .. } = intent;
         let setup = Setup {
             pools,
@@ -75,12 +77,24 @@ impl Present {
             services,
             schedules,
             plans,
+            mirrors,
             requires_backups: status.requires_backups.then_some(true),
             clients: clients.collect(),
             notify,
             accepted,
         };
         Ok(Self { setup, status, no_quorum })
+    }
+}
+
+fn mirror(view: &MirrorView, intent: &IntentView) -> Mirror {
+    Mirror {
+        service: view.service.clone(),
+        volumes: if view.service.is_some() { Vec::new() } else { view.volumes.clone() },
+        is_standby: view.role != MirrorRole::Source,
+        every_s: Some(view.every_s).filter(|every| *every != Mirror::EVERY_S),
+        alert_after_s: intent.mirror_alerts.get(&view.name).copied(),
+        rate: view.rate.unwrap_or(0),
     }
 }
 

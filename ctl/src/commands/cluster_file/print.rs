@@ -13,7 +13,7 @@ use blkrepl_cluster::notify::Settings;
 use blkrepl_cluster::pools::{Backing, PoolLimits};
 use toml::{Table, Value};
 
-use super::protection::{Keys, plan_keys};
+use super::protection::{Keys, mirror_keys, plan_keys};
 use super::{Client, Schedule, Service, Setup, Volume};
 use crate::commands::service::print::to_toml;
 
@@ -52,6 +52,7 @@ pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
     let services = setup.services.iter().map(|(name, one)| named("service", name, service(one)));
     let schedules = setup.schedules.iter().map(|(name, one)| named("schedule", name, schedule(one)));
     let plans = setup.plans.iter().map(|(name, one)| named("backup", name, given(plan_keys(one))));
+    let mirrors = setup.mirrors.iter().map(|(name, one)| named("mirror", name, given(mirror_keys(one))));
     let health = setup.requires_backups.map(|is_on| Section {
         kind: "health",
         name: None,
@@ -66,6 +67,7 @@ pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
         .chain(services)
         .chain(schedules)
         .chain(plans)
+        .chain(mirrors)
         .chain(clients)
         .chain(notify)
         .chain(health)

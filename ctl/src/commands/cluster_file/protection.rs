@@ -9,6 +9,7 @@ use blkrepl_api::time::{exact_span, parse_period};
 use blkrepl_api::when::parse_time_of_day;
 use toml::Value;
 
+use super::Mirror;
 use super::print::exact_size;
 use super::read::{names, read_labels, text, unknown};
 
@@ -55,6 +56,33 @@ pub(super) fn set_of_plan(plan: &mut PlanSpec, key: &str, value: &Value) -> Resu
         "freeze" => settings.freeze = parse_switch(&text)?,
         "no_compress" => settings.no_compress = parse_switch(&text)?,
         _ => bail!(unknown(plan_keys(plan).into_iter().map(|(key, _)| key))),
+    }
+    Ok(())
+}
+
+pub(super) fn mirror_keys(
+    Mirror { service, volumes, is_standby, every_s, alert_after_s, rate }: &Mirror,
+) -> Keys {
+    vec![
+        ("service", service.clone().map(Value::from)),
+        ("volumes", (!volumes.is_empty()).then(|| volumes.clone().into())),
+        ("standby", is_standby.then(|| true.into())),
+        ("every", period(*every_s)),
+        ("alert_after", period(*alert_after_s)),
+        ("rate", (*rate > 0).then(|| exact_size(*rate).into())),
+    ]
+}
+
+pub(super) fn set_of_mirror(mirror: &mut Mirror, key: &str, value: &Value) -> Result<()> {
+    let text = text(value);
+    match key {
+        "service" => mirror.service = Some(text),
+        "volumes" => mirror.volumes = names(value)?,
+        "standby" => mirror.is_standby = parse_switch(&text)?,
+        "every" => mirror.every_s = Some(parse_period(&text)?).filter(|every| *every != Mirror::EVERY_S),
+        "alert_after" => mirror.alert_after_s = Some(parse_period(&text)?),
+        "rate" => mirror.rate = parse_rate(&text)?,
+        _ => bail!(unknown(mirror_keys(mirror).into_iter().map(|(key, _)| key))),
     }
     Ok(())
 }

@@ -30,7 +30,7 @@ use toml::{Spanned, Table, Value};
 use super::places::Places;
 use super::present::parse_date;
 use super::print::volume_keys;
-use super::{Client, Schedule, Service, Setup, Volume, protection};
+use super::{Client, Mirror, Schedule, Service, Setup, Volume, protection};
 use crate::commands::service;
 
 /// Longest file, in bytes. The largest cluster that the limits allow needs less.
@@ -83,6 +83,7 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<(Setup, Places), Refusal
             "service" => setup.services = named(&mut places, kind, part, service),
             "schedule" => setup.schedules = named(&mut places, kind, part, schedule),
 "backup" => setup.plans = named(&mut places, kind, part, plan),
+"mirror" => setup.mirrors = named(&mut places, kind, part, mirror),
 "health" => setup.requires_backups = by_keys(&mut places, &[kind], part, health).flatten(),
             "client" => setup.clients = named(&mut places, kind, part, client),
             "notify" => setup.notify = notify(&mut places, part),
@@ -359,6 +360,14 @@ fn schedule(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Schedu
 fn plan(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<PlanSpec> {
     let plan = by_keys(places, path, part, protection::set_of_plan)?;
     plan.check().inspect_err(|why| places.wrong_in(path, why)).ok().map(|()| plan)
+}
+
+fn mirror(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Mirror> {
+    let mirror = by_keys(places, path, part, protection::set_of_mirror)?;
+    if mirror.service.is_some() != mirror.volumes.is_empty() {
+        places.wrong(path, "a mirror needs either `service` or `volumes`");
+    }
+    Some(mirror)
 }
 
 fn health(requires_backups: &mut Option<bool>, key: &str, value: &Value) -> anyhow::Result<()> {

@@ -5,6 +5,7 @@ mod disaster;
 mod life;
 mod link;
 mod manual;
+mod restore;
 mod rot;
 mod switch;
 mod volumes;

@@ -37,7 +37,7 @@ pub(super) use self::answer::PagedChanges;
 pub(super) use self::links::Links;
 use crate::cluster::Cluster;
 
-fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Mirror, Refusal> {
+pub(super) fn find<'a>(state: &'a ClusterState, name: &str) -> Result<&'a Mirror, Refusal> {
     state.mirrors.get(name).ok_or_else(|| no_such_mirror(name, state.mirrors.keys().map(String::as_str)))
 }
 

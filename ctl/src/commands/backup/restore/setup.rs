@@ -128,6 +128,13 @@ impl Restore<'_> {
             })?;
         }
         lines.extend(self.left_stopped(parts, starting)?);
+        let lost =
+            setup.mirrors.keys().filter(|name| status.mirrors.iter().all(|mirror| mirror.name != **name));
+        lines.extend(
+            lost.map(|name| {
+                format!("these volumes had the mirror {name}, whose far site may have newer data")
+            }),
+        );
         // In a rehearsal, a plan would put its backups on top of the real ones.
         if !parts
             .iter()
