@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::size::bytes;
 use crate::time::span;
 
+/// How the name of the snapshot begins that keeps what a restore in place has replaced.
+pub const BEFORE_RESTORE: &str = "before-restore-";
 /// Snapshot space counts as low from this percentage of its room on.
 const LOW_PERCENT_MIN: u64 = 80;
 /// Snapshot space that is low stays so down to this percentage, so that the finding does not flap.
@@ -121,7 +123,9 @@ impl PointsSummary {
         let whole =
             inventory.points.iter().filter(|listed| listed.lost_bytes == 0).map(|listed| &listed.point);
         let lasts = |point: &&Point| point.kind == PointKind::Snapshot && point.origin != Origin::Backup;
-        let whole = Vec::from_iter(whole.filter(is_operators).filter(lasts));
+        let is_advisable =
+            |point: &&Point| !point.name.starts_with(BEFORE_RESTORE) && !is_in_future(point.time, now);
+        let whole = Vec::from_iter(whole.filter(is_operators).filter(lasts).filter(is_advisable));
         // No snapshot needs more than a whole copy of the volume.
         let left = |listed: &blkrepl_snapshots::ListedPoint| match listed.point.kind {
             PointKind::Snapshot => listed.point.size.saturating_sub(listed.kept_bytes),

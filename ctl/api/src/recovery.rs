@@ -108,11 +108,14 @@ impl Recovery {
 
     fn of(status: &StatusView, kind: &'static str, name: &str, volumes: &[&VolumeView]) -> Self {
         let mut points = snapshots(volumes);
+        for RestorePoint { command, .. } in points.iter_mut().filter(|_| kind == "service") {
+            *command = format!("blkrepl service stop {name} && {command} && blkrepl service start {name}");
+        }
         points.extend(volumes[0].targets().iter().flat_map(|target| backups(volumes, target)));
         points.extend(mirrored(status, volumes));
         points.sort_by_key(|point| Reverse(point.time));
         let ruined = points.iter().find(|point| point.kind != Keeper::Mirror);
-        let data_ruined = Answer::of(ruined, "no snapshot or backup has all its data");
+        let data_ruined = Answer::of(ruined, "no known snapshot or backup has all its data");
         let far = points.iter().find(|point| point.is_elsewhere).cloned().map(|point| match point.kind {
             Keeper::Backup => {
                 RestorePoint { command: format!("blkrepl restore --from {}", quoted(&point.name)), ..point }
@@ -186,8 +189,11 @@ impl Answer {
             let text = format!("nothing, because {why_none}");
             return Self { level: Severity::Bad, cell: "all is lost".into(), text, point: None };
         };
-        let proven =
-            point.proven_age_s.map_or_else(|| "not proven".into(), |age| format!("proven {} ago", span(age)));
+        let proven = match point.proven_age_s {
+            Some(age) if age > point.age_s => format!("its base proven {} ago", span(age)),
+            Some(age) => format!("proven {} ago", span(age)),
+            None => "not proven".into(),
+        };
         let (name, age) = (&point.name, span(point.age_s));
         let what = match point.kind {
             Keeper::Snapshot => format!("the snapshot {name}"),
@@ -272,11 +278,13 @@ fn backups(volumes: &[&VolumeView], target: &TargetStatus) -> Vec<RestorePoint> 
         name: target.place.clone(),
         time,
         age_s: now.saturating_sub(time),
-        proven_age_s: proven.filter(|_| time == last.time).map(|proven| now.saturating_sub(proven)),
+        proven_age_s: proven
+            .filter(|_| time == last.time && target.runs.failed.is_none())
+            .map(|proven| now.saturating_sub(proven)),
         is_elsewhere: !target.holding.is_local,
         is_overdue: target.runs.is_overdue || target.runs.failed.is_some(),
         command: format!(
-            "blkrepl restore --from {} --volume {names} --at {} --in-place",
+            "blkrepl restore --from {} --volume {names} --at {} --exactly --in-place",
             quoted(&target.place),
             date(time)
         ),

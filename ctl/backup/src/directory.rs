@@ -5,7 +5,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use blkrepl_api::RefusalKind;
@@ -110,10 +110,11 @@ impl Directory {
                      (docs/how-to/backup.md)"
                 ));
             }
-let mut below = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-if let Some(one) = below.find(|dir| dir.join(MANIFESTS[0]).exists()) {
-return RefusalKind::NotFound.with(format!("{shown} is no directory of backups, but has such directories; name one of them, such as {}", one.display()));
-}
+            let mut below = fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+            if let Some(one) = below.find(|dir| dir.join(MANIFESTS[0]).exists()) {
+                let text = format!("{shown} has directories of backups; name one, such as {}", one.display());
+                return RefusalKind::NotFound.with(text);
+            }
             let why = if path.exists() { "it has no manifest.json" } else { "it does not exist" };
             RefusalKind::NotFound.with(format!(
                 "{shown} is no directory of backups: {why}. Name the directory that `blkrepl backup --to` was given"
@@ -183,6 +184,16 @@ return RefusalKind::NotFound.with(format!("{shown} is no directory of backups, b
     /// When the last check has ended, in seconds since 1970.
     pub(crate) fn checked(&self) -> Option<u64> {
         io::read_to_string(self.open(CHECKED).ok()?.take(32)).ok()?.trim().parse().ok()
+    }
+
+    /// True if the file of an image was written after its sums, and after the last check.
+    pub fn is_touched(&self) -> bool {
+        let written = |name: &str| fs::metadata(self.path.join(name)).and_then(|file| file.modified()).ok();
+        let (checked, now) = (written(CHECKED), SystemTime::now());
+        self.manifest.needed().into_iter().any(|image| {
+            let known = written(&sums(image)).map(|sums| sums.max(checked.unwrap_or(sums)));
+            known.zip(written(&image.file)).is_some_and(|(known, file)| known < file && file <= now)
+        })
     }
 
     /// Notes that a check has ended at the time `now`.

@@ -110,7 +110,7 @@ impl<'d> ImageReader<'d> {
         Ok(Self { directory, image, files, data, unopened, skipped: Ranges::default() })
     }
 
-    /// From now on, reads only these ranges. The hash of the whole content cannot vouch for them, so read all of it first.
+    /// From now on, reads only these ranges. The hash of the whole content cannot vouch for them, so read all first.
     pub fn narrow(&mut self, wanted: &Ranges) {
         self.skipped = wanted.gaps(0..self.image.size).collect();
         for ranges in &mut self.data {

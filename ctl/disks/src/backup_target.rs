@@ -13,6 +13,12 @@ use crate::boot_mounts;
 const MARK: &str = ".blkrepl-target";
 /// A mark is a line of so many hexadecimal digits.
 const MARK_LEN: usize = 32;
+/// So many digits at its start name the cluster that backs up there. The others are random.
+const OWNER_LEN: usize = 16;
+
+fn has_same_owner(one: &str, other: &str) -> bool {
+    one.get(..OWNER_LEN) == other.get(..OWNER_LEN)
+}
 
 fn read(dir: &Path) -> io::Result<Option<String>> {
     let mut text = Vec::new();
@@ -30,26 +36,40 @@ fn read(dir: &Path) -> io::Result<Option<String>> {
 /// # Errors
 /// Says what to do.
 pub fn check(dir: &Path, plan: &str, mark: &str) -> io::Result<()> {
-    if read(dir)?.as_deref() == Some(mark) {
-        return Ok(());
-    }
-    Err(io::Error::other(format!(
-        "{} lacks the plan's mark; mount it, or for new storage type `blkrepl backup plan {plan} --replaced`",
-        dir.display()
-    )))
+    let why = match read(dir)? {
+        Some(found) if found == mark => return Ok(()),
+        Some(found) if !has_same_owner(&found, mark) => {
+            "is another cluster's target; if this cluster replaces that one,"
+        }
+        _ => "lacks the plan's mark; mount it, or for new storage",
+    };
+    Err(io::Error::other(format!("{} {why} type `blkrepl backup plan {plan} --replaced`", dir.display())))
 }
 
-/// The mark of `dir`. Makes the directory and the mark if need be, but no directory above it.
+/// What becomes of the mark of another cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfTaken {
+    /// It stays, so that [`check`] keeps a rehearsal out of the real target.
+    StayOut,
+    /// It serves both, as for the sites of a mirror, of which only the source backs up.
+    Share,
+    /// It is replaced.
+    TakeOver,
+}
+
+/// The mark of `cluster` for `dir`. Makes the directory and the mark if need be, but no directory above it.
 ///
 /// # Errors
 /// The file system seems not to be mounted, or cannot be written.
-pub fn claim(dir: &Path) -> io::Result<String> {
+pub fn claim(dir: &Path, cluster: u128, if_taken: IfTaken) -> io::Result<String> {
+    let (mark, shown) = (format!("{:016x}{:016x}", cluster as u64, random_id()? as u64), dir.display());
     let found = read(dir)?;
     boot_mounts::check_mounted(dir)?;
-    if let Some(mark) = found {
-        return Ok(mark);
+    match found {
+        Some(found) if has_same_owner(&found, &mark) || if_taken == IfTaken::Share => return Ok(found),
+        Some(_) if if_taken == IfTaken::StayOut => return Ok(mark),
+        _ => {}
     }
-    let (mark, shown) = (format!("{:032x}", random_id()?), dir.display());
     let made = if fs::exists(dir)? { Ok(()) } else { DirBuilder::new().mode(0o700).create(dir) };
     let written = made.and_then(|()| durable::replace(&dir.join(MARK), format!("{mark}\n").as_bytes()));
     match written.and_then(|()| durable::sync_directory_of(dir)) {
@@ -62,5 +82,24 @@ pub fn claim(dir: &Path) -> io::Result<String> {
             "cannot make {shown}, because the directory above it is missing; mount or make that first"
         ))),
         Err(error) => Err(io::Error::other(format!("cannot write to {shown}: {error}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_belongs_to_one_cluster_until_another_takes_it_over() {
+        let top = tempfile::tempdir().unwrap();
+        let dir = &top.path().join("db");
+        let is_shut_out =
+            |mark: &str| check(dir, "db", mark).is_err_and(|why| why.to_string().contains("another cluster"));
+        let first = claim(dir, 1, IfTaken::StayOut).unwrap();
+        assert!(is_shut_out(&claim(dir, 2, IfTaken::StayOut).unwrap()));
+        assert_eq!(claim(dir, 1, IfTaken::TakeOver).unwrap(), first);
+        assert_eq!(claim(dir, 2, IfTaken::Share).unwrap(), first);
+        check(dir, "db", &claim(dir, 2, IfTaken::TakeOver).unwrap()).unwrap();
+        assert!(is_shut_out(&first));
     }
 }

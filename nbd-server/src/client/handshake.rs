@@ -95,7 +95,7 @@ impl ClientNegotiation {
         Self::open(&uri.target, options)?.start_tls(&identity, Purpose::Plain, host, WithoutTls::Fail)
     }
 
-    /// Lets the process at the other end of `local` go on with this connection, without TLS. Blocks until one side ends.
+    /// Lets the process at the other end of `local` go on with this connection, without TLS. Blocks until a side ends.
     ///
     /// # Errors
     /// A connection has broken.

@@ -223,7 +223,13 @@ impl Judge<'_> {
         {
             let text =
                 format!("volume {name} is not finished, and admits no client: it is to hold {}", fill.what);
-            let advice = format!("if that command has ended, repeat it, or type `{}`", fill.way_out(name));
+            // The volumes of one restore in place go back together.
+            let is_with =
+                |other: &&VolumeView| other.fill.as_ref().is_some_and(|its| its.before == fill.before);
+            let all =
+                || Vec::from_iter(self.status.volumes.iter().filter(is_with).map(|it| &*it.name)).join(",");
+            let way_out = if fill.before.is_some() { fill.way_out(&all()) } else { fill.way_out(name) };
+            let advice = format!("if that command has ended, repeat it, or type `{way_out}`");
             self.add(K::Unfinished, name, text, advice);
         }
         if volume.copies_differ() {

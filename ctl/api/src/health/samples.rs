@@ -41,13 +41,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::NoLeader => status.leader = None,
         K::NodeDown | K::QuorumAtRisk => nodes[2].reachable = false,
         K::NodeRefused => nodes[2].refused = Some("the release on n3 is too old".into()),
-        K::PathDown => {
-            let path = |state| json!({"address": "10.0.0.3:7100", "state": state});
-            let route = json!({"to": "n3", "carries": "control", "preferred": path("down"), "fallback": path("up"),
-                "uses_fallback": true});
-            nodes[0].second = Some("10.1.0.1".into());
-            nodes[0].routes.push(serde_json::from_value(route).unwrap());
-        }
+        K::PathDown => lose_path(&mut nodes[0]),
         K::ReplicaFailed => volume.replicas[1].state = ReplicaState::Failed,
         K::Degraded => resync(volume),
         K::CopiesDiffer => volume.verify = Some(flawed()),
@@ -128,6 +122,14 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
         K::Drained => nodes[1].duty = Some(Duty::Drained),
         K::ServicePaused => service.paused = true,
     }
+}
+
+fn lose_path(node: &mut crate::NodeView) {
+    let path = |state| json!({"address": "10.0.0.3:7100", "state": state});
+    let route = json!({"to": "n3", "carries": "control", "preferred": path("down"), "fallback": path("up"),
+        "uses_fallback": true});
+    node.second = Some("10.1.0.1".into());
+    node.routes.push(serde_json::from_value(route).unwrap());
 }
 
 /// Backups that cause a finding of this kind.

@@ -56,7 +56,7 @@ pub struct BackupPlan {
     pub name: String,
     /// The plan.
     pub plan: PlanSpec,
-    /// The directory at the plan's path is its target from now on, although it lacks the plan's mark.
+    /// The directory at the plan's path is its target from now on, although it has no mark, or another cluster's.
     #[serde(default)]
     pub replaced: bool,
 }

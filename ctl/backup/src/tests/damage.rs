@@ -143,7 +143,7 @@ fn a_flipped_bit_at_a_random_place_is_found_and_costs_no_other_backup() {
                 !findings.files.is_empty() || name.starts_with("manifest"),
                 "the check has found nothing"
             );
-            let holding = crate::Survey::new(&rig.open(), None, rig.now).holding(rig.volume_id);
+            let holding = Survey::new(&rig.open(), None, rig.now).holding(rig.volume_id);
             let is_told = holding.damage.is_some() || holding.count == rig.listed().len();
             let restorable =
                 rig.listed().into_iter().filter(|image| is_whole(&rig, image)).map(|image| image.time);

@@ -108,7 +108,7 @@ fn a_backup_is_as_proven_as_its_oldest_file_and_a_check_is_due_by_that() {
     let [full, _] = [(); 2].map(|()| rig.back_up().image.time);
     let directory = rig.open();
     let at = |now| {
-        let survey = crate::Survey::new(&directory, None, now);
+        let survey = Survey::new(&directory, None, now);
         (survey.holding("1").proven, survey.is_check_due(DAY, now))
     };
     assert_eq!([at(full + DAY - 1), at(full + DAY)], [(Some(full), false), (Some(full), true)]);

@@ -15,20 +15,20 @@ use blkrepl_raft::only_votes;
 use super::server::{AdminApi, ReplyFuture, to_reply};
 use crate::cluster::Cluster;
 use crate::operations::backup::{plans, record};
+use crate::operations::health::accept;
 use crate::operations::history::Historian;
 use crate::operations::mirror::{self, promotion, roles, setup};
 use crate::operations::node::{drain, join, remove};
 use crate::operations::security::{self, certificates, rotate};
 use crate::operations::status::{of_names, patient_status, status};
 use crate::operations::volume::replicas;
-use crate::operations::volume::retry::while_overtaken;
+use crate::operations::volume::retry::while_overtaken as again;
 use crate::operations::volume::{
     adopt, clients, create, fill, handover, promote, release, rename, resize, settings, snapshot_space,
     verify,
 };
 use crate::operations::{
-    Operations, doctor, events, health, lease, log, maintenance, notify, pools, reload, services, snapshot,
-    why,
+    Operations, doctor, events, lease, log, maintenance, notify, pools, reload, services, snapshot, why,
 };
 use crate::peers::tls::Trust;
 
@@ -95,12 +95,8 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::Services(r) => reply(r, services::list(cluster).await),
         Request::Why(r) => reply(r, why::why(ops, &r.volume, r.node.as_deref()).await),
         Request::Doctor(r) => reply(r, Ok(doctor::survey(ops).await)),
-        Request::HealthAccept(r) => {
-            reply(r, health::accept(cluster, &r.risk, r.subject.as_deref(), true).await)
-        }
-        Request::HealthUnaccept(r) => {
-            reply(r, health::accept(cluster, &r.risk, r.subject.as_deref(), false).await)
-        }
+        Request::HealthAccept(r) => reply(r, accept(cluster, &r.risk, r.subject.as_deref(), true).await),
+        Request::HealthUnaccept(r) => reply(r, accept(cluster, &r.risk, r.subject.as_deref(), false).await),
         Request::BackupRecord(r) => reply(r, record::record(cluster, r).await),
         Request::BackupForget(r) => reply(r, record::forget(cluster, r).await),
         Request::BackupFound(r) => reply(r, record::found(cluster, r).await),
@@ -131,9 +127,7 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::VolumeAdopt(r) => reply(r, adopt::create(ops, r).await),
         Request::VolumeFill(r) => reply(r, fill::set(ops, r).await),
         Request::VolumeRelease(r) => reply(r, release::release(ops, &r.volume, r.to_drbd).await),
-        Request::VolumeSet(r) => {
-            reply(r, while_overtaken(cluster, &r.volume, || settings::set(ops, r)).await)
-        }
+        Request::VolumeSet(r) => reply(r, again(cluster, &r.volume, || settings::set(ops, r)).await),
         Request::Secure(r) => reply(r, security::secure(ops).await),
         Request::CheckLocalUsers(r) => reply(r, security::check_local_users(ops).await),
         Request::Rotate(r) => reply(r, rotate::rotate(ops, r.force).await),
@@ -180,13 +174,9 @@ async fn dispatch(dispatcher: &Dispatcher, request: Request) -> Reply {
         Request::NodeReplace(r) => reply(r, remove::replace(ops, r).await),
         Request::NodeDrain(r) => reply(r, drain::drain(ops, &r.node, r.force).await),
         Request::NodeUndrain(r) => reply(r, drain::undrain(ops, &r.node).await),
-        Request::ReplicaAdd(r) => {
-            reply(r, while_overtaken(cluster, &r.volume, || replicas::add(ops, r)).await)
-        }
+        Request::ReplicaAdd(r) => reply(r, again(cluster, &r.volume, || replicas::add(ops, r)).await),
         Request::ReplicaRemove(r) => reply(r, replicas::remove(ops, r).await),
-        Request::VolumeDelete(r) => {
-            reply(r, while_overtaken(cluster, &r.volume, || replicas::delete(ops, r)).await)
-        }
+        Request::VolumeDelete(r) => reply(r, again(cluster, &r.volume, || replicas::delete(ops, r)).await),
     }
 }
 

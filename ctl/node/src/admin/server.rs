@@ -45,7 +45,7 @@ pub(crate) trait AdminApi: Send + Sync + 'static {
         Ok(())
     }
 
-    /// True if the node itself has started this process. Its steps would push the operators' commands out of the history.
+    /// True if the node has started this process. Its steps would push the operators' commands out of the history.
     fn is_own(&self, _pid: i32) -> bool {
         false
     }

@@ -4,7 +4,7 @@
 //! The job decides by the directory, under its lock, what is due. So a turn too many only looks, and a new leader needs
 //! to know nothing of the old one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use blkrepl_api::backups::is_suspended;
 use blkrepl_api::plans::{PlanView, is_due};
 use blkrepl_api::request::JobEnd;
 use blkrepl_cluster::plans::{BackupPlan, PlanOp};
+use blkrepl_cluster::service::ServiceSpec;
 use blkrepl_cluster::state::backups::Failure;
 use blkrepl_cluster::{ClusterOp, ClusterState, NodeKind, NodeRecord};
 use blkrepl_core::types::{NodeId, VolumeId};
@@ -43,18 +44,25 @@ struct Situation {
     last_due: u64,
     /// The volumes that can be backed up, each with what has last filled it.
     volumes: Vec<(VolumeId, Option<PointId>)>,
+    /// Their services, which a backup describes.
+    services: Vec<ServiceSpec>,
 }
 
 impl Situation {
     fn of(state: &ClusterState, plan: &BackupPlan, now: u64) -> Self {
         let groups = state.planned_groups(plan).into_values();
         let active = groups.filter(|group| !group.iter().any(|volume| is_suspended(state, volume))).flatten();
-        let volumes =
-            active.map(|volume| (volume.id, volume.fill.as_ref().map(|fill| fill.source))).collect();
+        let (names, volumes): (BTreeSet<_>, _) =
+            active.map(|it| (&it.name, (it.id, it.fill.as_ref().map(|fill| fill.source)))).unzip();
+        let specs = state.services.by_name.values().map(|service| &service.spec);
         Self {
             plan: BackupPlan { trouble: None, ..plan.clone() },
             last_due: plan.settings.last_due(now),
             volumes,
+            services: specs
+                .filter(|spec| spec.volumes.iter().any(|used| names.contains(&used.name)))
+                .cloned()
+                .collect(),
         }
     }
 }

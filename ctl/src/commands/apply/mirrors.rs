@@ -15,7 +15,7 @@ pub(super) fn check(draft: &mut Draft<'_>) {
     for (name, mirror) in &draft.wanted.mirrors {
         if mirror.is_standby && !draft.present.setup.mirrors.contains_key(name) {
             let why = format!(
-                "first type `blkrepl mirror join TOKEN` here, with what `blkrepl mirror token {name}` prints at the source"
+                "first type `blkrepl mirror join TOKEN` here; `blkrepl mirror token {name}` at the source prints it"
             );
             draft.places.wrong(&["mirror", name, "standby"], why);
         }

@@ -42,3 +42,17 @@ pub(super) fn read(directory: &Directory, backup: Backup<'_>) -> Setup {
     };
     read.inspect_err(told).map(|(setup, _)| setup).unwrap_or_default()
 }
+
+/// True if the volumes are known to have a service that the backup would not bring back as it is now.
+pub(super) fn is_outdated(
+    invocation: &Invocation,
+    views: &[&VolumeView],
+    directory: &Directory,
+    backup: Backup<'_>,
+) -> bool {
+    let now = of(invocation, views).ok().and_then(|text| read::parse("", text.as_bytes()).ok());
+    let then = read(directory, backup).services;
+    now.is_some_and(|(now, _)| {
+        now.services.iter().any(|(name, it)| then.get(name).is_none_or(|old| old.spec != it.spec))
+    })
+}

@@ -72,7 +72,10 @@ impl BackupArgs {
         match &self.command {
             None => self.take.run(invocation),
             Some(command) if self.take.is_empty() => match command {
-                BackupCommand::Plan(args) => args.run(invocation),BackupCommand::Run(args) => args.run(invocation),BackupCommand::Require(args) => args.run(invocation),BackupCommand::List(args) => args.run(invocation),
+                BackupCommand::Plan(args) => args.run(invocation),
+                BackupCommand::Run(args) => args.run(invocation),
+                BackupCommand::Require(args) => args.run(invocation),
+                BackupCommand::List(args) => args.run(invocation),
                 BackupCommand::Check(args) => args.run(invocation),
                 BackupCommand::Delete(args) => args.run(invocation),
                 BackupCommand::Pin(args) => args.run(invocation),

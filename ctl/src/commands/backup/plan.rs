@@ -66,7 +66,7 @@ struct Change {
     /// A time of day at which a backup is due: in UTC, unless it ends with an offset such as +01:00 [default: 00:00].
     #[arg(long, value_name = "HH:MM", value_parser = when::parse_time_of_day)]
     at: Option<u64>,
-    /// Which backups to keep, such as 24x1h,7x1d,12x1mo. Those that `backup VOLUMES` has made stay [default: all].
+    /// Which backups to keep, such as 24x1h,7x1d,12x1mo. Those that were made by hand stay [default: all].
     #[arg(long, value_name = "RULES", value_parser = plans::parse_keep)]
     keep: Option<Keep>,
     /// Write a full image if the last one is this old, such as 7d; `none`: when a chain has 64 files [default: none].
@@ -86,7 +86,7 @@ struct Change {
     #[arg(long, value_name = "off", value_parser = parse_switch)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     no_compress: Option<bool>,
-    /// The storage at DIR was replaced: mark what is there now as the plan's target.
+    /// The storage at DIR was replaced, or the cluster that backed up there: mark DIR as this plan's target.
     #[arg(long)]
     replaced: bool,
 }

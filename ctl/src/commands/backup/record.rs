@@ -124,7 +124,7 @@ impl<'a> Record<'a> {
                 known.seen_by.contains(&self.status.asked) && (is_regular || known.runs.interval_s.is_some());
             if was_here || known.holding.mount != mount {
                 bail!(
-                    "{place} had backups, and has none now; mount it, or to begin anew there type `blkrepl backup forget \
+                    "{place} had backups, and has none now; mount it, or to begin anew type `blkrepl backup forget \
                      {} --to {}`",
                     volume.name,
                     quoted(place)
@@ -213,9 +213,24 @@ impl<'a> Record<'a> {
         // With the shared lock, no restore has to wait.
         drop(directory);
         let directory = Directory::for_reading(self.path, self.interrupt)?;
-        let findings = blkrepl_backup::check(&directory).context("the backups could not be checked")?;
-        findings.files.iter().for_each(console::err);
-        self.holdings(&directory, Some(&findings));
+        self.check(&directory)?;
         directory.note_check(when::now())
+    }
+
+    /// The same if something has written to a file, so that no new backup rests on what that has spoiled.
+    pub(super) fn check_if_touched(&self, directory: &Directory) -> Result<()> {
+        if directory.is_touched() {
+            self.check(directory)?;
+            // On a full disk, pruning has to come first.
+            directory.note_check(when::now()).unwrap_or_else(console::err);
+        }
+        Ok(())
+    }
+
+    fn check(&self, directory: &Directory) -> Result<()> {
+        let findings = blkrepl_backup::check(directory).context("the backups could not be checked")?;
+        findings.files.iter().for_each(console::err);
+        self.holdings(directory, Some(&findings));
+        Ok(())
     }
 }

@@ -17,6 +17,7 @@ use blkrepl_host::{console, memory};
 use blkrepl_transfer::{go_on, is_blank, retold};
 use clap::{Args, ValueHint};
 
+use super::description;
 use super::job::{Job, Taken, find_volumes};
 use super::record::Record;
 use crate::help::examples;
@@ -31,9 +32,9 @@ const ENDING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Make the backups of a plan now, on this machine, and wait for them.
 ///
-/// The plan prunes these backups like its other ones, unless they are pinned.
+/// The command removes no backup, and the plan does not prune these: they stay until `backup delete`.
 #[derive(Debug, Args)]
-#[command(after_help = examples(&[("Back up before an upgrade, and keep that backup", "blkrepl backup run db --pin")]))]
+#[command(after_help = examples(&[("Back up before an upgrade", "blkrepl backup run db")]))]
 pub(crate) struct BackupRunArgs {
     /// Name of the plan.
     #[arg(value_hint = ValueHint::Other)]
@@ -41,9 +42,6 @@ pub(crate) struct BackupRunArgs {
     /// Write full images, which rest on no earlier backup.
     #[arg(long)]
     full: bool,
-    /// Keep these backups whatever the plan says.
-    #[arg(long)]
-    pin: bool,
     /// The node has started this process, which does only what is due.
     #[arg(long, hide = true, value_name = "ID")]
     job: Option<String>,
@@ -88,6 +86,7 @@ impl BackupRunArgs {
         interrupt: &Interrupt,
     ) -> Result<()> {
         let plan = self.plan(invocation)?;
+        check_target(&plan)?;
         ensure!(invocation.ask(beat)?, "the plan was changed");
         let (socket, beat, flag) = (invocation.socket.clone(), beat.clone(), interrupt.clone());
         std::thread::Builder::new().spawn(move || end_without_consent(&socket, &beat, &flag))?;
@@ -101,12 +100,12 @@ impl BackupRunArgs {
         Ok(())
     }
 
-    /// The plan, if this machine can work on it.
+    /// The plan, if this machine has the tools for it.
     fn plan(&self, invocation: &Invocation) -> Result<PlanView> {
         invocation.catch_up_or_fail()?;
         let plan = invocation.ask(&request::BackupPlans { name: Some(self.plan.clone()) })?.pop();
         let plan = plan.context("the node has not listed the plan")?;
-        check_target(&plan).and_then(|()| blkrepl_backup::check_installed()).map(|()| plan)
+        blkrepl_backup::check_installed().map(|()| plan)
     }
 
     /// Works on one directory, and records how that has ended.
@@ -127,11 +126,11 @@ impl BackupRunArgs {
             interrupt,
             volumes: find_volumes(&status, &group.volumes)?,
             to,
-            keep: settings.keep.as_ref(),
+            keep: settings.keep.as_ref().filter(|_| self.job.is_some()),
             wish: Wish { is_full: self.full, full_every_s: settings.full_every_s },
             options: Options { compresses: !settings.no_compress, rate: settings.rate },
-            every_s: Some(settings.interval()),
-            pins: self.pin,
+            every_s: self.job.is_some().then(|| settings.interval()),
+            pins: false,
             // A service that runs nowhere has nothing to freeze, and a label also covers volumes without a service.
             freezes: settings.freeze
                 && group.volumes.iter().all(|name| {
@@ -139,10 +138,14 @@ impl BackupRunArgs {
                 }),
         };
         let worked = directory.and_then(|mut directory| {
+            record.check_if_touched(&directory)?;
             record.holdings(&directory, None);
-            let last = job.whole_backups(&directory).last().map(|backup| backup.time());
+            let newest = job.whole_backups(&directory).pop();
+            let last = newest.map(|backup| backup.time());
+            let is_outdated = newest
+                .is_some_and(|backup| description::is_outdated(invocation, &job.volumes, &directory, backup));
             let mut taken = Taken { skipped: true, time: last, ..Taken::default() };
-            if self.job.is_none() || is_due(settings, last, when::now()) {
+            if self.job.is_none() || is_outdated || is_due(settings, last, when::now()) {
                 if self.job.is_some() && last.is_none() {
                     check_not_lost(&job, &directory, &plan.name)?;
                 }
@@ -168,7 +171,7 @@ fn check_target(plan: &PlanView) -> Result<()> {
     Ok(backup_target::check(Path::new(&plan.spec.settings.to), &plan.name, &plan.mark)?)
 }
 
-/// Fails if an empty volume has taken the name of one whose data is in the directory, as after `apply` in a new cluster.
+/// Fails if an empty volume has taken the name of one with data in the directory, as after `apply` in a new cluster.
 /// A backup of it would make health say that all is well.
 fn check_not_lost(job: &Job<'_>, directory: &Directory, plan: &str) -> Result<()> {
     for volume in &job.volumes {

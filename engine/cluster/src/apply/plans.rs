@@ -67,7 +67,7 @@ fn check(state: &ClusterState, name: &str, plan: &BackupPlan) -> Result<(), Refu
     Ok(())
 }
 
-/// Forgets the targets that `old` has looked after, unless `new` goes on with them. Nobody would keep their record true.
+/// Forgets the targets that `old` has served, unless `new` goes on with them. Nobody would keep their record true.
 fn release(state: &mut ClusterState, old: &BackupPlan, new: Option<&BackupPlan>) {
     let mut left = Vec::new();
     for (place, volumes) in state.planned_groups(old) {

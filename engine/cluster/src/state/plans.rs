@@ -22,6 +22,8 @@ pub const EVERY_S: RangeInclusive<u64> = 1..=366 * DAY;
 pub const CHECK_INTERVAL_S: u64 = 7 * DAY;
 /// The longest path of a plan's target, in bytes.
 const TO_BYTES_MAX: usize = 512;
+/// A lower rate lacks its unit.
+const RATE_MIN: u64 = 10_000;
 const DAY: u64 = 86_400;
 
 /// The backup plans of a cluster.
@@ -119,6 +121,8 @@ impl PlanSettings {
             )
         } else if !times.all(|time| EVERY_S.contains(&time)) || self.at_s >= DAY {
             "`every` and `check_every` lie between 1s and 366d, and `at` within a day".into()
+        } else if (1..RATE_MIN).contains(&self.rate) {
+            format!("`rate` is {} bytes a second; add a unit, such as 50MB", self.rate)
         } else {
             return Ok(());
         };
@@ -127,7 +131,7 @@ impl PlanSettings {
 }
 
 impl ClusterState {
-    /// The directory to which a plan backs a volume up; `None` if the plan does not cover the volume. A plan with labels
+    /// The directory to which a plan backs a volume up; `None` if it does not cover the volume. A plan with labels
     /// gives each service, and each other volume, a directory of its own.
     #[must_use]
     pub fn planned_place(&self, plan: &BackupPlan, volume: &VolumeRecord) -> Option<String> {

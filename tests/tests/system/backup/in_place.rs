@@ -44,6 +44,11 @@ fn only_the_differences_are_written_and_the_former_content_stays() {
         let mut stranger = Model::blank("wal", 2 * MIB, 9);
         stranger.touch(cluster)?;
         ensure!(must(RESTORE)?["volumes"][0]["as"] == "log", "a name was taken for an identity");
+        let point = must("why log")?["recovery"]["data_ruined"]["point"].clone();
+        ensure!(point["kind"] == "backup", "what a restore has replaced is advised: {point}");
+        shell(cluster, "n2", top, text(&point["command"]))?.ok()?;
+        let absent = format!("{RESTORE} --at 2200-01-01T00:00:00Z --exactly");
+        refused(&finish(command(cluster, "n2", dir, &absent))?, &["no backup of"])?;
         must("volume delete log")?;
         refused(&finish(command(cluster, "n2", dir, RESTORE))?, &["another volume named wal"])?;
         check_volume(cluster, "wal", &stranger.content)
@@ -84,7 +89,7 @@ fn a_damaged_backup_changes_nothing_and_a_killed_restore_is_repeated_or_given_up
         };
         let left = kill()?;
         refused(&cluster.cli("n1", &["snapshot", "create", "vol0@half"])?, &["not finished", "rollback"])?;
-        left.iter().try_for_each(|finding| follow(cluster, text(&finding["advice"])))?;
+        follow(cluster, text(&left[0]["advice"]))?;
         check("")?;
         kill()?;
         let restored = json(command(cluster, "n2", dir, RESTORE))?;

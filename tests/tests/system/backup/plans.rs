@@ -29,7 +29,8 @@ fn a_plan_outlives_the_node_that_runs_it_and_prunes_only_its_own_backups() {
             listed(dir).is_ok_and(|all| all.iter().all(|it| it["id"] != first["id"]))
         })?;
         cluster.must(&format!("backup plan vol0 {RARELY}"))?;
-        json(command(cluster, "n2", dir, "backup run vol0"))?;
+        let run = json(command(cluster, "n2", dir, "backup run vol0"))?;
+        ensure!(items(&run[0]["pruned"]).is_empty(), "{run}");
         findings(cluster, &[])?;
         ensure!(listed(dir)?[0]["id"] == manual["id"], "the manual backup is gone");
         refused(&cluster.cli("n1", &["backup", "forget", "vol0"])?, &["plan vol0 --off"])?;
@@ -78,6 +79,16 @@ fn health_tells_of_a_target_that_rots_is_emptied_or_is_not_mounted() {
         must("backup plan vol0 --check-every 7d")?;
         follow(cluster, text(&failed["text"]))?;
         findings(cluster, &[])?;
+
+        // No check is due, and no look of the cluster.
+        let base = listed(dir)?.remove(0);
+        spoil(&dir.join(file_of(&base)), &model.content)?;
+        check_file(dir, file_of(&must("backup run vol0")?[0]), &model.content)?;
+        must(&format!("backup delete DIR {}", file_of(&base)))?;
+        findings(cluster, &[])?;
+        shell(cluster, "n1", dir, "flock lock rm -- *.qcow2")?.ok()?;
+        refused(&finish(command(cluster, "n1", dir, "restore --from DIR --as copy"))?, &["is missing"])?;
+        findings(cluster, &["backup_damaged"])?;
 
         shell(cluster, "n1", dir, "flock lock rm -- *")?.ok()?;
         must("backup run vol0")?;

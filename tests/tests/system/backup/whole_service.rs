@@ -54,6 +54,10 @@ fn a_lost_service_comes_back_by_one_command_and_also_after_apply() {
         must("snapshot schedule --service shop --keep 2x1d")?;
         must("backup plan shop --to DIR --at 02:00 --keep 7x1d --rate 50MB --no-compress")?;
         findings(cluster, &[])?;
+        describe_shop(cluster, "update", &["wal", "vol0"])?;
+        wait_until("a backup with the changed service", SYNC_LIMIT, || {
+            listed(dir).is_ok_and(|all| all.len() > 1)
+        })?;
         let exported = script("blkrepl export | tee cluster.toml")?;
         refused(&finish(command(cluster, "n1", dir, "restore --from DIR"))?, &["has data", "--in-place"])?;
 
@@ -67,11 +71,15 @@ fn a_lost_service_comes_back_by_one_command_and_also_after_apply() {
         lose()?;
         script("blkrepl apply cluster.toml")?;
         let failed = findings(cluster, &["backup_failed"])?.remove(0);
-        ensure!(text(&failed["text"]).contains("vol0 is empty"), "{failed}");
+        ensure!(text(&failed["text"]).contains("wal is empty"), "{failed}");
         // As a timer would.
         must("backup vol0,wal --to DIR --every 1h")?;
         must("restore --from DIR")?;
         check()?;
+        let why = must("why shop")?;
+        for point in items(&why["recovery"]["points"]).iter().filter(|point| point["kind"] == "snapshot") {
+            check_volume(cluster, &format!("vol0@{}", text(&point["name"])), &models[0].content)?;
+        }
         findings(cluster, &[])?;
         cluster.wait_volumes_in_sync("n1", &["vol0", "wal"], SYNC_LIMIT)
     });

@@ -10,7 +10,7 @@ use blkrepl_api::plans::{PlanSpec, PlanView};
 use blkrepl_api::{Done, Refusal, RefusalKind, request};
 use blkrepl_cluster::plans::{BackupPlan, PlanOp};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level};
-use blkrepl_disks::backup_target;
+use blkrepl_disks::backup_target::{self, IfTaken};
 use blkrepl_host::tool;
 
 use crate::cluster::Cluster;
@@ -40,7 +40,11 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
     // A repeated command must not mark an empty mount point.
     let mark = match state.plans.by_name.get(name).filter(|old| old.settings.to == to && !request.replaced) {
         Some(old) => old.mark.clone(),
-        None => at_target(&to, backup_target::claim).await?,
+        None => {
+            let (owner, if_taken) =
+                (state.cluster.map_or(0, |id| id.0), if_taken(&state, &plan, request.replaced));
+            at_target(&to, move |dir| backup_target::claim(dir, owner, if_taken)).await?
+        }
     };
     cluster.submit(op(mark)).await?;
     let mut text = format!(
@@ -56,6 +60,18 @@ pub(crate) async fn set(ops: &Arc<Operations>, request: &request::BackupPlan) ->
         text += "\nthe plan waits while this site is a standby, or a volume is unfinished";
     }
     Ok(Done::of_cluster(text + &reach(cluster, &state, name).await))
+}
+
+fn if_taken(state: &ClusterState, plan: &BackupPlan, is_replaced: bool) -> IfTaken {
+    let mut mirrors =
+        state.planned_groups(plan).into_values().flatten().filter_map(|it| state.mirror_of(it.id));
+    if mirrors.any(|(_, mirror)| !mirror.far.nodes.is_empty()) {
+        IfTaken::Share
+    } else if is_replaced {
+        IfTaken::TakeOver
+    } else {
+        IfTaken::StayOut
+    }
 }
 
 /// Lines that say which nodes can work on a plan.
@@ -121,7 +137,7 @@ pub(crate) async fn require(cluster: &Cluster, is_on: bool) -> Result<Done, Refu
     cluster.submit(ClusterOp::Plan(PlanOp::Require(is_on))).await?;
     Ok(Done::of_cluster(String::from(match is_on {
         true => {
-            "health warns of each volume without regular backups; `blkrepl health accept unprotected VOLUME` excuses one"
+            "health warns of volumes without regular backups; `blkrepl health accept unprotected VOLUME` excuses one"
         }
         false => "health does not warn of volumes without backups",
     })))

@@ -17,7 +17,7 @@ impl RestoreArgs {
         invocation: &Invocation,
         all: &[Backup<'m>],
     ) -> Result<(Backup<'m>, Vec<(&'m Image, String)>)> {
-        let volumes = self.volumes(all)?;
+        let volumes = self.volumes(all, self.named(invocation, all)?)?;
         let (mut backup, names) = (self.backup(all, &volumes)?, self.names.as_ref().unwrap_or(&volumes));
         let begun = self.begun_with(invocation, all, &volumes, &names[0])?;
         if let Some(begun) = begun.filter(|begun| begun.id() != backup.id()) {
@@ -33,8 +33,25 @@ impl RestoreArgs {
         Ok((backup, volumes.iter().filter_map(|volume| backup.image_of(volume)).zip(names.clone()).collect()))
     }
 
+    /// What `--volume` names. In place, the present name of a volume stands for the name that it had in the backup.
+    fn named(&self, invocation: &Invocation, all: &[Backup<'_>]) -> Result<Option<Vec<String>>> {
+        let Some(names) = self.volume.as_ref().filter(|_| self.in_place && self.names.is_none()) else {
+            return Ok(self.volume.clone());
+        };
+        let status = invocation.status()?;
+        let former = |name: &String| {
+            let (id, allowed) = (&status.volume(name)?.id, all.iter().filter(|backup| self.allows(backup)));
+            Some(&allowed.flat_map(|backup| backup.0).rfind(|image| image.volume_id == *id)?.volume)
+        };
+        Ok(Some(names.iter().map(|name| former(name).unwrap_or(name).clone()).collect()))
+    }
+
+    fn allows(&self, backup: &Backup<'_>) -> bool {
+        self.at.is_none_or(|Until(until)| backup.time() == until || backup.time() < until && !self.exactly)
+    }
+
     /// The volumes to restore, in the order of the new names.
-    fn volumes(&self, all: &[Backup<'_>]) -> Result<Vec<String>, Refusal> {
+    fn volumes(&self, all: &[Backup<'_>], named: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
         let (dir, mut known) = (self.from.display(), Vec::new());
         for image in all.iter().rev().flat_map(|backup| backup.0) {
             if !known.contains(&image.volume) {
@@ -45,8 +62,8 @@ impl RestoreArgs {
             return Err(RefusalKind::NotFound.with(format!("{dir} holds no backup")));
         }
         let listed = known.join(",");
-        let volumes = match (&self.volume, &self.names) {
-            (Some(volumes), _) => volumes.clone(),
+        let volumes = match (named, &self.names) {
+            (Some(volumes), _) => volumes,
             // Under their old names, volumes may be given in any order.
             (None, Some(names)) if names.iter().all(|name| known.contains(name)) => names.clone(),
             (None, Some(_)) => known.clone(),
@@ -70,7 +87,7 @@ impl RestoreArgs {
 
     /// The volumes of the newest backup that `--at` allows; `None` if another backup has none of them.
     fn only_group(&self, all: &[Backup<'_>]) -> Option<Vec<String>> {
-        let allowed = all.iter().rfind(|backup| self.at.is_none_or(|Until(until)| backup.time() <= until));
+        let allowed = all.iter().rfind(|backup| self.allows(backup));
         let newest = allowed.or(all.first())?.0;
         let is_kin = |image: &Image| {
             newest.iter().any(|own| own.volume == image.volume || own.volume_id == image.volume_id)
@@ -111,10 +128,11 @@ impl RestoreArgs {
             )));
         };
         let Some(Until(until)) = self.at else { return Ok(with_data(&backups, *newest)) };
-        let allowed = backups.iter().copied().filter(|backup| backup.time() <= until);
+        let allowed = backups.iter().copied().filter(|backup| self.allows(backup));
         allowed.max_by_key(|backup| backup.time()).ok_or_else(|| {
             RefusalKind::NotFound.with(format!(
-                "{dir} has no backup of {volumes} up to {}; the oldest is of {}",
+                "{dir} has no backup of {volumes} {} {}; the oldest is of {}",
+                if self.exactly { "at" } else { "up to" },
                 when::shown(until),
                 when::shown(oldest.time())
             ))

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use blkrepl_api::client::ANSWER_TIMEOUT;
 use blkrepl_api::health::mirror_of;
 use blkrepl_api::mirrors::MirrorRole;
+use blkrepl_api::protection::BEFORE_RESTORE;
 use blkrepl_api::size::bytes;
 use blkrepl_api::snapshots::{PointId, dated_name};
 use blkrepl_api::{Refusal, RefusalKind, StatusView, VolumeView, request, when};
@@ -85,7 +86,7 @@ impl Restore<'_> {
             self.directory.manifest().images.iter().filter(|other| other.volume_id == image.volume_id);
         let is_heir = fill.is_some_and(|fill| kin.any(|other| self.source(other).0 == fill.source));
         let other = format!(
-            "{} is of another volume named {name}, such as that of another cluster. Choose another backup with --at, or \
+            "{} is of another volume named {name}, perhaps of another cluster. Choose another backup with --at, or \
              confirm this one by naming the volumes with --as",
             self.which()
         );
@@ -120,7 +121,7 @@ impl Restore<'_> {
                 );
                 let advice = "if that is right, name the volumes to restore with --volume";
                 ensure!(self.args.volume.is_some(), Refusal::invalid(format!("{text}; {advice}")));
-                lines.push(text);
+                console::err(text);
             }
             if enabled.contains(name) {
                 ensure!(!service.maintenance, Refusal::from(Refused::Maintenance));
@@ -157,7 +158,7 @@ impl Restore<'_> {
     ) -> Result<Vec<Ranges>> {
         self.stop(services)?;
         let id = PointId(random_id()?);
-        let name = format!("before-restore-{}-{:04x}", dated_name(when::now()), id.0 >> 112);
+        let name = format!("{BEFORE_RESTORE}{}-{:04x}", dated_name(when::now()), id.0 >> 112);
         let mut snapshot = request::SnapshotCreate { name, pin: true, id: Some(id), ..Default::default() };
         for (part, volume) in parts.iter_mut().zip(volumes) {
             // The snapshot of a run that was cut short has the content from before that run.
@@ -224,7 +225,7 @@ impl Restore<'_> {
         differences: &[Ranges],
     ) -> Result<Vec<String>> {
         let mut lines = Vec::new();
-        for (part, differing) in parts.iter_mut().zip(differences) {
+        for ((part, differing), volume) in parts.iter_mut().zip(differences).zip(volumes) {
             let (export, size) = (self.fill_of(part, false).export(&part.name), part.image.size);
             let mut writer = VolumeWriter::open(self.invocation, &export, self.interrupt)?;
             part.reader.narrow(differing);
@@ -246,7 +247,7 @@ impl Restore<'_> {
                 "{} in place: {} of {} had changed",
                 part.name,
                 bytes(differing.bytes()),
-                bytes(size)
+                bytes(volume.size)
             ));
         }
         for (part, volume) in parts.iter().zip(volumes) {
@@ -261,7 +262,8 @@ impl Restore<'_> {
             lines.extend(lost.map(|why| format!("THE FORMER CONTENT of {} IS LOST: {why}", part.name)));
         }
         lines.extend(former(parts).map(|point| {
-            format!("the former content is in a pinned snapshot; when all is well, type `blkrepl snapshot delete {point}`")
+            let kept = "a pinned snapshot keeps the former content as long as the snapshot space lasts";
+            format!("{kept}; when all is well, type `blkrepl snapshot delete {point}`")
         }));
         Ok(lines)
     }

@@ -37,9 +37,9 @@ use crate::run::{ConfirmArgs, Invocation};
 /// Bring volumes back from a backup, in this cluster or in a new one.
 ///
 /// By default the command creates the volumes under their old names and with their old settings, or fills empty ones.
-/// It also creates and starts their service, whose commands run as root. With --as it only makes copies. Only --in-place
-/// changes a volume that has data. A volume admits clients only when its content is whole and has the hash of the
-/// backup. The command takes the flags of `volume create`, and needs `qemu-img` and `qemu-nbd`.
+/// It also creates and starts their service, whose commands run as root. With --as alone it makes copies. Only
+/// --in-place changes a volume that has data. A volume admits clients only when its content is whole and has the hash
+/// of the backup. The command takes the flags of `volume create`, and needs `qemu-img` and `qemu-nbd`.
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     ("Return a service to the last backup of a day", "blkrepl restore --from /mnt/backup/db --at yesterday --in-place"),
@@ -58,6 +58,9 @@ pub(crate) struct RestoreArgs {
     /// counts to its end. Times are in UTC, unless they end with an offset such as +01:00 [default: the newest backup].
     #[arg(long, value_name = "TIME")]
     at: Option<Until>,
+    /// Fail unless a backup is of the very second that --at names, as when that backup was pruned meanwhile.
+    #[arg(long, requires = "at")]
+    exactly: bool,
     /// Names of the volumes that get the content, separated by commas: one for each restored volume.
     #[arg(long = "as", value_name = "NAMES", value_parser = parse_volumes, value_hint = ValueHint::Other)]
     names: Option<Names>,
@@ -125,8 +128,20 @@ impl RestoreArgs {
         ensure!(!(self.in_place && places), Refusal::invalid(refusal));
         blkrepl_backup::check_installed()?;
         let interrupt = &Interrupt::install().context("cannot handle signals")?;
-        let directory = &Directory::for_reading(&self.from, interrupt)?;
+        let tell = |directory: Option<&Directory>| {
+            if !self.confirm.is_dry_run() {
+                super::record::update(invocation, &self.from, directory, None);
+            }
+        };
+        let directory = &Directory::for_reading(&self.from, interrupt).inspect_err(|_| {
+            if Directory::is_absent(&self.from) {
+                tell(None);
+            }
+        })?;
         let (all, problems) = directory.listing();
+        if !problems.is_empty() {
+            tell(Some(directory));
+        }
         let (backup, chosen) = self.choose(invocation, &all)?;
         let refusal = "--disk is for one volume; restore each by itself, with the same --at";
         ensure!(chosen.len() == 1 || self.placement.disk.is_empty(), Refusal::invalid(refusal));
@@ -141,7 +156,7 @@ impl RestoreArgs {
         }
         let filled = if self.in_place { restore.in_place(&mut parts) } else { restore.fill_new(&mut parts) };
         if directory.problems() != problems {
-            super::record::update(invocation, &self.from, Some(directory), None);
+            tell(Some(directory));
         }
         let (mut lines, services) = filled?;
         let (mut volumes, mut others) = (Vec::new(), namesakes(&all));

@@ -2,9 +2,10 @@
 
 use anyhow::{Result, ensure};
 use blkrepl_api::size::bytes;
-use blkrepl_api::{RefusalKind, StatusView};
+use blkrepl_api::snapshots::{Origin, PointKind};
+use blkrepl_api::{RefusalKind, StatusView, request};
 use blkrepl_host::console;
-use blkrepl_transfer::{NewVolume, VolumeWriter, is_blank};
+use blkrepl_transfer::{NewVolume, VolumeWriter, is_blank, points_of};
 
 use super::super::description;
 use super::{Part, Restore, advised, counter};
@@ -27,8 +28,26 @@ impl Restore<'_> {
         let filled = self.stop(&services).and_then(|()| self.fill_all(parts, &setup, &status));
         self.start(&mut services, parts)?;
         let mut lines = filled?;
+        for name in empty.iter().filter(|_| !self.args.confirm.is_dry_run()) {
+            self.delete_blank_snapshots(name).unwrap_or_else(console::err);
+        }
         self.set_up(setup, &status, parts, &mut lines, &mut services)?;
         Ok((lines, services))
+    }
+
+    /// What a schedule has kept of the empty volume would pass for a point to return to.
+    fn delete_blank_snapshots(&self, volume: &str) -> Result<()> {
+        for point in points_of(self.invocation, volume)?.points {
+            let is_scheduled =
+                (point.origin, point.kind) == (Origin::Schedule, PointKind::Snapshot) && !point.is_pinned;
+            if is_scheduled
+                && is_blank(self.invocation, &format!("{volume}@{}", point.name), point.size, self.interrupt)?
+            {
+                let (volumes, name) = (vec![volume.into()], point.name);
+                self.invocation.ask(&request::SnapshotDelete { volumes, name, ..Default::default() })?;
+            }
+        }
+        Ok(())
     }
 
     /// True if the volume exists, and is empty or unfinished. Fails if it has data that is not this backup's.

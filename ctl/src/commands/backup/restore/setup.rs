@@ -162,5 +162,5 @@ fn command(name: &str, plan: &PlanSpec) -> String {
         };
         Some(format!(" --{}{value}", key.replace('_', "-")))
     });
-    format!("blkrepl backup plan {name}{}", String::from_iter(flags))
+    format!("blkrepl backup plan {name}{} --replaced", String::from_iter(flags))
 }
