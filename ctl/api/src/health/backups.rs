@@ -25,7 +25,12 @@ pub(super) fn of_volume(status: &StatusView, volume: &VolumeView) -> Vec<Found> 
         found.push((kind, text, advice));
     }
     let is_excused = || volume.unfinished().is_some() || mirror_of(status, name).is_some_and(is_standby);
-    if status.requires_backups && !volume.has_regular_backups() && !is_excused() {
+    // Such as a volume that has joined the mirror while this site was its standby.
+    let is_left_out = || {
+        let all = mirror_of(status, name).into_iter().flat_map(|mirror| &mirror.volumes);
+        all.filter_map(|other| status.volume(other)).flat_map(VolumeView::targets).any(|it| it.plan.is_some())
+    };
+    if (status.requires_backups || is_left_out()) && !volume.has_regular_backups() && !is_excused() {
         let user = status.services.iter().find(|service| service.volumes.contains(name));
         let advice =
             format!("`blkrepl backup plan {} --to DIR` makes one", user.map_or(name, |user| &user.name));
@@ -145,4 +150,26 @@ pub(super) fn of_service(status: &StatusView, service: &ServiceView) -> Option<F
     );
     (!gaps.is_empty())
         .then(|| (K::HalfProtected, text, format!("cover all its volumes: {}", advice.join("; "))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, mirror, protect};
+    use crate::mirrors::MirrorRole;
+
+    #[test]
+    fn a_plan_that_has_only_some_volumes_of_a_mirror_leaves_the_others_unprotected() {
+        let mut status = cluster(2);
+        protect(&mut status.volumes[0]);
+        status.mirrors.push(mirror(MirrorRole::Source, Some(45)));
+        status.mirrors[0].volumes.push("v01".into());
+        for plan in [None, Some("db")] {
+            status.volumes[0].backup.as_mut().unwrap().targets[0].plan = plan.map(Into::into);
+            assert_eq!(
+                of_volume(&status, &status.volumes[1]).first().map(|it| it.0),
+                plan.map(|_| K::Unprotected)
+            );
+        }
+    }
 }

@@ -29,6 +29,7 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
         if draft.options.deletes && draft.places.has(&["mirror"]) {
             let request = |dry_run| MirrorDelete { mirror: name.clone(), lost: false, dry_run }.into();
             draft.plan.trials.push(request(true));
+            draft.plan.report.remark("mirror", name, "no more data reaches the standby".into());
             draft.step(Step::Change(request(false)));
             continue;
         }

@@ -262,6 +262,18 @@ mod tests {
     }
 
     #[test]
+    fn a_new_service_of_the_same_name_does_not_take_the_mirror_along() {
+        let mut c = following();
+        c.must(begin(&c, 1, Some(5), 1));
+        c.must(step(&c, Step::Outlined(Some(c.state.outline(shop(&c))))));
+        let deleted = c.state.services.by_name.remove("pg").unwrap();
+        c.state.settle_mirrors();
+        c.state.services.by_name.insert("pg".into(), deleted);
+        move_service(&mut c, "new");
+        assert_eq!(shop(&c).volumes, [VOL]);
+    }
+
+    #[test]
     fn p36_a_promotion_during_a_change_keeps_the_old_volumes_and_opens_no_partial_copy() {
         let mut c = expecting();
         c.must(change(Change::Promote));

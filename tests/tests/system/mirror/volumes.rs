@@ -69,6 +69,8 @@ fn only_new_volumes_are_copied_and_no_other_volume_of_the_standby_is_touched() {
         refused(&NEAR.ask(fleet, "mirror switch shop --yes")?, &["adds logs,mail and drops db"])?;
         FAR.kill(fleet).and_then(|()| FAR.start(fleet))?;
         let advice = text(&stuck["trouble"]).split('`').nth(1).context("no command is advised")?;
+        let label = advice.rsplit(' ').next().unwrap_or_default();
+        refused(&FAR.ask(fleet, &format!("volume set mail --label {label}"))?, &["would overwrite"])?;
         FAR.must(fleet, advice.trim_start_matches("blkrepl "))?;
         wait_volumes(fleet, &["logs", "wal", "mail-2"])?;
         let received = FAR.counter(fleet, "received_bytes")?;

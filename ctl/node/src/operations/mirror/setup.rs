@@ -17,7 +17,7 @@ use blkrepl_mirror::{Release, Token, TokenVolume, hash_of};
 use super::roles::view_of;
 use super::states::keep_content;
 use super::{changing, commit, find, volumes_of};
-use crate::cluster::lookup::{check_level, find_volume};
+use crate::cluster::lookup::{check_level, find_group, find_volume};
 use crate::events::wall_seconds;
 use crate::operations::Operations;
 use crate::operations::snapshot::reserve_missing_space;
@@ -57,13 +57,7 @@ fn named_volumes(
         return Err(Refusal::invalid("give either --volumes or --service"));
     }
     check_level(state, Level::MIRROR_CARE, "let a mirror follow a service")?;
-    let missing =
-        || RefusalKind::NotFound.with(format!("no service is named '{name}'; see `blkrepl service list`"));
-    let used = &state.services.named(name).ok_or_else(missing)?.1.spec.volumes;
-    if used.is_empty() {
-        return Err(Refusal::invalid(format!("service {name} has no volume, so there is nothing to mirror")));
-    }
-    Ok(used.iter().map(|used| used.name.clone()).collect())
+    Ok(find_group(state, Some(name), &[])?.iter().map(|volume| volume.name.clone()).collect())
 }
 
 fn check_free(state: &ClusterState, name: &str) -> Result<(), Refusal> {

@@ -166,6 +166,8 @@ impl ClusterState {
                 let bound =
                     self.services_bound_to(&mirror).into_iter().filter(|(_, service)| service.enabled);
                 let bound = Vec::from_iter(bound.map(|(name, _)| name.clone()));
+                mirror.roster.follows &=
+                    mirror.roster.service.iter().all(|name| self.services.named(name).is_some());
                 mirror.roster.served.retain(|name| self.services.named(name).is_some());
                 mirror.roster.served.extend(bound);
                 let is_unfinished =
