@@ -4,12 +4,14 @@
 //! the day before, and likewise for hours. So the other backups of a day are a branch that can be removed as a whole,
 //! and the chain grows by one file a day.
 
+use std::ops::Range;
+
 use anyhow::{Result, bail};
 use blkrepl_api::snapshots::{PointId, dated_name};
 
 use crate::check::adopt;
 use crate::directory::{Directory, Mark};
-use crate::layers::Layers;
+use crate::layers::{Layers, Piece};
 use crate::manifest::{Image, Manifest};
 use crate::sums::Sums;
 use crate::{Damage, judged};
@@ -55,7 +57,6 @@ pub enum Obstacle {
 pub struct Plan {
     /// Its hash is still that of the base.
     pub(crate) image: Image,
-    pub(crate) layers: Layers,
     /// The files below the image, from the full image on.
     pub(crate) below: Vec<(Image, Sums)>,
     pub(crate) why: Option<Obstacle>,
@@ -113,11 +114,20 @@ impl Plan {
     }
 
     fn on(mut image: Image, below: Vec<(Image, Sums)>, why: Option<Obstacle>) -> Self {
-        let (base, mut layers) = (below.last().map(|(base, _)| base), Layers::default());
+        let base = below.last().map(|(base, _)| base);
         (image.base, image.hash) =
             (base.map(|base| base.file.clone()), base.map(|base| base.hash).unwrap_or_default());
-        below.iter().for_each(|(_, sums)| layers.push(&sums.extents));
-        Self { image, layers, below, why }
+        Self { image, below, why }
+    }
+
+    /// The data of the base within `bounds`. Only these extents are looked at, so the cost follows the changes.
+    pub(crate) fn data_below(&self, bounds: Range<u64>) -> Vec<Piece> {
+        let mut layers = Layers::default();
+        for (_, Sums { extents, .. }) in &self.below {
+            let from = &extents[extents.partition_point(|extent| extent.range.end <= bounds.start)..];
+            layers.push(&from[..from.iter().take_while(|extent| extent.range.start < bounds.end).count()]);
+        }
+        layers.within(bounds).collect()
     }
 
     /// The backup since which the changes are needed; `None` if all content is.

@@ -208,7 +208,7 @@ impl<'d> ImageWriter<'d> {
     fn write_data(&mut self, offset: u64, mut data: Vec<u8>) -> Result<()> {
         let new = Vec::from_iter(ContentHash::of_blocks(offset, &data));
         let mut old = vec![ContentHash::default(); new.len()];
-        for piece in self.plan.layers.within(offset..offset + data.len() as u64) {
+        for piece in self.plan.data_below(offset..offset + data.len() as u64) {
             let (first, hashes) = (((piece.range.start - offset) / BLOCK) as usize, self.old_hashes(piece)?);
             old[first..first + hashes.len()].copy_from_slice(&hashes);
         }
@@ -238,7 +238,7 @@ impl<'d> ImageWriter<'d> {
 
     fn write_zeroes(&mut self, range: Range<u64>) -> Result<()> {
         let mut zeroed = range.start;
-        for Piece { range, layer } in Vec::from_iter(self.plan.layers.within(range)) {
+        for Piece { range, layer } in self.plan.data_below(range) {
             for range in divided(range, PIECE_BYTES_MAX) {
                 let old = self.old_hashes(Piece { range: range.clone(), layer })?;
                 self.replace(&old, std::iter::repeat(ContentHash::default()));

@@ -7,6 +7,20 @@ use blkrepl_testkit::report::measured;
 use super::*;
 use crate::base::CHAIN_MAX;
 
+/// The length and the time of each file, by which rsync tells what to send.
+fn stamps(rig: &Rig) -> BTreeMap<String, (u64, std::time::SystemTime)> {
+    let stamp = |entry: fs::DirEntry| {
+        let file = entry.metadata().unwrap();
+        (entry.file_name().into_string().unwrap(), (file.len(), file.modified().unwrap()))
+    };
+    fs::read_dir(&rig.path)
+        .unwrap()
+        .map(Result::unwrap)
+        .map(stamp)
+        .filter(|(name, _)| name != "lock")
+        .collect()
+}
+
 /// `BLKREPL_BACKUP_DAYS=365` makes it a year.
 #[test]
 fn hourly_backups_for_days_change_no_file_and_cost_no_more() {
@@ -22,12 +36,11 @@ fn hourly_backups_for_days_change_no_file_and_cost_no_more() {
             has_full |= rig.back_up().image.base.is_none();
         }
         costs.push(begun.elapsed().as_secs_f64());
-        let (now, directory) = (rig.files(), rig.open());
-        let differing = now.iter().filter(|(name, bytes)| before.get(*name) != Some(*bytes));
+        let (now, directory) = (stamps(&rig), rig.open());
+        let differing = now.iter().filter(|(name, stamp)| before.get(*name) != Some(*stamp));
         let (old, new): (Vec<_>, Vec<_>) = differing.partition(|(name, _)| before.contains_key(*name));
         assert!(old.iter().all(|(name, _)| name.starts_with("manifest")), "day {day} has changed a file");
-        let sent =
-            old.iter().chain(&new).map(|(_, bytes)| bytes.len()).sum::<usize>() as f64 / changed as f64;
+        let sent = old.iter().chain(&new).map(|(_, (len, _))| len).sum::<u64>() as f64 / changed as f64;
         assert!(has_full || sent <= 2.0, "day {day} has stored {sent} times its changes");
         worst = worst.max(if has_full { 0.0 } else { sent });
         let manifest = directory.manifest();
