@@ -2,10 +2,11 @@
 
 use anyhow::{Result, ensure};
 use blkrepl_api::size::bytes;
-use blkrepl_api::snapshots::{Origin, PointKind};
+use blkrepl_api::snapshots::{Origin, PointKind, PointView};
 use blkrepl_api::{RefusalKind, StatusView, request};
+use blkrepl_core::zeroes::is_zero;
 use blkrepl_host::console;
-use blkrepl_transfer::{NewVolume, VolumeWriter, is_blank, points_of};
+use blkrepl_transfer::{NewVolume, PointReader, Run, VolumeWriter, is_blank, points_of};
 
 use super::super::description;
 use super::{Part, Restore, advised, counter};
@@ -37,17 +38,34 @@ impl Restore<'_> {
 
     /// What a schedule has kept of the empty volume would pass for a point to return to.
     fn delete_blank_snapshots(&self, volume: &str) -> Result<()> {
-        for point in points_of(self.invocation, volume)?.points {
+        let all = points_of(self.invocation, volume)?.points;
+        let newest = all.iter().rfind(|point| point.origin == Origin::Schedule).map(|point| point.id);
+        for point in all {
             let is_scheduled =
                 (point.origin, point.kind) == (Origin::Schedule, PointKind::Snapshot) && !point.is_pinned;
-            if is_scheduled
-                && is_blank(self.invocation, &format!("{volume}@{}", point.name), point.size, self.interrupt)?
-            {
-                let (volumes, name) = (vec![volume.into()], point.name);
-                self.invocation.ask(&request::SnapshotDelete { volumes, name, ..Default::default() })?;
+            if is_scheduled && !self.has_data(volume, &point)? {
+                // By the bookmark, the schedule knows that this period is done.
+                let (volumes, name, keep_bookmark) =
+                    (vec![volume.into()], point.name, Some(point.id) == newest);
+                self.invocation.ask(&request::SnapshotDelete {
+                    volumes,
+                    name,
+                    keep_bookmark,
+                    ..Default::default()
+                })?;
             }
         }
         Ok(())
+    }
+
+    fn has_data(&self, volume: &str, snapshot: &PointView) -> Result<bool> {
+        let mut reader = PointReader::open(self.invocation, volume, snapshot, None, self.interrupt)?;
+        while let Some(run) = reader.next_run()? {
+            if matches!(run, Run::Data { data, .. } if !is_zero(&data)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// True if the volume exists, and is empty or unfinished. Fails if it has data that is not this backup's.
