@@ -63,7 +63,8 @@ first_boot() {
     within 180 grep -q 'waits for LVM on n1' /root/old.log
     kill $!
     rm /run/hold
-    blkrepl volume create old --size 4MiB
+    # The last request of the killed command may still succeed.
+    blkrepl volume create old --size 4MiB --if-missing
     within 180 has_one vg1 old
     rm /usr/local/sbin/lvm
 
