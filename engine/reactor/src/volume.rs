@@ -168,12 +168,12 @@ impl<C: Core> Volume<C> {
         let quiet = if self.clients.any_waiting() { 0 } else { quiet };
         let has_rested = std::mem::replace(&mut self.rests, self.core.is_idle());
         if has_rested && !self.rests && !woken {
-            self.woke = now;
-        }
-        let awake = self.woke.after(WAKING_TIME);
-        if awake <= now || self.rests || self.board.urgent {
+            // The request is submitted first. A decisive change of the status follows in the next turn.
+            (self.woke, self.board.at, self.board.touched) = (now, now, true);
+        } else {
             self.publish(now, self.rests);
         }
+        let awake = self.woke.after(WAKING_TIME);
         let (of_core, others) = (self.core.poll_deadline(), self.other_deadline());
         self.due = Nanos::earlier(of_core, others).map(|due| due.max(awake));
         if mutated(Mutation::R27) {
