@@ -29,6 +29,7 @@ impl<S: Site, L: Link> Session<'_, S, L> {
     /// Runs errands until the source says whether a pass is due, and returns that.
     pub(crate) async fn run_errands(&mut self) -> Result<bool> {
         let mut open: Option<(usize, S::Volume)> = None;
+        let mut kept: Option<((usize, PointId), S::Volume)> = None;
         loop {
             let message = self.receive().await?;
             let (volume, start, count) = match message {
@@ -59,11 +60,13 @@ impl<S: Site, L: Link> Session<'_, S, L> {
                     self.link.send(Message::Zeroes { volume, start, count }).await?;
                 }
                 _ => {
-                    let mut kept = match safer_point(&record) {
-                        Some(point) => self.site.open(volume, Access::Point(point)).await.ok(),
-                        None => None,
-                    };
-                    let (runs, bytes) = read_readable(kept.as_mut().unwrap_or(reader), &[blocks]).await?;
+                    let wanted = safer_point(&record).map(|point| (volume, point));
+                    kept.take_if(|(of, _)| Some(*of) != wanted);
+                    if let (None, Some((_, point))) = (&kept, wanted) {
+                        kept = wanted.zip(self.site.open(volume, Access::Point(point)).await.ok());
+                    }
+                    let reader = kept.as_mut().map_or(reader, |(_, kept)| kept);
+                    let (runs, bytes) = read_readable(reader, &[blocks]).await?;
                     let data =
                         if runs.is_empty() { Message::Rest } else { Message::Data { volume, runs, bytes } };
                     self.link.send(data).await?;

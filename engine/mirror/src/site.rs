@@ -113,7 +113,7 @@ pub trait Volume {
 pub enum Access {
     /// It reads the live volume.
     Live,
-    /// It reads a transient point.
+    /// It reads a point that has its content.
     Point(PointId),
     /// It reads and writes a standby's live volume, for as long as the session with this number is current [P20].
     Standby(u64),
