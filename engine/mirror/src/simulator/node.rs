@@ -311,11 +311,20 @@ impl Site for Node {
 impl Connection {
     async fn request<R>(&self, effect: impl FnOnce(&mut Model) -> Option<R>) -> Result<R> {
         let served = |world: &mut World| {
+            let far = world.sites[1 - self.node.site].record();
+            let pass = far.and_then(|far| Some(far.position.as_ref()?.pass?.point));
             let cluster = &mut world.sites[self.node.site];
             let volume = &mut cluster.volumes[self.volume];
             // Not covered: a source that is set back into the middle of a loose pass.
-            let is_in_pass =
-                |image: &Model| volume.points.last().is_some_and(|at| image.find(at.id).is_some());
+            let is_in_pass = |image: &Model| {
+                volume
+                    .points
+                    .last()
+                    .map(|at| at.id)
+                    .into_iter()
+                    .chain(pass)
+                    .any(|id| image.find(id).is_some())
+            };
             cluster.image.take_if(|(_, image)| {
                 self.access == Access::Live && image.get(self.volume).is_some_and(is_in_pass)
             });
