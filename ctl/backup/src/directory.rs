@@ -416,32 +416,21 @@ pub(crate) fn take_lock(
     lock: fn(&File) -> Result<(), TryLockError>,
     interrupt: &Interrupt,
 ) -> Result<File> {
-    wait_for_lock(path, || lock(&file), interrupt)?;
-    let id = |found: io::Result<fs::Metadata>| found.ok().map(|it| (it.dev(), it.ino()));
-    ensure!(
-        id(file.metadata()).is_some_and(|own| id(fs::metadata(path.join(LOCK))) == Some(own)),
-        "{} was unmounted or emptied during the wait for its lock; mount it, or try again",
-        path.display()
-    );
-    Ok(file)
-}
-
-fn wait_for_lock(
-    dir: &Path,
-    attempt: impl Fn() -> Result<(), TryLockError>,
-    interrupt: &Interrupt,
-) -> Result<()> {
-    let (mut progress, dir) = (ProgressLine::default(), dir.display());
-    loop {
-        match attempt() {
-            Ok(()) => return Ok(()),
-            Err(TryLockError::Error(error)) => return Err(error).context(format!("cannot lock {dir}")),
-            Err(TryLockError::WouldBlock) => {}
+    let (mut progress, dir) = (ProgressLine::default(), path.display());
+    while let Err(error) = lock(&file) {
+        if let TryLockError::Error(error) = error {
+            return Err(error).context(format!("cannot lock {dir}"));
         }
         progress.tell(&format!("waiting for another backup, check or restore that uses {dir}"));
         go_on(interrupt)?;
         std::thread::sleep(LOCK_INTERVAL);
     }
+    let id = |found: io::Result<fs::Metadata>| found.ok().map(|it| (it.dev(), it.ino()));
+    ensure!(
+        id(file.metadata()).is_some_and(|own| id(fs::metadata(path.join(LOCK))) == Some(own)),
+        "{dir} was unmounted or emptied during the wait for its lock; mount it, or try again"
+    );
+    Ok(file)
 }
 
 /// The manifest, if there is one, and whether its two files are equal.
