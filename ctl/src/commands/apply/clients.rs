@@ -7,7 +7,7 @@ use std::path::Path;
 use blkrepl_api::VolumeSpec;
 use blkrepl_api::events::wall_ms;
 use blkrepl_api::request::{ClientAdd, ClientRemove, VolumeSet};
-use blkrepl_api::security::Access;
+use blkrepl_api::security::{Access, ClientRole};
 
 use super::draft::Draft;
 use super::step::Step;
@@ -78,6 +78,40 @@ pub(super) fn plan(draft: &mut Draft<'_>) {
                 spec: VolumeSpec { allow: Some(allow), ..Default::default() },
             };
             draft.plan.steps.push(Step::Change(request.into()));
+        }
+    }
+}
+
+/// A volume that no `owns` names keeps its owner, because a provisioner creates volumes after the file was written.
+pub(super) fn give_volumes(draft: &mut Draft<'_>) {
+    let now = draft.present.setup.clients.iter();
+    let mut owners =
+        BTreeMap::from_iter(now.flat_map(|(name, it)| it.owns.iter().map(move |one| (one, name))));
+    let mut named = BTreeMap::new();
+    for (name, client) in &draft.wanted.clients {
+        let path = ["client", name, "owns"];
+        if !client.owns.is_empty() && draft.target.clients[name].role != Some(ClientRole::Provisioner) {
+            draft.places.wrong(&path, "only a client with the role provisioner owns volumes");
+        }
+        for volume in &client.owns {
+            draft.need_volume(&path, volume);
+            if let Some(other) = named.insert(volume, name) {
+                draft.places.wrong(&path, format!("{other} owns {volume} too; a volume has one owner"));
+            }
+            if owners.insert(volume, name) != Some(name) {
+                let spec = VolumeSpec { owner: Some(name.clone()), ..VolumeSpec::default() };
+                draft.step(Step::Change(VolumeSet { volume: volume.clone(), spec }.into()));
+            }
+        }
+    }
+    for (volume, owner) in owners.into_iter().filter(|(volume, _)| draft.target.volumes.contains_key(*volume))
+    {
+        for (name, client) in &mut draft.target.clients {
+            if name == owner {
+                client.owns.insert(volume.clone());
+            } else {
+                client.owns.remove(volume);
+            }
         }
     }
 }

@@ -22,6 +22,7 @@ mod step;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod zones;
 
 use std::path::PathBuf;
 

@@ -5,7 +5,7 @@ use blkrepl_api::Refusal;
 use super::draft::{Draft, Options, Plan};
 use super::model::Model;
 use super::report::Report;
-use super::{backups, clients, mirrors, notify, pools, risks, schedules, services, volumes};
+use super::{backups, clients, mirrors, notify, pools, risks, schedules, services, volumes, zones};
 use crate::commands::cluster_file::Setup;
 use crate::commands::cluster_file::places::Places;
 use crate::commands::cluster_file::present::Present;
@@ -31,10 +31,12 @@ impl Plan {
         draft.target.services = draft.merged("service", &now.services, &wanted.services);
         draft.target.clients = draft.merged("client", &now.clients, &wanted.clients);
         // The quick steps come before those that copy data. A volume is deleted only after its service has let it go.
+        zones::plan(&mut draft);
         pools::add(&mut draft);
         volumes::create(&mut draft);
         risks::plan(&mut draft);
         clients::plan(&mut draft);
+        clients::give_volumes(&mut draft);
         notify::plan(&mut draft);
         volumes::change(&mut draft);
         mirrors::check(&mut draft);

@@ -322,3 +322,21 @@ fn what_the_cluster_would_refuse_is_refused_beforehand() {
     }
     assert!(refusal(&present, "[service.db]\nvolume = 'db'", true).contains("no [volume.db]"));
 }
+
+#[test]
+fn zones_and_owners_are_exported_and_stay_unless_the_file_names_others() {
+    let bare = "[volume.a]\nsize = '1MiB'\n[client.p]\nrole = 'provisioner'\n";
+    let whole = format!("{bare}owns = ['a']\n[zones]\nn1 = 'east'");
+    assert_eq!(steps(&cluster(bare), &whole, false), "node_set, volume_set a");
+    let present = cluster(&whole);
+    assert_eq!(setup(&print::text(&print::sections(&present.setup))), present.setup);
+    assert_eq!([bare, &whole].map(|file| steps(&present, file, true)), ["", ""]);
+    assert_eq!(steps(&present, "zones.n1 = 'none'\nzones.n2 = 'none'", false), "node_set");
+    for (file, words) in [
+        ("zones.n9 = 'a'", "no node is named"),
+        ("client.q.owns = 'a'", "role provisioner"),
+        ("client.p.owns = 'a'\nclient.q = { role = 'provisioner', owns = 'a' }", "one owner"),
+    ] {
+        assert!(plan(&present, file, false).is_err_and(|why| why.text.contains(words)), "{file}");
+    }
+}

@@ -31,6 +31,8 @@ pub(crate) const HIDDEN: &str = "(hidden)";
 /// Everything that a cluster file describes, by name.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Setup {
+    /// `[zones]`: the zone of each node.
+    pub(crate) zones: BTreeMap<String, String>,
     /// `[pool.NAME]`: the storage on each node.
     pub(crate) pools: BTreeMap<String, BTreeMap<String, Backing>>,
     /// The limits that are not the default, by the name of their pool.
@@ -125,6 +127,8 @@ pub(crate) struct Client {
     /// When its certificate expires, in seconds since 1970.
     pub(crate) expires: Option<u64>,
     pub(crate) role: Option<ClientRole>,
+    /// The volumes that it manages as a provisioner.
+    pub(crate) owns: BTreeSet<String>,
 }
 
 impl Default for Volume {
@@ -180,6 +184,7 @@ impl Withhold for Setup {
         let Self {
             services,
             notify,
+            zones: _,
             pools: _,
             pool_limits: _,
             volumes: _,

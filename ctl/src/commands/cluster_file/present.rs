@@ -51,7 +51,9 @@ impl Present {
         let clients = clients.into_iter().map(|mut view| {
             view.volumes.retain(|name, _| volumes.contains_key(name));
             let expires = view.certificate_ends.as_deref().and_then(parse_date);
-            (view.name, Client { volumes: view.volumes, expires, role: view.role })
+            let owned = status.volumes.iter().filter(|it| it.life.owner.as_ref() == Some(&view.name));
+            let owns = owned.map(|it| it.name.clone()).filter(|name| volumes.contains_key(name)).collect();
+            (view.name, Client { volumes: view.volumes, expires, role: view.role, owns })
         });
         let clients = clients.collect();
         let risks = status.health.iter().flat_map(|health| &health.accepted);
@@ -75,6 +77,11 @@ impl Present {
         let mirrors = status.mirrors.iter().map(|view| (view.name.clone(), mirror(view, &intent))).collect();
         let IntentView { pools, pool_limits, plans, notify, no_quorum, .. } = intent;
         let setup = Setup {
+            zones: status
+                .nodes
+                .iter()
+                .filter_map(|node| Some((node.name.clone(), node.zone.clone()?)))
+                .collect(),
             pools,
             pool_limits,
             volumes,

@@ -62,7 +62,11 @@ pub(crate) fn sections(setup: &Setup) -> Vec<Section> {
     let notify = setup.notify.iter().map(|one| Section { kind: "notify", name: None, body: notify(one) });
     let accepted = Section { kind: "accept", name: None, body: accepted(&setup.accepted) };
     let accepted = (!setup.accepted.is_empty()).then_some(accepted);
-    pools
+    let zones = lines(setup.zones.iter().map(|(node, zone)| (toml_key(node), zone.as_str().into())));
+    let zones = (!zones.is_empty()).then_some(Section { kind: "zones", name: None, body: zones });
+    zones
+        .into_iter()
+        .chain(pools)
         .chain(volumes)
         .chain(services)
         .chain(schedules)
@@ -191,9 +195,16 @@ fn client(client: &Client) -> String {
         Access::ReadOnly => format!("{volume}:ro"),
         Access::ReadWrite => volume.clone(),
     });
+    let owns = (!client.owns.is_empty()).then(|| ("owns", Vec::from_iter(client.owns.clone()).into()));
     let role = client.role.map(|role| ("role", word(role).into()));
     let expires = client.expires.map(|seconds| ("expires", date(seconds).into()));
-    lines([("volumes", Value::from(volumes.collect::<Vec<_>>()))].into_iter().chain(expires).chain(role))
+    lines(
+        [("volumes", Value::from(volumes.collect::<Vec<_>>()))]
+            .into_iter()
+            .chain(expires)
+            .chain(role)
+            .chain(owns),
+    )
 }
 
 fn notify(settings: &Settings) -> String {

@@ -36,6 +36,9 @@ use crate::commands::service;
 /// Longest file, in bytes. The largest cluster that the limits allow needs less.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
+const TABLES: &str = "a cluster file has [pool.NAME], [volume.NAME], [service.NAME], [schedule.VOLUME], \
+                      [backup.NAME], [mirror.NAME], [client.NAME], [zones], [notify], [health] and [accept]";
+
 /// A table of the file with the positions of its parts.
 type Part<'a> = Spanned<DeValue<'a>>;
 
@@ -82,16 +85,13 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<(Setup, Places), Refusal
             "volume" => setup.volumes = named(&mut places, kind, part, volume),
             "service" => setup.services = named(&mut places, kind, part, service),
             "schedule" => setup.schedules = named(&mut places, kind, part, schedule),
-"backup" => setup.plans = named(&mut places, kind, part, plan),
-"mirror" => setup.mirrors = named(&mut places, kind, part, mirror),
-"health" => setup.requires_backups = by_keys(&mut places, &[kind], part, health).flatten(),
+            "backup" => setup.plans = named(&mut places, kind, part, plan),
+            "mirror" => setup.mirrors = named(&mut places, kind, part, mirror),
+            "health" => setup.requires_backups = by_keys(&mut places, &[kind], part, health).flatten(),
             "client" => setup.clients = named(&mut places, kind, part, client),
             "notify" => setup.notify = notify(&mut places, part),
-            _ => places.wrong(
-                &[kind],
-                "a cluster file has [pool.NAME], [volume.NAME], [service.NAME], [schedule.VOLUME], [backup.NAME], \
-                 [mirror.NAME], [client.NAME], [notify], [health] and [accept]",
-            ),
+            "zones" => setup.zones = by_keys(&mut places, &[kind], part, zone).unwrap_or_default(),
+            _ => places.wrong(&[kind], TABLES),
         }
     }
     places.check().map(|()| (setup, places))
@@ -244,6 +244,12 @@ fn pool(
     )
 }
 
+fn zone(zones: &mut BTreeMap<String, String>, node: &str, value: &Value) -> anyhow::Result<()> {
+    check_name(&text(value))?;
+    zones.insert(node.into(), text(value));
+    Ok(())
+}
+
 fn accept(
     risks: &mut BTreeSet<(FindingKind, Option<String>)>,
     key: &str,
@@ -387,7 +393,8 @@ fn client(places: &mut Places, path: &[&str], part: Part<'_>) -> Option<Client> 
                 client.expires = Some(date.context("write a date in UTC, such as \"2030-01-31\"")?);
             }
             "role" => client.role = Some(parse_role(&text(value))?),
-            _ => bail!(unknown(["volumes", "expires", "role"])),
+            "owns" => client.owns = names(value)?.into_iter().collect(),
+            _ => bail!(unknown(["volumes", "expires", "role", "owns"])),
         }
         Ok(())
     })
