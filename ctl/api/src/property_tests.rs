@@ -284,7 +284,8 @@ prop_compose! {
         missing in vec(missing(), 0..2),
         (on, authority, digest) in any::<(bool, Option<String>, Option<String>)>(),
     ) -> StatusView {
-        let tls = security::TlsView { on, next_authority: digest.clone(), authority, digest, checks_local_users: on };
+        let tls = security::TlsView { on, next_authority: digest.clone(), authority, digest, checks_local_users: on,
+            ending_clients: Vec::new() };
         StatusView { cluster, asked, leader, feature_level, tls, nodes, volumes, services: Vec::new(), missing,
             requires_backups: false, hosts: Vec::new(), lease_ms: Some(1500),
             health: None, maintenance: None, mirrors: Vec::new() }

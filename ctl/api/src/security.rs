@@ -29,6 +29,9 @@ pub struct TlsView {
     /// Without a certificate, only chosen users of a node's own machine are served.
     #[serde(default)]
     pub checks_local_users: bool,
+    /// The hosts and provisioners whose certificate is of a replaced authority, or ends within 14 days.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ending_clients: Vec<String>,
 }
 
 /// A join token that is still valid. Its secret is stored nowhere.

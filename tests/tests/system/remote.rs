@@ -227,3 +227,18 @@ fn machines_are_admitted_by_their_keys_and_commands_and_heartbeats_outlive_a_nod
         Ok(())
     });
 }
+
+#[test]
+fn health_warns_before_the_certificate_of_a_host_ends() {
+    with_fleet("ending_certificate", |fleet| {
+        set_up(fleet, &["n1"])?;
+        for (days, warns) in [(13, true), (15, false)] {
+            let dir = fleet.home(&format!("host{days}"));
+            fleet
+                .json("n1", &format!("client add host --replace --valid {days}d --dir {}", dir.display()))?;
+            let said = fleet.typed("n1", "health")?.stdout;
+            ensure!(said.contains("the certificate of host ends soon") == warns, "{said}");
+        }
+        Ok(())
+    });
+}

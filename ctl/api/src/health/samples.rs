@@ -110,6 +110,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             status.hosts =
                 vec![HostView { name: volume.attached.insert("web1".into()).clone(), silent_s: Some(9) }];
         }
+        K::ClientCertificate => status.tls.ending_clients.push("web1".into()),
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
         K::NoSentry => nodes[0].lacks_sentry = true,
         K::Unfinished => {

@@ -86,7 +86,7 @@ pub(crate) async fn of_asker(ops: &Arc<Operations>, names: Option<&[String]>) ->
     let own =
         state.volumes.values().filter(|it| asker::sees(it) && names.is_none_or(|all| all.contains(&it.name)));
     let mut view = partial_status(ops, &Vec::from_iter(own.map(|volume| volume.id))).await;
-    (view.services, view.mirrors) = Default::default();
+    (view.services, view.mirrors, view.tls.ending_clients) = Default::default();
     if names.is_none() {
         view.hosts = ops.heartbeats.view(&state);
     }

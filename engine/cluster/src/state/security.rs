@@ -186,6 +186,16 @@ impl Security {
         behind.map(|(name, _)| name.as_str())
     }
 
+    /// The clients that run unattended, and whose certificate is of an earlier authority, or ends within 14 days.
+    pub fn ending_clients(&self, now: u64) -> impl Iterator<Item = &String> {
+        let is_ending = move |client: &ClientRecord| {
+            matches!(client.role, Some(ClientRole::Host | ClientRole::Provisioner))
+                && (client.signed_by != self.signer()
+                    || client.has_expired(now.saturating_add(14 * 24 * 3600)))
+        };
+        self.clients.iter().filter(move |(_, client)| is_ending(client)).map(|(name, _)| name)
+    }
+
     /// The names of the clients with the role [`ClientRole::Host`].
     pub fn hosts(&self) -> impl Iterator<Item = &String> {
         self.clients.iter().filter(|(_, client)| client.role == Some(ClientRole::Host)).map(|(name, _)| name)

@@ -61,6 +61,7 @@ impl Gathered<'_> {
                 on: security.required,
                 authority: Some(security.authority.to_string()),
                 next_authority: security.next.map(|next| next.to_string()),
+                ending_clients: security.ending_clients(self.now).cloned().collect(),
                 ..TlsView::default()
             }),
             nodes: self.state.nodes.values().map(|n| self.node(n)).collect(),
