@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use blkrepl_api::remote::Folder;
 use blkrepl_api::snapshots::{PointId, PointView};
 use blkrepl_api::{Admin, Refusal, RefusalKind, StatusView};
 use blkrepl_cluster::fill::EXPORT_MARK;
@@ -80,6 +81,7 @@ impl<'a> Link<'a> {
         mut work: impl FnMut(Connection<'_>) -> Result<T, NbdError>,
     ) -> Result<T> {
         let (mut troubled, mut progress) = (None, ProgressLine::default());
+        let mut barred: Option<Instant> = None;
         loop {
             go_on(self.interrupt)?;
             let is_new = self.client.is_none();
@@ -97,12 +99,16 @@ impl<'a> Link<'a> {
                 Err(error) => error,
             };
             go_on(self.interrupt)?;
-            if let Ok(status) = self.admin.partial_status(&[&self.volume]) {
-                self.learn(&status)?;
-            }
+            let status = self.admin.partial_status(&[&self.volume]).ok();
+            status.iter().try_for_each(|status| self.learn(status))?;
+            let is_barred = status.is_some_and(|status| self.is_barred(&status, &error));
+            barred = is_barred.then(|| barred.unwrap_or_else(Instant::now));
             self.check_points()?;
             let waited = troubled.get_or_insert_with(Instant::now).elapsed();
-            if !may_pass(&error) || waited > PRIMARY_TIMEOUT {
+            if !may_pass(&error)
+                || waited > PRIMARY_TIMEOUT
+                || barred.is_some_and(|since| since.elapsed() > SEARCH_DELAY)
+            {
                 let verb = if matches!(self.role, Role::Writes { .. }) { "write" } else { "read" };
                 bail!("cannot {verb} {}: {error}", self.export.split(EXPORT_MARK).next().unwrap_or_default());
             }
@@ -111,6 +117,13 @@ impl<'a> Link<'a> {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    /// True if the primary serves, and yet refuses a reader with a certificate of its own.
+    fn is_barred(&self, status: &StatusView, error: &NbdError) -> bool {
+        matches!((&self.role, error), (Role::Reads { .. }, NbdError::Refused { .. }))
+            && Folder::of(&self.admin.socket).is_some()
+            && status.volume(&self.volume).is_some_and(|volume| volume.serving)
     }
 
     /// The bytes of an export of this `size` that are no holes. Stops counting at `enough`.

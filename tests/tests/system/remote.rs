@@ -242,3 +242,12 @@ fn health_warns_before_the_certificate_of_a_host_ends() {
         Ok(())
     });
 }
+
+#[test]
+fn a_viewer_that_may_not_read_does_not_wait_for_another_primary() {
+    with_fleet("viewer_sends", |fleet| {
+        set_up(fleet, &["n1"])?;
+        fleet.json("n1", "snapshot create db@a")?;
+        refused(&typed(fleet, "viewer", "snapshot send db@a")?, &["cannot read db@a", "may use no volume"])
+    });
+}
