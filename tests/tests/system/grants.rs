@@ -7,7 +7,10 @@ use blkrepl_tests::client::{Link, Request};
 use blkrepl_tests::cluster::FAILOVER_LIMIT;
 use blkrepl_tests::fleet::{Fleet, with_fleet};
 use blkrepl_tests::proc::refused;
+use blkrepl_tests::proxy::{Blow, Condition, Proxy, Traffic};
 use blkrepl_tests::verify::connect_any;
+use blkrepl_tests::wait::wait_for;
+use blkrepl_tests::{Cluster, ClusterOptions, scenario};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -107,4 +110,58 @@ fn r37_a_write_that_waits_in_a_frozen_primary_never_lands_after_the_move() {
         ensure!(connect_any(&[uri(fleet, "n1", "b")], LIMIT)?.read(0, 4096)? == seen, "the write has landed");
         fleet.compare_volume("db", "n1", "n2")
     });
+}
+
+#[test]
+fn r37_a_primary_whose_node_lags_does_not_admit_the_former_holder() -> Result<()> {
+    let options =
+        ClusterOptions { witness: false, lease_ms: Some(20_000), ..ClusterOptions::plain(1 << 20, 3) };
+    let mut proxies = Vec::new();
+    let cluster = Cluster::prepare_wired(options.listed(), |plans| {
+        let all = Vec::from_iter(plans.iter().map(|plan| (plan.id, plan.name.clone())));
+        for plan in plans {
+            let peer =
+                Proxy::start("peer", Traffic::Peer, ([127, 0, 0, 1], 0).into(), plan.peer_listen(), 1)?;
+            plan.peer_at = Some(proxies.push_mut(peer).at());
+            for (id, from) in all.iter().filter(|(id, _)| *id != plan.id) {
+                let (ends, at) = (format!("{from} {}", plan.name), ([127, 0, 0, 1], 0).into());
+                let proxy = Proxy::start(&ends, Traffic::Control, at, plan.control_listen(), 1)?;
+                plan.control_at.insert(*id, proxies.push_mut(proxy).at());
+            }
+        }
+        Ok(())
+    })?;
+    scenario(
+        "grants_lagging",
+        || Ok(cluster),
+        |cluster| {
+            cluster.start_all()?;
+            cluster.must("move vol0 --to n1")?;
+            cluster.must("volume grant vol0 --to n1")?;
+            let (at, lagging) = if cluster.must("status")?["leader"] == "n2" { (2, "n3") } else { (1, "n2") };
+            let targets = cluster.targets()?;
+            let mut holder = connect_any(&targets, LIMIT)?;
+            holder.write(0, &[1; 4096])?;
+            // This makes the node catch up, so that it knows the attachment.
+            cluster.cli(lagging, &["export"])?.ok()?;
+            proxies
+                .iter()
+                .filter(|it| it.name().contains(lagging))
+                .for_each(|it| it.set(Condition::black_hole()));
+            cluster.cli("n1", &["volume", "grant", "vol0", "--to", "192.0.2.1", "--from", "n1"])?.ok()?;
+            std::thread::scope(|scope| {
+                scope.spawn(|| cluster.cli("n1", &["move", "vol0", "--to", lagging]));
+                wait_for("the move", LIMIT, || {
+                    is_refused(&targets[0], &format!("{lagging} is: connect there"))
+                })?;
+                // Each new session between replicas begins with the newest config.
+                proxies.iter().filter(|it| it.name() == "peer").for_each(|it| it.strike(Blow::Reset));
+                let seen = wait_for("the refusal", LIMIT, || is_refused(&targets[at], "lags behind"));
+                proxies.iter().for_each(|proxy| proxy.heal(true));
+                seen
+            })?;
+            wait_for("the grant", LIMIT, || is_refused(&targets[at], "granted to 192.0.2.1"))
+        },
+    );
+    Ok(())
 }

@@ -27,6 +27,16 @@ use_volume
 within 60 says db blkrepl complete -- unmap d
 within 60 says n1 blkrepl complete -- detach db --client ''
 
+# The unit of a host gets through its sandbox, and enters the nodes that its folder lacks.
+blkrepl client add web1 --role host --dir /etc/blkrepl/host
+sed -i /^n2/d /etc/blkrepl/host/nodes
+silent_hosts() { blkrepl status --json | jq -e "[.hosts[] | select(.silent_s)] | length == $1"; }
+within 60 silent_hosts 1
+systemctl start blkrepl-host
+within 60 silent_hosts 0
+grep ^n2 /etc/blkrepl/host/nodes
+rm -r /etc/blkrepl/host
+
 # While the volume is in use, nothing goes and nothing stops.
 ! dpkg -r blkrepl 2>/tmp/said || die "removed under a mounted volume"
 grep 'mounted at /mnt' /tmp/said
