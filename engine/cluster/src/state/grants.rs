@@ -16,6 +16,8 @@ use crate::refused::Refused;
 
 /// The most hosts that have a read-only grant of one volume.
 pub const READERS_MAX: usize = 1024;
+/// A client whose name is that of a node with this suffix counts as being on the machine of that node.
+pub const HOST_SUFFIX: &str = ".host";
 
 /// The hosts that a volume is granted to. It has writers or readers, never both.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -87,7 +87,17 @@ impl ClusterState {
             Some(_) => return None,
             None => volume.holder()?,
         };
-        Some(self.node_by_name(host)?.id)
+        self.node_of_host(host)
+    }
+
+    /// The node on the machine of a client host.
+    #[must_use]
+    pub fn node_of_host(&self, host: &str) -> Option<NodeId> {
+        Some(
+            self.node_by_name(host)
+                .or_else(|| self.node_by_name(host.strip_suffix(super::grants::HOST_SUFFIX)?))?
+                .id,
+        )
     }
 
     /// Among equally fit members, the one with the lowest rank becomes primary. Each volume has an order of its own, so

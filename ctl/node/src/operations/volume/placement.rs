@@ -164,8 +164,8 @@ impl Measured {
 /// The node on the machine of a client host, if there is one.
 fn node_near(state: &ClusterState, host: &str) -> Result<Option<NodeId>, Refusal> {
     check_level(state, Level::FLEET, "place a volume with --near")?;
-    let node = state.node_by_name(host).or_else(|| state.node_by_name(&named_host(state, host)));
-    state.check_host(host).map(|()| node.map(|node| node.id)).map_err(Into::into)
+    let node = state.node_of_host(host).or_else(|| state.node_of_host(&named_host(state, host)));
+    state.check_host(host).map(|()| node).map_err(Into::into)
 }
 
 fn data_nodes(state: &ClusterState) -> impl Iterator<Item = NodeId> {
