@@ -35,7 +35,7 @@ pub(crate) struct JoinArgs {
     /// can see a command line.
     #[arg(long, value_name = "FILE", value_parser = path(), conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// The file of `blkrepl node key`, for a token of `blkrepl node add --public-key`.
+    /// The file of `blkrepl node key`, for a token that was made with --public-key.
     #[arg(long, value_name = "FILE", value_parser = path())]
     key: Option<PathBuf>,
     /// IP address or host name of this machine, without a port. Other machines reach the node there. A node that
@@ -99,10 +99,8 @@ impl JoinArgs {
             _ if self.services && token.kind == NodeKind::Witness => {
                 wrong("--services is for a data node, and this token is for a witness\n")
             }
-            Some(_) if key.is_some() => wrong("--key is for a new node\n"),
-            Some(starts) => {
-                extras.around(&self.config, || setup::rejoin(&token, starts, &site, self.compare))?
-            }
+            Some(starts) => extras
+                .around(&self.config, || setup::rejoin(&token, starts, &site, self.compare, key.as_ref()))?,
             None if self.listen.is_none() => wrong("a new node needs its address: --listen <ADDRESS>\n"),
             None if self.compare => wrong("--compare is for a token of `blkrepl node rejoin`\n"),
             None => extras.around(&self.config, || setup::join(&token, &site, key.as_ref()))?,

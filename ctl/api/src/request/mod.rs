@@ -263,7 +263,7 @@ requests! {
     VolumeGrant { volume, to, from, read_only, also, release, off } -> Done, Change, FullNode, Hosts;
     SetLease { ms } -> Done, Change, FullNode, Operators;
     NodeAdd { node, valid_s, witness, vote_only, public_key: _ } -> Invited, Change, FullNode, Local;
-    NodeRejoin { node, valid_s } -> Invited, Change, FullNode, Local;
+    NodeRejoin { node, valid_s, public_key: _ } -> Invited, Change, FullNode, Local;
     Tokens {} -> Vec<TokenView>, Inspect, AnyNode, Operators;
     TokenRevoke { node } -> Done, Change, FullNode, Operators;
     NodeRemove { node, lost, dry_run, discard_differing } -> Done, Change, FullNode, Operators;

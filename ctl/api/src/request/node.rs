@@ -45,6 +45,10 @@ pub struct NodeRejoin {
     #[arg(long = "valid", value_name = "TIME", value_parser = parse_period)]
     #[serde(default)]
     pub valid_s: Option<u64>,
+    /// Admit only the machine with this public key in PEM form.
+    #[arg(skip)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<String>,
 }
 
 /// List the join tokens that are still valid.

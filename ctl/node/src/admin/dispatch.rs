@@ -201,7 +201,7 @@ routes! { |r, cluster, ops, historian|
     VolumeGrant => grant::grant(ops, r).await,
     SetLease => lease::set_lease(cluster, r.ms).await,
     NodeAdd => join::add(ops, r).await,
-    NodeRejoin => join::rejoin(ops, &r.node, r.valid_s).await,
+    NodeRejoin => join::rejoin(ops, r).await,
     Tokens => Ok(join::tokens(&cluster.state())),
     TokenRevoke => join::revoke(cluster, &r.node).await,
     NodeRemove => remove::remove(ops, r).await,

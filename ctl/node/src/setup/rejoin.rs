@@ -27,7 +27,13 @@ const STAGE: &str = "rejoin.";
 ///
 /// # Errors
 /// The node runs here, or the config is another node's; the cluster does not answer, or refuses.
-pub fn rejoin(token: &Token, starts: u64, site: &Site<'_>, compare: bool) -> anyhow::Result<SetUp> {
+pub fn rejoin(
+    token: &Token,
+    starts: u64,
+    site: &Site<'_>,
+    compare: bool,
+    key: Option<&blkrepl_tls::Key>,
+) -> anyhow::Result<SetUp> {
     let file = site.config.display();
     let new = match (site.config.exists(), site.listen) {
         (true, _) => None,
@@ -63,6 +69,7 @@ pub fn rejoin(token: &Token, starts: u64, site: &Site<'_>, compare: bool) -> any
         Err(ControlError::Exists(_)) => join::store_of(&stage, config.id, token.cluster),
         made => made,
     }?;
+    key.iter().try_for_each(|key| Files::of(&stage).set_key(key))?;
     if let Err(refusal) = ask(token, &config, store, &Files::of(&stage))? {
         remove_stage(&stage).with_context(|| format!("cannot remove {}", stage.display()))?;
         bail!("{refusal}");

@@ -1,8 +1,12 @@
 //! `blkrepl node rejoin`.
 
+use std::path::PathBuf;
+
 use blkrepl_api::request;
+use blkrepl_host::args::path;
 use clap::Args;
 
+use crate::commands::key::read_public;
 use crate::help::examples;
 use crate::run::Invocation;
 
@@ -18,11 +22,15 @@ use crate::run::Invocation;
 pub(crate) struct NodeRejoinArgs {
     #[command(flatten)]
     request: request::NodeRejoin,
+    /// Admit only the machine with this public key, which `blkrepl node key` prints. The token is then no secret.
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    public_key: Option<PathBuf>,
 }
 
 impl NodeRejoinArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
-        let invited = invocation.ask(&self.request)?;
+        let public_key = self.public_key.as_deref().map(read_public).transpose()?;
+        let invited = invocation.ask(&request::NodeRejoin { public_key, ..self.request.clone() })?;
         invocation.print(&invited, || invited.token.clone())
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use blkrepl_api::events::EventKind;
-use blkrepl_api::request::NodeAdd;
+use blkrepl_api::request::{NodeAdd, NodeRejoin};
 use blkrepl_api::security::TokenView;
 use blkrepl_api::{Done, Invited, Refusal, RefusalKind};
 use blkrepl_cluster::{ClusterOp, ClusterState, Level, NodeKind, NodeRecord};
@@ -52,13 +52,7 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &NodeAdd) -> Result<Invi
     ops.cluster.check_quorum().await?;
     let kind = if witness || vote_only { NodeKind::Witness } else { NodeKind::Data };
     let (secret, now) = (random_id().map_err(Refusal::failed)?, wall_seconds());
-    let (mut key, expires) = (key_of(secret), now + valid_s);
-    if let Some(pem) = public_key {
-        check_level(&*security::secured(ops).await?, Level::FLEET, "admit a node by its key")?;
-        let public = PublicKey::from_pem(pem).map_err(Refusal::invalid)?.fingerprint();
-        security::check_key_unused(&state, public, name)?;
-        key = bound_key_of(secret, public);
-    }
+    let (key, expires) = (invitation_key(ops, name, secret, public_key.as_deref()).await?, now + valid_s);
     ops.cluster
         .submit(ClusterOp::Invite { name: name.to_owned(), kind, key, now, expires, vote_only })
         .await?;
@@ -66,11 +60,8 @@ pub(crate) async fn add(ops: &Arc<Operations>, request: &NodeAdd) -> Result<Invi
 }
 
 /// Issues the token with which a known node rejoins the cluster under its name, with a new store.
-pub(crate) async fn rejoin(
-    ops: &Arc<Operations>,
-    name: &str,
-    valid_s: Option<u64>,
-) -> Result<Invited, Refusal> {
+pub(crate) async fn rejoin(ops: &Arc<Operations>, request: &NodeRejoin) -> Result<Invited, Refusal> {
+    let NodeRejoin { node: ref name, valid_s, ref public_key } = *request;
     let (valid_s, state) = (validity(valid_s)?, ops.state());
     let id = find_node(&state, name)?;
     check_level(&state, Level::REJOINING, "let a node rejoin")?;
@@ -81,10 +72,24 @@ pub(crate) async fn rejoin(
     }
     ops.cluster.check_quorum().await?;
     let secret = random_id().map_err(Refusal::failed)?;
-    ops.cluster
-        .submit(ClusterOp::InviteAgain { node: id, key: key_of(secret), expires: wall_seconds() + valid_s })
-        .await?;
-    invited(ops, name, secret, key_of(secret), valid_s)
+    let key = invitation_key(ops, name, secret, public_key.as_deref()).await?;
+    ops.cluster.submit(ClusterOp::InviteAgain { node: id, key, expires: wall_seconds() + valid_s }).await?;
+    invited(ops, name, secret, key, valid_s)
+}
+
+/// What the cluster keeps of a token's secret. With a public key, only its holder can use the token.
+async fn invitation_key(
+    ops: &Arc<Operations>,
+    name: &str,
+    secret: u128,
+    pem: Option<&str>,
+) -> Result<u128, Refusal> {
+    let Some(pem) = pem else { return Ok(key_of(secret)) };
+    let state = security::secured(ops).await?;
+    check_level(&state, Level::FLEET, "admit a node by its key")?;
+    let public = PublicKey::from_pem(pem).map_err(Refusal::invalid)?.fingerprint();
+    security::check_key_unused(&state, public, name)?;
+    Ok(bound_key_of(secret, public))
 }
 
 /// The token of an invitation that was just made.
