@@ -14,7 +14,7 @@
 //!                           the types of one topic each, and their texts
 //! spec, differences         the description of a volume; how something that exists differs from its description
 //! protection, backups       a volume's snapshots and its backups, as part of a status
-//! hosts                     which hosts send their heartbeat
+//! hosts, heartbeat          which hosts send their heartbeat; sends it
 //! changes                   the stream of `volume watch`
 //! plans                     backup plans
 //! intent                    what operators have asked for, beyond what the status shows
@@ -48,6 +48,7 @@ mod findings;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 pub mod health;
+pub mod heartbeat;
 pub mod history;
 pub mod hosts;
 pub mod intent;

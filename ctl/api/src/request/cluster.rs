@@ -58,6 +58,23 @@ pub struct Greeting {
 #[serde(deny_unknown_fields)]
 pub struct Heartbeat {}
 
+/// Which hosts the asked node misses. It calls no other node, so a driver may ask several times a second.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct QuietHosts {}
+
+/// The reply to [`QuietHosts`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct HeardHosts {
+    /// The asked node holds a lease.
+    pub has_quorum: bool,
+    /// It is the Raft leader.
+    pub leads: bool,
+    /// The milliseconds since each host's last heartbeat has reached the leader. Empty on other nodes.
+    pub quiet_ms: BTreeMap<String, u64>,
+}
+
 /// All services.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -180,6 +180,7 @@ requests! {
     PartialStatus { volumes: _ } -> StatusView, Look(InStatus), AnyNode, Hosts;
     Hello {} -> Greeting, Look(Nowhere), AnyNode, Hosts;
     Heartbeat {} -> bool, Look(Nowhere), FullNode, Hosts;
+    QuietHosts {} -> HeardHosts, Look(Nowhere), FullNode, Operators;
     Services {} -> Vec<ServiceView>, Look(InServices), AnyNode, Operators;
     Why { volume, node } -> WhyView, Look(Nowhere), AnyNode, Operators;
     Doctor {} -> Survey, Inspect, FullNode, Operators;

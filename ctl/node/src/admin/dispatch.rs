@@ -123,6 +123,7 @@ routes! { |r, cluster, ops, historian|
     PartialStatus => Ok(of_names(ops, &r.volumes).await),
     Hello => Ok(greeting(cluster)),
     Heartbeat => hosts::beat(ops),
+    QuietHosts => Ok(hosts::heard(ops)),
     Services => services::list(cluster).await,
     Why => why::why(ops, &r.volume, r.node.as_deref()).await,
     Doctor => Ok(doctor::survey(ops).await),

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::Refusal;
 use blkrepl_api::hosts::{HEARTBEAT_INTERVAL, HostView, SILENT_AFTER_S};
+use blkrepl_api::request::HeardHosts;
 use blkrepl_cluster::ClusterState;
 use blkrepl_cluster::security::Security;
 
@@ -27,6 +28,8 @@ struct Table {
     fresh: BTreeSet<String>,
     /// The leader's last answer: the seconds for which each silent host was silent.
     silent: BTreeMap<String, u64>,
+    /// When that answer came.
+    answered: Option<Instant>,
     /// On the leader: when each host was heard, and when the leader has last listened.
     heard: BTreeMap<String, Instant>,
     listened: Option<Instant>,
@@ -53,15 +56,18 @@ impl Table {
         fresh: &BTreeSet<String>,
         now: Instant,
     ) -> BTreeMap<String, u64> {
-        let mut before = std::mem::take(&mut self.heard);
+        let (mut before, mut unknown) = (std::mem::take(&mut self.heard), now);
         if self.listened.replace(now).is_none_or(|then| now - then > GAP_MAX) {
             let since = |(name, seconds): (&String, &u64)| {
                 Some((name.clone(), now.checked_sub(Duration::from_secs(*seconds))?))
             };
             before = self.silent.iter().filter_map(since).collect();
+            // During a short election, the nodes keep what they hear. So that time counts.
+            unknown = self.answered.filter(|then| now - *then <= GAP_MAX).unwrap_or(now);
         }
-        let heard =
-            |name: &String| before.get(name).copied().filter(|_| !fresh.contains(name)).unwrap_or(now);
+        let heard = |name: &String| {
+            if fresh.contains(name) { now } else { before.get(name).copied().unwrap_or(unknown) }
+        };
         self.heard = all.map(|name| (name.clone(), heard(name))).collect();
         let ages = self.heard.iter().map(|(name, then)| (name, (now - *then).as_secs()));
         ages.filter(|(_, age)| *age >= SILENT_AFTER_S).map(|(name, age)| (name.clone(), age)).collect()
@@ -79,6 +85,16 @@ pub(crate) fn beat(ops: &Operations) -> Result<bool, Refusal> {
     Ok(ops.cluster.has_lease())
 }
 
+/// Answers the request `quiet_hosts`.
+pub(crate) fn heard(ops: &Operations) -> HeardHosts {
+    let (has_quorum, leads, table) = (ops.cluster.has_lease(), ops.cluster.leads(), lock(&ops.heartbeats.0));
+    let listens = leads && table.listened.is_some_and(|then| then.elapsed() <= GAP_MAX);
+    let age = |then: &Instant| u64::try_from(then.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let quiet_ms =
+        table.heard.iter().filter(|_| listens).map(|(name, then)| (name.clone(), age(then))).collect();
+    HeardHosts { has_quorum, leads, quiet_ms }
+}
+
 /// Passes the heartbeats on, until the task is dropped.
 pub(crate) async fn pass_on(ops: Arc<Operations>) {
     let (cluster, table) = (&ops.cluster, &ops.heartbeats.0);
@@ -88,7 +104,10 @@ pub(crate) async fn pass_on(ops: Arc<Operations>) {
         let Some(leader) = cluster.control.leader() else { continue };
         let hosts = std::mem::take(&mut lock(table).fresh);
         match cluster.call(leader, calls::Heartbeats { hosts: hosts.clone() }, HEARTBEAT_INTERVAL).await {
-            Ok(silent) => lock(table).silent = silent,
+            Ok(silent) => {
+                let table = &mut *lock(table);
+                (table.silent, table.answered) = (silent, Some(Instant::now()));
+            }
             Err(_) => lock(table).fresh.extend(hosts),
         }
     }
@@ -106,6 +125,17 @@ impl Handler<calls::Heartbeats> for Operations {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_short_election_counts_as_silence_and_a_long_one_does_not() {
+        let (all, start) = (["a".to_owned()], Instant::now());
+        for (elected, silent_from) in [(2, 6), (4, 10)] {
+            let mut table = Table { answered: Some(start), ..Table::default() };
+            let mut hear =
+                |second| table.hear(all.iter(), &BTreeSet::new(), start + Duration::from_secs(second));
+            assert_eq!((elected..20).find(|second| !hear(*second).is_empty()), Some(silent_from));
+        }
+    }
 
     #[test]
     fn a_leader_counts_only_the_silence_that_it_or_its_predecessor_has_heard() {

@@ -3,20 +3,13 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use blkrepl_api::client::AdminClient;
-use blkrepl_api::hosts::HEARTBEAT_INTERVAL;
-use blkrepl_api::request::Heartbeat;
-use blkrepl_api::{Refusal, RefusalKind};
+use blkrepl_api::{RefusalKind, heartbeat};
 use blkrepl_host::progress::ProgressLine;
 use clap::Args;
 
 use crate::help::examples;
 use crate::run::Invocation;
 
-/// After this time without an answer, another node is asked.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
-/// A node holds its answer back for about this long, to give it together with those of other hosts.
-const ANSWER_DELAY: Duration = Duration::from_millis(25);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Tell the cluster every second that this host runs.
@@ -32,7 +25,7 @@ impl HeartbeatArgs {
     pub(crate) fn run(&self, invocation: &Invocation) -> anyhow::Result<()> {
         let mut progress = ProgressLine::default();
         loop {
-            match beat(invocation) {
+            match heartbeat::beat(&invocation.socket) {
                 Ok(()) => progress.tell("the node has stopped, or has no quorum"),
                 Err(why) if matches!(why.kind, RefusalKind::Denied | RefusalKind::Invalid) => {
                     return Err(why.into());
@@ -40,19 +33,6 @@ impl HeartbeatArgs {
                 Err(why) => progress.tell(&why.text),
             }
             sleep(RETRY_INTERVAL);
-        }
-    }
-}
-
-/// Sends heartbeats to one node, as long as it can pass them on.
-fn beat(invocation: &Invocation) -> Result<(), Refusal> {
-    let mut client = AdminClient::connect(&invocation.socket, ANSWER_TIMEOUT)?;
-    loop {
-        client.send_with_kinds(&Heartbeat {}.into())?;
-        let Some(has_quorum) = client.receive::<bool>()? else { return Ok(()) };
-        sleep(HEARTBEAT_INTERVAL - ANSWER_DELAY);
-        if !has_quorum {
-            return Ok(());
         }
     }
 }
