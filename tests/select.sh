@@ -2,7 +2,7 @@
 #
 # The gate is every test that no slice has taken from it, so no test is in neither.
 
-slices=(tutorial guests mutants models seeds faults speed)
+slices=(tutorial guests mutants models seeds faults speed kubernetes)
 
 # What these tests make or run is no test: pictures, the archives of releases, and a part of another test.
 no_tests='binary(system) & test(/^(watching::pictures|stored::|runner::skips)/)'
@@ -23,6 +23,7 @@ declare -A taken=(
     [seeds]='test(=readme::the_demo_is_built_and_runs)'
     [faults]='none()'
     [speed]='test(/^checks::no_request_takes_more/) | binary(system) & test(/^placement::nine::/)'
+    [kubernetes]='binary(csi) - test(/^(chart::|specification::|kubernetes::the_tutorial)/)'
 )
 
 # The tests of the gate that a slice runs again, with its own settings.
@@ -35,6 +36,7 @@ declare -A again=(
         | kind(lib) & test(/random|propert|seeds_are_clean/)'
     [faults]='binary(system) & test(/^faults::nothing_is_lost/)'
     [speed]='none()'
+    [kubernetes]='none()'
 )
 
 # Each is the default of a variable: one that is set already wins.
@@ -92,10 +94,12 @@ packages_of_files() {
 
 changed_filter() {
     local test filter='binary(quick) | test(/^checks::(fmt|clippy|core_lints)$/) | test(/^faults::nothing_is_lost/)'
-    filter+=" | (($(changed_files | packages_of_files)) - binary(system) - binary(guest) - binary(simulator))"
+    filter+=" | (($(changed_files | packages_of_files)) - binary(system) - binary(guest)"
+    filter+=' - binary(simulator) - binary(csi))'
     for test in $(changed_files | tests_of_files); do
         case $test in
             seeds) filter+=' | binary(simulator)' ;;
+            csi) filter+=' | binary(csi)' ;;
             guest::*) filter+=" | binary(guest) & test(/^${test#guest::}::/)" ;;
             *) filter+=" | binary(system) & test(/^$test::/)" ;;
         esac

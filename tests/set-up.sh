@@ -59,6 +59,8 @@ pcs pcs
 wirefilter vde-wirefilter
 dpipe vdeplug
 rclone rclone
+openssl openssl
+pgrep procps
 LIST
 }
 
@@ -120,10 +122,27 @@ install_moto() {
         >>"$logs/set-up.log" 2>&1 || echo "moto could not be installed, see $logs/set-up.log"
 }
 
+# Kubernetes, Helm and Nomad from conda-forge. Debian's containerd is only unpacked: its package would start a daemon.
+install_kubernetes() {
+    local dir=$target/kubernetes
+    may_install && has micromamba || return 0
+    [ -x "$dir/bin/kubelet" ] || micromamba create -y -q -p "$dir" --override-channels -c conda-forge \
+        kubernetes=1.34 etcd=3 kubernetes-helm=4 nomad=1 || return
+    if [ ! -x "$dir/bin/loopback" ]; then
+        prepare_apt
+        mkdir -p "$dir/debian"
+        (cd "$dir/debian" && apt download -q containerd runc containernetworking-plugins &&
+            printf '%s\n' ./*.deb | xargs -I @ dpkg-deb -x @ . &&
+            ln -f usr/{bin/c*,sbin/runc,lib/cni/{static,loopback}} ../bin)
+    fi
+    ctl/dist/image --only-base
+}
+
 # What building and running tests needs.
 set_up_tools() {
     local component
     PATH=$target/tools/bin:$PATH:$target/qemu/bin:$target/prometheus/usr/bin:$target/moto/bin
+    PATH+=:$target/kubernetes/bin
     # shellcheck disable=SC1091
     has cargo || . "$HOME/.cargo/env" 2>/dev/null || give_up "cargo is not in PATH; install Rust from https://rustup.rs"
     has cc || install_packages build-essential
@@ -150,6 +169,7 @@ set_up_machine() {
         { tests/qemu >>"$logs/set-up.log" 2>&1 || echo "no second qemu is unpacked, see $logs/set-up.log"; }
     mapfile -t missing < <(missing_packages)
     install_packages "${missing[@]}"
+    install_kubernetes >>"$logs/set-up.log" 2>&1 || echo "Kubernetes could not be installed, see $logs/set-up.log"
     unpack_prometheus
     [[ "${parts[*]} ${names[*]}" != *@(guests|backup|s3)* ]] || install_moto
     if may_install; then
@@ -159,6 +179,10 @@ set_up_machine() {
     mapfile -t missing < <(missing_packages; has prometheus && has promtool || echo prometheus)
     [ ${#missing[@]} -eq 0 ] ||
         { code=1; echo "not installed: ${missing[*]}; to set them up, run tests/run as root without --no-install"; }
+    has kubelet && has loopback || {
+        code=1
+        echo "not installed: Kubernetes; put conda-forge's program micromamba into PATH, and run tests/run as root"
+    }
     tests/vm/build --where >/dev/null || code=1
     return $code
 }

@@ -9,6 +9,7 @@ mounts_in() { awk -v below="$1/" 'index($2 "/", below) == 1 { print $2 }' /proc/
 sweep_directory() {
     [[ $1 == /*/blkrepl-* && -d $1 ]] || return 0
     echo "removing $1, which a test has left"
+    [ ! -e "$1/cgroups" ] || xargs -I @ find @ -type d -delete <"$1/cgroups" 2>/dev/null
     losetup --list --noheadings --raw --output NAME,BACK-FILE 2>/dev/null |
         awk -v below="$1/" 'index($2, below) == 1 { print $1 }' | xargs -r -n 1 losetup --detach
     mounts_in "$1" | xargs -r -n 1 umount --lazy --no-canonicalize

@@ -16,6 +16,7 @@
 //! protection, backups       a volume's snapshots and its backups, as part of a status
 //! hosts, heartbeat          which hosts send their heartbeat; sends it
 //! changes                   the stream of `volume watch`
+//! capacity                  how much fits into a pool, with several copies
 //! plans                     backup plans
 //! intent                    what operators have asked for, beyond what the status shows
 //! findings                  the cluster's health, as part of a status
@@ -36,6 +37,7 @@
 
 mod admin;
 pub mod backups;
+pub mod capacity;
 pub mod changes;
 pub mod checksums;
 pub mod client;

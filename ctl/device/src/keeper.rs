@@ -22,7 +22,7 @@ use crate::device::{self, DeviceIdentity};
 use crate::front_end::FrontEnd;
 use crate::locator::{Locator, PrimaryConnection, Refusals, target_of};
 use crate::nbd::{kernel_tls, refuser};
-use crate::record::Recorder;
+use crate::record::{Recorder, START_OVER};
 use crate::stall::StallDetector;
 
 /// Interval for asking the nodes who is primary, and for checking the device.
@@ -238,7 +238,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         })?;
         Some(format!(
             "{target}: {message}. The unwritten data of this machine would destroy what was written there. \
-             Run `blkrepl unmap {} --force`, then unmount, and map the volume again",
+             Run `blkrepl unmap {} {START_OVER}, and map the volume again",
             self.front.identity().volume
         ))
     }
@@ -296,7 +296,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         if facts.lineage != Some(identity.lineage) {
             bail!(
                 "{target} serves content of another lineage (a forced promotion, or another volume of that name): \
-                 acknowledged writes may be missing there. Run `blkrepl unmap {} --force`, then unmount, map the \
+                 acknowledged writes may be missing there. Run `blkrepl unmap {} {START_OVER}, map the \
                  volume again, and check the file system",
                 identity.volume
             );

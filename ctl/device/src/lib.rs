@@ -39,7 +39,7 @@ mod unmap;
 pub use args::{MapArgs, MappedArgs, UnmapArgs};
 pub use map::map;
 pub use mapped::{MappedView, mapped, table, volume_of};
-pub use nbd::kernel::wait_for_udev;
+pub use nbd::kernel::{check_kernel, wait_for_udev};
 pub use nbd::kernel_tls;
 pub use thaw::thaw;
 pub use unmap::{Unmapped, claim, end, unmap};

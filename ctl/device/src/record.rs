@@ -18,6 +18,9 @@ use crate::device::DeviceIdentity;
 /// Where keepers leave their records and locks.
 pub const RUN_DIR: &str = "/run/blkrepl/map";
 
+/// The end of the command that a keeper advises for an outdated device.
+pub(crate) const START_OVER: &str = "--force`, then unmount";
+
 /// The connection state of a device, as its keeper records it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeeperRecord {
@@ -52,6 +55,13 @@ pub struct KeeperRecord {
     /// A problem that would make a failover fail, in words.
     #[serde(default)]
     pub warning: Option<String>,
+}
+
+impl KeeperRecord {
+    /// True if the device waits in vain, because this machine's cache no longer matches the volume.
+    pub fn is_outdated(&self) -> bool {
+        self.waiting.as_ref().is_some_and(|why| why.contains(START_OVER))
+    }
 }
 
 /// Writes the record of one device.
@@ -190,7 +200,7 @@ fn lock_of(volume: &str) -> String {
 }
 
 /// The state that the volume's `blkrepl map` process (the keeper) last wrote; `None` if it cannot be read.
-pub(crate) fn read(dir: &Path, volume: &str) -> Option<KeeperRecord> {
+pub fn read(dir: &Path, volume: &str) -> Option<KeeperRecord> {
     serde_json::from_slice(&std::fs::read(file_of(dir, volume)).ok()?).ok()
 }
 

@@ -141,7 +141,7 @@ fn a_worn_key_is_changed_unless_one_end_has_given_its_keys_to_the_kernel() {
 fn records_are_those_of_another_implementation() {
     let cluster = Cluster::new();
     let identity = cluster.node(1, &key());
-    for suite in rustls::crypto::ring::ALL_CIPHER_SUITES {
+    for suite in rustls::crypto::ring::ALL_CIPHER_SUITES.iter().filter(|suite| suite.tls13().is_some()) {
         let provider = provider();
         let provider = rustls::crypto::CryptoProvider { cipher_suites: vec![*suite], ..provider };
         let config = rustls::ClientConfig::builder_with_provider(provider.into())

@@ -57,6 +57,11 @@ fn walls() -> Result<()> {
         runtimes.iter().all(|name| of_node.iter().any(|found| found == name)),
         "the node has {of_node:?}"
     );
+    let is_of_driver = |name: &String| name == "kube" || name == "tonic";
+    ensure!(
+        dependencies("blkrepl-csi")?.iter().any(is_of_driver)
+            && !dependencies("blkrepl")?.iter().any(is_of_driver)
+    );
     for package in ["blkrepl-core", "blkrepl-cluster", "blkrepl-mirror", "blkrepl-api"] {
         let found = dependencies(package)?.into_iter().find(|name| runtimes.contains(&name.as_str()));
         ensure!(found.is_none(), "{package} depends on {found:?}; see `cargo tree -p {package}`");

@@ -361,7 +361,7 @@ pub struct Detach {
 }
 
 /// Change which client hosts may use a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Args)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 #[command(group = clap::ArgGroup::new("change").required(true))]

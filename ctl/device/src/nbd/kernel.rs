@@ -86,6 +86,14 @@ pub(crate) struct KernelNbd {
     events: Option<NetlinkFamily>,
 }
 
+/// Loads the module `nbd` if necessary.
+///
+/// # Errors
+/// The kernel has no NBD client.
+pub fn check_kernel() -> Result<()> {
+    KernelNbd::open().map(drop)
+}
+
 impl KernelNbd {
     /// Opens the netlink family, and loads the module `nbd` if necessary.
     ///

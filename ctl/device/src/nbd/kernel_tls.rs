@@ -78,7 +78,7 @@ fn throwaway_keys() -> Result<Records, TlsError> {
 }
 
 /// Whether the running kernel has the bug that [`XFS_WARNING`] describes.
-pub(crate) fn harms_xfs() -> bool {
+pub fn harms_xfs() -> bool {
     std::fs::read_to_string("/proc/sys/kernel/osrelease").is_ok_and(|release| release_harms_xfs(&release))
 }
 

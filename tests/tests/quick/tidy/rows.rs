@@ -25,7 +25,7 @@ fn findings(table: &str, files: &[String]) -> Vec<String> {
     }
     let system = modules("system");
     let guests = modules("guest").into_iter().map(|module| format!("guest::{module}"));
-    let known = Vec::from_iter(guests.chain(system.clone()).chain(["seeds".to_owned()]));
+    let known = Vec::from_iter(guests.chain(system.clone()).chain(["seeds", "csi"].map(String::from)));
     let has_row = |file: &&String| paths.iter().any(|path| file.starts_with(path));
     let unplaced = files
         .iter()

@@ -1,0 +1,74 @@
+//! The agent: gets this machine admitted as a host, serves its kubelet, and tells a shut-down from an upgrade.
+
+use std::path::Path;
+use std::sync::mpsc;
+use std::thread::{sleep, spawn};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use blkrepl_api::remote::{self, NODES_FILE};
+use blkrepl_api::security::ClientFiles;
+use blkrepl_host::child;
+use blkrepl_host::signals::Interrupt;
+use blkrepl_storage::durable;
+use blkrepl_tls::{CA_CERT, CLIENT_CERT, CLIENT_KEY};
+
+use super::{HOST_DIR, Here, pause};
+use crate::kubernetes::admission::{self, AGENT};
+use crate::names::{self, DRIVER};
+use crate::rpc::Services;
+use crate::staging::Stager;
+
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(200);
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a host that stays cut off asks for another certificate.
+const ENROL_INTERVAL: Duration = Duration::from_secs(120);
+const NO_NBD: &str = "the kernel module nbd cannot be loaded, so no pod here can use a volume. Install \
+                      the kernel's extra modules, and run `modprobe nbd` on the machine";
+
+pub(crate) fn run(here: &Here, kubelet_dir: &Path) -> Result<()> {
+    let (interrupt, folder) = (Interrupt::install()?, Path::new(HOST_DIR));
+    let stager = Stager::new(names::host(&here.machine), folder, true)?;
+    let (checking, enrolling, (lose, lost)) = (here.clone(), here.clone(), mpsc::sync_channel(0));
+    spawn(move || checking.insist("NoNbd", || blkrepl_device::check_kernel().map_err(|_| anyhow!(NO_NBD))));
+    spawn(move || {
+        // Each start brings the present authority and nodes.
+        for rest in [Duration::ZERO].into_iter().chain(lost.iter().map(|()| ENROL_INTERVAL)) {
+            enrolling.insist("AgentNotAdmitted", || enrol(&enrolling));
+            sleep(rest);
+        }
+    });
+    stager.stay_in_touch(move || lose.try_send(()).unwrap_or(()));
+    // A kubelet sends the socket's path as the HTTP/2 authority, which is valid only with an @ after the last slash.
+    let socket = kubelet_dir.join(format!("plugins_registry/{DRIVER}@reg.sock"));
+    let mut services = Some(Services { node: Some(stager.clone()), ..Services::default() });
+    while !interrupt.is_set() {
+        services.take_if(|_| folder.join(CLIENT_CERT).exists()).map_or(Ok(()), |it| it.listen(&socket))?;
+        sleep(SIGNAL_INTERVAL);
+    }
+    let _never_listened = std::fs::remove_file(socket);
+    if systemd_stops() || here.object().is_some_and(|machine| machine.is_shutting_down()) {
+        stager.shut_down();
+    }
+    Ok(())
+}
+
+/// Asks the machine's own systemctl, if it has one.
+fn systemd_stops() -> bool {
+    let question = ["--target=1", "--mount", "systemctl", "is-system-running"].map(AsRef::as_ref);
+    child::ask("nsenter", &question, SYSTEMD_TIMEOUT).is_ok_and(|answer| answer.out.trim() == "stopping")
+}
+
+fn enrol(here: &Here) -> Result<()> {
+    let (folder, begun) = (Path::new(HOST_DIR), Instant::now());
+    let request = here.kube.ask_admission(AGENT, &admission::key(&folder.join(CLIENT_KEY))?, false)?;
+    loop {
+        pause(begun.elapsed());
+        if let Some(ClientFiles { ca_cert, client_cert, nodes, .. }) = here.kube.admission(&request)? {
+            let files = [(CA_CERT, ca_cert), (NODES_FILE, remote::lines(&nodes)), (CLIENT_CERT, client_cert)];
+            return Ok(files
+                .iter()
+                .try_for_each(|(name, text)| durable::replace(&folder.join(name), text.as_bytes()))?);
+        }
+    }
+}

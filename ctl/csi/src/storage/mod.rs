@@ -1,0 +1,120 @@
+//! The blkrepl cluster as the driver uses it. The CSI services and the controller's loops share these functions, and
+//! each of them can be repeated. A platform knows a volume by its id, because a name can pass to another volume.
+
+pub(crate) mod snapshots;
+pub(crate) mod volumes;
+pub(crate) mod wish;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use blkrepl_api::changes::{VolumeBrief, VolumeChange};
+use blkrepl_api::client::{ANSWER_TIMEOUT, AdminClient};
+use blkrepl_api::request::{CatchUp, CaughtUp, VolumeGrant, VolumeWatch};
+use blkrepl_api::{Admin, Request};
+
+use crate::fault::{Code, Fault, Result, require};
+
+/// Longer than the quiet interval of a stream of changes.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) struct Storage {
+    pub admin: Admin,
+}
+
+/// A change of the grants of one volume, for one host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Grant {
+    Write,
+    Also,
+    Read,
+    Release,
+}
+
+/// A stream of changes that begins no earlier than the last committed one.
+pub(crate) struct Changes(AdminClient);
+
+impl Changes {
+    /// The changes up to the next whole state. At first, these are all volumes.
+    pub(crate) fn batch(&mut self) -> Result<Vec<VolumeChange>> {
+        let mut batch = Vec::new();
+        loop {
+            match self.0.receive()?.ok_or_else(stopped)? {
+                VolumeChange::Current { .. } => return Ok(batch),
+                change => batch.push(change),
+            }
+        }
+    }
+}
+
+fn stopped() -> Fault {
+    Fault(Code::Unavailable, "the blkrepl node has stopped".into())
+}
+
+impl Storage {
+    /// `admin` is an admin socket, or the folder of a client.
+    pub(crate) fn new(admin: impl Into<PathBuf>) -> Self {
+        Self { admin: Admin::new(admin.into()) }
+    }
+
+    /// Fails without a quorum. One connection serves both requests, so that one node answers them.
+    pub(crate) fn changes(&self) -> Result<Changes> {
+        let mut client = AdminClient::connect(&self.admin.socket, STREAM_TIMEOUT)?;
+        client.send_with_kinds(&CatchUp {}.into())?;
+        let outdated = client.receive::<CaughtUp>()?.ok_or_else(stopped)?.outdated;
+        require!(outdated.is_none(), Unavailable, "{}", outdated.unwrap_or_default());
+        client.send_with_kinds(&VolumeWatch { labels: Vec::new() }.into())?;
+        Ok(Changes(client))
+    }
+
+    /// All volumes that this client may see, including the retired ones.
+    pub(crate) fn volumes(&self) -> Result<Vec<VolumeBrief>> {
+        let added = |change| if let VolumeChange::Added(volume) = change { Some(volume) } else { None };
+        Ok(self.changes()?.batch()?.into_iter().filter_map(added).collect())
+    }
+
+    pub(crate) fn volume(&self, id: &str) -> Result<VolumeBrief> {
+        let found = self.volumes()?.into_iter().find(|it| it.id == id && it.life.retired.is_none());
+        found.ok_or_else(|| Fault(Code::NotFound, format!("blkrepl has no volume with the id {id}")))
+    }
+
+    pub(crate) fn named(&self, name: &str) -> Result<Option<VolumeBrief>> {
+        Ok(self.volumes()?.into_iter().find(|it| it.name == name))
+    }
+
+    /// Takes all steps of a change.
+    pub(crate) fn change(&self, request: impl Into<Request>) -> Result<()> {
+        step_taken(&self.admin.ask_until_done(&request.into(), ANSWER_TIMEOUT, None, &mut |_| {})?.text);
+        Ok(())
+    }
+
+    /// Never takes a volume from another host.
+    pub(crate) fn grant(&self, volume: &VolumeBrief, how: Grant, host: &str) -> Result<()> {
+        let (mut request, host) =
+            (VolumeGrant { volume: volume.name.clone(), ..Default::default() }, Some(host.into()));
+        match how {
+            Grant::Write => request.to = host,
+            Grant::Also => request.also = host,
+            Grant::Read => (request.to, request.read_only) = (host, true),
+            Grant::Release => request.release = host,
+        }
+        self.change(request)
+    }
+}
+
+/// The hosts with a grant, beginning with those that may write.
+pub(crate) fn holders(volume: &VolumeBrief) -> Vec<&str> {
+    volume.grants.iter().flat_map(|grants| grants.hosts()).collect()
+}
+
+pub(crate) fn writers(volume: &VolumeBrief) -> &[String] {
+    volume.grants.as_ref().map_or(&[], |grants| &grants.writers)
+}
+
+/// Logs a change of blkrepl or Kubernetes. In a build for tests, a file can make the process die here.
+pub(crate) fn step_taken(what: &str) {
+    tracing::info!("{what}");
+    if cfg!(debug_assertions) && std::path::Path::new("/run/blkrepl/die-at-each-step").exists() {
+        std::process::exit(86);
+    }
+}

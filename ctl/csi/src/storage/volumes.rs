@@ -1,0 +1,168 @@
+//! Creates, grows and deletes volumes.
+
+use blkrepl_api::changes::VolumeBrief;
+use blkrepl_api::labels::Labels;
+use blkrepl_api::request::{VolumeCreate, VolumeDelete, VolumeResize};
+use blkrepl_api::storage::Room;
+use blkrepl_api::{NodeKind, NodeView, VolumeSpec, capacity, word};
+
+use super::wish::{Content, Parameters, Size};
+use super::{Storage, holders};
+use crate::fault::{Code, Fault, Result, found, require};
+
+/// The labels with a volume's [`Content`], and with the id of its [`Source`].
+pub(crate) const CONTENT_LABEL: &str = "blkrepl.io/content";
+const SOURCE_LABEL: &str = "blkrepl.io/source";
+const RESTORE_AFTER_S: u64 = 30 * 60;
+
+/// What a clone is made of, by its id.
+pub(crate) enum Source {
+    Volume(String),
+    Snapshot(String),
+}
+
+pub(crate) struct NewVolume {
+    pub name: String,
+    pub size: Size,
+    pub content: Content,
+    pub parameters: Parameters,
+    pub source: Option<Source>,
+    /// The host whose machine is to get a replica.
+    pub near: Option<String>,
+    pub labels: Labels,
+}
+
+/// The copies of a volume without the parameter.
+pub(crate) fn default_copies(data_nodes: usize) -> u8 {
+    if data_nodes > 1 { 2 } else { 1 }
+}
+
+pub(crate) fn is_filled(volume: &VolumeBrief) -> bool {
+    volume.fill.as_ref().is_none_or(|fill| fill.is_finished)
+}
+
+impl Storage {
+    /// Fails as `Aborted` while a clone is being copied.
+    pub(crate) fn create(&self, new: &NewVolume) -> Result<VolumeBrief> {
+        let job = |volume: &VolumeBrief| volume.fill.clone()?.job;
+        let volume = match self.named(&new.name)? {
+            Some(old) if job(&old).is_none_or(|job| job.failure.is_none()) => self.check_same(new, old)?,
+            _ => {
+                self.change(self.request(new)?)?;
+                self.named(&new.name)?
+                    .ok_or_else(|| Fault(Code::Aborted, "it was deleted meanwhile".into()))?
+            }
+        };
+        let percent = job(&volume).map_or(0, |job| job.done_bytes / volume.size.div_ceil(100));
+        require!(is_filled(&volume), Aborted, "volume {} is being copied, {percent} % so far", volume.name);
+        Ok(volume)
+    }
+
+    fn check_same(&self, new: &NewVolume, old: VolumeBrief) -> Result<VolumeBrief> {
+        let source = new.source.as_ref().map(|(Source::Volume(id) | Source::Snapshot(id))| id);
+        let is_same = new.size.allows(old.size)
+            && old.labels.get(SOURCE_LABEL) == source
+            && old.labels.get(CONTENT_LABEL) == Some(&word(new.content));
+        require!(
+            is_same,
+            AlreadyExists,
+            "volume {} exists with another size, source or file system",
+            old.name
+        );
+        of_parameters(new).check_same(&self.admin.volume(&old.name)?)?;
+        Ok(old)
+    }
+
+    fn request(&self, new: &NewVolume) -> Result<VolumeCreate> {
+        let (mut request, mut labels, mut least) =
+            (of_parameters(new), new.labels.clone(), new.content.bytes_min());
+        labels.insert(CONTENT_LABEL.into(), word(new.content));
+        if let Some(source) = &new.source {
+            let (id, (volume, point)) = match source {
+                Source::Volume(id) => (id, (self.volume(id)?, None)),
+                Source::Snapshot(id) => (id, self.snapshot(id).map(|it| (it.volume, Some(it.point)))?),
+            };
+            let (has, wanted) = (volume.labels.get(CONTENT_LABEL), word(new.content));
+            if let Some(has) = has.filter(|has| ![*has, &wanted].contains(&&word(Content::Block))) {
+                require!(
+                    *has == wanted,
+                    InvalidArgument,
+                    "the source holds {has}, not {wanted}; ask for {has}"
+                );
+            }
+            least = point.as_ref().map_or(volume.size, |point| point.size);
+            request.from =
+                Some(volume.name + &point.map(|point| format!("@{}", point.name)).unwrap_or_default());
+            labels.insert(SOURCE_LABEL.into(), id.clone());
+        }
+        let mut nodes = self.admin.partial_status(&[])?.nodes;
+        nodes.retain(|node| node.kind == NodeKind::Data);
+        request.copies.get_or_insert(default_copies(nodes.len()));
+        request.spec.restore_after_s.get_or_insert(RESTORE_AFTER_S);
+        request.spec.follow_writer = Some(true);
+        request.spec.labels = labels.into_iter().map(|(key, value)| (key, Some(value))).collect();
+        let (size, near, blank) = (new.size.choose(least)?, new.near.clone(), new.source.is_none());
+        check_fits(&nodes, size)?;
+        Ok(VolumeCreate { size, near, blank, if_missing: true, ..request })
+    }
+
+    /// Returns the new size. A volume never shrinks.
+    pub(crate) fn expand(&self, id: &str, size: Size) -> Result<u64> {
+        let volume = self.volume(id)?;
+        let size = Size(size.0.max(1), size.1).choose(volume.size)?;
+        if size > volume.size {
+            let mut nodes = self.admin.partial_status(&[])?.nodes;
+            nodes.retain(|node| volume.replicas.contains(&node.name));
+            check_fits(&nodes, size)?;
+            self.change(VolumeResize { volume: volume.name, size })?;
+        }
+        Ok(size)
+    }
+
+    /// The volume's snapshots stay.
+    pub(crate) fn delete(&self, id: &str) -> Result<()> {
+        let Some(volume) = found(self.volume(id))? else { return Ok(()) };
+        let users = holders(&volume).join(" and ");
+        require!(users.is_empty(), FailedPrecondition, "volume {} is still granted to {users}", volume.name);
+        self.change(VolumeDelete { volume: volume.name, lost: false, keep_pinned: true, dry_run: false })
+    }
+
+    /// The bytes of new volumes that would still fit if all volumes were full, and those of the largest such volume.
+    pub(crate) fn capacity(&self, parameters: &Parameters) -> Result<(u64, u64)> {
+        let mut nodes = self.admin.status()?.nodes;
+        nodes.retain(|node| node.kind == NodeKind::Data);
+        let copies = parameters.copies.unwrap_or(default_copies(nodes.len()));
+        nodes.retain(|node| node.duty.is_none());
+        let unpromised = |room: Room| room.unpromised().try_into().unwrap_or(0);
+        Ok(capacity::of(&nodes, parameters.pool.as_deref(), copies, unpromised))
+    }
+}
+
+/// Volumes are thin, but one that no pool could ever hold is a slip, and cannot shrink again.
+fn check_fits(nodes: &[NodeView], size: u64) -> Result<()> {
+    let rooms = nodes.iter().flat_map(|node| &node.storage).filter_map(|it| it.room);
+    let most = rooms.map(|room| room.size_bytes).max().unwrap_or(u64::MAX);
+    require!(
+        size <= most,
+        OutOfRange,
+        "the largest pool for this volume has {} MiB in all; ask for less",
+        most >> 20
+    );
+    Ok(())
+}
+
+/// A request that names only what the parameters say.
+fn of_parameters(new: &NewVolume) -> VolumeCreate {
+    let Parameters { copies, ref pool, checksums, durability, restore_after_s, file_system: _ } =
+        new.parameters;
+    let (volume, spec) = (new.name.clone(), VolumeSpec { restore_after_s, ..VolumeSpec::default() });
+    VolumeCreate {
+        volume,
+        copies,
+        pool: pool.clone(),
+        checksums,
+        durability,
+        spec,
+        ..VolumeCreate::default()
+    }
+}
