@@ -2,7 +2,7 @@
 #
 # The gate is every test that no slice has taken from it, so no test is in neither.
 
-slices=(tutorial guests mutants models seeds faults speed kubernetes)
+slices=(tutorial guests mutants models seeds faults speed kubernetes hypervisors)
 
 # What these tests make or run is no test: pictures, the archives of releases, and a part of another test.
 no_tests='binary(system) & test(/^(watching::pictures|stored::|runner::skips)/)'
@@ -15,7 +15,7 @@ guests_of_tutorial='test(/^first::the_page/)'
 # The tests that each slice takes from the gate, as filters of cargo-nextest.
 declare -A taken=(
     [tutorial]="binary(guest) & ($guests_of_tutorial) | test(=readme::the_package_is_built)"
-    [guests]="binary(guest) - ($guests_of_gate | $guests_of_tutorial)
+    [guests]="binary(guest) - ($guests_of_gate | $guests_of_tutorial | test(/^hypervisors::/))
         | binary(system) & test(/^(backup::s3|pacemaker::device|filesystem::.*_xfs_)/)"
     [mutants]='test(/^checks::(every_mutation|the_benches)/)
         | test(/model_of_the_data_path_(fails_without|with_three_nodes_in_wide)/)'
@@ -24,6 +24,7 @@ declare -A taken=(
     [faults]='none()'
     [speed]='test(/^checks::no_request_takes_more/) | binary(system) & test(/^placement::nine::/)'
     [kubernetes]='binary(csi) - test(/^(chart::|specification::|kubernetes::the_tutorial)/)'
+    [hypervisors]='test(/^hypervisors::long_/)'
 )
 
 # The tests of the gate that a slice runs again, with its own settings.
@@ -37,6 +38,7 @@ declare -A again=(
     [faults]='binary(system) & test(/^faults::nothing_is_lost/)'
     [speed]='none()'
     [kubernetes]='none()'
+    [hypervisors]='none()'
 )
 
 # Each is the default of a variable: one that is set already wins.

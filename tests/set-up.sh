@@ -47,6 +47,7 @@ libvirtd libvirt-daemon
 virsh libvirt-clients
 curl curl
 jq jq
+json_pp perl
 jsonschema python3-jsonschema
 chromium chromium
 xmllint libxml2-utils

@@ -65,6 +65,8 @@ enum Command {
     Service(commands::service::ServiceCommand),
     #[command(subcommand)]
     Maintenance(commands::maintenance::MaintenanceCommand),
+    #[command(subcommand, hide = true)]
+    Guest(commands::guest::GuestCommand),
     Sentry(commands::sentry::SentryArgs),
     Supervise(commands::supervise::SuperviseArgs),
     #[command(subcommand)]
@@ -114,6 +116,7 @@ impl Command {
             Self::Client(command) => command.run(invocation),
             Self::Service(command) => command.run(invocation),
             Self::Maintenance(command) => command.run(invocation),
+            Self::Guest(command) => command.run(invocation),
             Self::Sentry(command) => command.run(),
             Self::Supervise(command) => command.run(),
             Self::Notify(command) => command.run(invocation),

@@ -29,6 +29,8 @@ pub const EXCUSED: &[(&str, &str)] = &[
     ("detach", "short for `volume detach`"),
     ("map", "needs the kernel's NBD client; `guest::map` has its faults"),
     ("unmap", "needs the kernel's NBD client; `guest::map` has its faults"),
+    ("volume activate", "needs a block device; `hypervisors` has its faults"),
+    ("volume deactivate", "needs a block device; `hypervisors` has its faults"),
     ("service move", "needs a running service, and so a watchdog; `services::database` has its faults"),
     ("volume release", "needs replicas on disks of their own, and gives them to DRBD; `adopt` tests it"),
     ("bench", "an NBD client like any other, whose writes the oracle would not know"),

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! map, unmap, mapped   the three commands; args has their flags
+//! activation/          a grant and a device together, for the disk of a guest
 //! keeper               keeps a device connected to the primary of its volume
 //! locator              finds that primary, starting from the address of any node
 //! access               decides whether a connection has TLS, and with which certificate
@@ -22,6 +23,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod activation;
 mod args;
 pub mod device;
 mod front_end;

@@ -16,6 +16,7 @@
 
 #![deny(unsafe_code)]
 
+pub mod activated;
 pub mod args;
 pub mod child;
 pub mod config;

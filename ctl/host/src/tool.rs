@@ -27,6 +27,13 @@ pub fn tied(program: impl AsRef<std::ffi::OsStr>) -> Command {
     command
 }
 
+/// This program, under the name by which it was started. That name also leads to its successor after an upgrade.
+pub fn own_name() -> String {
+    let name = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_else(|| "blkrepl".into()));
+    let path = std::path::absolute(&name).ok().filter(|_| name.components().count() > 1);
+    path.unwrap_or(name).to_string_lossy().into_owned()
+}
+
 /// Fails unless the program is installed.
 pub fn check_installed(program: &str, package: &str) -> io::Result<()> {
     let is_there = std::env::split_paths(&child::path()).any(|dir| dir.join(program).is_file());

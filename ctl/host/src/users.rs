@@ -132,7 +132,9 @@ pub fn user_of(disk: &Path) -> Option<String> {
         .or_else(|| built_on(disk, &tree))
         .or_else(|| loop_device(&tree))
         .or_else(|| (!tree.swaps().is_empty()).then(|| "it is swapped to".to_owned()))
-        .or_else(|| opener(&tree, &mounts))
+        .or_else(|| {
+            openers(&tree, &mounts).next().map(|(pid, name)| format!("process {pid} ({name}) has it open"))
+        })
 }
 
 /// Describes a device (device mapper, md) or a mounted btrfs that is stacked on the disk. btrfs is looked up in sysfs,
@@ -153,17 +155,14 @@ fn loop_device(tree: &Tree) -> Option<String> {
     Some(format!("/dev/{name} shows it"))
 }
 
-/// A process that has one of the devices open. Only files on in-memory file systems are checked: device nodes are
-/// there, in containers too.
-fn opener(tree: &Tree, mounts: &[Mount]) -> Option<String> {
+/// The processes that have one of the devices open, each with its name. Only files on in-memory file systems are
+/// checked: device nodes are there, in containers too.
+pub fn openers(tree: &Tree, mounts: &[Mount]) -> impl Iterator<Item = (u32, String)> {
     let in_memory: BTreeSet<u64> = mounts.iter().filter(|m| m.is_in_memory()).map(|m| m.id).collect();
-    for (pid, process) in mounts::processes().filter(|(pid, _)| *pid != std::process::id()) {
+    mounts::processes().filter(|(pid, _)| *pid != std::process::id()).filter_map(move |(pid, process)| {
         let mut nodes = mounts::descriptors(&process).filter(|(_, mount)| in_memory.contains(mount));
-        if nodes.any(|(fd, _)| tree.is_open_as(&fd)) {
-            return Some(format!("process {pid} ({}) has it open", mounts::name_of(&process)));
-        }
-    }
-    None
+        nodes.any(|(fd, _)| tree.is_open_as(&fd)).then(|| (pid, mounts::name_of(&process)))
+    })
 }
 
 #[cfg(test)]

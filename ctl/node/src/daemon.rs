@@ -286,6 +286,7 @@ fn start_tasks(
     tasks.spawn(crate::backups::turns::follow(Arc::clone(cluster)));
     tasks.spawn(scheduler::follow(Arc::clone(operations)));
     tasks.spawn(crate::operations::volume::snapshot_space::grow_on_wish(Arc::clone(operations)));
+    tasks.spawn(crate::operations::volume::vacate::tidy(Arc::clone(operations)));
     tasks.spawn(restore::follow(Arc::clone(operations)));
     tasks.spawn(balance::relocation::finish_abandoned(Arc::clone(operations)));
     tasks.spawn(balance::writer::follow(Arc::clone(operations)));

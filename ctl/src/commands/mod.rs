@@ -23,6 +23,7 @@ pub(crate) mod dev;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod export;
+pub(crate) mod guest;
 pub(crate) mod health;
 pub(crate) mod init;
 pub(crate) mod join;

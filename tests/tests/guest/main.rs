@@ -6,6 +6,7 @@ mod drbd;
 mod first;
 mod first_day;
 mod hidden;
+mod hypervisors;
 mod machines;
 mod map;
 mod nbd;

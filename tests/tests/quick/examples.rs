@@ -22,7 +22,10 @@ use Step::{Attached, Interrupt, Prepare, Run, Serve};
 
 /// The examples that are not run, and why.
 const ONLY_PARSED: &[(&[&str], &str)] = &[
-    (&["map", "unmap", "mapped"], "they need root and the kernel's NBD devices"),
+    (
+        &["map", "unmap", "mapped", "volume activate", "volume deactivate"],
+        "they need root and the kernel's NBD devices",
+    ),
     (&["volume create db", "volume release", "volume on", "pool add"], "they need disks"),
     (
         &["volume create www"],

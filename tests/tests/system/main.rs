@@ -25,6 +25,7 @@ mod hanging_disk;
 mod harness;
 mod health;
 mod history;
+mod hypervisors;
 mod lease;
 mod logs;
 mod mirror;

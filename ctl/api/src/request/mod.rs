@@ -262,6 +262,7 @@ requests! {
     Move { volume, to } -> Done, Change, FullNode, Provisioners;
     Detach { volume, client } -> Done, Change, FullNode, Provisioners;
     VolumeGrant { volume, to, from, read_only, also, release, off } -> Done, Change, FullNode, Hosts;
+    VolumeVacate { volume, node } -> Done, Change, FullNode, Local;
     SetLease { ms } -> Done, Change, FullNode, Operators;
     NodeAdd { node, valid_s, witness, vote_only, public_key: _ } -> Invited, Change, FullNode, Local;
     NodeRejoin { node, valid_s, public_key: _ } -> Invited, Change, FullNode, Local;

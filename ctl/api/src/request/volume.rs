@@ -391,6 +391,17 @@ pub struct VolumeGrant {
     pub off: bool,
 }
 
+/// Take a volume from a node's machine that no longer uses it: its device is idle, or the machine is silent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct VolumeVacate {
+    /// Name of the volume.
+    pub volume: String,
+    /// Name of the node.
+    pub node: String,
+}
+
 /// Add a replica to a volume, and wait until it is in sync.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Args)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -26,7 +26,8 @@ use crate::operations::status::{of_asker, of_names, patient_status, status};
 use crate::operations::volume::replicas;
 use crate::operations::volume::retry::retried;
 use crate::operations::volume::{
-    adopt, clients, fill, grant, handover, promote, release, rename, resize, settings, snapshot_space, verify,
+    adopt, clients, fill, grant, handover, promote, release, rename, resize, settings, snapshot_space,
+    vacate, verify,
 };
 use crate::operations::{
     Operations, blank, clone, doctor, events, hosts, lease, log, maintenance, notify, pools, reload, retire,
@@ -199,6 +200,7 @@ routes! { |r, cluster, ops, historian|
     Demote => handover::demote(ops, &r.volume).await.map(|done| services::remark(&cluster.state(), done)),
     Move => handover::move_to(ops, &r.volume, &r.to).await.map(|done| services::remark(&cluster.state(), done)),
     Detach => clients::detach(ops, &r.volume, &r.client).await,
+    VolumeVacate => vacate::vacate(ops, r).await,
     VolumeGrant => grant::grant(ops, r).await,
     SetLease => lease::set_lease(cluster, r.ms).await,
     NodeAdd => join::add(ops, r).await,

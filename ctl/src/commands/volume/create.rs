@@ -52,6 +52,9 @@ pub(crate) struct VolumeCreateArgs {
     /// gets the source's size, or a larger --size.
     #[arg(long, value_name = "VOLUME@NAME", conflicts_with_all = ["adopt", "fs", "from_dir"])]
     from: Option<String>,
+    /// With --from: return when the nodes have begun to copy.
+    #[arg(long, requires = "from")]
+    no_wait: bool,
     /// Record that a driver may format the volume, until `blkrepl volume formatted`.
     #[arg(long, conflicts_with_all = ["from", "adopt", "fs", "from_dir"])]
     blank: bool,
@@ -67,6 +70,9 @@ impl VolumeCreateArgs {
         let mut request = self.placement.request(&self.volume, self.size.unwrap_or_default());
         request.blank = self.blank;
         match (&self.from, self.adopt.clone()) {
+            (Some(from), _) if self.no_wait => {
+                invocation.change(&request::VolumeCreate { from: Some(from.clone()), ..request })
+            }
             (Some(from), _) => clone::create(invocation, &self.placement, request, from),
             (None, Some(adopt)) => {
                 invocation.change_reading_disks(&self.volume, &request::VolumeAdopt { adopt, new: request })

@@ -1,5 +1,6 @@
 //! `blkrepl volume`: the list of its commands.
 
+mod activate;
 mod add_replica;
 mod clone;
 mod content;
@@ -44,6 +45,8 @@ pub(crate) enum VolumeCommand {
     Formatted(formatted::VolumeFormattedArgs),
     Set(set::VolumeSetArgs),
     Grant(grant::VolumeGrantArgs),
+    Activate(activate::VolumeActivateArgs),
+    Deactivate(activate::VolumeDeactivateArgs),
     Resize(resize::VolumeResizeArgs),
     Verify(verify::VolumeVerifyArgs),
     Rename(rename::VolumeRenameArgs),
@@ -67,6 +70,8 @@ impl VolumeCommand {
             Self::Formatted(args) => args.run(invocation),
             Self::Set(args) => args.run(invocation),
             Self::Grant(args) => args.run(invocation),
+            Self::Activate(args) => args.run(invocation),
+            Self::Deactivate(args) => args.run(invocation),
             Self::Resize(args) => args.run(invocation),
             Self::Verify(args) => args.run(invocation),
             Self::Rename(args) => args.run(invocation),

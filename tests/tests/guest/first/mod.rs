@@ -3,7 +3,7 @@
 //! the faults of `faults`. Skipped where machines cannot be booted.
 
 mod faults;
-mod site;
+pub(crate) mod site;
 
 use std::fs;
 use std::time::Instant;

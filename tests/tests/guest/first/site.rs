@@ -70,6 +70,10 @@ impl Site {
             let options = VmOptions { words, memory_mib: 512, ..VmOptions::new(Kind::Uml).systemd() };
             let vm = Vm::new(if name == "wit" { options } else { options.disk(DISK, DiskKind::File) })?;
             std::fs::copy(&package, vm.share().join("blkrepl.deb"))?;
+            std::fs::copy(
+                package.with_file_name("blkrepl-proxmox.deb"),
+                vm.share().join("blkrepl-proxmox.deb"),
+            )?;
             site.machines.insert(name, vm);
         }
         std::thread::scope(|scope| {

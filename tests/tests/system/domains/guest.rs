@@ -56,12 +56,16 @@ pub(crate) fn check_others_cannot_write(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn install(cluster: &Cluster) -> Result<()> {
-    let dir = cluster.dir();
+/// Makes the file `guest` in `dir`, and returns its content.
+pub(crate) fn assemble(dir: &Path) -> Result<Vec<u8>> {
     fs::write(dir.join("guest.s"), include_str!("guest.s"))?;
     let build = "cd \"$0\" && as --32 -o guest.o guest.s && objcopy -O binary -j .text guest.o guest";
     proc::run_ok("sh", &["-c", build, &dir.to_string_lossy()], COMMAND_LIMIT)?;
-    open_disk(cluster)?.write(0, &fs::read(dir.join("guest"))?)
+    Ok(fs::read(dir.join("guest"))?)
+}
+
+pub(crate) fn install(cluster: &Cluster) -> Result<()> {
+    open_disk(cluster)?.write(0, &assemble(cluster.dir())?)
 }
 
 /// Waits for a write that begins after this call. Returns how often the guest has booted.
@@ -74,16 +78,20 @@ pub(crate) fn wait_write(dir: &Path) -> Result<u16> {
 
 /// The guest has shut down, its reports are those of one machine, and the volume has them all.
 pub(crate) fn verify(cluster: &Cluster) -> Result<()> {
-    ensure!(fs::read(cluster.dir().join("serial"))?.ends_with(b"."), "the guest was switched off");
-    let records = reported(cluster.dir())?;
+    let mut disk = open_disk(cluster)?;
+    verify_with(cluster.dir(), |at| disk.read(at, 4096))
+}
+
+pub(crate) fn verify_with(dir: &Path, mut block_at: impl FnMut(u64) -> Result<Vec<u8>>) -> Result<()> {
+    ensure!(fs::read(dir.join("serial"))?.ends_with(b"."), "the guest was switched off");
+    let records = reported(dir)?;
     for (a, b) in records.iter().zip(&records[1..]) {
         let follows =
             if a.boot == b.boot { b.count == a.count + 1 } else { b.boot > a.boot && b.count > a.count };
         ensure!(follows, "{b:?} came after {a:?}");
     }
-    let mut disk = open_disk(cluster)?;
     for record in records {
-        let found = &disk.read(u64::from(record.count) * 4096, 4096)?[..4];
+        let found = &block_at(u64::from(record.count) * 4096)?[..4];
         ensure!(
             found == [record.count, record.boot].map(u16::to_le_bytes).concat(),
             "{record:?} is {found:?}"

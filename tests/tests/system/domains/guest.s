@@ -35,6 +35,15 @@
     movw $0, PRESSES
 
 next:
+    # The disk must have the last count, also on another host.
+    pushl COUNT
+    mov $READ, %ax
+    mov $1, %bx
+    call disk
+    mov COUNT, %ax
+    popl COUNT
+    cmp COUNT, %ax
+    jne off
     incw COUNT
     mov COUNT, %bx
     cmp $BLOCKS, %bx

@@ -2,8 +2,8 @@
 //!
 //! The hosts share a kernel, which need not have NBD: qemu reaches its disk through the socket of `map = false`.
 
-mod guest;
-mod libvirt;
+pub(crate) mod guest;
+pub(crate) mod libvirt;
 mod link;
 
 use std::io::{self, Read};

@@ -45,6 +45,7 @@ fn the_package_is_whole_and_lintian_is_quiet() -> Result<()> {
     for file in [
         "lib/systemd/system/blkrepl.service",
         "lib/systemd/system/pacemaker.service.d/blkrepl.conf",
+        "etc/libvirt/hooks/qemu.d/blkrepl",
         "usr/share/man/man8/blkrepl-volume-create.8.gz",
         "usr/share/bash-completion/completions/blkrepl",
         "usr/share/zsh/vendor-completions/_blkrepl",
@@ -53,7 +54,8 @@ fn the_package_is_whole_and_lintian_is_quiet() -> Result<()> {
     ] {
         ensure!(fs::metadata(root.join(file)).is_ok_and(|found| found.len() > 0), "it lacks {file}");
     }
-    let said = run(Command::new("lintian").args(["--fail-on", "error,warning"]).arg(&package), LIMIT)?;
+    let both = [package.with_file_name("blkrepl-proxmox.deb").canonicalize()?, package];
+    let said = run(Command::new("lintian").args(["--fail-on", "error,warning"]).args(both), LIMIT)?;
     ensure!(said.code() == 0, "{}", said.text());
     Ok(())
 }

@@ -322,6 +322,13 @@ calls! {
         refusal: Plain,
     }
 
+    /// Remove your machine's device of this volume and give its grant back, unless the device is in use.
+    Vacate { volume: VolumeId } -> () {
+        call: [NodeCall::Vacate { volume }],
+        answer: |()| [NodeAnswer::Ok],
+        refusal: Plain,
+    }
+
     /// To the leader: these hosts have sent a heartbeat. Say which hosts are silent, and for how many seconds.
     Heartbeats { hosts: BTreeSet<String> } -> BTreeMap<String, u64> {
         call: [NodeCall::Heartbeats(hosts)],

@@ -51,6 +51,7 @@ pub(crate) enum NodeCall {
     Dismiss { volume: VolumeId, client: String },
     Heartbeats(BTreeSet<String>),
     Fence { volume: VolumeId, index: LogIndex },
+    Vacate { volume: VolumeId },
     Admit { node: NodeId, secret: u128, store: StoreId, addrs: NodeAddrs },
     Drop { volume: VolumeId, node: NodeId },
     Grow { volume: VolumeId, size: u64, task: ResizeStep },

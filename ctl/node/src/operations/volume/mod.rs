@@ -28,5 +28,6 @@ mod spec;
 mod stored;
 mod turns;
 pub(crate) mod users;
+pub(crate) mod vacate;
 pub(crate) mod verify;
 pub(crate) mod ways;

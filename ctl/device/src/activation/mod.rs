@@ -1,0 +1,336 @@
+//! *Activation*: a node's machine takes a volume's grant and maps the volume, for a guest (docs/how-to/libvirt.md).
+//!
+//! This file decides who gets a volume. `slot` has this machine's record of one, and `watch` is the process that keeps
+//! its device.
+
+mod slot;
+mod watch;
+
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use blkrepl_api::request::{ConfigFile, VolumeGrant, VolumeSet, VolumeVacate};
+use blkrepl_api::{Admin, Refusal, RefusalKind, VolumeSpec, VolumeView};
+use blkrepl_cluster::security::Access;
+use blkrepl_host::activated::Marks;
+use blkrepl_nbd::split_export;
+use blkrepl_reactor::boot_time;
+
+pub use self::slot::{LINK_DIR, is_hidden, is_mapped_otherwise};
+use self::slot::{Record, Slot};
+pub use self::watch::{keep, stop_guests};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// udev opens a device for a moment after a writer has closed it.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+const MAP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What a volume is activated for.
+#[derive(Clone, Debug)]
+pub struct Purpose {
+    /// The libvirt domain that is about to start.
+    pub domain: Option<String>,
+    /// The guest migrates here: from this node, or from whichever has the volume.
+    pub incoming: Option<Option<String>>,
+    /// The end of the wait for the node, the quorum, a primary and a silent holder.
+    pub deadline: Instant,
+}
+
+/// A volume or snapshot, and whether it is only read.
+pub type Disk = (String, bool);
+
+fn in_use(text: String) -> Refusal {
+    RefusalKind::InUse.with(text)
+}
+
+/// Repeats `attempt` while its error may pass, until the `deadline`.
+fn patiently<T>(deadline: Instant, mut attempt: impl FnMut() -> Result<T, Refusal>) -> Result<T, Refusal> {
+    use RefusalKind::{NoQuorum, NotInSync, Overtaken, Uncertain, Unreachable};
+    let begun = Instant::now();
+    loop {
+        match attempt() {
+            Err(Refusal { kind: NoQuorum | NotInSync | Overtaken | Uncertain | Unreachable, .. })
+                if Instant::now() < deadline =>
+            {
+                sleep((begun.elapsed() / 10).clamp(RETRY_INTERVAL, RETRY_INTERVAL * 10));
+            }
+            result => return result,
+        }
+    }
+}
+
+/// This machine's name, and the volume of an export, as a quorum has it now.
+fn look(admin: &Admin, export: &str) -> Result<(String, VolumeView), Refusal> {
+    let name = split_export(export).0;
+    admin
+        .ask(&blkrepl_api::request::CatchUp {})?
+        .outdated
+        .map_or(Ok(()), |why| Err(RefusalKind::NoQuorum.with(why)))?;
+    let status = admin.partial_status(&[name])?;
+    let volume = status.volume(name).cloned().map_or_else(|| admin.volume(name), Ok)?;
+    Ok((status.asked, volume))
+}
+
+/// What identifies the content of an export.
+fn identity(admin: &Admin, export: &str, volume: &VolumeView) -> Result<String, Refusal> {
+    split_export(export).1.map_or(Ok(volume.id.clone()), |name| {
+        Ok(admin.snapshots(&volume.name)?.snapshot(name)?.id.to_string())
+    })
+}
+
+fn access(volume: &VolumeView, host: &str) -> Option<Access> {
+    volume.grants.as_ref()?.of(host)
+}
+
+fn grant(volume: &VolumeView) -> VolumeGrant {
+    VolumeGrant { volume: volume.name.clone(), ..VolumeGrant::default() }
+}
+
+/// Activates all disks or none, and returns their links. The first one goes ahead, so that two hosts which start the
+/// same guest do not get half of its disks each.
+///
+/// # Errors
+/// Another host or guest uses a disk, or the deadline passes.
+pub fn activate(admin: &Admin, disks: &[Disk], purpose: &Purpose) -> Result<Vec<PathBuf>> {
+    let mut sorted = Vec::from_iter(disks);
+    sorted.sort_by_key(|(name, only_reads)| (*only_reads || name.contains('@'), name));
+    sorted.dedup();
+    let Some((first, others)) = sorted.split_first() else { return Ok(Vec::new()) };
+    let mut results = vec![Ok(activate_one(admin, first, purpose)?)];
+    std::thread::scope(|scope| {
+        let threads =
+            Vec::from_iter(others.iter().map(|disk| scope.spawn(|| activate_one(admin, disk, purpose))));
+        results.extend(threads.into_iter().map(|it| it.join().expect("an activation does not panic")));
+    });
+    if results.iter().any(Result::is_err) {
+        for ((name, _), _) in sorted.iter().zip(&results).filter(|(_, is_new)| matches!(is_new, Ok(true))) {
+            let _stays_idle = deactivate(admin, name, purpose.domain.as_deref());
+        }
+    }
+    results.into_iter().try_for_each(|result| result.map(drop))?;
+    Ok(disks.iter().map(|(name, _)| slot::link(name)).collect())
+}
+
+/// True if the disk was not active before.
+fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -> Result<bool> {
+    let (slot, is_snapshot) = (Slot::lock(export, purpose.deadline)?, export.contains('@'));
+    ensure!(
+        !is_mapped_otherwise(export),
+        in_use(format!("{export} is mapped here without an activation; unmap it first"))
+    );
+    let (me, volume) = served(admin, export, purpose.deadline)?;
+    let (id, only_reads) = (identity(admin, export, &volume)?, *only_reads || is_snapshot);
+    match slot.record() {
+        Some(old) if slot.is_stale(&old, &id, &volume, &me) => slot.fence()?,
+        Some(old) if old.only_reads != only_reads || !only_reads && purpose.domain.is_some() => {
+            slot.remove(purpose.domain.as_deref())
+                .map_err(|why| in_use(format!("{export} is in use here: {why:#}")))?;
+        }
+        _ => {}
+    }
+    let (old, config) = (slot.record(), admin.ask(&ConfigFile {})?);
+    let (is_new, is_open) = (old.is_none(), slot.user().is_some());
+    let mut record = old.unwrap_or(Record {
+        id,
+        only_reads,
+        admin: std::path::absolute(&admin.socket)?,
+        config,
+        domains: [].into(),
+    });
+    let result = (|| {
+        // A running guest changes nothing, not even in the middle of a migration.
+        if !is_snapshot && !is_open {
+            let _a_full_disk_stops_no_guest = marks(admin).map(|marks| marks.set(export, &volume.id));
+            patiently(purpose.deadline, || take_grant(admin, export, only_reads, purpose))?;
+        }
+        record.domains.extend(purpose.domain.clone().map(|domain| (domain, boot_time().0)));
+        slot.start(&record)?;
+        let deadline = purpose.deadline.max(Instant::now() + MAP_TIMEOUT);
+        Ok(patiently(deadline, || slot.check_device(if is_snapshot { 1 } else { volume.size }))?)
+    })();
+    if result.is_err() && is_new {
+        let _stays_idle = slot.remove(purpose.domain.as_deref()).and_then(|()| release(admin, export));
+    }
+    result.map(|()| is_new)
+}
+
+/// Waits until the volume admits clients, and returns it with this machine's name. A clone may take as long as it makes
+/// progress.
+///
+/// # Errors
+/// There is no such volume, or the deadline passes.
+pub fn served(admin: &Admin, export: &str, deadline: Instant) -> Result<(String, VolumeView), Refusal> {
+    let (patience, mut copied) = (deadline.saturating_duration_since(Instant::now()), None);
+    loop {
+        let (me, volume) = patiently(Instant::now() + patience, || {
+            let (me, volume) = look(admin, export)?;
+            let job =
+                volume.fill.as_ref().and_then(|fill| fill.job.as_ref()).filter(|job| job.failure.is_none());
+            let why = match (volume.unfinished(), job.map(|job| job.done_bytes)) {
+                (Some(why), None) => return Err(why),
+                (Some(why), Some(done)) if copied.replace(done) == Some(done) => why.text,
+                (None, _) if !volume.serving => {
+                    format!("volume {} is not served: {}", volume.name, volume.note.unwrap_or_default())
+                }
+                _ => return Ok((me, volume)),
+            };
+            Err(RefusalKind::NotInSync.with(why))
+        })?;
+        if volume.unfinished().is_none() {
+            return Ok((me, volume));
+        }
+    }
+}
+
+fn take_grant(admin: &Admin, name: &str, only_reads: bool, purpose: &Purpose) -> Result<(), Refusal> {
+    let (me, volume) = look(admin, name)?;
+    let grants = volume.grants.clone().unwrap_or_default();
+    let is_in_the_way =
+        |host: &&str| *host != me && (!only_reads || grants.of(host) == Some(Access::ReadWrite));
+    let (others, mut source) = (Vec::from_iter(grants.hosts().filter(is_in_the_way)), None);
+    for host in &others {
+        let incoming = purpose
+            .incoming
+            .as_ref()
+            .filter(|_| !only_reads && source.is_none() && !grants.writers.is_empty());
+        match incoming {
+            Some(Some(named)) if named == host => source = Some(host),
+            Some(None) if others.len() == 1 => source = Some(host),
+            _ => match vacate(admin, name, host) {
+                // An earlier migration has left a pair, of which this host runs the guest.
+                Err(why) if why.kind == RefusalKind::InUse && incoming == Some(&None) => source = Some(host),
+                result => result?,
+            },
+        }
+    }
+    if only_reads && grants.writers.contains(&me) {
+        admin.ask(&VolumeGrant { release: Some(me.clone()), ..grant(&volume) })?;
+    }
+    let (to, also) = if source.is_some() { (None, Some(me)) } else { (Some(me), None) };
+    admin.ask(&VolumeGrant { to, also, read_only: only_reads, ..grant(&volume) }).map_err(|why| {
+        // Another host was quicker. The next try asks it.
+        let is_overtaken = look(admin, name).is_ok_and(|(_, now)| now.grants != volume.grants);
+        match &volume.attached {
+_ if is_overtaken => RefusalKind::Overtaken.with(why.text),
+Some(host) if volume.grants.is_none() && why.kind == RefusalKind::InUse => in_use(format!(
+                "{host} uses {name} without a grant. Unmap it there, or type `blkrepl volume grant {name} --to {host}`"
+)),
+_ => why }
+    })?;
+    if volume.grants.is_none() && !volume.follow_writer {
+        admin.ask(&VolumeSet {
+            volume: volume.name,
+            spec: VolumeSpec { follow_writer: Some(true), ..VolumeSpec::default() },
+        })?;
+    }
+    Ok(())
+}
+
+/// Fails with an error that passes while the holder is silent and not yet fenced.
+fn vacate(admin: &Admin, volume: &str, node: &str) -> Result<(), Refusal> {
+    let done = admin.ask(&VolumeVacate { volume: volume.into(), node: node.into() })?;
+    if done.again { Err(RefusalKind::Unreachable.with(done.text)) } else { Ok(()) }
+}
+
+fn release(admin: &Admin, export: &str) -> Result<()> {
+    if export.contains('@') {
+        return Ok(());
+    }
+    let released = patiently(Instant::now() + BUSY_TIMEOUT * 3, || match look(admin, export) {
+        Ok((me, volume)) if access(&volume, &me).is_some() => {
+            admin.ask(&VolumeGrant { release: Some(me), ..grant(&volume) }).map(drop)
+        }
+        Err(why) if why.kind != RefusalKind::NotFound => Err(why),
+        _ => Ok(()),
+    });
+    released.with_context(|| {
+        format!("{export} has no device here; the node gives its grant back as soon as it can")
+    })?;
+    let _the_node_clears_it_later = marks(admin).map(|marks| marks.clear(export));
+    Ok(())
+}
+
+fn marks(admin: &Admin) -> Result<Marks> {
+    Ok(Marks::of(&blkrepl_host::config::load(&admin.ask(&ConfigFile {})?)?.dir))
+}
+
+/// Gives a grant back whose activation has ended while the node was down, or with the machine.
+///
+/// # Errors
+/// An activation is under way, or there is no quorum.
+pub fn tidy(admin: &Admin, name: &str) -> Result<()> {
+    let (slot, marks) = (Slot::lock(name, Instant::now())?, marks(admin)?);
+    match look(admin, name) {
+        _ if slot.record().is_some() => {}
+        Ok((_, volume)) if marks.id(name).as_ref() == Some(&volume.id) && !is_mapped_otherwise(name) => {
+            release(admin, name)?
+        }
+        Err(why) if why.kind != RefusalKind::NotFound => bail!(why),
+        _ => marks.clear(name),
+    }
+    Ok(())
+}
+
+/// Removes the device, and gives the grant back. A device that other readers or another `domain` use stays.
+///
+/// # Errors
+/// A writer has the device open, or there is no quorum.
+pub fn deactivate(admin: &Admin, export: &str, domain: Option<&str>) -> Result<()> {
+    let slot = Slot::lock(export, Instant::now() + MAP_TIMEOUT)?;
+    let Some(mut record) = slot.record() else {
+        return if domain.is_some() { Ok(()) } else { give_back(admin, &slot) };
+    };
+    record.domains.retain(|other, _| domain.is_some_and(|domain| domain != other));
+    slot.save(&record)?;
+    if !record.domains.is_empty() || record.only_reads && slot.user().is_some() {
+        return Ok(());
+    }
+    give_back(admin, &slot).with_context(|| format!("cannot deactivate {export}"))
+}
+
+fn remove_idle(slot: &Slot) -> Result<()> {
+    ensure!(
+        !is_mapped_otherwise(&slot.export),
+        in_use(format!("{} is mapped without an activation", slot.export))
+    );
+    slot.remove(None)
+}
+
+fn give_back(admin: &Admin, slot: &Slot) -> Result<()> {
+    remove_idle(slot).and_then(|()| release(admin, &slot.export))
+}
+
+/// Gives a volume up because another host asks for it.
+///
+/// # Errors
+/// What uses the volume here.
+pub fn vacate_here(admin: &Admin, volume: &str) -> Result<()> {
+    let slot = Slot::lock(volume, Instant::now() + BUSY_TIMEOUT * 2)?;
+    remove_idle(&slot)?;
+    let _the_caller_asks_again = release(admin, volume);
+    Ok(())
+}
+
+/// Removes the idle devices of a volume on all hosts, and those of its snapshots on this host.
+///
+/// # Errors
+/// A host uses the volume.
+pub fn deactivate_everywhere(admin: &Admin, name: &str, deadline: Instant) -> Result<()> {
+    if name.contains('@') {
+        bail!(Refusal::invalid("no grant says which hosts have a snapshot; leave --everywhere out"));
+    }
+    for export in slot::exports().filter(|export| split_export(export).0 == name) {
+        vacate_here(admin, &export).with_context(|| format!("cannot deactivate {export}"))?;
+    }
+    Ok(patiently(deadline, || {
+        look(admin, name)?.1.grants.unwrap_or_default().hosts().try_for_each(|host| vacate(admin, name, host))
+    })?)
+}
+
+/// The disks that were activated for a domain, which may have lost some since.
+pub fn disks_of(domain: &str) -> impl Iterator<Item = String> {
+    slot::exports()
+        .filter(move |export| Slot::at(export).record().is_some_and(|it| it.domains.contains_key(domain)))
+}

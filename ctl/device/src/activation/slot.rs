@@ -1,0 +1,244 @@
+//! This machine's part of one activation: a directory in /run, the device, and its link.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use blkrepl_api::{Refusal, RefusalKind, VolumeView};
+use blkrepl_host::activated::RUN_DIR;
+use blkrepl_host::users::{self, Tree};
+use blkrepl_host::{child, mounts, tool};
+use blkrepl_reactor::boot_time;
+use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+
+use super::{BUSY_TIMEOUT, MAP_TIMEOUT, access, in_use, patiently};
+use crate::device;
+use crate::record::{self, KeeperRecord};
+
+/// Has a link to each device.
+pub const LINK_DIR: &str = "/dev/blkrepl";
+/// The files of a slot: its record, a link to its device, the lock of its watcher, and its keeper's last words.
+const RECORD: &str = "record.json";
+const DEVICE: &str = "device";
+pub(super) const WATCHER: &str = "watcher";
+pub(super) const SAID: &str = "said";
+/// For so long after its activation, a domain counts as a user before it has opened the device.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A later release reads this, so fields are only added.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Record {
+    /// That of the volume or snapshot.
+    pub id: String,
+    pub only_reads: bool,
+    /// The node's socket and config.
+    pub admin: PathBuf,
+    pub config: PathBuf,
+    /// When each libvirt domain has activated it, in nanoseconds since the boot.
+    pub domains: BTreeMap<String, u64>,
+}
+
+pub(super) struct Slot {
+    pub export: String,
+    pub dir: PathBuf,
+    _lock: Option<File>,
+}
+
+pub(super) fn link(export: &str) -> PathBuf {
+    Path::new(LINK_DIR).join(export)
+}
+
+pub(super) fn exports() -> impl Iterator<Item = String> {
+    let names = fs::read_dir(RUN_DIR)
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    names.filter(|name| !name.starts_with('.'))
+}
+
+/// True if a service, a unit or an operator has mapped the volume here.
+pub fn is_mapped_otherwise(export: &str) -> bool {
+    let is_live = |mapped: device::Mapped| !record::has_ended(Path::new(record::RUN_DIR), &mapped.identity);
+    Slot::at(export).record().is_none() && device::find(export).is_ok_and(is_live)
+}
+
+/// True if udev is not to look into a device such as nbd0. The kernel announces a device just before it shows its
+/// volume, so a nameless device is hidden while any activation waits for one.
+pub fn is_hidden(device: &str) -> bool {
+    match crate::volume_of(device) {
+        Ok(export) => Slot::at(&export).record().is_some(),
+        Err(_) => exports().any(|export| Slot::at(&export).device().is_none()),
+    }
+}
+
+fn wait_for_lock(file: &File, deadline: Instant, who: &str) -> Result<(), Refusal> {
+    patiently(deadline, || {
+        file.try_lock().map_err(|_| RefusalKind::Overtaken.with(format!("{who} still works on it")))
+    })
+}
+
+pub(super) fn run(program: &str, args: &[&str]) -> std::io::Result<()> {
+    tool::run(program, tool::apart(program).args(args), |age| child::check_timeout(program, age, MAP_TIMEOUT))
+}
+
+impl Slot {
+    /// Only for reading, and for its watcher.
+    pub(super) fn at(export: &str) -> Self {
+        Self { export: export.into(), dir: Path::new(RUN_DIR).join(export), _lock: None }
+    }
+
+    pub(super) fn lock(export: &str, deadline: Instant) -> Result<Self> {
+        device::check_export(export).map_err(Refusal::invalid)?;
+        let file = fs::create_dir_all(RUN_DIR)
+            .and_then(|()| private(&Path::new(RUN_DIR).join(format!(".{export}.lock"))));
+        let file = file.with_context(|| format!("cannot write to {RUN_DIR}; this command needs root"))?;
+        wait_for_lock(&file, deadline, "another activation")?;
+        Ok(Self { _lock: Some(file), ..Self::at(export) })
+    }
+
+    pub(super) fn record(&self) -> Option<Record> {
+        serde_json::from_slice(&fs::read(self.dir.join(RECORD)).ok()?).ok()
+    }
+
+    pub(super) fn save(&self, record: &Record) -> Result<()> {
+        let new = self.dir.join("new");
+        fs::create_dir_all(&self.dir)?;
+        fs::write(&new, serde_json::to_vec(record)?)?;
+        Ok(fs::rename(new, self.dir.join(RECORD))?)
+    }
+
+    pub(super) fn connection(&self) -> Option<KeeperRecord> {
+        record::read(Path::new(record::RUN_DIR), &self.export)
+    }
+
+    fn device(&self) -> Option<PathBuf> {
+        fs::read_link(self.dir.join(DEVICE)).ok()
+    }
+
+    /// True if `blkrepl unmap` has removed the device, whose number may be another volume's by now.
+    pub(super) fn is_unmapped(&self) -> bool {
+        self.device().is_some() && self.connection().is_none()
+    }
+
+    fn sysfs(&self) -> Option<PathBuf> {
+        Some(Path::new("/sys/block").join(self.device().filter(|_| !self.is_unmapped())?.file_name()?))
+    }
+
+    /// udev makes the link too, but later.
+    pub(super) fn set_device(&self, device: &str) -> std::io::Result<()> {
+        fs::create_dir_all(LINK_DIR)?;
+        [link(&self.export), self.dir.join(DEVICE)]
+            .iter()
+            .try_for_each(|link| run("ln", &["-sfn", device, &link.to_string_lossy()]))
+    }
+
+    pub(super) fn user(&self) -> Option<String> {
+        users::user_of(&self.sysfs()?)
+    }
+
+    /// True if the device can never reach its volume again. `id` is that of the present volume or snapshot.
+    pub(super) fn is_stale(&self, record: &Record, id: &str, volume: &VolumeView, me: &str) -> bool {
+        record.id != id
+            || self.is_unmapped()
+            || self.connection().is_some_and(|it| it.is_outdated())
+            || !self.export.contains('@') && volume.grants.is_some() && access(volume, me).is_none()
+    }
+
+    /// Saves the record, and starts a watcher unless one runs. The watcher must outlive the caller's unit.
+    pub(super) fn start(&self, record: &Record) -> Result<()> {
+        self.save(record)?;
+        if private(&self.dir.join(WATCHER))?.try_lock().is_err() {
+            return Ok(());
+        }
+        if Path::new("/run/systemd/system").exists() {
+            return Ok(run(
+                "systemctl",
+                &["restart", "--no-block", &format!("blkrepl-active@{}.service", self.export)],
+            )?);
+        }
+        let mut watcher = tool::apart("setsid");
+        watcher.args(["--fork", &tool::own_name(), "guest", "keep", &self.export]);
+        Ok(watcher.stdout(Stdio::null()).stderr(Stdio::null()).status().map(drop)?)
+    }
+
+    /// Fails unless the device is there with at least so many bytes. The error passes unless the keeper has failed.
+    pub(super) fn check_device(&self, bytes: u64) -> Result<(), Refusal> {
+        let sectors =
+            self.sysfs().and_then(|at| fs::read_to_string(at.join("size")).ok()?.trim().parse::<u64>().ok());
+        let said = fs::read_to_string(self.dir.join(SAID)).unwrap_or_default();
+        match said.strip_prefix("blkrepl: ").filter(|_| sectors.is_none()) {
+            _ if sectors >= Some(bytes.div_ceil(512)) => Ok(()),
+            Some(why) => Err(format!("cannot map {}: {why}", self.export).into()),
+            None => {
+                Err(RefusalKind::Unreachable
+                    .with(format!("the device of {} is not ready. {said}", self.export)))
+            }
+        }
+    }
+
+    /// Removes an idle device. A starting domain counts as a user, unless it is `domain`.
+    pub(super) fn remove(&self, domain: Option<&str>) -> Result<()> {
+        let Some(record) = self.record() else { return Ok(()) };
+        let idle = patiently(Instant::now() + BUSY_TIMEOUT, || {
+            self.user().map_or(Ok(()), |it| Err(RefusalKind::Overtaken.with(it)))
+        });
+        idle.map_err(|why| in_use(why.text))?;
+        let age = |since: u64| Duration::from_nanos(boot_time().0.saturating_sub(since));
+        let starting = record
+            .domains
+            .iter()
+            .find(|(it, since)| Some(it.as_str()) != domain && age(**since) < START_TIMEOUT);
+        starting.map_or(Ok(()), |(name, _)| Err(in_use(format!("domain {name} is starting"))))?;
+        self.end(&[])
+    }
+
+    /// Ends a stale device, and kills the guest that writes to it: that guest may run elsewhere by now.
+    pub(super) fn fence(&self) -> Result<()> {
+        if let Some(disk) = self.sysfs().filter(|_| self.record().is_some_and(|it| !it.only_reads)) {
+            for (pid, name) in users::openers(&Tree::with_holders(&disk), &mounts::everywhere()) {
+                tracing::warn!("this machine has lost {}, so process {pid} ({name}) is killed", self.export);
+                let _has_ended = i32::try_from(pid)
+                    .ok()
+                    .and_then(Pid::from_raw)
+                    .map(|pid| kill_process(pid, Signal::KILL));
+            }
+        }
+        self.end(&["--force"])
+    }
+
+    /// Held while the device is being removed. The keeper ends then, and a new one would map the volume again.
+    pub(super) fn hold(&self) -> std::io::Result<File> {
+        private(&self.dir.join("ending")).and_then(|file| file.lock().map(|()| file))
+    }
+
+    fn end(&self, flags: &[&str]) -> Result<()> {
+        let unmap = |flags: &[&str]| match run(&tool::own_name(), &[&["unmap", &self.export], flags].concat())
+        {
+            Err(why) if !why.to_string().contains("is not mapped") => Err(why),
+            _ => Ok(()),
+        };
+        let (was_mapped, watcher) = (self.device().is_some(), private(&self.dir.join(WATCHER))?);
+        let ending = self.hold()?;
+        if was_mapped {
+            unmap(flags)?;
+        }
+        // Without its file, the watcher kills the keeper and lets go of the lock.
+        fs::remove_file(self.dir.join(WATCHER))?;
+        drop(ending);
+        wait_for_lock(&watcher, Instant::now() + MAP_TIMEOUT, "its watcher")?;
+        if !was_mapped {
+            unmap(&["--force"])?;
+        }
+        let _udev_was_first = fs::remove_file(link(&self.export));
+        Ok(fs::remove_dir_all(&self.dir)?)
+    }
+}
+
+/// Opens a file that no other user can lock.
+fn private(path: &Path) -> std::io::Result<File> {
+    std::os::unix::fs::OpenOptionsExt::mode(File::options().create(true).append(true), 0o600).open(path)
+}

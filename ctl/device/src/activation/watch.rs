@@ -1,0 +1,121 @@
+//! The *watcher* of an activated volume, which `blkrepl-active@.service` runs. It keeps a keeper running, and fences
+//! this machine when the volume has gone to another.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
+use std::thread::{scope, sleep, spawn};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use blkrepl_api::{Admin, RefusalKind};
+use blkrepl_host::{console, tool};
+
+use super::slot::{Record, SAID, Slot, WATCHER, run};
+use super::{BUSY_TIMEOUT, RETRY_INTERVAL, deactivate, identity, look};
+use crate::shutdown;
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a guest gets to shut down, and how often it is asked: one that still boots misses the request.
+const GUEST_TIMEOUT: Duration = Duration::from_secs(300);
+const BUTTON_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs until the volume is deactivated.
+///
+/// # Errors
+/// No keeper can be started.
+pub fn keep(export: &str) -> Result<()> {
+    let slot = Slot::at(export);
+    let (Some(record), Ok(lock)) = (slot.record(), File::open(slot.dir.join(WATCHER))) else { return Ok(()) };
+    lock.lock()?;
+    let (admin, name) = (Admin::new(record.admin.clone()), export.to_owned());
+    let keeping = spawn(move || {
+        let (slot, is_wanted) = (Slot::at(&name), || lock.metadata().is_ok_and(|it| it.nlink() > 0));
+        while slot.hold().map(|_held| is_wanted() && !slot.is_unmapped())? {
+            run_keeper(&slot, &record, &is_wanted).context("cannot start `blkrepl map`")?;
+            sleep(RETRY_INTERVAL);
+        }
+        anyhow::Ok(())
+    });
+    for round in 0u64.. {
+        let has_ended = keeping.is_finished();
+        // A reader keeps its connection when its snapshot is deleted.
+        let is_due = has_ended
+            || slot.connection().is_some_and(|it| it.primary.is_none())
+            || export.contains('@') && round % 60 == 59;
+        if is_due && let Err(why) = fence_if_stale(&admin, &slot) {
+            tracing::debug!("cannot tell whether {export} is still this machine's: {why:#}");
+        }
+        if has_ended {
+            break;
+        }
+        sleep(WATCH_INTERVAL);
+    }
+    keeping.join().expect("the thread does not panic")
+}
+
+fn run_keeper(slot: &Slot, record: &Record, is_wanted: &dyn Fn() -> bool) -> io::Result<()> {
+    let ((output, input), mut map) = (io::pipe()?, tool::tied(tool::own_name()));
+    map.args(["map", &slot.export, "--block-size=512", "--config"]).arg(&record.config);
+    map.args((record.only_reads && !slot.export.contains('@')).then_some("--read-only"));
+    let mut keeper = map.stdout(input.try_clone()?).stderr(input).spawn()?;
+    drop(map);
+    scope(|scope| {
+        scope.spawn(|| {
+            for line in BufReader::new(output).lines().map_while(Result::ok) {
+                console::err(&line);
+                let noted = match line.strip_prefix(&format!("volume {} is mapped as ", slot.export)) {
+                    Some(device) => slot.set_device(device),
+                    None => fs::write(slot.dir.join(SAID), &line),
+                };
+                noted.unwrap_or_else(|why| tracing::warn!("cannot write to {}: {why}", slot.dir.display()));
+            }
+        });
+        while is_wanted() && keeper.try_wait()?.is_none() {
+            sleep(RETRY_INTERVAL * 2);
+        }
+        keeper.kill().and_then(|()| keeper.wait()).map(drop)
+    })
+}
+
+/// Acts only on the word of a quorum. Looks once without the lock, which a node without a quorum would hold for long.
+fn fence_if_stale(admin: &Admin, slot: &Slot) -> Result<()> {
+    let is_stale = || {
+        let Some(record) = slot.record() else { return Ok(false) };
+        match look(admin, &slot.export)
+            .and_then(|(me, it)| Ok(slot.is_stale(&record, &identity(admin, &slot.export, &it)?, &it, &me)))
+        {
+            Err(why) if why.kind == RefusalKind::NotFound => Ok(true),
+            other => other,
+        }
+    };
+    if slot.is_unmapped() || is_stale()? {
+        let locked = Slot::lock(&slot.export, Instant::now() + BUSY_TIMEOUT)?;
+        if slot.is_unmapped() || is_stale()? {
+            locked.fence()?;
+        }
+    }
+    Ok(())
+}
+
+/// At a shut-down, stops the libvirt domains that use a volume, and deactivates it. libvirt's own unit comes too late,
+/// because the node has to stop before it.
+///
+/// # Errors
+/// The device is still in use.
+pub fn stop_guests(export: &str) -> Result<()> {
+    let (slot, begun) = (Slot::at(export), Instant::now());
+    let Some(record) = slot.record().filter(|_| shutdown::is_under_way()) else { return Ok(()) };
+    let mut asked = None::<Instant>;
+    while !record.domains.is_empty() && slot.user().is_some() && begun.elapsed() < GUEST_TIMEOUT {
+        if asked.is_none_or(|at| at.elapsed() >= BUTTON_INTERVAL) {
+            asked = Some(Instant::now());
+            for domain in record.domains.keys() {
+                let _may_have_ended =
+                    run("virsh", &["--connect=qemu:///system", "shutdown", "--domain", domain]);
+            }
+        }
+        sleep(WATCH_INTERVAL);
+    }
+    deactivate(&Admin::new(record.admin), export, None)
+}

@@ -1,0 +1,73 @@
+# The table of docs/how-to/libvirt.md, row by row.
+activate() { $1 blkrepl volume activate "${@:2}"; }
+deactivate() { $1 blkrepl volume deactivate "${@:2}"; }
+for name in a b; do n1 blkrepl volume create $name --size 8MiB; done
+
+# No host has it. Many at once get the same device.
+gives /dev/blkrepl/a n2 sh -c 'seq 10 | xargs -P 10 -I . blkrepl volume activate a 2>&1 | uniq'
+writers a n2
+primary a n2
+write n2 a one
+
+# The holder is idle.
+activate n1 a b
+fails 'No such' n2 ls /dev/blkrepl/a
+holds n1 a one
+
+# The holder uses one of two.
+hold n1 b
+fails 'b is in use on n1' activate n2 a b
+gives '' n2 ls /dev/blkrepl
+fails 'b is in use on n1' activate n2 b --from n3
+fails 'b is in use on n1' activate n2 b --read-only
+fails 'b is in use on n1' deactivate n2 b --everywhere
+fails sleep deactivate n1 b
+fails nosuch activate n2 nosuch
+fails ../a activate n2 ../a
+
+n1 blkrepl volume grant b --off
+fails 'volume grant b --to n1' activate n2 b --from n1
+n1 blkrepl volume grant b --to n1
+
+# A migration, which fails.
+activate n2 b --from n1
+writers b n1 n2
+write n2 b two
+holds n1 b two
+deactivate n2 b
+writers b n1
+
+# Only the holder's node is dead.
+in_sync b
+end n1 node
+fails 'still connected' activate n2 b
+write n1 b three
+serve n1
+in_sync b
+in_sync a
+soon n1 blkrepl volume move b --to n1
+
+# The holder is silent, and returns.
+cable n1 down
+behind n1 late dd if=/dev/urandom of=/dev/blkrepl/b count=1 oflag=direct
+activate n2 b
+cable n1 up
+soon fails '' n1 pgrep --exact 'sleep|dd'
+holds n2 b three
+in_sync b
+
+# Templates and snapshots.
+n2 blkrepl snapshot create a,b@x
+for host in n1 n2; do
+    activate $host a b@x --read-only
+    hold $host a
+    holds $host b@x three
+    fails '' write $host a never
+done
+fails 'in use' activate n1 a
+for host in n1 n2; do
+    end $host a
+    soon fails '' $host pgrep sleep
+    deactivate $host a b b@x
+done
+nothing_is_left
