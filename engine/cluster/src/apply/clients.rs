@@ -36,6 +36,10 @@ pub(super) fn attach(
     if let Some(why) = barred.filter(|_| record.holder() != Some(&client)) {
         return Err(Refused::Busy(why));
     }
+    // A job that connects late would stand in the way of the deletion that has stopped it.
+    if let Some(why) = record.unfinished().and_then(|fill| fill.job.as_ref()?.failure.as_ref()) {
+        return Err(Refused::Busy(format!("the copy into {} has ended: {why}", record.name)));
+    }
     let outlived = tenure.and_then(|mine| record.outlived(&client, mine));
     let ungranted =
         record.grant_bars(&client).filter(|_| client != ROLLBACK_CLIENT || record.pair().is_some());

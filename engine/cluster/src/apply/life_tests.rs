@@ -33,6 +33,9 @@ fn only_the_primary_advances_a_job_and_only_with_one_snapshot() {
     assert!(!c.vol().life.blank, "its source is not blank");
     c.refused(copy(1, 8));
     c.must(ClusterOp::Life(VOL, LifeOp::StopCopy));
+    let late =
+        ClusterOp::Attach { volume: VOL, client: "n1".into(), by: member(1, 1), tenure: None, writes: false };
+    assert!(c.refused(late).contains("was to be deleted"));
     c.refused(copy(1, 7));
     assert!(c.refused(ClusterOp::Life(VOL, LifeOp::Retire)).contains("not finished"));
 }
