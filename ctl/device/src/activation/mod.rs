@@ -46,7 +46,7 @@ fn in_use(text: String) -> Refusal {
 }
 
 /// Repeats `attempt` while its error may pass, until the `deadline`.
-fn patiently<T>(deadline: Instant, mut attempt: impl FnMut() -> Result<T, Refusal>) -> Result<T, Refusal> {
+fn retry_until<T>(deadline: Instant, mut attempt: impl FnMut() -> Result<T, Refusal>) -> Result<T, Refusal> {
     use RefusalKind::{NoQuorum, NotInSync, Overtaken, Uncertain, Unreachable};
     let begun = Instant::now();
     loop {
@@ -143,12 +143,12 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
         // A running guest changes nothing, not even in the middle of a migration.
         if !is_snapshot && !is_open {
             let _a_full_disk_stops_no_guest = marks(admin).map(|marks| marks.set(export, &volume.id));
-            patiently(purpose.deadline, || take_grant(admin, export, only_reads, purpose))?;
+            retry_until(purpose.deadline, || take_grant(admin, export, only_reads, purpose))?;
         }
         record.domains.extend(purpose.domain.clone().map(|domain| (domain, boot_time().0)));
         slot.start(&record)?;
         let deadline = purpose.deadline.max(Instant::now() + MAP_TIMEOUT);
-        Ok(patiently(deadline, || slot.check_device(if is_snapshot { 1 } else { volume.size }))?)
+        Ok(retry_until(deadline, || slot.check_device(if is_snapshot { 1 } else { volume.size }))?)
     })();
     if result.is_err() && is_new {
         let _stays_idle = slot.remove(purpose.domain.as_deref()).and_then(|()| release(admin, export));
@@ -162,9 +162,9 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
 /// # Errors
 /// There is no such volume, or the deadline passes.
 pub fn served(admin: &Admin, export: &str, deadline: Instant) -> Result<(String, VolumeView), Refusal> {
-    let (patience, mut copied) = (deadline.saturating_duration_since(Instant::now()), None);
+    let (stall_timeout, mut copied) = (deadline.saturating_duration_since(Instant::now()), None);
     loop {
-        let (me, volume) = patiently(Instant::now() + patience, || {
+        let (me, volume) = retry_until(Instant::now() + stall_timeout, || {
             let (me, volume) = look(admin, export)?;
             let job =
                 volume.fill.as_ref().and_then(|fill| fill.job.as_ref()).filter(|job| job.failure.is_none());
@@ -217,7 +217,8 @@ _ if is_overtaken => RefusalKind::Overtaken.with(why.text),
 Some(host) if volume.grants.is_none() && why.kind == RefusalKind::InUse => in_use(format!(
                 "{host} uses {name} without a grant. Unmap it there, or type `blkrepl volume grant {name} --to {host}`"
 )),
-_ => why }
+_ => why,
+        }
     })?;
     if volume.grants.is_none() && !volume.follow_writer {
         admin.ask(&VolumeSet {
@@ -238,7 +239,7 @@ fn release(admin: &Admin, export: &str) -> Result<()> {
     if export.contains('@') {
         return Ok(());
     }
-    let released = patiently(Instant::now() + BUSY_TIMEOUT * 3, || match look(admin, export) {
+    let released = retry_until(Instant::now() + BUSY_TIMEOUT * 3, || match look(admin, export) {
         Ok((me, volume)) if access(&volume, &me).is_some() => {
             admin.ask(&VolumeGrant { release: Some(me), ..grant(&volume) }).map(drop)
         }
@@ -324,7 +325,7 @@ pub fn deactivate_everywhere(admin: &Admin, name: &str, deadline: Instant) -> Re
     for export in slot::exports().filter(|export| split_export(export).0 == name) {
         vacate_here(admin, &export).with_context(|| format!("cannot deactivate {export}"))?;
     }
-    Ok(patiently(deadline, || {
+    Ok(retry_until(deadline, || {
         look(admin, name)?.1.grants.unwrap_or_default().hosts().try_for_each(|host| vacate(admin, name, host))
     })?)
 }

@@ -10,12 +10,12 @@ use anyhow::{Context, Result};
 use blkrepl_api::{Refusal, RefusalKind, VolumeView};
 use blkrepl_host::activated::RUN_DIR;
 use blkrepl_host::users::{self, Tree};
-use blkrepl_host::{child, mounts, tool};
+use blkrepl_host::{child, mounts, node_dir, tool};
 use blkrepl_reactor::boot_time;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
-use super::{BUSY_TIMEOUT, MAP_TIMEOUT, access, in_use, patiently};
+use super::{BUSY_TIMEOUT, MAP_TIMEOUT, access, in_use, retry_until};
 use crate::device;
 use crate::record::{self, KeeperRecord};
 
@@ -76,7 +76,7 @@ pub fn is_hidden(device: &str) -> bool {
 }
 
 fn wait_for_lock(file: &File, deadline: Instant, who: &str) -> Result<(), Refusal> {
-    patiently(deadline, || {
+    retry_until(deadline, || {
         file.try_lock().map_err(|_| RefusalKind::Overtaken.with(format!("{who} still works on it")))
     })
 }
@@ -183,7 +183,7 @@ impl Slot {
     /// Removes an idle device. A starting domain counts as a user, unless it is `domain`.
     pub(super) fn remove(&self, domain: Option<&str>) -> Result<()> {
         let Some(record) = self.record() else { return Ok(()) };
-        let idle = patiently(Instant::now() + BUSY_TIMEOUT, || {
+        let idle = retry_until(Instant::now() + BUSY_TIMEOUT, || {
             self.user().map_or(Ok(()), |it| Err(RefusalKind::Overtaken.with(it)))
         });
         idle.map_err(|why| in_use(why.text))?;
@@ -201,10 +201,7 @@ impl Slot {
         if let Some(disk) = self.sysfs().filter(|_| self.record().is_some_and(|it| !it.only_reads)) {
             for (pid, name) in users::openers(&Tree::with_holders(&disk), &mounts::everywhere()) {
                 tracing::warn!("this machine has lost {}, so process {pid} ({name}) is killed", self.export);
-                let _has_ended = i32::try_from(pid)
-                    .ok()
-                    .and_then(Pid::from_raw)
-                    .map(|pid| kill_process(pid, Signal::KILL));
+                let _may_have_ended = node_dir::signal(pid, Signal::KILL);
             }
         }
         self.end(&["--force"])
