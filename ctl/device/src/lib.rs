@@ -5,6 +5,7 @@
 //! map, unmap, mapped   the three commands; args has their flags
 //! activation/          a grant and a device together, for the disk of a guest
 //! keeper               keeps a device connected to the primary of its volume
+//! child                runs a keeper from another program
 //! locator              finds that primary, starting from the address of any node
 //! access               decides whether a connection has TLS, and with which certificate
 //! stall                tells a slow device from one whose connection is stuck
@@ -25,6 +26,7 @@
 pub mod access;
 pub mod activation;
 mod args;
+pub mod child;
 pub mod device;
 mod front_end;
 mod keeper;

@@ -142,7 +142,7 @@ fn take_over(
 }
 
 fn announce(volume: &str, index: u32) {
-    console::out(format_args!("volume {volume} is mapped as {}", device::node(index).display()));
+    console::out(format_args!("{}{}", crate::child::announcement(volume), device::node(index).display()));
 }
 
 /// The NBD addresses to ask first, and the TLS settings: from `--node` if given, else from the local node's config.

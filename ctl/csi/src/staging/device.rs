@@ -2,14 +2,14 @@
 //! the next agent start another keeper for it.
 
 use std::fs;
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use blkrepl_device::child::{self, Said};
 use blkrepl_device::record::{self, KeeperRecord};
-use blkrepl_host::{console, tool};
 use blkrepl_storage::durable;
 use serde::{Deserialize, Serialize};
 
@@ -96,17 +96,14 @@ impl Device {
         if mapping.has_ended || mapping.path.is_some() && mapping.connection().is_none() {
             return self.note(|it| it.has_ended = true).map(|()| false);
         }
-        let (output, input) = io::pipe()?;
-        let mut map = tool::tied("blkrepl");
-        map.args(["map", &mapping.name]).args(&mapping.options).stdout(input.try_clone()?).stderr(input);
-        *keeper = Some(map.spawn()?);
-        drop((map, keeper));
-        let (announcement, mut noted) = (format!("volume {} is mapped as ", mapping.name), Ok(true));
-        for line in BufReader::new(output).lines().map_while(io::Result::ok) {
-            console::err(&line);
-            match line.strip_prefix(&announcement) {
-                Some(path) => noted = self.note(|it| it.path = Some(path.into())).map(|()| true),
-                None => *lock(&self.said) = line,
+        let (process, output) = child::start("blkrepl", &mapping.name, &mapping.options)?;
+        *keeper = Some(process);
+        drop(keeper);
+        let mut noted = Ok(true);
+        for said in output {
+            match said {
+                Said::Device(path) => noted = self.note(|it| it.path = Some(path)).map(|()| true),
+                Said::Other(line) => *lock(&self.said) = line,
             }
         }
         stop(&mut lock(&self.keeper)).and(noted)

@@ -2,17 +2,18 @@
 //! this machine when the volume has gone to another.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::thread::{scope, sleep, spawn};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use blkrepl_api::{Admin, RefusalKind};
-use blkrepl_host::{console, tool};
+use blkrepl_host::tool;
 
 use super::slot::{Record, SAID, Slot, WATCHER, run};
 use super::{BUSY_TIMEOUT, RETRY_INTERVAL, deactivate, identity, look};
+use crate::child::{self, Said};
 use crate::shutdown;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,18 +56,16 @@ pub fn keep(export: &str) -> Result<()> {
 }
 
 fn run_keeper(slot: &Slot, record: &Record, is_wanted: &dyn Fn() -> bool) -> io::Result<()> {
-    let ((output, input), mut map) = (io::pipe()?, tool::tied(tool::own_name()));
-    map.args(["map", &slot.export, "--block-size=512", "--config"]).arg(&record.config);
-    map.args((record.only_reads && !slot.export.contains('@')).then_some("--read-only"));
-    let mut keeper = map.stdout(input.try_clone()?).stderr(input).spawn()?;
-    drop(map);
+    let mut options =
+        vec!["--block-size=512".to_owned(), "--config".into(), record.config.display().to_string()];
+    options.extend((record.only_reads && !slot.export.contains('@')).then(|| "--read-only".into()));
+    let (mut keeper, output) = child::start(&tool::own_name(), &slot.export, &options)?;
     scope(|scope| {
         scope.spawn(|| {
-            for line in BufReader::new(output).lines().map_while(Result::ok) {
-                console::err(&line);
-                let noted = match line.strip_prefix(&format!("volume {} is mapped as ", slot.export)) {
-                    Some(device) => slot.set_device(device),
-                    None => fs::write(slot.dir.join(SAID), &line),
+            for said in output {
+                let noted = match said {
+                    Said::Device(device) => slot.set_device(&device.to_string_lossy()),
+                    Said::Other(line) => fs::write(slot.dir.join(SAID), line),
                 };
                 noted.unwrap_or_else(|why| tracing::warn!("cannot write to {}: {why}", slot.dir.display()));
             }
