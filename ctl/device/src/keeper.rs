@@ -22,7 +22,7 @@ use crate::device::{self, DeviceIdentity};
 use crate::front_end::FrontEnd;
 use crate::locator::{Locator, PrimaryConnection, Refusals, target_of};
 use crate::nbd::{kernel_tls, refuser};
-use crate::record::{Recorder, START_OVER};
+use crate::record::Recorder;
 use crate::stall::StallDetector;
 
 /// Interval for asking the nodes who is primary, and for checking the device.
@@ -191,6 +191,11 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         while self.front.is_there().context("cannot read the state of the device")? && !interrupt.is_set() {
             let found = self.locator.find();
             let gone = self.lost_snapshot(&found);
+            let outdated = gone.is_none()
+                && match &found {
+                    Ok(found) => found.facts.lineage != Some(self.front.identity().lineage),
+                    Err(refusals) => self.outlived(refusals).is_some(),
+                };
             let reason = match (&gone, found) {
                 (Some(advice), _) => advice.clone(),
                 (None, Ok(found)) => match self.take(found, dead) {
@@ -209,9 +214,9 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
                     Err(error) => tracing::debug!("cannot refuse requests: {error}"),
                 }
             }
-            if warnings.allows() {
+            if warnings.allows() || outdated && !self.recorder.last().outdated {
                 tracing::warn!("volume {} waits for its primary: {reason}", self.front.identity().volume);
-                self.recorder.waiting(&reason);
+                self.recorder.waiting(&reason, outdated);
             }
             std::thread::sleep(pause);
             pause = (pause * 2).min(SEARCH_INTERVAL.1);
@@ -238,7 +243,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         })?;
         Some(format!(
             "{target}: {message}. The unwritten data of this machine would destroy what was written there. \
-             Run `blkrepl unmap {} {START_OVER}, and map the volume again",
+             Run `blkrepl unmap {} --force`, then unmount, and map the volume again",
             self.front.identity().volume
         ))
     }
@@ -296,7 +301,7 @@ impl<'a, F: FrontEnd> Keeper<'a, F> {
         if facts.lineage != Some(identity.lineage) {
             bail!(
                 "{target} serves content of another lineage (a forced promotion, or another volume of that name): \
-                 acknowledged writes may be missing there. Run `blkrepl unmap {} {START_OVER}, map the \
+                 acknowledged writes may be missing there. Run `blkrepl unmap {} --force`, then unmount, map the \
                  volume again, and check the file system",
                 identity.volume
             );

@@ -18,9 +18,6 @@ use crate::device::DeviceIdentity;
 /// Where keepers leave their records and locks.
 pub const RUN_DIR: &str = "/run/blkrepl/map";
 
-/// The end of the command that a keeper advises for an outdated device.
-pub(crate) const START_OVER: &str = "--force`, then unmount";
-
 /// The connection state of a device, as its keeper records it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeeperRecord {
@@ -31,6 +28,9 @@ pub struct KeeperRecord {
     pub called: Option<String>,
     /// Why the keeper finds no primary, while it is searching.
     pub waiting: Option<String>,
+    /// The device waits in vain, because this machine's cache no longer matches the volume.
+    #[serde(default)]
+    pub outdated: bool,
     /// When the device last got a connection to a primary, in seconds since 1970.
     pub since: u64,
     /// How often new connections were given to the device.
@@ -55,13 +55,6 @@ pub struct KeeperRecord {
     /// A problem that would make a failover fail, in words.
     #[serde(default)]
     pub warning: Option<String>,
-}
-
-impl KeeperRecord {
-    /// True if the device waits in vain, because this machine's cache no longer matches the volume.
-    pub fn is_outdated(&self) -> bool {
-        self.waiting.as_ref().is_some_and(|why| why.contains(START_OVER))
-    }
 }
 
 /// Writes the record of one device.
@@ -91,7 +84,7 @@ impl Recorder {
         self.record.primary = Some(target.to_string());
         self.record.called = called.map(ServerAddress::to_string);
         self.record.since = now.as_secs();
-        self.record.waiting = None;
+        (self.record.waiting, self.record.outdated) = (None, false);
         self.write();
         self.notify(&format!("STATUS=connected to {target}"));
     }
@@ -142,8 +135,8 @@ impl Recorder {
     }
 
     /// Records why the keeper finds no primary, and reports that to systemd.
-    pub(crate) fn waiting(&mut self, reason: &str) {
-        self.record.waiting = Some(reason.to_owned());
+    pub(crate) fn waiting(&mut self, reason: &str, outdated: bool) {
+        (self.record.waiting, self.record.outdated) = (Some(reason.to_owned()), outdated);
         self.write();
         // A systemd status must be a single line.
         self.notify(&format!("STATUS=waiting for the primary: {}", reason.replace('\n', " ")));
@@ -329,7 +322,7 @@ mod tests {
         let target = ServerAddress::Tcp { host: "n1".into(), port: 5 };
         recorder.connected(&target, Some(&target));
         recorder.searching();
-        recorder.waiting("nobody is there");
+        recorder.waiting("nobody is there", false);
         let record = read(dir.path(), "vol0").unwrap();
         assert_eq!((record.primary, record.waiting.as_deref()), (None, Some("nobody is there")));
         recorder.connected(&target, Some(&target));

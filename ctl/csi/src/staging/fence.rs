@@ -68,7 +68,7 @@ impl Stager {
         let (devices, granted) = (self.live_devices(), self.storage.volumes()?);
         for (mapping, device) in devices.iter().map(|device| (device.mapping(), device)) {
             if granted.iter().all(|it| it.id != mapping.id)
-                || mapping.connection().is_some_and(|it| it.is_outdated())
+                || mapping.connection().is_some_and(|it| it.outdated)
             {
                 tracing::warn!("this machine has lost volume {}, so its device ends", mapping.name);
                 device.end(true)?;

@@ -12,6 +12,7 @@ use blkrepl_host::activated::RUN_DIR;
 use blkrepl_host::users::{self, Tree};
 use blkrepl_host::{child, mounts, node_dir, tool};
 use blkrepl_reactor::boot_time;
+use blkrepl_storage::durable;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
@@ -105,10 +106,8 @@ impl Slot {
     }
 
     pub(super) fn save(&self, record: &Record) -> Result<()> {
-        let new = self.dir.join("new");
         fs::create_dir_all(&self.dir)?;
-        fs::write(&new, serde_json::to_vec(record)?)?;
-        Ok(fs::rename(new, self.dir.join(RECORD))?)
+        Ok(durable::replace(&self.dir.join(RECORD), &serde_json::to_vec(record)?)?)
     }
 
     pub(super) fn connection(&self) -> Option<KeeperRecord> {
@@ -144,7 +143,7 @@ impl Slot {
     pub(super) fn is_stale(&self, record: &Record, id: &str, volume: &VolumeView, me: &str) -> bool {
         record.id != id
             || self.is_unmapped()
-            || self.connection().is_some_and(|it| it.is_outdated())
+            || self.connection().is_some_and(|it| it.outdated)
             || !self.export.contains('@') && volume.grants.is_some() && access(volume, me).is_none()
     }
 
