@@ -15,6 +15,7 @@ use blkrepl_api::request::{ConfigFile, VolumeGrant, VolumeSet, VolumeVacate};
 use blkrepl_api::{Admin, Refusal, RefusalKind, VolumeSpec, VolumeView};
 use blkrepl_cluster::security::Access;
 use blkrepl_host::activated::Marks;
+use blkrepl_host::config;
 use blkrepl_nbd::split_export;
 use blkrepl_reactor::boot_time;
 
@@ -105,16 +106,38 @@ pub fn activate(admin: &Admin, disks: &[Disk], purpose: &Purpose) -> Result<Vec<
         results.extend(threads.into_iter().map(|it| it.join().expect("an activation does not panic")));
     });
     if results.iter().any(Result::is_err) {
-        for ((name, _), _) in sorted.iter().zip(&results).filter(|(_, is_new)| matches!(is_new, Ok(true))) {
-            let _stays_idle = deactivate(admin, name, purpose.domain.as_deref());
+        for ((name, _), result) in sorted.iter().zip(&results) {
+            if let Ok(Some(before)) = result {
+                let _stays_idle = Slot::lock(name, Instant::now() + MAP_TIMEOUT)
+                    .and_then(|slot| undo(admin, &slot, before, purpose));
+            }
         }
     }
     results.into_iter().try_for_each(|result| result.map(drop))?;
     Ok(disks.iter().map(|(name, _)| slot::link(name)).collect())
 }
 
-/// True if the disk was not active before.
-fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -> Result<bool> {
+/// Takes a new activation back. A volume that had no grants `before` admits any host again.
+fn undo(admin: &Admin, slot: &Slot, before: &VolumeView, purpose: &Purpose) -> Result<()> {
+    slot.remove(purpose.domain.as_deref())?;
+    if before.grants.is_none() && before.name == slot.export {
+        // The lock of the slot keeps other hosts from taking the grant meanwhile.
+        let (me, now) = look(admin, &slot.export)?;
+        if now.id == before.id && now.grants.is_some_and(|grants| grants.hosts().eq([&*me])) {
+            admin.ask(&VolumeGrant { off: true, ..grant(before) })?;
+            set_follow_writer(admin, before, before.follow_writer)?;
+        }
+    }
+    release(admin, &slot.export)
+}
+
+fn set_follow_writer(admin: &Admin, volume: &VolumeView, is_on: bool) -> Result<(), Refusal> {
+    let spec = VolumeSpec { follow_writer: Some(is_on), ..VolumeSpec::default() };
+    admin.ask(&VolumeSet { volume: volume.name.clone(), spec }).map(drop)
+}
+
+/// Returns the volume as it was before, unless the disk was active already.
+fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -> Result<Option<VolumeView>> {
     let (slot, is_snapshot) = (Slot::lock(export, purpose.deadline)?, export.contains('@'));
     ensure!(
         !is_mapped_otherwise(export),
@@ -142,7 +165,8 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
     let result = (|| {
         // A running guest changes nothing, not even in the middle of a migration.
         if !is_snapshot && !is_open {
-            let _a_full_disk_stops_no_guest = marks(admin).map(|marks| marks.set(export, &volume.id));
+            let _a_full_disk_stops_no_guest =
+                config::load(&record.config).map(|node| Marks::of(&node.dir).set(export, &volume.id));
             retry_until(purpose.deadline, || take_grant(admin, export, only_reads, purpose))?;
         }
         record.domains.extend(purpose.domain.clone().map(|domain| (domain, boot_time().0)));
@@ -151,9 +175,9 @@ fn activate_one(admin: &Admin, (export, only_reads): &Disk, purpose: &Purpose) -
         Ok(retry_until(deadline, || slot.check_device(if is_snapshot { 1 } else { volume.size }))?)
     })();
     if result.is_err() && is_new {
-        let _stays_idle = slot.remove(purpose.domain.as_deref()).and_then(|()| release(admin, export));
+        let _stays_idle = undo(admin, &slot, &volume, purpose);
     }
-    result.map(|()| is_new)
+    result.map(|()| is_new.then_some(volume))
 }
 
 /// Waits until the volume admits clients, and returns it with this machine's name. A clone may take as long as it makes
@@ -213,18 +237,16 @@ fn take_grant(admin: &Admin, name: &str, only_reads: bool, purpose: &Purpose) ->
         // Another host was quicker. The next try asks it.
         let is_overtaken = look(admin, name).is_ok_and(|(_, now)| now.grants != volume.grants);
         match &volume.attached {
-_ if is_overtaken => RefusalKind::Overtaken.with(why.text),
-Some(host) if volume.grants.is_none() && why.kind == RefusalKind::InUse => in_use(format!(
-                "{host} uses {name} without a grant. Unmap it there, or type `blkrepl volume grant {name} --to {host}`"
-)),
-_ => why,
+            _ if is_overtaken => RefusalKind::Overtaken.with(why.text),
+            Some(host) if volume.grants.is_none() && why.kind == RefusalKind::InUse => {
+                let command = format!("blkrepl volume grant {name} --to {host}");
+                in_use(format!("{host} uses {name} without a grant. Unmap it there, or type `{command}`"))
+            }
+            _ => why,
         }
     })?;
     if volume.grants.is_none() && !volume.follow_writer {
-        admin.ask(&VolumeSet {
-            volume: volume.name,
-            spec: VolumeSpec { follow_writer: Some(true), ..VolumeSpec::default() },
-        })?;
+        set_follow_writer(admin, &volume, true)?;
     }
     Ok(())
 }
@@ -254,7 +276,11 @@ fn release(admin: &Admin, export: &str) -> Result<()> {
 }
 
 fn marks(admin: &Admin) -> Result<Marks> {
-    Ok(Marks::of(&blkrepl_host::config::load(&admin.ask(&ConfigFile {})?)?.dir))
+    node_dir(admin).map(|dir| Marks::of(&dir))
+}
+
+fn node_dir(admin: &Admin) -> Result<PathBuf> {
+    Ok(config::load(&admin.ask(&ConfigFile {})?)?.dir)
 }
 
 /// Gives a grant back whose activation has ended while the node was down, or with the machine.

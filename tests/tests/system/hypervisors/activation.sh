@@ -18,6 +18,10 @@ holds n1 a one
 hold n1 b
 fails 'b is in use on n1' activate n2 a b
 gives '' n2 ls /dev/blkrepl
+n1 blkrepl volume grant a --off
+n1 blkrepl volume set a --follow-writer off
+fails 'b is in use on n1' activate n2 a b
+soon gives 'null null' shown a '"\(.grants) \(.follow_writer)"'
 fails 'b is in use on n1' activate n2 b --from n3
 fails 'b is in use on n1' activate n2 b --read-only
 fails 'b is in use on n1' deactivate n2 b --everywhere
