@@ -8,6 +8,15 @@ use std::path::{Path, PathBuf};
 /// Has a directory for each volume that is activated now.
 pub const RUN_DIR: &str = "/run/blkrepl/active";
 
+/// The volumes and snapshots that are activated now.
+pub fn exports() -> impl Iterator<Item = String> {
+    let names = fs::read_dir(RUN_DIR)
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    names.filter(|name| !name.starts_with('.'))
+}
+
 /// The marks of one node.
 #[derive(Debug)]
 pub struct Marks(PathBuf);

@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use blkrepl_api::request::{ConfigFile, VolumeGrant, VolumeSet, VolumeVacate};
 use blkrepl_api::{Admin, Refusal, RefusalKind, VolumeSpec, VolumeView};
 use blkrepl_cluster::security::Access;
-use blkrepl_host::activated::Marks;
+use blkrepl_host::activated::{Marks, exports};
 use blkrepl_host::config;
 use blkrepl_nbd::split_export;
 use blkrepl_reactor::boot_time;
@@ -348,7 +348,7 @@ pub fn deactivate_everywhere(admin: &Admin, name: &str, deadline: Instant) -> Re
     if name.contains('@') {
         bail!(Refusal::invalid("no grant says which hosts have a snapshot; leave --everywhere out"));
     }
-    for export in slot::exports().filter(|export| split_export(export).0 == name) {
+    for export in exports().filter(|export| split_export(export).0 == name) {
         vacate_here(admin, &export).with_context(|| format!("cannot deactivate {export}"))?;
     }
     Ok(retry_until(deadline, || {
@@ -358,6 +358,6 @@ pub fn deactivate_everywhere(admin: &Admin, name: &str, deadline: Instant) -> Re
 
 /// The disks that were activated for a domain, which may have lost some since.
 pub fn disks_of(domain: &str) -> impl Iterator<Item = String> {
-    slot::exports()
+    exports()
         .filter(move |export| Slot::at(export).record().is_some_and(|it| it.domains.contains_key(domain)))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use blkrepl_api::{Refusal, RefusalKind, VolumeView};
-use blkrepl_host::activated::RUN_DIR;
+use blkrepl_host::activated::{RUN_DIR, exports};
 use blkrepl_host::users::{self, Tree};
 use blkrepl_host::{child, mounts, node_dir, tool};
 use blkrepl_reactor::boot_time;
@@ -51,14 +51,6 @@ pub(super) struct Slot {
 
 pub(super) fn link(export: &str) -> PathBuf {
     Path::new(LINK_DIR).join(export)
-}
-
-pub(super) fn exports() -> impl Iterator<Item = String> {
-    let names = fs::read_dir(RUN_DIR)
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    names.filter(|name| !name.starts_with('.'))
 }
 
 /// True if a service, a unit or an operator has mapped the volume here.

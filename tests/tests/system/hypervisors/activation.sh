@@ -69,6 +69,13 @@ for host in n1 n2; do
     fails '' write $host a never
 done
 fails 'in use' activate n1 a
+fails 'n1 has a read-only grant' n2 blkrepl snapshot rollback a@x --yes
+fails 'on n1, a is in use' n2 blkrepl volume delete a --yes
+hold n1 b@x
+fails 'on n1, b@x is in use' n2 blkrepl snapshot delete b@x --yes
+end n1 b@x
+n2 blkrepl snapshot delete b@x --yes
+gives a n1 ls /dev/blkrepl
 for host in n1 n2; do
     end $host a
     soon fails '' $host pgrep sleep

@@ -329,6 +329,13 @@ calls! {
         refusal: Plain,
     }
 
+    /// The same for what is activated of this volume and its snapshots, or `only` of one snapshot.
+    Deactivate { volume: VolumeId, only: Option<String> } -> () {
+        call: [NodeCall::Deactivate { volume, only }],
+        answer: |()| [NodeAnswer::Ok],
+        refusal: Plain,
+    }
+
     /// To the leader: these hosts have sent a heartbeat. Say which hosts are silent, and for how many seconds.
     Heartbeats { hosts: BTreeSet<String> } -> BTreeMap<String, u64> {
         call: [NodeCall::Heartbeats(hosts)],

@@ -52,6 +52,7 @@ pub(crate) enum NodeCall {
     Heartbeats(BTreeSet<String>),
     Fence { volume: VolumeId, index: LogIndex },
     Vacate { volume: VolumeId },
+    Deactivate { volume: VolumeId, only: Option<String> },
     Admit { node: NodeId, secret: u128, store: StoreId, addrs: NodeAddrs },
     Drop { volume: VolumeId, node: NodeId },
     Grow { volume: VolumeId, size: u64, task: ResizeStep },

@@ -57,6 +57,14 @@ fn unused(attachments: &Attachments, volume: VolumeId) -> Result<VolumeRecord, R
     let record = state.volumes.get(&volume).filter(|v| v.primary == Some(attachments.cluster.me()));
     let record = record
         .ok_or_else(|| RefusalKind::Unreachable.with("the volume is not served; see `blkrepl status`"))?;
+    // A reader has no tenure, so it would never learn that its cache is out of date.
+    if let Some(host) = record.grants.as_ref().and_then(|grants| grants.readers.first()) {
+        let name = &record.name;
+        return Err(RefusalKind::InUse.with(format!(
+            "{host} has a read-only grant of volume {name}; type `blkrepl volume deactivate {name}` there, or \
+             `blkrepl volume grant {name} --release {host}`"
+        )));
+    }
     let user = attachments.of(volume, |connected| {
         let stays = |holder: &&str| *holder != ROLLBACK_CLIENT && !connected.is_over(holder, Instant::now());
         record.holder().filter(stays).or(connected.users().next()).map(str::to_owned)

@@ -19,6 +19,7 @@ use crate::cluster::{Cluster, calls};
 use crate::events::NewEvent;
 use crate::operations::Operations;
 use crate::operations::outcome::done;
+use crate::operations::volume::vacate::end_activations;
 
 /// Deletes a point in those of the volumes that have it, so that an interrupted command for a group can be repeated.
 pub(crate) async fn delete(ops: &Arc<Operations>, request: &SnapshotDelete) -> Result<Done, Refusal> {
@@ -49,6 +50,9 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &SnapshotDelete) -> R
         let pinned = if point.is_pinned { ", and PINNED" } else { "" };
         let text = format!("{label} (made {}{pinned}) would {fate}, which frees {freed}", date(point.time));
         return Ok(Done { size: Some(point.size), ..done(&ops.cluster, having[0].id, text) });
+    }
+    for volume in &having {
+        end_activations(&ops.cluster, volume, Some(name)).await?;
     }
     remove(&ops.cluster, &having, point.id, keep_bookmark).await?;
     let fate = if keep_bookmark { "a bookmark now" } else { "deleted" };

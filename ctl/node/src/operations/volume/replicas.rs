@@ -591,6 +591,9 @@ pub(crate) async fn delete(ops: &Arc<Operations>, request: &VolumeDelete) -> Res
         let text = format!("{text} would be deleted on {}{with_points}{readers}", on.join(", "));
         return Ok(dry_run(&ops.cluster, record, text));
     }
+    if !lost {
+        super::vacate::end_activations(&ops.cluster, record, None).await?;
+    }
     let answers = partial_status(ops, &[]).await;
     let (away, present): (Vec<NodeId>, Vec<NodeId>) =
         nodes.iter().partition(|id| answers.nodes.iter().any(|n| n.id == id.0 && !n.reachable));

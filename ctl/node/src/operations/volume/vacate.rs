@@ -8,16 +8,20 @@ use std::time::{Duration, Instant};
 
 use blkrepl_api::request::VolumeVacate;
 use blkrepl_api::{Done, Refusal, RefusalKind};
+use blkrepl_cluster::VolumeRecord;
 use blkrepl_cluster::grants::GrantOp;
 use blkrepl_core::types::VolumeId;
-use blkrepl_host::activated::Marks;
+use blkrepl_host::activated::{Marks, exports};
 use blkrepl_host::{task, tool, unconfined};
+use blkrepl_nbd::split_export;
 use tokio::time::{sleep, timeout};
 
 use super::grant;
+use super::users::used_by;
 use crate::cluster::Cluster;
 use crate::cluster::calls::{self, Handler};
 use crate::cluster::lookup::find_volume;
+use crate::cluster::rpc::{CALL_TIMEOUT, CallError};
 use crate::operations::Operations;
 use crate::operations::outcome::done;
 
@@ -94,6 +98,47 @@ impl Handler<calls::Vacate> for Operations {
             &state.volumes.get(&call.volume).ok_or("its node does not know the volume yet")?.name,
         )
         .await
+    }
+}
+
+/// Before a deletion: ends the idle activations of a volume and its snapshots, or `only` of one snapshot. Fails if a
+/// guest has such a device open.
+pub(crate) async fn end_activations(
+    cluster: &Cluster,
+    record: &VolumeRecord,
+    only: Option<&str>,
+) -> Result<(), Refusal> {
+    let (Some(primary), volume) = (record.primary, record.id) else { return Ok(()) };
+    for host in cluster.call(primary.node, calls::Clients { volume }, CALL_TIMEOUT).await.unwrap_or_default()
+    {
+        let call = calls::Deactivate { volume, only: only.map(Into::into) };
+        let answer = match cluster.state().node_by_name(&host) {
+            Some(node) => Some(cluster.call(node.id, call, DEACTIVATE_TIMEOUT * 2).await),
+            None => None,
+        };
+        match answer {
+            Some(Ok(())) => {}
+            Some(Err(CallError::Refused(why))) => {
+                return Err(RefusalKind::InUse.with(format!("on {host}, {why}")));
+            }
+            _ if only.is_none() && record.grant_of(&host).is_some() => return Err(used_by(record, &host)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+impl Handler<calls::Deactivate> for Operations {
+    async fn handle(self: &Arc<Self>, call: calls::Deactivate) -> Result<(), Refusal> {
+        let name = self.state().volumes.get(&call.volume).map(|volume| volume.name.clone());
+        let is_meant = |export: &String| {
+            let (volume, snapshot) = split_export(export);
+            Some(volume) == name.as_deref() && (call.only.is_none() || call.only.as_deref() == snapshot)
+        };
+        for export in Vec::from_iter(exports().filter(is_meant)) {
+            run_outside(self, "vacate", &export).await.map_err(|why| format!("{export} is in use: {why}"))?;
+        }
+        Ok(())
     }
 }
 
