@@ -45,6 +45,13 @@ pub fn judge_with_record(
         }
     }
     let mut findings = judge.found;
+    // Two writers are only a note until they are on record, which takes longer than a migration.
+    for finding in findings.iter_mut().filter(|finding| finding.is(K::TwoWriters)) {
+        let mut of_volume = recorded.iter().filter(|(name, _)| Some(*name) == finding.subject.as_deref());
+        if of_volume.all(|(_, open)| open.key.kind != K::TwoWriters) {
+            finding.severity = Severity::Busy;
+        }
+    }
     let risks: BTreeSet<_> = accepted.iter().collect();
     findings.iter_mut().for_each(|finding| finding.accepted = risks.contains(&finding.risk()));
     findings
@@ -300,6 +307,13 @@ impl Judge<'_> {
         let is_silent = |writer: &&String| {
             hosts.binary_search_by(|host| host.name.cmp(writer)).is_ok_and(|at| hosts[at].silent_s.is_some())
         };
+        if let Some([first, second]) = volume.grants.as_ref().map(|grants| &grants.writers[..]) {
+            let text = format!("both {first} and {second} may write to volume {name}");
+            let advice = format!(
+                "unless a guest is migrating, type `blkrepl volume grant {name} --release HOST` for the host without it"
+            );
+            self.add(K::TwoWriters, name, text, advice);
+        }
         if let Some(host) = granted.chain(&volume.attached).find(is_silent) {
             let advice = format!(
                 "see that `blkrepl client heartbeat` runs there, and what it says. If the host is gone, type `blkrepl \

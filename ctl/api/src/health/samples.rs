@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "only tests use it")]
 
+use blkrepl_cluster::health::{FindingKey, OpenFinding, Subject};
 use blkrepl_snapshots::{PointKind, Rollback};
 use serde_json::{from_value, json};
 
@@ -25,7 +26,10 @@ pub fn with(kind: Option<K>) -> StatusView {
         cause(kind, &mut status, losses.get_mut("n1").unwrap());
     }
     let of_zones = kind.map(zone_losses).unwrap_or_default();
-    status.health = Some(judge_with_record(&status, Some((losses, of_zones)), Vec::new(), &[]));
+    let key = FindingKey { kind: K::TwoWriters, subject: Subject::Volume(blkrepl_core::types::VolumeId(0)) };
+    let lasting = OpenFinding::new(key, "v00".into(), "", "");
+    status.health =
+        Some(judge_with_record(&status, Some((losses, of_zones)), Vec::new(), &[("v00", &lasting)]));
     status
 }
 
@@ -110,6 +114,7 @@ fn cause(kind: K, status: &mut StatusView, loss: &mut Loss) {
             status.hosts =
                 vec![HostView { name: volume.attached.insert("web1".into()).clone(), silent_s: Some(9) }];
         }
+        K::TwoWriters => volume.grants = from_value(json!({"writers": ["n1", "n2"]})).unwrap(),
         K::ClientCertificate => status.tls.ending_clients.push("web1".into()),
         K::SlowStore => nodes[2].control_flush_ms = Some(100),
         K::NoSentry => nodes[0].lacks_sentry = true,

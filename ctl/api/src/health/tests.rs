@@ -141,3 +141,12 @@ fn an_eviction_is_a_finding_even_after_the_schedule_has_deleted_the_snapshot() {
         assert_eq!(judge(&status, None, Vec::new()).phrases(), found);
     }
 }
+
+#[test]
+fn two_writers_are_only_a_note_until_they_are_on_record() {
+    let status = samples::with(Some(FindingKind::TwoWriters));
+    assert_eq!(
+        (judge(&status, None, Vec::new()).level, status.judged().level),
+        (Severity::Busy, Severity::Warn)
+    );
+}

@@ -17,6 +17,8 @@ use crate::state::findings::{
 pub(super) const SETTLING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a service may take to start or move before that is recorded.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a live migration may take before its two writers are recorded.
+pub(super) const MIGRATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The most findings that one command begins, and the most that it ends, so that the command is not too large.
 const BATCH_MAX: usize = 32;
 
@@ -40,9 +42,13 @@ impl Settling {
         let mut has_settled = |key: &FindingKey, begins: bool| {
             let change = (key.clone(), begins);
             let since = before.get(&change).copied().unwrap_or(now);
-            let is_start = begins && key.kind == FindingKind::ServiceNotReady;
+            let timeout = match key.kind {
+                FindingKind::ServiceNotReady if begins => START_TIMEOUT,
+                FindingKind::TwoWriters if begins => MIGRATION_TIMEOUT,
+                _ => SETTLING_TIMEOUT,
+            };
             self.since.insert(change, since);
-            now.since(since) >= if is_start { START_TIMEOUT } else { SETTLING_TIMEOUT }
+            now.since(since) >= timeout
         };
         let sums = sums(state, present);
         let present = || present.iter().chain(sums.values());

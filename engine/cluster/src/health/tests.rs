@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blkrepl_core::types::{Nanos, NodeId, ProposalKind, VolumeId};
 
-use super::settling::{SETTLING_TIMEOUT, START_TIMEOUT};
+use super::settling::{MIGRATION_TIMEOUT, SETTLING_TIMEOUT, START_TIMEOUT};
 use super::*;
 use crate::codec;
 use crate::command::ClusterOp;
@@ -138,7 +138,8 @@ fn each_kind_is_one_notice_when_it_begins_and_one_when_it_ends_whoever_leads() {
         lead(&mut c, &present, SETTLING_TIMEOUT - Duration::from_secs(1));
         assert_eq!(notices(&c), [], "{kind:?} has not settled");
         let each = usize::from(kind.nature() != Nature::Leaderless);
-        (0..2).for_each(|_| lead(&mut c, &present, START_TIMEOUT));
+        let time = if kind == FindingKind::TwoWriters { MIGRATION_TIMEOUT } else { START_TIMEOUT };
+        (0..2).for_each(|_| lead(&mut c, &present, time));
         lead(&mut c, &[], SETTLING_TIMEOUT - Duration::from_secs(1));
         assert_eq!((notices(&c).len(), c.state.findings.open.len()), (each, each), "{kind:?}");
         assert_eq!(codec::decode::<ClusterState>(&codec::encode(&c.state).unwrap()).unwrap(), c.state);
@@ -278,4 +279,15 @@ fn maintenance_mode_does_not_end_the_finding_of_a_missing_standby() {
     let mode = finding(&c, FindingKind::Maintenance);
     lead(&mut c, std::slice::from_ref(&mode), SETTLING_TIMEOUT);
     assert_eq!(c.state.findings.open, [standby, mode]);
+}
+
+#[test]
+fn two_writers_are_recorded_only_after_the_time_of_a_migration() {
+    let mut c = Cluster::pair();
+    c.must(ClusterOp::RaiseLevel(Level::FLEET));
+    let present = [finding(&c, FindingKind::TwoWriters)];
+    for (time, recorded) in [(START_TIMEOUT, 0), (MIGRATION_TIMEOUT, 1)] {
+        lead(&mut c, &present, time);
+        assert_eq!(c.state.findings.open.len(), recorded);
+    }
 }

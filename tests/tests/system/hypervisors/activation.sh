@@ -36,6 +36,7 @@ n1 blkrepl volume grant b --to n1
 # A migration, which fails.
 activate n2 b --from n1
 writers b n1 n2
+soon eval '{ n1 blkrepl health || true; } | grep "both n1 and n2 may write"'
 write n2 b two
 holds n1 b two
 deactivate n2 b
