@@ -187,7 +187,7 @@ pub fn sample() -> VolumeView {
         restore_after_s: None,
         grants: None,
         follow_writer: false,
-        last_attached: None,
+        tenure: None,
         life: Default::default(),
         relocation: None,
         attached: Some("n1".into()),

@@ -263,7 +263,7 @@ prop_compose! {
     ) -> VolumeView {
         VolumeView {
             fill: None, grants: None, follow_writer: false, relocation: None, life: Default::default(),
-            last_attached: None,
+            tenure: None,
             name, id, size, block_size, durability, settings, sharing, attached, epoch, reign, lineage, primary,
             demoted, serving, degraded, in_sync, note, replicas, allow, verify: None, restore_after_s: None,
             snapshots: None, schedule: None, backup: None, checksums: false, labels: Default::default(),

@@ -190,9 +190,9 @@ pub struct VolumeView {
     /// Seconds after which a copy on an absent node is restored elsewhere; `null`: never.
     #[serde(default)]
     pub restore_after_s: Option<u64>,
-    /// With grants: the host that was attached last, also after it has left.
+    /// With grants: the host that was attached last, and numbers that rise with each other writer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_attached: Option<String>,
+    pub tenure: Option<blkrepl_cluster::Tenure>,
     /// The primary moves to the machine of the host that writes.
     #[serde(default, skip_serializing_if = "crate::is_false")]
     pub follow_writer: bool,

@@ -274,6 +274,7 @@ pub struct VolumeRecord {
 /// period in which the volume is shared. If another tenure began while a client was away, the client's cached data may
 /// be out of date.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Tenure {
     /// Counts a volume's tenures, from 1.
     pub number: u64,

@@ -1,8 +1,9 @@
 //! *Activation*: a node's machine takes a volume's grant and maps the volume, for a guest (docs/how-to/libvirt.md).
 //!
 //! This file decides who gets a volume. `slot` has this machine's record of one, and `watch` is the process that keeps
-//! its device.
+//! its device. `last_use` guards a guest's saved memory.
 
+pub mod last_use;
 mod slot;
 mod watch;
 

@@ -6,10 +6,10 @@
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, Result, bail};
-use blkrepl_device::activation::{self, Disk, LINK_DIR, Purpose, is_mapped_otherwise};
+use anyhow::{Context, Result};
+use blkrepl_device::activation::{self, Disk, LINK_DIR, Purpose, is_mapped_otherwise, last_use};
 use blkrepl_host::activated::RUN_DIR;
 use blkrepl_host::random::random_id;
 use roxmltree::{Document, Node};
@@ -21,8 +21,6 @@ pub(super) const START_TIMEOUT: Duration = Duration::from_secs(120);
 const TICKET: (&str, &str) = ("urn:blkrepl", "ticket");
 /// Where libvirt keeps the definitions that `virsh start` uses.
 const DEFINITIONS: &str = "/etc/libvirt/qemu";
-/// Where `virsh managedsave` puts a domain's memory.
-const SAVED: &str = "/var/lib/libvirt/qemu/save";
 
 pub(super) fn run(invocation: &Invocation, domain: &str, operation: &str) -> Result<()> {
     let mut bytes = Vec::new();
@@ -40,15 +38,21 @@ pub(super) fn run(invocation: &Invocation, domain: &str, operation: &str) -> Res
         }
         "prepare" => {
             let (incoming, deadline) = (redeem(domain, &xml).then_some(None), Instant::now() + START_TIMEOUT);
-            if incoming.is_none() && Path::new(&format!("{SAVED}/{domain}.save")).exists() {
-                check_unchanged(invocation, domain, &disks, deadline)?;
-            }
             activation::activate(
                 invocation,
                 &disks,
                 &Purpose { domain: Some(domain.into()), incoming, deadline },
             )
             .map(drop)
+        }
+        "restore" if !disks.is_empty() => {
+            let uuid = child(xml.root_element(), "uuid").and_then(|it| it.text()).unwrap_or_default();
+            let saved = super::saved::time(domain, uuid).unwrap_or(SystemTime::UNIX_EPOCH);
+            last_use::check(invocation, &disks, saved, Instant::now() + START_TIMEOUT)
+        }
+        "started" => {
+            last_use::note(invocation, &disks, SystemTime::now());
+            Ok(())
         }
         "release" => {
             let all = disks.into_iter().map(|(name, _)| name).chain(activation::disks_of(domain));
@@ -58,19 +62,6 @@ pub(super) fn run(invocation: &Invocation, domain: &str, operation: &str) -> Res
         }
         _ => Ok(()),
     }
-}
-
-/// Saved memory holds caches of the disks. They would destroy what another host has written since.
-fn check_unchanged(invocation: &Invocation, domain: &str, disks: &[Disk], deadline: Instant) -> Result<()> {
-    for (name, _) in disks.iter().filter(|(name, only_reads)| !only_reads && !name.contains('@')) {
-        let (me, volume) = activation::served(invocation, name, deadline)?;
-        if let Some(other) = volume.last_attached.filter(|host| *host != me) {
-            bail!(
-                "{other} has had {name} since this domain was saved; type `virsh start {domain} --force-boot`"
-            );
-        }
-    }
-    Ok(())
 }
 
 fn child<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>> {

@@ -1,6 +1,7 @@
 //! `blkrepl guest`: what the libvirt hook, the Proxmox plugin, udev and the units call for a guest's disks.
 
 mod libvirt;
+mod saved;
 
 use std::time::{Duration, Instant};
 

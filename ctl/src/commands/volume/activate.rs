@@ -1,11 +1,11 @@
 //! `blkrepl volume activate` and `blkrepl volume deactivate`.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Result;
 use blkrepl_api::Done;
 use blkrepl_api::time::seconds;
-use blkrepl_device::activation::{self, Purpose};
+use blkrepl_device::activation::{self, Purpose, last_use};
 use clap::Args;
 use serde_json::json;
 
@@ -46,6 +46,9 @@ pub(crate) struct VolumeActivateArgs {
     /// Only read, as many hosts may do with a template.
     #[arg(long)]
     read_only: bool,
+    /// Declare that the volumes match a domain's saved memory, so that libvirt may restore it here.
+    #[arg(long, conflicts_with_all = ["from", "read_only"])]
+    for_restore: bool,
 }
 
 impl VolumeActivateArgs {
@@ -54,6 +57,11 @@ impl VolumeActivateArgs {
         let purpose =
             Purpose { domain: None, incoming: self.from.clone().map(Some), deadline: self.which.deadline() };
         let links = activation::activate(invocation, &disks, &purpose)?;
+        last_use::note(
+            invocation,
+            &disks,
+            if self.for_restore { SystemTime::UNIX_EPOCH } else { SystemTime::now() },
+        );
         invocation.print(&json!({"devices": links}), || {
             links.iter().map(|link| format!("{}\n", link.display())).collect()
         })

@@ -56,6 +56,25 @@ saved_memory() {
     runs_on n1 n2
 }
 
+old_memory() {
+    n1 virsh save counter "$DIR/old"
+    n1 blkrepl snapshot create vm,vm-data@old
+    n1 virsh restore "$DIR/old"
+    n1 virsh save counter "$DIR/new"
+    n1 blkrepl snapshot create vm,vm-data@new
+    fails 'this host has used vm since' n1 virsh restore "$DIR/old"
+    n1 blkrepl snapshot rollback vm,vm-data@old --yes
+    fails 'a rollback has had vm since' n1 virsh restore "$DIR/new"
+    n1 blkrepl snapshot rollback vm,vm-data@new --yes
+    fails 'activate vm vm-data --for-restore' n2 virsh restore "$DIR/new"
+    n2 blkrepl volume activate vm vm-data --for-restore
+    n2 virsh restore "$DIR/new"
+    moves n2 n1
+    n1 virsh save counter "$DIR/new"
+    n1 virsh restore "$DIR/new" --bypass-cache
+    runs_on n1 n2
+}
+
 fifty_takeovers() {
     seq -f v%g 50 | n1 xargs -P 5 -I @ blkrepl volume create @ --size 1MiB
     for host in n1 n2 n1; do seq -f v%g 50 | $host xargs -P 50 -n 1 blkrepl volume activate; done

@@ -77,7 +77,7 @@ fn a_guest_migrates_and_starts_only_once() -> Result<()> {
 
 #[test]
 fn long_a_guest_migrates_there_and_back_twenty_times() -> Result<()> {
-    with_guest("migrations 20; cut_off; saved_memory; overlay")
+    with_guest("migrations 20; cut_off; saved_memory; old_memory; overlay")
 }
 
 #[test]

@@ -153,7 +153,7 @@ impl Gathered<'_> {
             restore_after_s: self.state.pools.restores.get(&v.id).map(|restore| restore.after_s),
             attached: v.holder().map(str::to_owned),
             follow_writer: v.follows_writer,
-            last_attached: v.grants.as_ref().and_then(|_| v.tenure.as_ref()?.client.clone()),
+            tenure: v.grants.as_ref().and_then(|_| v.tenure.clone()),
             life: v.life.clone(),
             relocation: v.relocation.map(|it| [it.from, it.to].map(|node| self.state.node_label(node))),
             grants: v.grants.clone(),
