@@ -43,7 +43,10 @@ fn quiet(hosts: &HeardHosts, machine: &Machine) -> Option<Duration> {
 }
 
 pub(super) fn plan(world: &World, hosts: &HeardHosts, tasks: &Tasks) {
-    for (machine, quiet) in world.machines.iter().filter_map(|it| Some((it, quiet(hosts, it)?))) {
+    let deleted = deleted_machines(world);
+    for (machine, quiet) in
+        world.machines.iter().chain(&deleted).filter_map(|it| Some((it, quiet(hosts, it)?)))
+    {
         if quiet >= SUSPECT_TIMEOUT {
             let (users, volumes) = stake(world, machine);
             if !volumes.is_empty() {
@@ -55,6 +58,18 @@ pub(super) fn plan(world: &World, hosts: &HeardHosts, tasks: &Tasks) {
             tasks.start("Failover", machine, welcome);
         }
     }
+}
+
+/// Stand-ins for the machines that still have pods, but no Node. Kubernetes removes those pods only after a minute.
+fn deleted_machines(world: &World) -> Vec<Arc<Machine>> {
+    let names =
+        BTreeSet::from_iter(world.pods.iter().filter(|pod| pod.is_placed()).map(|pod| &pod.spec.node_name));
+    let stand_in = |name: &String| {
+        let mut machine = Machine::default();
+        (machine.metadata.name, machine.metadata.uid) = (name.clone(), name.clone());
+        Arc::new(machine)
+    };
+    names.into_iter().filter(|name| world.machines.get("", name).is_none()).map(stand_in).collect()
 }
 
 /// The pods on a machine that use blkrepl, and the volumes that they use or that the machine holds.

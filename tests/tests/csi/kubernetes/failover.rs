@@ -85,3 +85,12 @@ pub(super) fn pods_that_stay(cluster: &mut Kubernetes) -> Result<()> {
         cluster.sh(&format!("kubectl exec {pod} -- sh -ec 'date >/data/a; sync /data/a'")).map(drop)
     })
 }
+
+/// As a cloud's controller does it. m4 does not return.
+pub(super) fn the_node_of_a_dead_machine_is_deleted(cluster: &mut Kubernetes) -> Result<()> {
+    start(cluster, "raw-orphan", "m4")?;
+    cluster.kill("m4").and_then(|()| cluster.sh("kubectl delete node m4"))?;
+    cluster.until_event("raw-orphan-0", "so the pod is replaced")?;
+    cluster.until("the new pod", || Ok(cluster.machine_of("raw-orphan-0")? != "m4"))?;
+    cluster.until_said("raw-orphan-0", "signed")
+}

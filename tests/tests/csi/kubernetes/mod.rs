@@ -52,7 +52,7 @@ plays! {
     a_trial_on_one_machine(1): install, usage::one_copy_is_a_finding, usage::xfs_grows,
         usage::a_raw_view_is_checked_and_grows, usage::a_kernel_without_io_uring, maintenance::shut_down;
     machines_are_lost(4): install, usage::a_guest_migrates, failover::cut_off, failover::pods_that_stay,
-        failover::only_the_storage_is_cut_off;
+        failover::only_the_storage_is_cut_off, failover::the_node_of_a_dead_machine_is_deleted;
     upgrades_and_drains(3): install, maintenance::upgrade, maintenance::drains, maintenance::reinstall;
     the_manual_holds(4): manual::wiped_pools, manual::keys_and_backups, manual::a_machine_leaves_and_returns;
     disasters_lose_no_data(3): install, disasters::power_loss, disasters::older_etcd, disasters::wiped_machine;
