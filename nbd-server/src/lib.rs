@@ -22,6 +22,7 @@
 pub mod bench;
 pub mod client;
 pub mod context;
+pub mod device;
 pub mod export;
 pub mod keepalive;
 pub mod negotiate;

@@ -92,6 +92,14 @@ pub const NBD_OPT_BLKREPL_TENURE: u32 = 0x424c_0003;
 /// Option of blkrepl: the client will only read, so it does not keep other hosts from writing. No data.
 pub const NBD_OPT_BLKREPL_READER: u32 = 0x424c_0004;
 
+/// Command of blkrepl: the client offers the queue of a ublk device. The handle is the offer's address, the offset its
+/// password, and the length the device's index.
+pub const NBD_CMD_BLKREPL_QUEUE: u16 = 0x4201;
+/// Command of blkrepl: each later change on this connection counts as if it had [`NBD_CMD_FLAG_FUA`].
+pub const NBD_CMD_BLKREPL_WRITE_THROUGH: u16 = 0x4202;
+/// The flags of these two commands.
+pub const BLKREPL_COMMAND_FLAGS: u16 = 0x424c;
+
 /// Option reply: the option succeeded, and no further reply to it follows.
 pub const NBD_REP_ACK: u32 = 1;
 /// Option reply: one export of the list.

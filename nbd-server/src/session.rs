@@ -12,6 +12,7 @@ use blkrepl_core::types::Extent;
 use blkrepl_reactor::client::{
     ClientFrame, ClientProtocol, ClientReply, CloseReason, FrontOp, FrontRequest, Permission,
 };
+use blkrepl_reactor::ublk::{QueueOffer, RelayCodec};
 use blkrepl_snapshots::ChangeSet;
 use thiserror::Error;
 
@@ -52,6 +53,9 @@ pub struct Session {
     guest: Option<Arc<Guest>>,
     /// The gate to ask before the client changes the volume; `None` if the client needs no permission.
     gate: Option<Arc<dyn WriteGate>>,
+    /// The client's device declares no write cache, and so sends neither flushes nor FUA.
+    writes_through: bool,
+    offer: Option<QueueOffer>,
 }
 
 /// Why bytes are not the header of a request.
@@ -80,6 +84,8 @@ impl Session {
             changes: Vec::new(),
             guest: None,
             gate: None,
+            writes_through: false,
+            offer: None,
         }
     }
 
@@ -131,9 +137,17 @@ impl Session {
         decoded.map_err(|found| HeaderError::Magic { found, magic })
     }
 
-    fn frame(&self, header: &Header) -> ClientFrame {
+    fn frame(&mut self, header: &Header) -> ClientFrame {
         if header.command == proto::NBD_CMD_DISC {
             return ClientFrame::Disconnect;
+        }
+        if header.flags == proto::BLKREPL_COMMAND_FLAGS && self.obey(header) {
+            return ClientFrame::Request(FrontRequest {
+                op: FrontOp::Cache,
+                offset: 0,
+                error: None,
+                ..unknown(header, 0)
+            });
         }
         let payload = self.payload(header);
         if payload > u64::from(u32::MAX) {
@@ -143,6 +157,19 @@ impl Session {
             ));
         }
         ClientFrame::Request(self.request(header, payload))
+    }
+
+    /// Carries out a command of blkrepl's own. False for any other command.
+    #[cold]
+    fn obey(&mut self, header: &Header) -> bool {
+        match (header.command, header.len.try_into(), self.replies) {
+            (proto::NBD_CMD_BLKREPL_WRITE_THROUGH, _, Replies::Simple) => self.writes_through = true,
+            (proto::NBD_CMD_BLKREPL_QUEUE, Ok(index), Replies::Simple) => {
+                self.offer = Some(QueueOffer { index, address: header.handle, password: header.offset });
+            }
+            _ => return false,
+        }
+        true
     }
 
     /// The number of payload bytes after the header. A write always has a payload. With extended headers, so has any
@@ -171,7 +198,7 @@ impl Session {
             offset: header.offset,
             len: header.len,
             payload,
-            fua: header.flags & proto::NBD_CMD_FLAG_FUA != 0,
+            fua: header.flags & proto::NBD_CMD_FLAG_FUA != 0 || self.writes_through,
             no_hole: op == FrontOp::WriteZeroes && header.flags & proto::NBD_CMD_FLAG_NO_HOLE != 0,
             one: op == FrontOp::BlockStatus && header.flags & proto::NBD_CMD_FLAG_REQ_ONE != 0,
             error: self.check(op, header).err(),
@@ -365,6 +392,14 @@ impl ClientProtocol for Session {
             guest.broke_protocol(text);
         }
         frame
+    }
+
+    fn take_offer(&mut self) -> Option<(QueueOffer, RelayCodec)> {
+        self.offer.take().zip(Some(crate::device::RELAY))
+    }
+
+    fn vet(&self, request: FrontRequest) -> FrontRequest {
+        self.request(&crate::device::header_of(&request).into(), 0)
     }
 
     fn closed(&mut self, end: CloseReason) {

@@ -38,12 +38,44 @@ pub trait ClientProtocol: Send {
         Permission::Given
     }
 
+    /// The ublk queue that the client has offered with its last request, which was parsed as a [`FrontOp::Cache`].
+    fn take_offer(&mut self) -> Option<(QueueOffer, RelayCodec)> {
+        None
+    }
+
+    /// Applies the connection's terms to a request from its ublk queue, as [`parse`](Self::parse) does to a header.
+    fn vet(&self, request: FrontRequest) -> FrontRequest {
+        FrontRequest { error: Some(ClientError::Unsupported), ..request }
+    }
+
     /// Appends the reply to one request to `out`: the whole reply, or for a read the part before the data.
     fn reply(&mut self, request: &FrontRequest, answer: ClientReply<'_>, out: &mut Vec<u8>);
 
     /// Reports that the connection is closed. This is the last call. The protocol is dropped right afterwards, when all
     /// that remains of the connection is memory that the kernel may still be using.
     fn closed(&mut self, _end: CloseReason) {}
+}
+
+/// The client's side of a protocol. The data of a write follows its request, and that of a successful read its reply.
+#[derive(Clone, Copy, Debug)]
+pub struct RelayCodec {
+    /// Appends the header of a request.
+    pub put_request: fn(&FrontRequest, &mut Vec<u8>),
+    /// The length of a reply's header.
+    pub reply_len: usize,
+    /// The handle in such a header, and whether the request has succeeded; `None` if it is malformed.
+    pub parse_reply: fn(&[u8]) -> Option<(u64, bool)>,
+}
+
+/// A keeper's question to the primary: if you run on my machine, call me for orders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QueueOffer {
+    /// N in /dev/ublkbN.
+    pub index: u32,
+    /// Names the abstract socket at which the keeper listens.
+    pub address: u64,
+    /// The caller's first words. Any local user can see the address.
+    pub password: u64,
 }
 
 /// Whether a client may change the volume.

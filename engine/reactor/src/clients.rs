@@ -20,9 +20,12 @@
 //! [`ClientProtocol`] does).
 
 mod in_flight;
+mod lane;
 mod sharing;
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +50,7 @@ use crate::ring::{Io, RingToken, Span};
 use crate::sessions::ClientSessions;
 use crate::socket::{Broken, Socket};
 use crate::staging::{SHARED_LEN, STAGING_LEN};
+use crate::ublk::{Lane, Queues};
 use sharing::Shares;
 
 /// Most client connections of one volume; further connections are closed at once.
@@ -107,6 +111,9 @@ struct ActiveRequest {
 struct Connection {
     key: ClientKey,
     socket: Socket,
+    /// The way from a ublk queue, and the number of answers to that queue that still count as `unanswered`.
+    lane: Option<Rc<Lane>>,
+    lane_answers: u32,
     protocol: Box<dyn ClientProtocol>,
     session: Option<ClientSession>,
     name: String,
@@ -162,6 +169,7 @@ pub(super) struct Clients {
     /// Scratch space for encoding the reply to a block status request.
     status: Vec<u8>,
     meters: Arc<Meters>,
+    queues: Rc<RefCell<Queues>>,
 }
 
 impl Clients {
@@ -172,6 +180,7 @@ impl Clients {
         unread_max: Duration,
         idle_max: Option<Duration>,
         meters: Arc<Meters>,
+        queues: Rc<RefCell<Queues>>,
     ) -> Self {
         Self {
             geometry,
@@ -185,6 +194,7 @@ impl Clients {
             waiting: VecDeque::new(),
             to_flush: Vec::new(),
             status: Vec::new(),
+            queues,
             meters,
         }
     }
@@ -262,6 +272,8 @@ impl Clients {
             state: ConnectionState::Header,
             requests: RisingMap::new(),
             may_change: false,
+            lane: None,
+            lane_answers: 0,
             account: io.buffers.open_account(),
             unanswered: 0,
             next_cookie: 1,
@@ -348,7 +360,7 @@ impl Clients {
             connection.active_at = io.now;
             match connection.state {
                 ConnectionState::Header => {
-                    if connection.unanswered >= fair::window(self.busy) {
+                    if !connection.has_room(self.busy) {
                         return None;
                     }
                     match connection.parse(io)? {
@@ -359,6 +371,9 @@ impl Clients {
                         ClientFrame::Request(request) => {
                             self.busy += usize::from(connection.unanswered == 0);
                             connection.unanswered += 1;
+                            if request.op == FrontOp::Cache {
+                                self.take_offer(io, conn);
+                            }
                             if let Some(next) = self.begin(conn, request) {
                                 return Some(next);
                             }
@@ -539,11 +554,19 @@ impl Clients {
         let block = u64::from(self.geometry.block_size());
         let skip = usize::try_from(request.offset % block).expect("less than a block");
         let connection = self.connections.get_mut(&conn)?;
-        let ConnectionState::Payload { buf, ref mut got, .. } = connection.state else { return None };
+        let ConnectionState::Payload { buf, got, .. } = connection.state else { return None };
         let len = usize::try_from(request.len).expect("a write fits one payload");
-        *got += connection.socket.staging.move_to(&mut io.buffers, len - *got, buf, skip + *got);
-        if *got < len {
-            return None;
+        if let Some(lane) = connection.lane() {
+            let to = &mut io.buffers.bytes_mut(buf)[skip..][..len];
+            if lane.with(|tags| tags.copy_out(request.handle, to)) != Some(true) {
+                return Some(Parsed::Close(CloseReason::Lost, "its ublk queue has gone".into()));
+            }
+        } else {
+            let got = got + connection.socket.staging.move_to(&mut io.buffers, len - got, buf, skip + got);
+            if got < len {
+                connection.state = ConnectionState::Payload { request, buf, got };
+                return None;
+            }
         }
         connection.state = ConnectionState::Header;
         let payload = io.buffers.payload(buf);
@@ -587,7 +610,11 @@ impl Clients {
         match result {
             Ok(ReplyData::Read { buf, skip, len, zero }) => {
                 assert_eq!((front.op, u64::from(len)), (FrontOp::Read, front.len), "read data as asked for");
-                if zero && connection.protocol.can_say_zeroes() {
+                if connection
+                    .answer_lane(&front, Some(&io.buffers.bytes(buf)[skip as usize..][..len as usize]))
+                {
+                    io.buffers.unreserve(connection.account, reserved);
+                } else if zero && connection.protocol.can_say_zeroes() {
                     io.buffers.unreserve(connection.account, reserved);
                     connection.answer(front, ClientReply::Zeroes);
                 } else {
@@ -645,6 +672,10 @@ impl Clients {
         let mut quiet = 0;
         for conn in self.to_flush.drain(..) {
             let Some(connection) = self.connections.get_mut(&conn) else { continue };
+            if connection.lane_answers > 0 {
+                connection.unanswered -= std::mem::take(&mut connection.lane_answers);
+                self.busy -= usize::from(connection.unanswered == 0);
+            }
             if let Some(at_once) = connection.socket.send(io, RingToken::ClientSend(conn)) {
                 // This send may never complete, so start the stall timer now.
                 connection.note_debt(io.now);
@@ -663,7 +694,7 @@ impl Clients {
         let Some(connection) = self.connections.get_mut(&conn) else { return };
         connection.note_debt(io.now);
         let direct = match connection.state {
-            ConnectionState::Header if connection.unanswered < fair::window(self.busy) => None,
+            ConnectionState::Header if connection.has_room(self.busy) => None,
             ConnectionState::Draining { .. } => None,
             ConnectionState::Payload { request, buf, got } => {
                 let left = usize::try_from(request.len).expect("a write fits one payload") - got;
@@ -798,6 +829,11 @@ impl Connection {
         self.unread_since.filter(|_| self.session.is_none())
     }
 
+    /// True if the window has room for a further request. The window of a ublk queue is its depth.
+    fn has_room(&self, busy: usize) -> bool {
+        self.unanswered < fair::window(busy) || self.lane().is_some()
+    }
+
     /// Adds the connection to `to_flush`, unless it is already listed.
     fn list(&mut self, conn: ConnId, to_flush: &mut Vec<ConnId>) {
         if self.socket.list() {
@@ -839,6 +875,9 @@ impl Connection {
 
     /// Parses one header, if all of it has arrived.
     fn parse(&mut self, io: &Io) -> Option<ClientFrame> {
+        if let Some(lane) = self.lane() {
+            return self.next_of(lane);
+        }
         let len = self.protocol.header_len();
         assert!((1..=HEADER_LEN_MAX).contains(&len), "a client protocol announces a header of {len} bytes");
         let frame = self.protocol.parse(self.socket.staging.bytes(&io.buffers).get(..len)?);
@@ -868,6 +907,9 @@ impl Connection {
 
     /// Queues a reply. For a read, queues only the reply header, and the caller appends the data.
     fn answer(&mut self, front: FrontRequest, answer: ClientReply<'_>) {
+        if self.answer_lane(&front, matches!(answer, ClientReply::Done).then_some(&[])) {
+            return;
+        }
         let protocol = &mut self.protocol;
         self.socket.outgoing.push_head(|out| protocol.reply(&front, answer, out));
         self.socket.outgoing.count_answer();

@@ -13,6 +13,7 @@
 //! core      what the loop needs of the core; client: what it needs of a client protocol
 //! fair      limits on one client while others compete with it
 //! clients   client connections (their protocol is a ClientProtocol)
+//! ublk      the queues of ublk devices, which feed a client connection without its socket
 //! sessions  which connection of a client session is the newest
 //! peers     sessions to the other replicas; frames: makes messages of their bytes
 //! links     connections that the sessions of several volumes share; detour: a session's use of one
@@ -29,6 +30,7 @@
 //! Never does: deciding anything about replication, speaking NBD, blocking a reactor.
 
 pub mod client;
+pub mod ublk;
 
 mod alarm;
 mod buffers;

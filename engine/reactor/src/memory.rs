@@ -14,6 +14,7 @@
 
 use std::ops::Range;
 use std::ptr::NonNull;
+use std::time::Duration;
 
 use blkrepl_core::wire::PAYLOAD_BYTES_MAX;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
@@ -34,6 +35,9 @@ pub(super) const PIECE_LEN: usize = ARENA_BUFFER_MAX;
 const HUGE_LEN: usize = 2 << 20;
 /// Length of the first part of the arena, which uses small pages. The rest of the arena uses huge pages.
 const SMALL_LEN: usize = HUGE_LEN;
+/// Interval between calls of [`MemoryPool::trim`], which unmaps the memory that has been free since the call before.
+pub(super) const TRIM_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Buffers of at least this size prefer the arena's huge pages, and smaller buffers prefer its small pages.
 const HUGE_MIN: usize = 64 << 10;
 

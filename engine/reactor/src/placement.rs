@@ -85,10 +85,10 @@ where
     let mut reactors = lock(&REACTORS);
     let reactor = choose(&mut reactors, kind, &name)?;
     let inbox = Arc::clone(&reactor.inbox);
-    let arrival: Arrival = Box::new(move |io, links| {
+    let arrival: Arrival = Box::new(move |io, links, queues| {
         let shared = Arc::new(Shared::new(&options.name, inbox, io.owner()));
         let handle = VolumeHandle { shared: Arc::clone(&shared) };
-        let volume = Volume::new(make_core, VolumeParts { files, hooks, shared, options }, io, links);
+        let volume = Volume::new(make_core, VolumeParts { files, hooks, shared, options }, io, links, queues);
         let _started = ready.send(handle);
         Tenant::new(volume)
     });

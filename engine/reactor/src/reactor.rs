@@ -11,7 +11,6 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
-use std::time::Duration;
 
 use blkrepl_core::types::Nanos;
 
@@ -19,16 +18,14 @@ use crate::clock::boot_time;
 use crate::error::ReactorError;
 use crate::inbox::Inbox;
 use crate::links::Links;
-use crate::memory::MemoryPool;
-use crate::ring::{Hold, Io, Owner, RingCompletion, RingToken};
+use crate::memory::{MemoryPool, TRIM_INTERVAL};
+use crate::ring::{Io, Owner, RingCompletion, RingToken};
 use crate::roster::Roster;
+use crate::ublk::Queues;
 use crate::volume::{Tenant, guarded};
 
-/// Interval between calls of [`MemoryPool::trim`], which unmaps the memory that has been free since the call before.
-const TRIM_INTERVAL: Duration = Duration::from_secs(2);
-
 /// Creates a volume on the reactor's thread.
-pub(super) type Arrival = Box<dyn FnOnce(Io, Rc<RefCell<Links>>) -> Tenant + Send>;
+pub(super) type Arrival = Box<dyn FnOnce(Io, Rc<RefCell<Links>>, Rc<RefCell<Queues>>) -> Tenant + Send>;
 
 /// One volume of the reactor.
 struct Seat {
@@ -63,6 +60,7 @@ pub(super) struct Reactor {
     /// Called for each volume of which nothing is left.
     left: Box<dyn Fn()>,
     links: Rc<RefCell<Links>>,
+    queues: Rc<RefCell<Queues>>,
     memory: Rc<RefCell<MemoryPool>>,
     trim_at: Nanos,
     io: Io,
@@ -90,6 +88,7 @@ impl Reactor {
             arrivals: Some(arrivals),
             left,
             links: Rc::new(RefCell::new(Links::new(io.share()))),
+            queues: Rc::new(RefCell::new(Queues::new(io.share()))),
             memory: io.memory(),
             trim_at: boot_time(),
             io,
@@ -109,13 +108,13 @@ impl Reactor {
     fn turns(&mut self) -> std::io::Result<()> {
         let (mut done, mut woken) = (Vec::new(), Vec::new());
         let mut reaped = boot_time();
-        let links = Rc::clone(&self.links);
+        let (links, queues) = (Rc::clone(&self.links), Rc::clone(&self.queues));
         let of_links = links.borrow().io.owner();
-        while self.arrivals.is_some() || links.borrow().io.in_kernel() > 0 {
+        while self.arrivals.is_some() || links.borrow().io.in_kernel() + queues.borrow().io.in_kernel() > 0 {
             let quiet = self.serve(reaped) + links.borrow_mut().flush();
             // A send that does not complete at once would make the wait miss the next completion. A volume may risk
             // that for itself, but not for another.
-            let quiet = if self.awake > 1 { 0 } else { quiet };
+            let quiet = if quiet == 0 || self.awake > 1 || queues.borrow().may_relay() { 0 } else { quiet };
             let trim = self.memory.borrow().has_spare().then_some(self.trim_at);
             let deadline = [
                 self.timers.first().map(|(at, _)| *at),
@@ -129,6 +128,8 @@ impl Reactor {
             for completion in done.drain(..) {
                 if completion.token == RingToken::Wake {
                     self.wake_up(&mut woken);
+                } else if let RingToken::Queue(event) = completion.token {
+                    queues.borrow_mut().complete(event, completion);
                 } else if completion.owner == of_links {
                     links.borrow_mut().complete(completion);
                 } else if let Some(seat) = self.make_ready(completion.owner) {
@@ -138,16 +139,10 @@ impl Reactor {
             reaped = boot_time();
             self.expire(reaped);
             for (owner, session) in links.borrow_mut().news() {
-                if let Some(seat) = self.make_ready(owner) {
-                    let token = RingToken::Carried(session);
-                    seat.done.push(RingCompletion {
-                        owner,
-                        token,
-                        result: 0,
-                        hold: Hold::Nothing,
-                        more: false,
-                    });
-                }
+                self.tell(owner, RingToken::Carried(session));
+            }
+            while let Some((owner, conn)) = queues.borrow_mut().next_client() {
+                self.tell(owner, RingToken::Queued(conn));
             }
         }
         Ok(())
@@ -182,6 +177,12 @@ impl Reactor {
         quiet
     }
 
+    fn tell(&mut self, owner: Owner, token: RingToken) {
+        if let Some(seat) = self.make_ready(owner) {
+            seat.done.push(RingCompletion::bare(owner, token));
+        }
+    }
+
     fn make_ready(&mut self, owner: Owner) -> Option<&mut Seat> {
         let seat = self.seats.get_mut(owner)?.as_mut()?;
         if !std::mem::replace(&mut seat.is_ready, true) {
@@ -203,6 +204,7 @@ impl Reactor {
             self.io.await_event(&self.event, RingToken::Wake);
         } else {
             self.links.borrow_mut().close_all();
+            self.queues.borrow_mut().close_all();
         }
         self.inbox.take(woken);
         for owner in woken.drain(..) {
@@ -215,7 +217,9 @@ impl Reactor {
     fn seat(&mut self, arrival: Arrival) {
         let io = self.io.share();
         let owner = io.owner();
-        let Ok(tenant) = guarded(|| arrival(io, Rc::clone(&self.links))) else { return (self.left)() };
+        let Ok(tenant) = guarded(|| arrival(io, Rc::clone(&self.links), Rc::clone(&self.queues))) else {
+            return (self.left)();
+        };
         if self.seats.len() <= owner {
             self.seats.resize_with(owner + 1, || None);
         }

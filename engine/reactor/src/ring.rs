@@ -8,8 +8,8 @@
 //! leaked rather than freed.
 //!
 //! Invariants: every pushed operation completes exactly once; `user_data` is the slot's index, and a
-//! slot is reused only after its completion was reaped. Timers have no slot: they point at nothing once the
-//! kernel has taken them, and end with the ring.
+//! slot is reused only after its completion was reaped. Timers and ublk's fetches have no slot: they point at nothing
+//! once the kernel has taken them, and end with the ring.
 //!
 //! Never does: deciding anything. It knows no blocks, clients or peers.
 
@@ -42,6 +42,8 @@ const COMPLETIONS_PER_ENTRY: u32 = 16;
 const POLL_FIRST: u16 = 1;
 /// The `user_data` of timers. Other operations use their index in `operations`, which is never this large.
 const TIMER: u64 = u64::MAX;
+/// Marks the `user_data` of a fetch from a ublk queue. The index of the device and the tag are in the lower bits.
+const FETCH: u64 = 1 << 62;
 
 /// The limit on the kernel's worker threads for disk I/O, once volumes share a ring. The kernel's default is four for
 /// each processor, and the hanging requests of one volume could occupy them all. The kernel starts a worker only while
@@ -75,6 +77,20 @@ pub(super) enum RingToken {
     LinkSend(u64),
     /// No operation of the kernel: frames for this session have come over its link, or that link has ended.
     Carried(SessionId),
+    /// Something has happened to the queue of a ublk device.
+    Queue(QueueEvent),
+    /// No operation of the kernel: the queue of this connection has new requests.
+    Queued(ConnId),
+}
+
+/// What an operation of a ublk queue is for: the device's index, and a serial number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum QueueEvent {
+    /// A fetch, with its tag.
+    Fetched(u32, u16),
+    Caller(u32, u32),
+    Order(u32, u32),
+    Relayed(u32, u32),
 }
 
 /// Memory that an operation in the kernel points at.
@@ -101,6 +117,13 @@ pub(super) struct RingCompletion {
     pub(super) hold: Hold,
     /// For a receive: the socket holds more data. Kernels before 5.19 do not report this.
     pub(super) more: bool,
+}
+
+impl RingCompletion {
+    /// A completion without a result or memory.
+    pub(super) fn bare(owner: Owner, token: RingToken) -> Self {
+        Self { owner, token, result: 0, hold: Hold::Nothing, more: false }
+    }
 }
 
 struct RingOperation {
@@ -390,6 +413,14 @@ impl Ring {
                 self.alarm.ended(entry.result());
                 continue;
             }
+            if entry.user_data() & FETCH != 0 {
+                let event = QueueEvent::Fetched((entry.user_data() >> 16) as u32, entry.user_data() as u16);
+                out.push(RingCompletion {
+                    result: entry.result(),
+                    ..RingCompletion::bare(0, RingToken::Queue(event))
+                });
+                continue;
+            }
             let index = usize::try_from(entry.user_data()).expect("user data is a slot index");
             let operation = self.operations[index].take().expect("an operation completes only once");
             self.vacant.push(u32::try_from(index).expect("slot indices fit 32 bits"));
@@ -553,6 +584,36 @@ impl Io {
         let entry =
             opcode::PollAdd::new(types::Fd(socket.as_raw_fd()), u32::from(libc::POLLRDHUP as u16)).build();
         self.push(entry, token, Hold::Nothing, socket);
+    }
+
+    /// Completes when a socket has something to read or accept, or has ended. The result has the events of `poll`.
+    pub(super) fn watch_input(&mut self, socket: &Rc<OwnedFd>, token: RingToken) {
+        let entry =
+            opcode::PollAdd::new(types::Fd(socket.as_raw_fd()), u32::from(libc::POLLIN as u16)).build();
+        self.push(entry, token, Hold::Nothing, socket);
+    }
+
+    /// Sends a command to a ublk queue. It completes with the next request for the tag; until then, keep `file` open.
+    pub(super) fn fetch(
+        &mut self,
+        file: &OwnedFd,
+        command: u32,
+        argument: [u8; 16],
+        (index, tag): (u32, u16),
+    ) {
+        let entry = opcode::UringCmd16::new(types::Fd(file.as_raw_fd()), command).cmd(argument).build();
+        self.ring
+            .borrow_mut()
+            .backlog
+            .push_front(entry.user_data(FETCH | u64::from(index) << 16 | u64::from(tag)));
+    }
+
+    /// Submits all operations of the ring without waiting. Returns how many more fit into the next system call.
+    pub(super) fn submit(&mut self) -> rustix::io::Result<usize> {
+        let mut ring = self.ring.borrow_mut();
+        ring.submit_and_wait(0, None).map_err(|_| rustix::io::Errno::IO)?;
+        let (behind, queue) = (ring.backlog.len(), ring.uring.submission());
+        Ok((queue.capacity() - queue.len()).saturating_sub(behind))
     }
 
     /// Reads an eventfd: completes when another thread has written to it, and resets its counter.

@@ -45,6 +45,7 @@ use crate::meters::Stopwatch;
 use crate::peers::PeerSessions;
 use crate::ring::{Hold, Io, RingCompletion, RingToken};
 use crate::socket::{Broken, prepare_socket};
+use crate::ublk::Queues;
 pub(super) use life::{Needs, Tenant, guarded};
 
 /// Minimum interval between status updates, unless role, serving, health, state, epoch or the number of bad blocks
@@ -116,6 +117,7 @@ impl<C: Core> Volume<C> {
         parts: VolumeParts,
         mut io: Io,
         links: Rc<RefCell<Links>>,
+        queues: Rc<RefCell<Queues>>,
     ) -> Self {
         let VolumeParts { files, mut hooks, shared, options } = parts;
         let mailbox = Arc::clone(&shared);
@@ -137,6 +139,7 @@ impl<C: Core> Volume<C> {
                 options.unread_max,
                 options.idle_max,
                 Arc::clone(&shared.meters),
+                queues,
             ),
             peers: PeerSessions::new(disk.geometry(), links),
             watch: Stopwatch::new(Arc::clone(&shared.meters)),
@@ -239,6 +242,7 @@ impl<C: Core> Volume<C> {
         let RingCompletion { token, result, hold, more, .. } = completion;
         match (token, hold) {
             (RingToken::ClientGone(_), _) => {}
+            (RingToken::Queued(conn), _) => self.pump_client(conn),
             (RingToken::Disk(id), hold) => {
                 if let Hold::Buffer(buf) = hold {
                     self.io.buffers.release(buf);

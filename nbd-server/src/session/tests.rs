@@ -663,3 +663,26 @@ proptest! {
         let _ = extended().parse(&bytes);
     }
 }
+
+#[test]
+fn the_requests_of_a_queue_meet_the_terms_of_their_connection() {
+    let write = FrontRequest { payload: 0, ..durable_write() };
+    assert_eq!(session().vet(write), write);
+    assert_eq!(session().vet(FrontRequest { offset: SIZE, ..write }).error, Some(ClientError::NoSpace));
+    assert_eq!(Session { read_only: true, ..session() }.vet(write).error, Some(ClientError::Invalid));
+}
+
+#[test]
+fn a_device_without_a_write_cache_gets_each_write_stable() {
+    let (mut session, plain) = (session(), FrontRequest { fua: false, ..durable_write() });
+    for (flags, is_obeyed) in [(0, false), (BLKREPL_COMMAND_FLAGS, true)] {
+        assert_eq!(
+            parse(&mut session, NBD_CMD_BLKREPL_WRITE_THROUGH, flags, 0, 0).error.is_none(),
+            is_obeyed
+        );
+        assert_eq!(
+            [parse(&mut session, NBD_CMD_WRITE, 0, 0, 512).fua, session.vet(plain).fua],
+            [is_obeyed; 2]
+        );
+    }
+}

@@ -379,7 +379,9 @@ pub(super) struct Bench {
 impl Bench {
     pub(super) fn new() -> (Self, ConnId, Client<UnixStream>) {
         let mut io = Io::new(16, 0).unwrap();
-        let mut clients = Clients::new(geometry(1 << 30), Duration::from_secs(20), None, Default::default());
+        let queues = std::rc::Rc::new(ublk::Queues::new(io.share()).into());
+        let mut clients =
+            Clients::new(geometry(1 << 30), Duration::from_secs(20), None, Default::default(), queues);
         let (conn, client) = Self::connect(&mut io, &mut clients);
         (Self { io, clients }, conn, client)
     }
